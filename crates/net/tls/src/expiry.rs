@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use mainstay_certificates::Certificate;
+use mainstay_events::Events;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 
@@ -87,6 +88,7 @@ struct TrackedFile {
 /// Expiry of all files that a member uses, for its listeners and its own connections.
 #[derive(Debug, Default)]
 pub struct Expiry {
+    pub(crate) events: Events,
     files: Mutex<BTreeMap<Key, TrackedFile>>,
     /// Number of failed reloads for each side.
     failures: Mutex<BTreeMap<&'static str, u64>>,
@@ -106,6 +108,11 @@ pub struct ExpiryEntry {
 }
 
 impl Expiry {
+    /// Returns a tracker that reports expiring and reloaded files to `events`.
+    pub fn new(events: Events) -> Expiry {
+        Expiry { events, ..Expiry::default() }
+    }
+
     /// Stores the validity of a file that was loaded.
     pub(super) fn update(
         &self,
@@ -154,20 +161,42 @@ impl Expiry {
             let (shown, seconds) = (path.display(), left.max(0));
             let days = seconds / DAY;
             match (what, left > 0) {
-                (TlsMaterial::Revocations, true) => tracing::warn!(
-                    side, path = %shown, days, seconds,
+                (TlsMaterial::Revocations, true) => mainstay_events::emit!(
+                    self.events,
+                    Certificate,
+                    warn,
+                    side = side,
+                    path = %shown,
+                    days = days,
+                    seconds = seconds,
                     "certificate revocation list is due for an update soon"
                 ),
-                (TlsMaterial::Revocations, false) => tracing::warn!(
-                    side, path = %shown,
+                (TlsMaterial::Revocations, false) => mainstay_events::emit!(
+                    self.events,
+                    Certificate,
+                    warn,
+                    side = side,
+                    path = %shown,
                     "certificate revocation list is overdue for an update; it remains in use"
                 ),
-                (_, true) => tracing::warn!(
-                    side, path = %shown, kind = what.name(), days, seconds,
+                (_, true) => mainstay_events::emit!(
+                    self.events,
+                    Certificate,
+                    warn,
+                    side = side,
+                    path = %shown,
+                    kind = what.name(),
+                    days = days,
+                    seconds = seconds,
                     "certificate expires soon"
                 ),
-                (_, false) => tracing::warn!(
-                    side, path = %shown, kind = what.name(),
+                (_, false) => mainstay_events::emit!(
+                    self.events,
+                    Certificate,
+                    warn,
+                    side = side,
+                    path = %shown,
+                    kind = what.name(),
                     "certificate has expired"
                 ),
             }

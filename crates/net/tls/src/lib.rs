@@ -155,11 +155,23 @@ impl<C> HotReload<C> {
             None => {}
             Some(Ok(config)) => {
                 self.config.store(config);
-                tracing::info!(cert = %self.files.cert_file.display(), "certificates read again");
+                mainstay_events::emit!(
+                    self.files.expiry.events,
+                    Certificate,
+                    info,
+                    cert = %self.files.cert_file.display(),
+                    "certificates read again"
+                );
             }
             Some(Err(error)) => {
                 self.files.expiry.count_failure(self.files.side());
-                tracing::warn!(error = %error, "kept the old certificates");
+                mainstay_events::emit!(
+                    self.files.expiry.events,
+                    Certificate,
+                    warn,
+                    error = %error,
+                    "kept the old certificates"
+                );
             }
         }
     }

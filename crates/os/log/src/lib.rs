@@ -21,7 +21,7 @@ use std::cell::Cell;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tracing::level_filters::LevelFilter;
@@ -113,20 +113,10 @@ const LEVELS: [LevelFilter; 5] = [
 /// Position in [`LEVELS`] of the level that has replaced that of the start.
 static CHANGED_LEVEL: AtomicUsize = AtomicUsize::new(usize::MAX);
 
-/// Takes the message of a line, and its other fields as `,"name":value`.
-type Observer = Box<dyn Fn(&str, &str) + Send + Sync>;
-static OBSERVER: OnceLock<Observer> = OnceLock::new();
-
 /// Changes the level of the running logger.
 pub fn set_level(level: LevelFilter) {
     CHANGED_LEVEL
         .store(LEVELS.iter().position(|it| *it == level).unwrap_or(usize::MAX), Ordering::SeqCst);
-    tracing::callsite::rebuild_interest_cache();
-}
-
-/// Shows all lines from `info` up to `observer`, whatever the level. Only the first call counts.
-pub fn observe(observer: Observer) {
-    OBSERVER.get_or_init(|| observer);
     tracing::callsite::rebuild_interest_cache();
 }
 
@@ -161,11 +151,6 @@ impl Logger {
         LEVELS.get(CHANGED_LEVEL.load(Ordering::Relaxed)).copied().unwrap_or(self.level)
     }
 
-    /// Returns the level of the lines that are written or observed.
-    fn wanted_level(&self) -> LevelFilter {
-        self.level().max(OBSERVER.get().map_or(LevelFilter::OFF, |_| LevelFilter::INFO))
-    }
-
     fn write(&self, line: &str, level: Level, now_micros: i64) {
         let mut sinks = self.sinks.lock().unwrap_or_else(PoisonError::into_inner);
         for sink in sinks.iter_mut() {
@@ -177,11 +162,11 @@ impl Logger {
 
 impl Subscriber for Logger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && *metadata.level() <= self.wanted_level()
+        metadata.is_event() && *metadata.level() <= self.level()
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(self.wanted_level())
+        Some(self.level())
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -190,12 +175,6 @@ impl Subscriber for Logger {
             return;
         }
         let (fields, level) = (line::Fields::of(event), *event.metadata().level());
-        if let Some(observer) = OBSERVER.get().filter(|_| level <= LevelFilter::INFO) {
-            observer(&fields.message, &fields.rest);
-        }
-        if level > self.level() {
-            return;
-        }
         // Takes the buffer out of its cell, because formatting a value may log another line.
         let mut line = LINE.take();
         line.clear();

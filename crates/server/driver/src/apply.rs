@@ -260,14 +260,18 @@ impl Applier {
         }
         if effects.membership_changed {
             let before = shared.membership.swap(Arc::clone(self.machine.membership()));
-            changes::log_version(before.version(), self.machine.membership().version());
+            changes::log_version(
+                &shared.options.events,
+                before.version(),
+                self.machine.membership().version(),
+            );
         }
         if let Some(change) = effects.conf_change {
             self.membership_changed(*change);
         }
         if effects.alarms_changed {
             let before = shared.alarms.swap(Arc::clone(self.machine.alarms()));
-            changes::log_alarms(&before, self.machine.alarms());
+            changes::log_alarms(&shared.options.events, &before, self.machine.alarms());
             // An alarm is a risk beside some versions of etcd.
             shared.update_transport();
         }
@@ -293,21 +297,42 @@ impl Applier {
         shared.report_event(MemberEvent::ConfChanged(self.applied.0, change.raft));
         match change.outcome {
             Ok(MemberChange::Removed(id)) => {
-                tracing::info!("removed-remote-peer-id" = %id, "removed member");
+                mainstay_events::emit!(
+                    shared.options.events,
+                    Membership(id),
+                    info,
+                    "removed-remote-peer-id" = %id,
+                    "removed member"
+                );
                 if id == shared.identity.member {
                     shared.stop.fail_removed();
                 }
             }
-            Ok(MemberChange::Added(member)) => tracing::info!(
+            Ok(MemberChange::Added(member)) => mainstay_events::emit!(
+                shared.options.events,
+                Membership(member.id),
+                info,
                 "added-peer-id" = %member.id,
                 "added-peer-is-learner" = member.is_learner,
                 "added member"
             ),
             Ok(MemberChange::Promoted(id)) => {
-                tracing::info!("promoted-member-id" = %id, "promote member");
+                mainstay_events::emit!(
+                    shared.options.events,
+                    Membership(id),
+                    info,
+                    "promoted-member-id" = %id,
+                    "promote member"
+                );
             }
             Ok(MemberChange::PeerUrls(id, _)) => {
-                tracing::info!("updated-remote-peer-id" = %id, "updated member");
+                mainstay_events::emit!(
+                    shared.options.events,
+                    Membership(id),
+                    info,
+                    "updated-remote-peer-id" = %id,
+                    "updated member"
+                );
             }
             Err(error) => {
                 tracing::warn!(%error, "rejected a configuration change");
@@ -406,7 +431,10 @@ impl Applier {
         }
         self.publish_installed();
         self.report_corrected_rows();
-        tracing::info!(
+        mainstay_events::emit!(
+            self.shared.options.events,
+            Snapshot,
+            info,
             "current-applied-index" = self.applied.0.0,
             "incoming-leader-snapshot-index" = snapshot.index.0,
             "applied snapshot"

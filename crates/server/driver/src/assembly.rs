@@ -116,7 +116,7 @@ impl Assembly {
     ) -> Assembly {
         let Environment { disk, clock, transport, hooks, seed } = env;
         let Booted { identity, wal, backend, machine, member, applied, is_new } = booted;
-        let stats = Arc::new(Stats { archive: options.archive.clone(), ..Stats::default() });
+        let stats = Arc::new(new_stats(&options));
         let (stop, space) = (StopSignal::default(), new_space_monitor(&options, &disk));
         let (combiner, commands) = new_combiner();
         let (apply, apply_queue) = ApplyHandle::new();
@@ -225,13 +225,24 @@ fn new_combiner() -> (Arc<Combiner>, Receiver<Command>) {
     (Arc::new(Combiner::new(sender)), commands)
 }
 
+fn new_stats(options: &Options) -> Stats {
+    Stats {
+        archive: options.archive.clone(),
+        cluster_events: options.events.clone(),
+        ..Stats::default()
+    }
+}
+
 /// Creates the monitor of free disk space, with the reserve file.
 fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>) -> SpaceMonitor {
     let bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
     let reserve = reserve::Reserve::open(disk, &options.member_dir(), bytes);
     let directory = options.snap_path();
     let log_directory = options.wal_dir.is_some().then(|| options.wal_path());
-    SpaceMonitor::new(MemberDirs { disk: Arc::clone(disk), reserve, directory, log_directory })
+    SpaceMonitor::new(
+        MemberDirs { disk: Arc::clone(disk), reserve, directory, log_directory },
+        options.events.clone(),
+    )
 }
 
 fn watch_deps(

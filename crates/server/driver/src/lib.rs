@@ -206,8 +206,9 @@ fn start_watchdog(
 ) -> std::io::Result<JoinHandle<()>> {
     let (shared, running, ready) = (Arc::clone(shared), running.clone(), ready.clone());
     let (reports, to_log) = std::sync::mpsc::sync_channel::<Report>(REPORTS_WAITING_MAX);
+    let events = shared.options.events.clone();
     // Not joined at the end: the logger may hang.
-    drop(spawn("watchdog-log", move || to_log.iter().for_each(|report| report.log()))?);
+    drop(spawn("watchdog-log", move || to_log.iter().for_each(|report| report.log(&events)))?);
     spawn("watchdog", move || {
         let mut watchdog = Watchdog::default();
         while running.recv_timeout(SAMPLE_INTERVAL) == Err(RecvError::Timeout) {

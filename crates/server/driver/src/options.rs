@@ -105,6 +105,8 @@ pub struct Options {
     /// `--repair-from-peers`: a start that finds its db damaged, missing or behind its log fetches
     /// that of another member. A running member gives its own db to others.
     pub repair_from_peers: bool,
+    /// Receives the member's events.
+    pub events: mainstay_events::Events,
     /// Set with `--archive-url`.
     pub archive: Option<std::sync::Arc<crate::archive::ArchiveLink>>,
     /// `--scrub-period`: how often every page of the db is checked; zero is never.
@@ -322,6 +324,7 @@ impl Default for Options {
             watch_progress_interval: Duration::from_secs(600),
             warning_apply: Duration::from_millis(100),
             repair_from_peers: true,
+            events: mainstay_events::Events::default(),
             archive: None,
             repair_timeout: Duration::from_secs(60),
             scrub_period: Duration::from_secs(24 * 3600),

@@ -175,6 +175,8 @@ mainstay_metrics::declare! {
         pub log_delays: crate::delays::Delays,
         /// Slow entries.
         pub apply_delays: crate::delays::Delays,
+        /// Receives the member's events.
+        pub cluster_events: mainstay_events::Events,
         /// `mainstay_archive_*`, if the member has an archive.
         pub archive: Option<std::sync::Arc<crate::archive::ArchiveLink>>,
     }

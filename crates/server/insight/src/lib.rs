@@ -4,7 +4,6 @@
 //! counts into the past once per second. Nothing here is replicated, and no decision of raft or
 //! apply reads it.
 
-mod events;
 mod keys;
 mod leases;
 mod past;
@@ -15,10 +14,11 @@ mod trace;
 mod traffic;
 
 use std::collections::BTreeSet;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mainstay_events::{ClusterEvent, Events};
 use mainstay_proto::mainstaypb as pb;
 use mainstay_types::limits::{
     INSIGHT_CLIENTS_MAX, INSIGHT_EVENTS_WAITING_MAX, INSIGHT_NAME_BYTES_MAX, INSIGHT_STRIPES,
@@ -47,11 +47,12 @@ pub struct Insight {
     pub settings: Settings,
     /// Takes the traces of sampled calls. The function must not block.
     pub tracer: OnceLock<Box<dyn Fn(Trace) + Send + Sync>>,
+    /// Records the member's events.
+    pub events: Events,
     counts_requests: bool,
     stripes: [Mutex<Stripe>; INSIGHT_STRIPES],
     clients: Mutex<BTreeSet<Arc<str>>>,
     other_clients: Arc<str>,
-    events: SyncSender<pb::Event>,
     past: Mutex<Past>,
 }
 
@@ -69,8 +70,12 @@ impl std::fmt::Debug for Insight {
 
 impl Insight {
     /// `counts_requests` is `--insight`.
-    pub fn new(settings: Settings, counts_requests: bool) -> Insight {
-        let (events, waiting) = sync_channel(INSIGHT_EVENTS_WAITING_MAX);
+    pub fn new(mut settings: Settings, counts_requests: bool) -> Insight {
+        let (sender, waiting) = sync_channel(INSIGHT_EVENTS_WAITING_MAX);
+        // If the queue is full, the event is only in the log.
+        let events = Events::new(move |event| drop(sender.try_send(event_to_proto(event))));
+        settings.events = events.clone();
+
         Insight {
             settings,
             tracer: OnceLock::new(),
@@ -122,21 +127,6 @@ impl Insight {
         (0..INSIGHT_STRIPES).find_map(|n| self.stripes[(shard + n) % INSIGHT_STRIPES].try_lock())
     }
 
-    /// Records a line of the log as an event, if it is one. `fields` is JSON without braces.
-    pub fn add_log_line(&self, message: &str, fields: &str) {
-        if let Some(kind) = events::kind_of(message) {
-            self.add_event(kind, message, &events::detail(fields));
-        }
-    }
-
-    /// Records an event.
-    pub fn add_event(&self, kind: &str, text: &str, detail: &str) {
-        let [kind, text, detail] = [kind, text, detail]
-            .map(|it| it[..it.floor_char_boundary(INSIGHT_NAME_BYTES_MAX)].to_owned());
-        // The log has the line anyway.
-        let _ = self.events.try_send(pb::Event { time: now(), kind, text, detail, repeats: 0 });
-    }
-
     /// Returns the past with everything counted so far, or `None` if another thread keeps it.
     pub fn past(&self) -> Option<MutexGuard<'_, Past>> {
         let mut past = self.past.try_lock_for(PAST_TIMEOUT)?;
@@ -151,6 +141,18 @@ impl Insight {
             clients.retain(|name| Arc::strong_count(name) > 1);
         }
         Some(past)
+    }
+}
+
+fn event_to_proto(event: ClusterEvent) -> pb::Event {
+    let truncate = |text: &str| text[..text.floor_char_boundary(INSIGHT_NAME_BYTES_MAX)].to_owned();
+    pb::Event {
+        time: now(),
+        kind: event.kind.name().to_owned(),
+        subject: event.subject.map_or(0, |member| member.0),
+        text: truncate(&event.text),
+        detail: truncate(&event.detail),
+        repeats: 0,
     }
 }
 

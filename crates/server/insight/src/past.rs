@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
 
+use mainstay_events::EventKind;
 use mainstay_proto::Message as _;
 use mainstay_proto::mainstaypb as pb;
 use mainstay_types::limits::{
@@ -122,15 +123,15 @@ impl Past {
     }
 
     fn add_event(&mut self, event: pb::Event) {
-        self.has_incident |= crate::events::is_incident(&event.kind);
+        let kind = EventKind::from_name(&event.kind);
+        self.has_incident |= kind.is_incident();
         let mut recent =
             self.events.iter_mut().rev().take_while(|it| event.time - it.time < REPEAT_MILLIS);
         // Which peer is lost matters, and the duration of a sync does not.
-        let peer = |event: &pb::Event| {
-            event.detail.split(' ').find(|it| it.contains("-id=")).map(str::to_owned)
+        let is_repeat = |first: &&mut pb::Event| {
+            kind != EventKind::Setting && first.text == event.text && first.subject == event.subject
         };
-        let folds = event.kind != "setting";
-        match recent.find(|it| folds && it.text == event.text && peer(it) == peer(&event)) {
+        match recent.find(is_repeat) {
             Some(first) => first.repeats += 1,
             None => push_bounded(&mut self.events, event, INSIGHT_EVENTS_MAX),
         }

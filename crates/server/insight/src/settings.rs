@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use mainstay_config::{Config, PrefixQuota, number};
+use mainstay_events::Events;
 use mainstay_proto::mainstaypb as pb;
 use parking_lot::Mutex;
 use tracing::level_filters::LevelFilter;
@@ -72,6 +73,7 @@ pub struct Settings {
     texts: ArcSwap<Vec<pb::Setting>>,
     /// Keeps values and texts alike while two threads change them.
     changing: Mutex<()>,
+    pub(crate) events: Events,
 }
 
 impl Default for Settings {
@@ -95,6 +97,7 @@ impl Settings {
             prefix_quotas: ArcSwap::default(),
             texts: ArcSwap::default(),
             changing: Mutex::default(),
+            events: Events::default(),
         };
         let mut texts = Vec::new();
         for (name, value) in
@@ -181,7 +184,14 @@ impl Settings {
             setting.clone_from(&new);
             self.texts.store(Arc::new(texts));
         }
-        tracing::warn!(name = new.name, value = new.value, "changed a setting");
+        mainstay_events::emit!(
+            self.events,
+            Setting,
+            warn,
+            name = new.name,
+            value = new.value,
+            "changed a setting"
+        );
     }
 
     fn apply(&self, value: Value) {

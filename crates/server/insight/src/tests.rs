@@ -86,7 +86,9 @@ fn a_thread_that_holds_the_tables_delays_no_request() {
     let _held =
         (insight.stripes.each_ref().map(Mutex::lock), insight.clients.lock(), insight.past.lock());
     insight.count(0, &put(&client, b"key", 1));
-    (0..10_000).for_each(|_| insight.add_log_line("slow fdatasync", ""));
+    for _ in 0..10_000 {
+        mainstay_events::emit!(insight.events, Stall, warn, "slow fdatasync");
+    }
     assert_eq!(insight.client("", "b:1"), None);
 }
 
@@ -103,7 +105,9 @@ fn every_span_has_each_request_once_and_a_restart_keeps_the_end() {
         |insight, seconds| merge(last(insight, seconds, end).periods).writes.unwrap().requests;
     assert_eq!([60, 1800, 86_400].map(|seconds| writes(&insight, seconds)), [60, 1800, 5000]);
     assert_eq!(insight.past().unwrap().writers(&[9995])[0].time, end - 1000);
-    (0..3).for_each(|_| insight.add_log_line("slow fdatasync", ",\"took\":\"2s\""));
+    for _ in 0..3 {
+        mainstay_events::emit!(insight.events, Stall, warn, took = "2s", "slow fdatasync");
+    }
     let next = Insight::default();
     let saved = insight.past().unwrap().save(end);
     next.past().unwrap().load(&saved);
@@ -173,4 +177,19 @@ fn a_change_of_settings_is_whole_and_ends_in_time() {
     assert_eq!(settings.prefix_quotas()[0].bytes, 1024);
     settings.expire(110);
     assert!(settings.prefix_quotas().is_empty());
+}
+
+#[test]
+fn events_are_kept_per_member_and_folded_per_subject() {
+    let insight = Insight::default();
+    let other = Insight::default();
+
+    for peer in [1, 2, 1].map(mainstay_types::MemberId) {
+        mainstay_events::emit!(insight.events, Peer(peer), warn, "lost a peer");
+    }
+
+    let events = last(&insight, 3600, now()).events;
+    let repeats: Vec<_> = events.iter().map(|event| (event.subject, event.repeats)).collect();
+    assert_eq!(repeats, [(1, 1), (2, 0)]);
+    assert_eq!(last(&other, 3600, now()).events, []);
 }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_events::Events;
 use mainstay_protection::memory::Budget;
 
 /// Options of the transport.
@@ -24,6 +25,8 @@ pub struct Options {
     pub query_connections: usize,
     /// The memory for incomplete messages.
     pub budget: Arc<Budget>,
+    /// Receives the member's events.
+    pub events: Events,
 }
 
 impl Options {
@@ -39,6 +42,7 @@ impl Options {
             local_addr: None,
             query_connections: 8,
             budget: Arc::default(),
+            events: Events::default(),
         }
     }
 }

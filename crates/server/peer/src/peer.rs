@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use http::Request;
 use mainstay_driver::peer_stats::PeerStats;
+use mainstay_events::Events;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::limits::PEER_PIPELINE_POSTS;
 use mainstay_types::url::Origin;
@@ -61,11 +62,12 @@ impl Peer {
         stats: Arc<PeerStats>,
         posts: PostQueue,
         query_connections: usize,
+        events: Events,
     ) -> Peer {
         Peer {
             id,
             picker: Picker::new(urls),
-            status: ConnectionStatus::new(id, Arc::clone(&stats)),
+            status: ConnectionStatus::new(id, Arc::clone(&stats), events),
             stats,
             // One more for the prober.
             pool: ConnectionPool::new(PEER_PIPELINE_POSTS + 1),

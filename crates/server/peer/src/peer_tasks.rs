@@ -107,7 +107,14 @@ fn start(shared: &Arc<Shared>, id: MemberId, urls: &[String]) -> Arc<Peer> {
 pub(crate) fn start_pipeline(shared: &Arc<Shared>, id: MemberId, urls: &[String]) -> Arc<Peer> {
     let stats = shared.stats.of(id);
     let (posts, waiting) = PostQueue::new();
-    let peer = Arc::new(Peer::new(id, urls, stats, posts, shared.options.query_connections));
+    let peer = Arc::new(Peer::new(
+        id,
+        urls,
+        stats,
+        posts,
+        shared.options.query_connections,
+        shared.options.events.clone(),
+    ));
     let waiting = Arc::new(tokio::sync::Mutex::new(waiting));
     for _ in 0..PEER_PIPELINE_POSTS {
         let post = pipeline::run(Arc::clone(shared), Arc::clone(&peer), Arc::clone(&waiting));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mainstay_driver::peer_stats::PeerStats;
+use mainstay_events::Events;
 use mainstay_types::MemberId;
 use parking_lot::Mutex;
 
@@ -14,6 +15,7 @@ use crate::streams::REDIAL;
 pub(crate) struct ConnectionStatus {
     peer: MemberId,
     stats: Arc<PeerStats>,
+    events: Events,
     links: Mutex<Links>,
 }
 
@@ -39,8 +41,8 @@ pub(crate) enum Direction {
 }
 
 impl ConnectionStatus {
-    pub(crate) fn new(peer: MemberId, stats: Arc<PeerStats>) -> ConnectionStatus {
-        ConnectionStatus { peer, stats, links: Mutex::default() }
+    pub(crate) fn new(peer: MemberId, stats: Arc<PeerStats>, events: Events) -> ConnectionStatus {
+        ConnectionStatus { peer, stats, events, links: Mutex::default() }
     }
 
     /// Records that a request or a stream worked.
@@ -62,9 +64,12 @@ impl ConnectionStatus {
             links.active = false;
             self.stats.active.set(0);
             self.stats.disconnected.inc();
-            tracing::warn!(
+            mainstay_events::emit!(
+                self.events,
+                Peer(peer),
+                warn,
                 "peer-id" = %peer,
-                error,
+                error = error,
                 "peer became inactive (message send to peer failed)"
             );
         } else {
@@ -165,7 +170,7 @@ mod tests {
     #[test]
     fn connected_means_both_ways() {
         let stats = Arc::new(PeerStats::default());
-        let status = ConnectionStatus::new(MemberId(2), Arc::clone(&stats));
+        let status = ConnectionStatus::new(MemberId(2), Arc::clone(&stats), Events::default());
         status.stream_opened(Direction::In);
         status.stream_opened(Direction::In);
         assert_eq!(status.connected_for(), None);

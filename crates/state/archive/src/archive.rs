@@ -4,6 +4,7 @@ use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use mainstay_events::Events;
 use mainstay_types::limits::{
     ARCHIVE_MEMBER_BYTES_MAX, ARCHIVE_NAMES_MAX, ARCHIVE_OBJECT_BYTES_MAX,
 };
@@ -30,6 +31,7 @@ pub const PROBE: &str = "probe";
 pub struct Archive {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) cipher: Arc<dyn Cipher>,
+    pub(crate) events: Events,
     /// Size of the largest log object that is read, with or without compression.
     bytes_max: u64,
 }
@@ -37,13 +39,19 @@ pub struct Archive {
 impl Archive {
     /// Makes no request.
     pub fn new(store: Arc<dyn Store>, cipher: Arc<dyn Cipher>) -> Archive {
-        Archive { store, cipher, bytes_max: ARCHIVE_OBJECT_BYTES_MAX }
+        Archive { store, cipher, events: Events::default(), bytes_max: ARCHIVE_OBJECT_BYTES_MAX }
     }
 
     /// Returns the archive for a member, whose memory a hostile object must not fill.
     #[must_use]
     pub fn for_requests_up_to(self, bytes: u64) -> Archive {
         Archive { bytes_max: ARCHIVE_MEMBER_BYTES_MAX.saturating_add(bytes), ..self }
+    }
+
+    /// Returns the archive for a member that records its events in `events`.
+    #[must_use]
+    pub fn with_events(self, events: Events) -> Archive {
+        Archive { events, ..self }
     }
 
     pub(crate) fn upload(&self, name: &str, from: &mut dyn Read) -> Result<(), ArchiveError> {

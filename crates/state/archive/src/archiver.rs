@@ -338,7 +338,13 @@ impl Archiver {
         let end = match end {
             Err(ArchiveError::Locked { .. }) => return Ok(History::Locked),
             Err(error) if error.is_lasting() => {
-                tracing::warn!(%error, "this member cannot continue a timeline of the archive");
+                mainstay_events::emit!(
+                    self.archive.events,
+                    Archive,
+                    warn,
+                    error = %error,
+                    "this member cannot continue a timeline of the archive"
+                );
                 return Ok(History::Other);
             }
             end => end?,
@@ -410,10 +416,13 @@ impl Archiver {
             Err(error) if error.is_taken() => return Ok(()),
             created => created?,
         }
-        tracing::info!(
-            timeline,
+        mainstay_events::emit!(
+            self.archive.events,
+            Archive,
+            info,
+            timeline = timeline,
             index = applied.index,
-            ?cause,
+            cause = ?cause,
             "started a new timeline in the archive"
         );
         self.move_to(self.position_behind(&object, timeline, 0));
@@ -560,7 +569,10 @@ impl Archiver {
             let entries = match self.member.entries(from, to, ARCHIVE_OBJECT_BYTES) {
                 Ok(entries) if entries.is_empty() => return Ok(None),
                 Err(error) if is_gone(&error) => {
-                    tracing::warn!(
+                    mainstay_events::emit!(
+                        self.archive.events,
+                        Archive,
+                        warn,
                         index = from.0,
                         "the log no longer has the next entry for the archive"
                     );

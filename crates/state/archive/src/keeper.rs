@@ -306,7 +306,13 @@ impl Keeper {
         });
         // Objects with a retired key are merged unread.
         if let Some(error) = checked.err().filter(ArchiveError::is_damage) {
-            tracing::warn!(%error, "the archive has a damaged object; a new base will be uploaded");
+            mainstay_events::emit!(
+                self.archive.events,
+                Archive,
+                warn,
+                error = %error,
+                "the archive has a damaged object; a new base will be uploaded"
+            );
             let failure = Failure { time: self.clock.wall().as_millis() as u64, trusted: None };
             match self.archive.create(&failure.in_timeline(timeline), Bytes::new()) {
                 Err(error) if !error.is_taken() => return Err(error),
@@ -382,7 +388,13 @@ impl Keeper {
             // A result of a verification says nothing about the age of the data.
             let mut data = objects.iter().filter(|it| !it.name.contains(names::VERIFIED));
             if !objects.is_empty() && data.all(|object| object.created <= oldest_wanted) {
-                tracing::info!(timeline = number, "deleting an expired timeline of the archive");
+                mainstay_events::emit!(
+                    self.archive.events,
+                    Archive,
+                    info,
+                    timeline = number,
+                    "deleting an expired timeline of the archive"
+                );
                 let mut due = objects.iter().take(DELETIONS_PER_ROUND);
                 due.try_for_each(|object| self.archive.delete(&object.name))?;
             }

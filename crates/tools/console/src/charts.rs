@@ -3,6 +3,7 @@
 
 use std::fmt::Write as _;
 
+use mainstay_events::EventKind;
 use mainstay_inspect::events::Entry;
 use mainstay_inspect::{Cell, State, one_line, slow, time, traffic};
 use mainstay_proto::mainstaypb as pb;
@@ -141,7 +142,7 @@ impl Axis {
 
     /// Returns a row for each member, with its time as the leader and its events.
     pub(crate) fn lanes(&self, state: &State, events: &[Entry]) -> Markup {
-        let elections: Vec<_> = events.iter().filter(|it| it.kind == "election").collect();
+        let elections: Vec<_> = events.iter().filter(|it| it.kind == EventKind::Election).collect();
         html! {
             div.lanes {
                 @for member in &state.members {
@@ -154,7 +155,7 @@ impl Axis {
                             rect.s0.leader x=(percent(self.part(start))) y="25%" width=(percent(self.part(end) - self.part(start))) height="50%" { title { "leader" } }
                         }
                         @for event in events.iter().filter(|it| it.member == member.name) {
-                            circle class=(event_color(&event.kind)) cx=(percent(self.part(event.time))) cy="50%" r="5" { title { (time(event.time)) " " (one_line(&event.text)) } }
+                            circle class=(event_color(event.kind)) cx=(percent(self.part(event.time))) cy="50%" r="5" { title { (time(event.time)) " " (one_line(&event.text)) } }
                         }
                     }
                     span.faint { (member.role()) }
@@ -166,10 +167,10 @@ impl Axis {
     }
 }
 
-fn event_color(kind: &str) -> &'static str {
+fn event_color(kind: EventKind) -> &'static str {
     match kind {
-        "election" => "s0",
-        "delay" | "stall" | "peer" => "s3",
+        EventKind::Election => "s0",
+        EventKind::Delay | EventKind::Stall | EventKind::Peer => "s3",
         _ => "s1",
     }
 }

@@ -1,5 +1,6 @@
 //! The pages about what the members do.
 
+use mainstay_events::EventKind::{Alarm, Compaction, Defragmentation, Election};
 use mainstay_insight::percentile;
 use mainstay_inspect::doctor::{self, Diagnosis, Finding};
 use mainstay_inspect::{Cell, Error, Report, Source, State, View, all_requests, events, one_line};
@@ -58,7 +59,7 @@ const WATCHERS: Measure = Measure {
 fn charts(state: &State, measures: &[Measure]) -> Markup {
     let (axis, mut events) = (Axis::of(state), events::entries(state));
     events.retain(|it| {
-        ["election", "compaction", "defragmentation", "alarm"].contains(&it.kind.as_str())
+        matches!(it.kind, Election | Compaction | Defragmentation | Alarm)
     });
     html! { @if state.snapshot.is_none() { div.charts { @for measure in measures { (axis.chart(state, measure, &events)) } } } }
 }

@@ -50,7 +50,9 @@ impl Archiving {
         let keys = Arc::new(Keys::new(config.keys.as_deref()));
         let archive = mainstay_store::open(&config.url, config.config.as_deref(), keys, files);
         let archive = archive.map_err(|error| anyhow::anyhow!("--archive-url: {error}"))?;
-        let archive = archive.for_requests_up_to(options.max_request_bytes);
+        let archive = archive
+            .for_requests_up_to(options.max_request_bytes)
+            .with_events(options.events.clone());
         if config.keys.is_none() && !config.url.starts_with("file:") {
             tracing::warn!(url = %config.url, "the archive is not encrypted: set --archive-keys");
         }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use mainstay_config::Config;
 use mainstay_driver::{DiskState, Handle};
 use mainstay_env_os::{ProcessTimes, RunQueueWaits};
+use mainstay_events::{ClusterEvent, EventKind};
 use mainstay_insight::{Insight, Settings, bucket_of, contained, now};
 use mainstay_proto::mainstaypb::{self as pb, delay::Kind};
 use mainstay_types::{MemberId, Term};
@@ -23,15 +24,9 @@ const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 /// The file is written only on a disk with this many free bytes, and read only up to this size.
 const FILE_ROOM_BYTES: u64 = 32 << 20;
 
-/// Returns the member's counts, whose events follow the log from now on.
+/// Returns the member's counts, events and runtime settings.
 pub(crate) fn new(config: &Config) -> Arc<Insight> {
-    let insight = Arc::new(Insight::new(Settings::new(config), config.insight));
-    let observer = Arc::clone(&insight);
-    mainstay_log::observe(Box::new(move |message, fields| {
-        // A log line about the panic would come here again. The metric counts it.
-        let _ = mainstay_env_os::contain("insight", || observer.add_log_line(message, fields));
-    }));
-    insight
+    Arc::new(Insight::new(Settings::new(config), config.insight))
 }
 
 /// The running thread.
@@ -138,7 +133,12 @@ impl Thread {
         if status.leader != MemberId::NONE && (status.leader, status.term) != self.leader {
             self.leader = (status.leader, status.term);
             let text = format!("{} leads in term {}", status.leader, status.term);
-            self.insight.add_event("election", &text, "");
+            self.insight.events.record(ClusterEvent {
+                kind: EventKind::Election,
+                subject: Some(status.leader),
+                text,
+                detail: String::new(),
+            });
         }
     }
 

@@ -10,6 +10,7 @@ use mainstay_config::{AutoCompaction, Config, Gate, Url};
 use mainstay_connections::Keepalive;
 use mainstay_driver::{Bootstrap, Options};
 use mainstay_etcd::tls;
+use mainstay_events::Events;
 use mainstay_log::json_strings;
 use mainstay_membership::Member;
 use mainstay_tls::Expiry;
@@ -37,9 +38,10 @@ fn count(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-pub(crate) fn options(config: &Config) -> Options {
+pub(crate) fn options(config: &Config, events: Events) -> Options {
     let peer_urls = texts(&config.initial_advertise_peer_urls);
     Options {
+        events,
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
         wal_dir: config.wal_dir.clone(),
@@ -152,9 +154,10 @@ pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> Serve
     }
 }
 
-pub(crate) fn peer_options(config: &Config) -> mainstay_peer::Options {
+pub(crate) fn peer_options(config: &Config, events: Events) -> mainstay_peer::Options {
     let queries = mainstay_types::limits::query_connections(mainstay_env_os::descriptor_limit());
     mainstay_peer::Options {
+        events,
         query_connections: queries as usize,
         budget: Arc::clone(&BUDGET),
         peer_urls: texts(&config.initial_advertise_peer_urls),

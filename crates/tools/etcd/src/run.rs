@@ -46,7 +46,8 @@ enum StopCause {
 ///
 /// The member cannot boot, a listener cannot be opened, or the member stopped by itself.
 pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow::Result<()> {
-    let (mut options, insight) = (options(config), insight::new(config));
+    let insight = insight::new(config);
+    let mut options = options(config, insight.events.clone());
     preflight::machine(config)?;
     preflight::data_dir(&config.data_dir)?;
     preflight::check_permissions(&options);
@@ -60,7 +61,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let clock = Arc::new(OsClock::new());
     let mut archive = open_archive(config, &options, clock.clone(), &runtime)?;
     // Bind first: a start that fails because an address is in use must not create a member.
-    let expiry = Arc::<Expiry>::default();
+    let expiry = Arc::new(Expiry::new(insight.events.clone()));
     let sockets = BoundListeners::bind(ServerConfig {
         insight: insight.clone(),
         ..server_config(config, &expiry)
@@ -71,7 +72,8 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
         options.bootstrap = bootstrap;
     }
     let mut data_dir_lock = preflight::DataDirLock::acquire(&options)?;
-    let transport = PeerTransport::start(peer_options(config), dialing_tls(config, &expiry)?)?;
+    let peer_options = peer_options(config, insight.events.clone());
+    let transport = PeerTransport::start(peer_options, dialing_tls(config, &expiry)?)?;
     let mut driver =
         Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), transport.clone())?;
     data_dir_lock.lock_new_directory();
@@ -250,7 +252,13 @@ fn end_process(config: &Config, end: StopCause) -> anyhow::Result<()> {
 async fn prepare_shutdown(config: &Config, end: &StopCause, handle: &Handle) {
     match end {
         StopCause::Signal(number) => {
-            tracing::info!(signal = signal_name(*number), "received signal; shutting down");
+            mainstay_events::emit!(
+                handle.options().events,
+                Stop,
+                info,
+                signal = signal_name(*number),
+                "received signal; shutting down"
+            );
             tracing::info!(
                 name = %config.name,
                 "data-dir" = %config.data_dir.display(),
@@ -329,7 +337,12 @@ fn announce_ready(driver: &Driver, bound: &BoundUrls) {
         "new-member" = driver.is_new(),
         "published local member to cluster through raft"
     );
-    tracing::info!("ready to serve client requests");
+    mainstay_events::emit!(
+        driver.handle().options().events,
+        Start,
+        info,
+        "ready to serve client requests"
+    );
     for url in &bound.clients {
         // Tools search for the part that etcd's two messages share.
         let (scheme, address) = url.split_once("://").unwrap_or(("http", url));

@@ -1,5 +1,6 @@
 //! The events of all members in one list, and the cause of each election.
 
+use mainstay_events::EventKind;
 use mainstay_proto::mainstaypb::{self as pb, delay::Kind as Delay};
 
 use crate::report::{Cell, Report, duration, plural};
@@ -18,8 +19,14 @@ pub struct Entry {
     pub time: i64,
     /// The name of the member that tells it, or of the new leader.
     pub member: String,
-    /// Such as `election`.
-    pub kind: String,
+    /// The ID of that member.
+    member_id: u64,
+    /// The ID of the member that the event is about, or 0.
+    subject: u64,
+    /// Whether this is an election caused by a startup, a shutdown or a leadership transfer.
+    pub is_planned: bool,
+    /// The kind of the event.
+    pub kind: EventKind,
     /// What has happened.
     pub text: String,
     /// The fields of the log line, or the cause of an election.
@@ -42,7 +49,10 @@ pub fn entries(state: &State) -> Vec<Entry> {
             Entry {
                 time: it.time,
                 member: member.name.clone(),
-                kind: it.kind.clone(),
+                member_id: member.id,
+                subject: it.subject,
+                is_planned: false,
+                kind: EventKind::from_name(&it.kind),
                 text: named(&it.text) + &again,
                 detail: named(&it.detail),
             }
@@ -53,16 +63,30 @@ pub fn entries(state: &State) -> Vec<Entry> {
     // Every member tells of an election, and of a change of members.
     let mut told = std::collections::BTreeSet::new();
     all.retain(|it| {
-        !["election", "membership"].contains(&it.kind.as_str())
+        !matches!(it.kind, EventKind::Election | EventKind::Membership)
             || told.insert((it.text.clone(), it.detail.clone()))
     });
     for at in 0..all.len() {
-        if all[at].kind == "election" {
-            all[at].detail = election_cause(&all, at);
-            all[at].member = all[at].text.split(" leads in").next().unwrap_or_default().to_owned();
+        if all[at].kind == EventKind::Election {
+            let cause = election_cause(&all, at);
+            let election = &mut all[at];
+            election.is_planned = matches!(cause, Cause::Planned(_));
+            let (Cause::Planned(text) | Cause::Unplanned(text)) = cause;
+            election.detail = text;
+            election.member_id = election.subject;
+            election.member = leader_name(state, election.subject);
         }
     }
     all
+}
+
+fn leader_name(state: &State, id: u64) -> String {
+    match state.members.iter().find(|member| member.id == id) {
+        Some(member) => member.name.clone(),
+        // The events of release 0.1.0 have no subject.
+        None if id == 0 => "a member".to_owned(),
+        None => format!("{id:x}"),
+    }
 }
 
 /// Joins the delays of a member that follow each other.
@@ -79,7 +103,10 @@ fn stalls(member: &Member) -> Vec<Entry> {
         Entry {
             time: run[0].start,
             member: member.name.clone(),
-            kind: "delay".to_owned(),
+            member_id: member.id,
+            subject: 0,
+            is_planned: false,
+            kind: EventKind::Delay,
             text,
             detail: String::new(),
         }
@@ -90,50 +117,56 @@ fn stalls(member: &Member) -> Vec<Entry> {
         .collect()
 }
 
-fn election_cause(all: &[Entry], at: usize) -> String {
-    let previous = all[..at].iter().rfind(|it| it.kind == "election");
-    let from = (all[at].time - CAUSE_MILLIS).max(previous.map_or(0, |it| it.time - 1000));
-    // A member learns of a lost peer, or of its own pause, a moment after the others have voted.
-    let near = || all.iter().filter(|it| (from..all[at].time + 2000).contains(&it.time));
-    let of_leader = |it: &&Entry| previous.is_none_or(|previous| previous.member == it.member);
-    let names_leader = |it: &&Entry| {
-        previous.is_none_or(|previous| {
-            it.detail.contains(&previous.member) || previous.member == it.member
-        })
-    };
-    let find = |kind: &'static str| near().filter(move |it| it.kind == kind);
-    let found = find("delay").find(of_leader).map(|it| format!("after {}", it.text));
-    let found = found.or_else(|| {
-        find("stop").find(of_leader).map(|it| format!("{PLANNED} {} was stopped", it.member))
-    });
-    let found = found.or_else(|| {
-        find("stall")
-            .chain(find("disk"))
-            .find(of_leader)
-            .map(|it| format!("after \"{}\" on {}", it.text, it.member))
-    });
-    let found = found.or_else(|| {
-        find("handover").next().map(|it| format!("{PLANNED} {} handed over", it.member))
-    });
-    let start = || find("start").next().map(|it| format!("{PLANNED} {} started", it.member));
-    let found = found.or_else(|| start().filter(|_| previous.is_none()));
-    let lost = |it: &Entry| match previous.filter(|previous| previous.member != it.member) {
-        Some(previous) => format!("after {} lost its connection to {}", it.member, previous.member),
-        None => format!("after {} lost a peer", it.member),
-    };
-    found
-        .or_else(|| find("peer").find(names_leader).map(lost))
-        .or_else(start)
-        .unwrap_or_else(|| "for a reason that no member recorded".to_owned())
+/// The cause of an election, with its description.
+enum Cause {
+    Planned(String),
+    Unplanned(String),
 }
 
-/// The first word of the cause of an election that somebody has wanted.
-pub(crate) const PLANNED: &str = "when";
+fn election_cause(all: &[Entry], at: usize) -> Cause {
+    let previous = all[..at].iter().rfind(|entry| entry.kind == EventKind::Election);
+    let from = (all[at].time - CAUSE_MILLIS).max(previous.map_or(0, |entry| entry.time - 1000));
+    // A member learns of a lost peer, or of its own pause, a moment after the others have voted.
+    let window = &(from..all[at].time + 2000);
+    let nearby =
+        |kind| all.iter().filter(move |entry| entry.kind == kind && window.contains(&entry.time));
+    let old_leader = previous.filter(|election| election.member_id != 0);
+    let may_have_led = |id| old_leader.is_none_or(|leader| leader.member_id == id);
+    let on_leader = |kind| nearby(kind).find(|entry| may_have_led(entry.member_id));
+
+    if let Some(delay) = on_leader(EventKind::Delay) {
+        return Cause::Unplanned(format!("after {}", delay.text));
+    }
+    if let Some(stop) = on_leader(EventKind::Stop) {
+        return Cause::Planned(format!("when {} was stopped", stop.member));
+    }
+    if let Some(fault) = on_leader(EventKind::Stall).or_else(|| on_leader(EventKind::Disk)) {
+        return Cause::Unplanned(format!("after \"{}\" on {}", fault.text, fault.member));
+    }
+    if let Some(handover) = nearby(EventKind::Handover).next() {
+        return Cause::Planned(format!("when {} handed over", handover.member));
+    }
+
+    let loss = nearby(EventKind::Peer)
+        .find(|entry| may_have_led(entry.subject) || may_have_led(entry.member_id));
+    if let Some(start) = nearby(EventKind::Start).next()
+        && (previous.is_none() || loss.is_none())
+    {
+        return Cause::Planned(format!("when {} started", start.member));
+    }
+    Cause::Unplanned(match (loss, old_leader) {
+        (Some(loss), Some(leader)) if loss.subject == leader.member_id => {
+            format!("after {} lost its connection to {}", loss.member, leader.member)
+        }
+        (Some(loss), _) => format!("after {} lost a peer", loss.member),
+        (None, _) => "for a reason that no member recorded".to_owned(),
+    })
+}
 
 /// Lists the events, the newest first.
 pub fn report(state: &State) -> Report {
     let (entries, when) = (entries(state), state.span.event_words());
-    let elections: Vec<_> = entries.iter().filter(|it| it.kind == "election").collect();
+    let elections: Vec<_> = entries.iter().filter(|it| it.kind == EventKind::Election).collect();
     let sentence = match elections.last() {
         Some(last) => format!(
             "{} {when}. {} won the last one {}.",
@@ -147,7 +180,7 @@ pub fn report(state: &State) -> Report {
         vec![
             Cell::Time(it.time),
             it.member.as_str().into(),
-            it.kind.as_str().into(),
+            it.kind.name().into(),
             it.text.as_str().into(),
             it.detail.as_str().into(),
         ]
@@ -158,4 +191,37 @@ pub fn report(state: &State) -> Report {
         return report.with_notes(state.lacks("events"));
     }
     state.without_answer("events").unwrap_or(report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn election_winner_and_cause_do_not_depend_on_wording() {
+        let event = |seconds: i64, kind: EventKind, subject| pb::Event {
+            time: seconds * 1000,
+            kind: kind.name().to_owned(),
+            subject,
+            text: format!("event at {seconds}"),
+            ..pb::Event::default()
+        };
+        let mut members = [(0xa1, "old"), (0xb2, "new")].map(|(id, name)| Member {
+            id,
+            name: name.to_owned(),
+            ..Member::default()
+        });
+        members[1].activity.events = vec![
+            event(100, EventKind::Election, 0xa1),
+            event(200, EventKind::Peer, 0xa1),
+            event(201, EventKind::Election, 0xb2),
+        ];
+
+        let entries = entries(&State { members: members.into(), ..State::default() });
+
+        assert_eq!(entries[0].member, "old");
+        assert_eq!(entries[2].member, "new");
+        assert_eq!(entries[2].detail, "after new lost its connection to old");
+        assert!(!entries[2].is_planned);
+    }
 }

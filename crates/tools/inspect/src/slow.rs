@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use mainstay_events::EventKind;
 use mainstay_proto::mainstaypb::{self as pb, delay::Kind as Delay, stage::Kind as Stage};
 
 use crate::report::{Cell, Report, plural, share};
@@ -90,8 +91,9 @@ fn quorum_cause(state: &State, member: &Member, slow: &pb::SlowRequest) -> Strin
     let mut others: Vec<&Member> =
         state.members.iter().filter(|it| it.id != member.id && !it.is_learner).collect();
     others.sort_by_key(|it| !it.leads());
-    let is_election =
-        |it: &pb::Event| it.kind == "election" && (slow.start..=end_of(slow)).contains(&it.time);
+    let is_election = |it: &pb::Event| {
+        it.kind == EventKind::Election.name() && (slow.start..=end_of(slow)).contains(&it.time)
+    };
     let kinds = [Delay::Throttled, Delay::Paused, Delay::Disk];
     let found = others.iter().find_map(|other| lost(other, slow, &kinds));
     let found = found.or_else(|| {

@@ -544,6 +544,8 @@ pub struct Event {
     pub detail: ::prost::alloc::string::String,
     #[prost(uint64, tag = "5")]
     pub repeats: u64,
+    #[prost(uint64, tag = "6")]
+    pub subject: u64,
 }
 impl ::prost::Name for Event {
     const NAME: &'static str = "Event";

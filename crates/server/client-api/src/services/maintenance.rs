@@ -95,10 +95,16 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request = self.authorize(caller, pb::DefragmentRequest {}).await?;
-        tracing::info!("starting defragment");
+        mainstay_events::emit!(self.0.insight.events, Defragmentation, info, "starting defragment");
         let _not_serving = self.registry().serving.defragmenting();
         if let Err(status) = self.member().defragment(&request).await {
-            tracing::warn!(error = %status, "failed to defragment");
+            mainstay_events::emit!(
+                self.0.insight.events,
+                Defragmentation,
+                warn,
+                error = %status,
+                "failed to defragment"
+            );
             return Err(status);
         }
         tracing::info!("finished defragment");
@@ -234,9 +240,12 @@ impl<M: MemberApi> Services<M> {
         let source = self.member().snapshot(&request).await?;
         let total = source.len();
         let size = mainstay_types::format_bytes(total);
-        tracing::info!(
+        mainstay_events::emit!(
+            self.0.insight.events,
+            Snapshot,
+            info,
             "total-bytes" = total,
-            size,
+            size = size,
             "storage-version" = version,
             "sending database snapshot to client"
         );

@@ -158,7 +158,10 @@ impl Applier {
         let wall = self.shared.clock.wall().as_secs();
         stats.compaction_last.set(i64::try_from(wall).unwrap_or(i64::MAX));
         let (size, in_use) = (self.shared.backend.size(), self.shared.backend.size_in_use());
-        tracing::info!(
+        mainstay_events::emit!(
+            self.shared.options.events,
+            Compaction,
+            info,
             "compact-revision" = revision,
             took = ?took,
             "number-of-keys-compacted" = running.deleted,

@@ -172,7 +172,10 @@ impl Consensus {
 
     pub(super) fn log_handover(&self, to: MemberId) {
         let status = self.member.status();
-        tracing::warn!(
+        mainstay_events::emit!(
+            self.shared.options.events,
+            Handover(to),
+            warn,
             "transferee-member-id" = %to,
             "last-index" = status.last.0,
             "synced-index" = status.durable.0,
@@ -203,7 +206,12 @@ impl Consensus {
         if before == Some((Role::Leader, term))
             && self.shared.membership.load().voters().contains(&me)
         {
-            tracing::warn!("{me} stepped down to follower since quorum is not active");
+            mainstay_events::emit!(
+                self.shared.options.events,
+                Peer,
+                warn,
+                "{me} stepped down to follower since quorum is not active"
+            );
         }
         tracing::info!("{me} became {name} at term {term}");
     }
@@ -251,7 +259,10 @@ impl Consensus {
         }
         self.warned_late = Some(now);
         for follower in followers {
-            tracing::warn!(
+            mainstay_events::emit!(
+                self.shared.options.events,
+                Stall,
+                warn,
                 to = %follower,
                 "heartbeat-interval" = ?interval,
                 "expected-duration" = ?(2 * interval),

@@ -214,7 +214,10 @@ impl Handle {
     /// `LeaderTransferTimeout` when `to` does not lead within the request timeout.
     pub async fn move_leader(&self, to: MemberId) -> Result<(), RequestError> {
         let me = self.shared.identity.member;
-        tracing::info!(
+        mainstay_events::emit!(
+            self.shared.options.events,
+            Handover(to),
+            info,
             "local-member-id" = %me,
             "transferee-member-id" = %to,
             "leadership transfer starting"

@@ -249,7 +249,7 @@ impl BackgroundTasks {
         if !shared.space.is_log_waiting()
             && let Some(took) = shared.log.progress().slow_for(shared.clock.now())
         {
-            warn_of_slow_sync(took, &shared.options.wal_path());
+            warn_of_slow_sync(&shared.options.events, took, &shared.options.wal_path());
         }
     }
 

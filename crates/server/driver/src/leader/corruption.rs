@@ -132,7 +132,13 @@ impl CorruptionChecker {
         let me = shared.identity.member;
         let check = PeriodicCheck { me, before, after };
         if let Some((member, why)) = check.find_corrupt(&peers) {
-            tracing::warn!("member-id" = %member, "{why}");
+            mainstay_events::emit!(
+                self.shared.options.events,
+                Damage(member),
+                warn,
+                "member-id" = %member,
+                "{why}"
+            );
             self.raise_alarm(member);
         }
         let checked = peers.iter().filter(|(_, report)| report.is_some()).count();
@@ -163,7 +169,10 @@ impl CorruptionChecker {
                 hash_comparison::Outcome::Incomplete => {}
                 hash_comparison::Outcome::Corrupt(members) => {
                     for member in members {
-                        tracing::error!(
+                        mainstay_events::emit!(
+                            self.shared.options.events,
+                            Damage(member),
+                            error,
                             "member-id" = %member,
                             "revision" = own.revision,
                             "compact-revision" = own.compact_revision,

@@ -77,15 +77,28 @@ impl FullDisk {
         let (path, free) = (shared.options.data_dir.display(), shared.space.free());
         match state {
             DiskState::HasRoom => {
-                tracing::info!(%path, "free-bytes" = free, "there is space on the disk again");
+                mainstay_events::emit!(
+                    shared.options.events,
+                    Disk,
+                    info,
+                    path = %path,
+                    "free-bytes" = free,
+                    "there is space on the disk again"
+                );
             }
-            DiskState::NotNeeded => tracing::warn!(
-                %path,
+            DiskState::NotNeeded => mainstay_events::emit!(
+                shared.options.events,
+                Disk,
+                warn,
+                path = %path,
                 "free-bytes" = free,
                 "the disk is full: this member is not ready, and exits if it falls behind the others"
             ),
-            DiskState::Needed => tracing::warn!(
-                %path,
+            DiskState::Needed => mainstay_events::emit!(
+                shared.options.events,
+                Disk,
+                warn,
+                path = %path,
                 "free-bytes" = free,
                 "the disk is full, and no quorum of other members has free space: rejecting writes"
             ),

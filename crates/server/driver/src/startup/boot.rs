@@ -264,7 +264,10 @@ fn defragment(options: &Options, backend: &Backend, threshold: u64) -> Result<()
         done => done?,
     }
     let (after, in_use_after) = (backend.size(), backend.size_in_use());
-    tracing::info!(
+    mainstay_events::emit!(
+        options.events,
+        Defragmentation,
+        info,
         path = %options.db_path().display(),
         "current-db-size-bytes-diff" = after as i64 - size as i64,
         "current-db-size-bytes" = after,
@@ -516,7 +519,14 @@ impl Start<'_> {
         let mut log =
             OpenedLog::open(self.disk, self.options, file, &mut |entry| trimmer.trim(entry))?;
         for one in &log.broken {
-            tracing::warn!(path = %one.path.display(), why = %one.why, "renamed a damaged snapshot file");
+            mainstay_events::emit!(
+                self.options.events,
+                Damage,
+                warn,
+                path = %one.path.display(),
+                why = %one.why,
+                "renamed a damaged snapshot file"
+            );
         }
         if let Some(torn) = &log.replay.torn_tail {
             tracing::warn!(tail = ?torn, "the last write to the log is incomplete; it was never acknowledged, unless the disk has dropped synced data");

@@ -107,7 +107,13 @@ pub fn boot_with_repair(
                 "{why}, and it keeps recurring: check the disk"
             )));
         }
-        tracing::warn!(error = %why, "found damage at startup");
+        mainstay_events::emit!(
+            options.events,
+            Damage,
+            warn,
+            error = %why,
+            "found damage at startup"
+        );
 
         // A damage marker rules out the member's own db, even if it opens.
         if error.is_some() && repair.recover_single_member(&why)? {
@@ -186,7 +192,15 @@ impl Repair<'_> {
                 false => "the damaged log was restarted; no entry was lost",
             };
             let kept = kept.display();
-            tracing::warn!("snapshot-index" = index, "snapshot-term" = term, %kept, "{what}");
+            mainstay_events::emit!(
+                self.options.events,
+                Damage,
+                warn,
+                "snapshot-index" = index,
+                "snapshot-term" = term,
+                kept = %kept,
+                "{what}"
+            );
         }
         if found.is_own(self) {
             return Ok(());
@@ -194,7 +208,10 @@ impl Repair<'_> {
         let marker = self.marker();
         clear_marker(&**self.disk, &marker).map_err(disk_error("remove", &marker))?;
         repairs.dbs += 1;
-        tracing::warn!(
+        mainstay_events::emit!(
+            self.options.events,
+            Damage,
+            warn,
             "applied-index" = index,
             "applied-term" = term,
             from = %found.from,

@@ -106,7 +106,13 @@ impl Part for CommitPart {
             }
             StepOutcome::Committed(Err(Failure::DiskFull(error))) => {
                 if committer.space.set_db_full(true) {
-                    tracing::warn!(%error, "no space on the disk; the uncommitted rows are safe in the log");
+                    mainstay_events::emit!(
+                        committer.stats.cluster_events,
+                        Disk,
+                        warn,
+                        error = %error,
+                        "no space on the disk; the uncommitted rows are safe in the log"
+                    );
                 }
                 // If the reserve file was given up, the commit is retried at once.
                 let rest = !committer.space.release_reserve(DiskUser::Db);
@@ -316,7 +322,10 @@ impl Committer {
         };
         (self.notify)(match made {
             Ok(CommittedState { snapshot, reader }) => {
-                tracing::info!(
+                mainstay_events::emit!(
+                    self.stats.cluster_events,
+                    Snapshot(to),
+                    info,
                     "snapshot-index" = snapshot.index.0,
                     "remote-peer-id" = %to,
                     bytes = reader.size(),

@@ -74,11 +74,14 @@ fn report_bad_sector(shared: &Shared, error: &Error) {
 }
 
 fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what: &str) {
-    tracing::error!(
+    mainstay_events::emit!(
+        shared.options.events,
+        Damage,
+        error,
         path = %path.display(),
-        page,
-        offset,
-        what,
+        page = page,
+        offset = offset,
+        what = what,
         "found a damaged database page; its contents are not served"
     );
     if !can_repair(shared) {

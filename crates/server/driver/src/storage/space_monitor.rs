@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_env::{Disk, FsStats, OpenMode};
+use mainstay_events::Events;
 use mainstay_types::limits::{DISK_FULL_BYTES, DISK_FULL_RECOVERY_BYTES};
 use parking_lot::Mutex;
 
@@ -33,6 +34,7 @@ pub(crate) struct SpaceMonitor(Arc<SpaceState>);
 #[derive(Default)]
 struct SpaceState {
     dirs: Option<MemberDirs>,
+    events: Events,
     db_full: AtomicBool,
     log_waits: AtomicBool,
     /// Whether an allocation has failed, and no check has found room since.
@@ -63,12 +65,12 @@ pub(crate) enum DiskUser {
 
 impl SpaceMonitor {
     /// Creates the state for a member that has just started, and checks the disk.
-    pub(crate) fn new(dirs: MemberDirs) -> SpaceMonitor {
+    pub(crate) fn new(dirs: MemberDirs, events: Events) -> SpaceMonitor {
         for directory in dirs.directories() {
             // The file exists only after a crash during a probe.
             let _ = dirs.disk.remove_file(&directory.join(PROBE_FILE));
         }
-        let state = SpaceState { dirs: Some(dirs), ..SpaceState::default() };
+        let state = SpaceState { dirs: Some(dirs), events, ..SpaceState::default() };
         let space = SpaceMonitor(Arc::new(state));
         space.refresh();
         space
@@ -148,7 +150,10 @@ impl SpaceMonitor {
         }
         let freed = dirs.reserve.release();
         if freed > 0 {
-            tracing::warn!(
+            mainstay_events::emit!(
+                self.0.events,
+                Disk,
+                warn,
                 path = %dirs.reserve.path().display(),
                 "freed-bytes" = freed,
                 "the disk is full: released the reserve"
@@ -203,7 +208,10 @@ impl SpaceMonitor {
             && was_used_up
             && !self.is_reserve_used_up()
         {
-            tracing::info!(
+            mainstay_events::emit!(
+                self.0.events,
+                Disk,
+                info,
                 path = %dirs.reserve.path().display(),
                 bytes = dirs.reserve.reserved_bytes(),
                 "there is space on the disk again: refilled the reserve"
@@ -214,7 +222,14 @@ impl SpaceMonitor {
     fn check_room(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) {
         if self.lacks_room(dirs, directory, bytes) {
             self.0.is_short.store(true, Ordering::Release);
-            tracing::warn!(path = %directory.display(), "wanted-bytes" = bytes, "no space on the disk");
+            mainstay_events::emit!(
+                self.0.events,
+                Disk,
+                warn,
+                path = %directory.display(),
+                "wanted-bytes" = bytes,
+                "no space on the disk"
+            );
         }
     }
 

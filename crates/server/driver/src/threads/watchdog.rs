@@ -90,10 +90,17 @@ pub(crate) enum Report {
 }
 
 impl Report {
-    pub(crate) fn log(&self) {
+    pub(crate) fn log(&self, events: &mainstay_events::Events) {
         match self {
             Report::Stuck { thread, took } => {
-                tracing::warn!(thread, ?took, "a thread has work and makes no progress")
+                mainstay_events::emit!(
+                    events,
+                    Stall,
+                    warn,
+                    thread = thread,
+                    took = ?took,
+                    "a thread has work and makes no progress"
+                )
             }
             Report::Recovered { thread, took } => {
                 tracing::info!(thread, ?took, "a stuck thread is making progress again")

@@ -10,6 +10,7 @@ use mainstay_apply::{ApplyError, AuthInfo};
 use mainstay_backend::bolt::Reader;
 use mainstay_driver::{Driver, Handle, Options, RequestError, RequestField};
 use mainstay_env_os::OsDisk;
+use mainstay_events::{EventKind, Events};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
@@ -126,7 +127,9 @@ impl BackgroundPuts {
 fn deleted_space_is_freed_while_puts_go_on() {
     const KEYS: usize = 20_000;
     let scratch = Scratch::new("back");
-    let mut driver = start(&scratch, patient());
+    let (sender, recorded) = std::sync::mpsc::channel();
+    let events = Events::new(move |event| drop(sender.send(event)));
+    let mut driver = start(&scratch, Options { events, ..patient() });
     block_on(async {
         driver.ready().await;
         let handle = driver.handle();
@@ -149,6 +152,9 @@ fn deleted_space_is_freed_while_puts_go_on() {
         .await;
         assert!(puts.count() > before, "puts went on");
         puts.end();
+        let is_recorded =
+            || recorded.try_iter().any(|event| event.kind == EventKind::Defragmentation);
+        wait_until("the event of the defragmentation", is_recorded).await;
     });
     driver.stop();
     check(&scratch, KEYS);

@@ -47,7 +47,13 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) 
                 let all = peer.picker.count().max(1);
                 if refused.is_some_and(|count| count >= all) && !peer.status.has_stream() {
                     refused = None;
-                    tracing::warn!("remote-peer-id" = %remote, "the process of the remote peer is gone");
+                    mainstay_events::emit!(
+                        shared.options.events,
+                        Peer(remote),
+                        warn,
+                        "remote-peer-id" = %remote,
+                        "the process of the remote peer is gone"
+                    );
                     shared.local().peer_exited(peer.id);
                 }
             }

@@ -61,7 +61,7 @@ pub(super) fn newest(
             Replay::begin(archive, &timeline, Target::Latest, (&disk, &path), &silent)?;
         replay.run(Target::Latest, &mut |_, _| {}).map(|()| Some((replay, highest)))
     };
-    let mut failures = Failures::new(None, "waiting to restore from the archive");
+    let mut failures = Failures::new("waiting to restore from the archive");
     let replayed = loop {
         match replay() {
             Err(ReplayError::Archive(
@@ -93,17 +93,17 @@ fn newest_at_rest(
     archive: &Archive,
     silence: Duration,
 ) -> Result<Option<(Timeline, i64)>, ReplayError> {
-    let mut waits = Failures::new(None, "waiting for another member to stop writing the archive");
+    let mut waits = Failures::new("waiting for another member to stop writing the archive");
     let mut watched = None;
     loop {
         let Some((timeline, highest)) = choose_newest(archive)? else { return Ok(None) };
-        let end = timeline.describe();
+        let end = (timeline.listing.number, timeline.last.bound);
         watched.take_if(|(before, _)| *before != end);
-        let since = watched.get_or_insert_with(|| (end.clone(), Instant::now())).1;
+        let since = watched.get_or_insert_with(|| (end, Instant::now())).1;
         if timeline.has_stopped() || since.elapsed() >= silence {
             return Ok(Some((timeline, highest)));
         }
-        waits.add(&end);
+        waits.add(&timeline.describe());
         std::thread::sleep(RETRY_INTERVAL);
     }
 }

@@ -100,7 +100,7 @@ fn follow(
     tracing::info!("following the archive as a standby");
     // Only systemd has a use for it, and says so itself.
     mainstay_log::notify_ready();
-    let (mut failures, mut request) = (Failures::new(None, "failed to follow the archive"), None);
+    let (mut failures, mut request) = (Failures::new("failed to follow the archive"), None);
     let mut socket = loop {
         if request.is_none()
             && let Ok(new) = Request::accept(&listener, clock.now())

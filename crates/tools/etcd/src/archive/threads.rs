@@ -56,24 +56,38 @@ impl Threads {
         let ((stop, stopped), (result, ended)) = (mpsc::channel(), mpsc::channel());
         let pause = (config.interval / 10).min(STEP_INTERVAL_MAX);
         let staging = handle.options().checksums_path().with_file_name("base");
+        let log_failures = Failures::of_member(handle, "failed to write the archive");
+        let keeper_failures = Failures::of_member(
+            handle,
+            "failed to write a base of the archive, or to maintain the archive",
+        );
         let shared = || (archive.clone(), Arc::clone(&member), Arc::clone(&clock));
         let (seen, (_, reader, wall)) = (Arc::downgrade(&position), shared());
-        spawn("archive-reads", &link, move |link| confirm(&*reader, &*wall, link, &seen))?;
+        spawn("archive-reads", &link, log_failures.clone(), move |link| {
+            confirm(&*reader, &*wall, link, &seen)
+        })?;
         let (seen, (store, source, time)) = (Arc::downgrade(&position), shared());
-        spawn("archive-keeper", &link, move |link| {
+        spawn("archive-keeper", &link, log_failures.clone(), move |link| {
             let place = (Arc::clone(&disk), Arc::clone(&time));
             let keeper =
                 Keeper::new(store.clone(), source.clone(), place, settings, staging.clone());
-            keep(keeper, link, &seen);
+            keep(keeper, link, keeper_failures.clone(), &seen);
         })?;
         let (store, source, time) = shared();
-        spawn("archive", &link, move |link| {
+        spawn("archive", &link, log_failures.clone(), move |link| {
             let rng = &mut OsRng::new();
             let mut archiver =
                 Archiver::new(store.clone(), source.clone(), time.clone(), settings, rng);
             archiver.is_unserved = is_unserved;
             // Nobody waits after the timeout.
-            let _ = result.send(write(archiver, link, &position, pause, &stopped));
+            let _ = result.send(write(
+                archiver,
+                link,
+                log_failures.clone(),
+                &position,
+                pause,
+                &stopped,
+            ));
         })?;
         Ok(Threads { stop, ended, handle: handle.clone(), link })
     }
@@ -103,11 +117,11 @@ impl Threads {
 fn spawn(
     name: &'static str,
     link: &Arc<ArchiveLink>,
+    mut failures: Failures,
     work: impl Fn(&Arc<ArchiveLink>) + Send + 'static,
 ) -> std::io::Result<()> {
     let link = Arc::clone(link);
     let run = move || {
-        let mut failures = Failures::new(Some(Arc::clone(&link)), "failed to write the archive");
         while failures.note(contain(name, || work(&link))).is_none() {
             std::thread::sleep(RETRY_INTERVAL);
         }
@@ -136,11 +150,11 @@ fn confirm(
 fn write(
     mut archiver: Archiver,
     link: &Arc<ArchiveLink>,
+    mut failures: Failures,
     position: &ArcSwapOption<Position>,
     pause: Duration,
     stopped: &Receiver<()>,
 ) -> bool {
-    let mut failures = Failures::new(Some(Arc::clone(link)), "failed to write the archive");
     let started = Instant::now();
     loop {
         archiver.is_unserved &= link.stats.base.get() == 0;
@@ -170,11 +184,12 @@ fn write(
 }
 
 /// Runs the keeper until the archiver has ended.
-fn keep(mut keeper: Keeper, link: &Arc<ArchiveLink>, position: &Weak<ArcSwapOption<Position>>) {
-    let mut failures = Failures::new(
-        Some(Arc::clone(link)),
-        "failed to write a base of the archive, or to maintain the archive",
-    );
+fn keep(
+    mut keeper: Keeper,
+    link: &Arc<ArchiveLink>,
+    mut failures: Failures,
+    position: &Weak<ArcSwapOption<Position>>,
+) {
     while let Some(position) = position.upgrade().map(|position| position.load_full()) {
         let step = position.map_or(Ok(()), |position| keeper.step(&position));
         link.update_bases(&keeper);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use mainstay_events::EventKind;
 use mainstay_insight::percentile;
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_types::format_bytes;
@@ -11,7 +12,7 @@ use super::Severity::{Critical, Warning};
 use super::{Facts, Finding, Needs, Severity};
 use crate::Member;
 use crate::clients::{empty_leases, top_granter};
-use crate::events::{self, PLANNED};
+use crate::events;
 use crate::metrics::label;
 use crate::report::{Cell, count, duration, plural, share, shell_word};
 use crate::state::seconds_of;
@@ -261,7 +262,7 @@ fn member_down(facts: &Facts) -> Option<Finding> {
 
 fn member_behind(facts: &Facts) -> Option<Finding> {
     if let Some(member) = facts
-        .member(|it| it.role() == "no leader")
+        .member(|member| member.status.as_ref().is_some_and(|status| status.leader == 0))
         .filter(|_| facts.member(Member::leads).is_some())
     {
         return found(
@@ -521,7 +522,7 @@ fn memory(facts: &Facts) -> Option<Finding> {
 
 fn elections(facts: &Facts) -> Option<Finding> {
     let mut unplanned = events::entries(&facts.state);
-    unplanned.retain(|it| it.kind == "election" && !it.detail.starts_with(PLANNED));
+    unplanned.retain(|it| it.kind == EventKind::Election && !it.is_planned);
     if let [_, _, .., last] = &unplanned[..] {
         let problem = format!("The leader has changed {} times in an hour.", unplanned.len());
         return found(

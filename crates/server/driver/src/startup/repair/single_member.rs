@@ -68,7 +68,10 @@ impl Repair<'_> {
         let last_index = log.last_index();
         snap::restart_at(disk, &snap_dir, &snapshot)?;
         log.replace(disk, &wal_dir, &new_log)?;
-        tracing::warn!(
+        mainstay_events::emit!(
+            self.options.events,
+            Damage,
+            warn,
             "applied-index" = index.0,
             "last-index" = last_index.0,
             kept = %wal_dir.join("*.wal.*").display(),

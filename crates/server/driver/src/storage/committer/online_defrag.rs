@@ -179,7 +179,10 @@ impl Committer {
         if self.online_defrag.running.is_none() {
             self.online_defrag.schedule.pass_begins();
             let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
-            tracing::info!(
+            mainstay_events::emit!(
+                self.stats.cluster_events,
+                Defragmentation,
+                info,
                 path = %self.db_path().display(),
                 "current-db-size-bytes" = size,
                 "current-db-size-in-use-bytes" = in_use,
@@ -326,7 +329,13 @@ impl Committer {
     /// pass may wait for a snapshot.
     fn report_unreadable_page(&mut self, now: Duration) {
         let Some(error) = self.backend.take_shrink_error() else { return };
-        tracing::error!(%error, "a database page cannot be read; the file is not shrunk");
+        mainstay_events::emit!(
+            self.stats.cluster_events,
+            Damage,
+            error,
+            error = %error,
+            "a database page cannot be read; the file is not shrunk"
+        );
         self.online_defrag.schedule.pass_failed(now);
         self.reply_to_clients(Err(RequestError::Storage(error.to_string())));
         if let Some(work) = &mut self.online_defrag.running {
@@ -369,7 +378,10 @@ impl Committer {
             );
         }
         if work.request.is_none() && !work.only_truncates {
-            tracing::info!(
+            mainstay_events::emit!(
+                self.stats.cluster_events,
+                Defragmentation,
+                info,
                 "current-db-size-bytes-diff" = size as i64 - work.before.0 as i64,
                 "current-db-size-bytes" = size,
                 "current-db-size-in-use-bytes" = in_use,
@@ -447,7 +459,10 @@ impl Committer {
         if result.is_ok() {
             fail_point!("defragBeforeRename");
             self.stats.backend_defrag.observe(took);
-            tracing::info!(
+            mainstay_events::emit!(
+                self.stats.cluster_events,
+                Defragmentation,
+                info,
                 path = %self.db_path().display(),
                 "current-db-size-bytes-diff" = size as i64 - before.0 as i64,
                 "current-db-size-bytes" = size,

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_env::{Clock, Disk};
+use mainstay_events::Events;
 use mainstay_failpoints::fail_point;
 use mainstay_raft::{Entry, HardState, Mark, Message, Snapshot};
 use mainstay_types::Index;
@@ -155,7 +156,10 @@ impl LogWriter {
         let saved = self.timed(|writer| writer.save_all(batch));
         match &saved {
             Ok(()) if self.space.set_log_waiting(false) => {
-                tracing::info!(
+                mainstay_events::emit!(
+                    self.stats.cluster_events,
+                    Disk,
+                    info,
                     "there is space for the log again: the waiting entries are on the disk"
                 );
             }
@@ -266,8 +270,11 @@ impl LogWriter {
 
     fn report_full_disk(&self, error: &WalError) {
         if self.space.set_log_waiting(true) {
-            tracing::warn!(
-                %error,
+            mainstay_events::emit!(
+                self.stats.cluster_events,
+                Disk,
+                warn,
+                error = %error,
                 "free-bytes" = self.space.free(),
                 "no space on the disk for the log: nothing is acknowledged until there is"
             );
@@ -284,7 +291,7 @@ impl LogWriter {
         let took = ended.saturating_sub(begun);
         self.stats.log_delays.end(begun, took);
         if self.progress.end(ended, took) {
-            warn_of_slow_sync(took, self.wal.dir());
+            warn_of_slow_sync(&self.stats.cluster_events, took, self.wal.dir());
         }
         done
     }
@@ -342,8 +349,11 @@ impl LogWriter {
 }
 
 /// Logs etcd's warning, because alerts search for its text and fields. The path is an addition.
-pub(crate) fn warn_of_slow_sync(took: Duration, path: &Path) {
-    tracing::warn!(
+pub(crate) fn warn_of_slow_sync(events: &Events, took: Duration, path: &Path) {
+    mainstay_events::emit!(
+        events,
+        Stall,
+        warn,
         took = ?took,
         "expected-duration" = ?SLOW_SYNC,
         path = %path.display(),

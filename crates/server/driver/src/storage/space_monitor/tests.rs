@@ -12,7 +12,10 @@ fn space_on(disk: &SimDisk, log_directory: Option<&str>) -> SpaceMonitor {
     ["/m", "/log"].iter().for_each(|dir| disk.create_dir_all(dir.as_ref()).expect("made"));
     let reserve = Reserve::open(&disk, Path::new("/m"), RESERVE);
     let log_directory = log_directory.map(PathBuf::from);
-    SpaceMonitor::new(MemberDirs { disk, reserve, directory: "/m".into(), log_directory })
+    SpaceMonitor::new(
+        MemberDirs { disk, reserve, directory: "/m".into(), log_directory },
+        Events::default(),
+    )
 }
 
 /// Leaves `free` bytes on a disk, whose other files take the rest.
