@@ -35,9 +35,9 @@ use crate::{Login, Options};
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 
 /// Errors of a token that has expired or is outdated (etcd's `rpctypes`).
-const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
-const OLD_REVISION: &str = "etcdserver: revision of auth store is old";
-const NO_USER: &str = "etcdserver: user name is empty";
+const INVALID_TOKEN: &str = mainstay_grpc::errors::INVALID_AUTH_TOKEN.text;
+const OLD_REVISION: &str = mainstay_grpc::errors::AUTH_OLD_REVISION.text;
+const NO_USER: &str = mainstay_grpc::errors::USER_EMPTY.text;
 
 pub(crate) type CallError = Box<dyn std::error::Error + Send + Sync>;
 type CallResult = Result<Response<Body>, CallError>;
@@ -337,7 +337,11 @@ impl EndpointErrors {
 fn status(error: ConnectError) -> CallError {
     match error {
         ConnectError::Refused(status) => status.into(),
-        error => Status::unavailable(error.to_string()).into(),
+        error => {
+            let mut status = Status::unavailable(error.to_string());
+            status.set_source(Arc::new(error));
+            status.into()
+        }
     }
 }
 

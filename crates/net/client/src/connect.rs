@@ -35,9 +35,6 @@ use crate::first_frame::{FirstFrame, SettingsResult, causes};
 /// (`--grpc-keepalive-min-time`, 5 s by default).
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// Beginning of the error text that lists the errors of all endpoints.
-pub const UNREACHABLE: &str = "no endpoint can be used";
-
 /// Reason why a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
@@ -70,7 +67,7 @@ pub enum ConnectError {
     #[error("{}", ConnectError::plain(.0))]
     Transport(#[from] tonic::transport::Error),
     /// No endpoint can be used. Each endpoint comes with its error.
-    #[error("{UNREACHABLE}{}", listed(.0))]
+    #[error("no endpoint can be used{}", listed(.0))]
     Unreachable(Vec<(String, String)>),
 }
 

@@ -46,7 +46,7 @@ use stubs::{v3electionpb::election_client::ElectionClient, v3lockpb::lock_client
 
 pub use client_transport::ClientTransport;
 pub use cluster::is_transient;
-pub use connect::{ConnectError, Dialer, Socket, UNREACHABLE, http_get, probe};
+pub use connect::{ConnectError, Dialer, Socket, http_get, probe};
 pub use login::Login;
 
 use client_transport::TransportKind;

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use crate::stubs::etcdserverpb::auth_client::AuthClient;
 
 /// Error of a login to a cluster without authentication.
-const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
+const NOT_ENABLED: &str = mainstay_grpc::errors::AUTH_NOT_ENABLED.text;
 
 /// Credentials of a client.
 #[derive(Clone, PartialEq, Eq)]

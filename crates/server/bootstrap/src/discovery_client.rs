@@ -149,7 +149,7 @@ impl<'a> DiscoveryClient<'a> {
                 let token = AsciiMetadataValue::try_from(answer.into_inner().token);
                 Ok(token.ok())
             }
-            Err(status) if status.message() == "etcdserver: authentication is not enabled" => {
+            Err(status) if status.message() == mainstay_grpc::errors::AUTH_NOT_ENABLED.text => {
                 Ok(None)
             }
             Err(status) if status.code() == tonic::Code::Unavailable => {

@@ -49,7 +49,7 @@ pub(crate) async fn enable(session: &Session, line: &NoArguments) -> Result<(), 
             match auth.auth_enable(pb::AuthEnableRequest {}).await {
                 Ok(_) => return Ok(()),
                 Err(status)
-                    if status.message() == "etcdserver: root user does not have root role" =>
+                    if status.message() == mainstay_grpc::errors::ROOT_ROLE_NOT_EXIST.text =>
                 {
                     auth.role_add(pb::AuthRoleAddRequest { name: ROOT.into() }).await?;
                     let (user, role) = (ROOT.into(), ROOT.into());

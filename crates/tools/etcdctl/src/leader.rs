@@ -71,26 +71,23 @@ fn target(line: &TargetVersion) -> Result<&str, Failure> {
 /// Shows the versions of the members and the cluster, and what prevents an upgrade.
 pub(crate) async fn upgrade_status(session: &Session) -> Result<(), Failure> {
     let client = session.client().await?;
-    let answer =
-        session.with_command_timeout(client.upgrade().status(mainstaypb::StatusRequest {})).await;
+    let answer = session.call(client.upgrade().status(mainstaypb::StatusRequest {})).await;
     session.printer.upgrade(&answer.map_err(not_ours)?.into_inner())
 }
 
 /// Raises the cluster's version to the lowest of its members'.
 pub(crate) async fn upgrade_finalize(session: &Session) -> Result<(), Failure> {
     let client = session.client().await?;
-    let answer = session
-        .with_command_timeout(client.upgrade().finalize(mainstaypb::FinalizeRequest {}))
-        .await;
+    let answer = session.call(client.upgrade().finalize(mainstaypb::FinalizeRequest {})).await;
     session.printer.finalized(&answer.map_err(not_ours)?.into_inner())
 }
 
 /// Explains the error of an etcd member, which lacks these calls.
-fn not_ours(failure: Failure) -> Failure {
-    if failure.message.contains("unknown service mainstaypb.Upgrade") {
+fn not_ours(status: tonic::Status) -> Failure {
+    if status.code() == tonic::Code::Unimplemented {
         return Failure::error(
             "the member at this endpoint does not run Mainstay: use the endpoint of one that does",
         );
     }
-    failure
+    status.into()
 }

@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 use mainstay_client::Client;
+use mainstay_grpc::errors::{LEARNER_NOT_READY, UNHEALTHY};
 use mainstay_proto::etcdserverpb as pb;
+use tonic::{Code, Status};
 
-use crate::error::{Failure, text};
+use crate::error::{Failure, status_text, text};
 use crate::output::print_error;
 use crate::session::Session;
 use crate::urls;
@@ -20,8 +22,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// one. A member counts as connected 5 s after its start, so a second `member add` always meets
 /// this refusal at first.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Refusal of a cluster whose members are not all connected. No member was added.
-const UNHEALTHY_CLUSTER: &str = "etcdserver: unhealthy cluster";
 
 pub(crate) async fn add(session: &Session, line: &MemberAdd) -> Result<(), Failure> {
     let [name] = line.args.as_slice() else {
@@ -111,15 +111,11 @@ async fn add_when_healthy(
 ) -> Result<pb::MemberAddResponse, Failure> {
     let mut progress = Progress::new("the cluster".to_owned());
     loop {
-        let failure = match session
-            .with_command_timeout(client.cluster().member_add(request.clone()))
-            .await
-        {
-            Ok(answer) => return Ok(answer.into_inner()),
-            Err(failure) => failure,
-        };
-        if failure.message != UNHEALTHY_CLUSTER || progress.begun.elapsed() >= timeout {
-            return Err(failure);
+        match session.call(client.cluster().member_add(request.clone())).await {
+            // This refusal proves that no member was added.
+            Err(status)
+                if status.message() == UNHEALTHY.text && progress.begun.elapsed() < timeout => {}
+            result => return Ok(result?.into_inner()),
         }
         progress.update("not all members are connected");
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -132,37 +128,28 @@ async fn promote_when_ready(session: &Session, client: &Client, id: u64) -> Resu
     let mut progress = Progress::new(format!("member {id:x}"));
     loop {
         let request = pb::MemberPromoteRequest { id };
-        match session.with_command_timeout(client.cluster().member_promote(request)).await {
+        match session.call(client.cluster().member_promote(request)).await {
             Ok(answer) => {
                 drop(progress);
                 return session.printer.member_promote(id, &answer.into_inner());
             }
-            Err(failure) if is_transient(&failure) => {
-                let state = match failure.message.as_str() {
-                    NOT_READY => learner_progress(session, client, id).await,
-                    problem => problem.to_owned(),
-                };
-                progress.update(&state);
+            Err(status) if status.message() == LEARNER_NOT_READY.text => {
+                progress.update(&learner_progress(session, client, id).await);
             }
-            Err(failure) => return Err(failure),
+            Err(status) if is_transient(&status) => progress.update(&status_text(&status)),
+            Err(status) => return Err(status.into()),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-const NOT_READY: &str =
-    "etcdserver: can only promote a learner member which is in sync with leader";
-
 /// Returns whether the same request may succeed later.
-fn is_transient(failure: &Failure) -> bool {
-    let message = failure.message.as_str();
-    message == NOT_READY
-        || message == "context deadline exceeded"
-        || message.starts_with("etcdserver: request timed out")
-        || message.starts_with("rpc error: code = Unavailable")
-        || ["no leader", "leader changed", "server stopped"]
-            .iter()
-            .any(|why| message.strip_prefix("etcdserver: ") == Some(why))
+fn is_transient(status: &Status) -> bool {
+    // An error that a follower relays from the leader may have lost its code.
+    if let Some(error) = mainstay_grpc::errors::by_text(status.message()) {
+        return error.code == mainstay_grpc::Code::Unavailable;
+    }
+    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
 }
 
 /// Describes how far the learner's log is behind the leader's.
@@ -234,17 +221,16 @@ mod tests {
 
     #[test]
     fn temporary_failures_are_retried() {
-        for (message, waits) in [
-            (NOT_READY, true),
-            ("etcdserver: request timed out, possibly due to connection lost", true),
-            ("etcdserver: no leader", true),
-            ("rpc error: code = Unavailable desc = error reading from server: EOF", true),
-            ("context deadline exceeded", true),
-            ("etcdserver: member not found", false),
-            ("etcdserver: can only promote a learner member", false),
-            ("etcdserver: permission denied", false),
+        for (code, message, waits) in [
+            (Code::Unknown, "etcdserver: request timed out", true),
+            (Code::Unavailable, "etcdserver: no leader", true),
+            (Code::Unavailable, "error reading from server: EOF", true),
+            (Code::DeadlineExceeded, "any text", true),
+            (Code::NotFound, "etcdserver: member not found", false),
+            (Code::FailedPrecondition, "etcdserver: can only promote a learner member", false),
+            (Code::PermissionDenied, "etcdserver: permission denied", false),
         ] {
-            assert_eq!(is_transient(&Failure::error(message)), waits, "{message}");
+            assert_eq!(is_transient(&Status::new(code, message)), waits, "{message}");
         }
     }
 }

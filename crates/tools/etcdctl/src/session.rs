@@ -4,7 +4,7 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mainstay_client::{Client, ConnectError, Login, Options, UNREACHABLE};
+use mainstay_client::{Client, ConnectError, Login, Options};
 use mainstay_dial::dns::Dns;
 
 use crate::error::{BAD_ARGS, BAD_CONNECTION, Failure};
@@ -112,7 +112,8 @@ impl Session {
         if !client.can_resume(status).await {
             return false;
         }
-        if status.message().starts_with(UNREACHABLE) {
+        let cause = std::error::Error::source(status).and_then(|cause| cause.downcast_ref());
+        if matches!(cause, Some(ConnectError::Unreachable(_))) {
             start_log();
             tracing::warn!(error = status.message(), "waiting for an endpoint");
         }
@@ -172,11 +173,16 @@ impl Session {
         &self,
         work: impl Future<Output = Result<T, tonic::Status>>,
     ) -> Result<T, Failure> {
-        match tokio::time::timeout(self.flags.command_timeout, work).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(status)) => Err(status.into()),
-            Err(_) => Err(Failure::error("context deadline exceeded")),
-        }
+        Ok(self.call(work).await?)
+    }
+
+    /// Like [`Session::with_command_timeout`], for callers that act on the kind of the error.
+    pub(crate) async fn call<T>(
+        &self,
+        work: impl Future<Output = Result<T, tonic::Status>>,
+    ) -> Result<T, tonic::Status> {
+        let result = tokio::time::timeout(self.flags.command_timeout, work).await;
+        result.map_err(|_| tonic::Status::deadline_exceeded("context deadline exceeded"))?
     }
 }
 

@@ -183,7 +183,7 @@ impl Watch {
 }
 
 /// Error of a watch that requires a leader, on a member without one. Go's client ends then, too.
-const NO_LEADER: &str = "etcdserver: no leader";
+const NO_LEADER: &str = mainstay_grpc::errors::NO_LEADER.text;
 
 /// Returns the error of a new watch that the server has refused, if a new login would help. A
 /// stream keeps its first token, so the watch needs a new stream.

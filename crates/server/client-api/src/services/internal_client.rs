@@ -210,7 +210,11 @@ pub(super) fn first_of(
 fn as_client_error(status: Status) -> Status {
     match status.code {
         // The caller has cancelled its call or reached its deadline.
-        Code::Canceled | Code::DeadlineExceeded if status.message.starts_with("context ") => status,
+        Code::Canceled | Code::DeadlineExceeded
+            if mainstay_grpc::errors::by_text(&status.message).is_none() =>
+        {
+            status
+        }
         _ => Status::new(Code::Unknown, status.message),
     }
 }
