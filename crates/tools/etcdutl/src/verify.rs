@@ -17,8 +17,10 @@ pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failu
     let dir = DataDir::of(line);
     let at = || Object::default().text("data-dir", &line.data_dir.to_string_lossy());
     if run.disk.metadata(&dir.db).map_err(to_failure)?.is_none() {
-        run.info("verification skipped due to non exist db file", Object::default());
-        return Ok(());
+        return Err(Failure::error(format!(
+            "{} does not exist, so nothing was verified: check --data-dir",
+            dir.db.display()
+        )));
     }
     let _lock = lock_db(run, &dir.db)?;
     run.info("verification of persisted state", at());

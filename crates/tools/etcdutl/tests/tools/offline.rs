@@ -176,7 +176,8 @@ fn verify_compares_db_and_log() {
     let (_, message, _) = run(&ahead.0, "verify --data-dir $D").failed();
     assert!(message.contains("backend.ConsistentIndex (40) must be <="), "{message}");
     let none = Directory::new();
-    assert!(run(&none.0, "verify --data-dir $D").log.contains("skipped"));
+    let (_, message, _) = run(&none.0, "verify --data-dir $D").failed();
+    assert!(message.contains("nothing was verified"), "{message}");
 }
 
 #[test]
