@@ -1,10 +1,16 @@
 # Prometheus alert rules for members with --archive-url (docs/archive.md). They assume that the
-# `job` label identifies the cluster.
+# `job` label identifies the cluster. etcdctl archive status and etcdctl doctor report the same
+# problems, without the delays that these rules add for scrapes and restarts.
 groups:
 - name: mainstay-archive
   rules:
   - alert: EtcdArchiveBehind
-    expr: time() - max by (job) (mainstay_archive_restorable_timestamp_seconds) > 120
+    # Only the member that writes the archive reads it back, so its result takes precedence.
+    expr: >-
+      time() - (
+      max by (job) (mainstay_archive_restorable_timestamp_seconds and mainstay_archive_active == 1)
+      or max by (job) (mainstay_archive_restorable_timestamp_seconds)
+      ) > 120
     for: 2m
     labels: {severity: critical}
     annotations:
@@ -35,9 +41,14 @@ groups:
       summary: The archive of {{ $labels.job }} has had no new base for two days, so it keeps growing.
       description: Search the members' logs for "failed to write a base".
   - alert: EtcdArchiveNotVerified
-    expr: time() - max by (job) (mainstay_archive_verified_timestamp_seconds) > 3 * 86400
-    for: 25h
+    expr: >-
+      time() - (max by (job) (mainstay_archive_verified_timestamp_seconds) > 0) > 3 * 86400
+      or (
+      time() - (max by (job) (mainstay_archive_oldest_base_timestamp_seconds) > 0) > 86400
+      and max by (job) (mainstay_archive_verified_timestamp_seconds) == 0
+      )
+    for: 1h
     labels: {severity: warning}
     annotations:
-      summary: The archive of {{ $labels.job }} has not been verified for several days.
+      summary: A verification of the archive of {{ $labels.job }} is overdue.
       description: Run etcdctl archive verify.

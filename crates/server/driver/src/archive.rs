@@ -29,6 +29,8 @@ mainstay_metrics::declare! {
         errors: Counter = "mainstay_archive_errors_total",
         /// Unix time at which the newest base was stored; 0 if there is none.
         base: Gauge = "mainstay_archive_base_timestamp_seconds",
+        /// Unix time at which the oldest base was stored; 0 if there is none.
+        oldest_base: Gauge = "mainstay_archive_oldest_base_timestamp_seconds",
         /// Unix time of the last successful `etcdctl archive verify`; 0 if none, or if one failed since.
         verified: Gauge = "mainstay_archive_verified_timestamp_seconds",
     }
@@ -114,10 +116,11 @@ impl ArchiveLink {
     pub fn update_bases(&self, keeper: &Keeper) {
         *self.restorable_max.lock() = keeper.restorable_max();
         if let Some(listing) = keeper.listing() {
-            let seconds = |millis: Option<u64>| (millis.unwrap_or(0) / 1000).cast_signed();
-            let verified = listing.verified.filter(|_| listing.failure.is_none());
-            self.stats.base.set(seconds(listing.bases.last().map(|(_, stored)| stored.created)));
-            self.stats.verified.set(seconds(verified.map(|verified| verified.time)));
+            let seconds = |millis: u64| (millis / 1000).cast_signed();
+            let health = listing.health();
+            self.stats.base.set(seconds(health.newest_base));
+            self.stats.oldest_base.set(seconds(health.oldest_base));
+            self.stats.verified.set(seconds(health.verified));
         }
     }
 

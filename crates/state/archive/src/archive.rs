@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use mainstay_events::Events;
 use mainstay_types::limits::{
-    ARCHIVE_MEMBER_BYTES_MAX, ARCHIVE_NAMES_MAX, ARCHIVE_OBJECT_BYTES_MAX,
+    ARCHIVE_MEMBER_BYTES_MAX, ARCHIVE_NAMES_MAX, ARCHIVE_OBJECT_BYTES_MAX, RESTORE_CHUNK_BYTES,
 };
 use prost::Message as _;
 
@@ -208,6 +208,40 @@ impl Archive {
         })
     }
 
+    /// Downloads a base, and passes the chunks of its snapshot file to `consume`. `progress`
+    /// receives the number of stored bytes read so far.
+    pub(crate) fn read_base(
+        &self,
+        timeline_id: u64,
+        name: &str,
+        progress: &dyn Fn(u64),
+        consume: &mut dyn FnMut(&[u8]) -> Result<(), ArchiveError>,
+    ) -> Result<(), ArchiveError> {
+        let stored = self.store.open(name).map_err(ArchiveError::store(name))?;
+        let mut counted = Counted { from: stored, bytes: 0, progress, failure: None };
+        let result =
+            self.decode_base((timeline_id, name), Box::new(&mut counted)).and_then(|mut from| {
+                let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
+                let damaged = |error| ArchiveError::damaged(name, error);
+                while let count @ 1.. = from.read(&mut buffer).map_err(damaged)? {
+                    consume(&buffer[..count])?;
+                }
+                Ok(())
+            });
+        // A store that fails says nothing about the object.
+        counted.failure.map_or(result, |error| Err(ArchiveError::store(name)(error.into())))
+    }
+
+    /// Downloads a base only to check its checksum.
+    pub(crate) fn check_base(
+        &self,
+        timeline_id: u64,
+        name: &str,
+        progress: &dyn Fn(u64),
+    ) -> Result<(), ArchiveError> {
+        self.read_base(timeline_id, name, progress, &mut |_| Ok(()))
+    }
+
     /// Returns a reader of the snapshot file in a base. `from` has the stored bytes.
     pub(crate) fn decode_base<'a>(
         &self,
@@ -227,6 +261,23 @@ impl Archive {
             ));
         }
         decompress(plain).map_err(damaged)
+    }
+}
+
+/// Counts the bytes of a download, and keeps its error.
+struct Counted<'a> {
+    from: Box<dyn Read>,
+    bytes: u64,
+    progress: &'a dyn Fn(u64),
+    failure: Option<io::Error>,
+}
+
+impl Read for Counted<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.from.read(buffer).map_err(|error| self.failure.insert(error).kind())?;
+        self.bytes += count as u64;
+        (self.progress)(self.bytes);
+        Ok(count)
     }
 }
 
@@ -267,7 +318,9 @@ fn decrypt<'a>(
 ) -> Result<Box<dyn Read + 'a>, ArchiveError> {
     cipher.decrypt(from).map_err(|error| match error.kind() {
         ErrorKind::InvalidData => ArchiveError::damaged(name, error),
-        ErrorKind::PermissionDenied => ArchiveError::Locked { name: name.to_owned(), why: error },
+        ErrorKind::PermissionDenied => {
+            ArchiveError::Locked { name: name.to_owned(), why: error, is_withheld: false }
+        }
         _ => ArchiveError::Keys(error),
     })
 }

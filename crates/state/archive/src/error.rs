@@ -32,6 +32,8 @@ pub enum ArchiveError {
         name: String,
         /// The keys that it needs, or the store's reason.
         why: io::Error,
+        /// Whether the store refused the read, rather than the key file.
+        is_withheld: bool,
     },
     /// A verification has failed, and none has succeeded since.
     #[error("the last verification of the archive has failed: run etcdctl archive verify")]
@@ -64,7 +66,9 @@ pub enum ArchiveError {
 impl ArchiveError {
     pub(crate) fn store(name: &str) -> impl FnOnce(StoreError) -> ArchiveError {
         move |error| match error {
-            StoreError::Withheld(why) => ArchiveError::Locked { name: name.to_owned(), why },
+            StoreError::Withheld(why) => {
+                ArchiveError::Locked { name: name.to_owned(), why, is_withheld: true }
+            }
             error => ArchiveError::Store { name: name.to_owned(), error },
         }
     }

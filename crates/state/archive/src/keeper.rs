@@ -1,4 +1,5 @@
-//! Keeps a timeline short to restore and bounded in size: bases, merging, retention.
+//! Keeps a timeline short to restore and bounded in size: bases, merging, retention. It also reads
+//! back what a restore needs, and deletes history only while that is intact.
 //!
 //! The keeper of the active member does this beside the archiver, which never waits for it. Ages
 //! are differences of the store's own times, and not those of a member's clock.
@@ -20,12 +21,17 @@ use crate::error::ArchiveError;
 use crate::listing::{Listing, LogReader};
 use crate::member::{Database, Member, Settings};
 use crate::names::{self, BaseName, Failure};
-use crate::object::Mark;
+use crate::read_back::ReadBack;
+use crate::store::Listed;
 
 /// Time between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 /// The same while the timeline has no base, or cannot be listed.
 const FIRST_BASE_INTERVAL: Duration = Duration::from_millis(500);
+/// The same after the first failure to read the timeline back.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// Maximum time between two bases while none of them can be read back.
+const BASE_BACKOFF_MAX: Duration = Duration::from_secs(3600);
 /// Age of the newest base at which another is due, in milliseconds.
 const BASE_AGE: u64 = 24 * 3_600_000;
 /// Stored bytes of the log behind the newest base at which another is due, unless it is larger.
@@ -51,6 +57,12 @@ struct Staged {
     backoff: Duration,
 }
 
+/// Whether every key for new objects also opens a base.
+enum BaseKeys {
+    Current,
+    Outdated,
+}
+
 /// The state machine that writes bases, merges and deletes. [`Keeper::step`] runs it.
 pub struct Keeper {
     archive: Archive,
@@ -69,8 +81,16 @@ pub struct Keeper {
     was_active: bool,
     /// A timeline, and the time beyond which no restore from it is known to work.
     restorable_max: (u64, u64),
-    /// The name of the log object behind the last merged one, and the mark at which it must begin.
-    merged_end: Option<(String, Mark)>,
+    read_back: ReadBack,
+    /// The limit of the restorable time since a read-back failed; `u64::MAX` otherwise.
+    readable_until: u64,
+    /// Number of consecutive rounds in which the read-back failed.
+    failed_checks: u32,
+    /// Until an uploaded base has been read back: the monotonic time of the upload, and the delay
+    /// before the next one. A store that damages every base must not be flooded with new ones.
+    base_backoff: Option<(Duration, Duration)>,
+    /// The base at the start of the retention period, and whether it is damaged.
+    retention_base: Option<(Listed, bool)>,
 }
 
 impl Keeper {
@@ -96,13 +116,18 @@ impl Keeper {
             listing: None,
             was_active: false,
             restorable_max: (0, 0),
-            merged_end: None,
+            read_back: ReadBack::default(),
+            readable_until: u64::MAX,
+            failed_checks: 0,
+            base_backoff: None,
+            retention_base: None,
         }
     }
 
     /// Returns the id of a timeline, and the time beyond which no restore from it is known to work.
     pub fn restorable_max(&self) -> (u64, u64) {
-        self.restorable_max
+        let (timeline_id, listed_until) = self.restorable_max;
+        (timeline_id, listed_until.min(self.readable_until))
     }
 
     /// Returns the timeline as the last round saw it.
@@ -126,7 +151,11 @@ impl Keeper {
     fn round(&mut self, position: &Position) -> Result<(), ArchiveError> {
         let now = self.clock.now();
         let has_base = self.listing.as_ref().is_some_and(|listing| !listing.bases.is_empty());
-        let interval = if has_base { ROUND_INTERVAL } else { FIRST_BASE_INTERVAL };
+        let interval = match self.failed_checks {
+            _ if !has_base => FIRST_BASE_INTERVAL,
+            1 => RECHECK_INTERVAL,
+            _ => ROUND_INTERVAL,
+        };
         if self.last_round.is_some_and(|(id, at)| id == position.timeline_id && now < at + interval)
             && (self.was_active || !position.is_active)
         {
@@ -140,12 +169,67 @@ impl Keeper {
         let health = placed.map_err(ArchiveError::Place);
         let health = health.and(listing.failure.map_or(Ok(()), |_| Err(ArchiveError::Unverified)));
         if !position.is_active {
+            // Only the active member reads objects back, and monitoring prefers its result.
+            self.readable_until = u64::MAX;
+            self.failed_checks = 0;
             return health;
         }
+        if !has_base && !listing.bases.is_empty() {
+            // A starting member may be waiting for this listing, so the download comes next time.
+            self.last_round = None;
+            return health;
+        }
+
         // A failure of one task must not keep the others from running.
-        let based = self.renew_base(&listing, position);
+        let checked = self.check(&listing, position);
+        let needs_other_key = matches!(
+            checked,
+            Ok(BaseKeys::Outdated) | Err(ArchiveError::Locked { is_withheld: false, .. })
+        );
+        let based = self.renew_base(&listing, position, needs_other_key);
         let merged = self.merge(&listing).and(self.delete_merged(&listing));
-        based.and(merged).and(self.expire(&listing)).and(self.expire_others(&listing)).and(health)
+        // Unless the newest objects are known to be intact, older ones may be the last good copy.
+        let expired =
+            checked.and_then(|_| self.expire(&listing, position).and(self.expire_others(&listing)));
+        based.and(expired).and(merged).and(health)
+    }
+
+    /// Reads back what a restore needs, and limits the restorable time if that fails. Damage is
+    /// recorded as a failed verification, which all members and tools see and which brings a new base.
+    fn check(&mut self, listing: &Listing, position: &Position) -> Result<BaseKeys, ArchiveError> {
+        let Some((base, stored)) = listing.bases.last() else { return Ok(BaseKeys::Current) };
+        if listing.failure.is_some_and(|failure| failure.time >= stored.created) {
+            self.failed_checks = 0;
+            return Err(ArchiveError::Unverified);
+        }
+
+        self.read_back.schedule_scrub(self.clock.now());
+        let result = self
+            .read_back
+            .check(&self.archive, listing, position.timeline_id, &|_, _| {})
+            .and_then(|()| self.base_keys(*base, position));
+        let Err(error) = &result else {
+            self.readable_until = u64::MAX;
+            self.failed_checks = 0;
+            self.base_backoff = None;
+            return result;
+        };
+
+        let known_until = if error.is_lasting() { 0 } else { position.complete_until };
+        self.readable_until = self.readable_until.min(known_until);
+        self.failed_checks = self.failed_checks.saturating_add(1);
+        if error.is_damage() {
+            mainstay_events::emit!(
+                self.archive.events,
+                Archive,
+                warn,
+                error = %error,
+                "the archive has a damaged object; a new base will be uploaded"
+            );
+            let failure = Failure { time: self.clock.wall().as_millis() as u64, trusted: None };
+            self.archive.create(&failure.in_timeline(listing.number), Bytes::new())?;
+        }
+        result
     }
 
     fn list(&mut self, position: &Position) -> Result<Listing, ArchiveError> {
@@ -161,13 +245,19 @@ impl Keeper {
         Ok(self.listing.insert(listing).clone())
     }
 
-    fn renew_base(&mut self, listing: &Listing, position: &Position) -> Result<(), ArchiveError> {
+    fn renew_base(
+        &mut self,
+        listing: &Listing,
+        position: &Position,
+        needs_other_key: bool,
+    ) -> Result<(), ArchiveError> {
+        let must_wait = self.base_backoff.is_some_and(|(at, delay)| self.clock.now() < at + delay);
         let is_due = match listing.bases.last() {
             _ if self.staged.is_some() => false,
             None => true,
             // Two bases at one position could get the same name.
             Some((base, _)) if base.serial > position.serial => false,
-            Some((base, _)) => is_base_due(listing) || self.has_new_key(*base, position)?,
+            Some(_) => !must_wait && (is_base_due(listing) || needs_other_key),
         };
         if is_due {
             self.stage_base(position)?;
@@ -175,20 +265,16 @@ impl Keeper {
         self.upload_base(position)
     }
 
-    /// Returns whether a key for new objects does not open this base.
-    fn has_new_key(&self, base: BaseName, position: &Position) -> Result<bool, ArchiveError> {
+    fn base_keys(&self, base: BaseName, position: &Position) -> Result<BaseKeys, ArchiveError> {
         let name = base.in_timeline(position.timeline);
         // The header is opened in each round, because a key may get another secret under its name.
-        let keys = self.archive.head(&name).and_then(|head| {
-            self.archive.decode_base((position.timeline_id, &name), Box::new(&head[..]))?;
-            Ok(self.archive.cipher.key_names_in(&head))
-        });
-        let keys = match keys {
-            Err(error) if error.is_lasting() => return Ok(true),
-            keys => keys?,
-        };
-        let wanted = self.archive.cipher.key_names().map_err(ArchiveError::Keys)?;
-        Ok(wanted.iter().any(|key| !keys.contains(key)))
+        let head = self.archive.head(&name)?;
+        self.archive.decode_base((position.timeline_id, &name), Box::new(&head[..]))?;
+
+        let keys = self.archive.cipher.key_names_in(&head);
+        let current = self.archive.cipher.key_names().map_err(ArchiveError::Keys)?;
+        let has_all = current.iter().all(|key| keys.contains(key));
+        Ok(if has_all { BaseKeys::Current } else { BaseKeys::Outdated })
     }
 
     fn stage_base(&mut self, position: &Position) -> Result<(), ArchiveError> {
@@ -261,13 +347,15 @@ impl Keeper {
                 }
                 _ => tracing::info!(%name, "uploaded a base of the archive"),
             }
+            let delay = self.base_backoff.map_or(ROUND_INTERVAL, |(_, delay)| 2 * delay);
+            self.base_backoff = Some((self.clock.now(), delay.min(BASE_BACKOFF_MAX)));
         }
         (self.staged, self.last_round) = (None, None);
         disk_file::remove(&*self.disk, &self.staging).map_err(ArchiveError::disk(&self.staging))
     }
 
     /// Copies runs of log objects into merged ones, so that a restore needs few requests.
-    fn merge(&mut self, listing: &Listing) -> Result<(), ArchiveError> {
+    fn merge(&self, listing: &Listing) -> Result<(), ArchiveError> {
         let (mut first, mut bytes) = (0, 0);
         for (at, next) in listing.single.iter().enumerate() {
             let run = &listing.single[first..at];
@@ -276,7 +364,13 @@ impl Keeper {
                     || next.stored.created >= oldest.stored.created.saturating_add(MERGED_SPAN)
                     || next.first != newest.last + 1)
             {
-                let parts = run.iter().map(|single| self.read_back(listing.number, single.first));
+                let parts = run.iter().map(|single| {
+                    self.archive.download(&names::object(
+                        listing.number,
+                        names::LOG,
+                        &[single.first],
+                    ))
+                });
                 let merged = join(&parts.collect::<Result<Vec<_>, _>>()?);
                 let name =
                     names::object(listing.number, names::MERGED, &[oldest.first, newest.last]);
@@ -288,38 +382,6 @@ impl Keeper {
             bytes = next.stored.bytes.saturating_add(bytes);
         }
         Ok(())
-    }
-
-    /// Returns the stored bytes of a log object. One that is damaged, or does not continue the one
-    /// before, counts as a failed verification, which brings a new base.
-    fn read_back(&mut self, timeline: u32, serial: u64) -> Result<Bytes, ArchiveError> {
-        let [name, next] =
-            [serial, serial + 1].map(|it| names::object(timeline, names::LOG, &[it]));
-        let stored = self.archive.download(&name)?;
-        let expected = self.merged_end.take().filter(|(expected, _)| *expected == name);
-        let checked = self.archive.decode(&name, &stored).and_then(|object| {
-            self.merged_end = Some((next, object.end));
-            match expected.is_none_or(|(_, mark)| mark == object.start) {
-                true => Ok(()),
-                false => Err(ArchiveError::damaged(&name, "it does not continue the previous one")),
-            }
-        });
-        // Objects with a retired key are merged unread.
-        if let Some(error) = checked.err().filter(ArchiveError::is_damage) {
-            mainstay_events::emit!(
-                self.archive.events,
-                Archive,
-                warn,
-                error = %error,
-                "the archive has a damaged object; a new base will be uploaded"
-            );
-            let failure = Failure { time: self.clock.wall().as_millis() as u64, trusted: None };
-            match self.archive.create(&failure.in_timeline(timeline), Bytes::new()) {
-                Err(error) if !error.is_taken() => return Err(error),
-                _ => {}
-            }
-        }
-        Ok(stored)
     }
 
     /// Deletes log objects that can be read from an old merged object.
@@ -346,12 +408,16 @@ impl Keeper {
     }
 
     /// Deletes what no restore within the retention needs. Two bases and the verified one stay.
-    fn expire(&self, listing: &Listing) -> Result<(), ArchiveError> {
+    fn expire(&mut self, listing: &Listing, position: &Position) -> Result<(), ArchiveError> {
         let Some(oldest_wanted) = self.oldest_wanted(listing) else { return Ok(()) };
         let candidates = &listing.bases[..listing.bases.len().saturating_sub(1)];
         let first = candidates.iter().rposition(|(_, stored)| stored.created <= oldest_wanted);
         let Some(first) = first else { return Ok(()) };
         let (expired, kept) = listing.bases.split_at(first);
+        if !expired.is_empty() && self.is_retention_base_damaged(&kept[0], position)? {
+            // An earlier base has to cover the start of the retention period instead.
+            return Ok(());
+        }
         for (base, _) in expired {
             if listing.verified.is_none_or(|verified| verified.base != base.index) {
                 self.archive.delete(&base.in_timeline(listing.number))?;
@@ -370,6 +436,38 @@ impl Keeper {
             }
         }
         Ok(())
+    }
+
+    /// Reads the base that is about to become the oldest one, unless that was done before.
+    fn is_retention_base_damaged(
+        &mut self,
+        (base, stored): &(BaseName, Listed),
+        position: &Position,
+    ) -> Result<bool, ArchiveError> {
+        if let Some((checked, is_damaged)) = &self.retention_base
+            && checked == stored
+        {
+            return Ok(*is_damaged);
+        }
+
+        let name = base.in_timeline(position.timeline);
+        let is_damaged = match self.archive.check_base(position.timeline_id, &name, &|_| {}) {
+            // A retired key must not stop the retention. It has locked the earlier bases too.
+            Ok(()) | Err(ArchiveError::Locked { is_withheld: false, .. }) => false,
+            Err(error) if error.is_damage() => {
+                mainstay_events::emit!(
+                    self.archive.events,
+                    Archive,
+                    warn,
+                    error = %error,
+                    "an old base of the archive is damaged; keeping the one before it"
+                );
+                true
+            }
+            Err(error) => return Err(error),
+        };
+        self.retention_base = Some((stored.clone(), is_damaged));
+        Ok(is_damaged)
     }
 
     /// Deletes the timelines that have ended before the retention. The own timeline must work, and

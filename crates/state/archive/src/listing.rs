@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::archive::{Archive, part};
 use crate::error::ArchiveError;
+use crate::health::Health;
 use crate::names::{self, BaseName, Failure, Verification};
 use crate::object::LogObject;
 use crate::store::Listed;
@@ -90,7 +91,7 @@ impl Listing {
     }
 
     /// Returns the stored log objects, ascending.
-    fn runs(&self) -> std::vec::IntoIter<&Run> {
+    pub(crate) fn runs(&self) -> std::vec::IntoIter<&Run> {
         let mut all: Vec<&Run> = self.merged.iter().chain(&self.single).collect();
         all.sort_by_key(|run| run.first);
         all.into_iter()
@@ -149,6 +150,17 @@ impl Listing {
             Some(_) if self.failure.is_some() => self.verified.map_or(0, |it| it.time),
             Some((base, _)) if base.serial < self.complete_from() => base.time,
             Some(_) => u64::MAX,
+        }
+    }
+
+    /// Returns the times of the bases and of the last verification, which the names alone show.
+    pub fn health(&self) -> Health {
+        let verified = self.verified.filter(|_| self.failure.is_none());
+        Health {
+            oldest_base: self.bases.first().map_or(0, |(_, stored)| stored.created),
+            newest_base: self.bases.last().map_or(0, |(_, stored)| stored.created),
+            verified: verified.map_or(0, |verification| verification.time),
+            ..Health::default()
         }
     }
 

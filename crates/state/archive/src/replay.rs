@@ -1,7 +1,7 @@
 //! Rebuilds the state of a moment: a base, and the entries behind it.
 
 use std::fmt;
-use std::io::{self, Read, Write as _};
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use mainstay_backup::BackupError;
 use mainstay_env::Disk;
 use mainstay_mvcc::Event;
 use mainstay_proto::raftpb;
-use mainstay_types::limits::{RESTORE_CHUNK_BYTES, REVISION_MAX};
+use mainstay_types::limits::REVISION_MAX;
 use mainstay_wal::convert::entry_from_pb;
 
 use crate::archive::Archive;
@@ -194,6 +194,8 @@ pub(crate) struct Place {
     time: u64,
     #[prost(message, required, tag = "6")]
     options: MachineOptions,
+    #[prost(uint64, tag = "7")]
+    complete_until: u64,
 }
 
 /// A state machine on a scratch db, which moves forward through a timeline.
@@ -271,6 +273,7 @@ impl Replay {
                 serial: base.serial,
                 time: base.time,
                 options: last.options,
+                complete_until: 0,
             },
             object: None,
             reached: Checkpoint { index: base.index, revision, time: base.time, complete_until: 0 },
@@ -300,14 +303,19 @@ impl Replay {
             listing,
             place,
             object: None,
-            reached: Checkpoint { index, revision, time: place.time, complete_until: 0 },
+            reached: Checkpoint {
+                index,
+                revision,
+                time: place.time,
+                complete_until: place.complete_until,
+            },
             warnings: Vec::new(),
             progress: Box::new(|_| {}),
         })
     }
 
     pub(crate) fn place(&self) -> Place {
-        Place { time: self.reached.time, ..self.place }
+        Place { time: self.reached.time, complete_until: self.reached.complete_until, ..self.place }
     }
 
     /// Returns the number of the timeline.
@@ -528,38 +536,10 @@ fn download(
     (disk, path): (&dyn Disk, &Path),
     progress: &dyn Fn(u64),
 ) -> Result<(), ArchiveError> {
-    let stored = archive.store.open(name).map_err(ArchiveError::store(name))?;
-    let mut counted = Counted { from: stored, bytes: 0, progress, failure: None };
-    let copied =
-        archive.decode_base((timeline_id, name), Box::new(&mut counted)).and_then(|mut from| {
-            let mut file = DiskFile::overwrite(disk, path).map_err(ArchiveError::disk(path))?;
-            let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
-            while let count @ 1.. =
-                from.read(&mut buffer).map_err(|it| ArchiveError::damaged(name, it))?
-            {
-                file.write_all(&buffer[..count]).map_err(ArchiveError::disk(path))?;
-            }
-            Ok(())
-        });
-    // A store that fails says nothing about the object.
-    counted.failure.map_or(copied, |error| Err(ArchiveError::store(name)(error.into())))
-}
-
-/// Counts the bytes of a download, and keeps its error.
-struct Counted<'a> {
-    from: Box<dyn Read>,
-    bytes: u64,
-    progress: &'a dyn Fn(u64),
-    failure: Option<io::Error>,
-}
-
-impl Read for Counted<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.from.read(buffer).map_err(|error| self.failure.insert(error).kind())?;
-        self.bytes += count as u64;
-        (self.progress)(self.bytes);
-        Ok(count)
-    }
+    let mut file = DiskFile::overwrite(disk, path).map_err(ArchiveError::disk(path))?;
+    archive.read_base(timeline_id, name, progress, &mut |chunk| {
+        file.write_all(chunk).map_err(ArchiveError::disk(path))
+    })
 }
 
 /// Checks the snapshot file of a base, and opens it as a db.

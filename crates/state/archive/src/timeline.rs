@@ -7,6 +7,7 @@ use crate::error::ArchiveError;
 use crate::listing::{Listing, LogReader};
 use crate::names::{self, BaseName};
 use crate::object::LogObject;
+use crate::read_back::ReadBack;
 use crate::replay::{ReplayError, Target};
 use crate::store::StoreError;
 
@@ -42,6 +43,33 @@ impl Timeline {
     /// is none. Members report the same time in their metrics.
     pub fn restorable_until(&self) -> u64 {
         self.last.complete_until().min(self.listing.restorable_max())
+    }
+
+    /// Reads every object that a restore of the latest state needs, and checks its checksum.
+    /// `progress` receives the bytes read and the expected total.
+    ///
+    /// # Errors
+    /// An object is missing, damaged or unreadable, or the last verification has failed.
+    pub fn read_back(
+        &self,
+        archive: &Archive,
+        progress: &dyn Fn(u64, u64),
+    ) -> Result<(), ArchiveError> {
+        let mut listing = self.listing.clone();
+        // `Timeline::read` only warns if the results cannot be listed.
+        listing.read_results(archive)?;
+        if listing.failure.is_some() {
+            return Err(ArchiveError::Unverified);
+        }
+
+        // A base beyond the end of the log is a stray object.
+        listing.bases.retain(|(base, _)| base.index <= self.last.end.index);
+        if listing.restorable_max() < u64::MAX {
+            let name =
+                listing.missing().unwrap_or_else(|| names::directory(listing.number, names::BASE));
+            return Err(ArchiveError::store(&name)(StoreError::Missing));
+        }
+        ReadBack::default().check(archive, &listing, self.last.timeline_id, progress)
     }
 
     /// Returns whether a lone member has stopped cleanly at the end of this timeline.
@@ -126,12 +154,14 @@ pub fn choose_newest(archive: &Archive) -> Result<Option<(Timeline, i64)>, Repla
         let Some(newest) = &newest else {
             // Bases without a log object are damage, and no empty archive.
             let directory = names::directory(number, names::LOG);
-            let timeline = match read? {
+            let mut timeline = match read? {
                 None if archive.is_empty(number)? => continue,
                 timeline => {
                     timeline.ok_or_else(|| ArchiveError::store(&directory)(StoreError::Missing))?
                 }
             };
+            // Without the results of verifications, a diverged base would be trusted.
+            timeline.listing.read_results(archive)?;
             highest = highest.max(timeline.last.bound.revision);
             match timeline.newest_base() {
                 Some(_) => newest = Some(timeline),

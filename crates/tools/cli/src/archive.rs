@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 /// The commands of `etcdctl archive`.
 #[derive(Debug, Subcommand)]
 pub enum Archive {
-    /// List the timelines and the time range that each one can restore.
+    /// List the time range that each timeline can restore, and check the newest one.
     Status(Source),
     /// Export the state at a point in time as a snapshot file.
     Export(Export),

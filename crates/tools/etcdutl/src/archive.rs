@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use mainstay_archive::{Scope, format_time, free_revision, is_superseded};
+use mainstay_archive::{Scope, Timeline, format_time, free_revision, is_superseded};
 use mainstay_cli::archive::{Archive, Export, Get, Promote, Prune, Verify};
 use mainstay_cli::json::{Object, message_fields};
 use mainstay_cli::standby;
@@ -151,6 +151,11 @@ fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
          cluster is stopped, pass --max-age=0",
         format_time(complete_until)
     );
+    ensure!(
+        verified.locked.is_empty(),
+        "the latest state can be restored, but some earlier bases could not be read and were not \
+         checked: provide the keys or the access that the warnings name"
+    );
     Ok(())
 }
 
@@ -166,6 +171,11 @@ fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
          cluster may still need it. It may be the only copy of that cluster's data: save it with \
          `archive export --timeline {number} --latest FILE`, then pass --force"
     );
+    if line.apply && !line.force {
+        check_successor(&archive, number).with_context(|| {
+            format!("timeline {number} may be the last usable backup, so nothing was deleted")
+        })?;
+    }
     let (count, bytes) = (objects.len(), objects.iter().map(|object| object.bytes).sum());
     let what = format!("timeline {number}: {count} objects, {}", format_bytes(bytes));
     let text = if line.apply {
@@ -180,6 +190,21 @@ fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
     let json = Object::default().number("objects", count as u64).number("bytes", bytes);
     print(run, json.opt_true("deleted", line.apply), &text);
     Ok(())
+}
+
+/// Fails unless the timeline that was written last, apart from `pruned`, can be read back.
+fn check_successor(archive: &mainstay_archive::Archive, pruned: u32) -> anyhow::Result<()> {
+    let others = archive.timelines()?.into_iter().filter(|number| *number != pruned);
+    let readable = others.filter_map(|number| Timeline::read(archive, number).ok().flatten());
+    let successor = readable.max_by_key(|timeline| timeline.last.bound.time);
+    let successor = successor.context("no other timeline can be read")?;
+    if let Ok(Some(timeline)) = Timeline::read(archive, pruned) {
+        ensure!(
+            timeline.last.bound.time <= successor.last.bound.time,
+            "no later timeline can be read"
+        );
+    }
+    Ok(successor.read_back(archive, &*past::progress())?)
 }
 
 fn promote(line: &Promote, run: &mut Context<'_>) -> anyhow::Result<()> {

@@ -92,17 +92,95 @@ fn everything_before_a_damaged_end_is_restored() {
     world.replay(timeline, Target::Revision(reached.revision)).unwrap();
 }
 
+/// Changes the bytes of an object, but not its time.
+fn damage(world: &World, name: &str, change: fn(&mut Vec<u8>)) {
+    let mut store = world.store.0.lock();
+    let (stored, _) = store.objects.get_mut(name).expect("the object exists");
+    let mut bytes = stored.to_vec();
+    change(&mut bytes);
+    *stored = bytes.into();
+}
+
+fn reads_back(world: &World) -> bool {
+    world.timelines()[0].read_back(&world.archive, &|_, _| {}).is_ok()
+}
+
 #[test]
-fn a_damaged_object_is_found_when_it_is_merged_and_shows_until_a_verification_succeeds() {
+fn damage_brings_one_new_base_and_shows_on_all_members_until_verified() {
+    let changes: [fn(&mut Vec<u8>); 3] = [
+        Vec::clear,
+        |bytes| bytes.truncate(bytes.len() - 9),
+        |bytes| *bytes.last_mut().unwrap() ^= 1,
+    ];
+    for (kind, position) in [("/base/", 0), ("/log/", 5)] {
+        for change in changes {
+            let mut world = World::new(1, 3, HOUR);
+            write_for(&mut world, 20);
+            world.run(70, SECOND);
+            assert!(reads_back(&world));
+
+            damage(&world, &world.names(kind)[position], change);
+            assert!(!reads_back(&world) && !has_latest(&world));
+            world.run(60, SECOND);
+            assert_eq!(world.restorable_until(0, world.active()), 0, "{kind}");
+
+            world.run(400, SECOND);
+            assert!(has_latest(&world));
+            assert_eq!(world.names("/base/").len(), 2);
+            assert!((0..3).all(|member| world.restorable_until(0, member) == 0));
+
+            verify_with(&world, Scope::New).unwrap();
+            world.run(70, SECOND);
+            assert!(reads_back(&world) && lag(&world) <= 30);
+        }
+    }
+}
+
+#[test]
+fn denied_reads_stop_restorable_time_and_upload_no_base() {
+    for denied in ["/base/", "/log/"] {
+        let mut world = World::new(1, 1, HOUR);
+        write_for(&mut world, 5);
+
+        world.store.0.lock().denied = Some(denied);
+        world.run(200, SECOND);
+        assert_eq!(world.restorable_until(0, 0), 0);
+        assert_eq!(world.names("/base/").len(), 1);
+
+        world.store.0.lock().denied = None;
+        world.run(70, SECOND);
+        assert!(lag(&world) <= 10);
+    }
+}
+
+#[test]
+fn store_that_damages_new_bases_keeps_last_good_one_and_is_not_flooded() {
     let mut world = World::new(1, 1, HOUR);
-    write_for(&mut world, 20);
-    let name = &world.names("/log/")[10];
-    world.store.0.lock().objects.get_mut(name).unwrap().0.clear();
-    world.run(100, 5 * SECOND);
-    assert!(has_latest(&world) && world.restorable_until(0, 0) == 0);
-    verify_with(&world, Scope::New).unwrap();
-    world.run(70, SECOND);
-    assert!(lag(&world) <= 10);
+    write_for(&mut world, 5);
+
+    world.store.0.lock().truncates_bases = true;
+    world.run(24, HOUR);
+    world.run(240, 60 * SECOND);
+
+    assert!(has_latest(&world));
+    assert!((3..12).contains(&world.names("/base/").len()));
+    assert_eq!(world.restorable_until(0, 0), 0);
+}
+
+#[test]
+fn retention_keeps_predecessor_of_damaged_base() {
+    let mut world = World::new(1, 1, 40 * HOUR);
+    write_for(&mut world, 5);
+    world.run(55, HOUR);
+    let bases = world.names("/base/");
+
+    damage(&world, &bases[1], |bytes| bytes.truncate(bytes.len() - 9));
+    world.run(20, HOUR);
+    let start = (world.clock.wall() - 40 * HOUR).as_millis() as u64;
+    world.replay(&world.timelines()[0], Target::Time(start)).unwrap();
+
+    world.run(24, HOUR);
+    assert_eq!(world.names("/base/")[0], bases[2]);
 }
 
 #[test]

@@ -22,6 +22,10 @@ pub(crate) struct State {
     pub(crate) overwrites: bool,
     /// Start of the names of objects that cannot be read, as in cold storage.
     pub(crate) cold: Option<&'static str>,
+    /// Part of the names of objects whose reads are denied.
+    pub(crate) denied: Option<&'static str>,
+    /// Whether uploaded bases silently lose their last byte.
+    pub(crate) truncates_bases: bool,
     /// Creations whose callers have given up.
     delayed: Vec<(String, Bytes)>,
     clock: Arc<SimClock>,
@@ -44,6 +48,8 @@ impl SimStore {
             is_full,
             overwrites,
             cold,
+            denied: None,
+            truncates_bases: false,
             delayed,
             clock,
             rng,
@@ -99,12 +105,18 @@ impl Store for SimStore {
         }
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
+        if self.0.lock().truncates_bases {
+            bytes.pop();
+        }
         self.create(name, bytes.into())
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
         if self.0.lock().cold.is_some_and(|start| name.starts_with(start)) {
             return Err(lost());
+        }
+        if self.0.lock().denied.is_some_and(|part| name.contains(part)) {
+            return Err(StoreError::Withheld(io::ErrorKind::PermissionDenied.into()));
         }
         let object =
             self.request(|state| state.objects.get(name).cloned().ok_or(StoreError::Missing))?;

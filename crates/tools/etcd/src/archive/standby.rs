@@ -138,7 +138,7 @@ fn report(standby: &Standby, stats: &Stats) {
     if let Some(replay) = standby.replay() {
         stats.timeline.set(replay.timeline().into());
         stats.revision.set(replay.reached().revision);
-        stats.time.set((replay.reached().time / 1000).cast_signed());
+        stats.time.set((replay.reached().complete_until / 1000).cast_signed());
     }
 }
 

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use mainstay_archive::{Archive, Cause, Timeline, format_time};
+use anyhow::{anyhow, bail, ensure};
+use mainstay_archive::{
+    Archive, ArchiveError, Cause, Health, Target, Timeline, choose, format_time,
+};
 use mainstay_cli::archive::Source;
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::table::table;
@@ -10,46 +13,92 @@ use mainstay_env::Clock as _;
 use mainstay_types::format_duration;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
-use super::past::{Opened, warn};
+use super::past::{Opened, progress, warn};
 use crate::Context;
 use crate::context::OutputFormat;
 
 const HEAD: [&str; 8] =
     ["TIMELINE", "CLUSTER", "BEGAN", "FROM", "RESTORABLE TO", "REVISIONS", "BASES", "VERIFIED"];
 
+/// Lists the timelines, and fails unless the newest one, or that of `--timeline`, is a healthy backup.
 pub(super) fn run(source: &Source, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let Opened { archive, timelines: mut all, .. } = Opened::new(source)?;
-    all.retain(|timeline| source.timeline.is_none_or(|number| number == timeline.listing.number));
-    let keys: Vec<Keys> = all.iter().map(|timeline| keys(&archive, timeline)).collect();
+    // Taken first, so that a slow download does not count as lag.
+    let now = run.clock.wall().as_millis() as u64;
+    let opened = Opened::new(source)?;
+    let checked = opened.newest()?;
+    let mut shown: Vec<&Timeline> = opened.timelines.iter().collect();
+    shown.retain(|timeline| source.timeline.is_none_or(|number| number == timeline.listing.number));
+    let keys: Vec<Keys> = shown.iter().map(|timeline| keys(&opened.archive, timeline)).collect();
+
+    // Somebody who is about to restore needs the table, and should not wait for the download.
+    if run.format != OutputFormat::Json {
+        print_table(&shown, &keys, run);
+    }
+    let read_back = checked.read_back(&opened.archive, &*progress());
     if run.format == OutputFormat::Json {
-        run.print_line(&Json::List(all.iter().zip(&keys).map(json).collect()).line());
-    } else {
-        run.print_line(&table(&HEAD, &all.iter().map(row).collect::<Vec<_>>()));
-        let is_encrypted = keys.iter().flatten().any(|(_, names)| !names.is_empty());
-        for (timeline, keys) in all.iter().zip(&keys).filter(|_| is_encrypted) {
-            for (from, names) in keys {
-                let needs =
-                    if names.is_empty() { "identity".to_owned() } else { names.join(" or ") };
-                let (number, from) = (timeline.listing.number, format_time(*from));
-                run.print_line(&format!("timeline {number} from {from} needs {needs}"));
-            }
-        }
-    }
-    let until = all.iter().map(Timeline::restorable_until).max().unwrap_or(0);
-    if run.clock.wall().as_secs().saturating_sub(until / 1000) > ARCHIVE_LAG_SECONDS_MAX {
-        warn(match until {
-            0 => "nothing is known to be restorable".to_owned(),
-            _ => format!("writes since {} are not known to be restorable", format_time(until)),
+        let objects = shown.iter().zip(&keys).map(|(timeline, keys)| {
+            let has_failed =
+                read_back.is_err() && timeline.listing.number == checked.listing.number;
+            json(timeline, keys, if has_failed { 0 } else { timeline.restorable_until() })
         });
+        run.print_line(&Json::List(objects.collect()).line());
     }
-    for timeline in &all {
-        if let Some(missing) = timeline.listing.missing() {
-            warn(format_args!(
-                "{missing} is missing; `archive verify --all` lists the times that can be restored"
-            ));
+    for missing in shown.iter().filter_map(|timeline| timeline.listing.missing()) {
+        warn(format_args!(
+            "{missing} is missing; `archive verify --all` lists the times that can be restored"
+        ));
+    }
+
+    ensure!(
+        source.timeline.is_some() || opened.is_newest(checked),
+        "the newest timeline cannot be read"
+    );
+    if let Err(error) = read_back {
+        let advice = match error {
+            ArchiveError::Damaged { .. } => {
+                "; run etcdctl archive verify, which requests a new base"
+            }
+            _ => "",
+        };
+        bail!("timeline {} is not known to be restorable: {error}{advice}", checked.listing.number);
+    }
+    check_health(&opened.timelines, checked, now)
+}
+
+fn check_health(all: &[Timeline], checked: &Timeline, now: u64) -> anyhow::Result<()> {
+    let is_growing = |timeline: &Timeline| {
+        now.saturating_sub(timeline.last.bound.time) <= ARCHIVE_LAG_SECONDS_MAX * 1000
+    };
+    // A timeline that another one has replaced is expected to be old.
+    if !is_growing(checked)
+        && all.iter().any(|other| other.last.bound.time > checked.last.bound.time)
+    {
+        return Ok(());
+    }
+
+    let growing: Vec<Timeline> =
+        all.iter().filter(|timeline| is_growing(timeline)).cloned().collect();
+    let health = Health {
+        restorable_until: checked.restorable_until(),
+        has_conflict: growing.len() > 1 && choose(&growing, Target::Latest, None).is_err(),
+        ..checked.listing.health()
+    };
+    health.check(now).map_err(|problem| {
+        anyhow!("{problem}. {} Next: {}", problem.explanation(), problem.remedy())
+    })
+}
+
+fn print_table(timelines: &[&Timeline], keys: &[Keys], run: &mut Context<'_>) {
+    run.print_line(&table(&HEAD, &timelines.iter().copied().map(row).collect::<Vec<_>>()));
+
+    let is_encrypted = keys.iter().flatten().any(|(_, names)| !names.is_empty());
+    for (timeline, keys) in timelines.iter().zip(keys).filter(|_| is_encrypted) {
+        let number = timeline.listing.number;
+        for (from, names) in keys {
+            let needs = if names.is_empty() { "identity".to_owned() } else { names.join(" or ") };
+            run.print_line(&format!("timeline {number} from {} needs {needs}", format_time(*from)));
         }
     }
-    Ok(())
 }
 
 /// Times from which on a restore needs one of these keys.
@@ -95,7 +144,7 @@ fn row(timeline: &Timeline) -> Vec<String> {
     ]
 }
 
-fn json((timeline, keys): (&Timeline, &Keys)) -> Json {
+fn json(timeline: &Timeline, keys: &Keys, restorable_until: u64) -> Json {
     let (listing, end) = (&timeline.listing, timeline.last.bound);
     let (first, time) = (listing.first_base(), |time| Json::Text(format_time(time)));
     let span = |(from, names): &(u64, Vec<String>)| {
@@ -108,7 +157,7 @@ fn json((timeline, keys): (&Timeline, &Keys)) -> Json {
         .text("began", cause(timeline))
         .opt("from", first.map(|base| time(base.time)))
         .with("to", time(end.time))
-        .opt("restorableUntil", Some(timeline.restorable_until()).filter(|it| *it > 0).map(time))
+        .opt("restorableUntil", Some(restorable_until).filter(|it| *it > 0).map(time))
         .opt_number("firstRevision", first.map_or(0, |base| base.revision))
         .number("lastRevision", end.revision)
         .number("bases", listing.bases.len() as u64)
