@@ -58,9 +58,7 @@ const WATCHERS: Measure = Measure {
 
 fn charts(state: &State, measures: &[Measure]) -> Markup {
     let (axis, mut events) = (Axis::of(state), events::entries(state));
-    events.retain(|it| {
-        matches!(it.kind, Election | Compaction | Defragmentation | Alarm)
-    });
+    events.retain(|it| matches!(it.kind, Election | Compaction | Defragmentation | Alarm));
     html! { @if state.snapshot.is_none() { div.charts { @for measure in measures { (axis.chart(state, measure, &events)) } } } }
 }
 
@@ -68,6 +66,9 @@ pub(crate) async fn overview(source: &Source, query: &Query) -> Result<Page, Err
     let (state, diagnosis) =
         (source.state(query.span()).await?, doctor::examine(source, false).await);
     let verdict = match diagnosis.as_ref().map(|it| it.findings.len()) {
+        Ok(0) if diagnosis.as_ref().is_ok_and(|diagnosis| !diagnosis.unknown.is_empty()) => {
+            "Some checks could not be completed.".to_owned()
+        }
         Ok(0) => "Nothing needs attention.".to_owned(),
         Ok(1) => "One finding needs attention.".to_owned(),
         Ok(findings) => format!("{findings} findings need attention."),

@@ -25,9 +25,6 @@ use crate::error::{BAD_FEATURE, Failure, status_text};
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
 
-/// Exit code of `doctor` without a result.
-const NOT_CHECKED: u8 = 3;
-
 impl From<mainstay_inspect::Error> for Failure {
     fn from(error: mainstay_inspect::Error) -> Failure {
         Failure::error(one_line(&match error {
@@ -54,7 +51,7 @@ pub(crate) async fn run(session: &Session, command: &Insight) -> Result<(), Fail
         Insight::Doctor(line) => match examine(session, line).await {
             Ok(0) => Ok(()),
             Ok(code) => Err(Failure::new(code, "")),
-            Err(failure) => Err(Failure { code: NOT_CHECKED, ..failure }),
+            Err(failure) => Err(Failure { code: doctor::UNKNOWN_EXIT_CODE, ..failure }),
         },
         Insight::Console(line) => console(session, line).await,
         Insight::Settings(line) => settings::run(session, line).await,

@@ -15,11 +15,14 @@ use serde_json::{Value, json};
 
 use crate::report::{Cell, count, one_line, plural};
 use crate::storage::Storage;
-use crate::{Error, Source, Span, State};
+use crate::{Error, Member, Source, Span, State};
 use rules::RULES;
 
 /// Undecodable keys whose names are kept.
 const UNDECODABLE_KEYS_MAX: usize = 100;
+
+/// The exit code if nothing was found, but something could not be checked.
+pub const UNKNOWN_EXIT_CODE: u8 = 3;
 
 /// How urgent a finding is. The number is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,9 +59,14 @@ pub struct Finding {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Needs {
     Keys,
+    Compaction,
     Members,
+    Status,
     Metrics,
     Mainstay,
+    Archive,
+    Traffic,
+    Watchers,
     Leases,
     Values,
 }
@@ -81,6 +89,7 @@ struct Facts {
     storage: Storage,
     largest: Vec<pb::KeyRow>,
     watchers: Vec<(String, pb::WatcherGroup)>,
+    lacks_watchers: bool,
     leases: Option<pb::LeaseGroupsResponse>,
     values: Option<Values>,
 }
@@ -90,9 +99,11 @@ struct Facts {
 pub struct Diagnosis {
     /// The worst first.
     pub findings: Vec<Finding>,
-    /// The rules that have found nothing.
+    /// The rules that had all their facts and found nothing.
     pub passed: Vec<&'static str>,
-    /// The rules for which the source lacks the facts, by what they need.
+    /// The rules that apply, but whose facts could not be obtained, by the reason.
+    pub unknown: BTreeMap<String, Vec<&'static str>>,
+    /// The rules that do not apply to this source or were not requested, by what they need.
     pub skipped: BTreeMap<&'static str, Vec<&'static str>>,
     /// Facts that are no fault.
     pub notes: Vec<String>,
@@ -104,7 +115,8 @@ pub struct Diagnosis {
 /// The source does not respond, or refuses the caller.
 pub async fn examine(source: &Source, reads_values: bool) -> Result<Diagnosis, Error> {
     let state = source.state(Span::last(3600, 30)).await?;
-    let has_leader = state.snapshot.is_some() || state.members.iter().any(crate::Member::leads);
+    let has_leader = state.snapshot.is_some() || state.members.iter().any(Member::leads);
+    let (watchers, has_all_watchers) = state.watchers().await;
     let facts = Facts {
         now: now(),
         storage: Storage::fetch(source, Bytes::new()).await?,
@@ -112,7 +124,8 @@ pub async fn examine(source: &Source, reads_values: bool) -> Result<Diagnosis, E
             .keys(pb::KeysRequest { order: Order::Size.into(), limit: 1, ..Default::default() })
             .await?
             .rows,
-        watchers: state.watchers().await,
+        watchers,
+        lacks_watchers: !has_all_watchers,
         // Upstream etcd waits for a leader.
         leases: if has_leader { source.leases().await.ok() } else { None },
         values: if reads_values { Some(read_values(source).await?) } else { None },
@@ -162,31 +175,77 @@ impl Values {
 }
 
 impl Facts {
-    /// Returns what the source lacks for a rule.
-    fn lack(&self, needs: Needs) -> Option<&'static str> {
+    /// Returns what a rule needs, if it is known not to apply to this source.
+    fn why_skipped(&self, needs: Needs) -> Option<&'static str> {
         let members = &self.state.members;
+        // A member that did not respond may run Mainstay, and may have any flag.
+        let is_off = |is_on: fn(&Member) -> bool| {
+            members.iter().all(|member| member.is_upstream || member.is_mainstay && !is_on(member))
+        };
         match needs {
-            Needs::Members | Needs::Metrics | Needs::Mainstay if members.is_empty() => {
-                Some("a running cluster")
+            Needs::Keys | Needs::Compaction | Needs::Leases => None,
+            Needs::Values => self.values.is_none().then_some("--values"),
+            _ if members.is_empty() => Some("a running cluster"),
+            Needs::Members | Needs::Status | Needs::Metrics => None,
+            _ if members.iter().all(|member| member.is_upstream) => {
+                Some("a member that runs Mainstay")
             }
-            Needs::Metrics if members.iter().all(|it| it.metrics.is_empty()) => Some("/metrics"),
-            Needs::Mainstay if members.iter().all(|it| !it.is_mainstay) => {
-                Some("a member that runs Mainstay, and root")
+            Needs::Mainstay | Needs::Watchers => None,
+            Needs::Archive => {
+                is_off(|member| member.metrics.get("mainstay_archive_lag_seconds").is_some())
+                    .then_some("--archive-url")
             }
-            Needs::Leases if self.leases.is_none() => Some("a leader, and root"),
-            Needs::Values if self.values.is_none() => Some("--values"),
-            _ => None,
+            Needs::Traffic => {
+                is_off(|member| member.activity.counts_requests).then_some("--insight")
+            }
+        }
+    }
+
+    /// Returns why a rule that found nothing has not passed either.
+    fn why_unknown(&self, needs: Needs) -> Option<String> {
+        let silent_member = |has_reported: fn(&Member) -> bool| {
+            let member = self.state.members.iter().find(|member| !has_reported(member))?;
+            let reason = member.lack.as_deref().unwrap_or("no response");
+            Some(format!("data of {} is missing ({reason})", member.name))
+        };
+        match needs {
+            Needs::Keys | Needs::Members | Needs::Values => None,
+            Needs::Leases => self.leases.is_none().then(|| {
+                "the leases could not be listed, which needs a leader and root".to_owned()
+            }),
+            Needs::Compaction => {
+                let revision = self.state.db().and_then(|db| db.compact_revision);
+                revision.is_none().then(|| "the last compaction was not reported".to_owned())
+            }
+            Needs::Status => silent_member(|member| member.status.is_some()),
+            Needs::Metrics => silent_member(|member| !member.metrics.is_empty()),
+            Needs::Watchers if self.lacks_watchers => {
+                Some("a member did not report its watchers".to_owned())
+            }
+            Needs::Mainstay | Needs::Archive | Needs::Traffic | Needs::Watchers => {
+                silent_member(|member| member.is_mainstay || member.is_upstream)
+            }
         }
     }
 
     fn diagnose(&self) -> Diagnosis {
         let mut diagnosis = Diagnosis::default();
         for (rule, needs, check) in RULES {
-            match self.lack(*needs).map_or_else(|| Ok(check(self)), Err) {
-                Ok(Some(finding)) => diagnosis.findings.push(Finding { rule, ..finding }),
-                Ok(None) => diagnosis.passed.push(rule),
-                Err(lack) => diagnosis.skipped.entry(lack).or_default().push(rule),
+            if let Some(requirement) = self.why_skipped(*needs) {
+                diagnosis.skipped.entry(requirement).or_default().push(rule);
+            } else if let Some(finding) = check(self) {
+                diagnosis.findings.push(Finding { rule, ..finding });
+            } else if let Some(reason) = self.why_unknown(*needs) {
+                diagnosis.unknown.entry(reason).or_default().push(rule);
+            } else {
+                diagnosis.passed.push(rule);
             }
+        }
+        if self.state.members.iter().any(|member| member.is_mainstay) {
+            let upstream = self.state.members.iter().filter(|member| member.is_upstream);
+            diagnosis.notes.extend(upstream.map(|member| {
+                format!("The rules that need Mainstay do not cover {}.", member.name)
+            }));
         }
         diagnosis.findings.sort_by_key(|finding| Reverse(finding.severity));
         for values in self.values.iter() {
@@ -201,22 +260,31 @@ impl Facts {
 }
 
 impl Diagnosis {
-    /// Returns 0 without a finding, and otherwise the worst severity.
+    /// Returns the worst severity, or else [`UNKNOWN_EXIT_CODE`], or else 0.
     pub fn exit_code(&self) -> u8 {
-        self.findings.first().map_or(0, |finding| finding.severity as u8)
+        match self.findings.first() {
+            Some(finding) => finding.severity as u8,
+            None if self.unknown.is_empty() => 0,
+            None => UNKNOWN_EXIT_CODE,
+        }
     }
 
-    /// Returns the lines about the rules that have passed or were skipped, and the notes.
+    /// Returns the lines about the rules without a finding, and the notes.
     pub fn footer(&self) -> Vec<String> {
         let passed = format!("{} passed.", plural(self.passed.len() as u64, "check", "checks"));
         let skipped = self
             .skipped
             .iter()
             .map(|(lack, rules)| format!("Not checked without {lack}: {}.", rules.join(", ")));
+        let unknown = self
+            .unknown
+            .iter()
+            .map(|(reason, rules)| format!("Unknown, because {reason}: {}.", rules.join(", ")));
         self.notes
             .iter()
             .cloned()
             .chain([passed])
+            .chain(unknown)
             .chain(skipped)
             .map(|line| one_line(&line))
             .collect()
@@ -232,7 +300,12 @@ impl Diagnosis {
                 it.rule
             )
         };
-        let none = self.findings.is_empty().then(|| "No problems found.".to_owned());
+        let verdict = if self.unknown.is_empty() {
+            "No problems found."
+        } else {
+            "Some checks could not be completed."
+        };
+        let none = self.findings.is_empty().then(|| verdict.to_owned());
         self.findings
             .iter()
             .map(finding)
@@ -242,10 +315,10 @@ impl Diagnosis {
             .join("\n\n")
     }
 
-    /// Returns `findings`, `passed`, `skipped` and `notes`.
+    /// Returns `findings`, `passed`, `unknown`, `skipped` and `notes`.
     pub fn json(&self) -> Value {
         let finding = |it: &Finding| json!({ "rule": it.rule, "severity": it.severity.name(), "problem": it.problem, "why": it.why, "next": it.next });
         let findings: Vec<_> = self.findings.iter().map(finding).collect();
-        json!({ "findings": findings, "passed": self.passed, "skipped": self.skipped, "notes": self.notes })
+        json!({ "findings": findings, "passed": self.passed, "unknown": self.unknown, "skipped": self.skipped, "notes": self.notes })
     }
 }

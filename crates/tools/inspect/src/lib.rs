@@ -54,7 +54,12 @@ impl View {
             View::Keys => traffic::keys(state),
             View::Clients => traffic::clients(state),
             View::Slow => slow::report(state),
-            View::Watches => clients::watches(state, &state.watchers().await),
+            View::Watches => {
+                let (watchers, is_complete) = state.watchers().await;
+                let note =
+                    (!is_complete).then(|| "A member did not report its watchers.".to_owned());
+                clients::watches(state, &watchers).with_notes(note)
+            }
             View::Leases => match source.leases().await {
                 Ok(leases) => clients::leases(state, &leases),
                 Err(error) => Report::new(format!("The leases cannot be read: {error}.")),

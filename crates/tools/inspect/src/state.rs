@@ -74,6 +74,8 @@ pub struct Member {
     pub activity: pb::ActivityResponse,
     /// Whether it has told its activity itself.
     pub is_mainstay: bool,
+    /// Whether it is known to run upstream etcd. A member that failed to respond is neither.
+    pub is_upstream: bool,
     /// Why it is down, or tells nothing about its requests.
     pub lack: Option<String>,
     /// Its `/metrics`.
@@ -200,8 +202,9 @@ impl State {
             .then(|| Report::new(sentence).with_notes(self.lacks(what)))
     }
 
-    /// Counts the watchers of each member that runs Mainstay. The worst come first.
-    pub async fn watchers(&self) -> Vec<(String, pb::WatcherGroup)> {
+    /// Counts the watchers of each member that runs Mainstay. The worst come first. Also returns
+    /// whether all of these members responded.
+    pub async fn watchers(&self) -> (Vec<(String, pb::WatcherGroup)>, bool) {
         let of_members =
             join_all(self.members.iter().filter(|it| it.is_mainstay).map(|member| async move {
                 let (client, timeout) = member.client.as_ref()?;
@@ -216,9 +219,11 @@ impl State {
                         .collect::<Vec<_>>(),
                 )
             }));
-        let mut all: Vec<_> = of_members.await.into_iter().flatten().flatten().collect();
+        let responses = of_members.await;
+        let is_complete = responses.iter().all(Option::is_some);
+        let mut all: Vec<_> = responses.into_iter().flatten().flatten().collect();
         all.sort_by_key(|(_, group)| std::cmp::Reverse((group.blocked > 0, group.watchers)));
-        all
+        (all, is_complete)
     }
 
     /// Returns the members with their load since `from`.

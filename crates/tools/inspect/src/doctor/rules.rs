@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use mainstay_archive::Health;
 use mainstay_events::EventKind;
 use mainstay_insight::percentile;
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_types::format_bytes;
-use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
 use super::Severity::{Critical, Warning};
 use super::{Facts, Finding, Needs, Severity};
@@ -29,26 +29,26 @@ pub(super) const RULES: &[(&str, Needs, Rule)] = &[
     ("damage", Needs::Mainstay, damage),
     ("undecodable", Needs::Values, undecodable),
     ("member-down", Needs::Members, member_down),
-    ("member-behind", Needs::Members, member_behind),
-    ("archive", Needs::Mainstay, archive),
+    ("member-behind", Needs::Status, member_behind),
+    ("archive", Needs::Archive, archive),
     ("disk-space", Needs::Mainstay, disk_space),
-    ("quota", Needs::Members, quota),
-    ("compaction", Needs::Keys, compaction),
+    ("quota", Needs::Metrics, quota),
+    ("compaction", Needs::Compaction, compaction),
     ("dominant-prefix", Needs::Keys, dominant_prefix),
     ("prefix-quota", Needs::Mainstay, prefix_quota),
-    ("rewritten-key", Needs::Mainstay, rewritten_key),
+    ("rewritten-key", Needs::Traffic, rewritten_key),
     ("large-value", Needs::Keys, large_value),
     ("slow-sync", Needs::Metrics, slow_sync),
     ("slow-peer", Needs::Metrics, slow_peer),
     ("cpu-limit", Needs::Mainstay, cpu_limit),
     ("memory", Needs::Mainstay, memory),
     ("elections", Needs::Metrics, elections),
-    ("large-lists", Needs::Mainstay, large_lists),
-    ("watchers", Needs::Mainstay, watchers),
+    ("large-lists", Needs::Traffic, large_lists),
+    ("watchers", Needs::Watchers, watchers),
     ("empty-leases", Needs::Leases, leases),
     ("certificate", Needs::Mainstay, certificate),
     ("encryption", Needs::Values, encryption),
-    ("versions", Needs::Members, versions),
+    ("versions", Needs::Status, versions),
     ("settings", Needs::Mainstay, settings),
 ];
 
@@ -207,28 +207,38 @@ fn damage(facts: &Facts) -> Option<Finding> {
     )
 }
 
+/// Combines the members' metrics as the alert rules do.
 fn archive(facts: &Facts) -> Option<Finding> {
-    let lags =
-        facts.state.members.iter().filter_map(|member| {
-            Some((member, member.metrics.get("mainstay_archive_lag_seconds")?))
-        });
-    let (member, lag) = lags.min_by(|a, b| a.1.total_cmp(&b.1))?;
-    let next = "etcdctl archive status";
-    if lag <= ARCHIVE_LAG_SECONDS_MAX as f64 {
-        let (member, _) = facts.raised("mainstay_archive_conflict")?;
-        let problem = format!("Another cluster writes to the archive of {}.", member.name);
-        return found(Warning, problem, "Both clusters use the same --archive-url.", next);
-    }
-    let problem = match facts.age(member, "mainstay_archive_restorable_timestamp_seconds") {
-        None => "Nothing is known to be restorable from the archive.".to_owned(),
-        Some(_) => format!("The archive may be missing the last {}.", duration((lag * 1e6) as u64)),
+    let members = &facts.state.members;
+    let lag = |member: &Member| member.metrics.get("mainstay_archive_lag_seconds");
+    // Only the member that writes the archive reads it back, so its result takes precedence.
+    let writers =
+        members.iter().filter(|member| member.metrics.get("mainstay_archive_active") > Some(0.0));
+    let lag = writers
+        .filter_map(lag)
+        .reduce(f64::min)
+        .or_else(|| members.iter().filter_map(lag).reduce(f64::min))?;
+    let latest = |metric| {
+        let seconds = members.iter().filter_map(|member| member.metrics.get(metric));
+        (seconds.fold(0.0, f64::max) * 1000.0) as u64
     };
-    let why = format!(
-        "The store is failing, a verification has failed, or {} is disconnected. Check its \
-         log for the cause.",
-        member.name
-    );
-    found(Warning, problem, why, next)
+
+    let now = facts.now.cast_unsigned();
+    let health = Health {
+        // The lag does not depend on this machine's clock.
+        restorable_until: now.saturating_sub((lag * 1000.0) as u64),
+        oldest_base: latest("mainstay_archive_oldest_base_timestamp_seconds"),
+        newest_base: latest("mainstay_archive_base_timestamp_seconds"),
+        verified: latest("mainstay_archive_verified_timestamp_seconds"),
+        has_conflict: facts.raised("mainstay_archive_conflict").is_some(),
+    };
+    let problem = health.check(now).err()?;
+    found(
+        Warning,
+        format!("The backup needs attention: {problem}."),
+        problem.explanation(),
+        problem.remedy(),
+    )
 }
 
 fn undecodable(facts: &Facts) -> Option<Finding> {

@@ -25,9 +25,15 @@ fn healthy() -> Facts {
             syncs: vec![0, 0, 900, 100],
             ..Default::default()
         };
-        let activity = pb::ActivityResponse { periods: vec![period], ..Default::default() };
-        let metrics =
-            Metrics::parse("mainstay_disk_free_bytes 1e10\netcd_debugging_mvcc_compact_revision 7");
+        let activity = pb::ActivityResponse {
+            periods: vec![period],
+            counts_requests: true,
+            ..Default::default()
+        };
+        let metrics = Metrics::parse(
+            "mainstay_disk_free_bytes 1e10\netcd_debugging_mvcc_compact_revision 7\n\
+             mainstay_archive_lag_seconds 1\nmainstay_archive_base_timestamp_seconds 1.8e9",
+        );
         Member {
             id,
             name: format!("m{id}"),
@@ -105,15 +111,13 @@ const FAULTS: &[Fault] = &[
     ("undecodable", "/registry/pods/a", |it| {
         it.values.as_mut().unwrap().add(b"/registry/pods/a", b"k8s\0\xff")
     }),
-    ("archive", "Nothing is known", |it| metrics(it, "mainstay_archive_lag_seconds 1.8e9")),
-    ("archive", "may be missing the last", |it| {
-        metrics(
-            it,
-            "mainstay_archive_lag_seconds 90\nmainstay_archive_restorable_timestamp_seconds 1",
-        )
+    ("archive", "not known to be restorable", |facts| {
+        metrics(facts, "mainstay_archive_lag_seconds 90\nmainstay_archive_active 1")
     }),
-    ("archive", "Another cluster", |it| {
-        metrics(it, "mainstay_archive_lag_seconds 1\nmainstay_archive_conflict 1")
+    ("archive", "another cluster", |facts| metrics(facts, "mainstay_archive_conflict 1")),
+    ("archive", "no new base", |facts| facts.now += 3 * 86_400_000),
+    ("archive", "overdue", |facts| {
+        metrics(facts, "mainstay_archive_oldest_base_timestamp_seconds 1.7e9")
     }),
     ("member-down", "m3", |it| last(it).status = None),
     ("member-behind", "m3 has no leader", |it| status(it).leader = 0),
@@ -243,4 +247,39 @@ fn each_rule_has_a_fault_here_and_a_row_in_the_manual() {
             "{rule}"
         );
     }
+}
+
+#[test]
+fn missing_facts_are_unknown_and_fail() {
+    let cases: [Fault; 4] = [
+        ("damage", "m3", |facts| last(facts).is_mainstay = false),
+        ("slow-sync", "m3", |facts| metrics(facts, "")),
+        ("watchers", "watchers", |facts| facts.lacks_watchers = true),
+        ("empty-leases", "leases", |facts| facts.leases = None),
+    ];
+    for (rule, reason, plant) in cases {
+        let mut facts = healthy();
+        plant(&mut facts);
+
+        let diagnosis = facts.diagnose();
+
+        let (_, rules) = diagnosis.unknown.iter().find(|(why, _)| why.contains(reason)).unwrap();
+        assert!(rules.contains(&rule) && !diagnosis.passed.contains(&rule), "{rule}");
+        assert_eq!(diagnosis.exit_code(), UNKNOWN_EXIT_CODE, "{rule}");
+    }
+}
+
+#[test]
+fn rules_for_disabled_features_are_skipped_not_passed() {
+    let mut facts = healthy();
+    for member in &mut facts.state.members {
+        member.metrics = Metrics::parse("etcd_debugging_mvcc_compact_revision 7");
+        member.activity.counts_requests = false;
+    }
+
+    let diagnosis = facts.diagnose();
+
+    assert_eq!(diagnosis.skipped["--archive-url"], ["archive"]);
+    assert_eq!(diagnosis.skipped["--insight"], ["rewritten-key", "large-lists"]);
+    assert_eq!(diagnosis.exit_code(), 0);
 }

@@ -235,7 +235,7 @@ impl Cluster {
         } else {
             "it runs upstream etcd"
         };
-        Member { metrics, activity, lack: Some(lack.to_owned()), ..member }
+        Member { metrics, activity, is_upstream: true, lack: Some(lack.to_owned()), ..member }
     }
 
     async fn scrape(&self, member: &Member, keeps_period: bool) -> Metrics {

@@ -106,15 +106,16 @@ fn a_new_key_brings_a_base_that_needs_no_other_key() {
     fs::write(site.path("keys.yaml"), format!("{KEYS}{new}")).unwrap();
     let member = start.run().unwrap();
     until("a second base", || site.timelines()[0]["bases"] == 2);
+    until_restorable(&member);
     let status = site.archive("status").unwrap();
     assert!(
         status.contains("needs aesgcm \"one\"\n")
             && status.ends_with("\"one\" or aesgcm \"two\"\n"),
         "{status}"
     );
-    until_restorable(&member);
     fs::write(site.path("keys.yaml"), format!("providers:\n- aesgcm:\n    keys:\n{new}")).unwrap();
     assert_eq!(site.archive("get key --latest").unwrap(), "key\nvalue\n");
+    assert!(site.archive("verify --max-age=0").unwrap_err().contains("were not checked"));
     site.archive("verify --max-age=0").unwrap();
     assert!(
         site.archive("verify --max-age=1ms")

@@ -2,6 +2,7 @@
 
 mod clusters;
 mod harm;
+mod health;
 mod histories;
 mod lone;
 mod releases;
@@ -166,8 +167,10 @@ impl Site {
     }
 
     fn timelines(&self) -> Vec<Value> {
-        let all = self.archive("status -w json").map(|text| json(&text)).unwrap_or_default();
-        all.as_array().cloned().unwrap_or_default()
+        // An unhealthy archive is listed too, with a failing exit code.
+        let mut status = Command::new(our_program("etcdctl"));
+        status.current_dir(self.directory.path()).args(self.line("status -w json").split(' '));
+        serde_json::from_slice(&status.output().expect("etcdctl runs").stdout).unwrap_or_default()
     }
 
     /// Waits until the newest timeline has a base and this revision. Returns all timelines.

@@ -88,6 +88,11 @@ fn a_restored_export_has_leases_and_users_and_begins_another_timeline() {
     assert!(site.archive("prune --timeline=2").unwrap().contains("Nothing was changed"));
     assert_eq!(site.timelines().len(), 3);
     assert!(site.archive("prune --timeline=3 --apply").unwrap_err().contains("pass --force"));
+    let base = &files(&site.path("store/00000003/base"))[0];
+    let intact = fs::read(base).unwrap();
+    fs::write(base, &intact[..intact.len() - 1]).unwrap();
+    assert!(site.archive("prune --timeline=2 --apply").unwrap_err().contains("last usable"));
+    fs::write(base, intact).unwrap();
     site.archive("prune --timeline=2 --apply").unwrap();
     assert_eq!(site.timelines().len(), 2);
 }
