@@ -15,13 +15,13 @@ fn assert_alert(site: &Site, metrics: &str, expected: Option<&str>) {
     let value = |name| metric(metrics, name).expect(name);
     let now = value(RESTORABLE) + value("mainstay_archive_lag_seconds");
     // promtool's clock starts at 0, so the samples start on its fifth day.
-    let skipped_steps = 1500;
-    let start = f64::from(skipped_steps * 240);
+    let skipped_steps = 100;
+    let start = f64::from(skipped_steps * 3600);
     let series = |name: &str, instance: &str, value: f64| {
         let values = if name.ends_with("_timestamp_seconds") && value > 0.0 {
-            format!("_x{skipped_steps} {:.0}+240x20", value - now + start)
+            format!("_x{skipped_steps} {:.0}+3600x3", value - now + start)
         } else {
-            format!("_x{skipped_steps} {value}x20")
+            format!("_x{skipped_steps} {value}x3")
         };
         let series = format!("{name}{{job='etcd',instance='{instance}'}}");
         serde_json::json!({ "series": series, "values": values })
@@ -35,13 +35,13 @@ fn assert_alert(site: &Site, metrics: &str, expected: Option<&str>) {
         .map(|name| serde_json::json!({ "labels": format!("{{alertname='{name}'}}"), "value": 1 }));
     let test = serde_json::json!({
         "rule_files": [concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/archive-alerts.yaml")],
-        "evaluation_interval": "4m",
+        "evaluation_interval": "1h",
         "tests": [{
-            "interval": "4m",
+            "interval": "1h",
             "input_series": input,
             "promql_expr_test": [{
                 "expr": "count by (alertname) (ALERTS{alertstate='firing'})",
-                "eval_time": format!("{}m", (skipped_steps + 19) * 4),
+                "eval_time": format!("{}h", skipped_steps + 2),
                 "exp_samples": Vec::from_iter(samples),
             }],
         }],
