@@ -15,6 +15,7 @@ pub(super) const DEFINITIONS: &str = "/registry/apiextensions.k8s.io/customresou
 pub(super) struct Owner {
     pub(super) uid: String,
     pub(super) name: String,
+    pub(super) kind: String,
 }
 
 #[derive(Clone, Debug)]
@@ -75,7 +76,11 @@ impl Metadata {
             uid: text(&metadata["uid"]),
             has_controller: is_adopted || owners.clone().any(|owner| owner["controller"] == true),
             owners: owners
-                .map(|owner| Owner { uid: text(&owner["uid"]), name: text(&owner["name"]) })
+                .map(|owner| Owner {
+                    uid: text(&owner["uid"]),
+                    name: text(&owner["name"]),
+                    kind: text(&owner["kind"]),
+                })
                 .collect(),
             has_finalizers: metadata["finalizers"][0].is_string(),
             is_deleted: metadata["deletionTimestamp"].is_string(),

@@ -76,14 +76,17 @@ impl LiveObjects {
     }
 }
 
+/// Keys of namespaces, with `None` for the cluster scope.
+type Namespaces<'a> = BTreeSet<&'a Option<Vec<u8>>>;
+
 /// The direct and indirect owners of the objects that have to survive the undo.
 #[derive(Default)]
 struct NeededOwners<'a> {
     uids: BTreeSet<&'a str>,
-    /// The namespaces in which each name is referenced. This identifies opaque owners.
-    names: BTreeMap<&'a str, BTreeSet<&'a Option<Vec<u8>>>>,
+    /// The namespaces in which each name is referenced, by kind. This identifies opaque owners.
+    names: BTreeMap<&'a str, BTreeMap<&'a str, Namespaces<'a>>>,
     /// Namespaces that contain such an object with unknown owners.
-    unknown: BTreeSet<&'a Option<Vec<u8>>>,
+    unknown: Namespaces<'a>,
 }
 
 impl<'a> NeededOwners<'a> {
@@ -116,7 +119,8 @@ impl<'a> NeededOwners<'a> {
                 }
                 for owner in &object.owners {
                     needed.uids.insert(&owner.uid);
-                    needed.names.entry(&owner.name).or_default().insert(&object.namespace);
+                    let kinds = needed.names.entry(&owner.name).or_default();
+                    kinds.entry(&owner.kind).or_default().insert(&object.namespace);
                 }
             }
         }
@@ -124,7 +128,13 @@ impl<'a> NeededOwners<'a> {
 
     fn contains(&self, object: &Metadata) -> bool {
         if object.is_opaque {
-            self.names.get(&*object.name).is_some_and(|namespaces| can_own_in(object, namespaces))
+            // Only the passive resources are known to be named after their kind.
+            let may_be_kind = |kind: &str| {
+                object.kind.class != Class::Passive
+                    || object.resource.starts_with(&kind.to_lowercase())
+            };
+            let mut kinds = self.names.get(&*object.name).into_iter().flatten();
+            kinds.any(|(kind, namespaces)| may_be_kind(kind) && can_own_in(object, namespaces))
         } else {
             self.uids.contains(&*object.uid)
         }
@@ -132,7 +142,7 @@ impl<'a> NeededOwners<'a> {
 }
 
 /// Returns whether an object can have dependents in one of these namespaces.
-fn can_own_in(object: &Metadata, namespaces: &BTreeSet<&Option<Vec<u8>>>) -> bool {
+fn can_own_in(object: &Metadata, namespaces: &Namespaces<'_>) -> bool {
     namespaces.contains(&object.namespace) || object.namespace.is_none() && !namespaces.is_empty()
 }
 

@@ -228,3 +228,13 @@ fn other_etcd_prefix_does_not_bypass_the_rules() {
         assert_eq!(action(put_back(moved), &[]), SkipUnknown, "{prefix}");
     }
 }
+
+#[test]
+fn encrypted_secret_is_not_mistaken_for_an_owner_of_another_kind() {
+    for (kind, expected) in [("Certificate", Overwrite), ("Secret", SkipDependents)] {
+        let reference = json!({"uid": "owner", "name": "password", "kind": kind});
+        let dependent = object(CLAIM, json!({"metadata": {"ownerReferences": [reference]}}));
+        let step = overwrite(encrypted(SECRET, "old"), &encrypted(SECRET, "new"));
+        assert_eq!(action(step, &[dependent]), expected, "{kind}");
+    }
+}
