@@ -30,12 +30,22 @@ pub enum Peer {
     Unknown,
     /// Its supervisor waits with [`Volume::New`].
     New,
-    /// Its supervisor waits with [`Volume::Unusable`] or [`Volume::Foreign`].
+    /// Its supervisor waits with [`Volume::Unusable`].
     Unusable,
+    /// Its supervisor waits with [`Volume::Foreign`], whose database has applied the log up to this
+    /// index. The index is 0 if the database cannot be read.
+    Foreign(u64),
     /// Its member runs without a quorum, and has committed the log up to this index.
     Survivor(u64),
     /// Its member serves clients.
     Serves,
+}
+
+impl Peer {
+    /// Returns whether the host has reported that it has no member that can start.
+    fn lacks_member(self) -> bool {
+        matches!(self, Peer::New | Peer::Unusable | Peer::Foreign(_))
+    }
 }
 
 /// An entry of the member list.
@@ -108,9 +118,11 @@ pub enum Reason {
     NoUsableData,
     /// This host's directory belongs to another address, and other hosts may have a cluster.
     ForeignData,
-    /// No wanted host has a member that can start. This is the first host with data, which belongs
+    /// No wanted host has a member that can start. This host has the newest data, which belongs
     /// to another address. An administrator may found a new cluster from it.
     OnlyForeignData,
+    /// Like [`Reason::OnlyForeignData`], but this other host is the one to found the cluster on.
+    RestoreOn(usize),
     /// The cluster lists this host's member, which has this id, at an address of no host.
     ListedElsewhere(u64),
     /// This host's member, which has this id, may hold the only copy of acknowledged writes.
@@ -161,16 +173,13 @@ fn before_member(view: &View) -> Step {
         let old = view.members.iter().find(|member| member.host == Some(view.own));
         return Step::Join { old: old.map(|member| member.id) };
     }
-    let is_lost =
-        |host: usize| host == view.own || matches!(view.peers[host], Peer::New | Peer::Unusable);
+    let is_lost = |host: usize| host == view.own || view.peers[host].lacks_member();
     let are_all_lost = (0..size.min(view.peers.len())).all(is_lost);
     let is_survivor = |host: &usize| matches!(view.peers[*host], Peer::Survivor(_));
     let survivors: Vec<usize> = (0..view.peers.len()).filter(is_survivor).collect();
     if matches!(view.volume, Volume::Foreign(_)) {
-        // Only one host makes the offer, because two would found two clusters.
-        let is_first = view.peers[..view.own].iter().all(|peer| *peer == Peer::New);
-        let may_found = are_all_lost && is_first && survivors.is_empty();
-        return Step::Wait(if may_found { Reason::OnlyForeignData } else { Reason::ForeignData });
+        let may_found = are_all_lost && survivors.is_empty();
+        return Step::Wait(if may_found { choose_copy(view, size) } else { Reason::ForeignData });
     }
     if !survivors.is_empty() {
         return Step::Wait(Reason::Survivors(survivors));
@@ -190,6 +199,23 @@ fn before_member(view: &View) -> Step {
     };
     let others: Vec<usize> = (1..view.peers.len()).filter(|host| !is_empty(*host)).collect();
     if others.is_empty() { Step::Found } else { Step::Wait(Reason::MayHoldData(others)) }
+}
+
+/// Chooses the wanted host with the newest foreign data. Only one host may offer to restore its
+/// copy, because two would found two clusters.
+fn choose_copy(view: &View, size: usize) -> Reason {
+    let rank = |host: &usize| match view.peers[*host] {
+        Peer::Foreign(index) => Some((index, Reverse(*host))),
+        _ => None,
+    };
+    if rank(&view.own).is_none() {
+        return Reason::ForeignData;
+    }
+
+    match (0..size.min(view.peers.len())).max_by_key(rank) {
+        Some(best) if best != view.own => Reason::RestoreOn(best),
+        _ => Reason::OnlyForeignData,
+    }
 }
 
 /// Returns the step for an undamaged directory that must not be replaced yet.
@@ -243,7 +269,7 @@ fn shrink(view: &View, leader: u64) -> Step {
 fn without_quorum(view: &View) -> Reason {
     let hosts = view.voters().filter_map(|member| member.host);
     let (lost, others): (Vec<usize>, Vec<usize>) =
-        hosts.partition(|host| matches!(view.peers[*host], Peer::New | Peer::Unusable));
+        hosts.partition(|host| view.peers[*host].lacks_member());
     let rank = |host: &usize| match view.peers[*host] {
         Peer::Survivor(index) => Some((index, Reverse(*host))),
         _ => None,

@@ -296,14 +296,18 @@ fn foreign_member_starts_only_if_listed_at_this_host() {
 }
 
 #[test]
-fn only_first_host_with_data_offers_to_found_from_foreign_data() {
-    for (first, last, reason) in [
-        (Peer::New, Peer::Unusable, Reason::OnlyForeignData),
-        (Peer::Unusable, Peer::Unusable, Reason::ForeignData),
-        (Peer::New, Peer::Unknown, Reason::ForeignData),
-        (Peer::New, Peer::Survivor(1), Reason::ForeignData),
+fn only_host_with_newest_copy_offers_to_found_from_foreign_data() {
+    let own = Peer::Foreign(5);
+    for (peers, reason) in [
+        ([Peer::Foreign(4), own, Peer::Foreign(5)], Reason::OnlyForeignData),
+        ([Peer::Unusable, own, Peer::New], Reason::OnlyForeignData),
+        ([Peer::Foreign(5), own, Peer::Foreign(5)], Reason::RestoreOn(0)),
+        ([Peer::New, own, Peer::Foreign(6)], Reason::RestoreOn(2)),
+        ([Peer::New, own, Peer::Unknown], Reason::ForeignData),
+        ([Peer::New, own, Peer::Survivor(1)], Reason::ForeignData),
+        ([Peer::Foreign(4), Peer::Unknown, Peer::New], Reason::ForeignData),
     ] {
-        let step = step_before_member(Volume::Foreign(7), [first, Peer::Unusable, last], &[]);
-        assert_eq!(step, Step::Wait(reason));
+        let step = step_before_member(Volume::Foreign(7), peers, &[]);
+        assert_eq!(step, Step::Wait(reason), "{peers:?}");
     }
 }

@@ -155,7 +155,7 @@ impl<'a> Supervisor<'a> {
         // An earlier request may have been copied with the volume.
         self.data.take_recovery_request();
         // This also fails if another process runs a member here.
-        let answering = self.hosts.answer_with(volume)?;
+        let answering = self.hosts.answer_with(volume, &self.data)?;
         let rounds = async {
             while !(may_retry && self.data.has_member()? && start.elapsed() > REPEAT) {
                 let (view, quorum) = self.look(volume).await;
@@ -398,11 +398,16 @@ impl<'a> Supervisor<'a> {
                  those volumes. If this persists, the log there shows what to do",
                 names(hosts)
             ),
-            Reason::ForeignData => format!(
+            Reason::ForeignData => {
                 "this volume belongs to another address. Once the other hosts have a quorum, its \
                  data is set aside and this host joins them. If all volumes are copies, start all \
-                 hosts, and read the log of the first one that has data, normally {}",
-                names(&[0])
+                 hosts, and this log will show what to do"
+                    .into()
+            }
+            Reason::RestoreOn(host) => format!(
+                "this volume belongs to another address, and no host has a usable member. The log \
+                 of {} shows the command that restores a separate cluster from the newest copy",
+                names(&[*host])
             ),
             Reason::OnlyForeignData => format!(
                 "this volume belongs to another address, and no host has a usable member. To \

@@ -360,7 +360,10 @@ fn cloned_volumes_start_only_as_a_separate_cluster() {
         clone.logs(n, &format!("it belongs to {}", original.urls(n)[1]));
     }
 
-    let command = clone.logs(0, "may lack the latest writes, run: ");
+    // Either intact copy may be the newest. The host with the damaged one names it.
+    let advice = clone.logs(2, "no host has a usable member. The log of m");
+    let newest: usize = advice[..1].parse().unwrap();
+    let command = clone.logs(newest, "may lack the latest writes, run: ");
     assert!(Command::new("sh").args(["-c", &command]).status().unwrap().success());
     assert!(clone.settle().iter().all(|id| !original_ids.contains(id)));
     assert_eq!([0, 1, 2].map(|n| clone.kept(n)), [1, 1, 1]);

@@ -36,9 +36,17 @@ pub(super) fn foreign_member(settings: &Settings<'_>, data: &DataDir) -> Result<
 
     // The database may be damaged or lag behind the log, and etcd 3.5 leaves its rows outdated.
     members.extend(members_in_log(data)?);
+    if members.is_empty() || members.iter().any(is_here) {
+        return Ok(None);
+    }
+
     // A single member has no peers to disturb, so it may move to the first host.
-    let may_move = settings.own == 0 && members.iter().all(|member| member.id == id);
-    if members.is_empty() || members.iter().any(is_here) || may_move {
+    if settings.own == 0 && members.iter().all(|member| member.id == id) {
+        warn!(
+            "this member was moved here, and is still listed at its former address. No other host \
+             can join until you run on this host: etcdctl member update {id} --peer-urls={}",
+            settings.hosts[settings.own].peer_url
+        );
         return Ok(None);
     }
 

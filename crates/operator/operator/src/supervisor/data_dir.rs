@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use mainstay_backend::{Backend, OpenOptions};
+use mainstay_backend::{Backend, Bucket, OpenOptions, bolt, meta};
 use mainstay_decisions::supervisor::Volume;
 use mainstay_env_os::{OsDisk, sync_directory};
 use mainstay_types::{ClusterId, MemberId};
@@ -58,6 +58,15 @@ impl DataDir {
 
     pub(super) fn db(&self) -> PathBuf {
         self.snap().join("db")
+    }
+
+    /// Returns the index of the last entry that the database has applied.
+    pub(super) fn applied_index(&self) -> Result<u64> {
+        let reader = bolt::Reader::open(&OsDisk, &self.db())?;
+        let Some(value) = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX)? else {
+            return Ok(0);
+        };
+        Ok(u64::from_be_bytes(value[..].try_into().context("consistent_index is damaged")?))
     }
 
     /// Returns what the directory holds while no member can run on it.

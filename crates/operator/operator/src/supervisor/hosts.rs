@@ -1,8 +1,8 @@
 //! What the supervisor asks of members and of other supervisors, and what it answers.
 //!
 //! While no member runs on a host, its supervisor answers plain HTTP on the peer port with its peer
-//! URL and `new`, `unusable` or `diverged`. Every response is checked against the URL that was asked,
-//! because the cached address of a pod may belong to another one by now.
+//! URL and `new`, `unusable`, `diverged` or `foreign INDEX`. Every response is checked against the
+//! URL that was asked, because the cached address of a pod may belong to another one by now.
 
 use std::convert::Infallible;
 use std::io;
@@ -17,7 +17,9 @@ use mainstay_grpc::errors::{AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY};
 use mainstay_proto::etcdserverpb as pb;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
+use tracing::warn;
 
+use super::data_dir::DataDir;
 use super::settings::{Host, Settings};
 use crate::etcd::{Etcd, EtcdError};
 
@@ -153,7 +155,9 @@ impl<'a> Hosts<'a> {
         match body.strip_prefix(&self.greeting(host)) {
             Some(" new") => Peer::New,
             Some(" unusable") => Peer::Unusable,
-            _ => Peer::Unknown,
+            state => state
+                .and_then(|state| state.strip_prefix(" foreign ")?.parse().ok())
+                .map_or(Peer::Unknown, Peer::Foreign),
         }
     }
 
@@ -182,6 +186,7 @@ impl<'a> Hosts<'a> {
     pub(super) fn answer_with(
         &self,
         volume: Volume,
+        data: &DataDir,
     ) -> Result<impl Future<Output = Infallible> + use<>> {
         let url = self.settings.member.listen_peer_urls.first().context("no --listen-peer-urls")?;
         let address = mainstay_types::url::Origin::parse(url.as_str()).context("no peer port")?;
@@ -190,10 +195,21 @@ impl<'a> Hosts<'a> {
             .and_then(tokio::net::TcpListener::from_std)
             .with_context(|| format!("cannot listen on {url}"))?;
         let state = match volume {
-            Volume::New => "new",
+            Volume::New => "new".to_owned(),
             // Other hosts do not count this data as lost, and so offer no recovery without it.
-            Volume::Diverged(_) => "diverged",
-            _ => "unusable",
+            Volume::Diverged(_) => "diverged".to_owned(),
+            // A copy is restored from its database alone, so its log does not count.
+            Volume::Foreign(_) => {
+                let index = data.applied_index().unwrap_or_else(|error| {
+                    warn!(
+                        "cannot read {}, so other copies are preferred: {error:#}",
+                        data.db().display()
+                    );
+                    0
+                });
+                format!("foreign {index}")
+            }
+            _ => "unusable".to_owned(),
         };
         let body = format!("{} {state}", self.greeting(&self.settings.hosts[self.settings.own]));
         let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
