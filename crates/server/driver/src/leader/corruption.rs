@@ -32,7 +32,9 @@ pub(crate) enum InitialCheckError {
     #[error(
         "{me} found data inconsistency with peers ({}): one of them, or this one, is damaged. \
          Copy every member's data directory first. Replace a member only if a healthy majority \
-         agrees without it in `etcdctl endpoint hashkv --cluster` (docs/repair.md)",
+         agrees without it in `etcdctl endpoint hashkv --cluster`, and keep its directory, which \
+         may be the only copy of acknowledged writes. See \"When a member has diverged\" in \
+         docs/repair.md",
         peers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Inconsistent { me: MemberId, peers: Vec<MemberId> },
