@@ -187,13 +187,12 @@ impl<M: MemberApi> Services<M> {
     }
 
     fn header_at(&self, revision: i64) -> ResponseHeader {
-        let (identity, raft) = (self.member().identity(), self.member().raft_status());
+        let identity = self.member().identity();
         ResponseHeader {
             cluster_id: identity.cluster.0,
             member_id: identity.member.0,
             revision,
-            raft_term: raft.term.0,
-            leader_id: raft.leader.0,
+            raft_term: self.member().raft_status().term.0,
         }
     }
 

@@ -102,8 +102,6 @@ pub struct Header {
     pub member_id: u64,
     /// The member's raft term when the response is sent.
     pub raft_term: u64,
-    /// The leader as far as the member knows, or 0.
-    pub leader_id: u64,
 }
 
 /// The watch id of a response that belongs to no single watcher (etcd, `InvalidWatchID`).
@@ -239,14 +237,13 @@ impl<'a> Message<'a> {
         self.header_fields().iter().map(|&(_, value)| number_len(value)).sum()
     }
 
-    fn header_fields(&self) -> [(u8, u64); 5] {
-        let Header { cluster_id, member_id, raft_term, leader_id } = self.header;
+    fn header_fields(&self) -> [(u8, u64); 4] {
+        let Header { cluster_id, member_id, raft_term } = self.header;
         [
             (0x08, cluster_id),
             (0x10, member_id),
             (0x18, self.response.revision as u64),
             (0x20, raft_term),
-            (0x28, leader_id),
         ]
     }
 

@@ -73,8 +73,6 @@ pub struct ResponseHeader {
     pub revision: i64,
     #[prost(uint64, tag = "4")]
     pub raft_term: u64,
-    #[prost(uint64, tag = "5")]
-    pub leader_id: u64,
 }
 impl ::prost::Name for ResponseHeader {
     const NAME: &'static str = "ResponseHeader";

@@ -43,11 +43,6 @@ pub const EXCEPTIONS: &[Exception] = &[
         apply: Apply::Normalize(raft_term),
     },
     Exception {
-        name: "leader-id",
-        reason: "etcd has header.leader_id since 3.8",
-        apply: Apply::Normalize(leader_id),
-    },
-    Exception {
         name: "remaining-ttl",
         reason: "the seconds a lease has left depend on when it is asked for; within 120 of each \
                  other, or of the most that the lease may have",
@@ -190,14 +185,6 @@ fn raft_term(_: &Op, ours: &mut Outcome, real: &mut Outcome) {
     for (left, right) in parts(ours, real) {
         if let (Some(left), Some(right)) = (left.header_mut(), right.header_mut()) {
             normalize_if_both_set(&mut left.raft_term, &mut right.raft_term);
-        }
-    }
-}
-
-fn leader_id(_: &Op, ours: &mut Outcome, real: &mut Outcome) {
-    for (left, right) in parts(ours, real) {
-        for header in left.header_mut().into_iter().chain(right.header_mut()) {
-            header.leader_id = 0;
         }
     }
 }

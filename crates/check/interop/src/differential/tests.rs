@@ -13,7 +13,7 @@ fn outcome(answer: Reply) -> Outcome {
 }
 
 fn header(revision: i64) -> Option<pb::ResponseHeader> {
-    Some(pb::ResponseHeader { cluster_id: 1, member_id: 2, revision, raft_term: 2, leader_id: 0 })
+    Some(pb::ResponseHeader { cluster_id: 1, member_id: 2, revision, raft_term: 2 })
 }
 
 #[test]

@@ -1,9 +1,6 @@
 //! Debian's etcdctl 3.5.16 and 3.4 against Mainstay and against etcd 3.5.16. Equal command lines
 //! must have equal output, including ids, except for the version.
 
-use mainstay_proto::Message as _;
-use mainstay_proto::etcdserverpb::ResponseHeader;
-
 use crate::ctl::{Step, StepOutput, run, step, step_until_lines, step_with_input};
 use mainstay_interop::{Kind, RealProgram, free_ports, real_program};
 
@@ -24,22 +21,10 @@ fn check_same(client: RealProgram, steps: &[Step]) {
     assert!(differ.is_empty(), "{} differ:\n{}", differ.len(), differ.join("\n"));
 }
 
-/// Removes the field of etcd 3.8 from the header at the start of an escaped message.
-fn without_leader_id(escaped: &str) -> Option<String> {
-    let quoted = format!("\"{}\"", escaped.replace("\\'", "'"));
-    let bytes = mainstay_cli::quote::unquote(quoted.as_bytes())?;
-    let mut rest = bytes.strip_prefix(b"\n")?;
-    let header = ResponseHeader::decode_length_delimited(&mut rest).ok()?;
-    Some(format!("{:?} {}", ResponseHeader { leader_id: 0, ..header }, rest.escape_ascii()))
-}
-
 /// Normalizes an output for the comparison. Terms may differ by an election, and of a member's own
 /// file only the form of the output is compared.
 fn normalized(said: &StepOutput) -> StepOutput {
     let mut said = said.clone();
-    if said.line.ends_with("-w protobuf") {
-        said.out = without_leader_id(&said.out).unwrap_or(said.out);
-    }
     if MEMBER_SPECIFIC.iter().any(|own| said.line.starts_with(own)) {
         said.out = said.out.chars().filter(|c| !c.is_ascii_digit() && !" -".contains(*c)).collect();
         for unit in ["kB", "MB", "."] {

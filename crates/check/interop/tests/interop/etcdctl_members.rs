@@ -370,7 +370,6 @@ fn a_member_that_is_away() {
 const ACCEPTED_MEMBER_DIFFERENCES: &[(&str, &str, &str, &str)] = &[
     ("endpoint status --cluster", "3.5.16", "3.7.5", "3.7 says more of itself"),
     ("endpoint hashkv --cluster", "", "", "3.7 adds the hash revision"),
-    ("move-leader $M1 --endpoints=$ALL -w json", "{}", "{\"header\":{", "3.8 adds the header"),
 ];
 
 #[test]

@@ -50,8 +50,6 @@ fn normalize(value: &mut Value) {
                     *id = json!("?");
                 }
             }
-            // etcd has this field since 3.8.
-            fields.remove("leader_id");
             without_older_names(fields);
             fields.values_mut().for_each(normalize);
         }
@@ -206,10 +204,7 @@ fn the_same_requests_get_the_same_answers() {
             assert!(mine.0 == *status && theirs.0 != *status, "{path}: {why}: {mine:?}");
             continue;
         }
-        let (mut a, b) = (comparable(&mine.1, *how), comparable(&theirs.1, *how));
-        if path.ends_with("/defragment") {
-            a[0].as_object_mut().and_then(|it| it.remove("header")).expect("as in etcd 3.8");
-        }
+        let (a, b) = (comparable(&mine.1, *how), comparable(&theirs.1, *how));
         if (mine.0, &a) != (theirs.0, &b) {
             wrong.push(format!("{path} {body}: {} {a:?}\n   beside {} {b:?}", mine.0, theirs.0));
         }

@@ -76,7 +76,7 @@ impl<'a> Hosts<'a> {
         };
         let header = list.header.unwrap_or_default();
         view.has_quorum = true;
-        view.leads = host == *own && header.leader_id == header.member_id;
+        view.leads = host == *own && self.is_leader(host, header.member_id).await;
         let member = |it: &pb::Member| self.member(it.id, &it.peer_ur_ls, it.is_learner);
         view.members = list.members.iter().map(member).collect();
         // A follower's supervisor decides nothing about other members.
@@ -88,6 +88,12 @@ impl<'a> Hosts<'a> {
         }
         let (etcd, endpoint) = (self.clients[host].clone(), hosts[host].client_url.to_string());
         (view, Some(Quorum { etcd, endpoint, cluster: header.cluster_id }))
+    }
+
+    /// Returns whether the member on `host` reports `id` as the leader.
+    async fn is_leader(&self, host: usize, id: u64) -> bool {
+        let endpoint = self.settings.hosts[host].client_url.as_str();
+        self.clients[host].status(endpoint).await.is_ok_and(|status| status.leader == id)
     }
 
     fn member(&self, id: u64, peer_urls: &[String], is_learner: bool) -> Member {

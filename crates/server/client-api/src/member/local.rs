@@ -508,12 +508,11 @@ impl MemberApi for LocalMember {
             handle: self.handle.clone(),
         };
         let header = move || {
-            let (identity, raft) = (this.handle.identity(), this.handle.raft_status());
+            let identity = this.handle.identity();
             Header {
                 cluster_id: identity.cluster.0,
                 member_id: identity.member.0,
-                raft_term: raft.term.0,
-                leader_id: raft.leader.0,
+                raft_term: this.handle.raft_status().term.0,
             }
         };
         let fragment = (self.settings.max_request_bytes + GRPC_OVERHEAD_BYTES) as usize;

@@ -108,7 +108,7 @@ impl<M: MemberApi> Services<M> {
             return Err(status);
         }
         tracing::info!("finished defragment");
-        encode(out, &pb::DefragmentResponse { header: Some(self.header()) })
+        encode(out, &pb::DefragmentResponse { header: None })
     }
 
     pub(super) async fn hash(&self, caller: &Caller, out: &mut BytesMut) -> Result<(), Status> {
@@ -165,7 +165,7 @@ impl<M: MemberApi> Services<M> {
             );
             self.member().move_leader(request.map(to)).await?;
         }
-        encode(out, &pb::MoveLeaderResponse { header: Some(self.header()) })
+        encode(out, &pb::MoveLeaderResponse { header: None })
     }
 
     pub(super) async fn downgrade(
@@ -235,8 +235,6 @@ impl<M: MemberApi> Services<M> {
         // The blobs that are read, and those that the connection has taken.
         call.reserve(3 * BLOBS_PER_READ * SNAPSHOT_BLOB_BYTES).await?;
         let reservation = call.reservation.take().expect("so many bytes are reserved");
-        // The snapshot has at least this revision.
-        let header = self.header();
         let source = self.member().snapshot(&request).await?;
         let total = source.len();
         let size = mainstay_types::format_bytes(total);
@@ -263,11 +261,11 @@ impl<M: MemberApi> Services<M> {
             while !rest.is_empty() {
                 let blob = rest.split_to(rest.len().min(SNAPSHOT_BLOB_BYTES));
                 sent += blob.len() as u64;
-                send_blob(&mut responses, header, total - sent, blob, &version).await;
+                send_blob(&mut responses, total - sent, blob, &version).await;
             }
         }
         let sum = Bytes::copy_from_slice(hasher.finish().as_ref());
-        send_blob(&mut responses, header, 0, sum, &version).await;
+        send_blob(&mut responses, 0, sum, &version).await;
         self.member().stats().backend_snapshot.observe(start.elapsed());
         tracing::info!("total-bytes" = total, size, took = ?start.elapsed(), "storage-version" = version, "successfully sent database snapshot to client");
         Ok(())
@@ -299,12 +297,11 @@ fn read_failed(error: std::io::Error) -> Status {
 
 async fn send_blob(
     responses: &mut impl ResponseSink,
-    header: pb::ResponseHeader,
     remaining_bytes: u64,
     blob: Bytes,
     version: &str,
 ) {
     let version = version.to_owned();
-    let message = pb::SnapshotResponse { header: Some(header), remaining_bytes, blob, version };
+    let message = pb::SnapshotResponse { header: None, remaining_bytes, blob, version };
     responses.send(Bytes::from(message.encode_to_vec())).await;
 }

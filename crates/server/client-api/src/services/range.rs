@@ -132,13 +132,8 @@ mod tests {
             version: 1,
             lease: 0,
         };
-        let header = ResponseHeader {
-            cluster_id: 7,
-            member_id: u64::MAX,
-            revision: 9,
-            raft_term: 2,
-            leader_id: 3,
-        };
+        let header =
+            ResponseHeader { cluster_id: 7, member_id: u64::MAX, revision: 9, raft_term: 2 };
         for (count, more) in [(0, false), (1, false), (3, true)] {
             let kvs: Vec<KeyValue> = (1..=count as u8).map(pair).collect();
             let raw = kvs.iter().map(|kv| Bytes::from(kv.encode_to_vec())).collect();

@@ -267,7 +267,7 @@ fn only_the_leader_hands_over_and_only_to_a_voter() {
         }
         let moved = || server.member.0.cluster.leader_transfers.lock().clone();
         let reply: pb::MoveLeaderResponse = client.call(path, &to(MEMBER)).await.ok();
-        assert_eq!((reply.header.map(|it| it.leader_id), moved()), (Some(MEMBER), vec![]));
+        assert_eq!((reply.header, moved()), (None, vec![]));
         let _: pb::MoveLeaderResponse = client.call(path, &to(0xb)).await.ok();
         assert_eq!(moved(), [MemberId(0xb)]);
         server.member.0.raft_status.lock().leader = MemberId(0xb);

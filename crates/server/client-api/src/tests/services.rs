@@ -63,7 +63,7 @@ fn a_header_without_a_revision_gets_the_current_one() {
         assert_eq!(reply.members[0].id, MEMBER);
         let answer =
             client.call("/etcdserverpb.Maintenance/Defragment", &pb::DefragmentRequest {}).await;
-        assert_eq!(answer.ok::<pb::DefragmentResponse>().header.expect("a header").leader_id, 0xa);
+        assert_eq!(answer.ok::<pb::DefragmentResponse>().header, None);
     });
 }
 

@@ -5,7 +5,7 @@ use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 use super::*;
 use crate::{Event, EventKind};
 
-const HEADER: Header = Header { cluster_id: u64::MAX, member_id: 77, raft_term: 3, leader_id: 5 };
+const HEADER: Header = Header { cluster_id: u64::MAX, member_id: 77, raft_term: 3 };
 
 fn decode_all(response: &Response, limit: usize) -> Vec<pb::WatchResponse> {
     let mut all = Vec::new();
@@ -40,7 +40,6 @@ fn every_body_has_its_fields() {
         member_id: 77,
         revision,
         raft_term: 3,
-        leader_id: 5,
     };
     let cases = [
         (Body::Created, true, false, 0, ""),

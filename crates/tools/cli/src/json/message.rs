@@ -17,25 +17,17 @@ pub fn message_fields<M: Name>(message: &M, hex: bool) -> Object {
 }
 
 fn fields(message: &DynamicMessage, hex: bool) -> Object {
-    // The output is that of etcdctl 3.7, which does not know this field.
-    message.fields().filter(|(field, _)| field.name() != "leader_id").fold(
-        Object::default(),
-        |object, (field, content)| {
-            let json = match content {
-                Value::U64(id) if hex && IDS.contains(&field.name()) => {
-                    Json::Text(format!("{id:x}"))
-                }
-                _ => value(content, hex),
-            };
-            match field.containing_oneof() {
-                // Only `ResponseOp` has one. In Go it is a field that holds a struct.
-                Some(_) => {
-                    object.with("Response", Object::default().with(field.name(), json).end())
-                }
-                None => object.with(field.name(), json),
-            }
-        },
-    )
+    message.fields().fold(Object::default(), |object, (field, content)| {
+        let json = match content {
+            Value::U64(id) if hex && IDS.contains(&field.name()) => Json::Text(format!("{id:x}")),
+            _ => value(content, hex),
+        };
+        match field.containing_oneof() {
+            // Only `ResponseOp` has one. In Go it is a field that holds a struct.
+            Some(_) => object.with("Response", Object::default().with(field.name(), json).end()),
+            None => object.with(field.name(), json),
+        }
+    })
 }
 
 fn value(content: &Value, hex: bool) -> Json {

@@ -79,7 +79,7 @@ impl ResponseSink for FakeStream {
 
 /// Polls a new stream once, so that it processes all available requests and responses.
 fn poll(end: &FakeStream) -> Poll<Result<(), Status>> {
-    let header = || Header { cluster_id: 1, member_id: 2, raft_term: 3, leader_id: 5 };
+    let header = || Header { cluster_id: 1, member_id: 2, raft_term: 3 };
     let future = serve(end.clone(), header, 1 << 20, end.clone(), end.clone(), end.clone());
     std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop()))
 }
@@ -145,8 +145,7 @@ fn responses_carry_the_header_and_end_with_the_member() {
     ]);
     let Poll::Ready(Err(status)) = poll(&end) else { panic!("the member has stopped") };
     assert_eq!(status.code, Code::Canceled);
-    let header =
-        pb::ResponseHeader { cluster_id: 1, member_id: 2, revision: 9, raft_term: 3, leader_id: 5 };
+    let header = pb::ResponseHeader { cluster_id: 1, member_id: 2, revision: 9, raft_term: 3 };
     let desk = end.0.borrow();
     assert!(desk.sent.iter().all(|sent| sent.header == Some(header)));
     assert_eq!(
