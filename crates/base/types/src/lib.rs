@@ -9,6 +9,7 @@ pub mod gojson;
 mod ids;
 mod key;
 pub mod limits;
+pub mod number;
 mod revision;
 mod size;
 mod splitmix;

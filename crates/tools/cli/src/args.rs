@@ -233,11 +233,7 @@ pub enum ValueError {
 }
 
 fn parse_bool(text: &str) -> Result<bool, ValueError> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(ValueError::Bool(text.to_owned())),
-    }
+    mainstay_types::number::parse_bool(text).map_err(|_| ValueError::Bool(text.to_owned()))
 }
 
 /// Parses the value of a flag that is a duration.

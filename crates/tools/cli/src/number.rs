@@ -2,6 +2,8 @@
 
 use std::num::IntErrorKind as Kind;
 
+use mainstay_types::number;
+
 use crate::quote::quote;
 
 /// A text that is no number of the wanted type.
@@ -21,6 +23,14 @@ impl NumberError {
         };
         NumberError { function, text: text.to_owned(), why }
     }
+
+    fn from_flag(function: &'static str, text: &str, error: number::NumberError) -> NumberError {
+        let kind = match error {
+            number::NumberError::Syntax => Kind::InvalidDigit,
+            number::NumberError::Range => Kind::PosOverflow,
+        };
+        NumberError::new(function, text, &kind)
+    }
 }
 
 /// Parses an integer like Go's `strconv.ParseInt`.
@@ -38,29 +48,12 @@ pub fn parse_uint(text: &str, radix: u32) -> Result<u64, NumberError> {
 
 /// Parses the value of an integer flag, which may have one of Go's base prefixes.
 pub fn parse_flag_int(text: &str) -> Result<i64, NumberError> {
-    let (digits, radix) = based(text);
-    parse_int(&digits, radix).map_err(|error| NumberError { text: text.to_owned(), ..error })
+    number::parse_int(text).map_err(|error| NumberError::from_flag("ParseInt", text, error))
 }
 
 /// Parses the value of an unsigned flag, which may have one of Go's base prefixes.
 pub fn parse_flag_uint(text: &str) -> Result<u64, NumberError> {
-    let (digits, radix) = based(text);
-    parse_uint(&digits, radix).map_err(|error| NumberError { text: text.to_owned(), ..error })
-}
-
-/// Returns sign and digits of a number in Go's syntax, and its base. A leading 0 means octal.
-fn based(text: &str) -> (String, u32) {
-    let (sign, number) = text.split_at(usize::from(text.starts_with(['+', '-'])));
-    let (digits, radix) = match number.get(..2) {
-        Some("0x" | "0X") => (&number[2..], 16),
-        Some("0o" | "0O") => (&number[2..], 8),
-        Some("0b" | "0B") => (&number[2..], 2),
-        _ => (number, if number.starts_with('0') { 8 } else { 10 }),
-    };
-    if number.split('_').any(str::is_empty) || digits.starts_with(['+', '-']) {
-        return (text.to_owned(), 10);
-    }
-    (format!("{sign}{}", digits.replace('_', "")), radix)
+    number::parse_uint(text).map_err(|error| NumberError::from_flag("ParseUint", text, error))
 }
 
 #[cfg(test)]

@@ -111,7 +111,7 @@ pub fn parse_duration(text: &str) -> Result<i64, NumberError> {
 pub fn format_duration(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     let size = Duration::from_nanos(nanos.unsigned_abs());
-    format!("{sign}{}", mainstay_types::format_duration(size))
+    format!("{sign}{}", crate::format_duration(size))
 }
 
 /// Formats a [`Duration`] with [`format_duration`]. The maximum is 292 years.
