@@ -4,6 +4,7 @@
 //! index. Every limit for data that clients can cause to grow is a constant in [`limits`].
 
 pub mod base64;
+mod data_dir;
 mod duration;
 pub mod gojson;
 mod ids;
@@ -17,6 +18,7 @@ mod tls_version;
 pub mod url;
 mod version;
 
+pub use data_dir::DataDir;
 pub use duration::format_duration;
 pub use ids::{ClusterId, Index, LeaseId, MemberId, Term};
 pub use key::{KeyRange, RangeEnd, prefix_end};

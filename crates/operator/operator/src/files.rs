@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use mainstay_decisions::{Component, Installed};
+use mainstay_types::DataDir;
 
 use crate::{crash, manifest};
 
@@ -438,7 +439,7 @@ impl Files {
 
     /// Returns whether etcd's data directory has a member.
     pub(crate) fn has_data(&self) -> io::Result<bool> {
-        self.root.join("var/lib/etcd/member").try_exists()
+        DataDir::new(&self.root.join("var/lib/etcd")).member.try_exists()
     }
 
     /// Moves the data of another cluster aside, within etcd's data directory.
@@ -446,7 +447,7 @@ impl Files {
         let data = self.root.join("var/lib/etcd");
         let aside = data.join(format!("replaced-{}", Timestamp::now().as_second()));
         create_private(&aside)?;
-        fs::rename(data.join("member"), aside.join("member"))?;
+        fs::rename(data.join(DataDir::MEMBER), aside.join(DataDir::MEMBER))?;
         mainstay_env_os::sync_directory(&data)?;
         Ok(aside)
     }

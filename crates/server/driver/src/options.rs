@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mainstay_membership::Member;
-use mainstay_types::{ClusterId, MemberId, Version, limits};
+use mainstay_types::{ClusterId, DataDir, MemberId, Version, limits};
 
 /// Everything that decides how a member boots and runs. The binary fills it from the flag table,
 /// which checks times and sizes.
@@ -242,34 +242,39 @@ impl Options {
         (millis + 999) / 1000
     }
 
+    /// Returns the paths in the data directory.
+    pub fn layout(&self) -> DataDir {
+        DataDir::at(&self.data_dir, self.wal_dir.clone().unwrap_or_default())
+    }
+
     /// Returns `member/` of the data directory.
     pub fn member_dir(&self) -> PathBuf {
-        self.data_dir.join("member")
+        self.layout().member
     }
 
     /// Returns the directory of the WAL.
     pub fn wal_path(&self) -> PathBuf {
-        self.wal_dir.clone().unwrap_or_else(|| self.member_dir().join("wal"))
+        self.layout().wal
     }
 
     /// Returns the directory of the `.snap` files and the db.
     pub fn snap_path(&self) -> PathBuf {
-        self.member_dir().join("snap")
+        self.layout().snap
     }
 
     /// Returns the path of the db file.
     pub fn db_path(&self) -> PathBuf {
-        self.snap_path().join("db")
+        self.layout().db
     }
 
     /// Returns the path of the file with the checksums of the db's pages.
     pub fn checksums_path(&self) -> PathBuf {
-        self.member_dir().join("mainstay").join("pages")
+        self.layout().checksums()
     }
 
     /// Returns the path of the checkpoint of the key index.
     pub fn index_path(&self) -> PathBuf {
-        self.checksums_path().with_file_name("index")
+        self.layout().index_checkpoint()
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mainstay_env::Disk;
 use mainstay_proto::etcdserverpb::AlarmType;
-use mainstay_types::{Revision, Version};
+use mainstay_types::{DataDir, Revision, Version};
 use mainstay_wal::{Metadata, WalOptions};
 
 use crate::copy::copy_db;
@@ -107,7 +107,7 @@ fn build(
     on_event: &mut dyn FnMut(Event),
 ) -> Result<Restored, BackupError> {
     let snap_dir = staging_dir.snap_dir();
-    let db = snap_dir.join("db");
+    let db = DataDir::from_snap_dir(&snap_dir).db;
     on_event(Event::Begun);
     copy_db(&**disk, wanted.snapshot, &db, wanted.skip_hash_check)?;
     on_event(Event::Rewriting);

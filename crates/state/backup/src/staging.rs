@@ -20,6 +20,7 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_env::{Disk, File, LockKind, OpenMode};
+use mainstay_types::DataDir;
 use mainstay_wal::Metadata;
 
 use crate::error::{BackupError, IoContext};
@@ -121,12 +122,12 @@ impl<'a> StagingDir<'a> {
             return Err(BackupError::DataDirNotEmpty(data_dir.to_owned()));
         }
         let is_inside = found.is_some();
-        let wal_dir = wal_dir.map_or_else(|| data_dir.join("member").join("wal"), Path::to_owned);
+        let wal_dir = wal_dir.map_or_else(|| DataDir::new(data_dir).wal, Path::to_owned);
         if data_dir.starts_with(&wal_dir) {
             return Err(BackupError::WalDirHolds(wal_dir));
         }
         let below = wal_dir.strip_prefix(data_dir).ok().map(Path::to_owned);
-        let below = below.filter(|wal| !is_inside || wal.starts_with("member"));
+        let below = below.filter(|wal| !is_inside || wal.starts_with(DataDir::MEMBER));
         let elsewhere = match &below {
             Some(_) => None,
             None => Some(ExternalWal::find(disk, wal_dir)?),
@@ -197,7 +198,7 @@ impl<'a> StagingDir<'a> {
 
     /// Returns the directory for the db and the `.snap` file, which exists.
     pub(crate) fn snap_dir(&self) -> PathBuf {
-        self.data().join("member").join("snap")
+        DataDir::new(&self.data()).snap
     }
 
     /// Returns the directory for the log, which does not exist yet. The parent directory exists.
@@ -231,7 +232,7 @@ impl<'a> StagingDir<'a> {
             }
         }
         let (from, to) = match self.data_dir_exists {
-            true => (self.data().join("member"), self.data_dir.join("member")),
+            true => (self.data().join(DataDir::MEMBER), self.data_dir.join(DataDir::MEMBER)),
             false => (self.data(), self.data_dir.clone()),
         };
         self.disk.rename(&from, &to).context("rename", &from)?;
@@ -263,7 +264,7 @@ impl<'a> StagingDir<'a> {
             ..
         } = &self;
         // After a failed sync, the directory may or may not have got its name.
-        let named = if *is_inside { data_dir.join("member") } else { data_dir.clone() };
+        let named = if *is_inside { data_dir.join(DataDir::MEMBER) } else { data_dir.clone() };
         if !matches!(disk.metadata(&named), Ok(None)) {
             return;
         }
@@ -334,7 +335,7 @@ impl Leftovers {
 /// Refuses a data directory with data of a member, or of a v2 proxy, beside which no member starts.
 fn check_no_member(disk: &dyn Disk, data_dir: &Path) -> Result<(), BackupError> {
     let taken = || BackupError::DataDirNotEmpty(data_dir.to_owned());
-    let (member, proxy) = (data_dir.join("member"), data_dir.join("proxy"));
+    let (member, proxy) = (data_dir.join(DataDir::MEMBER), data_dir.join(DataDir::PROXY));
     let is_there = |path: &Path| disk.metadata(path).map_err(|_| taken());
     let is_free = match is_there(&member)? {
         None => true,

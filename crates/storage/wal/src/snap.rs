@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mainstay_env::{Disk, OpenMode};
 use mainstay_proto::{Message, raftpb, snappb};
 use mainstay_raft::Snapshot;
-use mainstay_types::{Index, Term};
+use mainstay_types::{DataDir, Index, Term};
 
 use crate::convert;
 use crate::error::{IoContext, WalError};
@@ -252,9 +252,7 @@ fn remove_received(
 ) -> Result<usize, WalError> {
     let mut removed = 0;
     for name in disk.list(dir).context("list", dir)? {
-        let number =
-            name.strip_suffix(".snap.db").and_then(|hex| u64::from_str_radix(hex, 16).ok());
-        if number.map(Index).is_some_and(&is_chosen) {
+        if DataDir::received_db_index(&name).is_some_and(&is_chosen) {
             let path = dir.join(name);
             match disk.remove_in_background(&path) {
                 // Raft removes the db of a replaced snapshot too.

@@ -44,7 +44,7 @@ impl Archiving {
         options: &Options,
         clock: Arc<dyn Clock>,
     ) -> anyhow::Result<Option<Archiving>> {
-        let note = options.checksums_path().with_file_name("archive");
+        let note = options.layout().archive_location();
         let files = Some(MemberFiles { data_dir: config.data_dir.clone(), note });
         let Some(config) = config.archive.clone() else { return Ok(None) };
         let keys = Arc::new(Keys::new(config.keys.as_deref()));

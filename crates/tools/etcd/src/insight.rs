@@ -58,7 +58,7 @@ impl Collector {
 }
 
 fn file_of(handle: &Handle) -> PathBuf {
-    handle.options().checksums_path().with_file_name("insight")
+    handle.options().layout().insight()
 }
 
 /// Takes over the past of the last process.

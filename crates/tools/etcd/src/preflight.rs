@@ -11,6 +11,7 @@ use mainstay_config::Config;
 use mainstay_driver::{Bootstrap, Options};
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
+use mainstay_types::DataDir;
 use mainstay_wal::WalError;
 use tracing::{info, warn};
 
@@ -75,8 +76,8 @@ pub(crate) fn data_dir(dir: &Path) -> anyhow::Result<()> {
     for entry in listed {
         let name = entry?.file_name();
         match name.to_str() {
-            Some("member") => member = true,
-            Some("proxy") => proxy = true,
+            Some(DataDir::MEMBER) => member = true,
+            Some(DataDir::PROXY) => proxy = true,
             Some(mainstay_cli::standby::DIRECTORY) => {}
             _ => warn!(
                 filename = %name.to_string_lossy(),

@@ -6,7 +6,7 @@ use mainstay_config::{
     AutoCompaction, Config, LogConfig, LogFormat, LogOutput, LogRotation, Notice, Url, number,
 };
 use mainstay_log::{Format, Output, Rotation, Settings, json_strings, level_named};
-use mainstay_types::ETCD_VERSION;
+use mainstay_types::{DataDir, ETCD_VERSION};
 use tracing::{info, warn};
 
 /// Converts the log's settings for `mainstay-log`.
@@ -125,7 +125,7 @@ fn dump(config: &Config) {
         name = %config.name,
         "data-dir" = %config.data_dir.display(),
         "wal-dir" = %config.wal_dir.as_deref().unwrap_or("".as_ref()).display(),
-        "member-dir" = %config.data_dir.join("member").display(),
+        "member-dir" = %DataDir::new(&config.data_dir).member.display(),
         "force-new-cluster" = config.force_new_cluster,
         "heartbeat-interval" = %number::format_std_duration(config.heartbeat_interval),
         "election-timeout" = %number::format_std_duration(config.election_timeout),

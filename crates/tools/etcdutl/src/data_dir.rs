@@ -1,4 +1,4 @@
-//! Paths in a data directory, and the file locks between servers and tools.
+//! Access to the files of a data directory, and the file locks between servers and tools.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use mainstay_backend::bolt::{Bolt, ChecksumLocation, ChecksumState, Options, Reader};
 use mainstay_cli::args::NoArguments;
-use mainstay_cli::etcdutl::Directories;
 use mainstay_cli::json::Object;
 use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, File, LockKind, OpenMode};
+pub(crate) use mainstay_types::DataDir;
 use mainstay_wal::{SnapshotMark, valid_snapshots};
 
 use crate::{Context, Failure};
@@ -23,49 +23,21 @@ const LOCK_RETRY: Duration = Duration::from_millis(50);
 /// Waiting time after which the user gets a message.
 const LOCK_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 
-/// Paths of a data directory.
-#[derive(Clone, Debug)]
-pub(crate) struct DataDir {
-    /// Directory of the log.
-    pub(crate) wal: PathBuf,
-    /// Directory of the snapshots and the db.
-    pub(crate) snap: PathBuf,
-    /// The db file.
-    pub(crate) db: PathBuf,
+/// Returns whether a db that has `applied` entries is too old for a log that begins at `mark`.
+/// A start would replace the db by the one that came with a leader's snapshot.
+pub(crate) fn is_db_behind(
+    run: &Context<'_>,
+    dir: &DataDir,
+    applied: u64,
+    mark: &SnapshotMark,
+) -> bool {
+    applied < mark.index.0 && matches!(run.disk.metadata(&dir.received_db(mark.index)), Ok(None))
 }
 
-impl DataDir {
-    /// Returns whether a db that has `applied` entries is too old for a log that begins at `mark`.
-    /// A start would replace the db by the one that came with a leader's snapshot.
-    pub(crate) fn is_db_behind(
-        &self,
-        run: &Context<'_>,
-        applied: u64,
-        mark: &SnapshotMark,
-    ) -> bool {
-        let received = self.snap.join(format!("{:016x}.snap.db", mark.index.0));
-        applied < mark.index.0 && matches!(run.disk.metadata(&received), Ok(None))
-    }
-
-    /// Returns the paths for `--data-dir` and `--wal-dir`.
-    pub(crate) fn of(line: &Directories) -> DataDir {
-        DataDir::at(&line.data_dir, &line.wal_dir)
-    }
-
-    /// Returns the paths for a root, with the log in `wal` unless that is empty.
-    pub(crate) fn at(root: &Path, wal: impl AsRef<OsStr>) -> DataDir {
-        let wal = wal.as_ref();
-        let member = root.join("member");
-        let wal = if wal.is_empty() { member.join("wal") } else { PathBuf::from(wal) };
-        let snap = member.join("snap");
-        DataDir { wal, db: snap.join("db"), snap }
-    }
-
-    /// Returns the newest valid snapshot record, or the beginning of the log.
-    pub(crate) fn newest_mark(&self, run: &Context<'_>) -> Result<SnapshotMark, Failure> {
-        let marks = valid_snapshots(&*run.disk, &self.wal).map_err(to_failure)?;
-        Ok(marks.into_iter().max_by_key(|mark| mark.index).unwrap_or_default())
-    }
+/// Returns the newest valid snapshot record, or the beginning of the log.
+pub(crate) fn newest_mark(run: &Context<'_>, dir: &DataDir) -> Result<SnapshotMark, Failure> {
+    let marks = valid_snapshots(&*run.disk, &dir.wal).map_err(to_failure)?;
+    Ok(marks.into_iter().max_by_key(|mark| mark.index).unwrap_or_default())
 }
 
 /// Converts an error of another crate.
@@ -135,7 +107,7 @@ pub(crate) fn lock_db(run: &mut Context<'_>, path: &Path) -> Result<Vec<Box<dyn 
 fn try_lock_db(run: &Context<'_>, path: &Path) -> Result<Option<Vec<Box<dyn File>>>, Failure> {
     let mut locks = Vec::new();
     // Our members also lock the directory, where the file system allows that.
-    if let Some(directory) = path.parent().filter(|_| path.ends_with("snap/db"))
+    if let Some(directory) = path.parent().filter(|_| DataDir::is_member_db(path))
         && let Ok(directory) = run.disk.open(directory, OpenMode::Read)
     {
         if matches!(directory.try_lock(LockKind::Flock), Ok(false)) {
@@ -221,7 +193,7 @@ pub(crate) fn compare_pages(
 /// After a full disk or a power cut they may be outdated.
 pub(crate) fn check_damage_marker(run: &Context<'_>, db: &Path) -> Result<(), Failure> {
     let checksums = checksum_path(db);
-    let marker = damage_marker_path(db);
+    let marker = DataDir::from_db(db).damage_marker();
     if !db.ends_with("db") || !matches!(run.disk.metadata(&marker), Ok(Some(_))) {
         return Ok(());
     }
@@ -240,23 +212,9 @@ pub(crate) fn check_damage_marker(run: &Context<'_>, db: &Path) -> Result<(), Fa
     )))
 }
 
-/// Returns the file in which a member records that its db is damaged.
-pub(crate) fn damage_marker_path(db: &Path) -> PathBuf {
-    checksum_path(db).with_file_name("damaged")
-}
-
-/// Returns the file in which a member records that it has lost the end of its log.
-pub(crate) fn lost_log_marker_path(db: &Path) -> PathBuf {
-    checksum_path(db).with_file_name("forgotten")
-}
-
 /// Returns the file with the page checksums of a member's db.
-pub(crate) fn checksum_path(db: &Path) -> PathBuf {
-    let snap = directory_of(db);
-    // `.` and `..` do not name their parent.
-    let member =
-        snap.file_name().map_or_else(|| snap.join(".."), |_| directory_of(snap).to_owned());
-    member.join("mainstay").join("pages")
+fn checksum_path(db: &Path) -> PathBuf {
+    DataDir::from_db(db).checksums()
 }
 
 /// Removes the page checksums of a member's db, before another file replaces the db. Rewritten
@@ -298,18 +256,4 @@ pub(crate) fn no_arguments(name: &str, line: &NoArguments) -> Result<(), Failure
 /// Returns the directory that contains a file.
 pub(crate) fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_checksums_are_found_from_any_working_directory() {
-        for (db, member) in
-            [("m/snap/db", "m"), ("snap/db", "."), ("db", "./.."), ("../db", "../..")]
-        {
-            assert_eq!(checksum_path(Path::new(db)), Path::new(member).join("mainstay/pages"));
-        }
-    }
 }

@@ -18,7 +18,7 @@ const TEMPORARY_NAME: &str = "db.tmp.0";
 
 /// Defragments the db file of a data directory that no server has open.
 pub fn run(data_dir: &Path, run: &mut Context<'_>) -> Result<(), Failure> {
-    let dir = DataDir::at(data_dir, "");
+    let dir = DataDir::new(data_dir);
     defragment(run, &dir).map_err(|failure| {
         let dir = data_dir.display();
         let why = failure.message;

@@ -8,6 +8,7 @@ use mainstay_backend::{Bucket, decode_revision, hash, meta};
 use mainstay_cli::etcdutl::{Db, IterateBucket, ScanKeys};
 use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, authpb, leasepb, mvccpb};
+use mainstay_types::DataDir;
 
 use crate::data_dir::{lock_db, must_exist_or, open_db, to_failure};
 use crate::page_file::{BucketValue, LEAF, Node, PageFile};
@@ -18,7 +19,7 @@ use crate::{Context, Failure, protobuf_text};
 fn db_path(run: &Context<'_>, argument: &OsStr) -> Result<PathBuf, Failure> {
     let path = match argument.as_bytes().ends_with(b"db") {
         true => PathBuf::from(argument),
-        false => Path::new(argument).join("member").join("snap").join("db"),
+        false => DataDir::new(Path::new(argument)).db,
     };
     must_exist_or(run, &path, || {
         let file = quote(path.to_string_lossy().as_bytes());

@@ -12,7 +12,7 @@ use mainstay_types::{ETCD_VERSION, Version};
 
 use crate::configuration::Configuration;
 use crate::data_dir::{
-    DataDir, lock_db, no_arguments, open_db, open_member_db_for_changes, to_failure,
+    DataDir, lock_db, newest_mark, no_arguments, open_db, open_member_db_for_changes, to_failure,
 };
 use crate::{Context, Failure};
 
@@ -24,7 +24,7 @@ const V3_6: Version = Version::major_minor(3, 6);
 pub(crate) fn run(line: &Migrate, run: &mut Context<'_>) -> Result<(), Failure> {
     no_arguments("migrate", &line.surplus)?;
     let target = target_version(line.target_version.as_str())?;
-    let dir = DataDir::at(&line.data_dir, "");
+    let dir = DataDir::new(&line.data_dir);
     let lock = lock_db(run, &dir.db)?;
     let reader = open_db(run, &dir.db)?;
     let current = detect(&reader).inspect_err(|_| {
@@ -129,7 +129,7 @@ fn may_go_up(run: &Context<'_>, dir: &DataDir, current: Version) -> Result<(), F
         return Ok(());
     }
     let db = crate::repair::describe(run, dir)?;
-    let mark = dir.newest_mark(run)?;
+    let mark = newest_mark(run, dir)?;
     let entries = mainstay_wal::read(&*run.disk, &dir.wal, &mark).map_err(to_failure)?.entries;
     let logged = Configuration::read(run, dir, &db, &mark, &entries)?.conf_state;
     if logged.voters != db.membership.voters() || logged.learners != db.membership.learners() {
@@ -154,8 +154,7 @@ fn may_go_down(current: Version, target: Version, needed: Option<Version>) -> Re
 /// Returns the oldest etcd version that understands the entries behind the newest snapshot; `None`
 /// if 3.5, the oldest target, does.
 fn version_of_log(run: &Context<'_>, dir: &DataDir) -> Result<Option<Version>, Failure> {
-    let mark = dir
-        .newest_mark(run)
+    let mark = newest_mark(run, dir)
         .map_err(|e| to_failure(format!("failed to get the lastest snapshot: {}", e.message)))?;
     let replay = mainstay_wal::read(&*run.disk, &dir.wal, &mark)
         .map_err(|e| to_failure(format!("failed to read wal: {e}")))?;

@@ -23,7 +23,7 @@ use mainstay_wal::SnapshotMark;
 
 use crate::configuration::Configuration;
 use crate::data_dir::{
-    DataDir, lock_db, lock_wal, lost_log_marker_path, open_member_db, to_failure,
+    DataDir, is_db_behind, lock_db, lock_wal, newest_mark, open_member_db, to_failure,
 };
 use crate::repair::describe;
 use crate::{Context, Failure, hashkv};
@@ -84,7 +84,7 @@ pub(crate) fn run(line: &Recover, run: &mut Context<'_>) -> Result<(), Failure> 
     let mut locks = Vec::new();
     let mut survivors = Vec::new();
     for root in &line.args {
-        let dir = DataDir::at(Path::new(root), "");
+        let dir = DataDir::new(Path::new(root));
         locks.extend(lock_db(run, &dir.db)?);
         locks.extend(lock_wal(run, &dir.wal)?);
         survivors.push(read(run, Path::new(root), &dir)?);
@@ -132,7 +132,7 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
         ))
     };
     run.start_progress("reading the log of a surviving member", &dir.wal, 2);
-    let mark = dir.newest_mark(run).map_err(|failure| damaged(failure.message))?;
+    let mark = newest_mark(run, dir).map_err(|failure| damaged(failure.message))?;
     let replay = mainstay_wal::read(&*run.disk, &dir.wal, &mark);
     let replay = replay.map_err(|error| damaged(error.to_string()))?;
     run.start_progress("checking the database of a surviving member", &dir.db, 4);
@@ -145,7 +145,7 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
     if db.contradicts(&replay.entries, replay.hard_state.commit) {
         return Err(damaged(format!("{}: the end of the log is missing", root.display())));
     }
-    if dir.is_db_behind(run, db.applied.0, &mark) {
+    if is_db_behind(run, dir, db.applied.0, &mark) {
         return Err(damaged(format!("{}: the database is older than its log", root.display())));
     }
     let hash = hashkv::of(&reader, 0)?;
@@ -161,7 +161,7 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
         entries: replay.entries,
         applied: db.applied.0,
         revision: hash.revision,
-        may_lack_entries: !matches!(run.disk.metadata(&lost_log_marker_path(&dir.db)), Ok(None)),
+        may_lack_entries: !matches!(run.disk.metadata(&dir.lost_log_marker()), Ok(None)),
         mark,
     };
     let last = survivor.last().1;

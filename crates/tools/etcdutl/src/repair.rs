@@ -111,7 +111,7 @@ impl Step {
 pub(crate) fn run(line: &etcdutl::Repair, run: &mut Context<'_>) -> Result<(), Failure> {
     no_arguments("repair", &line.directories.surplus)?;
     run.refuse_protobuf()?;
-    let dir = DataDir::of(&line.directories);
+    let dir = DataDir::at(&line.directories.data_dir, &line.directories.wal_dir);
     let apply = line.apply;
     let disk = run.disk.clone();
     let is_there = |path: &PathBuf| disk.metadata(path).map(|found| found.is_some());
@@ -315,7 +315,7 @@ fn needs_restart(
     let is_rolled_back = plan.steps.iter().any(|step| matches!(step, Step::RollBackDb(_)));
 
     // Upstream etcd 3.7 requires a database that has reached the newest snapshot record.
-    if let Some(mark) = marks.last().filter(|mark| dir.is_db_behind(run, applied, mark)) {
+    if let Some(mark) = marks.last().filter(|mark| is_db_behind(run, dir, applied, mark)) {
         if !is_rolled_back {
             let what = format!("it ends at index {applied}, before the snapshot at {}", mark.index);
             plan.damaged.push((dir.db.clone(), None, what));

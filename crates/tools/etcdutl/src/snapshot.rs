@@ -11,7 +11,7 @@ use mainstay_backup::{
 use mainstay_cli::etcdutl::{self, SnapshotFile};
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::table::table;
-use mainstay_types::{Version, format_bytes};
+use mainstay_types::{DataDir, Version, format_bytes};
 use mainstay_wal::WalOptions;
 
 use crate::context::OutputFormat;
@@ -188,7 +188,7 @@ impl RestoreFlags {
         let given = |path: &PathBuf| Some(path.clone()).filter(|path| path != Path::new(""));
         let usual = || PathBuf::from(format!("{}.etcd", line.name));
         let data_dir = given(&line.data_dir).unwrap_or_else(usual);
-        let wal_dir = given(&line.wal_dir).unwrap_or_else(|| data_dir.join("member").join("wal"));
+        let wal_dir = given(&line.wal_dir).unwrap_or_else(|| DataDir::new(&data_dir).wal);
         let file = PathBuf::from(file);
         let memory_map_size = line.initial_memory_map_size;
         Ok(RestoreFlags { file, data_dir, wal_dir, bump_revision, target, memory_map_size })
@@ -201,7 +201,7 @@ impl RestoreFlags {
             .text("path", &path(&self.file))
             .text("wal-dir", &path(&self.wal_dir))
             .text("data-dir", &path(&self.data_dir))
-            .text("snap-dir", &path(&self.data_dir.join("member").join("snap")))
+            .text("snap-dir", &path(&DataDir::new(&self.data_dir).snap))
             .number("initial-memory-map-size", self.memory_map_size)
     }
 }

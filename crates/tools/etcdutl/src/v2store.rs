@@ -37,7 +37,7 @@ impl fmt::Display for V2Content {
 /// Reports whether the newest snapshot, or the log behind it, has v2 keys.
 pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failure> {
     no_arguments("check v2store", &line.surplus)?;
-    let dir = DataDir::of(line);
+    let dir = DataDir::at(&line.data_dir, &line.wal_dir);
     // Report missing files first, as etcd does.
     run.disk.list(&dir.wal).map_err(|e| crate::data_dir::path_error("open", &dir.wal, &e))?;
     if mainstay_wal::exists(&*run.disk, &dir.wal).map_err(to_failure)?

@@ -8,13 +8,13 @@ use mainstay_raft::HardState;
 use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, snap};
 
-use crate::data_dir::{DataDir, lock_db, no_arguments, open_member_db, to_failure};
+use crate::data_dir::{DataDir, lock_db, newest_mark, no_arguments, open_member_db, to_failure};
 use crate::{Context, Failure};
 
 /// Checks a data directory that no server has open.
 pub(crate) fn run(line: &Directories, run: &mut Context<'_>) -> Result<(), Failure> {
     no_arguments("verify", &line.surplus)?;
-    let dir = DataDir::of(line);
+    let dir = DataDir::at(&line.data_dir, &line.wal_dir);
     let at = || Object::default().text("data-dir", &line.data_dir.to_string_lossy());
     if run.disk.metadata(&dir.db).map_err(to_failure)?.is_none() {
         return Err(Failure::error(format!(
@@ -53,7 +53,7 @@ fn check(run: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
         )));
     }
     run.start_progress("reading the log", &dir.wal, 2);
-    let mark = dir.newest_mark(run)?;
+    let mark = newest_mark(run, dir)?;
     let replay = mainstay_wal::read(&*run.disk, &dir.wal, &mark).map_err(to_failure)?;
     if let Some(torn) = &replay.torn_tail {
         let fields = Object::default()

@@ -5,6 +5,7 @@ use std::io::{self, Seek as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use mainstay_types::DataDir;
 use anyhow::{Context as _, anyhow, ensure};
 use mainstay_proto::etcdserverpb::AlarmType;
 
@@ -110,14 +111,14 @@ impl Attempt<'_> {
         for (name, path) in list(&self.host.path(&data)) {
             // Only the restore pod needs an empty directory. Else other files, such as backups, stay.
             let stays = former.is_some() || name == "lost+found" || name.starts_with('.');
-            if name == "member" || !stays {
+            if name == DataDir::MEMBER || !stays {
                 say(format_args!("Moving etcd data-dir {data}/{name} to {ASIDE}"));
                 let prefix = if name.starts_with("snapshot.db") { "old-" } else { "" };
                 self.rollback.move_aside(&path, &aside.join(format!("{prefix}{name}")))?;
             }
         }
         let Some(former) = former else { return Ok(()) };
-        let member = self.host.path(&former).join("member");
+        let member = self.host.path(&former).join(DataDir::MEMBER);
         if exists(&member)? {
             let to = format!("{ASIDE}/member-of-{}", former.rsplit('/').next().unwrap_or_default());
             say(format_args!(
@@ -159,14 +160,16 @@ impl Attempt<'_> {
         say("starting restore-etcd static pod");
         let (aside, data) = (self.host.path(ASIDE), self.host.path(&self.plan.data));
         // The way back is the reverse: the pod goes, its container ends, and its data is moved.
-        let (member, undone) = (quote(data.join("member")), quote(aside.join("restored-member")));
+        let (member, undone) =
+            (quote(data.join(DataDir::MEMBER)), quote(aside.join("restored-member")));
         self.rollback.add(format_args!("[ ! -e {member} ] || mv {member} {undone}"))?;
         if self.plan.kubeadm.is_some() {
             // Inside of the data directory, which may be a file system of its own.
             // etcdutl gives each file the owner of that directory as it creates the file.
             let new = data.join(format!("restoring-{}", self.rollback.time));
             let restored = self.plan.restore_snapshot(&aside.join("snapshot.db"), &new);
-            let placed = restored.and_then(|()| rename(&new.join("member"), &data.join("member")));
+            let placed = restored
+                .and_then(|()| rename(&new.join(DataDir::MEMBER), &data.join(DataDir::MEMBER)));
             placed.and(remove_directory(&new))?;
             mainstay_env_os::sync_directory(&data)?;
         }

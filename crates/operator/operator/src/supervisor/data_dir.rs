@@ -17,14 +17,14 @@ use anyhow::{Context as _, Result};
 use mainstay_backend::{Backend, Bucket, OpenOptions, bolt, meta};
 use mainstay_decisions::supervisor::Volume;
 use mainstay_env_os::{OsDisk, sync_directory};
-use mainstay_types::{ClusterId, MemberId};
+use mainstay_types::{DataDir as Layout, ClusterId, MemberId};
 use mainstay_wal::{Metadata, Wal, WalError};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::warn;
 
 use super::process::{run, tool};
 
-const MEMBER: &str = "member";
+const MEMBER: &str = Layout::MEMBER;
 const REPLACED: &str = "replaced-";
 
 pub(super) struct DataDir(PathBuf);
@@ -40,7 +40,7 @@ impl DataDir {
 
     /// Returns whether there is a log. Without one, etcd would begin a member by its flags.
     pub(super) fn has_member(&self) -> Result<bool> {
-        Ok(mainstay_wal::exists(&OsDisk, &self.0.join("member/wal"))?)
+        Ok(mainstay_wal::exists(&OsDisk, &Layout::new(&self.0).wal)?)
     }
 
     /// Returns the ids in the log.
@@ -49,15 +49,15 @@ impl DataDir {
     }
 
     pub(super) fn wal(&self) -> PathBuf {
-        self.0.join("member/wal")
+        Layout::new(&self.0).wal
     }
 
     pub(super) fn snap(&self) -> PathBuf {
-        self.0.join("member/snap")
+        Layout::new(&self.0).snap
     }
 
     pub(super) fn db(&self) -> PathBuf {
-        self.snap().join("db")
+        Layout::new(&self.0).db
     }
 
     /// Returns the index of the last entry that the database has applied.
@@ -132,16 +132,11 @@ impl DataDir {
     /// URL, a lagging peer could name the former member, whose log is lost.
     pub(super) fn create_member(&self, cluster: ClusterId, member: MemberId) -> Result<()> {
         let staging = self.staging()?;
-        let snap = staging.join("member/snap");
+        let Layout { snap, db, wal, .. } = Layout::new(&staging);
         self.named(fs::DirBuilder::new().recursive(true).mode(0o700).create(&snap))?;
-        Backend::open(
-            Arc::new(OsDisk),
-            &snap.join("db"),
-            OpenOptions::default(),
-            &mut |_, _, _| {},
-        )?;
+        Backend::open(Arc::new(OsDisk), &db, OpenOptions::default(), &mut |_, _, _| {})?;
         self.named(sync_directory(&snap))?;
-        Wal::create(Arc::new(OsDisk), &staging.join("member/wal"), Metadata { member, cluster })?;
+        Wal::create(Arc::new(OsDisk), &wal, Metadata { member, cluster })?;
         self.install(&staging)
     }
 

@@ -13,7 +13,7 @@ use std::num::ParseIntError;
 use std::path::{Path, PathBuf};
 
 use mainstay_env::{Disk, OpenMode};
-use mainstay_types::{ClusterId, MemberId};
+use mainstay_types::{ClusterId, DataDir, MemberId};
 use serde::{Deserialize, Serialize};
 
 /// First word of the line: the format and its version.
@@ -77,7 +77,7 @@ struct MarkerJson {
 
 /// Returns the path of the marker, given `member/` of the data directory.
 pub fn marker_path(member_dir: &Path) -> PathBuf {
-    member_dir.join("mainstay").join("damaged")
+    DataDir::from_member_dir(member_dir).damage_marker()
 }
 
 /// Writes the marker at `path`, in the place of any other. The marker is durable when this function

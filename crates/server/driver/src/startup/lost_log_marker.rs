@@ -32,7 +32,7 @@ struct MarkerJson {
 }
 
 fn path(options: &Options) -> PathBuf {
-    options.member_dir().join("mainstay").join("forgotten")
+    options.layout().lost_log_marker()
 }
 
 /// Writes the marker: the member `owner` may have made promises in all terms up to `term`.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_env::{Disk, File, FsStats, OpenMode};
+use mainstay_types::DataDir;
 use mainstay_types::limits::{DISK_FULL_RECOVERY_BYTES, RESERVE_DISK_DIVISOR};
 use parking_lot::Mutex;
 
@@ -34,7 +35,7 @@ impl Reserve {
     pub(crate) fn open(disk: &Arc<dyn Disk>, member_dir: &Path, configured_bytes: u64) -> Reserve {
         let reserve = Reserve {
             disk: Arc::clone(disk),
-            path: member_dir.join("mainstay").join("reserve"),
+            path: DataDir::from_member_dir(member_dir).reserve(),
             configured_bytes,
             file: Mutex::default(),
             len: AtomicU64::new(0),

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use mainstay_backend::{Bucket, meta};
 use mainstay_env::{Clock, Disk, File, OpenMode};
-use mainstay_types::Index;
+use mainstay_types::{DataDir, Index};
 use mainstay_wal::snap;
 
 use crate::stats::Stats;
@@ -23,16 +23,12 @@ const SYNC_BYTES: u64 = 4 << 20;
 
 /// Returns the path at which the db of the snapshot at `index` waits to be installed.
 pub fn received_db_path(snap_dir: &Path, index: Index) -> PathBuf {
-    snap_dir.join(format!("{:016x}.snap.db", index.0))
+    DataDir::from_snap_dir(snap_dir).received_db(index)
 }
 
 /// Returns the indexes of all dbs that wait to be installed.
 pub(crate) fn list_received_dbs(disk: &dyn Disk, snap_dir: &Path) -> io::Result<Vec<Index>> {
-    let index = |name: &String| {
-        let index = Index(u64::from_str_radix(name.strip_suffix(".snap.db")?, 16).ok()?);
-        received_db_path(snap_dir, index).ends_with(name).then_some(index)
-    };
-    Ok(disk.list(snap_dir)?.iter().filter_map(index).collect())
+    Ok(disk.list(snap_dir)?.iter().filter_map(|name| DataDir::received_db_index(name)).collect())
 }
 
 /// Returns whether the log may have a record of the snapshot at `index`, whose db must then stay.

@@ -15,6 +15,7 @@ use mainstay_cli::standby::DIRECTORY;
 use mainstay_config::{ArchiveRestore, ClusterState, Config};
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use mainstay_types::DataDir;
 use mainstay_wal::WalOptions;
 
 use super::failures::{Failures, RETRY_INTERVAL};
@@ -148,7 +149,7 @@ fn cluster_number(config: &Config) -> anyhow::Result<u64> {
 /// Returns whether a restore has ended before it has named the directory of the member.
 pub(super) fn is_interrupted(config: &Config) -> bool {
     config.data_dir.join(DIRECTORY).join(CLUSTER_FILE).exists()
-        && !config.data_dir.join("member").join("snap").exists()
+        && !DataDir::new(&config.data_dir).snap.exists()
 }
 
 /// Removes the files of a replay from a data directory that has a member.

@@ -55,7 +55,7 @@ impl Threads {
         let position = Arc::new(ArcSwapOption::empty());
         let ((stop, stopped), (result, ended)) = (mpsc::channel(), mpsc::channel());
         let pause = (config.interval / 10).min(STEP_INTERVAL_MAX);
-        let staging = handle.options().checksums_path().with_file_name("base");
+        let staging = handle.options().layout().archive_base();
         let log_failures = Failures::of_member(handle, "failed to write the archive");
         let keeper_failures = Failures::of_member(
             handle,

@@ -142,7 +142,7 @@ async fn restore(root: &Path) -> Result<bool> {
         };
         let disk: Arc<dyn mainstay_env::Disk> = Arc::new(OsDisk);
         mainstay_backup::restore(&disk, &wanted, &mut |_| {})?;
-        let path = data_dir.join("member/snap/db");
+        let path = mainstay_types::DataDir::new(&data_dir).db;
         let db = Backend::open(disk, &path, OpenOptions::default(), &mut |_, _, _| {})?;
         let had_auth = db.rows_of(Bucket::Auth)?.contains(&("authEnabled".into(), vec![1].into()));
         let mut batch = Batch::new(db.applied());

@@ -53,7 +53,7 @@ fn build(
     term: u64,
     building: &Path,
 ) -> Result<(), Failure> {
-    let (from, target) = (DataDir::at(&best.root, ""), DataDir::at(building, ""));
+    let (from, target) = (DataDir::new(&best.root), DataDir::new(building));
     run.disk.create_dir_all(building).map_err(|e| path_error("mkdir", building, &e))?;
     // The member's user must own the new directory, wherever it lies. All files in it follow.
     if let Ok(old) = std::fs::metadata(&from.snap) {

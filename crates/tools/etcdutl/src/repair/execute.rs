@@ -11,7 +11,7 @@ use mainstay_wal::snap::{self, SnapName};
 use super::wal::Restart;
 use super::{Plan, Step, db};
 use crate::data_dir::{
-    DataDir, checksum_path, damage_marker_path, directory_of, lost_log_marker_path, path_error,
+    DataDir, directory_of, path_error,
     to_failure,
 };
 use crate::{Context, Failure};
@@ -44,7 +44,7 @@ pub(super) fn apply(run: &mut Context<'_>, dir: &DataDir, plan: &mut Plan) -> Re
 /// data directory.
 fn create_originals_dir(run: &Context<'_>, dir: &DataDir) -> Result<PathBuf, Failure> {
     let stamp = crate::context::rfc3339(run.clock.wall().as_secs()).replace([':', '-'], "");
-    let own_dir = directory_of(&dir.snap).join("mainstay");
+    let own_dir = dir.mainstay_dir();
     let mut kept = own_dir.join(format!("damaged-{stamp}"));
     let mut n = 1;
     while run.disk.metadata(&kept).map_err(|e| path_error("stat", &kept, &e))?.is_some() {
@@ -117,7 +117,7 @@ fn replace_db(
     // Checksums and marker describe the old db. Without them it would pass for intact, so they go
     // last.
     for (path, name) in
-        [(checksum_path(&dir.db), "pages"), (damage_marker_path(&dir.db), "damaged")]
+        [(dir.checksums(), "pages"), (dir.damage_marker(), "damaged")]
     {
         if run.disk.metadata(&path).map_err(|e| path_error("stat", &path, &e))?.is_some() {
             rename(run, &path, &kept.join(name))?;
@@ -174,7 +174,7 @@ fn restart_log(
     if restart.has_lost_promises {
         let metadata = restart.log.metadata;
         let owner = Identity { cluster: metadata.cluster, member: metadata.member };
-        let path = lost_log_marker_path(&dir.db);
+        let path = dir.lost_log_marker();
         write_lost_log_marker(disk, &path, owner, restart.log.hard_state.term)
             .map_err(to_failure)?;
     }

@@ -13,7 +13,7 @@ use mainstay_types::Index;
 
 use super::db::{Db, has_damage_marker};
 use super::wal::read_continuation;
-use crate::data_dir::{DataDir, checksum_path, path_error, to_failure};
+use crate::data_dir::{DataDir, path_error, to_failure};
 use crate::{Context, Failure};
 
 /// Size of the copy buffer, in bytes.
@@ -76,7 +76,7 @@ fn read_previous_commit(
         return Ok(None);
     }
     run.start_progress("checking the previous commit of the database", &dir.db, 2);
-    let checksums = ChecksumLocation::open_existing(Arc::clone(&run.disk), &checksum_path(&dir.db));
+    let checksums = ChecksumLocation::open_existing(Arc::clone(&run.disk), &dir.checksums());
     let Some((reader, checksums)) = Reader::open_previous(&*run.disk, &dir.db, checksums.as_ref())?
     else {
         return Ok(None);

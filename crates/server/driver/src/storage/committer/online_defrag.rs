@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use mainstay_backend::bolt::{Goal, ShrinkProgress};
 use mainstay_failpoints::{fail_point, fail_value};
+use mainstay_types::DataDir;
 use mainstay_types::format_bytes;
 use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
 
@@ -262,7 +263,7 @@ impl Committer {
     }
 
     fn db_path(&self) -> std::path::PathBuf {
-        self.snap_dir.join("db")
+        DataDir::from_snap_dir(&self.snap_dir).db
     }
 
     fn begin_pass(&mut self, asked: Option<DefragRequest>) -> Result<(), Failure> {

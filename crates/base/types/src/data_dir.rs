@@ -1,0 +1,160 @@
+//! The layout of a member's data directory, shared by the member and all tools.
+
+use std::path::{Path, PathBuf};
+
+use crate::Index;
+
+const SNAP: &str = "snap";
+const DB: &str = "db";
+const RECEIVED_DB_SUFFIX: &str = ".snap.db";
+
+/// The paths in a data directory. This type never accesses the disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DataDir {
+    /// The directory that contains all of the member's state, except for a separate WAL.
+    pub member: PathBuf,
+    /// The WAL directory.
+    pub wal: PathBuf,
+    /// The directory of the `.snap` files and the database.
+    pub snap: PathBuf,
+    /// The database file.
+    pub db: PathBuf,
+}
+
+impl DataDir {
+    /// Name of the subdirectory that holds a member.
+    pub const MEMBER: &str = "member";
+    /// Name of the subdirectory that upstream etcd's v2 proxy used instead.
+    pub const PROXY: &str = "proxy";
+
+    /// Returns the layout for `--data-dir`, with the WAL in its default location.
+    pub fn new(root: &Path) -> DataDir {
+        DataDir::from_member_dir(&root.join(DataDir::MEMBER))
+    }
+
+    /// Returns the layout for `--data-dir` and `--wal-dir`. An empty `wal` selects the default.
+    pub fn at(root: &Path, wal: impl AsRef<Path>) -> DataDir {
+        let mut layout = DataDir::new(root);
+        if !wal.as_ref().as_os_str().is_empty() {
+            layout.wal = wal.as_ref().to_owned();
+        }
+        layout
+    }
+
+    /// Returns the default layout below a `member` directory.
+    pub fn from_member_dir(member: &Path) -> DataDir {
+        let snap = member.join(SNAP);
+        DataDir { member: member.to_owned(), wal: member.join("wal"), db: snap.join(DB), snap }
+    }
+
+    /// Returns the default layout around a `snap` directory.
+    pub fn from_snap_dir(snap: &Path) -> DataDir {
+        let layout = DataDir::from_member_dir(&parent(snap));
+        DataDir { snap: snap.to_owned(), db: snap.join(DB), ..layout }
+    }
+
+    /// Returns the default layout around a database file. If the file is not in a data directory,
+    /// the other paths do not exist.
+    pub fn from_db(db: &Path) -> DataDir {
+        DataDir { db: db.to_owned(), ..DataDir::from_snap_dir(&parent(db)) }
+    }
+
+    /// Returns whether `path` ends like the path of a member's database.
+    pub fn is_member_db(path: &Path) -> bool {
+        path.ends_with(Path::new(SNAP).join(DB))
+    }
+
+    /// Returns where the database of a leader's snapshot at `index` waits to be installed.
+    pub fn received_db(&self, index: Index) -> PathBuf {
+        self.snap.join(received_db_name(index))
+    }
+
+    /// Parses the file name of a [received database](DataDir::received_db).
+    pub fn received_db_index(name: &str) -> Option<Index> {
+        let digits = name.strip_suffix(RECEIVED_DB_SUFFIX)?;
+        let index = Index(u64::from_str_radix(digits, 16).ok()?);
+        (received_db_name(index) == name).then_some(index)
+    }
+
+    /// Returns the directory of Mainstay's additional files, which upstream etcd ignores.
+    pub fn mainstay_dir(&self) -> PathBuf {
+        self.member.join("mainstay")
+    }
+
+    /// Returns the file with the database's page checksums.
+    pub fn checksums(&self) -> PathBuf {
+        self.mainstay_dir().join("pages")
+    }
+
+    /// Returns the checkpoint of the key index.
+    pub fn index_checkpoint(&self) -> PathBuf {
+        self.mainstay_dir().join("index")
+    }
+
+    /// Returns the file that reserves space for a full disk.
+    pub fn reserve(&self) -> PathBuf {
+        self.mainstay_dir().join("reserve")
+    }
+
+    /// Returns the archive base that awaits upload.
+    pub fn archive_base(&self) -> PathBuf {
+        self.mainstay_dir().join("base")
+    }
+
+    /// Returns the file that names the archive directory previously used.
+    pub fn archive_location(&self) -> PathBuf {
+        self.mainstay_dir().join("archive")
+    }
+
+    /// Returns the file with events and recent traffic.
+    pub fn insight(&self) -> PathBuf {
+        self.mainstay_dir().join("insight")
+    }
+
+    /// Returns the file in which a member records that its database is damaged.
+    pub fn damage_marker(&self) -> PathBuf {
+        self.mainstay_dir().join("damaged")
+    }
+
+    /// Returns the file in which a member records that it may have lost votes or log entries.
+    pub fn lost_log_marker(&self) -> PathBuf {
+        self.mainstay_dir().join("forgotten")
+    }
+}
+
+fn received_db_name(index: Index) -> String {
+    format!("{:016x}{RECEIVED_DB_SUFFIX}", index.0)
+}
+
+/// Returns the parent directory, even of a bare name, `.` or `..`.
+fn parent(path: &Path) -> PathBuf {
+    if path.file_name().is_none() {
+        return path.join("..");
+    }
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    parent.unwrap_or(Path::new(".")).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn from_db_finds_checksums_from_any_working_directory() {
+        for (db, member) in
+            [("m/snap/db", "m"), ("snap/db", "."), ("db", "./.."), ("../db", "../..")]
+        {
+            let checksums = DataDir::from_db(Path::new(db)).checksums();
+            assert_eq!(checksums, Path::new(member).join("mainstay/pages"));
+        }
+    }
+
+    #[test]
+    fn received_db_index_accepts_only_canonical_names() {
+        assert_eq!(DataDir::received_db_index("000000000000001f.snap.db"), Some(Index(31)));
+        for name in ["1f.snap.db", "000000000000001F.snap.db", "000000000000001f.snap", "db"] {
+            assert_eq!(DataDir::received_db_index(name), None, "{name}");
+        }
+    }
+}
