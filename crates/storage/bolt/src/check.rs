@@ -2,12 +2,9 @@
 
 use crate::error::{Problem, Result};
 use crate::meta::NO_FREELIST;
-use crate::page::{HEADER, Header, u64_at};
+use crate::page::{Header, read_freelist};
 use crate::walk::{Walk, freelist_pages};
 use crate::{Bolt, Reader};
-
-/// A count of 0xFFFF means that the first id is the actual count (bbolt).
-const COUNT_OVERFLOW: u16 = 0xFFFF;
 
 impl Reader {
     /// Checks the whole file: references, key order, page types, and that used and free pages
@@ -42,18 +39,14 @@ impl Reader {
         let mut buf = vec![0; pages as usize * pager.page_size];
         pager.read_raw(meta.freelist, &mut buf)?;
         let header = Header::read(&buf).expect("a page is longer than its header");
-        let mut ids = buf[HEADER..].chunks_exact(8).map(|id| u64_at(id, 0));
-        let count = match header.count {
-            COUNT_OVERFLOW => ids.next().unwrap_or(0),
-            count => u64::from(count),
-        };
+        let (count, ids) = read_freelist(header, &buf);
         let mut problem = |page, what: &str| found.push(Problem { page, what: what.to_owned() });
         if count > ids.len() as u64 {
             problem(meta.freelist, "more free pages than the free list has room for");
             return Ok(());
         }
         let mut listed = std::collections::BTreeSet::new();
-        for id in ids.take(count as usize) {
+        for id in ids {
             if !listed.insert(id) {
                 problem(id, "already freed");
             }

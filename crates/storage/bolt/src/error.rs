@@ -112,6 +112,9 @@ pub enum MetaFault {
     /// The checksum is wrong.
     #[error("checksum error")]
     Checksum,
+    /// The page size is impossible, or contradicts the position of the page.
+    #[error("invalid page size")]
+    PageSize,
 }
 
 /// The result of a bolt call.

@@ -32,6 +32,7 @@ mod freelist;
 mod meta;
 mod output;
 mod page;
+pub mod page_file;
 mod pager;
 mod reader;
 mod scrub;

@@ -16,46 +16,86 @@ const VERSION: u32 = 2;
 /// Size of a meta in bytes, checksum included.
 const META_BYTES: usize = 64;
 /// The free list's page id when the list is not stored (bbolt, `PgidNoFreelist`).
-pub(crate) const NO_FREELIST: u64 = u64::MAX;
-/// Number of page sizes to try for meta page 1 when page 0 is invalid: 1024 << 0..=14 (bbolt).
-const PAGE_SIZE_SHIFTS: u32 = 15;
+pub const NO_FREELIST: u64 = u64::MAX;
+
+/// Returns the page sizes that a file can have (bbolt).
+fn page_sizes() -> impl Iterator<Item = u32> {
+    (0..=14).map(|shift| 1024 << shift)
+}
 
 /// The content of a meta page, which describes one state of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Meta {
-    pub(crate) page_size: u32,
+pub struct Meta {
+    /// Size of a page in bytes.
+    pub page_size: u32,
     /// Root page of the top-level tree, which maps names to buckets.
-    pub(crate) root: u64,
+    pub root: u64,
     /// The sequence number of the top-level tree. bbolt keeps it, and no program can read it. Our
     /// commits chain the checksums of their pages in it. 0 in a file that another program has made.
-    pub(crate) sequence: u64,
-    pub(crate) freelist: u64,
+    pub sequence: u64,
+    /// Page of the free list, or [`NO_FREELIST`].
+    pub freelist: u64,
     /// The first page id that was never used.
-    pub(crate) high_water: u64,
-    pub(crate) txid: u64,
+    pub high_water: u64,
+    /// The transaction that wrote this state.
+    pub txid: u64,
 }
 
+/// All fields of a meta page, before validation.
+#[derive(Clone, Copy, Debug)]
+pub struct StoredMeta {
+    magic: u32,
+    /// The format version.
+    pub version: u32,
+    /// Flags, which bbolt does not use.
+    pub flags: u32,
+    /// The state that the page describes.
+    pub meta: Meta,
+    /// The stored checksum of the other fields.
+    pub checksum: u64,
+}
+
+impl StoredMeta {
+    /// Reads the fields after the page header. Returns `None` if `page` is too short.
+    pub fn read(page: &[u8]) -> Option<Self> {
+        let bytes = page.get(HEADER..HEADER + META_BYTES)?;
+        Some(Self {
+            magic: u32_at(bytes, 0),
+            version: u32_at(bytes, 4),
+            flags: u32_at(bytes, 12),
+            meta: Meta {
+                page_size: u32_at(bytes, 8),
+                root: u64_at(bytes, 16),
+                sequence: u64_at(bytes, 24),
+                freelist: u64_at(bytes, 32),
+                high_water: u64_at(bytes, 40),
+                txid: u64_at(bytes, 48),
+            },
+            checksum: u64_at(bytes, 56),
+        })
+    }
+}
+
+/// A valid meta, or the reason why a meta page cannot be used.
+pub type MetaSlot = std::result::Result<Meta, MetaFault>;
+
 impl Meta {
-    /// Reads the meta after the page header.
-    pub(crate) fn read(page: &[u8]) -> std::result::Result<Self, MetaFault> {
-        let bytes = page.get(HEADER..HEADER + META_BYTES).ok_or(MetaFault::Invalid)?;
-        if u32_at(bytes, 0) != MAGIC {
+    /// Reads and validates the meta after the page header.
+    fn read(page: &[u8]) -> MetaSlot {
+        let stored = StoredMeta::read(page).ok_or(MetaFault::Invalid)?;
+        if stored.magic != MAGIC {
             return Err(MetaFault::Invalid);
         }
-        if u32_at(bytes, 4) != VERSION {
+        if stored.version != VERSION {
             return Err(MetaFault::Version);
         }
-        if u64_at(bytes, 56) != fnv1a(&bytes[..56]) {
+        if stored.checksum != fnv1a(&page[HEADER..HEADER + 56]) {
             return Err(MetaFault::Checksum);
         }
-        Ok(Self {
-            page_size: u32_at(bytes, 8),
-            root: u64_at(bytes, 16),
-            sequence: u64_at(bytes, 24),
-            freelist: u64_at(bytes, 32),
-            high_water: u64_at(bytes, 40),
-            txid: u64_at(bytes, 48),
-        })
+        if !page_sizes().any(|size| size == stored.meta.page_size) {
+            return Err(MetaFault::PageSize);
+        }
+        Ok(stored.meta)
     }
 
     /// Encodes the whole page `id` with this meta.
@@ -96,9 +136,6 @@ impl Meta {
             expected,
         };
         let size = u64::from(self.page_size);
-        if !self.page_size.is_power_of_two() || !(1024..=1024 << 14).contains(&self.page_size) {
-            return Err(damaged(format!("page size {size} is not a power of two from 1 KiB")));
-        }
         if self.high_water < 2 || self.high_water.checked_mul(size).is_none_or(|n| n > file_len) {
             let pages = self.high_water;
             return Err(damaged(format!(
@@ -156,49 +193,43 @@ pub(crate) fn read_other(file: &dyn File, meta: &Meta) -> Option<Meta> {
 /// Returns the older meta, or `None` unless both are valid.
 pub(crate) fn read_previous(file: &dyn File, path: &Path) -> Result<Option<Meta>> {
     let disk = |source| Error::Disk { path: path.to_owned(), doing: "read metas".into(), source };
-    let read = |offset: u64| -> Result<Option<Meta>> {
-        let mut buf = [0; HEADER + META_BYTES];
-        let len = file.read_at(offset, &mut buf).map_err(disk)?;
-        Ok(Meta::read(&buf[..len]).ok())
-    };
-    let Some(first) = read(0)? else { return Ok(None) };
-    let Some(second) = read(u64::from(first.page_size))? else { return Ok(None) };
+    let [Ok(first), Ok(second)] = read_both(file).map_err(disk)? else { return Ok(None) };
 
     let previous = if second.txid > first.txid { first } else { second };
     previous.check(path, file.len().map_err(disk)?)?;
     Ok(Some(previous))
 }
 
+/// Reads both meta pages. If the first is invalid, the second is searched at every page size.
+pub(crate) fn read_both(file: &dyn File) -> io::Result<[MetaSlot; 2]> {
+    let read = |offset: u32| -> io::Result<MetaSlot> {
+        let mut buf = [0; HEADER + META_BYTES];
+        let len = file.read_at(offset.into(), &mut buf)?;
+        Ok(Meta::read(&buf[..len]))
+    };
+    let first = read(0)?;
+
+    let mut fault = MetaFault::Invalid;
+    for size in page_sizes().filter(|size| first.ok().is_none_or(|meta| meta.page_size == *size)) {
+        match read(size)? {
+            // A data page could contain the bytes of a meta, so the position must agree with the
+            // page size.
+            Ok(second) if second.page_size == size => return Ok([first, Ok(second)]),
+            Ok(_) => fault = MetaFault::PageSize,
+            Err(MetaFault::Invalid) => {}
+            Err(other) => fault = other,
+        }
+    }
+    Ok([first, Err(fault)])
+}
+
 /// Reads both metas and returns the valid one with the larger transaction id (disk.md 4.2).
 pub(crate) fn read_current(file: &dyn File, path: &Path) -> Result<Meta> {
     let disk = |source| Error::Disk { path: path.to_owned(), doing: "read metas".into(), source };
     let len = file.len().map_err(disk)?;
-    let read = |at: u64| -> Result<std::result::Result<Meta, MetaFault>> {
-        let mut buf = [0; HEADER + META_BYTES];
-        let n = file.read_at(at, &mut buf).map_err(disk)?;
-        Ok(Meta::read(&buf[..n]))
-    };
-    let first = read(0)?;
-    let second = match first {
-        Ok(meta) => read(u64::from(meta.page_size))?,
-        Err(_) => {
-            // A data page could contain the bytes of a meta, so the position must agree with the
-            // page size.
-            let mut found = Err(MetaFault::Invalid);
-            for at in (0..PAGE_SIZE_SHIFTS).map(|shift| 1024 << shift) {
-                found = read(at)?.and_then(|meta| match u64::from(meta.page_size) == at {
-                    true => Ok(meta),
-                    false => Err(MetaFault::Invalid),
-                });
-                if found.is_ok() {
-                    break;
-                }
-            }
-            found
-        }
-    };
+    let [first, second] = read_both(file).map_err(disk)?;
     let meta = match (first, second) {
-        (Ok(a), Ok(b)) if b.txid > a.txid && a.page_size == b.page_size => b,
+        (Ok(a), Ok(b)) if b.txid > a.txid => b,
         (Ok(a), _) => a,
         (Err(_), Ok(b)) => b,
         (Err(reason), Err(_)) => return Err(Error::NotBolt { path: path.to_owned(), reason }),

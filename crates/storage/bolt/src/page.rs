@@ -19,14 +19,18 @@ pub(crate) const ELEMENT: usize = 16;
 pub(crate) const BUCKET_HEADER: usize = 16;
 /// Flag of a leaf element whose value is a bucket.
 pub(crate) const FLAG_BUCKET: u32 = 1;
+/// Page flag of a branch.
+pub const BRANCH: u16 = 0x01;
+/// Page flag of a leaf.
+pub const LEAF: u16 = 0x02;
 /// Page flag of a free list.
-pub(crate) const FREELIST: u16 = 0x10;
+pub const FREELIST: u16 = 0x10;
 /// Page flag of a meta page.
-pub(crate) const META: u16 = 0x04;
+pub const META: u16 = 0x04;
 /// Maximum number of elements in a node. bbolt panics at 0xFFFF.
 pub(crate) const ELEMENTS_MAX: usize = 0xFFFE;
 /// Maximum depth of a tree. With two keys per branch, 2^63 pages fit.
-pub(crate) const DEPTH_MAX: usize = 64;
+pub const DEPTH_MAX: usize = 64;
 
 /// The kinds of tree pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +45,8 @@ impl Kind {
     /// Returns the page flag.
     pub(crate) fn flag(self) -> u16 {
         match self {
-            Self::Branch => 0x01,
-            Self::Leaf => 0x02,
+            Self::Branch => BRANCH,
+            Self::Leaf => LEAF,
         }
     }
 
@@ -58,11 +62,15 @@ impl Kind {
 
 /// The header of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Header {
-    pub(crate) id: u64,
-    pub(crate) flags: u16,
-    pub(crate) count: u16,
-    pub(crate) overflow: u32,
+pub struct Header {
+    /// The id that the page claims to have.
+    pub id: u64,
+    /// The type of the page.
+    pub flags: u16,
+    /// Number of elements.
+    pub count: u16,
+    /// Number of further pages that belong to this one.
+    pub overflow: u32,
 }
 
 impl Header {
@@ -86,6 +94,17 @@ impl Header {
     }
 }
 
+/// Parses a free list page. Returns the declared number of ids, and as many of them as it holds.
+pub(crate) fn read_freelist(header: Header, bytes: &[u8]) -> (u64, Vec<u64>) {
+    let mut ids = bytes[HEADER..].chunks_exact(8).map(|id| u64_at(id, 0));
+    let count = match header.count {
+        // A count that does not fit into the header is stored before the ids (bbolt).
+        u16::MAX => ids.next().unwrap_or(0),
+        count => u64::from(count),
+    };
+    (count, ids.take(usize::try_from(count).unwrap_or(usize::MAX)).collect())
+}
+
 /// Reads the `u64` at `at`, which must lie within `bytes`.
 pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a slice of eight"))
@@ -98,7 +117,12 @@ pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
 
 /// Reason why bytes are no valid branch or leaf page.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PageError {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum PageError {
+    #[error("the page is beyond the end of the file")]
+    BeyondFile,
+    #[error("{0} overflow pages, more than the file contains")]
+    Overflow(u32),
     #[error("shorter than a page header")]
     Short,
     #[error("page id {expected} expected, {found} found")]
@@ -146,9 +170,18 @@ impl<'a> PageView<'a> {
         if header.id != id {
             return Err(PageError::Id { expected: id, found: header.id });
         }
+        let view = Self::check_layout(bytes, header)?;
+        if view.kind == Kind::Leaf {
+            view.check_flags()?;
+        }
+        Ok(view)
+    }
+
+    /// Validates what is needed to read the elements: the page type, their bounds and their order.
+    pub(crate) fn check_layout(bytes: &'a [u8], header: Header) -> Result<Self, PageError> {
         let kind = match header.flags {
-            0x01 => Kind::Branch,
-            0x02 => Kind::Leaf,
+            BRANCH => Kind::Branch,
+            LEAF => Kind::Leaf,
             other => return Err(PageError::Flags(other)),
         };
         let view = Self { bytes, kind, count: usize::from(header.count) };
@@ -157,6 +190,17 @@ impl<'a> PageView<'a> {
         }
         view.check_elements()?;
         Ok(view)
+    }
+
+    /// Returns a view of a page that may be damaged, if element `i` lies within `bytes`. Only that
+    /// element may be accessed.
+    pub(crate) fn for_element(bytes: &'a [u8], kind: Kind, i: usize) -> Option<Self> {
+        let view = Self { bytes, kind, count: i + 1 };
+        if HEADER + ELEMENT * view.count > bytes.len() {
+            return None;
+        }
+        let (start, key, value) = view.extent(i);
+        (start + key as u64 + value as u64 <= bytes.len() as u64).then_some(view)
     }
 
     fn check_elements(&self) -> Result<(), PageError> {
@@ -180,13 +224,17 @@ impl<'a> PageView<'a> {
                 return Err(PageError::KeyOrder(i));
             }
             previous = key;
-            if self.kind == Kind::Leaf && self.flags(i) != 0 {
-                if self.flags(i) != FLAG_BUCKET {
-                    return Err(PageError::ElementFlags { i, flags: self.flags(i) });
-                }
-                if value < BUCKET_HEADER {
-                    return Err(PageError::NoBucketHeader(i));
-                }
+        }
+        Ok(())
+    }
+
+    fn check_flags(&self) -> Result<(), PageError> {
+        for i in 0..self.count {
+            match self.flags(i) {
+                0 => {}
+                FLAG_BUCKET if self.value(i).len() >= BUCKET_HEADER => {}
+                FLAG_BUCKET => return Err(PageError::NoBucketHeader(i)),
+                flags => return Err(PageError::ElementFlags { i, flags }),
             }
         }
         Ok(())
@@ -210,7 +258,7 @@ impl<'a> PageView<'a> {
     }
 
     /// Returns the range of the value; empty in a branch.
-    fn value_range(&self, i: usize) -> std::ops::Range<usize> {
+    pub(crate) fn value_range(&self, i: usize) -> std::ops::Range<usize> {
         let (start, key, value) = self.extent(i);
         start as usize + key..start as usize + key + value
     }

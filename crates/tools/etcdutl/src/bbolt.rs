@@ -6,12 +6,12 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use mainstay_backend::bolt::page_file::{NO_FREELIST, PageFile};
 use mainstay_backend::bolt::{Bucket, Reader};
 use mainstay_cli::etcdutl::{BboltGet, BboltKeys, DbFile};
 use mainstay_cli::quote::quote;
 
 use crate::data_dir::{arguments, must_exist_or, one_argument, to_failure};
-use crate::page_file::PageFile;
 use crate::{Context, Failure};
 
 pub(crate) use inspect::{page, pages, stats};
@@ -48,25 +48,22 @@ pub(crate) fn check(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure>
 /// Command `info`: prints the page size and both metas.
 pub(crate) fn info(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
     one_argument(&line.args)?;
-    let pages = PageFile::open(run, file(&line.args, run)?)?;
+    let pages = PageFile::open(&*run.disk, file(&line.args, run)?)?;
     run.print_line(&format!("Page Size: {}", pages.page_size));
     run.print_line(&format!("File Size: {} bytes", pages.len));
-    for slot in 0..2 {
-        match (pages.meta_fault(slot)?, pages.metas[slot as usize]) {
-            (None, Some(meta)) => run.print_line(&format!(
+    for (slot, meta) in pages.metas.iter().enumerate() {
+        match meta {
+            Ok(meta) => run.print_line(&format!(
                 "Meta {slot}:     txid {}, root {}, {} pages, freelist {}",
                 meta.txid,
                 meta.root,
                 meta.high_water,
                 match meta.freelist {
-                    u64::MAX => "not stored".to_owned(),
+                    NO_FREELIST => "not stored".to_owned(),
                     page => format!("on page {page}"),
                 }
             )),
-            (fault, _) => {
-                let why = fault.unwrap_or("the meta page has a different page size");
-                run.print_line(&format!("Meta {slot}:     damaged: {why}"));
-            }
+            Err(fault) => run.print_line(&format!("Meta {slot}:     damaged: {fault}")),
         }
     }
     match pages.valid_metas().is_empty() {

@@ -4,6 +4,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use mainstay_backend::bolt::page_file::{BucketValue, LEAF, Node, PageFile};
 use mainstay_backend::{Bucket, decode_revision, hash, meta};
 use mainstay_cli::etcdutl::{Db, IterateBucket, ScanKeys};
 use mainstay_cli::quote::quote;
@@ -11,7 +12,6 @@ use mainstay_proto::{Message as _, authpb, leasepb, mvccpb};
 use mainstay_types::DataDir;
 
 use crate::data_dir::{lock_db, must_exist_or, open_db, to_failure};
-use crate::page_file::{BucketValue, LEAF, Node, PageFile};
 use crate::{Context, Failure, protobuf_text};
 
 /// Returns the db file for an argument: the path itself if it ends in `db`, else the db of this
@@ -161,7 +161,7 @@ pub(crate) fn scan_keys(line: &ScanKeys, run: &mut Context<'_>) -> Result<(), Fa
     let path = db_path(run, argument)?;
     let start =
         mainstay_cli::number::parse_int(&start.to_string_lossy(), 10).map_err(to_failure)?;
-    let pages = PageFile::open(run, &path)?;
+    let pages = PageFile::open(&*run.disk, &path)?;
     if pages.valid_metas().is_empty() {
         run.print_error("Neither meta page can be used; assuming page size 4096. Continuing...");
     }

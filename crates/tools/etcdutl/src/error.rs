@@ -48,3 +48,9 @@ impl From<anyhow::Error> for Failure {
         Failure::error(format!("{error:#}"))
     }
 }
+
+impl From<mainstay_backend::bolt::Error> for Failure {
+    fn from(error: mainstay_backend::bolt::Error) -> Failure {
+        Failure::error(error.to_string())
+    }
+}

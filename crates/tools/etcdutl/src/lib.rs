@@ -13,7 +13,6 @@ mod encryption;
 mod error;
 mod hashkv;
 mod migrate;
-mod page_file;
 mod progress;
 mod protobuf_text;
 mod recover;

@@ -26,7 +26,7 @@ use mainstay_types::Version;
 use mainstay_wal::snap::SnapName;
 use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};
 
-use crate::data_dir::{DataDir, lock_db, lock_wal, no_arguments, to_failure};
+use crate::data_dir::{DataDir, is_db_behind, lock_db, lock_wal, no_arguments, to_failure};
 use crate::{Context, Failure};
 use replay::EarlierState;
 use wal::Restart;

@@ -1,5 +1,6 @@
 //! Hand-made files that no writer produces. A check terminates and finds their problems.
 
+use mainstay_bolt::page_file::PageFile;
 use mainstay_bolt::{Bolt, Error, Reader};
 use mainstay_env_sim::SimDisk;
 
@@ -124,4 +125,29 @@ fn a_transaction_id_that_leaves_no_room_is_damage() {
         let refused = Reader::open(&disk, PATH.as_ref()).err();
         assert!(matches!(refused, Some(Error::Damaged { .. })), "{refused:?}");
     }
+}
+
+#[test]
+fn page_file_survives_bit_flips_and_reports_the_same_faults_as_reader() {
+    let top = leaf(2, &[("key", Some(3))]);
+    let mut faults = 0;
+    // All bits after the page id, up to the end of the keys.
+    for bit in 8 * 8..50 * 8 {
+        let mut page = leaf(3, &[("a", None), ("b", None)]);
+        page[bit / 8] ^= 1 << (bit % 8);
+        let disk = file(5, &[top.clone(), page]);
+
+        let pages = PageFile::open(&disk, PATH.as_ref()).unwrap();
+        let Ok(node) = pages.node(3).unwrap() else { continue };
+        let count = usize::from(node.header.count);
+        let readable = (0..count).filter_map(|i| node.row(i)).count();
+
+        if let Some(fault) = node.fault() {
+            assert!(problems(&disk).contains(&(3, fault)), "bit {bit}");
+            faults += 1;
+        } else {
+            assert_eq!(readable, count, "bit {bit}");
+        }
+    }
+    assert!(faults > 100, "{faults}");
 }

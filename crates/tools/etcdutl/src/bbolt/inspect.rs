@@ -5,21 +5,20 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::anyhow;
+use mainstay_backend::bolt::page_file::{
+    BRANCH, BucketValue, DEPTH_MAX, FREELIST, LEAF, META, NO_FREELIST, Node, PageFile, StoredMeta,
+};
 use mainstay_cli::etcdutl::{BboltPage, DbFile};
 use mainstay_cli::quote::quote;
 
 use super::{KeyFormat, file, is_printable};
 use crate::data_dir::{one_argument, to_failure};
-use crate::page_file::{BRANCH, BucketValue, FREELIST, LEAF, META, Meta, Node, PageFile};
 use crate::{Context, Failure};
-
-/// Maximum depth of a tree, and maximum nesting of buckets.
-const DEPTH_MAX: usize = 64;
 
 /// Command `pages`: prints a line for each page. Pages that no tree reaches are free.
 pub(crate) fn pages(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
     one_argument(&line.args)?;
-    let pages = PageFile::open(run, file(&line.args, run)?)?;
+    let pages = PageFile::open(&*run.disk, file(&line.args, run)?)?;
     let mut walk = Walk::new(&pages);
     walk.all()?;
     run.print_line("ID       TYPE       ITEMS  OVRFLW");
@@ -57,7 +56,7 @@ pub(crate) fn page(line: &BboltPage, run: &mut Context<'_>) -> Result<(), Failur
     let number = |id: &OsString| mainstay_cli::number::parse_uint(&id.to_string_lossy(), 10);
     let ids: Result<Vec<u64>, _> = named.iter().map(number).collect();
     let ids = ids.map_err(to_failure)?;
-    let pages = PageFile::open(run, file(&line.args, run)?)?;
+    let pages = PageFile::open(&*run.disk, file(&line.args, run)?)?;
     let mut failed = 0;
     let mut one = |run: &mut Context<'_>, id: u64, first: bool| -> Result<u64, Failure> {
         if !first {
@@ -142,15 +141,18 @@ fn print_page(run: &mut Context<'_>, id: u64, node: &Node, form: KeyFormat) {
 }
 
 fn print_meta(run: &mut Context<'_>, node: &Node) {
-    let Some(meta) = Meta::read(&node.bytes) else { return };
-    run.print_line(&format!("Version:    {}", meta.version));
+    let Some(StoredMeta { version, flags, meta, checksum, .. }) = StoredMeta::read(&node.bytes)
+    else {
+        return;
+    };
+    run.print_line(&format!("Version:    {version}"));
     run.print_line(&format!("Page Size:  {} bytes", meta.page_size));
-    run.print_line(&format!("Flags:      {:08x}", meta.flags));
+    run.print_line(&format!("Flags:      {flags:08x}"));
     run.print_line(&format!("Root:       <pgid={}>", meta.root));
     run.print_line(&format!("Freelist:   <pgid={}>", meta.freelist));
     run.print_line(&format!("HWM:        <pgid={}>", meta.high_water));
     run.print_line(&format!("Txn ID:     {}", meta.txid));
-    run.print_line(&format!("Checksum:   {:016x}\n", meta.checksum));
+    run.print_line(&format!("Checksum:   {checksum:016x}\n"));
 }
 
 fn key_text(key: &[u8]) -> String {
@@ -160,7 +162,7 @@ fn key_text(key: &[u8]) -> String {
 /// Command `stats`: prints how full the pages are.
 pub(crate) fn stats(line: &DbFile, run: &mut Context<'_>) -> Result<(), Failure> {
     let prefix = line.args.get(1).map_or(&b""[..], |prefix| prefix.as_bytes());
-    let pages = PageFile::open(run, file(&line.args, run)?)?;
+    let pages = PageFile::open(&*run.disk, file(&line.args, run)?)?;
     let mut walk = Walk::new(&pages);
     walk.prefix = prefix.to_vec();
     walk.all()?;
@@ -228,7 +230,7 @@ impl<'p> Walk<'p> {
     fn all(&mut self) -> Result<(), Failure> {
         let metas = self.pages.valid_metas();
         let meta = metas.first().ok_or_else(|| to_failure("neither meta page can be used"))?;
-        if meta.freelist != u64::MAX {
+        if meta.freelist != NO_FREELIST {
             self.read_once(meta.freelist)?;
         }
         self.tree(meta.root, 0, 0)
@@ -239,7 +241,7 @@ impl<'p> Walk<'p> {
         let node = match self.pages.node(id)? {
             _ if self.reached.contains(&id) => Err(anyhow!("reached twice")),
             Ok(node) => Ok(node),
-            Err(why) => Err(why),
+            Err(why) => Err(why.into()),
         };
         match node {
             Ok(node) => {
@@ -263,7 +265,7 @@ impl<'p> Walk<'p> {
         // Like bbolt, do not count the tree with the buckets' names.
         let counts = nesting > 0;
         let overflow = u64::from(node.header.overflow);
-        let used = used(&node);
+        let used = node.bytes_used();
         if counts {
             self.stats.depth = self.stats.depth.max(depth + 1);
         }
@@ -317,7 +319,7 @@ impl<'p> Walk<'p> {
                         continue;
                     };
                     self.stats.inline += 1;
-                    self.stats.inline_used += used(&inline);
+                    self.stats.inline_used += inline.bytes_used();
                     self.stats.rows += u64::from(inline.header.count);
                     self.stats.depth = self.stats.depth.max(1);
                 }
@@ -337,14 +339,4 @@ impl<'p> Walk<'p> {
             ))),
         }
     }
-}
-
-/// Returns the number of bytes in use on a page.
-fn used(node: &Node) -> u64 {
-    let elements = 16 + 16 * u64::from(node.header.count);
-    let data = |i| match node.header.flags {
-        LEAF => node.row(i).map_or(0, |row| row.key.len() + row.value.len()),
-        _ => node.child(i).map_or(0, |(key, _)| key.len()),
-    };
-    elements + (0..usize::from(node.header.count)).map(data).sum::<usize>() as u64
 }

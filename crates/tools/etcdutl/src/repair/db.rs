@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::anyhow;
 use bytes::Bytes;
 use mainstay_apply::parse_conf_state;
+use mainstay_backend::bolt::page_file::{BRANCH, BucketValue, LEAF, Node, PageFile};
 use mainstay_backend::bolt::{self, Bolt, Options, Reader, WriteBatch};
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_membership::Membership;
@@ -13,10 +14,7 @@ use mainstay_raft::{ConfState, Entry};
 use mainstay_types::{Index, MemberId, Term, Version};
 
 use super::{BACKUP_ADVICE, Plan, Step};
-use crate::data_dir::{
-    DataDir, check_damage_marker, damage_marker_path, open_db, open_member_db, to_failure,
-};
-use crate::page_file::{BRANCH, BucketValue, LEAF, Node, PageFile};
+use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_failure};
 use crate::{Context, Failure};
 
 /// Maximum depth of a tree.
@@ -155,7 +153,7 @@ impl UnreadableRange {
 
 /// Reads the state of an undamaged db.
 pub(crate) fn describe(run: &Context<'_>, dir: &DataDir) -> Result<Db, Failure> {
-    let pages = PageFile::open(run, &dir.db)?;
+    let pages = PageFile::open(&*run.disk, &dir.db)?;
     let mut db = Db::default();
     Salvage::of(run, dir, &pages).all(&mut |bucket, key, value| {
         if bucket != Bucket::Key.name() {
@@ -168,7 +166,7 @@ pub(crate) fn describe(run: &Context<'_>, dir: &DataDir) -> Result<Db, Failure> 
 
 /// Returns whether the member has recorded that its db is damaged.
 pub(super) fn has_damage_marker(run: &Context<'_>, dir: &DataDir) -> Result<bool, Failure> {
-    Ok(run.disk.metadata(&damage_marker_path(&dir.db)).map_err(to_failure)?.is_some())
+    Ok(run.disk.metadata(&dir.damage_marker()).map_err(to_failure)?.is_some())
 }
 
 /// Checks the db. Returns `None` if it is missing or unreadable.
@@ -188,7 +186,7 @@ pub(super) fn examine(
         plan.refused.push(missing("there is no database file"));
         return Ok(None);
     }
-    let pages = PageFile::open(run, &dir.db)?;
+    let pages = PageFile::open(&*run.disk, &dir.db)?;
     if pages.valid_metas().is_empty() {
         plan.damaged.push((dir.db.clone(), Some(0), "neither meta page can be used".to_owned()));
         plan.refused.push(missing(
@@ -340,7 +338,7 @@ impl<'p> Salvage<'p> {
             _ if depth > DEPTH_MAX || id < 2 => Err(anyhow!("not a tree page")),
             Ok(_) if !self.reached.insert(id) => Err(anyhow!("reached twice")),
             Ok(node) => self.verified(id, node),
-            Err(why) => Err(why),
+            Err(why) => Err(why.into()),
         };
         let node = match node {
             Ok(node) => node,
@@ -566,7 +564,7 @@ pub(super) fn rebuild(
     to: &std::path::Path,
 ) -> Result<(), Failure> {
     run.start_progress("rewriting every intact row", &dir.db, 2);
-    let pages = PageFile::open(run, &dir.db)?;
+    let pages = PageFile::open(&*run.disk, &dir.db)?;
     let page_size = pages.page_size as usize;
     let options = Options { page_size, no_sync: true };
     let mut bolt = Bolt::open(&*run.disk, to, options).map_err(to_failure)?;

@@ -10,10 +10,7 @@ use mainstay_wal::snap::{self, SnapName};
 
 use super::wal::Restart;
 use super::{Plan, Step, db};
-use crate::data_dir::{
-    DataDir, directory_of, path_error,
-    to_failure,
-};
+use crate::data_dir::{DataDir, directory_of, path_error, to_failure};
 use crate::{Context, Failure};
 
 /// Size of the copy buffer, in bytes.
@@ -116,9 +113,7 @@ fn replace_db(
     sync(run, &dir.snap)?;
     // Checksums and marker describe the old db. Without them it would pass for intact, so they go
     // last.
-    for (path, name) in
-        [(dir.checksums(), "pages"), (dir.damage_marker(), "damaged")]
-    {
+    for (path, name) in [(dir.checksums(), "pages"), (dir.damage_marker(), "damaged")] {
         if run.disk.metadata(&path).map_err(|e| path_error("stat", &path, &e))?.is_some() {
             rename(run, &path, &kept.join(name))?;
             sync(run, directory_of(&path))?;
