@@ -113,7 +113,7 @@ fn back_up(files: &Files, directory: &Path, size: u64) -> io::Result<PathBuf> {
     File::open(&new)?.sync_all()?;
     let done = directory.join(time);
     fs::rename(&new, &done)?;
-    mainstay_env_os::sync_directory(directory)?;
+    mainstay_env_os::sync_directory_if_supported(directory)?;
     info!("a verified backup is in {}", done.display());
     Ok(done)
 }

@@ -224,20 +224,60 @@ impl File for OsFile {
     }
 }
 
-/// Makes the names in a directory durable, if that is possible. Like PostgreSQL, accepts a
-/// directory that may be written but not read, and a file system that cannot sync directories.
+/// Makes the names in a directory durable.
+///
+/// # Errors
+/// Any failure, including a file system that cannot sync directories.
+pub fn sync_directory(path: impl AsRef<Path>) -> io::Result<()> {
+    let directory = match fs::File::open(&path) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            return sync_file_system(path.as_ref()).unwrap_or(Err(error));
+        }
+        opened => opened?,
+    };
+
+    // fdatasync also syncs the names on all common file systems, but only fsync guarantees it.
+    directory.sync_all().map_err(|error| {
+        if is_unsupported(&error) {
+            io::Error::new(error.kind(), UnsupportedSync(error))
+        } else {
+            error
+        }
+    })
+}
+
+/// Like [`sync_directory`], but accepts a directory that cannot be synced. This is meant for
+/// backups, which often go to network shares, and whose directory upstream etcd does not sync at
+/// all. Never use it for a member's own files.
 ///
 /// # Errors
 /// Any other error of the operating system.
-pub fn sync_directory(path: impl AsRef<Path>) -> io::Result<()> {
-    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
-    let directory = match fs::File::open(path) {
-        Err(error) if error.kind() == PermissionDenied => return Ok(()),
-        opened => opened?,
-    };
-    // fdatasync also syncs the names on all common file systems, but only fsync guarantees it.
-    match directory.sync_all() {
-        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
-        synced => synced,
+pub fn sync_directory_if_supported(path: impl AsRef<Path>) -> io::Result<()> {
+    match sync_directory(path) {
+        Err(error) if is_unsupported(&error) || error.kind() == io::ErrorKind::PermissionDenied => {
+            Ok(())
+        }
+        result => result,
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{0}: this file system cannot sync directories, so a power failure could lose files; use \
+     another one, such as ext4 or XFS"
+)]
+struct UnsupportedSync(io::Error);
+
+fn is_unsupported(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
+}
+
+/// Syncs the whole file system of a directory that is writable but not readable. Returns `None` if
+/// no anonymous file can be created there to identify the file system.
+fn sync_file_system(directory: &Path) -> Option<io::Result<()>> {
+    use rustix::fs::{Mode, OFlags, open, syncfs};
+
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let file = open(directory, flags, Mode::WUSR).ok()?;
+    Some(syncfs(file).map_err(io::Error::from))
 }

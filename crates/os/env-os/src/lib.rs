@@ -23,7 +23,7 @@ mod yield_to_io;
 pub use blocking::Blocking;
 pub use clock::OsClock;
 pub use descriptors::{descriptor_limit, open_descriptors, spawn_child};
-pub use disk::{OsDisk, OsFile, sync_directory};
+pub use disk::{OsDisk, OsFile, sync_directory, sync_directory_if_supported};
 pub use file_stamp::{FileStamp, ReloadedFiles};
 pub use memory::memory_limit;
 pub use owner::{create_private_directory, create_private_file, inherit_owner};

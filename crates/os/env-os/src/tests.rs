@@ -156,9 +156,10 @@ fn clock_and_rng_advance() {
 }
 
 #[test]
-fn a_directory_that_cannot_be_synced_is_accepted_unless_it_is_missing() {
-    let refusal = std::fs::File::open("/proc").and_then(|it| it.sync_all()).expect_err("EINVAL");
-    assert_eq!(refusal.kind(), std::io::ErrorKind::InvalidInput);
-    crate::sync_directory("/proc").expect("nothing more can be done");
-    crate::sync_directory("/nowhere/at/all").expect_err("no such directory");
+fn unsupported_directory_sync_fails_except_for_backups() {
+    let error = OsDisk.sync_dir("/proc".as_ref()).expect_err("procfs returns EINVAL");
+    assert_eq!(error.kind(), std::io::ErrorKind::InvalidInput);
+
+    crate::sync_directory_if_supported("/proc").expect("accepted for backups");
+    crate::sync_directory_if_supported("/nowhere/at/all").expect_err("no such directory");
 }

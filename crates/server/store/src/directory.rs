@@ -140,7 +140,7 @@ impl Directory {
                 Err(StoreError::Exists)
             }
             Err(refused) => Err(refused.error.into()),
-            Ok(_) => Ok(mainstay_env_os::sync_directory(directory)?),
+            Ok(_) => Ok(mainstay_env_os::sync_directory_if_supported(directory)?),
         }
     }
 
@@ -192,7 +192,7 @@ fn create_synced(directory: &Path) -> io::Result<()> {
     let Some(parent) = directory.parent().filter(|_| !directory.is_dir()) else { return Ok(()) };
     create_synced(parent)?;
     create_private_directory(directory)?;
-    mainstay_env_os::sync_directory(parent)
+    mainstay_env_os::sync_directory_if_supported(parent)
 }
 
 /// Returns the entries of a directory. A missing one has none.

@@ -159,7 +159,7 @@ fn finish(part: &Path, path: &Path) -> Result<(), Failure> {
         invalid_snapshot(format!("could not rename {part} to {path} ({why})"))
     })?;
     let directory = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    mainstay_env_os::sync_directory(directory).map_err(|error| {
+    mainstay_env_os::sync_directory_if_supported(directory).map_err(|error| {
         invalid_snapshot(format!("could not fsync {}: {}", directory.display(), go_text(&error)))
     })
 }

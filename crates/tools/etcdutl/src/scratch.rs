@@ -53,7 +53,7 @@ impl ScratchFile {
                 copy.as_file().sync_all()?;
                 copy.persist_noclobber(name)?;
             }
-            mainstay_env_os::sync_directory(directory_of(name))
+            mainstay_env_os::sync_directory_if_supported(directory_of(name))
         };
         link().with_context(|| format!("{} cannot be written", name.display()))
     }

@@ -54,7 +54,7 @@ fn write_both(
         .context("the resources of the static pods could not be packed; try again")?;
     save(host, &Member::of_host(host, endpoint, None), &snapshot, "json")?;
     fs::rename(part, &archive).with_context(|| archive.display().to_string())?;
-    mainstay_env_os::sync_directory(directory)?;
+    mainstay_env_os::sync_directory_if_supported(directory)?;
     let directory = directory.display();
     say(format_args!("snapshot db and kube resources are successfully saved to {directory}"));
     Ok(())

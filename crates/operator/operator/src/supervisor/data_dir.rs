@@ -16,8 +16,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use mainstay_backend::{Backend, Bucket, OpenOptions, bolt, meta};
 use mainstay_decisions::supervisor::Volume;
-use mainstay_env_os::{OsDisk, sync_directory};
-use mainstay_types::{DataDir as Layout, ClusterId, MemberId};
+use mainstay_env_os::{OsDisk, sync_directory, sync_directory_if_supported};
+use mainstay_types::{ClusterId, DataDir as Layout, MemberId};
 use mainstay_wal::{Metadata, Wal, WalError};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::warn;
@@ -72,7 +72,8 @@ impl DataDir {
     /// Returns what the directory holds while no member can run on it.
     pub(super) fn volume(&self) -> Result<Volume> {
         self.named(fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.0))?;
-        self.0.parent().map_or(Ok(()), |parent| self.named(sync_directory(parent)))?;
+        // The parent of a mount point may be on a read-only image.
+        self.0.parent().map_or(Ok(()), |parent| self.named(sync_directory_if_supported(parent)))?;
         for entry in self.named(fs::read_dir(&self.0))? {
             let name = self.named(entry)?.file_name();
             if name == MEMBER || name.to_string_lossy().starts_with(REPLACED) {
