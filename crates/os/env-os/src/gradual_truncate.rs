@@ -20,6 +20,8 @@ const STEP_BYTES: u64 = 4 << 20;
 const PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of waiting files, each with an open descriptor. Further files are freed at once.
 const WAITING_MAX: usize = 32;
+/// Number of pauses for which other users of a removed file are given time to close it.
+const CLOSE_CHECKS: usize = 10;
 
 /// A removed file, and its directory.
 type RemovedFile = (File, PathBuf);
@@ -46,7 +48,7 @@ fn truncate_gradually(file: &File, dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()?;
     let found = file.metadata()?;
     // A hard link, or the target of a symbolic one, is somebody's copy.
-    let mut len = if found.nlink() == 0 { found.len() } else { 0 };
+    let mut len = if found.nlink() == 0 && wait_until_unused(file) { found.len() } else { 0 };
     while len > 0 {
         len = len.saturating_sub(STEP_BYTES);
         let begun = Instant::now();
@@ -56,9 +58,35 @@ fn truncate_gradually(file: &File, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns whether nobody else has the file open. A reader such as `tar` must get all of it, but
+/// the code that removed the file may just be about to close it.
+fn wait_until_unused(file: &File) -> bool {
+    for _ in 0..CLOSE_CHECKS {
+        if mainstay_file_lease::is_only_handle(file) {
+            return true;
+        }
+        thread::sleep(PAUSE);
+    }
+    false
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn removed_file_is_not_truncated_while_a_reader_has_it_open() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("segment");
+        std::fs::write(&path, "bytes").unwrap();
+        let reader = File::open(&path).unwrap();
+        let file = File::options().write(true).open(&path).unwrap();
+
+        std::fs::remove_file(path).unwrap();
+        truncate_gradually(&file, directory.path()).unwrap();
+
+        assert_eq!(io::read_to_string(reader).unwrap(), "bytes");
+    }
 
     #[test]
     fn a_file_with_another_name_keeps_its_bytes() {
