@@ -228,8 +228,9 @@ pub const SHARD_RANGE_KEYS_MAX: i64 = 1_000;
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
 /// Size of an allocation whose failure makes a disk count as full, in bytes (ours).
 pub const DISK_FULL_BYTES: u64 = 1 << 20;
-/// Size of an allocation that has to succeed before a full disk has room again, in bytes (ours).
-pub const DISK_FULL_RECOVERY_BYTES: u64 = 16 << 20;
+/// Free bytes that a log without a reserve needs when its last segment is almost full, and that
+/// optional files leave on the disk (ours).
+pub const DISK_HEADROOM_BYTES: u64 = 16 << 20;
 /// Largest part of the file system that the reserve may use: one divided by this number (ours).
 pub const RESERVE_DISK_DIVISOR: u64 = 16;
 /// Disk space that a member reserves, in MiB (ours). Enough for a log segment, or for a few commits

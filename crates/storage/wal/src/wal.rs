@@ -9,7 +9,7 @@ use std::sync::Arc;
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::Index;
-use mainstay_types::limits::{DISK_FULL_RECOVERY_BYTES, WAL_SEGMENT_BYTES};
+use mainstay_types::limits::{DISK_HEADROOM_BYTES, WAL_SEGMENT_BYTES};
 
 use crate::error::{IoContext, WalError};
 use crate::name::{self, SegmentName};
@@ -672,7 +672,7 @@ pub(crate) fn clean_tail(
         // The member must start on a disk that is nearly full, and must not fill it. The removed
         // bytes were never acknowledged.
         let free = disk.fs_stats(dir).map_or(u64::MAX, |stats| stats.free);
-        if free >= len + DISK_FULL_RECOVERY_BYTES {
+        if free >= len + DISK_HEADROOM_BYTES {
             match copy_broken(disk, dir, tail, (&path, len)) {
                 Err(error) if error.is_full() => drop(disk.remove_file(&path)),
                 copied => copy = Some(copied.map(|()| path)?),

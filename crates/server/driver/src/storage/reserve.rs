@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_env::{Disk, File, FsStats, OpenMode};
 use mainstay_types::DataDir;
-use mainstay_types::limits::{DISK_FULL_RECOVERY_BYTES, RESERVE_DISK_DIVISOR};
+use mainstay_types::limits::{DISK_FULL_BYTES, RESERVE_DISK_DIVISOR};
 use parking_lot::Mutex;
 
 /// A member's reserve.
@@ -98,7 +98,7 @@ impl Reserve {
     /// so it needs little more than its size. Any other must not make a disk tight.
     pub(crate) fn needed_bytes(&self, fs_stats: FsStats) -> u64 {
         let size = self.size(fs_stats);
-        if self.is_used_up() { size + size.min(DISK_FULL_RECOVERY_BYTES) } else { 3 * size }
+        if self.is_used_up() { size + size.min(DISK_FULL_BYTES) } else { 3 * size }
     }
 
     /// Fills the reserve, unless it is filled already.

@@ -1,6 +1,6 @@
 //! Tells whether the disk is full, as the writers and periodic checks find it.
 //!
-//! A disk is full once an allocation has failed, and until a larger one succeeds. The statistics of
+//! A disk is full once an allocation has failed, and until the same test passes. The statistics of
 //! the file system only say when to try: they count neither a quota nor the blocks kept for root.
 //! A writer that finds no space reports it here, gives up the [reserve](crate::storage::reserve),
 //! and tries again. The `background` thread [draws the consequences](crate::leader::full_disk).
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_env::{Disk, FsStats, OpenMode};
 use mainstay_events::Events;
-use mainstay_types::limits::{DISK_FULL_BYTES, DISK_FULL_RECOVERY_BYTES};
+use mainstay_types::limits::{DISK_FULL_BYTES, DISK_HEADROOM_BYTES};
 use parking_lot::Mutex;
 
 use crate::storage::reserve::Reserve;
@@ -37,8 +37,8 @@ struct SpaceState {
     events: Events,
     db_full: AtomicBool,
     log_waits: AtomicBool,
-    /// Whether an allocation has failed, and no check has found room since.
-    is_short: AtomicBool,
+    /// Size of the allocation that must succeed before the disk stops counting as full, or 0.
+    needed_bytes: AtomicU64,
     /// Free bytes at the last check.
     free: AtomicU64,
     checks: AtomicU64,
@@ -98,7 +98,7 @@ impl SpaceMonitor {
 
     fn set_writer(&self, flag: &AtomicBool, waits: bool) -> bool {
         if waits {
-            self.0.is_short.store(true, Ordering::Release);
+            self.0.needed_bytes.fetch_max(DISK_FULL_BYTES, Ordering::AcqRel);
         }
         // Called for every write, and a load is cheaper than a swap.
         flag.load(Ordering::Acquire) != waits && flag.swap(waits, Ordering::AcqRel) != waits
@@ -116,7 +116,7 @@ impl SpaceMonitor {
             // Device numbers differ between subvolumes that share their space.
             let [db, log] = [&dirs.directory, log].map(|it| dirs.disk.fs_stats(it).ok());
             db.zip(log).is_none_or(|(db, log)| {
-                db.total == log.total && db.free.abs_diff(log.free) < DISK_FULL_RECOVERY_BYTES
+                db.total == log.total && db.free.abs_diff(log.free) < DISK_HEADROOM_BYTES
             })
         };
         self.is_reserve_used_up() && self.0.dirs.iter().all(shares_disk)
@@ -124,7 +124,11 @@ impl SpaceMonitor {
 
     /// Returns whether the disk of the db or that of the log is full.
     pub(crate) fn is_full(&self) -> bool {
-        self.0.is_short.load(Ordering::Acquire) || self.is_reserve_used_up() || self.writer_waits()
+        self.needed_bytes() > 0 || self.is_reserve_used_up() || self.writer_waits()
+    }
+
+    fn needed_bytes(&self) -> u64 {
+        self.0.needed_bytes.load(Ordering::Acquire)
     }
 
     fn writer_waits(&self) -> bool {
@@ -166,10 +170,11 @@ impl SpaceMonitor {
     /// to count as full while the alarm and deletions still fit into that segment.
     pub(crate) fn check_room_of_log(&self) {
         let Some(dirs) = &self.0.dirs else { return };
-        let has_reserve = dirs.log_directory.is_none() && dirs.reserve.reserved_bytes() > 0;
-        if !has_reserve && !self.is_full() {
-            let directory = dirs.log_directory.as_ref().unwrap_or(&dirs.directory);
-            self.check_room(dirs, directory, DISK_FULL_RECOVERY_BYTES);
+        // A used-up reserve keeps the disk full by itself.
+        let has_reserve = dirs.log_directory.is_none()
+            && (dirs.reserve.reserved_bytes() > 0 || dirs.reserve.is_used_up());
+        if !has_reserve && self.needed_bytes() < DISK_HEADROOM_BYTES {
+            self.check_room(dirs, dirs.log_or_db_directory(), DISK_HEADROOM_BYTES);
         }
     }
 
@@ -184,15 +189,23 @@ impl SpaceMonitor {
             return;
         }
         let free = |directory: &Path| dirs.fs_stats(directory).free;
-        if self.0.is_short.load(Ordering::Acquire) {
+        let needed = self.needed_bytes();
+        if needed > 0 {
             let has_room = |directory: &Path| {
-                (distrusts || free(directory) >= DISK_FULL_RECOVERY_BYTES)
-                    && !self.lacks_room(dirs, directory, DISK_FULL_RECOVERY_BYTES)
+                let bytes =
+                    if directory == dirs.log_or_db_directory() { needed } else { DISK_FULL_BYTES };
+                (distrusts || free(directory) >= bytes) && !self.lacks_room(dirs, directory, bytes)
             };
             if !dirs.directories().all(has_room) {
                 return;
             }
-            self.0.is_short.store(false, Ordering::Release);
+            // A larger need that the log has reported meanwhile remains.
+            let _ = self.0.needed_bytes.compare_exchange(
+                needed,
+                0,
+                Ordering::AcqRel,
+                Ordering::Acquire,
+            );
         } else {
             for directory in
                 dirs.directories().filter(|directory| free(directory) < DISK_FULL_BYTES)
@@ -221,7 +234,7 @@ impl SpaceMonitor {
 
     fn check_room(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) {
         if self.lacks_room(dirs, directory, bytes) {
-            self.0.is_short.store(true, Ordering::Release);
+            self.0.needed_bytes.fetch_max(bytes, Ordering::AcqRel);
             mainstay_events::emit!(
                 self.0.events,
                 Disk,
@@ -248,6 +261,10 @@ impl SpaceMonitor {
 }
 
 impl MemberDirs {
+    fn log_or_db_directory(&self) -> &Path {
+        self.log_directory.as_ref().unwrap_or(&self.directory)
+    }
+
     fn directories(&self) -> impl Iterator<Item = &Path> {
         [Some(&self.directory), self.log_directory.as_ref()]
             .into_iter()

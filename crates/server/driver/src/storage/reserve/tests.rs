@@ -89,3 +89,15 @@ fn a_used_up_reserve_is_known_after_a_power_cut() {
     after.set_capacity(Some(2_000 * KIB));
     assert!(open(&after).is_used_up());
 }
+
+#[test]
+fn released_reserve_refills_with_the_free_space_that_sufficed_before() {
+    let disk = SimDisk::new(1);
+    let reserve = open_with(&disk, 4 * DISK_FULL_BYTES);
+    disk.set_capacity(Some(disk.used() + DISK_FULL_BYTES));
+    assert_eq!(reserve.release(), 4 * DISK_FULL_BYTES);
+
+    reserve.fill(FsStats { total: 1 << 30, ..ROOMY }).expect("the reserve fits again");
+
+    assert_eq!(reserve.reserved_bytes(), 4 * DISK_FULL_BYTES);
+}

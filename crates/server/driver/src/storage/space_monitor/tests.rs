@@ -34,14 +34,14 @@ fn is_full_with(disk: &SimDisk, space: &SpaceMonitor, free: u64) -> bool {
 }
 
 #[test]
-fn a_disk_is_full_when_next_to_nothing_fits_and_until_much_more_does() {
+fn disk_recovers_with_the_free_space_that_sufficed_before() {
     let disk = SimDisk::new(1);
     let space = space_on(&disk, None);
     let full_with = |free| is_full_with(&disk, &space, free);
     assert!(!full_with(DISK_FULL_BYTES));
-    assert!(full_with(DISK_FULL_BYTES - 1) && full_with(DISK_FULL_RECOVERY_BYTES - 1));
-    assert_eq!(space.free(), DISK_FULL_RECOVERY_BYTES - 1);
-    assert!(!full_with(DISK_FULL_RECOVERY_BYTES) && !full_with(DISK_FULL_BYTES));
+    assert!(full_with(DISK_FULL_BYTES - 1));
+    assert_eq!(space.free(), DISK_FULL_BYTES - 1);
+    assert!(!full_with(DISK_FULL_BYTES));
     assert_eq!(space.reserved_bytes(), RESERVE, "only a writer gives the reserve up");
 }
 
@@ -53,7 +53,7 @@ fn a_disk_whose_statistics_show_no_room_is_not_full_while_writes_fit() {
     disk.hide_free_space();
     assert!(!is_full_with(&disk, &space, DISK_FULL_BYTES));
     assert!(is_full_with(&disk, &space, 0) && space.release_reserve(DiskUser::Db));
-    assert!(!is_full_with(&disk, &space, DISK_FULL_RECOVERY_BYTES));
+    assert!(!is_full_with(&disk, &space, DISK_HEADROOM_BYTES));
 }
 
 #[test]
@@ -73,9 +73,9 @@ fn a_writer_that_waits_keeps_the_disk_full_whatever_a_probe_finds() {
     let disk = SimDisk::new(1);
     let space = space_on(&disk, None);
     assert!(space.set_db_full(true) && !space.set_db_full(true));
-    assert!(is_full_with(&disk, &space, DISK_FULL_RECOVERY_BYTES));
-    assert!(space.set_db_full(false) && is_full_with(&disk, &space, DISK_FULL_BYTES));
-    assert!(!is_full_with(&disk, &space, DISK_FULL_RECOVERY_BYTES));
+    assert!(is_full_with(&disk, &space, DISK_HEADROOM_BYTES));
+    assert!(space.set_db_full(false) && is_full_with(&disk, &space, DISK_FULL_BYTES - 1));
+    assert!(!is_full_with(&disk, &space, DISK_FULL_BYTES));
 }
 
 #[test]
@@ -83,12 +83,14 @@ fn only_a_log_without_a_reserve_keeps_the_end_of_its_segment_free() {
     for log_directory in [None, Some("/log")] {
         let disk = SimDisk::new(1);
         let space = space_on(&disk, log_directory);
-        leave(&disk, DISK_FULL_RECOVERY_BYTES);
+        leave(&disk, DISK_HEADROOM_BYTES);
         space.check_room_of_log();
         assert!(!space.is_full(), "the log can grow");
-        leave(&disk, DISK_FULL_RECOVERY_BYTES - 1);
+        leave(&disk, DISK_HEADROOM_BYTES - 1);
         space.check_room_of_log();
         assert_eq!(space.is_full(), log_directory.is_some());
+        assert_eq!(is_full_with(&disk, &space, DISK_HEADROOM_BYTES - 1), log_directory.is_some());
+        assert!(!is_full_with(&disk, &space, DISK_HEADROOM_BYTES));
         assert_eq!(space.release_reserve(DiskUser::Log), log_directory.is_none());
         while space.release_reserve(DiskUser::Db) {}
         assert!(space.is_log_short(), "both directories lie on one disk");
