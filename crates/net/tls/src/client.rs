@@ -13,6 +13,7 @@ use super::{HotReload, RevocationGuard, TlsError, TlsSettings, load};
 pub struct ClientTls {
     config: HotReload<ClientConfig>,
     revoked: Option<Arc<RevocationList>>,
+    server_name: Option<String>,
 }
 
 impl ClientTls {
@@ -40,7 +41,13 @@ impl ClientTls {
         let make =
             move |files: &TlsSettings| load::client_config(files, trust_any_server, known.clone());
         let config = HotReload::load(files, Box::new(make))?;
-        Ok(ClientTls { config, revoked })
+        Ok(ClientTls { config, revoked, server_name: None })
+    }
+
+    /// Requires `server_name`, if given, in the certificates of all servers instead of their hosts.
+    #[must_use]
+    pub fn with_server_name(self, server_name: Option<String>) -> ClientTls {
+        ClientTls { server_name, ..self }
     }
 
     /// Returns the configuration for the next handshake.
@@ -74,6 +81,7 @@ impl ClientTls {
     /// # Errors
     /// The name cannot be in a certificate.
     pub fn server_name(&self, host: &str) -> io::Result<ServerName<'static>> {
-        ServerName::try_from(host.to_owned()).map_err(io::Error::other)
+        let name = self.server_name.as_deref().unwrap_or(host);
+        ServerName::try_from(name.to_owned()).map_err(io::Error::other)
     }
 }

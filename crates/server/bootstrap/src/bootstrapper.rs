@@ -27,9 +27,9 @@ pub(crate) struct Bootstrapper<'a, N> {
 
 impl<'a, N: Resolver> Bootstrapper<'a, N> {
     pub(crate) fn new(config: &'a Config, names: N, waits: Timeouts) -> Result<Self, Error> {
-        let (min, max) = (config.tls_min_version, config.tls_max_version);
         let http = Http {
-            tls: tls::peer_tls(&config.peer_tls, min, max)?,
+            tls: tls::peer_tls(config)?,
+            server_name: None,
             // As in etcd: 1 s for the queue, and an election timeout.
             dial_timeout: Duration::from_secs(1) + config.election_timeout,
             proxy: None,
@@ -38,8 +38,9 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
         Ok(Bootstrapper { config, resolver: names, http, timeouts: waits })
     }
 
-    pub(crate) async fn run(&self) -> Result<Bootstrap, Error> {
+    pub(crate) async fn run(&mut self) -> Result<Bootstrap, Error> {
         let (list, token) = self.list().await?;
+        self.http.server_name = srv::peer_server_name(self.config, &list);
         match self.config.initial_cluster_state {
             ClusterState::New => self.create_cluster(&list, &token).await,
             ClusterState::Existing => self.join(&list, &token).await,

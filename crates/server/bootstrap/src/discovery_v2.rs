@@ -43,6 +43,7 @@ pub(crate) async fn join(
     let directory = clean(&path);
     let http = Http {
         tls: tls::discovery_tls(),
+        server_name: None,
         dial_timeout: waits.discovery_dial,
         proxy,
         uses_proxy_variables: false,

@@ -151,6 +151,8 @@ pub(crate) enum HttpError {
 pub(crate) struct Http {
     /// TLS configuration for `https` targets.
     pub(crate) tls: Arc<ClientConfig>,
+    /// Name that certificates must contain, instead of the host of the target.
+    pub(crate) server_name: Option<String>,
     /// Timeout for a connection to come up.
     pub(crate) dial_timeout: Duration,
     /// Proxy for targets that are not unix sockets.
@@ -263,7 +265,8 @@ impl Http {
         if !target.tls {
             return Ok(Box::new(socket));
         }
-        let name = ServerName::try_from(target.host().to_owned()).map_err(std::io::Error::other)?;
+        let name = self.server_name.as_deref().unwrap_or(target.host());
+        let name = ServerName::try_from(name.to_owned()).map_err(std::io::Error::other)?;
         let connector = tokio_rustls::TlsConnector::from(Arc::clone(&self.tls));
         Ok(Box::new(connector.connect(name, socket).await.map_err(with_reason)?))
     }

@@ -39,9 +39,19 @@ use mainstay_driver::Bootstrap;
 
 pub use error::Error;
 pub use list::{ListError, MemberList};
+pub use tls::{dialing_tls, tls_settings};
 
 use bootstrapper::Bootstrapper;
 use resolver::SystemResolver;
+
+/// The result of [`bootstrap`].
+#[derive(Debug)]
+pub struct Bootstrapped {
+    /// Whether the member creates a cluster or joins one.
+    pub bootstrap: Bootstrap,
+    /// Name that the transport must require in the certificates of peers, instead of their hosts.
+    pub peer_server_name: Option<String>,
+}
 
 /// Decides how the member of `config` begins. Call this only when its data directory has no log.
 ///
@@ -52,14 +62,14 @@ use resolver::SystemResolver;
 ///
 /// # Errors
 /// The flags, the other members or the service do not allow the start, in etcd's words.
-pub fn bootstrap(config: &Config) -> Result<Bootstrap, Error> {
+pub fn bootstrap(config: &Config) -> Result<Bootstrapped, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let names = SystemResolver::from_machine();
-    let bootstrapper = Bootstrapper::new(config, names, Timeouts::default())?;
+    let mut bootstrapper = Bootstrapper::new(config, names, Timeouts::default())?;
     let outcome = runtime.block_on(bootstrapper.run());
     // Do not wait for a lookup that hangs in the system's resolver.
     runtime.shutdown_background();
-    outcome
+    Ok(Bootstrapped { bootstrap: outcome?, peer_server_name: bootstrapper.http.server_name })
 }
 
 /// Timeouts and pauses.

@@ -70,6 +70,11 @@ impl MemberList {
         self.by_name.is_empty()
     }
 
+    /// Returns whether any member is reached over TLS.
+    pub(crate) fn has_tls_url(&self) -> bool {
+        self.by_name.values().flatten().any(Url::is_tls)
+    }
+
     /// Returns whether a URL occurs twice, under any names.
     pub fn has_duplicate_url(&self) -> bool {
         let mut seen = BTreeSet::new();

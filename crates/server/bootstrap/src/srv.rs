@@ -6,6 +6,7 @@ use mainstay_config::{Config, Url};
 use mainstay_log::json_strings;
 use tracing::{info, warn};
 
+use crate::list::MemberList;
 use crate::resolver::{ResolveError, Resolver};
 
 /// Errors of the services, if none of them has a member. The text has one line for each.
@@ -137,4 +138,14 @@ async fn address<N: Resolver>(
     let found = names.addresses(host, port).await?;
     let best = found.iter().find(|address| address.is_ipv4()).unwrap_or(&found[0]);
     Ok(SocketAddr::new(*best, port))
+}
+
+/// Returns the name that the certificates of discovered peers must contain, if not their host name.
+///
+/// Whoever forges a DNS response can obtain a public certificate for the host that it names. Unless
+/// a private CA rules that out, upstream etcd requires the discovery domain instead.
+pub(crate) fn peer_server_name(config: &Config, members: &MemberList) -> Option<String> {
+    let domain = config.discovery_srv.trim_end_matches('.');
+    let trusts_public_cas = members.has_tls_url() && config.peer_tls.trusted_ca.is_none();
+    (!domain.is_empty() && trusts_public_cas).then(|| domain.to_owned())
 }

@@ -23,7 +23,7 @@ fn bootstrap(args: &[&str], names: FakeResolver) -> Result<Bootstrap, Error> {
     if config.initial_cluster.contains("//127.0.0.1:") {
         timeouts.previous_run = LONG;
     }
-    let founder = Bootstrapper::new(&config, names, timeouts).expect("no certificates to read");
+    let mut founder = Bootstrapper::new(&config, names, timeouts).expect("no certificates to read");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("a runtime").block_on(founder.run())
 }

@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_certificates::{
-    AcceptAnyServer, CaPool, ServerVerifier, certified_key, read_certificates, read_private_key,
-};
-use mainstay_config::{TlsFiles, TlsVersion};
+use mainstay_certificates::{AcceptAnyServer, CaPool, ServerVerifier, read_certificates};
+use mainstay_config::{Config, TlsFiles, TlsVersion};
+use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError, TlsSettings};
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::{ClientConfig, SupportedProtocolVersion};
@@ -14,13 +13,66 @@ use rustls_pki_types::CertificateDer;
 
 use crate::Error;
 
-/// Returns the configuration for calls to peers. The member sends its client certificate, or else
-/// its server certificate. Peers are verified by `--peer-trusted-ca-file`, or by the machine's
-/// CAs.
+/// Returns the certificates and CAs for dialing peers, or `None` without a peer certificate.
 ///
 /// # Errors
 /// A file cannot be used.
-pub(crate) fn peer_tls(
+pub fn dialing_tls(config: &Config, expiry: &Arc<Expiry>) -> Result<Option<ClientTls>, TlsError> {
+    let files = &config.peer_tls;
+    let shown = match (&files.client_cert, &files.client_key) {
+        (Some(cert), Some(key)) => {
+            TlsFiles { cert: Some(cert.clone()), key: Some(key.clone()), ..files.clone() }
+        }
+        _ => files.clone(),
+    };
+    // No CA has signed the certificates of `--peer-auto-tls`.
+    let load = if files.auto { ClientTls::load_trusting_any_server } else { ClientTls::load };
+    tls_settings(config, &shown, "peer-", expiry).map(load).transpose()
+}
+
+/// Converts the TLS flags that start with `prefix`. Returns `None` without a certificate.
+pub fn tls_settings(
+    config: &Config,
+    files: &TlsFiles,
+    prefix: &'static str,
+    expiry: &Arc<Expiry>,
+) -> Option<TlsSettings> {
+    let (cert, key) = files.cert.as_ref().zip(files.key.as_ref())?;
+    let allowed =
+        AllowList { names: files.allowed_cns.clone(), hosts: files.allowed_hostnames.clone() };
+    Some(TlsSettings {
+        flag_prefix: prefix,
+        trusted_ca_file: files.trusted_ca.clone(),
+        client_cert_auth: files.requires_caller_cert(),
+        common_name_is_user: prefix.is_empty() && files.cert_auth,
+        crl_file: files.crl.clone(),
+        // If members dial with certificates of their own, the listener's certificate may be for
+        // servers alone.
+        servers_only: prefix == "peer-" && allowed.allows_all() && files.client_cert.is_none(),
+        allowlist: allowed,
+        check_client_san: prefix == "peer-" && !files.skip_client_san_verification,
+        min_version: config.tls_min_version,
+        max_version: config.tls_max_version,
+        cipher_suites: config.cipher_suites.clone(),
+        expiry: Arc::clone(expiry),
+        ..TlsSettings::new(cert, key)
+    })
+}
+
+/// Returns the configuration for calls to peers during the bootstrap. It is the transport's, so the
+/// same allowed names, revocations and cipher suites apply.
+///
+/// # Errors
+/// A file cannot be used.
+pub(crate) fn peer_tls(config: &Config) -> Result<Arc<ClientConfig>, Error> {
+    match dialing_tls(config, &Arc::default()).map_err(|error| Error::Tls(error.to_string()))? {
+        Some(tls) => Ok(tls.current()),
+        None => anonymous_tls(&config.peer_tls, config.tls_min_version, config.tls_max_version),
+    }
+}
+
+/// Returns the configuration of a member that has no peer certificate.
+fn anonymous_tls(
     files: &TlsFiles,
     min: TlsVersion,
     max: Option<TlsVersion>,
@@ -43,17 +95,8 @@ pub(crate) fn peer_tls(
     .map(|(_, supported)| supported)
     .collect();
     let builder = ClientConfig::builder_with_protocol_versions(&versions);
-    let provider = Arc::clone(builder.crypto_provider());
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
-    let own = files.client_cert.as_ref().zip(files.client_key.as_ref());
-    let mut config = match own.or_else(|| files.cert.as_ref().zip(files.key.as_ref())) {
-        None => builder.with_no_client_auth(),
-        Some((cert, key)) => {
-            let private = read_private_key(key).map_err(|e| file_error(key, &e))?;
-            let own = certified_key(&provider, cert, certificates(cert)?, private);
-            builder.with_client_cert_resolver(own.map_err(|why| file_error(cert, &why))?)
-        }
-    };
+    let mut config = builder.with_no_client_auth();
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_bootstrap::MemberList;
+use mainstay_bootstrap::{MemberList, tls_settings};
 use mainstay_client_api::{Access, Feature, ServerConfig};
 use mainstay_config::{AutoCompaction, Config, Gate, Url};
 use mainstay_connections::Keepalive;
@@ -117,7 +117,7 @@ pub(crate) fn server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConf
         client_urls: texts(&config.listen_client_urls),
         client_http_urls: texts(&config.listen_client_http_urls),
         metrics_urls: texts(&config.listen_metrics_urls),
-        client_tls: tls(config, &config.client_tls, "", expiry),
+        client_tls: tls_settings(config, &config.client_tls, "", expiry),
         expiry: Arc::clone(expiry),
         max_concurrent_streams: config.max_concurrent_streams,
         reuse_port: config.system.reuse_port,
@@ -143,7 +143,7 @@ fn features(config: &Config) -> Vec<Feature> {
 pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConfig {
     ServerConfig {
         peer_urls: texts(&config.listen_peer_urls),
-        peer_tls: tls(config, &config.peer_tls, "peer-", expiry),
+        peer_tls: tls_settings(config, &config.peer_tls, "peer-", expiry),
         peer_write_timeout: config.peer_write_timeout,
         reuse_port: config.system.reuse_port,
         shards: 1,

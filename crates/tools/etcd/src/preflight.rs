@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
+use mainstay_bootstrap::Bootstrapped;
 use mainstay_config::Config;
-use mainstay_driver::{Bootstrap, Options};
+use mainstay_driver::Options;
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
 use mainstay_types::DataDir;
@@ -215,7 +216,10 @@ fn try_lock(path: PathBuf, kind: LockKind) -> Result<Option<Box<dyn File>>, WalE
 /// # Errors
 ///
 /// The start would create a member, but the member has lost its log, or the cluster refuses it.
-pub(crate) fn bootstrap(config: &Config, options: &Options) -> anyhow::Result<Option<Bootstrap>> {
+pub(crate) fn bootstrap(
+    config: &Config,
+    options: &Options,
+) -> anyhow::Result<Option<Bootstrapped>> {
     if mainstay_wal::exists(&OsDisk, &options.wal_path())? {
         if !config.discovery.endpoints.is_empty() || !config.discovery_url.is_empty() {
             warn!(

@@ -13,7 +13,7 @@ use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
 use mainstay_etcd::dialing_tls;
 use mainstay_log::json_strings;
 use mainstay_peer::PeerTransport;
-use mainstay_tls::Expiry;
+use mainstay_tls::{ClientTls, Expiry};
 use signal_hook::consts::SIGINT;
 use tokio::sync::watch;
 
@@ -68,12 +68,10 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     })?;
     let peer_sockets = BoundListeners::bind(peer_server_config(config, &expiry))?;
     let audit_log = audit::start(config.audit.as_ref())?;
-    if let Some(bootstrap) = preflight::bootstrap(config, &options)? {
-        options.bootstrap = bootstrap;
-    }
+    let peer_tls = bootstrap(config, &mut options, &expiry)?;
     let mut data_dir_lock = preflight::DataDirLock::acquire(&options)?;
     let peer_options = peer_options(config, insight.events.clone());
-    let transport = PeerTransport::start(peer_options, dialing_tls(config, &expiry)?)?;
+    let transport = PeerTransport::start(peer_options, peer_tls)?;
     let mut driver =
         Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), transport.clone())?;
     data_dir_lock.lock_new_directory();
@@ -137,6 +135,19 @@ fn stop_code(reason: &StopReason) -> u8 {
         StopReason::Diverged { .. } => EXIT_DIVERGED,
         StopReason::Failed(_) => 1,
     }
+}
+
+/// Finds the cluster of a member without a log, and returns the TLS settings for dialing peers.
+fn bootstrap(
+    config: &Config,
+    options: &mut Options,
+    expiry: &Arc<Expiry>,
+) -> anyhow::Result<Option<ClientTls>> {
+    let tls = mainstay_bootstrap::dialing_tls(config, expiry)?;
+    let Some(result) = preflight::bootstrap(config, options)? else { return Ok(tls) };
+
+    options.bootstrap = result.bootstrap;
+    Ok(tls.map(|tls| tls.with_server_name(result.peer_server_name)))
 }
 
 /// Opens the archive, and makes the member from it if the flags ask for that.

@@ -129,6 +129,8 @@ fn members_know_each_other_by_their_certificates() {
     ];
     assert!(ask(&[std::slice::from_ref(&ca), &own[..]].concat()).is_ok(), "its own certificate");
     assert!(ask(&[std::slice::from_ref(&ca), &calling[..]].concat()).is_ok(), "one for calls");
+    let other_name = "--peer-cert-allowed-cn=other".to_owned();
+    assert!(ask(&[&[ca.clone(), other_name], &own[..]].concat()).is_err(), "name is not allowed");
     // The test fails without a client certificate, and with a CA that the client does not
     // trust.
     assert!(ask(&[ca]).is_err());
@@ -148,4 +150,46 @@ fn a_certificate_file_that_is_none_is_named() {
     );
     let error = founder.map(|_| ()).expect_err("no file").to_string();
     assert!(error.starts_with("/nowhere/ca.pem: "), "{error}");
+}
+
+/// Joins a cluster found in DNS, and returns the server name of the first TLS handshake.
+fn server_name_of_discovered_peer(extra_flags: &[&str]) -> String {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let port = listener.local_addr().expect("bound").port();
+    let peer = std::thread::spawn(move || {
+        let (mut socket, _) = listener.accept().expect("a connection");
+        let mut acceptor = rustls::server::Acceptor::default();
+        while acceptor.read_tls(&mut socket).expect("readable") > 0 {
+            if let Ok(Some(accepted)) = acceptor.accept() {
+                return accepted.client_hello().server_name().map(str::to_owned);
+            }
+        }
+        None
+    });
+
+    let dns = FakeResolver::default()
+        .host("localhost", "127.0.0.1")
+        .service("etcd-server-ssl", &[("localhost.", port), ("localhost.", 1)]);
+    let flags = [
+        "--name=me",
+        "--discovery-srv=example.com",
+        "--initial-cluster-state=existing",
+        "--initial-advertise-peer-urls=https://localhost:1",
+        // Also the dial timeout.
+        "--election-timeout=50000",
+    ];
+    bootstrap(&[&flags, extra_flags].concat(), dns).expect_err("the peer closes the connection");
+
+    // Unblocks the thread if the bootstrap never connected.
+    drop(std::net::TcpStream::connect(("127.0.0.1", port)));
+    peer.join().expect("no panic").expect("a handshake with a server name")
+}
+
+#[test]
+fn discovery_srv_requires_the_domain_unless_a_ca_is_configured() {
+    assert_eq!(server_name_of_discovered_peer(&[]), "example.com");
+
+    let certificates = Certificates::new("discovery");
+    let ca = shown("peer-trusted-ca-file", &certificates.at("ca.pem"));
+    assert_eq!(server_name_of_discovered_peer(&[&ca]), "localhost");
 }

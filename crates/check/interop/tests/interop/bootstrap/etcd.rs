@@ -132,7 +132,7 @@ pub(crate) fn our_bootstrap(flags: &[String]) -> anyhow::Result<Bootstrap> {
         default_host: &|| None,
     });
     match loaded {
-        Loaded::Run { config, .. } => Ok(bootstrap(&config)?),
+        Loaded::Run { config, .. } => Ok(bootstrap(&config)?.bootstrap),
         Loaded::Refused { invalid, .. } => Err(invalid.into()),
         Loaded::Print { .. } => panic!("{flags:?} print something"),
     }
