@@ -419,7 +419,7 @@ impl Connector {
         let server_name = options.server_name.clone().unwrap_or_else(|| target.host());
         let proxy = match &target.address {
             Address::Tcp { port, .. } if options.uses_proxy_variables => {
-                Proxy::from_environment(&target.host(), *port, true)
+                Proxy::for_grpc(&target.host(), *port)
             }
             _ => None,
         };

@@ -19,6 +19,8 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 #[derive(Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Debug))]
 pub struct Proxy {
+    /// Scheme of the proxy's URL, in lower case.
+    scheme: String,
     /// Host without brackets.
     pub host: String,
     /// Port of the proxy.
@@ -35,6 +37,31 @@ impl Proxy {
         Proxy::from_variables((host, port), tunnel, |name| std::env::var(name).ok())
     }
 
+    /// Returns the proxy for a gRPC server. Like Go's gRPC, this ignores the scheme `https`.
+    pub fn for_grpc(host: &str, port: u16) -> Option<Proxy> {
+        let mut proxy = Proxy::from_environment(host, port, true)?;
+        if proxy.scheme == "https" {
+            proxy.scheme = "http".to_owned();
+        }
+        Some(proxy)
+    }
+
+    /// Checks that the proxy uses plain HTTP. Bypassing any other proxy, or contacting it without
+    /// TLS, could expose the traffic or the proxy's password.
+    ///
+    /// # Errors
+    /// The proxy needs SOCKS or TLS.
+    pub fn check_supported(&self) -> io::Result<()> {
+        let Proxy { scheme, host, port, .. } = self;
+        if scheme == "https" || scheme.starts_with("socks") {
+            return Err(io::Error::other(format!(
+                "the proxy {scheme}://{host}:{port} is not supported; set HTTP_PROXY and \
+                 HTTPS_PROXY to an http:// proxy, or list the server in NO_PROXY"
+            )));
+        }
+        Ok(())
+    }
+
     /// Connects to the proxy, and requests a tunnel to the server `tunnel_to`, if that is set.
     ///
     /// # Errors
@@ -46,7 +73,8 @@ impl Proxy {
         tunnel_to: Option<&str>,
         deadline: Instant,
     ) -> io::Result<TcpStream> {
-        let Proxy { host, port, authorization } = self;
+        self.check_supported()?;
+        let Proxy { host, port, authorization, .. } = self;
         let opening = async {
             let mut socket = dialer.dial(host, *port, deadline).await?;
             if let Some(server) = tunnel_to {
@@ -75,19 +103,17 @@ impl Proxy {
         Some(proxy).filter(|_| !is_excluded(host, port, &excluded))
     }
 
-    /// Parses a URL, which may lack `http://`. A proxy for SOCKS is not used, so that servers that
-    /// can be reached without it still are.
+    /// Parses a URL, which may lack `http://`.
     fn parse(text: &str) -> Option<Proxy> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-        if scheme.starts_with("socks") {
-            return None;
-        }
+        let scheme = scheme.to_ascii_lowercase();
         let (user, host_port, _) = split_authority(rest);
         let usual = if scheme == "https" { 443 } else { 80 };
         let (host, port) = host_and_port(host_port);
         let port = port.map_or(Some(usual), |port| port.parse().ok())?;
         let authorization = user.map(basic_authorization);
-        Some(Proxy { host: host.to_owned(), port, authorization }).filter(|p| !p.host.is_empty())
+        Some(Proxy { scheme, host: host.to_owned(), port, authorization })
+            .filter(|p| !p.host.is_empty())
     }
 }
 
@@ -221,15 +247,17 @@ mod tests {
         };
         let proxy = |host: &str, port, authorization: Option<&str>| {
             let authorization = authorization.map(str::to_owned);
-            Some(Proxy { host: host.to_owned(), port, authorization })
+            Some(Proxy { scheme: "http".to_owned(), host: host.to_owned(), port, authorization })
         };
         assert_eq!(of("http://p:3128", "q:1", "a.b"), proxy("p", 3128, None));
         assert_eq!(of("", "q:1", "a.b"), proxy("q", 1, None));
         assert_eq!(of("http://me:se%63ret@[::1]/x", "", "a"), {
             proxy("::1", 80, Some("Basic bWU6c2VjcmV0"))
         });
-        assert_eq!(of("socks5://p:1080", "", "a.b"), None);
-        assert_eq!(of("https://p", "", "a.b"), proxy("p", 443, None));
+        for url in ["socks5://p:1080", "https://me:secret@p"] {
+            let proxy = of(url, "", "a.b").expect("the proxy is not bypassed");
+            proxy.check_supported().expect_err(url);
+        }
         for (https, host) in [("", "a"), ("p:x", "a"), ("http://", "a"), ("p:1", "10.1.2.3")] {
             assert_eq!(of(https, "", host), None, "{https:?} {host}");
         }

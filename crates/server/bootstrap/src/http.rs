@@ -180,7 +180,7 @@ impl Http {
 
     async fn exchange(&self, target: &Target, ask: HttpRequest) -> Result<HttpResponse, HttpError> {
         let late = |_| HttpError::DialTimeout(target.authority.clone());
-        let (proxy, deadline) = (self.proxy_for(target), deadline_after(self.dial_timeout));
+        let (proxy, deadline) = (self.proxy_for(target)?, deadline_after(self.dial_timeout));
         let connecting = self.connect(target, proxy.as_ref(), deadline);
         let stream = timeout_at(deadline, connecting).await.map_err(late)??;
         let (mut sender, connection) =
@@ -218,12 +218,12 @@ impl Http {
         }
     }
 
-    fn proxy_for(&self, target: &Target) -> Option<Proxy> {
-        let Address::Tcp(host, port) = &target.address else { return None };
+    fn proxy_for(&self, target: &Target) -> Result<Option<Proxy>, HttpError> {
+        let Address::Tcp(host, port) = &target.address else { return Ok(None) };
         if self.uses_proxy_variables {
             return Proxy::from_environment(host, *port, target.tls);
         }
-        self.proxy.clone()
+        Ok(self.proxy.clone())
     }
 
     async fn connect(

@@ -40,10 +40,17 @@ impl Proxy {
     }
 
     /// Returns the proxy that the environment names for a server.
-    pub(crate) fn from_environment(host: &str, port: u16, tls: bool) -> Option<Proxy> {
-        let named = mainstay_dial::Proxy::from_environment(host, port, tls)?;
+    pub(crate) fn from_environment(
+        host: &str,
+        port: u16,
+        tls: bool,
+    ) -> Result<Option<Proxy>, HttpError> {
+        let Some(named) = mainstay_dial::Proxy::from_environment(host, port, tls) else {
+            return Ok(None);
+        };
+        named.check_supported()?;
         let target = Target::tcp(false, &named.host, named.port);
-        Some(Proxy { target, authorization: named.authorization })
+        Ok(Some(Proxy { target, authorization: named.authorization }))
     }
 
     /// Requests a tunnel to `authority` on a connection to the proxy.
