@@ -256,7 +256,12 @@ impl Applier {
             shared.leases.promote(term, self.machine.leases().leases(), extend);
         }
         if effects.snapshot_now {
-            self.snapshot_for_downgrade();
+            if self.machine.membership().version() < shared.membership.load().version() {
+                self.snapshot_for_downgrade();
+            } else {
+                // etcd 3.7 cannot replay the v2 requests that etcd 3.5 has logged.
+                self.take_snapshot();
+            }
         }
         if effects.membership_changed {
             let before = shared.membership.swap(Arc::clone(self.machine.membership()));

@@ -115,7 +115,7 @@ impl Assembly {
         pool: ReadPool,
     ) -> Assembly {
         let Environment { disk, clock, transport, hooks, seed } = env;
-        let Booted { identity, wal, backend, machine, member, applied, is_new } = booted;
+        let Booted { identity, wal, backend, machine, member, applied, is_new, .. } = booted;
         let stats = Arc::new(new_stats(&options));
         let (stop, space) = (StopSignal::default(), new_space_monitor(&options, &disk));
         let (combiner, commands) = new_combiner();
@@ -172,7 +172,7 @@ impl Assembly {
             initial_members: if is_new { options.bootstrap.members() } else { &[] }.to_vec(),
             options,
         });
-        init_shared(&shared, applied);
+        init_shared(&shared, applied, booted.needs_snapshot);
         let parts: Parts = vec![
             (PartName::Log, Box::new(logger)),
             (PartName::LogRead, Box::new(LogReader::new(Arc::downgrade(&shared), wanted_reads))),
@@ -213,7 +213,10 @@ impl Assembly {
 }
 
 /// Initializes the shared state before the first thread reads it.
-fn init_shared(shared: &Arc<Shared>, applied: Index) {
+fn init_shared(shared: &Arc<Shared>, applied: Index, needs_snapshot: bool) {
+    if needs_snapshot {
+        shared.apply.take_snapshot();
+    }
     shared.status.applied.store(applied.0, Ordering::Release);
     shared.publish_auth(&shared.auth.load_full());
     shared.update_transport();

@@ -186,7 +186,10 @@ impl Machine {
         turn.batch.put(Bucket::Cluster, &b"clusterVersion"[..], version.to_string());
         self.update_storage_version(turn);
         turn.effects.membership_changed = true;
-        turn.effects.snapshot_now = before.is_some_and(|before| version < before);
+        // A new cluster passes through version 3.0, which is not an upgrade.
+        turn.effects.snapshot_now = before.is_some_and(|before| {
+            version < before || (version > before && before > Version::major_minor(3, 0))
+        });
         Ok(Reply::Done)
     }
 

@@ -174,7 +174,7 @@ pub struct Effects {
     /// Whether this member has exceeded its quota. The member then proposes a NOSPACE alarm for
     /// itself.
     pub raise_nospace: bool,
-    /// Whether the cluster version decreased, which requires an immediate snapshot (disk.md 9).
+    /// Whether the cluster version changed, which requires an immediate snapshot (disk.md 9).
     pub snapshot_now: bool,
 }
 

@@ -18,7 +18,7 @@ use mainstay_backend::{Backend, BackendError, ChecksumConfig, OpenOptions};
 use mainstay_env::Disk;
 use mainstay_member::{MemberConfig, MemberCore};
 use mainstay_membership as membership;
-use mainstay_raft::{ConfState, HardState, InitialVoter, LogStart, Snapshot};
+use mainstay_raft::{ConfState, Entry, HardState, InitialVoter, LogStart, Snapshot};
 use mainstay_types::{Index, MemberId, Term, format_bytes};
 use mainstay_wal::{Metadata, Replay, Wal, WalOptions, snap};
 
@@ -26,7 +26,7 @@ use crate::apply::membership::complete_membership;
 use crate::request::Identity;
 use crate::startup::error::{BootError, disk_error, is_damage};
 use crate::startup::log::{OpenedLog, suspected_loss, warn_of_loss};
-use crate::startup::log_trimmer::LogTrimmer;
+use crate::startup::log_trimmer::{LogTrimmer, is_v2_request};
 use crate::startup::{force_new_cluster, lost_log_marker};
 use crate::storage::snapshot_receiver::{list_received_dbs, may_be_in_log, received_db_path};
 use crate::{Bootstrap, Options};
@@ -58,6 +58,8 @@ pub struct Booted {
     pub applied: Index,
     /// Whether this start created the member.
     pub is_new: bool,
+    /// Whether the member stopped between an upgrade from etcd 3.5 and the snapshot that follows it.
+    pub needs_snapshot: bool,
 }
 
 /// Hooks that change and observe a start without threads. A member in service uses `()`, which
@@ -436,7 +438,16 @@ impl Start<'_> {
                 MemberCore::new(config, none, no_members, LogStart::default())?
             }
         };
-        Ok(Booted { identity, wal, backend, machine, member, applied: Index(0), is_new: true })
+        Ok(Booted {
+            identity,
+            wal,
+            backend,
+            machine,
+            member,
+            applied: Index(0),
+            is_new: true,
+            needs_snapshot: false,
+        })
     }
 
     /// Starts a member from a directory that has a log.
@@ -507,11 +518,21 @@ impl Start<'_> {
         let mut config = self.member_config(identity.member);
         config.raft.lost_promises_until = forgotten;
         config.raft.applied = applied;
+        let needs_snapshot = lacks_upgrade_snapshot(&machine, &replay.entries);
         config.last_snapshot = snapshot_index;
         let log =
             trimmer.compact(LogStart { snapshot_index, snapshot_term, entries: replay.entries });
         let member = restart_member(options, identity, config, (hard_state, conf_state, log))?;
-        Ok(Booted { identity, wal, backend, machine, member, applied, is_new: false })
+        Ok(Booted {
+            identity,
+            wal,
+            backend,
+            machine,
+            member,
+            applied,
+            is_new: false,
+            needs_snapshot,
+        })
     }
 
     fn read_log(&mut self, trimmer: &mut LogTrimmer) -> Result<OpenedLog, BootError> {
@@ -629,6 +650,13 @@ fn correct_term(machine: &mut Machine, snapshot: Option<&Snapshot>, log: &Replay
     {
         machine.backend().append(batch);
     }
+}
+
+/// Returns whether the cluster has left version 3.5, but v2 requests follow the newest snapshot.
+fn lacks_upgrade_snapshot(machine: &Machine, entries: &[Entry]) -> bool {
+    let (applied, _) = machine.applied();
+    machine.storage_version().is_some()
+        && entries.iter().any(|entry| entry.index <= applied && is_v2_request(entry))
 }
 
 /// Returns the applied index, which must lie in the log.

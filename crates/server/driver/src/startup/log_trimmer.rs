@@ -58,5 +58,10 @@ fn writes_keys(entry: &Entry) -> bool {
         [RequestField::Put, RequestField::DeleteRange, RequestField::Txn].map(|f| f as u32);
     entry.kind == EntryKind::Normal
         && fields_of(&entry.data).any(|field| writes.contains(&field))
-        && fields_of(&entry.data).all(|field| field != V2_METHOD)
+        && !is_v2_request(entry)
+}
+
+/// Returns whether an entry is a request to the v2 store, which etcd 3.5 logs at every startup.
+pub(super) fn is_v2_request(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Normal && fields_of(&entry.data).any(|field| field == V2_METHOD)
 }

@@ -182,6 +182,50 @@ fn the_storage_version_falls_only_with_a_snapshot_also_after_a_crash() {
 }
 
 #[test]
+fn upgrade_takes_snapshot_after_v2_requests_even_if_interrupted() {
+    let (mut cluster, leader) = Cluster::serving(3, &Options::default());
+    let follower = (leader + 1) % 3;
+    let handle = cluster.handle(leader);
+    let set_version = |cluster: &mut Cluster, version: &str| {
+        let request = membershippb::ClusterVersionSetRequest { ver: version.into() };
+        cluster.block_on(handle.propose(RequestField::ClusterVersionSet, &request)).expect("set");
+        cluster.run_for(Duration::from_secs(5));
+    };
+    set_version(&mut cluster, "3.5.0");
+
+    let v2_index = handle.raft_status().applied.next();
+    let v2_request = pb::Request { method: Some("SYNC".into()), ..Default::default() };
+    let proposal = Message {
+        kind: MessageKind::Prop,
+        from: cluster.nodes[follower].id,
+        to: cluster.nodes[leader].id,
+        entries: vec![Entry { data: v2_request.encode_to_vec().into(), ..Entry::default() }],
+        ..Message::default()
+    };
+    handle.receive(proposal).expect("queued");
+    cluster.run_until("the v2 request is applied", |_| handle.raft_status().applied >= v2_index);
+
+    let has_snapshot = |cluster: &Cluster, n: usize| {
+        let marks =
+            mainstay_wal::valid_snapshots(&cluster.nodes[n].disk, Path::new("/m/member/wal"));
+        marks.expect("a log").iter().any(|mark| mark.index >= v2_index)
+    };
+    cluster.nodes[follower].stalled = vec![PartName::Committer];
+    set_version(&mut cluster, "3.7.0");
+    assert!(has_snapshot(&cluster, leader));
+
+    // The follower commits the new version, but crashes before its log records the snapshot.
+    cluster.nodes[follower].stalled = vec![PartName::Log];
+    cluster.run_for(Duration::from_secs(5));
+    cluster.crash(follower);
+    assert!(!has_snapshot(&cluster, follower));
+
+    cluster.nodes[follower].stalled.clear();
+    cluster.start(follower);
+    cluster.run_until("the follower has a snapshot", |cluster| has_snapshot(cluster, follower));
+}
+
+#[test]
 fn a_follower_whose_log_stalls_gets_only_one_snapshot() {
     let options = Options { snapshot_catchup_entries: 2, ..Options::default() };
     let (mut cluster, leader) = Cluster::serving(3, &options);
