@@ -39,6 +39,7 @@ pub use mainstay_types::number;
 pub use mainstay_types::url::{Scheme, Url, UrlError};
 pub use os_text::{to_path, to_text};
 pub use prefix_quota::PrefixQuota;
+pub use typed::PEER_URL_DEFAULT;
 
 /// Sources of the configuration, provided by the program.
 pub struct Input<'a> {

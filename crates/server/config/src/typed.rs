@@ -696,5 +696,6 @@ const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 /// etcd's default name.
 pub(crate) const NAME_DEFAULT: &str = "default";
 const INITIAL_CLUSTER_DEFAULT: &str = "default=http://localhost:2380";
-const PEER_URL_DEFAULT: &str = "http://localhost:2380";
+/// Default of `--initial-advertise-peer-urls`.
+pub const PEER_URL_DEFAULT: &str = "http://localhost:2380";
 const CLIENT_URL_DEFAULT: &str = "http://localhost:2379";

@@ -7,7 +7,7 @@ use mainstay_cli::etcd::{EXIT_DIVERGED, EXIT_REPLACE};
 use mainstay_client_api::{
     BoundListeners, LocalMember, Login, RunningServer, Server, ServerConfig,
 };
-use mainstay_config::Config;
+use mainstay_config::{Config, PEER_URL_DEFAULT, Url};
 use mainstay_driver::{BootError, Driver, Handle, Options, StopReason};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
 use mainstay_etcd::dialing_tls;
@@ -100,6 +100,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let serve = serve_clients(&mut driver, archive.as_mut(), |driver| {
         ready.send_replace(true);
         driver.handle().start_lease_countdown();
+        warn_about_peer_urls(config, driver);
         announce_ready(driver, &bound);
         greet(config, driver.is_new());
     });
@@ -337,6 +338,32 @@ fn announce_listeners(config: &Config, driver: &Driver, bound: &BoundUrls) {
     for address in &bound.metrics {
         tracing::info!(address, "serving metrics");
     }
+}
+
+/// Warns if other members would dial none of the configured peer URLs, as happens after a restore
+/// without cluster flags. Call this once the member has caught up with membership changes.
+fn warn_about_peer_urls(config: &Config, driver: &Driver) {
+    let configured = &config.initial_advertise_peer_urls;
+    // The bootstrap has checked a new member, and an existing one may omit the flag.
+    if driver.is_new() || configured.iter().all(|url| url.as_str() == PEER_URL_DEFAULT) {
+        return;
+    }
+
+    let handle = driver.handle();
+    let membership = handle.membership();
+    let Some(member) = membership.member(handle.identity().member) else { return };
+    let mut recorded = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok());
+    if recorded.any(|url| configured.iter().any(|own| own.normalized() == url.normalized())) {
+        return;
+    }
+
+    let configured: Vec<&str> = configured.iter().map(Url::as_str).collect();
+    tracing::warn!(
+        "recorded-peer-urls.json" = %json_strings(&member.peer_urls),
+        command = format!("etcdctl member update {} --peer-urls={}", member.id, configured.join(",")),
+        "the recorded peer URLs of this member differ from --initial-advertise-peer-urls; if other \
+         members cannot reach the recorded URLs, run this command before adding a member"
+    );
 }
 
 /// Logs the lines that tools wait for, and notifies systemd.

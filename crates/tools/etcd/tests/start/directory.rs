@@ -208,6 +208,28 @@ fn flags_of_a_new_member_mean_nothing_to_one_that_has_data() {
 }
 
 #[test]
+fn startup_warns_if_recorded_peer_url_differs_from_the_flag() {
+    let directory = Directory::new();
+    let warning_with = |url: &str| {
+        let mut command = ours();
+        command.args(member_flags(&directory)).arg(format!("--initial-advertise-peer-urls={url}"));
+        let member = Program::start(command);
+        member.client_url();
+        line_with(&member.stop(), "recorded peer URLs")
+    };
+
+    // The first startup, a restart, and a restart with the flag's default.
+    for url in ["http://192.0.2.1:2380", "http://192.0.2.1:2380", "http://localhost:2380"] {
+        assert_eq!(warning_with(url), None, "{url}");
+    }
+
+    let warning = warning_with("http://192.0.2.2:2380").expect("a warning");
+    assert_eq!(warning["recorded-peer-urls"][0], "http://192.0.2.1:2380");
+    let command = warning["command"].as_str().expect("a command");
+    assert!(command.ends_with(" --peer-urls=http://192.0.2.2:2380"), "{command}");
+}
+
+#[test]
 fn a_log_that_is_gone_is_not_made_anew() {
     let directory = Directory::new();
     create_member(&directory);
