@@ -48,12 +48,14 @@ fn files_are_private_and_made_once() {
 #[test]
 fn a_file_that_is_removed_gently_is_gone_at_once_and_its_room_comes_back() {
     let scratch = Scratch::new();
-    let file = scratch.create("a");
-    file.allocate(9 << 20).unwrap();
+    scratch.create("a").allocate(9 << 20).unwrap();
+    // Unlike a reader, this descriptor does not prevent the truncation.
+    let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;
+    let file = rustix::fs::open(scratch.0.join("a"), flags, rustix::fs::Mode::empty()).unwrap();
     OsDisk::new().remove_in_background(&scratch.0.join("a")).unwrap();
     assert_eq!(OsDisk::new().metadata(&scratch.0.join("a")).unwrap(), None);
     let begun = std::time::Instant::now();
-    while file.len().unwrap() > 0 {
+    while rustix::fs::fstat(&file).unwrap().st_size > 0 {
         assert!(begun.elapsed().as_secs() < 240, "its room does not come back");
         std::thread::yield_now();
     }
