@@ -8,58 +8,13 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use mainstay_audit::Policy;
+use mainstay_bootstrap::{dialing_tls, tls_settings};
 use mainstay_client_api::HANDSHAKES;
 use mainstay_config::{Config, TlsFiles, Url, number};
 use mainstay_credentials::{Jwt, TokenKind, TokenOptionError};
 use mainstay_grpc::method::METHODS;
 use mainstay_keys::Keys;
-use mainstay_tls::{AllowList, ClientTls, Expiry, ServerTls, TlsError, TlsSettings};
-
-/// Returns the certificates and CAs for dialing peers.
-///
-/// # Errors
-/// A file cannot be read or is invalid.
-pub fn dialing_tls(config: &Config, expiry: &Arc<Expiry>) -> Result<Option<ClientTls>, TlsError> {
-    let files = &config.peer_tls;
-    let shown = match (&files.client_cert, &files.client_key) {
-        (Some(cert), Some(key)) => {
-            TlsFiles { cert: Some(cert.clone()), key: Some(key.clone()), ..files.clone() }
-        }
-        _ => files.clone(),
-    };
-    // No CA has signed the certificates of `--peer-auto-tls`.
-    let load = if files.auto { ClientTls::load_trusting_any_server } else { ClientTls::load };
-    tls(config, &shown, "peer-", expiry).map(load).transpose()
-}
-
-/// Returns the TLS settings for the flags that start with `prefix`, if they name a certificate.
-pub fn tls(
-    config: &Config,
-    files: &TlsFiles,
-    prefix: &'static str,
-    expiry: &Arc<Expiry>,
-) -> Option<TlsSettings> {
-    let (cert, key) = files.cert.as_ref().zip(files.key.as_ref())?;
-    let allowed =
-        AllowList { names: files.allowed_cns.clone(), hosts: files.allowed_hostnames.clone() };
-    Some(TlsSettings {
-        flag_prefix: prefix,
-        trusted_ca_file: files.trusted_ca.clone(),
-        client_cert_auth: files.requires_caller_cert(),
-        common_name_is_user: prefix.is_empty() && files.cert_auth,
-        crl_file: files.crl.clone(),
-        // If members dial with certificates of their own, the listener's certificate may be for
-        // servers alone.
-        servers_only: prefix == "peer-" && allowed.allows_all() && files.client_cert.is_none(),
-        allowlist: allowed,
-        check_client_san: prefix == "peer-" && !files.skip_client_san_verification,
-        min_version: config.tls_min_version,
-        max_version: config.tls_max_version,
-        cipher_suites: config.cipher_suites.clone(),
-        expiry: Arc::clone(expiry),
-        ..TlsSettings::new(cert, key)
-    })
-}
+use mainstay_tls::ServerTls;
 
 /// Returns the directory of the self-signed certificate for `side`, which is `client` or `peer`.
 pub fn auto_tls_dir(config: &Config, side: &str) -> PathBuf {
@@ -154,7 +109,7 @@ fn check_client_tls(config: &Config, locate: Locate<'_>) -> Result<(), CheckErro
         [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
     if urls.into_iter().flatten().any(Url::is_tls) {
         let files = locate_tls(config, config.client_tls.clone(), "client", locate)?;
-        tls(config, &files, "", &Arc::default())
+        tls_settings(config, &files, "", &Arc::default())
             .map(ServerTls::load)
             .transpose()
             .map_err(invalid)?;
@@ -166,7 +121,7 @@ fn check_peer_tls(config: &Config, locate: Locate<'_>) -> Result<(), CheckError>
     let peer_tls = locate_tls(config, config.peer_tls.clone(), "peer", locate)?;
     let config = Config { peer_tls, ..config.clone() };
     if config.listen_peer_urls.iter().any(Url::is_tls) {
-        let settings = tls(&config, &config.peer_tls, "peer-", &Arc::default());
+        let settings = tls_settings(&config, &config.peer_tls, "peer-", &Arc::default());
         settings.map(ServerTls::load).transpose().map_err(invalid)?;
     }
     dialing_tls(&config, &Arc::default()).map(drop).map_err(invalid)

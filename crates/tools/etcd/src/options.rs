@@ -9,7 +9,6 @@ use mainstay_client_api::{Access, Feature, ServerConfig};
 use mainstay_config::{AutoCompaction, Config, Gate, Url};
 use mainstay_connections::Keepalive;
 use mainstay_driver::{Bootstrap, Options};
-use mainstay_etcd::tls;
 use mainstay_events::Events;
 use mainstay_log::json_strings;
 use mainstay_membership::Member;

@@ -10,7 +10,6 @@ use mainstay_client_api::{
 use mainstay_config::{Config, PEER_URL_DEFAULT, Url};
 use mainstay_driver::{BootError, Driver, Handle, Options, StopReason};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
-use mainstay_etcd::dialing_tls;
 use mainstay_log::json_strings;
 use mainstay_peer::PeerTransport;
 use mainstay_tls::{ClientTls, Expiry};

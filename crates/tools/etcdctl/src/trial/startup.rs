@@ -14,7 +14,7 @@ use mainstay_env_os::OsDisk;
 use mainstay_etcd::CheckError;
 use mainstay_etcdutl::v2store::{self, V2Content};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::{MIN_COMPATIBLE_VERSIONS, Version};
+use mainstay_types::{DataDir, MIN_COMPATIBLE_VERSIONS, Version};
 
 use super::member_config::MemberConfig;
 use super::outcome::{Finding, Severity};
@@ -131,9 +131,9 @@ fn find_v2_keys(
     config: &Config,
     status: &pb::StatusResponse,
 ) -> Result<Option<V2Content>> {
-    let snap_dir = given.locate(&config.data_dir.join("member/snap"))?;
-    let wal_dir =
-        given.locate(&config.wal_dir.clone().unwrap_or(config.data_dir.join("member/wal")))?;
+    let layout = DataDir::at(&config.data_dir, config.wal_dir.clone().unwrap_or_default());
+    let snap_dir = given.locate(&layout.snap)?;
+    let wal_dir = given.locate(&layout.wal)?;
     let owner = mainstay_wal::owner(&OsDisk, &wal_dir)?;
     ensure!(
         owner.cluster.0 == status.header.unwrap_or_default().cluster_id,
