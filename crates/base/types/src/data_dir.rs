@@ -121,6 +121,11 @@ impl DataDir {
     pub fn lost_log_marker(&self) -> PathBuf {
         self.mainstay_dir().join("forgotten")
     }
+
+    /// Returns the file in which a member records that a leader contradicted its committed entries.
+    pub fn divergence_marker(&self) -> PathBuf {
+        self.mainstay_dir().join("diverged")
+    }
 }
 
 fn received_db_name(index: Index) -> String {

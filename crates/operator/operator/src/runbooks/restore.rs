@@ -5,9 +5,9 @@ use std::io::{self, Seek as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use mainstay_types::DataDir;
 use anyhow::{Context as _, anyhow, ensure};
 use mainstay_proto::etcdserverpb::AlarmType;
+use mainstay_types::DataDir;
 
 use super::Restore;
 use super::host::{

@@ -15,7 +15,7 @@ use crate::startup::damage_marker::clear_marker;
 use crate::startup::error::{BootError, disk_error};
 
 fn path(options: &Options) -> PathBuf {
-    options.member_dir().join("mainstay").join("diverged")
+    options.layout().divergence_marker()
 }
 
 /// Creates the marker durably.
