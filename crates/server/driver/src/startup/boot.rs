@@ -485,13 +485,7 @@ impl Start<'_> {
         let unused = options.bootstrap_defrag_threshold_mib.saturating_mul(1 << 20);
         defragment(options, &backend, self.hooks.defrag_threshold(unused))?;
 
-        let conf_state = match &snapshot {
-            // A db that is older than its own configuration has no members yet.
-            Some(snapshot) if machine.conf_state() == ConfState::default() => {
-                snapshot.conf_state.clone()
-            }
-            _ => machine.conf_state(),
-        };
+        let conf_state = initial_conf_state(&machine, snapshot.as_ref());
         let (snapshot_index, snapshot_term) =
             snapshot.as_ref().map(|s| (s.index, s.term)).unwrap_or_default();
         // The log is not synced for a commit index alone, so the index may be too old. Every
@@ -649,6 +643,17 @@ fn correct_term(machine: &mut Machine, snapshot: Option<&Snapshot>, log: &Replay
         && let Some(batch) = machine.correct_term(term)
     {
         machine.backend().append(batch);
+    }
+}
+
+/// Returns the voters and learners with which Raft restarts.
+fn initial_conf_state(machine: &Machine, snapshot: Option<&Snapshot>) -> ConfState {
+    match snapshot {
+        // A db that is older than its own configuration has no members yet.
+        Some(snapshot) if machine.conf_state() == ConfState::default() => {
+            snapshot.conf_state.clone()
+        }
+        _ => machine.conf_state(),
     }
 }
 
