@@ -475,7 +475,7 @@ impl Start<'_> {
         if machine.membership().members().len() == 1
             && let Some(loss) = suspected_loss(&**disk, options, &wal, &replay)?
         {
-            warn_of_loss(loss);
+            warn_of_loss(options, loss);
         }
         correct_term(&mut machine, snapshot.as_ref(), &replay);
         remove_unused_received(&**disk, &options.snap_path(), applied)?;

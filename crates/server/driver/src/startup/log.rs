@@ -84,8 +84,11 @@ pub(crate) fn suspected_loss(
 }
 
 /// Logs that a member without peers starts without some entries.
-pub(crate) fn warn_of_loss(loss: Loss) {
-    tracing::warn!(
+pub(crate) fn warn_of_loss(options: &Options, loss: Loss) {
+    mainstay_events::emit!(
+        options.events,
+        Damage,
+        warn,
         lost = %loss,
         "acknowledged writes may be lost, and their revisions reused: the log looks incomplete, and \
          there is no other member. Restart clients that cache or watch keys, such as \

@@ -63,7 +63,7 @@ impl Repair<'_> {
 
         // The warning comes first, because no later startup can tell what was lost.
         if let Some(loss) = loss {
-            warn_of_loss(loss);
+            warn_of_loss(self.options, loss);
         }
         let last_index = log.last_index();
         snap::restart_at(disk, &snap_dir, &snapshot)?;
