@@ -212,18 +212,7 @@ pub(super) fn examine(
         Ok(())
     })?;
     if salvage.unreadable.is_empty() {
-        // Some faults show only in a check of the whole tree.
-        let problems = open_member_db(run, &dir.db)?.check().map_err(to_failure)?;
-        for problem in problems {
-            let unreadable = UnreadableRange {
-                bucket: Vec::new(),
-                page: problem.page,
-                why: problem.what,
-                from: None,
-                until: None,
-            };
-            plan.damaged.push(damage(&pages, &unreadable));
-        }
+        check_whole_tree(run, dir, &pages, plan)?;
         if !plan.damaged.is_empty() {
             plan.steps.push(Step::RebuildDb);
         }
@@ -247,6 +236,27 @@ pub(super) fn examine(
     }
     plan.steps.push(Step::RebuildDb);
     Ok(Some(db))
+}
+
+/// Adds the faults that no single page reveals.
+fn check_whole_tree(
+    run: &Context<'_>,
+    dir: &DataDir,
+    pages: &PageFile,
+    plan: &mut Plan,
+) -> Result<(), Failure> {
+    let problems = open_member_db(run, &dir.db)?.check().map_err(to_failure)?;
+    for problem in problems {
+        let unreadable = UnreadableRange {
+            bucket: Vec::new(),
+            page: problem.page,
+            why: problem.what,
+            from: None,
+            until: None,
+        };
+        plan.damaged.push(damage(pages, &unreadable));
+    }
+    Ok(())
 }
 
 pub(super) fn reused_revisions_warning(dir: &DataDir) -> String {
