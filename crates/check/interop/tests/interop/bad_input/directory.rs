@@ -35,14 +35,14 @@ fn a_log_that_is_gone_is_missed() {
 }
 
 #[test]
-fn a_db_that_is_gone_is_missed() {
+fn missing_db_is_recreated_from_a_complete_log() {
     let rest = StoppedMember::new("no-db");
     fs::remove_file(rest.path("snap/db")).expect("it was there");
-    rest.assert_refused(&["database file", "snap/db", "missing"]);
+    let log = rest.assert_serves().log();
+    assert!(log.contains("snap/db) of the backend is missing"), "{log}");
 }
 
-/// The db contains the effect of the damaged entries, so the member replaces its log unless this is
-/// disabled.
+/// The db contains the effect of the damaged entries, so the member replaces its log.
 #[test]
 fn a_bit_in_the_log_is_named() {
     flipped_in_the_log("log-bit", |bytes| last_byte_of_a_record(bytes, 1000));
@@ -61,11 +61,12 @@ fn flipped_in_the_log(name: &str, place: impl Fn(&[u8]) -> usize) {
     let segment = rest.newest("wal", ".wal");
     let name = segment.file_name().expect("a file").to_string_lossy().into_owned();
     flip(&segment, place(&fs::read(&segment).expect("a segment")) as u64);
-    let damage = ["is damaged at offset", &name, "bit 2 is flipped", "the database is not fetched"];
-    rest.assert_refused_with(&["--repair-from-peers=false"], &damage);
     let member = rest.assert_serves();
     let log = member.log();
-    assert!(log.contains("the damaged log was restarted; no entry was lost"), "{log}");
+    for expected in ["is damaged at offset", &name, "bit 2 is flipped", "the log was restarted"] {
+        assert!(log.contains(expected), "{log}");
+    }
+    assert!(!log.contains("may be lost"), "{log}");
     assert!(Path::new(&format!("{}.broken", segment.display())).exists(), "it is put aside");
     member.stop();
     rest.assert_serves().stop();
@@ -79,9 +80,12 @@ fn a_segment_of_garbage_is_named_and_other_files_are_passed_over() {
     rest.assert_serves().stop();
     let garbage = rest.path("wal/0000000000000001-0000000000000100.wal");
     fs::write(&garbage, [0x5a; 4096]).expect("a writable directory");
-    rest.assert_refused(&["0000000000000001-0000000000000100.wal", "is damaged at offset 0"]);
-    fs::rename(&garbage, rest.path("wal/0000000000000009-0000000000000100.wal")).expect("there");
-    rest.assert_refused(&["0000000000000009-0000000000000100.wal", "no segment follows"]);
+
+    // Upstream etcd also takes an invalid length in the newest segment for the end of the log.
+    let log = rest.assert_serves().log();
+    assert!(log.contains("0000000000000001-0000000000000100.wal is damaged at offset 0"), "{log}");
+    assert!(log.contains("acknowledged writes may be lost"), "{log}");
+    assert!(garbage.with_extension("wal.lost").exists());
 }
 
 #[test]
