@@ -122,7 +122,9 @@ fn check_all_cases(writer: Kind) {
 
             let start = Start { data_dir, ..start.with_kind(Kind::Ours) };
             let keys = check_outcome(&start, *expected);
-            if writer == Kind::Real && *expected != Outcome::Refused {
+            // Unlike Mainstay and etcd 3.7, etcd 3.5 needs a `.snap` file for a purged log.
+            let lacks_snap_file = log == "purged" && files(&start.data_dir, "snap").is_empty();
+            if writer == Kind::Real && *expected != Outcome::Refused && !lacks_snap_file {
                 let upstream = start.with_kind(Kind::Real).run().expect("it wrote the directory");
                 assert_eq!(count_keys(&upstream), keys);
             }

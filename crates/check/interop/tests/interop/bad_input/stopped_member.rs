@@ -102,16 +102,9 @@ impl StoppedMember {
     /// Checks that a start is refused with these words, and changes nothing.
     #[track_caller]
     pub(crate) fn assert_refused(&self, words: &[&str]) {
-        self.assert_refused_with(&[], words);
-    }
-
-    /// Checks that a start with additional flags is refused with these words, and changes nothing.
-    #[track_caller]
-    pub(crate) fn assert_refused_with(&self, flags: &[&str], words: &[&str]) {
         let before = contents(&self.start.data_dir);
         let log = self.directory.path().join("refused.log");
-        let mut command = self.next_start().command().expect("ours is never missing");
-        command.args(flags);
+        let command = self.next_start().command().expect("ours is never missing");
         let refusal = refused(command, &log);
         refusal.assert_log_contains(words);
         let after = contents(&self.start.data_dir);
