@@ -53,7 +53,7 @@ pub(crate) fn missed() -> anyhow::Result<()> {
 /// versions of etcd.
 pub(crate) fn soak() -> anyhow::Result<()> {
     // The operator's scenarios take hours, and have a command of their own.
-    let packages = ["test", "--workspace", "--exclude", "mainstay-kubeadm-bed", "--locked"];
+    let packages = ["test", "--workspace", "--exclude", "mainstay-kubeadm-testbed", "--locked"];
     // Some checks of a soak run measure time, so few tests run at once.
     let options = ["--no-fail-fast", "--", "--include-ignored", "--test-threads=3"];
     let run = |filter: &[&str]| {

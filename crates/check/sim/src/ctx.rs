@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstay_driver::PeerFeatures;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
+use mainstay_member_runtime::PeerFeatures;
 use mainstay_membership::Member;
 use mainstay_types::MemberId;
 use parking_lot::Mutex;

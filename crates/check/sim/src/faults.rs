@@ -1,8 +1,8 @@
 //! Fault injection: kills, power failures, pauses, network and disk faults, and their repair.
 
-use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::FailingCall;
+use mainstay_member_runtime::simulation::PartName;
 use mainstay_types::MemberId;
 
 use crate::node::{Node, NodeEnd, NodeEvent, RATE_ERROR_MAX};

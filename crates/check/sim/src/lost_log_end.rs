@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_driver::TermReport;
 use mainstay_env::Rng as _;
+use mainstay_member_runtime::TermReport;
 use mainstay_membership::{Change, Membership};
 use mainstay_raft::Role;
 use mainstay_types::{Index, MemberId, Term};

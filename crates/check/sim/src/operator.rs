@@ -1,8 +1,8 @@
 //! Simulated operator, who adds, promotes and removes members.
 
-use mainstay_driver::Bootstrap;
-use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
+use mainstay_member_runtime::Bootstrap;
+use mainstay_member_runtime::simulation::PartName;
 use mainstay_membership::{Change, Member, Membership};
 use mainstay_raft::Role;
 use mainstay_types::MemberId;

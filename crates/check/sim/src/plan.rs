@@ -1,9 +1,9 @@
 //! Parameters of a run, drawn from its seed, so that runs differ as much as possible.
 
-use mainstay_driver::ByteLimits;
-use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng;
 use mainstay_env_sim::SimRng;
+use mainstay_member_runtime::ByteLimits;
+use mainstay_member_runtime::simulation::PartName;
 use mainstay_membership::Member;
 use mainstay_types::MemberId;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_driver::{
+use mainstay_member_runtime::{
     DbCopy, FetchError, NoPeers, PeerCall, PendingAnswer, TermQuery, TermReport, Transport,
 };
 use mainstay_membership::Membership;

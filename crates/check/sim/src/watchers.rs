@@ -1,7 +1,7 @@
 //! Simulated clients that watch keys through any member, and request progress.
 
-use mainstay_driver::simulation::PartName;
 use mainstay_env::Rng as _;
+use mainstay_member_runtime::simulation::PartName;
 use mainstay_types::KeyRange;
 use mainstay_watch::{Body, Create, Filters};
 

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mainstay_driver::Bootstrap;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
+use mainstay_member_runtime::Bootstrap;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{ClusterId, Index, MemberId};
 

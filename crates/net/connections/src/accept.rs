@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_certificates::{is_refusal, reason};
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
 use mainstay_tls::{RevocationGuard, ServerTls, run_until_revoked};
 use mainstay_types::limits::SPARE_CONNECTIONS;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};

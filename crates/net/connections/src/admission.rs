@@ -19,8 +19,8 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use hyper::server::conn::http2;
-use mainstay_protection::Limit;
-use mainstay_protection::memory::{Account, Budget, Client, Reservation, STALL_TICKS, Wait};
+use mainstay_limits::Limit;
+use mainstay_limits::memory::{Account, Budget, Client, Reservation, STALL_TICKS, Wait};
 use mainstay_types::limits::{
     CONNECTION_BYTES, PROGRESS_BYTES, RESET_CALLS_MAX, UNTRUSTED_GUARANTEED_BYTES,
 };

@@ -20,7 +20,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use hpack::Table;

@@ -13,8 +13,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use mainstay_env_os::wake_after_io;
-use mainstay_protection::Limit;
-use mainstay_protection::memory::Account;
+use mainstay_limits::Limit;
+use mainstay_limits::memory::Account;
 use mainstay_types::limits::{
     CALL_BYTES, FRAMES_PER_POLL_MAX, PROGRESS_BYTES, UNTRUSTED_HEADERS_FACTOR,
 };

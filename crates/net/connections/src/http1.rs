@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::{Builder, Connection, Parts};
 use hyper::service::HttpService;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
 use mainstay_types::limits::HEADER_FIELDS_MAX;
 use tokio::io::{AsyncRead, AsyncWrite};
 

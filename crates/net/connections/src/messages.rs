@@ -11,8 +11,8 @@ use std::task::{Context, Poll, ready};
 use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, first_message, message};
-use mainstay_protection::Limit;
-use mainstay_protection::memory::{Account, Client, Reservation, TooLarge, Wait};
+use mainstay_limits::Limit;
+use mainstay_limits::memory::{Account, Client, Reservation, TooLarge, Wait};
 use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, UNKNOWN_LENGTH_BYTES_MAX};
 
 use crate::admission::{Admission, stream_window};

@@ -1,8 +1,8 @@
 //! The metrics of the memory budget and of refusals.
 
+use mainstay_limits::memory::{Account, Budget};
+use mainstay_limits::{Limit, METRIC, METRIC_HELP};
 use mainstay_metrics::{Sample, Table, Type};
-use mainstay_protection::memory::{Account, Budget};
-use mainstay_protection::{Limit, METRIC, METRIC_HELP};
 
 /// Adds the metrics.
 pub fn report_limits(table: &mut Table, budget: &Budget) {

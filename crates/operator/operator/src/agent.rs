@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Namespace;
 use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
 use mainstay_client::{Options, http_get};
-use mainstay_decisions::{
+use mainstay_operator_plan::{
     Component, Holder, Installed, Joining, Provider, Report, Step, joining, may_stop_member,
     next_step,
 };
@@ -512,7 +512,7 @@ async fn join(context: &Context, round: &Round, text: &str, add: bool) -> Result
 mod tests {
     use std::fs;
 
-    use mainstay_decisions::{Cipher, Keyring, Member};
+    use mainstay_operator_plan::{Cipher, Keyring, Member};
 
     use super::*;
     use crate::context::tests::{offline, with_target};

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mainstay_client::{Options, http_get};
-use mainstay_decisions::Component;
+use mainstay_operator_plan::Component;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 use tracing::info;
 

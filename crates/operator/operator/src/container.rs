@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use mainstay_client::{Options, http_get};
-use mainstay_decisions::Component;
+use mainstay_operator_plan::Component;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
 
 /// Time between SIGTERM and SIGKILL, as for the pods of kubeadm.

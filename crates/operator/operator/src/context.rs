@@ -11,7 +11,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use mainstay_client::Options;
-use mainstay_decisions::{Component, Holder, Host, Member, Restart, View, progress};
+use mainstay_operator_plan::{Component, Holder, Host, Member, Restart, View, progress};
 use parking_lot::Mutex;
 
 use crate::api::Server;

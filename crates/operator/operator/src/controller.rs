@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DeleteParams, Patch, PostParams};
 use kube::{Api, ResourceExt as _};
-use mainstay_decisions::{
+use mainstay_operator_plan::{
     Component, EncryptionStep, Facts, MemberStep, Provider, Status, abandoned_restart, may_stop,
     member_steps, next_status, progress,
 };
@@ -386,7 +386,7 @@ async fn change_members(context: &Context, round: &Round) -> Result<()> {
     }
 }
 
-fn wanted_cipher(round: &Round) -> Option<mainstay_decisions::Cipher> {
+fn wanted_cipher(round: &Round) -> Option<mainstay_operator_plan::Cipher> {
     round.api_server.as_ref()?.cipher()
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use mainstay_decisions::{Component, Obstacle};
+use mainstay_operator_plan::{Component, Obstacle};
 
 use crate::api::ApiError;
 use crate::etcd::EtcdError;

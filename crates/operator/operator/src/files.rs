@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
-use mainstay_decisions::{Component, Installed};
+use mainstay_operator_plan::{Component, Installed};
 use mainstay_types::DataDir;
 
 use crate::{crash, manifest};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use mainstay_cli::args::duration;
-use mainstay_decisions::Periods;
+use mainstay_operator_plan::Periods;
 
 use crate::runbooks::Runbook;
 use crate::supervisor;

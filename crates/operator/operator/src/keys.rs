@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::{digest, hkdf, hmac, rand};
-use mainstay_decisions::{Cipher, Keyring, Provider};
+use mainstay_operator_plan::{Cipher, Keyring, Provider};
 use mainstay_types::base64;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;

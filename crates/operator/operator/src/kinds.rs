@@ -11,7 +11,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 use kube::api::{ApiResource, GroupVersionKind};
 use kube::{Api, Client, CustomResource, CustomResourceExt as _};
-use mainstay_decisions::{Cipher, Component, Keyring, NodeStatus, Provider, Rollout, Status};
+use mainstay_operator_plan::{Cipher, Component, Keyring, NodeStatus, Provider, Rollout, Status};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -6,7 +6,7 @@ use futures_util::stream::{self, StreamExt as _};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Api;
 use kube::api::{GetParams, ListParams, PostParams};
-use mainstay_decisions::{Component, Obstacle, Provider};
+use mainstay_operator_plan::{Component, Obstacle, Provider};
 use tracing::info;
 
 use crate::api::{ApiError, Server};

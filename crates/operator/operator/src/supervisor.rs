@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use mainstay_cli::etcd::{EXIT_DIVERGED, EXIT_REPLACE};
-use mainstay_decisions::supervisor::{Peer, Reason, Step, View, Volume, must_leave, next_step};
 use mainstay_env_os::StopSignals;
+use mainstay_operator_plan::supervisor::{Peer, Reason, Step, View, Volume, must_leave, next_step};
 use mainstay_types::{ClusterId, MemberId};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};

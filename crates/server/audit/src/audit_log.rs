@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mainstay_log::{LogFile, Rotation, now_micros, push_timestamp};
+use mainstay_logging::{LogFile, Rotation, now_micros, push_timestamp};
 use mainstay_types::limits::{
     AUDIT_QUEUE_BYTES_MAX, AUDIT_RECORD_BYTES_MAX, AUDIT_RECORDS_WAITING_MAX,
 };

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use mainstay_log::{json_string, push_timestamp};
+use mainstay_logging::{json_string, push_timestamp};
 use mainstay_types::limits::{AUDIT_KEY_BYTES_MAX, AUDIT_KEYS_BYTES_MAX, AUDIT_TEXT_BYTES_MAX};
 
 /// Kind of credentials of a caller.

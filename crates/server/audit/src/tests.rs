@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mainstay_log::Rotation;
+use mainstay_logging::Rotation;
 use serde_json::{Value, json};
 
 use crate::record::{AuthMethod, Record, RequestSummary, escape_key};

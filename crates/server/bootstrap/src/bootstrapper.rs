@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mainstay_config::{ClusterState, Config, Url};
-use mainstay_driver::Bootstrap;
+use mainstay_member_runtime::Bootstrap;
 use mainstay_membership::{Member, member_id};
 use mainstay_types::MemberId;
 use tokio::time::Instant;

@@ -1,6 +1,6 @@
 //! Errors of a member that cannot start in a cluster.
 
-/// Reason why there is no [`Bootstrap`](mainstay_driver::Bootstrap), in etcd's words.
+/// Reason why there is no [`Bootstrap`](mainstay_member_runtime::Bootstrap), in etcd's words.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The flags or the DNS records give no list of initial members.

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use mainstay_config::Url;
-use mainstay_driver::Bootstrap;
+use mainstay_member_runtime::Bootstrap;
 use mainstay_membership::Member;
 use mainstay_types::MemberId;
 use tokio::time::Instant;

@@ -35,7 +35,7 @@ mod tests;
 use std::time::Duration;
 
 use mainstay_config::Config;
-use mainstay_driver::Bootstrap;
+use mainstay_member_runtime::Bootstrap;
 
 pub use error::Error;
 pub use list::{ListError, MemberList};

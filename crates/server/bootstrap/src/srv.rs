@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use mainstay_config::{Config, Url};
-use mainstay_log::json_strings;
+use mainstay_logging::json_strings;
 use tracing::{info, warn};
 
 use crate::list::MemberList;

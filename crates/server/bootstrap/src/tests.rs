@@ -6,7 +6,7 @@ mod old_discovery;
 mod static_list;
 mod with_tls;
 
-use mainstay_driver::Bootstrap;
+use mainstay_member_runtime::Bootstrap;
 
 use crate::Error;
 use crate::bootstrapper::Bootstrapper;

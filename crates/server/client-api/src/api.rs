@@ -9,6 +9,6 @@ mod stream;
 pub(crate) use call::Protocol;
 pub use call::{Call, ClientConn};
 pub(crate) use into_status::IntoStatus;
-pub(crate) use mainstay_protection::memory::bytes_with_source;
+pub(crate) use mainstay_limits::memory::bytes_with_source;
 pub(crate) use pieces::{BuildPermits, PieceSender, ResponsePieces};
 pub use stream::{RequestMessages, ResponseSink};

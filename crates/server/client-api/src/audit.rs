@@ -18,7 +18,7 @@ use bytes::Bytes;
 use mainstay_audit::{Api, AuditLog, Record, RequestSummary, Slot};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
-use mainstay_log::now_micros;
+use mainstay_logging::now_micros;
 
 use crate::api::{Call, RequestMessages};
 use crate::authz::caller::Caller;

@@ -17,8 +17,8 @@ use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusCode};
 use mainstay_grpc::method::Kind;
 use mainstay_grpc::{Code, Status};
-use mainstay_json as json;
 use mainstay_proto::reflect::MessageDescriptor;
+use mainstay_proto_json as json;
 
 use crate::api::{Call, ClientConn, Protocol, ResponsePieces};
 use crate::grpc::{self, Body, Frame, Service, SingleMessage};

@@ -16,9 +16,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
-use mainstay_driver::{DbCopy, DiskState, Identity, WatchClient, Watchers};
 use mainstay_grpc::Status;
 use mainstay_lease::LeaseTable;
+use mainstay_member_runtime::{DbCopy, DiskState, Identity, WatchClient, Watchers};
 use mainstay_mvcc::{Estimate, KeyIndex, RangePieces};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::{Index, MemberId, Term, Version};
@@ -203,7 +203,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn sizes(&self) -> StoreSizes;
 
     /// Returns the counters of the member's threads.
-    fn stats(&self) -> &mainstay_driver::stats::Stats;
+    fn stats(&self) -> &mainstay_member_runtime::stats::Stats;
 
     /// Returns the cluster version, once decided.
     fn cluster_version(&self) -> Option<Version>;

@@ -10,8 +10,8 @@ mod table;
 use std::sync::Arc;
 
 use mainstay_audit::AuditLog;
-use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_insight::Insight;
+use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_metrics::Counter;
 use mainstay_tls::Expiry;
 
@@ -57,7 +57,7 @@ pub(crate) struct Registry {
     /// `promhttp_metric_handler_requests_total{code="200"}`.
     scrapes: Counter,
     insight: Arc<Insight>,
-    pub(crate) budget: Arc<mainstay_protection::memory::Budget>,
+    pub(crate) budget: Arc<mainstay_limits::memory::Budget>,
     /// `mainstay_prefix_quota_refusals_total`.
     pub(crate) prefix_refusals: Counter,
 }

@@ -24,7 +24,7 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 use http_body::Body as _;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Status, errors};
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
 use mainstay_proto::etcdserverpb as pb;
 use pb::response_op::Response as Answered;
 

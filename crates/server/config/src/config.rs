@@ -259,7 +259,7 @@ pub struct BackendConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SystemConfig {
     /// Other values for the limits that can turn a client away (not in etcd).
-    pub limits: mainstay_protection::Overrides,
+    pub limits: mainstay_limits::Overrides,
     /// Locks the process's memory, so that it is not swapped out.
     pub memory_mlock: bool,
     /// Lets other processes listen on the same ports.

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
 use parking_lot::{Condvar, Mutex};
 
 use crate::origin::ClientOrigin;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
 use parking_lot::RwLock;
 
 /// The simple tokens that a member knows. The current time is an argument: the member's clock, from

@@ -40,7 +40,7 @@ fn parse(name: &str, text: &str) -> Result<Value, SettingsError> {
         LOG_LEVEL => (
             LOG_LEVEL,
             "debug, info, warn, error, panic or fatal",
-            mainstay_log::level_named(text).map(Value::LogLevel),
+            mainstay_logging::level_named(text).map(Value::LogLevel),
         ),
         SLOW_CALL => {
             let nanos = number::parse_duration(text).ok().filter(|nanos| *nanos > 0);
@@ -196,7 +196,7 @@ impl Settings {
 
     fn apply(&self, value: Value) {
         match value {
-            Value::LogLevel(level) => mainstay_log::set_level(level),
+            Value::LogLevel(level) => mainstay_logging::set_level(level),
             Value::SlowCallMicros(micros) => self.slow_call_micros.store(micros, Ordering::Relaxed),
             Value::SamplingRate(rate) => self.sampling_rate.store(rate, Ordering::Relaxed),
             Value::PrefixQuotas(quotas) => self.prefix_quotas.store(Arc::new(quotas)),

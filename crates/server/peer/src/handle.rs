@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mainstay_driver::{Handle, PeerFeatures, RequestError, SnapshotReceiver, TermReport};
+use mainstay_member_runtime::{Handle, PeerFeatures, RequestError, SnapshotReceiver, TermReport};
 use mainstay_raft::Message;
 use mainstay_types::{ClusterId, Index, MemberId, ServerVersion};
 

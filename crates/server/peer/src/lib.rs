@@ -8,7 +8,7 @@
 //! snapshot.
 //!
 //! The crate uses its member through [`LocalRaft`]. The driver uses the crate through
-//! [`Transport`](mainstay_driver::Transport).
+//! [`Transport`](mainstay_member_runtime::Transport).
 
 pub mod codec;
 mod handle;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mainstay_driver::{DbExport, PeerFeatures, RequestError, TermReport};
+use mainstay_member_runtime::{DbExport, PeerFeatures, RequestError, TermReport};
 use mainstay_raft::Message;
 use mainstay_types::{ClusterId, Index, MemberId, ServerVersion};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_events::Events;
-use mainstay_protection::memory::Budget;
+use mainstay_limits::memory::Budget;
 
 /// Options of the transport.
 #[derive(Clone, Debug)]

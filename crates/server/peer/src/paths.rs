@@ -3,7 +3,7 @@
 
 /// Returns the features for which etcd has no query ([`PeerCall::Features`]).
 ///
-/// [`PeerCall::Features`]: mainstay_driver::PeerCall::Features
+/// [`PeerCall::Features`]: mainstay_member_runtime::PeerCall::Features
 pub(crate) const FEATURES_PATH: &str = "/raft/mainstay";
 
 /// Returns the db, for a member that has lost its own.

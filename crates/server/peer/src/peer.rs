@@ -6,8 +6,8 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use http::Request;
-use mainstay_driver::peer_stats::PeerStats;
 use mainstay_events::Events;
+use mainstay_member_runtime::peer_stats::PeerStats;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::limits::PEER_PIPELINE_POSTS;
 use mainstay_types::url::Origin;

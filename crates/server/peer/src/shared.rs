@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use mainstay_driver::peer_stats::NetworkStats;
-use mainstay_protection::memory::{Account, Client, Reservation};
+use mainstay_limits::memory::{Account, Client, Reservation};
+use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::{ClusterId, MemberId};
 use parking_lot::Mutex;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_driver::peer_stats::PeerStats;
 use mainstay_events::Events;
+use mainstay_member_runtime::peer_stats::PeerStats;
 use mainstay_types::MemberId;
 use parking_lot::Mutex;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use mainstay_connections::LocalTask;
-use mainstay_driver::peer_stats::NetworkStats;
-use mainstay_driver::{
+use mainstay_member_runtime::peer_stats::NetworkStats;
+use mainstay_member_runtime::{
     CallError, DbCopy, DbRequest, FetchError, FetchedDb, Identity, PeerCall, PendingAnswer,
     TermQuery, Transport,
 };
@@ -67,7 +67,7 @@ impl PeerTransport {
         let (thread, running) = TransportThread::start("peer")?;
         let shared = Arc::new(Shared {
             dialer: Dialer::new(tls, &options),
-            memory: mainstay_protection::memory::Client::new(&options.budget, "peers"),
+            memory: mainstay_limits::memory::Client::new(&options.budget, "peers"),
             options,
             stats: Arc::default(),
             table: ArcSwap::from_pointee(PeerTable::default()),

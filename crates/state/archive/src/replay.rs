@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use mainstay_apply::{LoadError, Machine, StopError};
 use mainstay_backend::{BackendError, OpenOptions};
-use mainstay_backup::BackupError;
 use mainstay_env::Disk;
 use mainstay_mvcc::Event;
 use mainstay_proto::raftpb;
+use mainstay_snapshot_file::BackupError;
 use mainstay_types::limits::REVISION_MAX;
 use mainstay_wal::convert::entry_from_pb;
 
@@ -525,7 +525,11 @@ impl Replay {
     /// The disk fails.
     pub fn into_snapshot(self, raise_to: i64) -> Result<(), ReplayError> {
         let disk = Arc::clone(&self.disk);
-        Ok(mainstay_backup::into_snapshot(&*disk, &self.close()?, raise_to.min(REVISION_MAX))?)
+        Ok(mainstay_snapshot_file::into_snapshot(
+            &*disk,
+            &self.close()?,
+            raise_to.min(REVISION_MAX),
+        )?)
     }
 }
 
@@ -549,7 +553,8 @@ fn load(
     (disk, path): (&Arc<dyn Disk>, &Path),
     options: MachineOptions,
 ) -> Result<Machine, ArchiveError> {
-    mainstay_backup::into_db(&**disk, path).map_err(|error| ArchiveError::damaged(name, error))?;
+    mainstay_snapshot_file::into_db(&**disk, path)
+        .map_err(|error| ArchiveError::damaged(name, error))?;
     let file = OpenOptions { no_sync: true, checksums: None };
     let machine = Machine::open(Arc::clone(disk), path, file, options.into());
     let machine = machine.map_err(|error| ArchiveError::damaged(name, error))?;

@@ -3,9 +3,9 @@
 
 use std::fmt::Write as _;
 
+use mainstay_diagnostics::events::Entry;
+use mainstay_diagnostics::{Cell, State, one_line, slow, time, traffic};
 use mainstay_events::EventKind;
-use mainstay_inspect::events::Entry;
-use mainstay_inspect::{Cell, State, one_line, slow, time, traffic};
 use mainstay_proto::mainstaypb as pb;
 use maud::{Markup, html};
 

@@ -1,7 +1,7 @@
 //! What surrounds every page.
 
 use axum::http::StatusCode;
-use mainstay_inspect::{one_line, time};
+use mainstay_diagnostics::{one_line, time};
 use maud::{DOCTYPE, Markup, html};
 
 use crate::parts::{Page, command, tab};

@@ -1,9 +1,9 @@
 //! The pages about what is stored: sizes, keys, and the revisions of a key.
 
-use mainstay_inspect::history::{History, Revision};
-use mainstay_inspect::storage::{self, Storage, stored_bytes};
-use mainstay_inspect::{Cell, Error, Source, one_line, shell_word, time};
-use mainstay_objects::{LineKind, Object, printable};
+use mainstay_diagnostics::history::{History, Revision};
+use mainstay_diagnostics::storage::{self, Storage, stored_bytes};
+use mainstay_diagnostics::{Cell, Error, Source, one_line, shell_word, time};
+use mainstay_kube_objects::{LineKind, Object, printable};
 use mainstay_proto::mainstaypb::{KeysRequest, UsageRow, keys_request::Order};
 use maud::{Markup, html};
 

@@ -19,7 +19,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use mainstay_inspect::Source;
+use mainstay_diagnostics::Source;
 use tokio::net::TcpListener;
 
 use access::{Access, Admission};

@@ -1,9 +1,11 @@
 //! The pages about what the members do.
 
+use mainstay_diagnostics::doctor::{self, Diagnosis, Finding};
+use mainstay_diagnostics::{
+    Cell, Error, Report, Source, State, View, all_requests, events, one_line,
+};
 use mainstay_events::EventKind::{Alarm, Compaction, Defragmentation, Election};
 use mainstay_insight::percentile;
-use mainstay_inspect::doctor::{self, Diagnosis, Finding};
-use mainstay_inspect::{Cell, Error, Report, Source, State, View, all_requests, events, one_line};
 use maud::{Markup, html};
 
 use crate::charts::{Axis, Measure, STAGES};

@@ -1,6 +1,6 @@
 //! The parts that pages share: boxes, tabs, tables and commands.
 
-use mainstay_inspect::{Cell, Report, one_line};
+use mainstay_diagnostics::{Cell, Report, one_line};
 use maud::{Markup, html};
 
 use crate::charts;

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use mainstay_archive::Archive;
+use mainstay_archive_store::MemberFiles;
 use mainstay_config::{ArchiveConfig, Config};
-use mainstay_driver::{Handle, Options};
+use mainstay_encryption::Keys;
 use mainstay_env::{Clock, Disk};
 use mainstay_env_os::OsDisk;
-use mainstay_keys::Keys;
-use mainstay_store::MemberFiles;
+use mainstay_member_runtime::{Handle, Options};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::runtime::Runtime;
 
@@ -48,7 +48,8 @@ impl Archiving {
         let files = Some(MemberFiles { data_dir: config.data_dir.clone(), note });
         let Some(config) = config.archive.clone() else { return Ok(None) };
         let keys = Arc::new(Keys::new(config.keys.as_deref()));
-        let archive = mainstay_store::open(&config.url, config.config.as_deref(), keys, files);
+        let archive =
+            mainstay_archive_store::open(&config.url, config.config.as_deref(), keys, files);
         let archive = archive.map_err(|error| anyhow::anyhow!("--archive-url: {error}"))?;
         let archive = archive
             .for_requests_up_to(options.max_request_bytes)
@@ -73,7 +74,7 @@ impl Archiving {
             return Ok(false);
         }
         // A db without its log may have more than the archive.
-        mainstay_driver::refuse_without_log(&(Arc::new(OsDisk) as Arc<dyn Disk>), options)?;
+        mainstay_member_runtime::refuse_without_log(&(Arc::new(OsDisk) as Arc<dyn Disk>), options)?;
         restore::check_flags(config).map(|()| true)
     }
 

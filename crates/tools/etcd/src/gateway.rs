@@ -20,7 +20,7 @@ use mainstay_connections::bind_tcp;
 use mainstay_dial::dns::{Dns, SrvRecord};
 use mainstay_dial::{host_and_port, resolve};
 use mainstay_env_os::StopSignals;
-use mainstay_log::json_strings;
+use mainstay_logging::json_strings;
 use tokio::net::TcpListener;
 
 use crate::run::end_by;
@@ -39,7 +39,7 @@ pub(crate) fn shown(args: &[OsString]) -> Vec<String> {
 
 /// Runs the gateway until a signal ends it.
 pub(crate) fn run(line: &Gateway, args: &[OsString]) -> ExitCode {
-    if let Err(e) = mainstay_log::init(&mainstay_log::Settings::default()) {
+    if let Err(e) = mainstay_logging::init(&mainstay_logging::Settings::default()) {
         return print_texts(1, "", &format!("etcd: opening the log: {e}\n"));
     }
     startup_log::running(&shown(args));
@@ -68,7 +68,7 @@ async fn start(line: &Gateway) -> anyhow::Result<i32> {
         "listen-addr" = %listener.local_addr()?,
         "ready to proxy client requests"
     );
-    mainstay_log::notify_ready();
+    mainstay_logging::notify_ready();
     tokio::select! {
         never = proxy::run(listener, targets, retry_delay) => match never {},
         signal = signals.recv() => Ok(signal),

@@ -15,7 +15,7 @@ use mainstay_config::{Invalid, tls12_suites};
 use mainstay_connections::Keepalive;
 use mainstay_env_os::StopSignals;
 use mainstay_grpc_proxy::{ConnectionSettings, Listener, Proxy, Resolver, Settings};
-use mainstay_log::{json_strings, level_named};
+use mainstay_logging::{json_strings, level_named};
 use mainstay_tls::{ReloadThread, ServerTls, TlsSettings, TlsVersion};
 use signal_hook::consts::SIGTERM;
 use tokio::task::LocalSet;
@@ -30,11 +30,11 @@ pub(crate) fn run(line: &GrpcProxy, args: &[OsString]) -> ExitCode {
     if let Err(wrong) = check(line) {
         return print_texts(1, "", &format!("{wrong}\n"));
     }
-    let mut log = mainstay_log::Settings::default();
+    let mut log = mainstay_logging::Settings::default();
     if line.debug {
         log.level = level_named("debug").unwrap_or(log.level);
     }
-    if let Err(e) = mainstay_log::init(&log) {
+    if let Err(e) = mainstay_logging::init(&log) {
         return print_texts(1, "", &format!("etcd: opening the log: {e}\n"));
     }
     startup_log::running(&shown(args));
@@ -96,7 +96,7 @@ fn tls_version(flag: &str, name: &str) -> anyhow::Result<Option<TlsVersion>> {
 
 /// Serves until a signal arrives, and returns its number.
 async fn start(line: &GrpcProxy) -> anyhow::Result<i32> {
-    let limits = line.limits.parse::<mainstay_protection::Overrides>();
+    let limits = line.limits.parse::<mainstay_limits::Overrides>();
     limits.map_err(|e| anyhow!("--limits: {e}"))?.apply();
     let address = line.listen_addr.as_str();
     let files = listener_files(line)?;
@@ -128,7 +128,7 @@ async fn start(line: &GrpcProxy) -> anyhow::Result<i32> {
     let ended = std::cell::Cell::new(SIGTERM);
     let stop = async { ended.set(signals.recv().await) };
     tracing::info!(%address, "endpoints.json" = %endpoints, "started gRPC proxy");
-    mainstay_log::notify_ready();
+    mainstay_logging::notify_ready();
     proxy.serve(listeners, serving, stop).await;
     Ok(ended.get())
 }

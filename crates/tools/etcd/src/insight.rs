@@ -7,10 +7,10 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use mainstay_config::Config;
-use mainstay_driver::{DiskState, Handle};
 use mainstay_env_os::{ProcessTimes, RunQueueWaits};
 use mainstay_events::{ClusterEvent, EventKind};
 use mainstay_insight::{Insight, Settings, bucket_of, contained, now};
+use mainstay_member_runtime::{DiskState, Handle};
 use mainstay_proto::mainstaypb::{self as pb, delay::Kind};
 use mainstay_types::{MemberId, Term};
 

@@ -12,8 +12,8 @@ use mainstay_bootstrap::{dialing_tls, tls_settings};
 use mainstay_client_api::HANDSHAKES;
 use mainstay_config::{Config, TlsFiles, Url, number};
 use mainstay_credentials::{Jwt, TokenKind, TokenOptionError};
+use mainstay_encryption::Keys;
 use mainstay_grpc::method::METHODS;
-use mainstay_keys::Keys;
 use mainstay_tls::ServerTls;
 
 /// Returns the directory of the self-signed certificate for `side`, which is `client` or `peer`.
@@ -149,7 +149,7 @@ fn check_audit_policy(config: &Config, locate: Locate<'_>) -> Result<(), CheckEr
 /// Checks only the URL, because a member starts even if the store or the keys are missing.
 fn check_archive_url(config: &Config) -> Result<(), CheckError> {
     if let Some(archive) = &config.archive {
-        mainstay_store::open(&archive.url, None, Arc::new(Keys::new(None)), None)
+        mainstay_archive_store::open(&archive.url, None, Arc::new(Keys::new(None)), None)
             .map_err(invalid)?;
     }
     Ok(())

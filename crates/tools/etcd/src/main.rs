@@ -27,7 +27,7 @@ use mainstay_cli::etcd::{Etcd, GatewayCommand, GrpcProxyCommand};
 use mainstay_config::{Config, Input, Loaded, LogFormat, greeting, load, to_path, to_text};
 
 #[global_allocator]
-static ALLOCATOR: mainstay_heap::MiMalloc = mainstay_heap::MiMalloc;
+static ALLOCATOR: mainstay_allocator::MiMalloc = mainstay_allocator::MiMalloc;
 
 fn main() -> ExitCode {
     mainstay_env_os::exit_on_panic();
@@ -51,7 +51,7 @@ fn main() -> ExitCode {
         Loaded::Refused { invalid, notices } => {
             // The log's settings are unknown without a valid configuration, so log JSON to standard
             // error.
-            if let Err(e) = mainstay_log::init(&mainstay_log::Settings::default()) {
+            if let Err(e) = mainstay_logging::init(&mainstay_logging::Settings::default()) {
                 return print_texts(1, "", &format!("etcd: {e}\n"));
             }
             startup_log::notices(&notices);
@@ -86,13 +86,13 @@ fn disable_huge_pages() {
 /// Starts the log and the member.
 fn start(mut config: Config, args: &[String], notices: &[mainstay_config::Notice]) -> ExitCode {
     // Without the thread that returns free memory, some requests wait for the allocator to do so.
-    let _ = mainstay_heap::start_purge_thread();
+    let _ = mainstay_allocator::start_purge_thread();
     let greets = config.all_defaults && io::stderr().is_terminal();
     if greets {
         config.log.format = LogFormat::Console;
         config.log.level = "error".to_owned();
     }
-    if let Err(e) = mainstay_log::init(&startup_log::log_settings(&config.log)) {
+    if let Err(e) = mainstay_logging::init(&startup_log::log_settings(&config.log)) {
         return print_texts(1, "", &format!("etcd: opening the log: {e}\n"));
     }
     #[cfg(feature = "failpoints")]

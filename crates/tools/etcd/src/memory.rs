@@ -3,9 +3,9 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use mainstay_driver::Handle;
-use mainstay_protection::Limit;
-use mainstay_protection::memory::{Account, Budget, Client};
+use mainstay_limits::Limit;
+use mainstay_limits::memory::{Account, Budget, Client};
+use mainstay_member_runtime::Handle;
 
 /// Interval at which the memory of the key index is counted.
 const INDEX_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ pub(crate) static BUDGET: LazyLock<Arc<Budget>> = LazyLock::new(|| {
         Limit::Memory.set(found.unwrap_or(Budget::default().limit() as u64));
     }
     tracing::info!("memory-limit-bytes" = Limit::Memory.get(), "set the memory budget");
-    mainstay_heap::fit_to_limit(Limit::Memory.get());
+    mainstay_allocator::fit_to_limit(Limit::Memory.get());
     Arc::new(Budget::new(Limit::Memory.size()))
 });
 

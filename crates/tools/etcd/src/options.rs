@@ -8,9 +8,9 @@ use mainstay_bootstrap::{MemberList, tls_settings};
 use mainstay_client_api::{Access, Feature, ServerConfig};
 use mainstay_config::{AutoCompaction, Config, Gate, Url};
 use mainstay_connections::Keepalive;
-use mainstay_driver::{Bootstrap, Options};
 use mainstay_events::Events;
-use mainstay_log::json_strings;
+use mainstay_logging::json_strings;
+use mainstay_member_runtime::{Bootstrap, Options};
 use mainstay_membership::Member;
 use mainstay_tls::Expiry;
 
@@ -71,8 +71,12 @@ pub(crate) fn options(config: &Config, events: Events) -> Options {
         compaction_pause: config.compaction.sleep_interval,
         auto_compaction: match config.compaction.auto {
             AutoCompaction::Off => None,
-            AutoCompaction::Periodic(age) => Some(mainstay_driver::AutoCompaction::Periodic(age)),
-            AutoCompaction::Revision(keep) => Some(mainstay_driver::AutoCompaction::Revision(keep)),
+            AutoCompaction::Periodic(age) => {
+                Some(mainstay_member_runtime::AutoCompaction::Periodic(age))
+            }
+            AutoCompaction::Revision(keep) => {
+                Some(mainstay_member_runtime::AutoCompaction::Revision(keep))
+            }
         },
         corrupt_check_every: Some(config.corrupt_check_time).filter(|every| !every.is_zero()),
         compact_hash_check_every: config
@@ -98,14 +102,14 @@ pub(crate) fn options(config: &Config, events: Events) -> Options {
         archive: config
             .archive
             .as_ref()
-            .map(|it| Arc::new(mainstay_driver::ArchiveLink::new(it.log_bytes))),
+            .map(|it| Arc::new(mainstay_member_runtime::ArchiveLink::new(it.log_bytes))),
         repair_timeout: REPAIR_TIMEOUT,
         round_interval_max: config.max_round_interval,
         scrub_period: config.scrub.period,
         scrub_bytes_per_second: config.scrub.rate_megabytes.saturating_mul(1_000_000),
         initial_cluster: other_initial_members(config),
         no_fsync: config.system.no_fsync,
-        limits: mainstay_driver::ByteLimits::for_memory(BUDGET.limit() as u64),
+        limits: mainstay_member_runtime::ByteLimits::for_memory(BUDGET.limit() as u64),
     }
 }
 
@@ -148,7 +152,7 @@ pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> Serve
         shards: 1,
         header_timeout: PEER_IDLE_TIMEOUT,
         // Other members must not wait for the memory of clients.
-        budget: Arc::new(mainstay_protection::memory::Budget::new(BUDGET.limit())),
+        budget: Arc::new(mainstay_limits::memory::Budget::new(BUDGET.limit())),
         ..ServerConfig::default()
     }
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use anyhow::{anyhow, bail};
 use mainstay_bootstrap::Bootstrapped;
 use mainstay_config::Config;
-use mainstay_driver::Options;
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
+use mainstay_member_runtime::Options;
 use mainstay_types::DataDir;
 use mainstay_wal::WalError;
 use tracing::{info, warn};
@@ -232,6 +232,6 @@ pub(crate) fn bootstrap(
     // Check the local disk before asking other members: a member that has lost its log is never a
     // new one.
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-    mainstay_driver::refuse_without_log(&disk, options)?;
+    mainstay_member_runtime::refuse_without_log(&disk, options)?;
     Ok(Some(mainstay_bootstrap::bootstrap(config)?))
 }

@@ -8,9 +8,9 @@ use mainstay_client_api::{
     BoundListeners, LocalMember, Login, RunningServer, Server, ServerConfig,
 };
 use mainstay_config::{Config, PEER_URL_DEFAULT, Url};
-use mainstay_driver::{BootError, Driver, Handle, Options, StopReason};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
-use mainstay_log::json_strings;
+use mainstay_logging::json_strings;
+use mainstay_member_runtime::{BootError, Driver, Handle, Options, StopReason};
 use mainstay_peer::PeerTransport;
 use mainstay_tls::{ClientTls, Expiry};
 use signal_hook::consts::SIGINT;
@@ -391,7 +391,7 @@ fn announce_ready(driver: &Driver, bound: &BoundUrls) {
             if secure { "securely" } else { "insecurely; this is strongly discouraged!" }
         );
     }
-    mainstay_log::notify_ready();
+    mainstay_logging::notify_ready();
 }
 
 /// Go's name of a signal that ends the process.

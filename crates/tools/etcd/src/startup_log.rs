@@ -5,11 +5,11 @@ use std::time::Duration;
 use mainstay_config::{
     AutoCompaction, Config, LogConfig, LogFormat, LogOutput, LogRotation, Notice, Url, number,
 };
-use mainstay_log::{Format, Output, Rotation, Settings, json_strings, level_named};
+use mainstay_logging::{Format, Output, Rotation, Settings, json_strings, level_named};
 use mainstay_types::{DataDir, ETCD_VERSION};
 use tracing::{info, warn};
 
-/// Converts the log's settings for `mainstay-log`.
+/// Converts the log's settings for `mainstay-logging`.
 pub(crate) fn log_settings(log: &LogConfig) -> Settings {
     Settings {
         level: level_named(&log.level).expect("the configuration was checked"),
@@ -31,7 +31,7 @@ pub(crate) fn log_settings(log: &LogConfig) -> Settings {
     }
 }
 
-/// Converts the settings of log rotation for `mainstay-log`.
+/// Converts the settings of log rotation for `mainstay-logging`.
 pub(crate) fn rotation(rotation: LogRotation) -> Rotation {
     Rotation {
         bytes_max: rotation.bytes_max,

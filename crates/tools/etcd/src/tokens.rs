@@ -38,7 +38,7 @@ fn login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
         }
         TokenKind::Jwt(options) => {
             if !unknown.is_empty() {
-                let keys = mainstay_log::json_strings(&unknown);
+                let keys = mainstay_logging::json_strings(&unknown);
                 tracing::warn!("keys.json" = %keys, "unknown JWT options");
             }
             LoginSetup { login: login.with_jwt(signed(options)?), simple_ttl: None }

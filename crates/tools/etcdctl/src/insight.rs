@@ -11,12 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_cli::archive::Time;
 use mainstay_cli::insight::{Console, Doctor, Du, Events, History, Insight, Offline, Show};
-use mainstay_etcdutl::archive::SnapshotCopy;
-use mainstay_inspect::storage::{self, Storage};
-use mainstay_inspect::{
+use mainstay_diagnostics::storage::{self, Storage};
+use mainstay_diagnostics::{
     Report, Source, Span, State, doctor, events, history, one_line, shell_word, slow,
 };
-use mainstay_objects::{LineKind, Object, printable, printable_json};
+use mainstay_etcdutl::archive::SnapshotCopy;
+use mainstay_kube_objects::{LineKind, Object, printable, printable_json};
 use mainstay_proto::mainstaypb::{KeysRequest, keys_request::Order};
 use ratatui::crossterm::style::Stylize as _;
 use serde_json::{Value, json};
@@ -25,10 +25,10 @@ use crate::error::{BAD_FEATURE, Failure, status_text};
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
 
-impl From<mainstay_inspect::Error> for Failure {
-    fn from(error: mainstay_inspect::Error) -> Failure {
+impl From<mainstay_diagnostics::Error> for Failure {
+    fn from(error: mainstay_diagnostics::Error) -> Failure {
         Failure::error(one_line(&match error {
-            mainstay_inspect::Error::Call(status) => status_text(&status),
+            mainstay_diagnostics::Error::Call(status) => status_text(&status),
             other => other.to_string(),
         }))
     }

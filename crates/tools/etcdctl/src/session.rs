@@ -189,7 +189,7 @@ impl Session {
 /// Starts the log on standard error, as etcd's client does.
 fn start_log() {
     // The log may run already. Without a log nothing is printed.
-    let _ = mainstay_log::init(&mainstay_log::Settings::default());
+    let _ = mainstay_logging::init(&mainstay_logging::Settings::default());
 }
 
 fn not_connected(error: ConnectError) -> Failure {

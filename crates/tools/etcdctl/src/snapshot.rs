@@ -13,10 +13,10 @@ use aws_lc_rs::digest::{self, SHA256};
 use indicatif::ProgressDrawTarget;
 use mainstay_cli::etcdutl::{Restore, SnapshotFile};
 use mainstay_cli::progress;
+use mainstay_encryption::Keys;
 use mainstay_env_os::OsDisk;
 use mainstay_etcdutl::{self as etcdutl, Context};
-use mainstay_keys::Keys;
-use mainstay_log::Settings;
+use mainstay_logging::Settings;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{format_bytes, format_duration};
 use tracing::info;
@@ -42,7 +42,7 @@ pub(crate) async fn save(session: &Session, line: &SnapshotFile) -> Result<(), F
         )));
     };
     // Log etcd's lines to standard error. An error only means that nothing is logged.
-    let _ = mainstay_log::init(&Settings::default());
+    let _ = mainstay_logging::init(&Settings::default());
     let path = PathBuf::from(path);
     let mut part = path.clone().into_os_string();
     part.push(".part");
@@ -138,7 +138,7 @@ async fn receive(
         size = format_bytes(received),
         took = format_duration(begun.elapsed()),
         "etcd-version" = version,
-        revision = mainstay_backup::revision(&OsDisk::new(), part).ok(),
+        revision = mainstay_snapshot_file::revision(&OsDisk::new(), part).ok(),
         "fetched snapshot"
     );
     Ok(version)

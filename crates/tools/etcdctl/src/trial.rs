@@ -22,8 +22,8 @@ use indicatif::ProgressBar;
 use mainstay_cli::etcdctl::Trial;
 use mainstay_cli::progress;
 use mainstay_client::{Client, Options, http_get};
+use mainstay_diagnostics::Metrics;
 use mainstay_env_os::StopSignals;
-use mainstay_inspect::Metrics;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 use mainstay_cli::archive::Undo;
 use mainstay_cli::json::{Json, Object};
 use mainstay_etcdutl::archive::{Past, Selector, show_key};
-use mainstay_objects::printable_text;
+use mainstay_kube_objects::printable_text;
 use tonic::Code;
 
 use crate::error::Failure;

@@ -17,7 +17,7 @@ use mainstay_cli::archive::{Archive, Export, Get, Promote, Prune, Verify};
 use mainstay_cli::json::{Object, message_fields};
 use mainstay_cli::standby;
 use mainstay_env::Clock as _;
-use mainstay_objects::printable_text;
+use mainstay_kube_objects::printable_text;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::format_bytes;
 use mainstay_types::format_duration;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use mainstay_archive::Cipher as _;
-use mainstay_keys::Keys;
+use mainstay_encryption::Keys;
 
 use crate::scratch::ScratchFile;
 
@@ -21,7 +21,7 @@ impl Plain {
     pub(crate) fn of(file: &Path, keys: Option<&Path>) -> anyhow::Result<Plain> {
         let Some(keys) = keys else {
             // The caller reports a file that cannot be read, in etcd's words.
-            if file.is_file() && mainstay_keys::is_encrypted(file).unwrap_or(false) {
+            if file.is_file() && mainstay_encryption::is_encrypted(file).unwrap_or(false) {
                 bail!("{} is encrypted: pass --encryption-provider-config", file.display());
             }
             return Ok(Plain { path: file.to_owned(), _copy: None });

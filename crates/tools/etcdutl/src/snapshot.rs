@@ -5,12 +5,12 @@ mod peers;
 
 use std::path::{Path, PathBuf};
 
-use mainstay_backup::{
-    BackupError, Event, InitialMembers, Restore, Restored, SnapshotStatus, target_version,
-};
 use mainstay_cli::etcdutl::{self, SnapshotFile};
 use mainstay_cli::json::{Json, Object};
 use mainstay_cli::table::table;
+use mainstay_snapshot_file::{
+    BackupError, Event, InitialMembers, Restore, Restored, SnapshotStatus, target_version,
+};
 use mainstay_types::{DataDir, Version, format_bytes};
 use mainstay_wal::WalOptions;
 
@@ -47,9 +47,9 @@ pub fn status(line: &SnapshotFile, run: &mut Context<'_>) -> Result<(), Failure>
     let path = &*plain.path;
     run.start_progress("checking every page and counting every key", path, 2);
     let wrong = |error: BackupError| Failure::error(error.to_string());
-    print_status(&mainstay_backup::status(&*run.disk, path).map_err(wrong)?, run);
+    print_status(&mainstay_snapshot_file::status(&*run.disk, path).map_err(wrong)?, run);
     run.start_progress("comparing the checksum", path, 1);
-    if mainstay_backup::checksum_fits(&*run.disk, path).map_err(wrong)? == Some(false) {
+    if mainstay_snapshot_file::checksum_fits(&*run.disk, path).map_err(wrong)? == Some(false) {
         // etcd does not check the checksum here. The warning tells users of a damaged backup before
         // they need it.
         run.print_error(&format!(
@@ -138,7 +138,7 @@ pub fn restore(line: &etcdutl::Restore, run: &mut Context<'_>) -> Result<(), Fai
         wal: WalOptions::default(),
     };
     let disk = run.disk.clone();
-    let restored = mainstay_backup::restore(&disk, &wanted, &mut |event| {
+    let restored = mainstay_snapshot_file::restore(&disk, &wanted, &mut |event| {
         log(run, event, &initial_members, &asked);
     });
     let restored = restored.map_err(|error| Failure::error(error.to_string()))?;

@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use mainstay_connections::{Admission, MessageReservation};
 use mainstay_grpc::method::{Kind, Method, Rpc, route};
 use mainstay_grpc::{Encoding, Status};
-use mainstay_protection::memory::Client;
+use mainstay_limits::memory::Client;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use tokio::task::spawn_local;

@@ -11,7 +11,7 @@ use http_body::Frame;
 use hyper::body::Incoming;
 use mainstay_connections::MessageReservation;
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, trailers};
-use mainstay_protection::memory::{Account, Client};
+use mainstay_limits::memory::{Account, Client};
 use mainstay_proto::Message;
 
 use crate::metrics::CallMetrics;

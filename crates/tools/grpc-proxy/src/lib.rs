@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use mainstay_client::{ConnectError, Options};
 use mainstay_grpc::method::Rpc;
-use mainstay_protection::memory::Budget;
+use mainstay_limits::memory::Budget;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::spawn_local;
 

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use http::HeaderMap;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::Method;
+use mainstay_limits::memory::Budget;
 use mainstay_metrics::{Sample, Table, Type};
-use mainstay_protection::memory::Budget;
 
 mainstay_metrics::declare! {
     /// Values for `/proxy/metrics`. As in etcd, hits and misses are gauges.

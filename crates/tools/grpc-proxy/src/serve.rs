@@ -17,8 +17,8 @@ use mainstay_connections::{
     drain_body, limit_http2, serve_http1,
 };
 use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
-use mainstay_protection::Limit;
-use mainstay_protection::memory::Budget;
+use mainstay_limits::Limit;
+use mainstay_limits::memory::Budget;
 use mainstay_tls::{ServerTls, run_until_revoked};
 use mainstay_types::limits::RESERVED_FDS;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};

@@ -20,7 +20,7 @@ use mainstay_client::{ConnectError, Dialer, Options};
 use mainstay_connections::{Admission, AdmissionControl, MessageReservation, stream_window};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Encoding, Status};
-use mainstay_protection::memory::Budget;
+use mainstay_limits::memory::Budget;
 use mainstay_proto::Message;
 use mainstay_types::limits::RESET_CALLS_MAX;
 use tokio::sync::{Notify, Semaphore};

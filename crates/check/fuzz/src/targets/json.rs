@@ -4,9 +4,9 @@
 //! text must not depend on the pieces. A parsed message is written and parsed again, and must be
 //! equal.
 
-use mainstay_json::{NextObject, ObjectSplitter, read, write};
 use mainstay_proto::descriptors::call;
 use mainstay_proto::reflect::MessageDescriptor;
+use mainstay_proto_json::{NextObject, ObjectSplitter, read, write};
 
 use crate::Target;
 use crate::pieces::Kind;

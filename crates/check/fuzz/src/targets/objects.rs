@@ -1,7 +1,7 @@
 //! Target for stored values as `etcdctl show` and `history` print them. No control byte may come
 //! out.
 
-use mainstay_objects::Object;
+use mainstay_kube_objects::Object;
 
 use crate::Target;
 

@@ -94,7 +94,7 @@ fn run(input: &[u8]) -> u64 {
         3 => login(rest, &mut kind),
         _ => {
             let request = descriptors::call(LOGIN).expect("a call").input();
-            match mainstay_json::read(&request, rest, 4_096) {
+            match mainstay_proto_json::read(&request, rest, 4_096) {
                 Ok(message) => login(&message, &mut kind),
                 Err(error) => kind.add_text(&error.to_string()),
             }

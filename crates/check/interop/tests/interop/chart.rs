@@ -1,4 +1,4 @@
-//! The Helm chart, as `helm` renders it. The scenario `helm_chart` of `crates/check/kubeadm-bed`
+//! The Helm chart, as `helm` renders it. The scenario `helm_chart` of `crates/check/kubeadm-testbed`
 //! runs it on a real kubelet.
 
 use std::path::Path;

@@ -5,9 +5,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mainstay_driver::damage_marker::{Damage, marker_path, write_marker};
 use mainstay_env_os::OsDisk;
 use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
+use mainstay_member_runtime::damage_marker::{Damage, marker_path, write_marker};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{ClusterId, MemberId};
 

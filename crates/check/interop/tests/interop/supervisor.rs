@@ -1,5 +1,5 @@
 //! `mainstay-operator supervise` with three hosts on loopback addresses, as under systemd or Compose.
-//! The scenario `helm_chart` of `crates/check/kubeadm-bed` covers changes of the size.
+//! The scenario `helm_chart` of `crates/check/kubeadm-testbed` covers changes of the size.
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use mainstay_backend::Batch;
-use mainstay_member::MemberCore;
 use mainstay_raft::{Entry, NodeStatus};
+use mainstay_raft_node::MemberCore;
 use mainstay_types::{Index, MemberId, Term};
 
 /// Entry that was in the log of any member.

@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_apply::Machine;
-use mainstay_driver::simulation::{Environment, SimulatedMember};
-use mainstay_driver::{BootHooks, Booted, Bootstrap, Options};
 use mainstay_env::{Disk, Rng as _};
-use mainstay_member::MemberConfig;
+use mainstay_member_runtime::simulation::{Environment, SimulatedMember};
+use mainstay_member_runtime::{BootHooks, Booted, Bootstrap, Options};
 use mainstay_mvcc::{StoreLoader, View};
 use mainstay_raft::Entry;
+use mainstay_raft_node::MemberConfig;
 use mainstay_types::{Index, MemberId};
 use mainstay_wal::{Replay, WalOptions};
 use parking_lot::Mutex;
@@ -305,9 +305,9 @@ fn boot(
     let kept_conf_state = planted::kept_conf_state(&**disk, ctx);
     let mut hooks = SimHooks { ctx, disk, changes: Vec::new(), is_intact };
     let booted = if replies.reports.is_empty() {
-        mainstay_driver::boot(disk, options, seed, &mut hooks)
+        mainstay_member_runtime::boot(disk, options, seed, &mut hooks)
     } else {
-        mainstay_driver::boot_with_repair(disk, options, &*replies, seed, &mut hooks).map(
+        mainstay_member_runtime::boot_with_repair(disk, options, &*replies, seed, &mut hooks).map(
             |(booted, repairs)| {
                 hooks.ctx.stats.add("logs begun anew without their end", repairs.logs);
                 booted

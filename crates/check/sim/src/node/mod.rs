@@ -25,10 +25,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_driver::simulation::{PartName, SimulatedMember, SpaceStatus};
-use mainstay_driver::{Bootstrap, Handle, Options, StopReason, WatchStream};
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimDisk;
+use mainstay_member_runtime::simulation::{PartName, SimulatedMember, SpaceStatus};
+use mainstay_member_runtime::{Bootstrap, Handle, Options, StopReason, WatchStream};
 use mainstay_membership::Membership;
 use mainstay_raft::{Message, MessageKind, NodeStatus};
 use mainstay_types::{Index, MemberId, Term};

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use mainstay_apply::{Applied, Machine, MemberChange};
 use mainstay_backend::Batch;
-use mainstay_driver::simulation::{Hooks, PartName, Setting, Step};
-use mainstay_driver::{
-    DbCopy, Handle, NoPeers, PeerAnswer, PeerCall, PeerFeatures, PendingAnswer, Transport,
-};
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
-use mainstay_member::{Effect, Input, MemberCore};
+use mainstay_member_runtime::simulation::{Hooks, PartName, Setting, Step};
+use mainstay_member_runtime::{
+    DbCopy, Handle, NoPeers, PeerAnswer, PeerCall, PeerFeatures, PendingAnswer, Transport,
+};
 use mainstay_membership::{Member, Membership};
 use mainstay_mvcc::MvccError;
 use mainstay_raft::{ConfState, Entry, Message, StepError};
+use mainstay_raft_node::{Effect, Input, MemberCore};
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_watch::{HistoryError, HistorySlice};
 use parking_lot::Mutex;

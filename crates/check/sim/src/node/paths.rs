@@ -21,5 +21,5 @@ pub(super) fn db_path() -> PathBuf {
 
 /// Returns the path of a db that was received with a snapshot.
 pub(super) fn received_db(index: Index) -> PathBuf {
-    mainstay_driver::received_db_path(&snap_dir(), index)
+    mainstay_member_runtime::received_db_path(&snap_dir(), index)
 }

@@ -6,16 +6,16 @@ use bytes::Bytes;
 use mainstay_apply::Machine;
 use mainstay_backend::{Batch, Bucket, meta};
 use mainstay_bolt::{Bolt, Options, Reader, ShrinkProgress, WriteBatch};
-use mainstay_driver::Booted;
-use mainstay_driver::simulation::Step;
 use mainstay_env::{Disk, OpenMode, Rng as _};
 use mainstay_env_sim::{SimDisk, SimRng};
-use mainstay_member::{Effect, Input, MemberCore};
+use mainstay_member_runtime::Booted;
+use mainstay_member_runtime::simulation::Step;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{
     ConfChange, ConfChangeKind, Entry, EntryKind, Mark, Message, MessageKind, NodeStatus, Role,
     StepError,
 };
+use mainstay_raft_node::{Effect, Input, MemberCore};
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::Replay;
 use mainstay_watch::{HistoryError, HistorySlice};

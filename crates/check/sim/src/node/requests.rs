@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use mainstay_driver::{Handle, RequestError, RequestField, WatchCommand};
 use mainstay_env::{Clock as _, Rng as _};
+use mainstay_member_runtime::{Handle, RequestError, RequestField, WatchCommand};
 use mainstay_mvcc::MvccError;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::{LeaseId, MemberId};

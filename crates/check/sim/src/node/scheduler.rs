@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use mainstay_driver::simulation::{NextTurn, Part, PartName};
 use mainstay_env::{Clock as _, Rng as _};
+use mainstay_member_runtime::simulation::{NextTurn, Part, PartName};
 
 use super::{NodeEvent, RunningNode};
 use crate::bug::Bug;

@@ -1,6 +1,6 @@
 //! Follows the snapshots that a member takes and receives, while its log or its committer lags.
 
-use mainstay_driver::simulation::PartName;
+use mainstay_member_runtime::simulation::PartName;
 use mainstay_raft::Role;
 use mainstay_types::{Index, Term};
 

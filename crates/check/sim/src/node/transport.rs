@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use mainstay_driver::{DbCopy, RequestError, SnapshotReceiver};
 use mainstay_env::Rng as _;
+use mainstay_member_runtime::{DbCopy, RequestError, SnapshotReceiver};
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::MemberId;
 

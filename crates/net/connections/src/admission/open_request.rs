@@ -12,7 +12,7 @@ use bytes::Buf;
 use http::{Request, Version};
 use http_body::{Body, Frame, SizeHint};
 use mainstay_grpc::Status;
-use mainstay_protection::memory::{Account, Reservation};
+use mainstay_limits::memory::{Account, Reservation};
 use mainstay_types::limits::{CALL_BYTES, SMALL_MESSAGE_BYTES_MAX, UNTRUSTED_HEADERS_FACTOR};
 
 use super::Admission;

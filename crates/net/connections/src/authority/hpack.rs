@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use http::uri::Authority;
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
 
 use super::Malformed;
 

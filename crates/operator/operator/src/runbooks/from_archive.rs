@@ -14,7 +14,7 @@ use clap::Parser as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams};
-use mainstay_decisions::progress;
+use mainstay_operator_plan::progress;
 use serde_json::json;
 use tokio::runtime::Runtime;
 

@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use mainstay_backend::{Backend, Bucket, OpenOptions, bolt, meta};
-use mainstay_decisions::supervisor::Volume;
 use mainstay_env_os::{OsDisk, sync_directory, sync_directory_if_supported};
+use mainstay_operator_plan::supervisor::Volume;
 use mainstay_types::{ClusterId, DataDir as Layout, MemberId};
 use mainstay_wal::{Metadata, Wal, WalError};
 use rustix::fs::{CWD, RenameFlags, renameat_with};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use mainstay_client::Options;
 use mainstay_config::ArchiveConfig;
-use mainstay_keys::Keys;
+use mainstay_encryption::Keys;
 use tracing::info;
 
 use super::data_dir::DataDir;
@@ -81,7 +81,7 @@ async fn snapshot(settings: &Settings<'_>, staging: &Path) -> Result<Option<Path
 /// Returns whether an archive has no objects. Damaged and encrypted objects count as data.
 fn is_archive_empty(config: &ArchiveConfig) -> Result<bool> {
     let keys = Arc::new(Keys::new(config.keys.as_deref()));
-    let archive = mainstay_store::open(&config.url, config.config.as_deref(), keys, None)?;
+    let archive = mainstay_archive_store::open(&config.url, config.config.as_deref(), keys, None)?;
     for timeline in archive.timelines()? {
         if !archive.objects(timeline)?.is_empty() {
             return Ok(false);

@@ -1,6 +1,6 @@
 //! `--initial-cluster-state=existing`.
 
-use mainstay_driver::Bootstrap;
+use mainstay_member_runtime::Bootstrap;
 
 use super::{bootstrap, bootstrap_error};
 use crate::Error;

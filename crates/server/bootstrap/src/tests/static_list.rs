@@ -1,6 +1,6 @@
 //! `--initial-cluster` of a new cluster, and `--discovery-srv`.
 
-use mainstay_driver::Bootstrap;
+use mainstay_member_runtime::Bootstrap;
 
 use super::{bootstrap, bootstrap_error, initial_members};
 use crate::fakes::{FakePeer, FakeResolver};

@@ -8,11 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::HeaderMap;
 use mainstay_connections::{Admission, MessageReservation, too_large, too_many_calls};
-use mainstay_driver::WatchClient;
 use mainstay_grpc::method::{Kind, Method, Rpc};
 use mainstay_grpc::{Status, errors};
 use mainstay_insight::Insight;
-use mainstay_protection::memory::{Account, Client, Reservation};
+use mainstay_limits::memory::{Account, Client, Reservation};
+use mainstay_member_runtime::WatchClient;
 use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
 
 use super::pieces::ResponsePieces;

@@ -6,8 +6,8 @@
 use mainstay_apply::check::CheckError;
 use mainstay_apply::{ApplyError, AuthError};
 use mainstay_backend::{BackendError, bolt};
-use mainstay_driver::RequestError;
 use mainstay_grpc::{Code, Status, errors};
+use mainstay_member_runtime::RequestError;
 use mainstay_membership::ValidateError;
 use mainstay_membership::reconfigure::Refusal;
 use mainstay_membership::versions::DowngradeError;

@@ -5,7 +5,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use mainstay_grpc::Status;
-use mainstay_protection::memory::Reservation;
+use mainstay_limits::memory::Reservation;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use mainstay_audit::{Api, AuditLog, Record, RequestSummary};
 use mainstay_grpc::Code;
-use mainstay_log::now_micros;
+use mainstay_logging::now_micros;
 use mainstay_types::limits::{AUDIT_REFUSALS_BURST, AUDIT_REFUSALS_INTERVAL};
 use parking_lot::Mutex;
 

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use mainstay_apply::AuthError;
 use mainstay_audit::{AuditLog, RequestSummary};
-use mainstay_driver::WatchClient;
 use mainstay_grpc::{Status, errors};
+use mainstay_member_runtime::WatchClient;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::auth_changes::AuthChanges;

@@ -6,8 +6,8 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http::StatusCode;
 use mainstay_grpc::{Code, Status};
-use mainstay_json as json;
 use mainstay_proto::reflect::MessageDescriptor;
+use mainstay_proto_json as json;
 
 use super::http_status;
 use crate::api::{ResponsePieces, bytes_with_source};

@@ -10,9 +10,9 @@ use http_body::Body;
 use mainstay_connections::MessageReservation;
 use mainstay_grpc::method::Method;
 use mainstay_grpc::{Code, Status};
-use mainstay_json::{NextObject, ObjectSplitter, ReadError, read};
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
 use mainstay_proto::reflect::MessageDescriptor;
+use mainstay_proto_json::{NextObject, ObjectSplitter, ReadError, read};
 use mainstay_types::limits::UNKNOWN_LENGTH_BYTES_MAX;
 
 use crate::api::RequestMessages;

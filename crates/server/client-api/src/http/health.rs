@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use mainstay_driver::DiskState;
 use mainstay_grpc::{Status, errors};
+use mainstay_member_runtime::DiskState;
 use mainstay_proto::etcdserverpb::{AlarmType, RangeRequest};
 use mainstay_types::MemberId;
 

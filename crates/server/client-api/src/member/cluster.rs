@@ -6,8 +6,8 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_driver::{PeerCall, PendingAnswer};
 use mainstay_grpc::Status;
+use mainstay_member_runtime::{PeerCall, PendingAnswer};
 use mainstay_membership::{Change, Downgrade, Membership};
 use mainstay_types::{Index, MemberId, Version};
 

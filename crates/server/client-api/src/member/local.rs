@@ -13,12 +13,12 @@ use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply, classify};
 use mainstay_backend::bolt::{self, FileImage};
 use mainstay_credentials::ClientOrigin;
-use mainstay_driver::{
+use mainstay_grpc::{Code, Status};
+use mainstay_lease::LeaseTable;
+use mainstay_member_runtime::{
     DbCopy, DiskState, Handle, Identity, RequestError, RequestField, WatchCommand, WatchStream,
     Watchers,
 };
-use mainstay_grpc::{Code, Status};
-use mainstay_lease::LeaseTable;
 use mainstay_mvcc::{Estimate, KeyIndex, RangePieces};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
@@ -212,7 +212,7 @@ impl MemberApi for LocalMember {
         }
     }
 
-    fn stats(&self) -> &mainstay_driver::stats::Stats {
+    fn stats(&self) -> &mainstay_member_runtime::stats::Stats {
         self.handle.stats()
     }
 

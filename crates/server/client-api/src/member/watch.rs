@@ -13,10 +13,10 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use mainstay_connections::too_many_calls;
-use mainstay_driver::WatchCommand;
 use mainstay_failpoints::fail_delay;
 use mainstay_grpc::{Status, errors};
-use mainstay_protection::memory::{Account, Client, Reservation};
+use mainstay_limits::memory::{Account, Client, Reservation};
+use mainstay_member_runtime::WatchCommand;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{self as pb, watch_create_request::FilterType};
 use mainstay_types::KeyRange;

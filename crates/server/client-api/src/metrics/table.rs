@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use mainstay_apply::Op;
 use mainstay_audit::AuditLog;
-use mainstay_driver::DiskState;
-use mainstay_driver::stats::Stats;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::{METHODS, Method};
+use mainstay_member_runtime::DiskState;
+use mainstay_member_runtime::stats::Stats;
 use mainstay_metrics::{Labels, Sample, Table, Type};
 use mainstay_proto::etcdserverpb::{self as pb, AlarmMember};
 use mainstay_tls::{Expiry, ExpiryEntry};

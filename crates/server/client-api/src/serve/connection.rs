@@ -21,7 +21,7 @@ use mainstay_connections::{
     GoAway, InFlightCount, ListenerKind, OpenRequest, PingPolicy, PollTick, Protocol, RequestBody,
     Shutdown, UnreadBody, is_raft, limit_http2, serve_http1, stream_window,
 };
-use mainstay_protection::memory::Budget;
+use mainstay_limits::memory::Budget;
 use mainstay_tls::run_until_revoked;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 

@@ -12,10 +12,10 @@ use mainstay_connections::{
     AcceptLoop, Accepted, AdmissionControl, DRAIN_TIMEOUT, InFlightCount, Keepalive, Listener,
     ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
 };
-use mainstay_driver::peer_stats::NetworkStats;
 use mainstay_insight::Insight;
-use mainstay_protection::Limit;
-use mainstay_protection::memory::{Account, Budget};
+use mainstay_limits::Limit;
+use mainstay_limits::memory::{Account, Budget};
+use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsSettings};
 use mainstay_types::limits::{
     self, ACCEPT_THREADS_MAX, EVENT_LOOP_FDS, GRPC_OVERHEAD_BYTES, METRICS_CONNECTIONS_MIN,

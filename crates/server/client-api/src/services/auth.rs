@@ -5,7 +5,7 @@ use mainstay_apply::{AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::Services;

@@ -6,8 +6,8 @@
 use std::future::Future;
 use std::time::Duration;
 
-use mainstay_driver::{CallError, PeerAnswer, PeerCall};
 use mainstay_grpc::{Status, errors};
+use mainstay_member_runtime::{CallError, PeerAnswer, PeerCall};
 use mainstay_membership::reconfigure::{self, Progress, Refusal};
 use mainstay_membership::{Change, ValidateError};
 use mainstay_proto::etcdserverpb as pb;

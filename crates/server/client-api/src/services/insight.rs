@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
 use mainstay_insight::{Past, contained, group_of, now, short_name};
+use mainstay_limits::memory::Account;
 use mainstay_mvcc::KeyIndex;
-use mainstay_protection::memory::Account;
 use mainstay_proto::{Message, mainstaypb as pb};
 use mainstay_types::limits::INSIGHT_ROWS_MAX;
 

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use mainstay_apply::{ApplyError, check, classify, nested, quota};
-use mainstay_driver::DiskState;
 use mainstay_grpc::{Status, errors};
+use mainstay_member_runtime::DiskState;
 use mainstay_mvcc::Estimate;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::{

@@ -5,10 +5,10 @@ use std::time::Instant;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
-use mainstay_driver::{DbCopy, DiskState};
 use mainstay_grpc::{Code, Status, errors};
+use mainstay_limits::Limit;
+use mainstay_member_runtime::{DbCopy, DiskState};
 use mainstay_membership::{Downgrade, versions};
-use mainstay_protection::Limit;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::SNAPSHOT_BLOB_BYTES;
 use mainstay_types::{ETCD_VERSION, MemberId, Version};

@@ -256,7 +256,7 @@ impl<'a, M: MemberApi> Observation<'a, M> {
             let (content, mut start) = (self.content(), String::new());
             let since_1970 =
                 SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(took);
-            mainstay_log::push_timestamp(&mut start, since_1970.as_micros() as i64);
+            mainstay_logging::push_timestamp(&mut start, since_1970.as_micros() as i64);
             let known = |number: i64| if content.is_some() { number } else { -1 };
             tracing::warn!(
                 "start time" = start,

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Code, Status};
+use mainstay_limits::Limit;
+use mainstay_limits::memory::{Account, Client, Reservation};
 use mainstay_mvcc::{Estimate, RangePieces};
-use mainstay_protection::Limit;
-use mainstay_protection::memory::{Account, Client, Reservation};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::{LARGE_RESPONSE_BYTES, RANGE_IN_PIECES_BYTES_MIN, STALL_SECONDS_MAX};
 

@@ -1,8 +1,8 @@
 //! `mainstaypb.Upgrade`: keeps the cluster version until an operator finalizes the upgrade.
 
 use bytes::{Bytes, BytesMut};
-use mainstay_driver::{PeerAnswer, PeerCall};
 use mainstay_grpc::{Code, Status};
+use mainstay_member_runtime::{PeerAnswer, PeerCall};
 use mainstay_membership::versions::{self, MemberVersion};
 use mainstay_proto::mainstaypb;
 use mainstay_types::{ETCD_VERSION, Version};

@@ -8,7 +8,7 @@ mod model;
 mod revoked;
 
 use bytes::{Bytes, BytesMut};
-use mainstay_driver::Options;
+use mainstay_member_runtime::Options;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;

@@ -1,9 +1,9 @@
 //! Tests for the Cluster service: permissions, requests to the leader, and responses.
 
 use bytes::Bytes;
-use mainstay_driver::{CallError, PeerAnswer, PeerCall};
 use mainstay_grpc::Code;
 use mainstay_grpc::errors::{self, EtcdError};
+use mainstay_member_runtime::{CallError, PeerAnswer, PeerCall};
 use mainstay_membership::Downgrade;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mainstaypb};
 use mainstay_types::{Index, LeaseId, MemberId, Version};

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
-use mainstay_driver::Options;
+use mainstay_member_runtime::Options;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -28,7 +28,7 @@ const VALUE_BYTES: usize = 1_500_000;
 fn patient(shards: usize) -> ServerConfig {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("the soft limit");
-    let budget = mainstay_protection::memory::Budget::new(256 << 20).into();
+    let budget = mainstay_limits::memory::Budget::new(256 << 20).into();
     ServerConfig { shards, stall_timeout: TIMEOUT, budget, ..local() }
 }
 

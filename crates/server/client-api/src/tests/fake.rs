@@ -9,9 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
 use mainstay_credentials::ClientOrigin;
-use mainstay_driver::stats::Stats;
-use mainstay_driver::{DbCopy, DiskState, Identity};
 use mainstay_grpc::{Status, errors};
+use mainstay_member_runtime::stats::Stats;
+use mainstay_member_runtime::{DbCopy, DiskState, Identity};
 use mainstay_mvcc::RangePieces;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
@@ -223,7 +223,7 @@ impl MemberApi for Fake {
         &self,
         _: &Authorized<mainstay_proto::mainstaypb::WatchersRequest>,
         _: usize,
-    ) -> Result<Option<mainstay_driver::Watchers>, Status> {
+    ) -> Result<Option<mainstay_member_runtime::Watchers>, Status> {
         Ok(None)
     }
 

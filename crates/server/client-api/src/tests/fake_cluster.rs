@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_driver::{CallError, PeerAnswer, PeerCall, PendingAnswer};
 use mainstay_grpc::Status;
+use mainstay_member_runtime::{CallError, PeerAnswer, PeerCall, PendingAnswer};
 use mainstay_membership::{Change, Downgrade, Member as OneMember, Membership};
 use mainstay_types::limits::LEARNERS_DEFAULT;
 use mainstay_types::{Index, MemberId, Version};

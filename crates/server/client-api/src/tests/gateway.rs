@@ -10,7 +10,7 @@ use super::client::{TIMEOUT, eventually, get, http1, run};
 use super::fake::{Running, local};
 use super::real::RealMember;
 use crate::serve::ServerConfig;
-use mainstay_driver::Options;
+use mainstay_member_runtime::Options;
 
 /// Sends a POST that closes its connection.
 pub(super) async fn post(address: &str, path: &str, body: &str) -> (u16, String, Value) {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mainstay_driver::Options;
+use mainstay_member_runtime::Options;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::HEADER_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mainstay_driver::stats::StuckThreads;
 use mainstay_grpc::errors;
+use mainstay_member_runtime::stats::StuckThreads;
 use mainstay_proto::etcdserverpb::AlarmMember;
 use mainstay_types::MemberId;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -1,8 +1,8 @@
 //! Tests for the lock and election services of a real member.
 
 use bytes::Bytes;
-use mainstay_driver::Options;
 use mainstay_grpc::Code;
+use mainstay_member_runtime::Options;
 use mainstay_proto::v3electionpb::{CampaignRequest, CampaignResponse, LeaderRequest};
 use mainstay_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use mainstay_proto::{Message as _, etcdserverpb as pb};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_driver::peer_stats::NetworkStats;
+use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_types::MemberId;
 
 use super::client::{get, run};

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use mainstay_audit::AuditLog;
-use mainstay_driver::{Driver, NoPeers, Options};
 use mainstay_env::Clock;
 use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_grpc::errors;
+use mainstay_member_runtime::{Driver, NoPeers, Options};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use mainstay_driver::Options;
+use mainstay_member_runtime::Options;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 

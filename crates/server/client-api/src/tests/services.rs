@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mainstay_grpc::Code;
 use mainstay_grpc::errors::{self, EtcdError};
 use mainstay_grpc::method::{Kind, METHODS, Rpc};
-use mainstay_protection::memory::{Account, Budget};
+use mainstay_limits::memory::{Account, Budget};
 use mainstay_proto::{Message as _, etcdserverpb as pb, health};
 use mainstay_types::MemberId;
 use sha2::{Digest as _, Sha256};
@@ -107,7 +107,7 @@ fn a_full_store_refuses_puts_and_raises_the_alarm() {
 /// The thread that detected the full disk raises the alarm, not the service.
 #[test]
 fn a_full_disk_refuses_what_makes_the_store_grow_only_if_the_cluster_needs_it() {
-    use mainstay_driver::DiskState;
+    use mainstay_member_runtime::DiskState;
     let server = Running::plain();
     run(async {
         let client = Client::connect(&server.address()).await;

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use mainstay_driver::Options;
+use mainstay_member_runtime::Options;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 use super::client::{TIMEOUT, eventually, run};
 use super::fake::{Running, local};
 use super::real::RealMember;
-use mainstay_driver::Options;
+use mainstay_member_runtime::Options;
 
 /// Key and accept value from the example in RFC 6455.
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_json as json;
+use mainstay_proto_json as json;
 
 use crate::http::time::rfc3339;
 

@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use http::{Method, Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use mainstay_connections::RaftBody;
-use mainstay_driver::DbCopy;
+use mainstay_member_runtime::DbCopy;
 use mainstay_types::limits::{
     PEER_DB_TRANSFERS_MAX, PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX,
 };

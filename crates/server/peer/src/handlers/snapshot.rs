@@ -8,8 +8,8 @@ use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body;
 use mainstay_connections::RaftBody;
-use mainstay_driver::peer_stats::PeerStats;
-use mainstay_protection::Limit;
+use mainstay_limits::Limit;
+use mainstay_member_runtime::peer_stats::PeerStats;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::limits::{
     PEER_SNAPSHOT_CHUNKS_WAITING_MAX, PEER_SNAPSHOT_GRACE_SECONDS, PEER_SNAPSHOT_MESSAGE_BYTES_MAX,

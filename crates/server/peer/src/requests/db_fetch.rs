@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use mainstay_driver::{DbRequest, FetchError, FetchedDb, Identity};
+use mainstay_member_runtime::{DbRequest, FetchError, FetchedDb, Identity};
 use mainstay_types::limits::{PEER_RESPONSE_BYTES_MAX, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
 use mainstay_types::url::Origin;
 use mainstay_types::{Index, MemberId, Term, format_bytes};
@@ -346,7 +346,7 @@ pub(crate) async fn join_all<F: Future>(futures: impl Iterator<Item = F>) -> Vec
 /// Writes the received pieces to `sink`, and returns the outcome.
 ///
 /// # Errors
-/// The errors of [`mainstay_driver::Transport::fetch_db`].
+/// The errors of [`mainstay_member_runtime::Transport::fetch_db`].
 pub(crate) fn write(
     mut pieces: Pieces,
     sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,

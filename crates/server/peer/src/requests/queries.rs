@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request};
-use mainstay_driver::{AUTHORIZED_HEADER, CallError, PeerAnswer, PeerCall, PeerFeatures, PeerHash};
+use mainstay_member_runtime::{
+    AUTHORIZED_HEADER, CallError, PeerAnswer, PeerCall, PeerFeatures, PeerHash,
+};
 use mainstay_membership::Member;
 use mainstay_proto::{etcdserverpb as pb, leasepb};
 use mainstay_types::url::Origin;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
-use mainstay_driver::DbCopy;
+use mainstay_member_runtime::DbCopy;
 use mainstay_raft::Message;
 use mainstay_types::limits::{PEER_SNAPSHOT_CHUNK_BYTES, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
 use mainstay_types::{Index, MemberId, format_bytes};

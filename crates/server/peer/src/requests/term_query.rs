@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Limited};
-use mainstay_driver::{FetchError, TermQuery, TermReport};
+use mainstay_member_runtime::{FetchError, TermQuery, TermReport};
 use mainstay_membership::Member;
 use mainstay_types::limits::PEER_RESPONSE_BYTES_MAX;
 use mainstay_types::url::Origin;

@@ -223,7 +223,7 @@ struct StreamReader<'a> {
     peer: &'a Peer,
     decoder: Decoder,
     input: ChunkQueue,
-    budget: mainstay_protection::memory::Reservation,
+    budget: mainstay_limits::memory::Reservation,
 }
 
 impl<'a> StreamReader<'a> {

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
-use mainstay_driver::Transport as _;
+use mainstay_member_runtime::Transport as _;
 use mainstay_peer::codec::encode_message;
 use mainstay_raft::{Entry, Message, MessageKind};
 use mainstay_testing::TIMEOUT;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstay_driver::{
+use mainstay_member_runtime::{
     DbRequest, FetchError, FetchedDb, Identity, TermQuery, TermReport, Transport as _,
 };
 use mainstay_membership::Member;

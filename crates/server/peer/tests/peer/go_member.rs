@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use mainstay_driver::{CallError, PeerAnswer, PeerCall, Transport as _};
+use mainstay_member_runtime::{CallError, PeerAnswer, PeerCall, Transport as _};
 use mainstay_membership::{Member, cluster_id, member_id};
 use mainstay_raft::{Message, MessageKind};
 use mainstay_testing::{RealProgram, TIMEOUT, http, real_program, until};

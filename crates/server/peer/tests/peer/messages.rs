@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use mainstay_driver::Transport as _;
+use mainstay_member_runtime::Transport as _;
 use mainstay_peer::LocalRaft as _;
 use mainstay_raft::{Message, MessageKind, Snapshot};
 use mainstay_types::limits::{PEER_PIPELINE_QUEUE_MAX, PEER_STREAM_QUEUE_MAX};

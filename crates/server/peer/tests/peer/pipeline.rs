@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, mpsc};
 
-use mainstay_driver::Transport as _;
+use mainstay_member_runtime::Transport as _;
 use mainstay_membership::Member;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::MemberId;

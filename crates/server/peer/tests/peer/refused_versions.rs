@@ -6,7 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
-use mainstay_driver::Transport as _;
+use mainstay_member_runtime::Transport as _;
 use mainstay_raft::{Message, MessageKind};
 
 use crate::support::{Node, cluster, numbered, wait};

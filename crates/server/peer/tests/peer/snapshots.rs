@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
-use mainstay_driver::{DbCopy, Transport as _};
+use mainstay_member_runtime::{DbCopy, Transport as _};
 use mainstay_peer::codec::encode_plain;
 use mainstay_raft::{ConfState, Message, MessageKind, Snapshot};
 use mainstay_testing::TIMEOUT;

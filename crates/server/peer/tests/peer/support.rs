@@ -11,7 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use mainstay_connections::RaftHttpHandler as _;
-use mainstay_driver::{DbCopy, DbExport, TermReport, Transport as _};
+use mainstay_member_runtime::{DbCopy, DbExport, TermReport, Transport as _};
 use mainstay_membership::{Member, Membership};
 use mainstay_peer::{
     DbExportFuture, IncomingSnapshot, LocalRaft, Options, PeerHttp, PeerTransport, ReceiveError,
@@ -111,7 +111,7 @@ impl FakeMember {
 }
 
 fn failure(why: &str) -> Unavailable {
-    mainstay_driver::RequestError::Storage(why.to_owned()).into()
+    mainstay_member_runtime::RequestError::Storage(why.to_owned()).into()
 }
 
 impl LocalRaft for FakeMember {

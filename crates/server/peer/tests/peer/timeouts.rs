@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use mainstay_driver::Transport as _;
+use mainstay_member_runtime::Transport as _;
 use mainstay_membership::Member;
 use mainstay_peer::Options;
 use mainstay_raft::{Entry, MessageKind};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mainstay_driver::Transport as _;
+use mainstay_member_runtime::Transport as _;
 use mainstay_raft::MessageKind;
 use mainstay_tls::{AllowList, ClientTls, TlsSettings};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};

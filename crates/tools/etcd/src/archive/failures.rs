@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_driver::{ArchiveLink, Handle};
 use mainstay_events::Events;
+use mainstay_member_runtime::{ArchiveLink, Handle};
 
 /// Time between a failed step and the next one.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,11 +10,11 @@ use mainstay_archive::{
     Archive, ArchiveError, Progress, Replay, ReplayError, SILENCE, Target, Timeline, choose_newest,
     format_time, free_revision,
 };
-use mainstay_backup::{InitialMembers, Restore};
 use mainstay_cli::standby::DIRECTORY;
 use mainstay_config::{ArchiveRestore, ClusterState, Config};
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_os::{OsClock, OsDisk, OsRng};
+use mainstay_snapshot_file::{InitialMembers, Restore};
 use mainstay_types::DataDir;
 use mainstay_wal::WalOptions;
 
@@ -129,7 +129,7 @@ pub(super) fn make_member(replay: Replay, highest: i64, config: &Config) -> anyh
         target_version: None,
         wal: WalOptions::default(),
     };
-    mainstay_backup::restore(&(Arc::new(OsDisk) as Arc<dyn Disk>), &wanted, &mut |_| {})?;
+    mainstay_snapshot_file::restore(&(Arc::new(OsDisk) as Arc<dyn Disk>), &wanted, &mut |_| {})?;
     remove_replay(config);
     let (old, time) = (reached.revision, format_time(reached.time));
     let text = format!("restored revision {old} of {time}; new revisions begin after {revision}");

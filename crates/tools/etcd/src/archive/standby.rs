@@ -99,7 +99,7 @@ fn follow(
     let mut standby = Standby::new(archive, (Arc::new(OsDisk), Arc::clone(clock)), &path);
     tracing::info!("following the archive as a standby");
     // Only systemd has a use for it, and says so itself.
-    mainstay_log::notify_ready();
+    mainstay_logging::notify_ready();
     let (mut failures, mut request) = (Failures::new("failed to follow the archive"), None);
     let mut socket = loop {
         if request.is_none()

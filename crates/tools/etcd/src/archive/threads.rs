@@ -9,9 +9,9 @@ use anyhow::Context as _;
 use arc_swap::ArcSwapOption;
 use mainstay_archive::{Archive, ArchiveError, Archiver, Keeper, Member, Position};
 use mainstay_config::ArchiveConfig;
-use mainstay_driver::{ArchiveLink, Handle};
 use mainstay_env::{Clock, Disk};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, contain};
+use mainstay_member_runtime::{ArchiveLink, Handle};
 
 use super::failures::{Failures, RETRY_INTERVAL};
 

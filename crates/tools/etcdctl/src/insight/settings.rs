@@ -1,7 +1,7 @@
 //! `etcdctl settings`: lists and changes what all members can change while they run.
 
 use mainstay_cli::insight::{Offline, Settings};
-use mainstay_inspect::{Cell, Report, Span, Table, one_line};
+use mainstay_diagnostics::{Cell, Report, Span, Table, one_line};
 use mainstay_proto::mainstaypb::{ChangeSettingsRequest, Setting};
 
 use crate::error::Failure;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_cli::insight::Top;
+use mainstay_diagnostics::history::History;
+use mainstay_diagnostics::storage::Storage;
+use mainstay_diagnostics::{Error, Report, Source, Span, View, all_requests};
 use mainstay_env_os::StopSignals;
-use mainstay_inspect::history::History;
-use mainstay_inspect::storage::Storage;
-use mainstay_inspect::{Error, Report, Source, Span, View, all_requests};
-use mainstay_objects::printable_json;
+use mainstay_kube_objects::printable_json;
 use ratatui::crossterm::event::{self, Event};
 
 use crate::error::Failure;

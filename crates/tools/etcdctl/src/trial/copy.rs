@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use mainstay_backend::{Backend, Batch, Bucket, OpenOptions};
-use mainstay_backup::{InitialMembers, Restore};
 use mainstay_cli::etcdctl::Trial;
 use mainstay_cli::progress;
 use mainstay_client::{Client, Options, http_get};
 use mainstay_env_os::OsDisk;
 use mainstay_proto::{Message as _, leasepb};
+use mainstay_snapshot_file::{InitialMembers, Restore};
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
 use tempfile::TempDir;
 
@@ -141,7 +141,7 @@ async fn restore(root: &Path) -> Result<bool> {
             wal: Default::default(),
         };
         let disk: Arc<dyn mainstay_env::Disk> = Arc::new(OsDisk);
-        mainstay_backup::restore(&disk, &wanted, &mut |_| {})?;
+        mainstay_snapshot_file::restore(&disk, &wanted, &mut |_| {})?;
         let path = mainstay_types::DataDir::new(&data_dir).db;
         let db = Backend::open(disk, &path, OpenOptions::default(), &mut |_, _, _| {})?;
         let had_auth = db.rows_of(Bucket::Auth)?.contains(&("authEnabled".into(), vec![1].into()));

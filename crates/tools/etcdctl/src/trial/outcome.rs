@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_inspect::{Cell, Metrics, Report, Table, count, one_line};
-use mainstay_objects::printable;
+use mainstay_diagnostics::{Cell, Metrics, Report, Table, count, one_line};
+use mainstay_kube_objects::printable;
 use serde_json::{Value, json};
 
 use crate::error::{Failure, status_text};

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use mainstay_protection::{Limit, Overrides};
+use mainstay_limits::{Limit, Overrides};
 use mainstay_types::format_bytes;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 

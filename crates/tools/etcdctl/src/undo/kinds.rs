@@ -150,7 +150,7 @@ impl Kind {
             let current = path.iter().fold(object, |node, name| &node[name]);
             let has_safe_default = current.is_null() && matches!(safeguard, Safeguard::Retain(_));
             if *current != value && !has_safe_default {
-                stored = mainstay_objects::with_field(&stored, path, &value)?.into();
+                stored = mainstay_kube_objects::with_field(&stored, path, &value)?.into();
             }
         }
         Some(stored)

@@ -1,6 +1,6 @@
 //! What an undo has to know about an object of Kubernetes.
 
-use mainstay_objects::Object;
+use mainstay_kube_objects::Object;
 use serde_json::Value;
 
 use super::kinds::{Class, Kind};

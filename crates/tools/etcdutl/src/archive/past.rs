@@ -16,11 +16,11 @@ use mainstay_archive::{
 };
 use mainstay_backend::OpenOptions;
 use mainstay_cli::archive::{Moment, Scratch, Source};
+use mainstay_encryption::Keys;
 use mainstay_env::Disk;
 use mainstay_env_os::OsDisk;
-use mainstay_keys::Keys;
+use mainstay_kube_objects::printable_text;
 use mainstay_mvcc::View;
-use mainstay_objects::printable_text;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 
 use super::selection::Selector;
@@ -54,7 +54,7 @@ pub(super) fn open(source: &Source) -> anyhow::Result<Archive> {
         }
         url => url,
     };
-    Ok(mainstay_store::open(&url, config.as_deref(), Arc::new(keys), None)?)
+    Ok(mainstay_archive_store::open(&url, config.as_deref(), Arc::new(keys), None)?)
 }
 
 pub(super) fn target(moment: Moment) -> anyhow::Result<Target> {
@@ -402,10 +402,12 @@ fn load_snapshot(from: &Path, keys: Option<&PathBuf>, db: &Path) -> anyhow::Resu
     let mut copy = File::create(db)?;
     match file(keys, "ETCD_ARCHIVE_KEYS") {
         Some(keys) => crate::encryption::decrypt(from, &keys, &mut copy)?,
-        None if mainstay_keys::is_encrypted(from)? => bail!("it is encrypted: pass --archive-keys"),
+        None if mainstay_encryption::is_encrypted(from)? => {
+            bail!("it is encrypted: pass --archive-keys")
+        }
         None => drop(std::io::copy(&mut File::open(from)?, &mut copy)?),
     }
-    mainstay_backup::into_db(&OsDisk, db)?;
+    mainstay_snapshot_file::into_db(&OsDisk, db)?;
     // No entry is applied, so the options have no effect.
     let options = mainstay_apply::Options {
         lease_ttl_min: 0,

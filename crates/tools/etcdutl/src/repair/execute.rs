@@ -4,8 +4,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mainstay_driver::{Identity, write_lost_log_marker};
 use mainstay_env::{Clock as _, OpenMode};
+use mainstay_member_runtime::{Identity, write_lost_log_marker};
 use mainstay_wal::snap::{self, SnapName};
 
 use super::wal::Restart;

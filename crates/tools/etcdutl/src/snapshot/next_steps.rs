@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mainstay_backup::Restored;
+use mainstay_snapshot_file::Restored;
 
 use crate::Context;
 

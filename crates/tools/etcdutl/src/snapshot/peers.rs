@@ -6,8 +6,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
-use mainstay_backup::{InitialMembers, InitialMembersError};
 use mainstay_config::Url;
+use mainstay_snapshot_file::{InitialMembers, InitialMembersError};
 
 /// Timeout for a name to resolve (etcd: 30 s).
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);

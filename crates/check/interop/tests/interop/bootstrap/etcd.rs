@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use mainstay_bootstrap::bootstrap;
 use mainstay_config::{Input, Loaded, load};
-use mainstay_driver::Bootstrap;
 use mainstay_interop::{Directory, RealProgram, free_ports, real_program};
+use mainstay_member_runtime::Bootstrap;
 use mainstay_testing::{TIMEOUT, http};
 
 use crate::patient;

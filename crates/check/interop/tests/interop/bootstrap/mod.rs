@@ -4,8 +4,8 @@
 mod etcd;
 
 use etcd::{Etcd, flags, our_bootstrap};
-use mainstay_driver::Bootstrap;
 use mainstay_interop::free_ports;
+use mainstay_member_runtime::Bootstrap;
 use mainstay_membership::cluster_id;
 use mainstay_types::MemberId;
 

@@ -8,8 +8,8 @@ use mainstay_credentials::{
     Attempt, ClientOrigin, Jwt, PasswordError, PasswordHasher, cost_of, password_fingerprint,
     simple_token_letters, wall_clock,
 };
-use mainstay_driver::{Handle, RequestError, RequestField as F};
 use mainstay_grpc::{Code, Status, errors};
+use mainstay_member_runtime::{Handle, RequestError, RequestField as F};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::{BCRYPT_COST_DEFAULT, BOLT_KEY_BYTES_MAX};
 use parking_lot::Mutex;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_apply::{AuthInfo, Reply};
-use mainstay_driver::{PeerCall, PendingAnswer, RequestField};
 use mainstay_grpc::Status;
+use mainstay_member_runtime::{PeerCall, PendingAnswer, RequestField};
 use mainstay_membership::{Change, Downgrade, Member, Membership};
 use mainstay_proto::{Message, membershippb};
 use mainstay_types::{Index, MemberId, Version};

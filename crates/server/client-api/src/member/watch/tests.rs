@@ -41,7 +41,7 @@ impl WatchLink for FakeStream {
 }
 
 impl WatchAuthorizer for FakeStream {
-    fn client(&self) -> Option<mainstay_driver::WatchClient> {
+    fn client(&self) -> Option<mainstay_member_runtime::WatchClient> {
         None
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstay_driver::peer_stats::{NetworkStats, PeerStats, SnapshotStats};
+use mainstay_member_runtime::peer_stats::{NetworkStats, PeerStats, SnapshotStats};
 use mainstay_metrics::{Histogram, Labels, Sample, Table, Type};
 use mainstay_types::MemberId;
 

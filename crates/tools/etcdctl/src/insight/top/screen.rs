@@ -1,6 +1,6 @@
 //! The screen of `etcdctl top`, and what its keys do.
 
-use mainstay_inspect::{Cell, Error, Report, Table, View, one_line, time};
+use mainstay_diagnostics::{Cell, Error, Report, Table, View, one_line, time};
 use ratatui::Frame;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -300,7 +300,7 @@ mod tests {
         Screen::new(
             Question {
                 view: View::Keys,
-                span: mainstay_inspect::Span::last(10, 1),
+                span: mainstay_diagnostics::Span::last(10, 1),
                 opened: Vec::new(),
             },
             data(rows),

@@ -17,7 +17,7 @@ use crate::gateway::PATHS;
 /// Converts a request to the gateway's JSON.
 fn json(path: &str, message: &[u8]) -> Vec<u8> {
     let (mut text, request) = (Vec::new(), descriptors::call(path).expect("a call").input());
-    mainstay_json::write(&request, message, &mut text).expect("a message");
+    mainstay_proto_json::write(&request, message, &mut text).expect("a message");
     text
 }
 

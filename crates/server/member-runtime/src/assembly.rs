@@ -1,0 +1,306 @@
+//! Makes the parts of a booted member and connects them, without starting a thread.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use arc_swap::ArcSwap;
+use mainstay_apply::Machine;
+use mainstay_apply::quota::Quota;
+use mainstay_credentials::SimpleTokens;
+use mainstay_env::{Clock, Disk};
+use mainstay_lease::TimerOptions;
+use mainstay_mvcc::View;
+use mainstay_raft_node::MemberCore;
+use mainstay_types::Index;
+use mainstay_types::limits::PROPOSALS_WAITING_MAX;
+use parking_lot::Mutex;
+
+use crate::apply::compaction_hashes::CompactionHashes;
+use crate::apply::handle::{ApplyCommand, ApplyHandle};
+use crate::apply::{Applier, ApplyPart};
+use crate::consensus::Consensus;
+use crate::consensus::combiner::{Combiner, ConsensusPart};
+use crate::consensus::command::Command;
+use crate::consensus::events::EventQueue;
+use crate::hooks::Hooks;
+use crate::leader::background::BackgroundTasks;
+use crate::leader::leases::LeaseTimers;
+use crate::options::Options;
+use crate::peers::transport::Transport;
+use crate::proposal_window::ProposalWindow;
+use crate::replies::pending_proposals::PendingProposals;
+use crate::shared::{AtomicStatus, RequestIds, Shared};
+use crate::startup::boot::Booted;
+use crate::stats::Stats;
+use crate::storage::committer::{Committer, OnlineDefrag, SmallCommits};
+use crate::storage::committer_handle::{BatchLimit, CommitterHandle};
+use crate::storage::index_writer::IndexWriter;
+use crate::storage::log_reader::LogReader;
+use crate::storage::log_thread::{LogPart, LogWriter};
+use crate::storage::space_monitor::{MemberDirs, SpaceMonitor};
+use crate::storage::{page_damage, reserve};
+use crate::threads::part::Part;
+use crate::threads::queue::{Receiver, Sender, bounded};
+use crate::threads::read_pool::ReadPool;
+use crate::threads::stop::StopSignal;
+use crate::watch::history::ViewHistory;
+use crate::watch::{self, WatchDeps};
+
+/// Everything outside a member.
+pub struct Environment {
+    /// The disk of the data directory.
+    pub disk: Arc<dyn Disk>,
+    /// The clock of every part.
+    pub clock: Arc<dyn Clock>,
+    /// The network to other members.
+    pub transport: Arc<dyn Transport>,
+    /// The simulator, or `()`.
+    pub hooks: Arc<dyn Hooks>,
+    /// Seed for the jitter of progress notifications.
+    pub seed: u64,
+}
+
+/// Name of a [`Part`]. ARCHITECTURE.md describes the thread of each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each variant is the thread of that name")]
+pub enum PartName {
+    Log,
+    LogRead,
+    Apply,
+    Committer,
+    Watch,
+    WatchRead,
+    CompactHash,
+    Index,
+    Consensus,
+    Background,
+}
+
+impl PartName {
+    pub(crate) fn thread_name(self) -> &'static str {
+        match self {
+            PartName::Log => "log",
+            PartName::LogRead => "log-read",
+            PartName::Apply => "apply",
+            PartName::Committer => "committer",
+            PartName::Watch => "watch",
+            PartName::WatchRead => "watch-read",
+            PartName::CompactHash => "compact-hash",
+            PartName::Index => "index",
+            PartName::Consensus => "consensus",
+            PartName::Background => "background",
+        }
+    }
+}
+
+/// All parts of a member, with their names.
+pub type Parts = Vec<(PartName, Box<dyn Part>)>;
+
+/// A member whose parts have not had a turn.
+pub(crate) struct Assembly {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) applier: Arc<Mutex<Applier>>,
+    pub(crate) parts: Parts,
+    /// Becomes true when the member can serve.
+    pub(crate) ready: tokio::sync::watch::Receiver<bool>,
+    /// Queue without items. Background work ends when the sender is dropped.
+    pub(crate) running: (Sender<()>, Receiver<()>),
+}
+
+impl Assembly {
+    pub(crate) fn new(
+        options: Options,
+        env: Environment,
+        booted: Booted,
+        pool: ReadPool,
+    ) -> Assembly {
+        let Environment { disk, clock, transport, hooks, seed } = env;
+        let Booted { identity, wal, backend, machine, member, applied, is_new, .. } = booted;
+        let stats = Arc::new(new_stats(&options));
+        let (stop, space) = (StopSignal::default(), new_space_monitor(&options, &disk));
+        let (combiner, commands) = new_combiner();
+        let (apply, apply_queue) = ApplyHandle::new();
+        let (committer, commit_queue) = CommitterHandle::new(batch_limit(&options));
+        let (hashes, hash_part) = CompactionHashes::new();
+        let (log_reads, wanted_reads) = bounded(1);
+        let view = Arc::new(ArcSwap::new(machine.view()));
+        let watch_deps = watch_deps(&options, &view, (&clock, &stats, &hooks), seed);
+        let (watch, watch_part, history_part) = watch::new(watch_deps);
+        let files = (space.clone(), options.snap_path(), options.max_wals);
+        let mut writer = LogWriter::new(wal, files, disk.clone(), &clock, &stats, hooks.clone());
+        writer.archive = options.archive.clone();
+        let (log, logger) = LogPart::new(writer, stop.clone(), combiner.clone(), transport.clone());
+        let shared = Arc::new(Shared {
+            identity,
+            status: AtomicStatus::default(),
+            view,
+            lease_table: ArcSwap::from_pointee(machine.leases().clone()),
+            membership: ArcSwap::new(Arc::clone(machine.membership())),
+            alarms: ArcSwap::new(Arc::clone(machine.alarms())),
+            auth: ArcSwap::new(Arc::clone(machine.auth())),
+            installing: Mutex::default(),
+            tokens: options.simple_token_ttl.map(SimpleTokens::new),
+            auth_changes: tokio::sync::watch::channel(0).0,
+            backend,
+            pending_proposals: PendingProposals::new(),
+            proposal_window: ProposalWindow::new(options.limits.proposals),
+            read_permits: tokio::sync::Semaphore::new(PROPOSALS_WAITING_MAX / 4),
+            consensus: combiner,
+            log,
+            apply,
+            committer,
+            log_reads,
+            leases: new_lease_timers(&options, &clock),
+            read_pool: pool,
+            watch,
+            stats,
+            watched_threads: Arc::default(),
+            stop,
+            space,
+            needs_full_disk: Mutex::default(),
+            request_ids: RequestIds::new(identity.member, clock.wall()),
+            clock,
+            events: EventQueue::default(),
+            hashes,
+            index_checkpoint: Mutex::default(),
+            transport,
+            disk,
+            hooks,
+            incompatible_peers: Mutex::default(),
+            old_peers: Mutex::default(),
+            warned_peers: Mutex::default(),
+            initial_members: if is_new { options.bootstrap.members() } else { &[] }.to_vec(),
+            options,
+        });
+        init_shared(&shared, applied, booted.needs_snapshot);
+        let parts: Parts = vec![
+            (PartName::Log, Box::new(logger)),
+            (PartName::LogRead, Box::new(LogReader::new(Arc::downgrade(&shared), wanted_reads))),
+            (PartName::Committer, Box::new(new_committer(&shared).into_part(commit_queue))),
+            (PartName::Watch, Box::new(watch_part)),
+            (PartName::WatchRead, Box::new(history_part)),
+            (PartName::CompactHash, Box::new(hash_part)),
+        ];
+        Assembly::with_core(shared, parts, (machine, apply_queue), (member, commands))
+    }
+
+    /// Adds the applier and consensus, each with its state and its queue, and the background tasks.
+    fn with_core(
+        shared: Arc<Shared>,
+        mut parts: Parts,
+        (machine, apply_queue): (Machine, Receiver<ApplyCommand>),
+        (member, commands): (MemberCore, Receiver<Command>),
+    ) -> Assembly {
+        let applier = Arc::new(Mutex::new(Applier::new(shared.clone(), machine)));
+        let apply = ApplyPart {
+            shared: shared.clone(),
+            applier: applier.clone(),
+            commands: apply_queue,
+            entries: Default::default(),
+        };
+        parts.push((PartName::Apply, Box::new(apply)));
+        let consensus = Consensus::new(shared.clone(), member, commands.clone());
+        let combiner = Arc::clone(&shared.consensus);
+        combiner.install(Box::new(consensus));
+        parts.push((PartName::Consensus, Box::new(ConsensusPart { combiner, commands })));
+        let ((ready_sender, ready), running) = (tokio::sync::watch::channel(false), bounded(1));
+        let background = BackgroundTasks::new(shared.clone(), running.1.clone(), ready_sender);
+        parts.push((PartName::Background, Box::new(background)));
+        parts
+            .push((PartName::Index, Box::new(IndexWriter::new(shared.clone(), running.1.clone()))));
+        Assembly { shared, applier, parts, ready, running }
+    }
+}
+
+/// Initializes the shared state before the first thread reads it.
+fn init_shared(shared: &Arc<Shared>, applied: Index, needs_snapshot: bool) {
+    if needs_snapshot {
+        shared.apply.take_snapshot();
+    }
+    shared.status.applied.store(applied.0, Ordering::Release);
+    shared.publish_auth(&shared.auth.load_full());
+    shared.update_transport();
+    page_damage::register_handler(shared);
+}
+
+fn new_combiner() -> (Arc<Combiner>, Receiver<Command>) {
+    let (sender, commands) = bounded(PROPOSALS_WAITING_MAX);
+    (Arc::new(Combiner::new(sender)), commands)
+}
+
+fn new_stats(options: &Options) -> Stats {
+    Stats {
+        archive: options.archive.clone(),
+        cluster_events: options.events.clone(),
+        ..Stats::default()
+    }
+}
+
+/// Creates the monitor of free disk space, with the reserve file.
+fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>) -> SpaceMonitor {
+    let bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
+    let reserve = reserve::Reserve::open(disk, &options.member_dir(), bytes);
+    let directory = options.snap_path();
+    let log_directory = options.wal_dir.is_some().then(|| options.wal_path());
+    SpaceMonitor::new(
+        MemberDirs { disk: Arc::clone(disk), reserve, directory, log_directory },
+        options.events.clone(),
+    )
+}
+
+fn watch_deps(
+    options: &Options,
+    view: &Arc<ArcSwap<View>>,
+    (clock, stats, hooks): (&Arc<dyn Clock>, &Arc<Stats>, &Arc<dyn Hooks>),
+    seed: u64,
+) -> WatchDeps {
+    WatchDeps {
+        history: Arc::new(ViewHistory(Arc::clone(view))),
+        clock: Arc::clone(clock),
+        stats: Arc::clone(stats),
+        progress_interval: options.watch_progress_interval,
+        seed,
+        hooks: Arc::clone(hooks),
+        limits: options.limits,
+    }
+}
+
+fn new_lease_timers(options: &Options, clock: &Arc<dyn Clock>) -> LeaseTimers {
+    let (retry, checkpoint_every) = (options.request_timeout(), options.lease_checkpoint_every);
+    LeaseTimers::new(Arc::clone(clock), TimerOptions { retry, checkpoint_every })
+}
+
+/// Returns the limit of a commit. A commit begins long before the applier has to wait for it.
+fn batch_limit(options: &Options) -> BatchLimit {
+    BatchLimit { ops: options.backend_batch_ops, bytes: options.limits.overlay / 4 }
+}
+
+fn new_committer(shared: &Arc<Shared>) -> Committer {
+    let (notified, applier, hooks) =
+        (Arc::clone(shared), shared.apply.clone(), shared.hooks.clone());
+    let alarmed = Arc::clone(shared);
+    Committer {
+        awaits_disarm: Box::new(move || {
+            alarmed.options.quota_auto_disarm_percent > 0 && alarmed.has_quota_alarm()
+        }),
+        publish_view: Arc::new(move || applier.publish_view(&*hooks)),
+        online_defrag: OnlineDefrag::default(),
+        quota: Quota::from_flag(shared.options.quota_bytes).limit(),
+        disk: Arc::clone(&shared.disk),
+        notify: Arc::new(move |event| notified.report_event(event)),
+        log: shared.log.clone(),
+        hooks: Arc::clone(&shared.hooks),
+        backend: shared.backend.clone(),
+        clock: Arc::clone(&shared.clock),
+        stats: Arc::clone(&shared.stats),
+        stop: shared.stop.clone(),
+        space: shared.space.clone(),
+        checksums_due: None,
+        requested_snapshot: None,
+        snap_dir: shared.options.snap_path(),
+        max_snapshots: shared.options.max_snapshots,
+        interval: shared.options.backend_batch_interval,
+        small_commits: SmallCommits::new(shared.options.backend_batch_interval_max),
+        limit: batch_limit(&shared.options),
+    }
+}
