@@ -175,7 +175,8 @@ fn expand(prefix: &str, tree: &str, found: &mut dyn FnMut(&str, &str)) {
     };
     let prefix = format!("{prefix}{}", head.trim());
     let list = list.trim_end().strip_suffix('}').unwrap_or(list);
-    let (mut depth, mut from) = (0, 0);
+    let mut depth = 0;
+    let mut from = 0;
     for (at, letter) in list.char_indices().chain([(list.len(), ',')]) {
         match letter {
             '{' => depth += 1,

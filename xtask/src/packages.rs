@@ -181,7 +181,8 @@ impl PackageFlags {
 impl PackageOptions {
     /// Builds the programs unless they are given, and strips them into `TO/ARCH`.
     fn new(flags: &PackageFlags, arch: Arch) -> anyhow::Result<PackageOptions> {
-        let (target, time) = (target_directory()?, time()?);
+        let target = target_directory()?;
+        let time = time()?;
         let build = || programs::build(arch, &flags.profile, &target);
         let built = flags.programs.clone().map_or_else(build, Ok)?;
         let to = flags.to.clone().unwrap_or_else(|| target.join("packages"));

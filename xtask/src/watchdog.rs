@@ -57,7 +57,8 @@ pub(crate) fn wait(
     output: &File,
     quiet: Duration,
 ) -> std::io::Result<ExitStatus> {
-    let (mut length, mut since) = (0, Instant::now());
+    let mut length = 0;
+    let mut since = Instant::now();
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(status);

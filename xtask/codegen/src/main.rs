@@ -104,7 +104,8 @@ fn rpcs(files: &prost_types::FileDescriptorSet) -> String {
     for file in &files.file {
         for service in &file.service {
             for method in &service.method {
-                let (service, method) = (service.name(), method.name());
+                let service = service.name();
+                let method = method.name();
                 out.push_str(&format!("    \"/{}.{service}/{method}\",\n", file.package()));
             }
         }
@@ -116,7 +117,8 @@ fn rpcs(files: &prost_types::FileDescriptorSet) -> String {
 fn write_or_compare(from: &Path, to: &Path, check: bool) -> anyhow::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (fresh, path) = (fs::read_to_string(entry.path())?, to.join(entry.file_name()));
+        let fresh = fs::read_to_string(entry.path())?;
+        let path = to.join(entry.file_name());
         let is_empty = fresh.lines().all(|line| line.starts_with("//") || line.trim().is_empty());
         if is_empty || fs::read_to_string(&path).is_ok_and(|old| old == fresh) {
             continue;

@@ -107,7 +107,9 @@ fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> 
 
 /// The size of all files in bytes, and the lines of `md5sums`.
 fn content(root: &Path) -> anyhow::Result<(u64, String)> {
-    let (mut files, mut todo, mut size) = (Vec::new(), vec![root.to_owned()], 0);
+    let mut files = Vec::new();
+    let mut todo = vec![root.to_owned()];
+    let mut size = 0;
     while let Some(directory) = todo.pop() {
         for entry in fs::read_dir(&directory).map_err(|e| io_error(&directory, &e))? {
             let entry = entry.map_err(|e| io_error(&directory, &e))?;
@@ -132,7 +134,9 @@ fn content(root: &Path) -> anyhow::Result<(u64, String)> {
 
 /// The file `control`.
 fn header(options: &PackageOptions, package: Package, size: u64) -> String {
-    let (name, version, arch) = (package.name(), version("+"), options.arch.debian());
+    let name = package.name();
+    let version = version("+");
+    let arch = options.arch.debian();
     let kib = size.div_ceil(1024);
     let rest = match package {
         Package::Server => format!(

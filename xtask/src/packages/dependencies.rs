@@ -44,7 +44,8 @@ impl Dependencies {
         let mut libraries = toolchain()?;
         for package in metadata["packages"].as_array().context("cargo lists no packages")? {
             let field = |name: &str| package[name].as_str().unwrap_or_default();
-            let (name, version) = (field("name"), field("version"));
+            let name = field("name");
+            let version = field("version");
             if !field("source").is_empty() && linked.contains(&vec![name, &format!("v{version}")]) {
                 libraries.push(Library {
                     name: name.to_owned(),
@@ -90,7 +91,8 @@ impl Dependencies {
             out += &format!("{} {}: {}\n", library.name, library.version, library.license);
             let Some(sources) = &library.directory else { continue };
             for file in fs::read_dir(sources).map_err(|e| io_error(sources, &e))?.flatten() {
-                let (name, path) = (file.file_name().to_string_lossy().to_uppercase(), file.path());
+                let name = file.file_name().to_string_lossy().to_uppercase();
+                let path = file.path();
                 if NOTICES.iter().any(|notice| name.starts_with(notice)) && path.is_file() {
                     let text = fs::read(&path).map_err(|e| io_error(&path, &e))?;
                     let text = String::from_utf8_lossy(&text).into_owned();

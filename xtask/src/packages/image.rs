@@ -32,12 +32,16 @@ pub(super) fn make(
     repository: &str,
     root: Option<&Path>,
 ) -> anyhow::Result<PathBuf> {
-    let (to, time) = (&builds[0].to, builds[0].time);
-    let (work, name) = (to.join("image"), format!("{repository}/etcd:{}", version("-")));
+    let to = &builds[0].to;
+    let time = builds[0].time;
+    let work = to.join("image");
+    let name = format!("{repository}/etcd:{}", version("-"));
     let blobs = StagingDir::new(work.join("blobs"))?;
-    let (mut manifests, mut docker) = (Vec::new(), Vec::new());
+    let mut manifests = Vec::new();
+    let mut docker = Vec::new();
     for options in builds {
-        let (arch, files) = (options.arch.debian(), StagingDir::new(work.join("files"))?);
+        let arch = options.arch.debian();
+        let files = StagingDir::new(work.join("files"))?;
         let root = match root {
             Some(root) => root.to_owned(),
             None => debian(options.arch, StagingDir::new(work.join("debian"))?.root())?,
@@ -146,7 +150,8 @@ fn debian(arch: Arch, work: &Path) -> anyhow::Result<PathBuf> {
     let without = |e| anyhow!("{e:#}; --root DIR takes BusyBox from there, not by apt");
     run(apt().arg("update")).map_err(without)?;
     run(apt().arg("download").arg(BUSYBOX)).map_err(without)?;
-    let (packages, root) = (work.join("packages"), work.join("root"));
+    let packages = work.join("packages");
+    let root = work.join("root");
     for entry in fs::read_dir(&packages).map_err(|e| io_error(&packages, &e))?.flatten() {
         run(Command::new("dpkg-deb").arg("--extract").arg(entry.path()).arg(&root))?;
     }
@@ -163,7 +168,8 @@ fn add_platform(
     files.pack(&layer, options.time)?;
     let unpacked = sum("sha256sum", &layer)?;
     let layer = add(blobs, &gzip(&layer, "--fast")?)?;
-    let (arch, created) = (options.arch.debian(), options.date("%Y-%m-%dT%H:%M:%SZ")?);
+    let arch = options.arch.debian();
+    let created = options.date("%Y-%m-%dT%H:%M:%SZ")?;
     let config = json!({
         "architecture": arch,
         "os": "linux",

@@ -55,7 +55,8 @@ pub(super) fn write(program: Command, date: &str, files: &StagingDir) -> anyhow:
 fn pages(command: &Command, date: &str, files: &StagingDir) -> anyhow::Result<()> {
     let source = format!("Mainstay {}", env!("CARGO_PKG_VERSION"));
     let man = clap_mangen::Man::new(command.clone()).date(date).source(source);
-    let (path, mut page) = (format!("usr/share/man/man1/{}", man.get_filename()), Vec::new());
+    let path = format!("usr/share/man/man1/{}", man.get_filename());
+    let mut page = Vec::new();
     man.render(&mut page)?;
     files.write(&path, &page, 0o644)?;
     gzip(&files.root().join(path), "--best")?;

@@ -46,7 +46,8 @@ fn profdata_program() -> anyhow::Result<PathBuf> {
 pub(super) fn build(target: &Path) -> anyhow::Result<PathBuf> {
     let profdata = profdata_program()?;
     let work = StagingDir::new(target.join("pgo"))?;
-    let (counts, merged) = (work.root().join("counts"), work.root().join("etcd.profdata"));
+    let counts = work.root().join("counts");
+    let merged = work.root().join("etcd.profdata");
 
     eprintln!("1/3: building a program that counts its branches");
     let counting = build_etcd(target, &["-Cprofile-generate", RELOCATE_COUNTERS])?;

@@ -97,7 +97,9 @@ pub(super) fn cross_tools(arch: Arch) -> anyhow::Result<Vec<(String, String)>> {
     if arch == Arch::HOST {
         return Ok(variables);
     }
-    let (target, gnu, debian) = (arch.target(), arch.gnu(), arch.debian());
+    let target = arch.target();
+    let gnu = arch.gnu();
+    let debian = arch.debian();
     let library =
         run(Command::new("rustc").args(["--print", "target-libdir", "--target", target]))?;
     if !Path::new(library.trim_end()).is_dir() {

@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn chains_do_one_thing_after_another() {
-        let (sleep, panic) = (Some(Action::Sleep(Duration::from_millis(5))), Some(Action::Panic));
+        let sleep = Some(Action::Sleep(Duration::from_millis(5)));
+        let panic = Some(Action::Panic);
         let off = Some(Action::Off);
         assert_eq!(actions("2*sleep(5)->panic", 3), [sleep.clone(), sleep.clone(), panic]);
         assert_eq!(actions("1*off->1*sleep(5)", 3), [off, sleep, None]);

@@ -33,7 +33,9 @@ pub fn rewrite<M: Name>(bytes: &[u8]) -> Option<Bytes> {
 /// Returns the fields that fit the type, or `None` if the bytes are no message at all.
 fn known_fields(bytes: &[u8], message: &MessageDescriptor, levels: usize) -> Option<Vec<u8>> {
     let levels = levels.checked_sub(1)?;
-    let (mut known, mut rest, mut open_groups) = (Vec::new(), bytes, 0_usize);
+    let mut known = Vec::new();
+    let mut rest = bytes;
+    let mut open_groups = 0_usize;
     while !rest.is_empty() {
         let tag = varint(&mut rest)?;
         let wire_type = WireType::try_from(tag & 7).ok()?;

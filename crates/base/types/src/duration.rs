@@ -17,7 +17,8 @@ pub fn format_duration(duration: Duration) -> String {
     if nanos < 1_000_000_000 {
         return format!("{}ms", decimal(nanos, 1_000_000));
     }
-    let (minutes, nanos) = (nanos / 60_000_000_000, nanos % 60_000_000_000);
+    let minutes = nanos / 60_000_000_000;
+    let nanos = nanos % 60_000_000_000;
     let seconds = format!("{}s", decimal(nanos, 1_000_000_000));
     match (minutes / 60, minutes % 60) {
         (0, 0) => seconds,

@@ -134,7 +134,8 @@ fn scaled(whole: &str, fraction: &str, unit: i128) -> Result<i128, NumberError> 
             return Err(NumberError::Range);
         }
     }
-    let (mut part, mut scale) = (0_i128, 1_i128);
+    let mut part = 0_i128;
+    let mut scale = 1_i128;
     for digit in fraction.bytes().take(18) {
         part = part * 10 + i128::from(digit - b'0');
         scale *= 10;

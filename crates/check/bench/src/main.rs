@@ -238,8 +238,8 @@ async fn run(options: &Run) -> anyhow::Result<()> {
     };
     let endpoint = grpc_client::Endpoint { address: options.target.clone(), tls };
     let rows = Row::parse_list(options.rows.rows.as_deref().unwrap_or("put@64"))?;
-    let (keys, value_bytes) =
-        (options.size.keys.unwrap_or(100_000), options.size.value.unwrap_or(256));
+    let keys = options.size.keys.unwrap_or(100_000);
+    let value_bytes = options.size.value.unwrap_or(256);
     if options.fill {
         let plan =
             fill::Fill { keys, among: None, value_bytes, batch: 100, clients: 8, connections: 4 };

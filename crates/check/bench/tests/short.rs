@@ -117,7 +117,8 @@ fn rows_run_against_the_real_etcd() {
 /// Runs one short turn of our side alone.
 fn alone(command: &str, more: &[&str]) -> Output {
     let directory = Directory::new("bench-alone");
-    let (ours, dir) = (our_etcd().display().to_string(), directory.path().display().to_string());
+    let ours = our_etcd().display().to_string();
+    let dir = directory.path().display().to_string();
     let place = [command, "--ours", &ours, "--dir", &dir, "--alone", "--plain"];
     bench(&[&place[..], &["--rounds", "1", "--seconds", "0.4", "--warm-up", "0"], more].concat())
 }
@@ -183,7 +184,8 @@ fn the_big_run_loads_kills_hashes_and_reads() {
 #[test]
 fn the_run_for_scale_lists_writes_and_restarts() {
     let directory = Directory::new("bench-scale");
-    let (ours, dir) = (our_etcd().display().to_string(), directory.path().display().to_string());
+    let ours = our_etcd().display().to_string();
+    let dir = directory.path().display().to_string();
     let sides = ["scale", "--ours", &ours, "--alone", "--ours-flags", PATIENT];
     let size = ["--dir", &dir, "--keys", "1000", "--seconds", "0.2"];
     let figures = table(&lines(&bench(&[&sides[..], &size].concat())));

@@ -258,7 +258,8 @@ fn classify_before_start(made: &Fixture, flip: &Flip) -> Outcome {
         Err(why) => return refused(flip, why.to_string()),
     };
     if started.last < made.acknowledged {
-        let (last, acknowledged) = (started.last, made.acknowledged);
+        let last = started.last;
+        let acknowledged = made.acknowledged;
         return Outcome::Wrong(format!("the log ends at {last}, acknowledged is {acknowledged}"));
     }
     let Some(right) = made.expected.get(&started.last) else {

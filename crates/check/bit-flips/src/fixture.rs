@@ -127,7 +127,8 @@ impl EntryGenerator {
         let member = initial_member();
         let data = match index {
             1 => {
-                let (kind, context) = (ConfChangeKind::AddNode, Bytes::from(member.to_json()));
+                let kind = ConfChangeKind::AddNode;
+                let context = Bytes::from(member.to_json());
                 let change = ConfChange { id: 1, kind, node: member.id, context };
                 return (EntryKind::ConfChange, change.encode());
             }
@@ -304,8 +305,8 @@ impl FixtureBuilder {
         let db = member_dir().join("snap/db");
         let machine =
             Machine::open(Arc::clone(&disk), &db, file, machine_options()).expect("a new db");
-        let (metadata, options) =
-            (Metadata { member, cluster }, WalOptions { segment_bytes: SEGMENT_BYTES, sync: true });
+        let metadata = Metadata { member, cluster };
+        let options = WalOptions { segment_bytes: SEGMENT_BYTES, sync: true };
         let wal = Wal::create_with(Arc::clone(&disk), &member_dir().join("wal"), metadata, options)
             .expect("a new log");
         let author = EntryGenerator { rng: SimRng::new(!seed), revision: 1, id: 0 };
@@ -348,8 +349,8 @@ impl FixtureBuilder {
     fn snapshot(&mut self, index: Index) {
         self.save();
         self.machine.backend().commit().expect("a sound disk");
-        let (data, conf_state) =
-            (Bytes::from(self.machine.snapshot_v2_json()), self.machine.conf_state());
+        let data = Bytes::from(self.machine.snapshot_v2_json());
+        let conf_state = self.machine.conf_state();
         let snapshot = Snapshot { data, index, term: TERM, conf_state: conf_state.clone() };
         let dir = member_dir().join("snap");
         snap::save(&*self.disk, &dir, &snapshot).expect("a sound disk");

@@ -76,7 +76,8 @@ pub fn read_replies(machine: &Machine) -> Result<Replies, ReadRefused> {
     machine.backend().commit()?;
     let mut all = Replies::default();
     let view = machine.view();
-    let (head, compacted) = (view.revision(), view.compact_revision());
+    let head = view.revision();
+    let compacted = view.compact_revision();
     all.add("revision", head as u64);
     all.add("compacted revision", compacted as u64);
     all.add("keys", view.len() as u64);

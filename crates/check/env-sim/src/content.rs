@@ -197,7 +197,8 @@ impl BlockVersions {
     }
 
     fn of(&mut self, block: u64, rng: &mut SimRng) -> (usize, bool) {
-        let (all, scattered) = (self.all, self.scattered);
+        let all = self.all;
+        let scattered = self.scattered;
         *self.blocks.entry(block).or_insert_with(|| {
             let versions = all as u64 + 1;
             match rng.below(4) {

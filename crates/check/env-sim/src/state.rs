@@ -105,7 +105,8 @@ impl State {
     pub(crate) fn crash(&self, unsynced: Unsynced, mut rng: SimRng) -> State {
         let tree = self.names.after_crash(unsynced, &mut rng);
         // Keep only files that the root reaches. A real fsck removes the others.
-        let (mut kept, mut nodes) = (Tree::new(), BTreeMap::new());
+        let mut kept = Tree::new();
+        let mut nodes = BTreeMap::new();
         let mut todo = vec![ROOT];
         while let Some(dir) = todo.pop() {
             let names = tree.get(&dir).cloned().unwrap_or_default();

@@ -51,7 +51,8 @@ pub fn internal(id: u64, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Vec
 
 /// Returns a put of a small value.
 pub fn put(key: &str, lease: i64) -> pb::PutRequest {
-    let (key, value) = (Bytes::from(key.to_owned()), Bytes::from_static(b"value"));
+    let key = Bytes::from(key.to_owned());
+    let value = Bytes::from_static(b"value");
     pb::PutRequest { key, value, lease, ..Default::default() }
 }
 

@@ -329,7 +329,8 @@ impl Cluster {
         self.eventually(&format!("member {} is healthy", n + 1), |cluster| {
             let node = &mut cluster.nodes[n];
             if let Some(status) = node.ended() {
-                let (name, make) = (&node.name, node.implementation);
+                let name = &node.name;
+                let make = node.implementation;
                 panic!("{name} ({make:?}) ended with {status}:\n{}", node.log_tail());
             }
             cluster.linearizable(n).ok()

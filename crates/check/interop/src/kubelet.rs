@@ -247,7 +247,10 @@ struct Pod {
 impl Pod {
     fn read(text: &str) -> Pod {
         let mut pod = Pod::default();
-        let (mut part, mut list, mut path, mut block) = ("", "", "", false);
+        let mut part = "";
+        let mut list = "";
+        let mut path = "";
+        let mut block = false;
         for line in text.lines() {
             let inner = line.strip_prefix("    ").filter(|rest| !rest.starts_with(' '));
             if let Some(rest) = line

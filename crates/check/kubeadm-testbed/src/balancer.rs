@@ -34,7 +34,8 @@ impl Balancer {
         };
         let servers: Vec<Arc<Server>> = servers.iter().map(server).collect();
         for server in &servers {
-            let (server, over) = (Arc::clone(server), Arc::clone(&over));
+            let server = Arc::clone(server);
+            let over = Arc::clone(&over);
             thread::spawn(move || {
                 let mut connection = Connection::probe(server.address, true, CHECK * 10);
                 while !over.load(Ordering::Relaxed) {

@@ -24,7 +24,8 @@ impl Host {
     /// Describes host `n`, from 0, which has no files yet.
     pub(crate) fn new(realkube: &Realkube, n: usize) -> Host {
         let number = (n + 1).to_string();
-        let (name, address) = (format!("node-{number}"), format!("192.0.2.1{number}"));
+        let name = format!("node-{number}");
+        let address = format!("192.0.2.1{number}");
         Host { realkube: realkube.clone(), number, name, address, observer: None }
     }
 
@@ -115,7 +116,8 @@ impl Host {
 
     /// Returns every file below a directory with its content, by path.
     pub fn files(&self, directory: &str) -> BTreeMap<PathBuf, Vec<u8>> {
-        let (mut all, mut todo) = (BTreeMap::new(), vec![self.path(directory)]);
+        let mut all = BTreeMap::new();
+        let mut todo = vec![self.path(directory)];
         while let Some(directory) = todo.pop() {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
                 let path = entry.path();

@@ -141,7 +141,9 @@ fn connect(
 /// A character is not in the alphabet.
 pub fn base64(text: &str) -> io::Result<Vec<u8>> {
     const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let (mut out, mut bits, mut held) = (Vec::new(), 0_u32, 0);
+    let mut out = Vec::new();
+    let mut bits = 0_u32;
+    let mut held = 0;
     for byte in text.bytes().filter(|byte| !b"=\n".contains(byte)) {
         let value = ALPHABET.iter().position(|known| *known == byte);
         let value = value.ok_or_else(|| io::Error::other("the text is no base64"))?;

@@ -65,7 +65,8 @@ impl Load {
     pub fn start(bed: &Bed) -> Load {
         let shared = Arc::new(Shared::default());
         let mut threads = Vec::new();
-        let (mut api, writer) = (bed.api(), Arc::clone(&shared));
+        let mut api = bed.api();
+        let writer = Arc::clone(&shared);
         threads.push(thread::spawn(move || writer.write(&mut api)));
         let servers = (0..bed.hosts.len()).map(|n| (format!("node-{}", n + 1), bed.server(n)));
         for (name, mut api) in servers.chain([("the load balancer".to_owned(), bed.api())]) {
@@ -184,7 +185,8 @@ impl Shared {
     }
 
     fn write(&self, api: &mut Connection) {
-        let (mut made, mut last) = (0, Instant::now());
+        let mut made = 0;
+        let mut last = Instant::now();
         while !self.over() {
             let done = if made < SECRETS && made <= self.counter.load(Ordering::Relaxed) {
                 self.create(api, &format!("secret-{made}")).map(|()| made += 1)

@@ -58,12 +58,14 @@ impl Observer {
     /// Starts the thread. `first` is the directory in `/proc` of the host's first process.
     pub(crate) fn start(host: &str, first: PathBuf, restarts: &Restarts) -> Observer {
         let (running, ended) = channel();
-        let (host, restarts) = (host.to_owned(), Arc::clone(restarts));
+        let host = host.to_owned();
+        let restarts = Arc::clone(restarts);
         thread::spawn(move || {
             enter_network(&first);
             let mut all = COMPONENTS.map(|probe| Component { probe, ready: None, gone: None });
             while ended.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let (root, processes) = (first.join("root"), processes(&first));
+                let root = first.join("root");
+                let processes = processes(&first);
                 for component in &mut all {
                     let process = processes.iter().find(|(_, name)| name == component.probe.0);
                     component.look(&host, &root, process.map(|(pid, _)| pid), &restarts);
@@ -141,7 +143,9 @@ mod tests {
     fn components_that_are_away_together_are_found() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let (from, confirmed, until) = (at(30), at(38), Some(at(40)));
+        let from = at(30);
+        let confirmed = at(38);
+        let until = Some(at(40));
         let first = Away { host: "a".to_owned(), container: "etcd", from, confirmed, until };
         let with =
             |from| overlaps(&[first.clone(), Away { from: at(from), ..first.clone() }]).len();

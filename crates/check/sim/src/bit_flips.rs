@@ -41,7 +41,8 @@ fn is_number(bytes: &[u8]) -> bool {
 
 /// Returns whether both members have equal data at every revision.
 fn has_equal_history(one: &RunningNode, other: &RunningNode) -> bool {
-    let (one, other) = (one.member.machine().view(), other.member.machine().view());
+    let one = one.member.machine().view();
+    let other = other.member.machine().view();
     let first = other.compact_revision().max(1);
     (first..=other.revision()).all(|revision| {
         let all = Bytes::from_static(b"\0");

@@ -363,7 +363,8 @@ impl World {
             let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1);
             if used > 0 {
                 self.ctx.stats.count("fault: flipped bit");
-                let (at, bit) = (self.ctx.rng.below(used), self.ctx.rng.below(8) as u8);
+                let at = self.ctx.rng.below(used);
+                let bit = self.ctx.rng.below(8) as u8;
                 self.ctx.log(|| format!("{id}: bit {bit} of {path} at {at} of {used} flips"));
                 node.disk.flip(&path, at, bit);
                 node.faults.flipped = Some((path, at, bit));

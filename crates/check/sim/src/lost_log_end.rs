@@ -62,7 +62,8 @@ impl World {
         let newest = segments.pop().expect("a member that ran has a log");
         let was = node.disk.contents(&newest).unwrap_or_default();
         let end = was.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1);
-        let (mut bytes, rng) = (was.clone(), &mut self.ctx.rng);
+        let mut bytes = was.clone();
+        let rng = &mut self.ctx.rng;
         let len = 8 + rng.below(GARBAGE_BYTES_MAX - 7);
         let from = end.saturating_sub(len).max(HEAD_BYTES);
         for byte in bytes.iter_mut().take(end as usize).skip(from as usize) {
@@ -210,7 +211,8 @@ mod tests {
     #[test]
     fn a_removal_counts_only_for_a_candidate_that_has_applied_it() {
         // Member 1 was removed, member 2 has lost its log, and member 5 is a learner.
-        let (old, new) = ([1, 2, 3, 4], [2, 3, 4]);
+        let old = [1, 2, 3, 4];
+        let new = [2, 3, 4];
         let beside = |fourth| [survivor(3, &old, 87), fourth, survivor(5, &new, 117)];
         assert!(!can_elect(&beside(survivor(4, &old, 113))));
         assert!(can_elect(&beside(survivor(4, &new, 113))));

@@ -31,7 +31,8 @@ impl World {
         let pause = self.ctx.jittered(every);
         self.ctx.schedule.after(pause, Event::Operator);
         let Some(membership) = self.newest_membership() else { return };
-        let (voters, learners) = (membership.voters(), membership.learners());
+        let voters = membership.voters();
+        let learners = membership.learners();
         let Some(change) = self.draw_change(&voters, &learners) else { return };
         self.ctx.stats.count("membership changes asked for");
         if let Change::Add(Member { id, is_learner: true, .. }) = change
@@ -52,7 +53,8 @@ impl World {
     /// Stalls the applier of a member, so that the addition of `learner` waits in its queue.
     fn stall_applier_before_adding(&mut self, learner: MemberId) {
         if self.ctx.plan.stalling_parts.contains(&PartName::Apply) {
-            let (stalled, time) = (self.any_node(), self.ctx.jittered(90 * SECOND));
+            let stalled = self.any_node();
+            let time = self.ctx.jittered(90 * SECOND);
             let stall = NodeEvent::Stall { part: PartName::Apply, time, is_slow: false };
             self.ctx.at_node(0, stalled, 0, stall);
             self.ctx.schedule.after(2 * SECOND, Event::LeaveBehind { stalled, learner });

@@ -124,7 +124,8 @@ impl Plan {
         let loss = if calm { 0 } else { pick(rng, &[2, 10, 50, 150]) };
         let is_small = rng.one_in(3);
         let changes = rng.one_in(2) || is_small && !rng.one_in(3);
-        let (is_version_3_5, pre_vote) = (rng.one_in(8), !rng.one_in(5));
+        let is_version_3_5 = rng.one_in(8);
+        let pre_vote = !rng.one_in(5);
         // Without pre-vote, a slow voter prevents elections (docs/design/elections.md).
         let has_slow_election = pre_vote && rng.one_in(4);
         Plan {

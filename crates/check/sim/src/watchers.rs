@@ -111,7 +111,8 @@ impl World {
             // A watcher that starts in the member's future would get no progress notification.
             (*progress, checker.next) = (ProgressChecker::default(), 0);
             if self.ctx.plan.stalling_parts.contains(&PartName::Watch) && self.ctx.rng.one_in(2) {
-                let (part, time) = (PartName::Watch, self.ctx.jittered(60 * SECOND));
+                let part = PartName::Watch;
+                let time = self.ctx.jittered(60 * SECOND);
                 self.ctx.at_node(0, id, 0, NodeEvent::Stall { part, time, is_slow: true });
             }
         }

@@ -73,7 +73,9 @@ impl Hosts {
     }
 
     fn make(&self, n: usize) -> Result<(), HostsError> {
-        let (space, port, bridge) = (self.namespace(n), self.link(n), self.bridge());
+        let space = self.namespace(n);
+        let port = self.link(n);
+        let bridge = self.bridge();
         let address = format!("{}/24", self.address(n));
         ip(&["netns", "add", &space])?;
         ip(&["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &space])?;
@@ -134,7 +136,8 @@ impl Hosts {
     /// # Errors
     /// The command `ip` failed.
     pub fn cut(&self, from: usize, to: usize) -> Result<(), HostsError> {
-        let (pref, source) = (RULE_FROM.to_string(), self.address(from));
+        let pref = RULE_FROM.to_string();
+        let source = self.address(from);
         self.inside(to, &["rule", "add", "pref", &pref, "from", &source, "blackhole"])
     }
 

@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn two_reservations_share_no_port() {
-        let (mut one, mut other) = (Reservation::NONE, Reservation::NONE);
+        let mut one = Reservation::NONE;
+        let mut other = Reservation::NONE;
         let ports = (0..150).flat_map(|_| [one.free_port(), other.free_port()]);
         assert_eq!(ports.collect::<std::collections::BTreeSet<_>>().len(), 300);
     }

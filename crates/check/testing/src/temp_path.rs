@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 pub fn temp_path(name: &str) -> PathBuf {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     loop {
-        let (pid, n) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let pid = std::process::id();
+        let n = COUNT.fetch_add(1, Ordering::Relaxed);
         let path = std::env::temp_dir().join(format!("mainstay-{name}-{pid}-{n}"));
         // A failed run with the same process id may have left its files, even as another user.
         if path.symlink_metadata().is_err() {

@@ -290,7 +290,8 @@ impl MemberCore {
         if message.kind != MessageKind::Prop || message.from != self.config.raft.id {
             return;
         }
-        let (timeout_ticks, now) = (self.config.proposal_timeout_ticks, self.now);
+        let timeout_ticks = self.config.proposal_timeout_ticks;
+        let now = self.now;
         let first = match self.refusing_peer {
             Some((to, first, last)) if to == message.to && now <= last + timeout_ticks => first,
             _ => now,
@@ -303,8 +304,10 @@ impl MemberCore {
     }
 
     fn queue_forwarded(&mut self, message: Message, retry_at: u64) {
-        let (from, held) = (message.from, Forwarded { message, retry_at });
-        let (bytes, until) = (held.memory_bytes(), self.now + self.config.proposal_timeout_ticks);
+        let from = message.from;
+        let held = Forwarded { message, retry_at };
+        let bytes = held.memory_bytes();
+        let until = self.now + self.config.proposal_timeout_ticks;
         if !self.forwarded.push(held, bytes, until) {
             let error = ProposeError::TooMuchUncommitted.into();
             self.pending_effects.push(Effect::Ignored { from, error });
@@ -350,8 +353,8 @@ impl MemberCore {
         if !self.must_wait() {
             return self.propose_now(id, proposal);
         }
-        let (bytes, until) =
-            (proposal.memory_bytes(), self.now + self.config.proposal_timeout_ticks);
+        let bytes = proposal.memory_bytes();
+        let until = self.now + self.config.proposal_timeout_ticks;
         if !self.queued.push((id, proposal), bytes, until) {
             self.refuse_waiting(id);
         }

@@ -212,7 +212,8 @@ fn a_change_and_its_refusal_by_the_state_machine() {
     member.feed(Input::ProposeConfChange { id: 1, change: change.clone() });
     complete_storage(&mut member);
     // The state machine refuses the change, so raft gets a no-op.
-    let (index, refused) = (Index(2), ConfChange { node: MemberId::NONE, ..change.clone() });
+    let index = Index(2);
+    let refused = ConfChange { node: MemberId::NONE, ..change.clone() };
     member.feed(Input::ConfChangeApplied { index, change: refused });
     assert_eq!(member.conf_state(), voters(1));
     member.feed(Input::ConfChangeApplied { index, change });
@@ -222,9 +223,12 @@ fn a_change_and_its_refusal_by_the_state_machine() {
 #[test]
 fn a_change_that_is_applied_late_does_not_alter_the_voters_of_a_snapshot() {
     let mut member = member(2, |_| {});
-    let (index, term) = (Index(50), Term(3));
+    let index = Index(50);
+    let term = Term(3);
     let snapshot = Snapshot { index, term, conf_state: voters(3), data: Bytes::new() };
-    let (kind, from, snapshot) = (MessageKind::Snap, MemberId(2), Some(Box::new(snapshot)));
+    let kind = MessageKind::Snap;
+    let from = MemberId(2);
+    let snapshot = Some(Box::new(snapshot));
     member.feed(Input::Peer(Message { kind, from, to: ME, term, snapshot, ..Message::default() }));
     let kind = ConfChangeKind::AddLearnerNode;
     let change = ConfChange { kind, node: MemberId(3), ..ConfChange::default() };
@@ -239,7 +243,8 @@ const BACKLOG_BYTES: u64 = 1 << 20;
 fn a_quorum_whose_appliers_lag_makes_proposals_wait_and_loses_none() {
     let mut net = TestCluster::new(3);
     net.run(40);
-    let (leader, large) = (net.leader(), Bytes::from(vec![7; 100_000]));
+    let leader = net.leader();
+    let large = Bytes::from(vec![7; 100_000]);
     net.lagging = (1..=3).map(MemberId).filter(|id| *id != leader).map(|id| (id, vec![])).collect();
     for id in 0..40 {
         net.feed(leader, Input::Propose { id, data: large.clone() });
@@ -259,7 +264,9 @@ fn a_quorum_whose_appliers_lag_makes_proposals_wait_and_loses_none() {
 #[test]
 fn a_follower_with_a_full_backlog_rejects_nothing_until_it_has_room() {
     let mut member = member(3, |config| config.raft.max_unapplied_bytes = 100);
-    let (kind, from, term) = (MessageKind::App, MemberId(2), Term(1));
+    let kind = MessageKind::App;
+    let from = MemberId(2);
+    let term = Term(1);
     let append = Message { kind, from, to: ME, term, ..Message::default() };
     let large = Entry { term, index: Index(1), data: vec![7; 200].into(), ..Entry::default() };
     member.feed(Input::Peer(Message { entries: vec![large], commit: Index(1), ..append.clone() }));
@@ -344,7 +351,8 @@ fn proposals_during_a_transfer_are_kept_for_the_next_leader() {
 fn a_leader_whose_disk_hangs_at_the_commit_of_a_change_hands_over() {
     let mut net = TestCluster::new(3);
     net.run(40);
-    let (leader, kind) = (net.leader(), ConfChangeKind::AddLearnerNode);
+    let leader = net.leader();
+    let kind = ConfChangeKind::AddLearnerNode;
     let change = ConfChange { kind, node: MemberId(9), ..ConfChange::default() };
     net.down.push(MemberId(9));
     net.feed(leader, Input::ProposeConfChange { id: 5, change });
@@ -372,7 +380,8 @@ fn one_of_two_voters_keeps_leading_until_its_own_removal_is_applied() {
 fn one_of_two_voters_hands_over_while_another_change_waits_for_its_applier() {
     let mut net = TestCluster::new(2);
     net.run(40);
-    let (leader, kind) = (net.leader(), ConfChangeKind::AddLearnerNode);
+    let leader = net.leader();
+    let kind = ConfChangeKind::AddLearnerNode;
     net.lagging.insert(leader, Vec::new());
     net.down.push(MemberId(9));
     let change = ConfChange { kind, node: MemberId(9), ..ConfChange::default() };
@@ -414,7 +423,8 @@ fn a_leader_whose_disk_is_needed_for_the_election_of_a_successor_stays() {
     let mut net = TestCluster::new(3);
     net.run(40);
     let leader = net.leader();
-    let ([near, far], term) = (followers(leader), net.members[&leader].status().term);
+    let [near, far] = followers(leader);
+    let term = net.members[&leader].status().term;
     net.down.push(far);
     net.run(30);
     net.stuck.push(leader);
@@ -607,7 +617,8 @@ fn heartbeat(leader: MemberId, term: Term) -> Input {
 
 #[test]
 fn a_repeated_read_has_a_new_context() {
-    let (mut member, mut requests) = (member(3, |_| {}), Vec::new());
+    let mut member = member(3, |_| {});
+    let mut requests = Vec::new();
     member.feed(Input::ReadIndex(1));
     for _ in 0..7 {
         member.feed(heartbeat(MemberId(2), Term(5)));
@@ -627,7 +638,8 @@ fn a_read_is_asked_of_the_next_leader_as_soon_as_there_is_one() {
     let mut member = member(3, |_| {});
     member.feed(Input::ReadIndex(1));
     assert_eq!(asked(sent_messages(&mut member)), [], "there is no leader");
-    let (former, next) = (MemberId(2), MemberId(3));
+    let former = MemberId(2);
+    let next = MemberId(3);
     member.feed(heartbeat(former, Term(5)));
     assert_eq!(asked(sent_messages(&mut member)), [former]);
     member.feed(heartbeat(former, Term(5)));
@@ -654,7 +666,8 @@ fn proposals_for_a_former_leader_wait_for_the_next() {
     // Another member campaigns, so there is no leader for a while.
     let kind = MessageKind::Vote;
     let context = Bytes::from_static(b"CampaignTransfer");
-    let (from, term) = (MemberId(3), Term(6));
+    let from = MemberId(3);
+    let term = Term(6);
     member.feed(Input::Peer(Message { kind, from, to: ME, term, context, ..Message::default() }));
     complete_storage(&mut member);
     assert_eq!(member.status().leader, None);

@@ -196,7 +196,8 @@ impl<'a> Search<'a> {
         chain: &mut Vec<&'a Certificate>,
         child: &'a Certificate,
     ) -> Result<(), Refusal> {
-        let (mut hint, mut last) = (None, None);
+        let mut hint = None;
+        let mut last = None;
         let trusted = self.trusted;
         for (position, pool) in
             [(ChainPosition::Root, &trusted.pool), (ChainPosition::Intermediate, others)]
@@ -253,7 +254,8 @@ impl<'a> Search<'a> {
         let (from, until) = certificate.validity();
         if self.now < from || self.now > until {
             let (side, limit) = if self.now < from { ("before", from) } else { ("after", until) };
-            let (now, limit) = (time::format_rfc3339(self.now), time::format_rfc3339(limit));
+            let now = time::format_rfc3339(self.now);
+            let limit = time::format_rfc3339(limit);
             let why = format!(
                 "certificate has expired or is not yet valid: current time {now} is {side} {limit}"
             );

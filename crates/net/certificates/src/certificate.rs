@@ -53,7 +53,8 @@ impl Certificate {
         if inner.algorithm != outer.algorithm {
             return Err(ParseError::AlgorithmsDiffer);
         }
-        let (issuer, subject) = (bytes(inner.issuer)?, bytes(inner.subject)?);
+        let issuer = bytes(inner.issuer)?;
+        let subject = bytes(inner.subject)?;
         name::attributes(&issuer).ok_or(ParseError::Malformed("issuer"))?;
         name::attributes(&subject).ok_or(ParseError::Malformed("subject"))?;
         let of_subject = |why| ParseError::Key(why, name::format_name(&subject));

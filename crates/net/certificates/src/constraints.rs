@@ -83,7 +83,8 @@ impl Constraints {
                 .ok_or_else(|| ConstraintError::Malformed("email address", email.clone()))
         });
         let mailboxes: Vec<Mailbox> = mailboxes.collect::<Result<_, _>>()?;
-        let (permitted, excluded) = (&self.permitted, &self.excluded);
+        let permitted = &self.permitted;
+        let excluded = &self.excluded;
         for address in &names.addresses {
             let permits = !permitted.has_networks() || permitted.have_address(*address);
             check_name("IP address", &address.to_ip(), permits, excluded.have_address(*address))?;
@@ -129,7 +130,9 @@ fn check_name(
 impl Subtrees {
     fn read(list: Vec<Subtree<'_>>, is_complete: &mut bool) -> Option<Subtrees> {
         let mut found = Subtrees::default();
-        let (mut dns, mut emails, mut uris) = (Vec::new(), Vec::new(), Vec::new());
+        let mut dns = Vec::new();
+        let mut emails = Vec::new();
+        let mut uris = Vec::new();
         for Subtree { base, .. } in list {
             let text = || str::from_utf8(base.value()).ok().filter(|text| text.is_ascii());
             let domain = || text().filter(|text| is_domain(text, true)).map(str::to_owned);

@@ -117,7 +117,8 @@ fn is_hostname(name: &str, is_pattern: bool) -> bool {
 }
 
 fn matches_pattern(pattern: &str, host: &str) -> bool {
-    let (mut wanted, mut found) = (pattern.split('.'), host.split('.'));
+    let mut wanted = pattern.split('.');
+    let mut found = host.split('.');
     let mut is_first = true;
     loop {
         match (wanted.next(), found.next()) {

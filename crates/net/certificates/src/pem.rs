@@ -76,7 +76,8 @@ fn parse(text: &str) -> (Vec<Block>, usize) {
     let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
     // A marker counts only at the start of a line, so a certificate behind `#` stays untrusted.
     let sections = lines.chunk_by(|_, next| !next.starts_with("-----BEGIN "));
-    let (mut blocks, mut damaged) = (Vec::new(), 0);
+    let mut blocks = Vec::new();
+    let mut damaged = 0;
     for (first, rest) in sections.filter_map(<[_]>::split_first) {
         let Some(label) = first.strip_prefix("-----BEGIN ") else { continue };
         match label.strip_suffix("-----").and_then(|label| decode(label, rest)) {

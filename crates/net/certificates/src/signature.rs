@@ -68,7 +68,8 @@ impl PublicKey {
     pub(crate) fn read(info: AnyRef<'_>) -> Result<PublicKey, KeyError> {
         let malformed = KeyError::Malformed("public key");
         let KeyInfo { algorithm, key } = info.decode_as().map_err(|_| malformed)?;
-        let (parameters, key) = (algorithm.parameters, key.as_bytes().ok_or(malformed)?);
+        let parameters = algorithm.parameters;
+        let key = key.as_bytes().ok_or(malformed)?;
         match algorithm.id.0 {
             // 1.2.840.113549.1.1.1
             [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1] => {
@@ -311,7 +312,8 @@ mod tests {
 
     #[test]
     fn a_short_key_of_a_ca_works_with_the_schemes_that_the_library_has() {
-        let (modulus, signature) = (hex::decode(MODULUS).unwrap(), hex::decode(SIGNATURE).unwrap());
+        let modulus = hex::decode(MODULUS).unwrap();
+        let signature = hex::decode(SIGNATURE).unwrap();
         let key = PublicKey::Rsa { modulus, exponent: vec![1, 0, 1], bits: 1024 };
         let usual = Scheme::RsaPkcs1(Hash::Sha256);
         assert_eq!(key.verify(usual, b"etcd", &signature), Ok(()));

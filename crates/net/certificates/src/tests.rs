@@ -30,7 +30,8 @@ fn params(name: &str) -> CertificateParams {
 }
 
 fn self_signed(change: impl FnOnce(&mut CertificateParams)) -> Leaf {
-    let (key, mut params) = (KeyPair::generate().unwrap(), params("own"));
+    let key = KeyPair::generate().unwrap();
+    let mut params = params("own");
     change(&mut params);
     Leaf { chain: vec![params.self_signed(&key).unwrap().der().clone()], key }
 }
@@ -104,7 +105,8 @@ fn a_certificate_that_is_trusted_itself_is_accepted() {
 
 #[test]
 fn an_expired_ca_vouches_for_nobody() {
-    let (key, mut authority) = (KeyPair::generate().unwrap(), params("ca"));
+    let key = KeyPair::generate().unwrap();
+    let mut authority = params("ca");
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let good = authority.self_signed(&key).unwrap().der().clone();
     authority.not_before = date_time_ymd(2020, 1, 1);
@@ -114,8 +116,8 @@ fn an_expired_ca_vouches_for_nobody() {
     let own = KeyPair::generate().unwrap();
     let leaf = params("leaf").signed_by(&own, &issuer).unwrap().der().clone();
     let leaf = Leaf { chain: vec![leaf], key: own };
-    let (good, expired) =
-        (|| trusting(slice::from_ref(&good)), || trusting(slice::from_ref(&expired)));
+    let good = || trusting(slice::from_ref(&good));
+    let expired = || trusting(slice::from_ref(&expired));
     shake((&leaf, good()), (&leaf, good())).unwrap();
     let why = "x509: certificate has expired or is not yet valid: current time";
     for (trusted, side) in [((expired(), good()), "server"), ((good(), expired()), "client")] {
@@ -139,7 +141,8 @@ fn unknown_critical_extensions_are_refused() {
 
 #[test]
 fn a_key_of_another_certificate_is_refused() {
-    let (one, other) = (self_signed(|_| {}), self_signed(|_| {}));
+    let one = self_signed(|_| {});
+    let other = self_signed(|_| {});
     let refused =
         try_certified_key(&Leaf { chain: one.chain, key: other.key }).unwrap_err().to_string();
     assert!(refused.contains("does not belong"), "{refused}");
@@ -161,7 +164,8 @@ fn of_version_1(certificate: &CertificateDer<'_>, signer: &KeyPair) -> Certifica
 
 #[test]
 fn a_client_may_have_a_certificate_of_version_1() {
-    let (key, mut authority) = (KeyPair::generate().unwrap(), params("ca"));
+    let key = KeyPair::generate().unwrap();
+    let mut authority = params("ca");
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let trusted = authority.self_signed(&key).unwrap().der().clone();
     let server = self_signed(|_| {});

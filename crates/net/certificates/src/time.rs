@@ -61,7 +61,8 @@ fn offset(zone: &[u8]) -> Option<i64> {
         return None;
     }
     let two = |at: usize| i64::from(digits[at] - b'0') * 10 + i64::from(digits[at + 1] - b'0');
-    let (hours, minutes) = (two(0), two(2));
+    let hours = two(0);
+    let minutes = two(2);
     let exists = hours <= 24 && minutes < 60 && hours + minutes > 0;
     exists.then_some(sign * (hours * 3600 + minutes * 60))
 }

@@ -166,7 +166,8 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let (chain, host) = (chain(end_entity, intermediates), server_name.to_str());
+        let chain = chain(end_entity, intermediates);
+        let host = server_name.to_str();
         let verify = |all: &CaPool| all.verify(&chain, Purpose::Server, Some(&host), seconds(now));
         let verified = match self.0.get() {
             Some(authorities) => verify(authorities),

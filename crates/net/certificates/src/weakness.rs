@@ -47,6 +47,7 @@ fn warn_if_weak(certificate: &Certificate, file: Option<&Path>) {
         return;
     }
     drop(logged);
-    let (subject, reason) = (certificate.description(), reasons.join("; "));
+    let subject = certificate.description();
+    let reason = reasons.join("; ");
     tracing::warn!(certificate = subject, path, reason, "accepted a weak certificate");
 }

@@ -31,7 +31,8 @@ impl ClientTransport {
         endpoint: &str,
         options: &Options,
     ) -> Result<ClientTransport, ConnectError> {
-        let (channel, shown) = (connect::channel(endpoint, options).await?, TokenCell::default());
+        let channel = connect::channel(endpoint, options).await?;
+        let shown = TokenCell::default();
         let login: Option<&Login> = options.login.as_ref();
         if let Some(login) = login
             && let Some(token) = authenticate(channel.clone(), login).await?

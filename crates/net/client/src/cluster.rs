@@ -159,10 +159,12 @@ impl Cluster {
         let count = self.0.endpoints.len();
         let mut waiting = (0..count).map(|n| (next + n) % count);
         let mut dialled = JoinSet::new();
-        let (mut last, mut is_passing) = (None, false);
+        let mut last = None;
+        let mut is_passing = false;
         loop {
             if let Some(at) = waiting.next() {
-                let (endpoint, options) = (self.0.endpoints[at].clone(), self.0.options.clone());
+                let endpoint = self.0.endpoints[at].clone();
+                let options = self.0.options.clone();
                 dialled.spawn(async move { (at, connect_ready(&endpoint, &options, end).await) });
             }
             let left = end.saturating_duration_since(Instant::now());
@@ -280,7 +282,8 @@ impl Cluster {
         let reads = is_read(parts.uri.path(), message);
         // The time limit starts with the first failure, because some calls run long before they
         // fail.
-        let (mut attempt, mut end) = (0, None);
+        let mut attempt = 0;
+        let mut end = None;
         loop {
             let link = self.link().await.map_err(status)?;
             let body = Body::new(Full::new(message.clone()));

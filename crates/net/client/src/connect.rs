@@ -428,7 +428,8 @@ impl Connector {
 
     /// Connects and completes the TLS handshake.
     async fn open(self, deadline: Instant) -> std::io::Result<Box<dyn Socket>> {
-        let (name, dialer) = (&self.server_name, TcpDialer::default());
+        let name = &self.server_name;
+        let dialer = TcpDialer::default();
         let socket = match (&self.target.address, &self.proxy) {
             (Address::Unix(path), _) => {
                 let socket = UnixStream::connect(path).await?;

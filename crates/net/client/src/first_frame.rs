@@ -97,7 +97,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstFrame<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (before, has_capacity) = (buffer.filled().len(), buffer.remaining() > 0);
+        let before = buffer.filled().len();
+        let has_capacity = buffer.remaining() > 0;
         let read = std::task::ready!(Pin::new(&mut self.socket).poll_read(context, buffer));
         if has_capacity && self.result_sender.is_some() {
             self.inspect(&read, &buffer.filled()[before..]);

@@ -172,8 +172,8 @@ impl Client {
     }
 
     fn with_transport(transport: ClientTransport, options: &Options) -> Client {
-        let (send_bytes_max, receive_bytes_max) =
-            (options.send_bytes_max, options.receive_bytes_max);
+        let send_bytes_max = options.send_bytes_max;
+        let receive_bytes_max = options.receive_bytes_max;
         Client { transport, send_bytes_max, receive_bytes_max }
     }
 

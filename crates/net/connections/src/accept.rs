@@ -232,7 +232,8 @@ async fn negotiate(accept_loop: Rc<AcceptLoop>, connection: NewConnection, turn:
     if io.deregister().is_err() {
         return;
     }
-    let (kind, (permit, is_spare)) = (listener.kind, permit);
+    let kind = listener.kind;
+    let (permit, is_spare) = permit;
     let accepted = Accepted {
         io,
         protocol,

@@ -264,7 +264,9 @@ impl Admission {
     /// The connection judges itself, and counts ticks instead of time. A thread that pauses for a
     /// minute sees one tick, so a stall of the server is never taken for one of the client.
     pub async fn run<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
-        let (client, mut timer, mut is_known) = (&self.client, None::<Pin<Box<Sleep>>>, false);
+        let client = &self.client;
+        let mut timer = None::<Pin<Box<Sleep>>>;
+        let mut is_known = false;
         poll_fn(|cx| {
             if !std::mem::replace(&mut is_known, true) {
                 client.set_task(cx.waker());

@@ -198,7 +198,9 @@ impl Headers {
     fn frame(&mut self, out: &mut Vec<u8>) -> Result<(), Malformed> {
         let frame = &self.held[self.frame..];
         let (header, payload) = frame.split_first_chunk::<FRAME_HEADER_BYTES>().ok_or(Malformed)?;
-        let (kind, flags, goes_on) = (header[3], header[4], self.frame > 0);
+        let kind = header[3];
+        let flags = header[4];
+        let goes_on = self.frame > 0;
         // No other frame may come between the frames of a header block.
         if goes_on != (kind == CONTINUATION) {
             return Err(Malformed);
@@ -256,7 +258,8 @@ fn fragment(mut payload: &[u8], flags: u8) -> Result<&[u8], Malformed> {
 
 /// Writes a header block in as many frames as needed, for the stream of the `first` frame.
 fn write(first: &[u8], block: &[u8], out: &mut Vec<u8>) {
-    let (flags, stream) = (first[4] & END_STREAM, &first[5..FRAME_HEADER_BYTES]);
+    let flags = first[4] & END_STREAM;
+    let stream = &first[5..FRAME_HEADER_BYTES];
     let pieces = block.len().div_ceil(PAYLOAD_BYTES_MAX).max(1);
     for number in 0..pieces {
         let begin = number * PAYLOAD_BYTES_MAX;

@@ -291,7 +291,8 @@ impl Frames {
     fn add_headers(&mut self, length: usize, admission: &Admission) {
         admission.count_received(length);
         self.headers_frame = length;
-        let (before, max) = (self.headers_block, Limit::HeaderBytes.size());
+        let before = self.headers_block;
+        let max = Limit::HeaderBytes.size();
         self.headers_block += length;
         // h2 refuses the request without a sign to the server. Compressed headers are shorter than
         // those that h2 measures, so some of its refusals are missed here.

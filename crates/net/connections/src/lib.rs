@@ -64,8 +64,8 @@ pub type LocalTask = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Sen
 #[doc(hidden)]
 pub fn filter_http2(bytes: &[u8], piece: usize) -> Vec<u8> {
     let admission = Admission::default();
-    let (mut frames, mut headers) =
-        (flood_guard::Frames::new(None), Some(authority::Headers::new()));
+    let mut frames = flood_guard::Frames::new(None);
+    let mut headers = Some(authority::Headers::new());
     let mut seen = Vec::with_capacity(bytes.len());
     for piece in bytes.chunks(piece) {
         frames.count_frames(piece, &admission).expect("only pings are refused, by their policy");

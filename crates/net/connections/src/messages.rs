@@ -82,7 +82,8 @@ impl MessageReservation {
             return Poll::Ready(Ok(()));
         };
         admission.begin_large_message();
-        let (client, mut bytes) = (admission.client(), length.saturating_mul(MESSAGE_COPIES));
+        let client = admission.client();
+        let mut bytes = length.saturating_mul(MESSAGE_COPIES);
         let account = self.account(&admission, bytes);
         if admission.is_counted() {
             // The client has to learn that its token is outdated. All that it sends counts anyway.
@@ -132,7 +133,8 @@ impl MessageReservation {
 
     /// Returns the complete message, which keeps its memory reserved until it is dropped.
     pub fn finish(&mut self, message: Bytes) -> Bytes {
-        let (held, bytes) = (self.held.take(), message.len() * MESSAGE_COPIES);
+        let held = self.held.take();
+        let bytes = message.len() * MESSAGE_COPIES;
         self.release();
         let Some(admission) = &self.admission else { return message };
         admission.complete_request();

@@ -79,7 +79,8 @@ impl TcpDialer {
     /// attempts go on, so each address has more time than the share that Go gives it.
     async fn race(&self, addresses: Vec<SocketAddr>, deadline: Instant) -> io::Result<TcpStream> {
         let mut waiting = addresses.into_iter();
-        let (mut attempts, mut failures) = (FuturesUnordered::new(), Vec::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut failures = Vec::new();
         loop {
             let has_time = failures.is_empty() || Instant::now() < deadline;
             if let Some(address) = waiting.next().filter(|_| has_time) {

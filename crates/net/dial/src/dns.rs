@@ -150,7 +150,8 @@ impl Dns {
         suffix: &str,
     ) -> Result<Vec<(String, SrvRecord)>, LookupError> {
         let dash = if suffix.is_empty() { "" } else { "-" };
-        let (mut found, mut errors) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut errors = Vec::new();
         for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
             match self.lookup_srv(&format!("_{service}{dash}{suffix}._tcp.{domain}")).await {
                 Ok(services) => found.extend(services.into_iter().map(|one| {

@@ -43,7 +43,8 @@ mod tests {
     fn every_line_and_alias_counts() {
         let text =
             "10.0.0.1 a.test a # b\n#10.0.0.1 c\n10.0.0.11 d A.test.\n\n::ffff:10.0.0.1\te\n";
-        let (hosts, first) = (Hosts(text.to_owned()), [10, 0, 0, 1].into());
+        let hosts = Hosts(text.to_owned());
+        let first = [10, 0, 0, 1].into();
         assert_eq!(hosts.names(first), ["a.test", "a", "e"]);
         assert_eq!(hosts.addresses("a.test"), [first, [10, 0, 0, 11].into()]);
         assert!(hosts.addresses("b").is_empty());

@@ -207,7 +207,9 @@ impl Budget {
         let (mut queues, mut granted) = (self.queues.lock(), Vec::new());
         for (account, queue) in Account::ALL.into_iter().zip(&mut *queues) {
             while let Some(head) = queue.waiters.first_entry() {
-                let (client, bytes, largest) = (&head.get().0, head.get().1, self.largest(account));
+                let client = &head.get().0;
+                let bytes = head.get().1;
+                let largest = self.largest(account);
                 let grant = if self.take(account, bytes, client.eighths(account, bytes)) {
                     Ok(client.taken(account, bytes))
                 } else if bytes > largest {
@@ -265,7 +267,8 @@ impl Client {
     /// Makes a client. `name` is its remote address, if it has one.
     pub fn new(budget: &Arc<Budget>, name: &str) -> Client {
         let (holdings, is_closed, task) = Default::default();
-        let (budget, name) = (Arc::clone(budget), name.to_owned());
+        let budget = Arc::clone(budget);
+        let name = name.to_owned();
         let state = Arc::new(ClientState { budget, name, holdings, is_closed, task });
         state.budget.clients.lock().insert(Arc::as_ptr(&state).addr(), Arc::downgrade(&state));
         Client(state)
@@ -311,7 +314,8 @@ impl Client {
 
     /// Reserves `bytes` if they fit, and no other reservation comes first.
     pub fn try_reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
-        let (budget, eighths) = (self.budget(), self.eighths(account, bytes));
+        let budget = self.budget();
+        let eighths = self.eighths(account, bytes);
         let is_next = eighths > 6 || budget.waiting(account) == 0;
         (is_next && budget.take(account, bytes, eighths)).then(|| self.taken(account, bytes))
     }
@@ -330,7 +334,8 @@ impl Client {
     /// Waits until `bytes` are reserved. The caller must hold nothing in this account that only it
     /// can release.
     pub fn reserve(&self, account: Account, bytes: usize) -> Wait {
-        let (budget, (sender, grant)) = (self.budget(), oneshot::channel());
+        let budget = self.budget();
+        let (sender, grant) = oneshot::channel();
         let largest = budget.largest(account);
         let mut wait = Wait { client: self.clone(), account, place: None, grant };
         match self.try_reserve(account, bytes) {
@@ -340,7 +345,8 @@ impl Client {
             }
             None => {
                 let mut queues = budget.queues.lock();
-                let (queue, tag) = (&mut queues[account as usize], &self.holding(account).tag);
+                let queue = &mut queues[account as usize];
+                let tag = &self.holding(account).tag;
                 tag.store(tag.load(Relaxed).max(queue.now) + bytes, Relaxed);
                 queue.arrivals += 1;
                 let place = *wait.place.insert((tag.load(Relaxed), queue.arrivals));
@@ -461,7 +467,8 @@ impl Reservation {
 
     /// Corrects the size to that of memory in use, whether or not it fits.
     pub fn resize(&mut self, bytes: usize) {
-        let (budget, account) = (self.client.budget(), self.account);
+        let budget = self.client.budget();
+        let account = self.account;
         let before = std::mem::replace(&mut self.bytes, bytes);
         let change = bytes.wrapping_sub(before);
         self.client.holding(account).bytes.fetch_add(change, Relaxed);

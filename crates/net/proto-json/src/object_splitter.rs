@@ -40,7 +40,8 @@ const BLOCK_BYTES: usize = 32;
 impl ObjectSplitter {
     /// Adds a piece of the stream. The caller must limit [`ObjectSplitter::buffered_bytes`].
     pub fn add(&mut self, piece: &[u8]) {
-        let (len, is_scanned) = (self.buffer.len(), self.seen == self.buffer.len());
+        let len = self.buffer.len();
+        let is_scanned = self.seen == self.buffer.len();
         if is_scanned && len > 0 && len + piece.len() > PART_BYTES {
             self.seen = 0;
             let next = BytesMut::with_capacity(PART_BYTES.max(piece.len()));

@@ -83,7 +83,8 @@ impl<'de> Visitor<'de> for MessageVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let (mut seen, mut oneofs) = (Vec::new(), Vec::new());
+        let mut seen = Vec::new();
+        let mut oneofs = Vec::new();
         while let Some(found) = map.next_key_seed(FieldNameVisitor(self.descriptor))? {
             let Some(field) = &found else {
                 map.next_value::<IgnoredAny>()?;
@@ -300,7 +301,8 @@ impl<'de> Visitor<'de> for Value<'_> {
         if self.position != ValuePosition::List {
             return Err(A::Error::invalid_type(Unexpected::Seq, &self));
         }
-        let (field, out) = (self.field, self.out);
+        let field = self.field;
+        let out = self.out;
         while let Some(_there) =
             list.next_element_seed(Value { field, out, position: ValuePosition::Element })?
         {

@@ -289,7 +289,8 @@ fn written_messages_are_read_back() {
         prev_kv: true,
         ..Default::default()
     };
-    let (mut text, descriptor) = (Vec::new(), &request_type(PUT));
+    let mut text = Vec::new();
+    let descriptor = &request_type(PUT);
     write(descriptor, &put.encode_to_vec(), &mut text).expect("a message");
     assert_eq!(read(descriptor, &text, 1000).expect("what was written"), put.encode_to_vec());
 }
@@ -330,7 +331,9 @@ fn a_long_object_is_cut_whole_and_nothing_after_it() {
     let long = format!("{{\"a\":\"{}\\\"}}\",\"b\":[{{}}]}}", "x}{".repeat(60_000));
     let text = format!("{long} {{}}{long}");
     for step in [1_000, 32_768, 50_000, text.len()] {
-        let (mut values, mut found, mut added) = (ObjectSplitter::default(), Vec::new(), 0);
+        let mut values = ObjectSplitter::default();
+        let mut found = Vec::new();
+        let mut added = 0;
         for piece in text.as_bytes().chunks(step) {
             values.add(piece);
             added += piece.len();

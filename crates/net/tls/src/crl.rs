@@ -187,7 +187,8 @@ impl RevocationList {
         check_serials(&state, &serials)?;
         // The check and the registration share one lock, so that a later reload finds this
         // connection.
-        let (number, cut) = (state.next, Arc::<CancelFlag>::default());
+        let number = state.next;
+        let cut = Arc::<CancelFlag>::default();
         state.next += 1;
         state.connections.insert(number, OpenConnection { serials, cancel: Arc::clone(&cut) });
         Ok(RevocationGuard { number, revoked: Arc::clone(self), cancel: cut })
@@ -261,7 +262,8 @@ mod tests {
         let file = Mutex::new(ReloadedFiles::new([&path]));
         assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
         let state = State { serials: BTreeSet::new(), connections: BTreeMap::new(), next: 0 };
-        let (expiry, state) = (Arc::default(), Mutex::new(state));
+        let expiry = Arc::default();
+        let state = Mutex::new(state);
         let list = Arc::new(RevocationList { side: "peer", path, expiry, file, state });
         std::thread::scope(|scope| {
             scope.spawn(|| list.reload_if_changed());

@@ -158,7 +158,8 @@ impl Expiry {
     /// expired.
     pub fn warn(&self) {
         for (side, what, path, left) in self.due(now()) {
-            let (shown, seconds) = (path.display(), left.max(0));
+            let shown = path.display();
+            let seconds = left.max(0);
             let days = seconds / DAY;
             match (what, left > 0) {
                 (TlsMaterial::Revocations, true) => mainstay_events::emit!(
@@ -260,7 +261,8 @@ mod tests {
 
     #[test]
     fn the_first_end_counts() {
-        let (early, late) = (Validity { from: 0, until: 5 }, Validity { from: 1, until: 7 });
+        let early = Validity { from: 0, until: 5 };
+        let late = Validity { from: 1, until: 7 };
         assert_eq!(Validity::first(None, late), Some(late));
         assert_eq!(Validity::first(Some(late), early), Some(early));
         assert_eq!(Validity::first(Some(early), late), Some(early));

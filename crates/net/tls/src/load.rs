@@ -102,7 +102,8 @@ fn publish_expiry(
     certs: &[CertificateDer<'_>],
     trusted: &[CertificateDer<'_>],
 ) {
-    let (side, expiry) = (files.side(), &files.expiry);
+    let side = files.side();
+    let expiry = &files.expiry;
     let term = Validity::of(certs, TlsMaterial::Certificate);
     expiry.update(side, TlsMaterial::Certificate, &files.cert_file, term);
     if let Some(path) = &files.trusted_ca_file {

@@ -15,7 +15,8 @@ use crate::errors::Rejection;
 /// # Errors
 /// The error text of Go.
 pub(crate) async fn check(cert: &Certificate, remote: IpAddr) -> Result<(), Rejection> {
-    let (addresses, hosts) = (cert.addresses(), cert.dns_names());
+    let addresses = cert.addresses();
+    let hosts = cert.dns_names();
     if addresses.is_empty() && hosts.is_empty() {
         return Ok(());
     }
@@ -55,7 +56,8 @@ type Search = Result<(), Option<String>>;
 /// Searches a certificate for an address: directly, by one of the address's names, or among the
 /// addresses of the certificate's hosts.
 async fn find_address(cert: &Certificate, remote: IpAddr) -> Search {
-    let (remote, hosts) = (remote.to_canonical(), cert.dns_names());
+    let remote = remote.to_canonical();
+    let hosts = cert.dns_names();
     if cert.addresses().contains(&remote) {
         return Ok(());
     }

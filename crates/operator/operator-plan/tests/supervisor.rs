@@ -66,7 +66,8 @@ impl World {
             self.leader = up[self.below(up.len())];
         }
         let volume = self.hosts[own].volume.expect("a running host has a volume");
-        let (has_quorum, bug) = (self.has_quorum(), self.bug);
+        let has_quorum = self.has_quorum();
+        let bug = self.bug;
         let peer = |(n, host): (usize, &Host)| match (host.volume, host.runs) {
             (None, _) => Peer::Absent,
             (_, false) if bug == Some(Bug::SilentHostLooksNew) => Peer::New,
@@ -218,7 +219,8 @@ impl World {
 }
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
-    let (hosts, members) = (Default::default(), Vec::new());
+    let hosts = Default::default();
+    let members = Vec::new();
     let mut world = World { random: seed, bug, size: 3, hosts, members, leader: 0, last_id: 0 };
     for _ in 0..1_500 {
         let n = world.below(HOSTS);

@@ -224,7 +224,8 @@ async fn replace(
         if let Err(wrong) = member_flags::check(&context.flags.root, &old, &text, is_mainstay) {
             warn!("{wrong}; revision {revision} is not installed");
             context.metrics.reverts.get_or_create(&[("component", component.name())]).inc();
-            let (asked, why) = (requested_at(round, component), wrong.to_string());
+            let asked = requested_at(round, component);
+            let why = wrong.to_string();
             let refused = context.files.refuse(component, revision, &text, asked, &why);
             return refused.map_err(Error::from);
         }
@@ -284,7 +285,8 @@ async fn is_healthy(context: &Context, component: Component, installed: &Compone
         Component::ControllerManager => format!("https://127.0.0.1:{}", port("10257")),
         Component::Scheduler => format!("https://127.0.0.1:{}", port("10259")),
     };
-    let (address, local) = (&url, &context.options);
+    let address = &url;
+    let local = &context.options;
     let get = |path| async move {
         let options =
             if address.starts_with("http://") { Options::default() } else { local.clone() };
@@ -340,7 +342,8 @@ async fn create_namespace(round: &Round) -> Result<()> {
     let mut namespace = Namespace::default();
     namespace.metadata.name = Some(NAMESPACE.to_owned());
     // Pod Security would refuse the mirror of a pod with paths of the host.
-    let (label, level) = ("pod-security.kubernetes.io/enforce", "privileged");
+    let label = "pod-security.kubernetes.io/enforce";
+    let level = "privileged";
     namespace.labels_mut().insert(label.to_owned(), level.to_owned());
     let created = round.server.call(|client| async {
         Api::<Namespace>::all(client).create(&PostParams::default(), &namespace).await
@@ -489,7 +492,8 @@ fn requested_at(round: &Round, component: Component) -> u64 {
 /// Adds this host as a learner if necessary. Returns the value of `--initial-cluster`.
 async fn join(context: &Context, round: &Round, text: &str, add: bool) -> Result<String> {
     let flag = |name| manifest::flag(text, name).ok_or(Error::MissingFlag(name));
-    let (own, peer_url) = (flag("name")?, flag("initial-advertise-peer-urls")?);
+    let own = flag("name")?;
+    let peer_url = flag("initial-advertise-peer-urls")?;
     let (endpoint, mut members) = context.member_list(&round.addresses).await?;
     if add {
         members = context.etcd.add_learner(&endpoint, peer_url).await?;

@@ -52,7 +52,8 @@ pub(crate) fn write_files(files: &Files) -> Result<()> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         files::write_bytes(path.parent().unwrap_or(path), &name, text.as_bytes())
     };
-    let (keys, config) = (files.on_host(ARCHIVE_KEYS), files.on_host(ARCHIVE_CONFIG));
+    let keys = files.on_host(ARCHIVE_KEYS);
+    let config = files.on_host(ARCHIVE_CONFIG);
     let old =
         files::optional(fs::read_to_string(&keys))?.unwrap_or_else(|| "providers:\n".to_owned());
     if !old.contains(&secret) {
@@ -118,7 +119,8 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
         _ if is_verified => None,
         _ => {
             let size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
-            let (files, timeline) = (context.files.clone(), value("mainstay_archive_timeline"));
+            let files = context.files.clone();
+            let timeline = value("mainstay_archive_timeline");
             let verified =
                 tokio::task::spawn_blocking(move || verify(&files, &wanted.url, timeline, size));
             let failure =

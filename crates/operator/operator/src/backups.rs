@@ -61,7 +61,8 @@ async fn back_up_if_due(
         return Err(Error::OwnMemberUnhealthy);
     }
     let size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
-    let (files, to) = (context.files.clone(), directory.to_owned());
+    let files = context.files.clone();
+    let to = directory.to_owned();
     let work = move || prune(&to, &back_up(&files, &to, size)?, keep);
     Ok(tokio::task::spawn_blocking(work).await.map_err(io::Error::other)??)
 }
@@ -121,7 +122,8 @@ fn back_up(files: &Files, directory: &Path, size: u64) -> io::Result<PathBuf> {
 /// Fails unless a copy of a db of this size leaves room for the member.
 pub(crate) fn check_room(directory: &Path, size: u64) -> io::Result<()> {
     let disk = rustix::fs::statvfs(directory)?;
-    let (free, need) = (disk.f_bavail * disk.f_frsize, size.saturating_mul(ROOM_FACTOR));
+    let free = disk.f_bavail * disk.f_frsize;
+    let need = size.saturating_mul(ROOM_FACTOR);
     if free < need {
         return Err(io::Error::other(format!("{free} bytes are free: {need} are needed")));
     }
@@ -146,7 +148,8 @@ fn verify(snapshot: &Path) -> io::Result<()> {
     let mut file = File::open(snapshot)?;
     let mut sum = [0; digest::SHA256_OUTPUT_LEN];
     let mut body = (&file).take(file.metadata()?.len().saturating_sub(sum.len() as u64));
-    let (mut hash, mut buffer) = (digest::Context::new(&digest::SHA256), vec![0; 1 << 20]);
+    let mut hash = digest::Context::new(&digest::SHA256);
+    let mut buffer = vec![0; 1 << 20];
     while let count @ 1.. = body.read(&mut buffer)? {
         hash.update(&buffer[..count]);
     }

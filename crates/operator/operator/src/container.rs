@@ -119,7 +119,8 @@ fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 fn tail(log: &Path) -> Option<String> {
-    let (mut file, mut bytes) = (File::open(log).ok()?, Vec::new());
+    let mut file = File::open(log).ok()?;
+    let mut bytes = Vec::new();
     let len = file.metadata().ok()?.len();
     file.seek(SeekFrom::Start(len.saturating_sub(LOG_TAIL_BYTES))).ok()?;
     file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes).ok()?;

@@ -432,7 +432,9 @@ fn host(node: &Node, lease: Option<&Lease>) -> Host {
 fn restart(lease: &Lease) -> Restart {
     let holder = leases::holder(lease).and_then(|text| {
         let mut parts = text.split('/');
-        let (host, component, revision) = (parts.next()?, parts.next()?, parts.next()?);
+        let host = parts.next()?;
+        let component = parts.next()?;
+        let revision = parts.next()?;
         let component = Component::ALL.into_iter().find(|known| known.name() == component)?;
         Some(Holder { host: host.to_owned(), component, revision: revision.parse().ok()? })
     });

@@ -80,7 +80,8 @@ async fn control(context: &Context, server: Server) -> Result<()> {
 /// of such hosts reach no API server, and the runbook waits until only one pod is listed.
 async fn delete_stale_pods(round: &Round) -> Result<()> {
     for (node, _) in round.view.hosts.iter().filter(|(_, host)| host.lacks(Component::Etcd)) {
-        let (name, pods) = (&format!("etcd-{node}"), |c| Api::<Pod>::namespaced(c, NAMESPACE));
+        let name = &format!("etcd-{node}");
+        let pods = |c| Api::<Pod>::namespaced(c, NAMESPACE);
         let pod = round.server.call(|client| async move { pods(client).get(name).await }).await;
         let containers = pod.ok().and_then(|pod| pod.status?.container_statuses);
         if containers.is_some_and(|all| all.first().is_some_and(|container| container.ready)) {
@@ -137,10 +138,12 @@ async fn leads(context: &Context, server: &Server) -> Result<bool> {
 
 /// Creates the kinds and their objects. Only what is missing is created.
 async fn create_kinds(round: &Round) -> Result<()> {
-    let (server, new) = (&round.server, &PostParams::default());
+    let server = &round.server;
+    let new = &PostParams::default();
     for definition in &kinds::definitions() {
         let applied = server.call(|client| async move {
-            let (name, patch) = (definition.name_any(), Patch::Apply(definition));
+            let name = definition.name_any();
+            let patch = Patch::Apply(definition);
             Api::<CustomResourceDefinition>::all(client).patch(&name, &as_owner(), &patch).await
         });
         applied.await?;
@@ -256,7 +259,8 @@ fn reported<'a>(round: &'a Round, node: &str, key: &str) -> Option<&'a str> {
 
 /// Shows the errors of all hosts, which are otherwise only in their logs.
 fn describe_hosts(object: &mut Operand, round: &Round, now: &str) {
-    let (has_backups, has_archive) = (object.spec.backup.is_some(), object.spec.archive.is_some());
+    let has_backups = object.spec.backup.is_some();
+    let has_archive = object.spec.archive.is_some();
     for (name, key, applies) in [
         ("AgentsDegraded", AGENT_ERROR, true),
         ("BackupsDegraded", BACKUP_ERROR, has_backups),

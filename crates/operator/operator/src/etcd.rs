@@ -197,7 +197,8 @@ impl Etcd {
             if status.into_inner().enabled {
                 return Ok(false);
             }
-            let (name, password) = ("root".to_owned(), password.to_owned());
+            let name = "root".to_owned();
+            let password = password.to_owned();
             // The user may exist, with any password. If it could not be added, the next call fails.
             let add = pb::AuthUserAddRequest {
                 name: name.clone(),
@@ -231,7 +232,8 @@ impl Etcd {
         if let Some(last) = end.last_mut() {
             *last += 1;
         }
-        let (mut key, mut revision) = (prefix.as_bytes().to_vec(), 0);
+        let mut key = prefix.as_bytes().to_vec();
+        let mut revision = 0;
         loop {
             let request = pb::RangeRequest {
                 key: key.clone().into(),

@@ -62,8 +62,8 @@ impl Files {
 
     /// Stops a component as the runbook does: its manifest moves to where the kubelet ignores it.
     pub(crate) fn stop_for_restore(&self, component: Component) -> io::Result<()> {
-        let (from, directory) =
-            (self.manifest_path(component), self.kubernetes(STOPPED_FOR_RESTORE));
+        let from = self.manifest_path(component);
+        let directory = self.kubernetes(STOPPED_FOR_RESTORE);
         create_private(&directory)?;
         optional(fs::rename(&from, directory.join(from.file_name().unwrap_or_default())))?;
         mainstay_env_os::sync_directory(self.kubernetes("manifests"))
@@ -178,7 +178,8 @@ impl Files {
     /// The manifest is shipped with another name, because on OpenShift it would displace the
     /// member.
     pub(crate) fn rename_own_pod(&self) -> io::Result<()> {
-        let (directory, name) = (self.kubernetes("manifests"), "mainstay-operator.yaml");
+        let directory = self.kubernetes("manifests");
+        let name = "mainstay-operator.yaml";
         let Some(text) = optional(fs::read_to_string(directory.join(name)))? else { return Ok(()) };
         update(&directory, name, &text.replace("\n  name: etcd-operator\n", "\n  name: etcd\n"))
     }
@@ -201,8 +202,8 @@ impl Files {
     pub(crate) fn resources_to_back_up(&self) -> io::Result<Vec<(String, Vec<u8>)>> {
         let mut all = Vec::new();
         for component in Component::ALL {
-            let (name, mut directories) =
-                (component.name(), self.directories(component)?.into_iter());
+            let name = component.name();
+            let mut directories = self.directories(component)?.into_iter();
             let (revision, directory) = directories
                 .rfind(|(_, directory)| directory.join(HEALTHY).exists())
                 .ok_or_else(|| io::Error::other(format!("{name} has no healthy revision yet")))?;

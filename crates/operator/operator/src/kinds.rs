@@ -309,7 +309,8 @@ impl Kind {
     /// Returns the definition of `Etcd` under this kind's names. Only etcd has backups, and flags
     /// that are refused.
     fn definition(&self) -> CustomResourceDefinition {
-        let (mut definition, plural) = (Etcd::crd(), self.resource().plural);
+        let mut definition = Etcd::crd();
+        let plural = self.resource().plural;
         definition.metadata.name = Some(format!("{plural}.{GROUP}"));
         let names = &mut definition.spec.names;
         (names.kind, names.plural) = (self.name.to_owned(), plural);
@@ -332,7 +333,8 @@ impl Kind {
 
 fn ban(flag: &str) -> ValidationRule {
     let why = "can make a member start a new cluster: edit the manifest manually";
-    let (rule, message) = (format!("!('{flag}' in self)"), Some(format!("--{flag} {why}")));
+    let rule = format!("!('{flag}' in self)");
+    let message = Some(format!("--{flag} {why}"));
     ValidationRule { rule, message, ..ValidationRule::default() }
 }
 

@@ -94,7 +94,8 @@ fn with_archive_flags(text: &str, flags: &[(&str, &str)]) -> Option<String> {
     };
     let arguments =
         all.pointer_mut("/etcd/local")?.as_object_mut()?.entry("extraArgs").or_insert(empty);
-    let (before, is_ours) = (arguments.clone(), |name: &str| ARCHIVE_FLAGS.contains(&name));
+    let before = arguments.clone();
+    let is_ours = |name: &str| ARCHIVE_FLAGS.contains(&name);
     if let Some(list) = arguments.as_array_mut() {
         list.retain(|flag| !flag["name"].as_str().is_some_and(is_ours));
         list.extend(flags.iter().map(|(name, value)| json!({"name": name, "value": value})));

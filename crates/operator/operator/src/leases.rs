@@ -25,7 +25,8 @@ fn api(client: Client) -> Api<Lease> {
 
 /// Returns a Lease that the API does not have yet.
 pub(crate) fn new(name: &str) -> Lease {
-    let (name, namespace) = (Some(name.to_owned()), Some(NAMESPACE.to_owned()));
+    let name = Some(name.to_owned());
+    let namespace = Some(NAMESPACE.to_owned());
     Lease { metadata: ObjectMeta { name, namespace, ..ObjectMeta::default() }, spec: None }
 }
 

@@ -53,7 +53,8 @@ impl Metrics {
             "1 if this operator is the controller",
             self.is_controller.clone(),
         );
-        let (name, help) = ("last_backup_timestamp_seconds", "Time of this host's newest backup");
+        let name = "last_backup_timestamp_seconds";
+        let help = "Time of this host's newest backup";
         all.register(name, help, self.last_backup.clone());
         all
     }
@@ -106,7 +107,8 @@ mod tests {
 
     #[tokio::test]
     async fn metrics_are_served() {
-        let (metrics, listener) = (Metrics::default(), TcpListener::bind("127.0.0.1:0").await);
+        let metrics = Metrics::default();
+        let listener = TcpListener::bind("127.0.0.1:0").await;
         let listener = listener.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, Arc::new(metrics.registry())));

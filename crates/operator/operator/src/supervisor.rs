@@ -267,7 +267,8 @@ impl<'a> Supervisor<'a> {
         let owner = self.data.owner().ok()?;
         let (view, quorum) = self.look(Volume::Member(owner.member.0)).await;
         if let Some(other) = quorum.as_ref().filter(|it| it.cluster != owner.cluster.0) {
-            let (own, other) = (owner.cluster, ClusterId(other.cluster));
+            let own = owner.cluster;
+            let other = ClusterId(other.cluster);
             self.log_waiting(format!(
                 "this volume belongs to cluster {own}, and the other members to {other}. It may \
                  be the last copy of its cluster. To join the others and keep it, rename the \
@@ -279,7 +280,8 @@ impl<'a> Supervisor<'a> {
     }
 
     async fn look(&mut self, volume: Volume) -> (View, Option<Quorum>) {
-        let (size, (mut view, quorum)) = (self.size().await, self.hosts.look(volume).await);
+        let size = self.size().await;
+        let (mut view, quorum) = self.hosts.look(volume).await;
         view.size = size;
         if let Some(set) = self.stateful_set.as_ref().filter(|_| volume == Volume::New) {
             for (host, peer) in self.settings.hosts.iter().zip(&mut view.peers) {

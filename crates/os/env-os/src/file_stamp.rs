@@ -16,7 +16,8 @@ impl FileStamp {
     /// Returns the stamp of a file, or `None` if its metadata cannot be read.
     pub fn of(path: &Path) -> Option<FileStamp> {
         let data = std::fs::metadata(path).ok()?;
-        let (inode, bytes) = (data.ino(), data.size());
+        let inode = data.ino();
+        let bytes = data.size();
         // A pipe is read once, so a write to it is no change.
         let (seconds, nanos) =
             if data.is_file() { (data.mtime(), data.mtime_nsec()) } else { (0, 0) };

@@ -28,7 +28,8 @@ fn cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<
     let mut limits = Vec::new();
     for line in groups.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (controllers, group) = (fields.next()?, fields.next()?.trim_start_matches('/'));
+        let controllers = fields.next()?;
+        let group = fields.next()?.trim_start_matches('/');
         let (mount, files) = match controllers {
             "" => ("", ["memory.max", "memory.high"].as_slice()),
             _ if controllers.split(',').any(|name| name == "memory") => {

@@ -25,7 +25,8 @@ pub fn inherit_owner(file: &File) {
         // The path of the descriptor has no symbolic link, by which the other user could have led
         // the file into a directory of root.
         let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        let (directory, own) = (fs::metadata(path.parent().unwrap_or(&path))?, file.metadata()?);
+        let directory = fs::metadata(path.parent().unwrap_or(&path))?;
+        let own = file.metadata()?;
         if directory.uid() == 0 || own.uid() != 0 || own.is_file() && own.nlink() > 1 {
             return Ok(());
         }

@@ -111,7 +111,8 @@ impl Backups {
     }
 
     fn compress(&self, stamp: &str) -> io::Result<()> {
-        let (plain, unfinished) = (self.named(stamp, ""), self.named(stamp, UNFINISHED));
+        let plain = self.named(stamp, "");
+        let unfinished = self.named(stamp, UNFINISHED);
         let mut from = match File::open(&plain) {
             // The file was removed in the meantime, because it was too old.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

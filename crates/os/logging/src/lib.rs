@@ -174,7 +174,8 @@ impl Subscriber for Logger {
         if !self.sampler.admits(event.metadata(), now) {
             return;
         }
-        let (fields, level) = (line::Fields::of(event), *event.metadata().level());
+        let fields = line::Fields::of(event);
+        let level = *event.metadata().level();
         // Takes the buffer out of its cell, because formatting a value may log another line.
         let mut line = LINE.take();
         line.clear();

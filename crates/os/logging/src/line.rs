@@ -56,7 +56,8 @@ pub(crate) fn render(
         }
         Format::Console => {
             time::push_timestamp(out, now_micros);
-            let (level, caller) = (level_name(*metadata.level()), caller(metadata));
+            let level = level_name(*metadata.level());
+            let caller = caller(metadata);
             let _ = write!(out, "\t{level}\t{caller}\t{}", OneLine(&fields.message));
             if let Some(rest) = fields.rest.strip_prefix(',') {
                 let _ = write!(out, "\t{{{rest}}}");

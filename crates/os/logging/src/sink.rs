@@ -97,7 +97,8 @@ impl LogFile {
         let backups = Backups::of(path, rotation.is_some_and(|rotation| rotation.local_time));
         let compresses = rotation.is_some_and(|rotation| rotation.compress);
         let compressor = compresses.then(|| Compressor::start(backups.clone())).transpose()?;
-        let (path, last_stamp) = (path.to_owned(), i64::MIN);
+        let path = path.to_owned();
+        let last_stamp = i64::MIN;
         Ok(LogFile { path, file, bytes, rotation, mode, backups, last_stamp, compressor })
     }
 

@@ -88,7 +88,8 @@ impl Metric for Histogram {
     const TYPE: Type = Type::Histogram;
 
     fn sample(&self, labels: Labels) -> Sample {
-        let (bounds, counts) = (self.bounds().to_vec(), self.counts());
+        let bounds = self.bounds().to_vec();
+        let counts = self.counts();
         Sample::Buckets { labels, bounds, counts, sum: self.sum() }
     }
 }
@@ -158,7 +159,8 @@ impl Family {
         // The library ends each counter with `_total`, which some counters of etcd lack.
         let name = self.name;
         let is_renamed = matches!(self.kind, Type::Counter) && !name.ends_with("_total");
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry).expect("a String takes all that is written");
         if is_renamed { text.replace(&format!("{name}_total"), name) } else { text }
@@ -192,7 +194,8 @@ mod tests {
 
     #[test]
     fn names_and_labels_are_those_of_go() {
-        let (declared, mut table) = (Declared::default(), Table::default());
+        let declared = Declared::default();
+        let mut table = Table::default();
         let labels = vec![("l", "x\"\\\n".to_owned())];
         table.add(Type::Counter, "z_total", "Last.", vec![Sample::Value(labels, 2.5)]);
         table.add(Type::Gauge, "none", "Empty.", Vec::new());

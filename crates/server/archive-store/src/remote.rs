@@ -178,7 +178,9 @@ fn error(error: Error) -> StoreError {
 
 impl Store for Remote {
     fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
-        let (connection, path, len) = (self.connection()?, self.path(name), bytes.len() as u64);
+        let connection = self.connection()?;
+        let path = self.path(name);
+        let len = bytes.len() as u64;
         let put = connection.store.put_opts(&path, bytes.into(), PutMode::Create.into());
         connection.run(len, put)?.map(drop).map_err(error)
     }
@@ -192,7 +194,8 @@ impl Store for Remote {
         if (part.len() as u64) < PART_BYTES {
             return self.create(name, part);
         }
-        let (connection, path) = (self.connection()?, self.path(name));
+        let connection = self.connection()?;
+        let path = self.path(name);
         let mut upload =
             connection.run(0, connection.store.put_multipart(&path))?.map_err(error)?;
         let put_all = || {
@@ -212,7 +215,8 @@ impl Store for Remote {
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
-        let (connection, path) = (self.connection()?, self.path(name));
+        let connection = self.connection()?;
+        let path = self.path(name);
         let mut download = Download { connection, path, part: Bytes::new(), at: 0, len: 0 };
         match download.fetch(FIRST_PART_BYTES)? {
             Ok(()) => {}
@@ -229,13 +233,15 @@ impl Store for Remote {
     }
 
     fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Vec<Listed>, StoreError> {
-        let (connection, prefix) = (self.connection()?, self.path(directory));
+        let connection = self.connection()?;
+        let prefix = self.path(directory);
         let offset = self.path(&format!("{directory}/{after}"));
         let objects = match after {
             "" => connection.store.list(Some(&prefix)),
             _ => connection.store.list_with_offset(Some(&prefix), &offset),
         };
-        let (mut objects, mut listed) = (objects.take(limit), Vec::new());
+        let mut objects = objects.take(limit);
+        let mut listed = Vec::new();
         while let Some(object) = connection.run(0, objects.next())?.transpose().map_err(error)? {
             let name = object.location.as_ref().get(prefix.as_ref().len() + 1..);
             listed.push(Listed {
@@ -249,7 +255,8 @@ impl Store for Remote {
     }
 
     fn directories(&self) -> Result<Vec<String>, StoreError> {
-        let (connection, prefix) = (self.connection()?, self.path(""));
+        let connection = self.connection()?;
+        let prefix = self.path("");
         let listed = connection.run(0, connection.store.list_with_delimiter(Some(&prefix)))?;
         let directories = listed.map_err(error)?.common_prefixes;
         Ok(directories.iter().filter_map(Path::filename).map(str::to_owned).collect())

@@ -173,7 +173,9 @@ impl Writer {
         let mut batch = Vec::with_capacity(LINES_AT_ONCE);
         while commands.blocking_recv_many(&mut batch, LINES_AT_ONCE) > 0 {
             self.reopen_if_moved();
-            let (mut lines, mut count, mut flushes) = (String::new(), 0, Vec::new());
+            let mut lines = String::new();
+            let mut count = 0;
+            let mut flushes = Vec::new();
             for command in batch.drain(..) {
                 match command {
                     Command::Record(record, _bytes) => {

@@ -104,7 +104,8 @@ impl RequestSummary {
             return;
         }
         self.bytes += bytes;
-        let (key, range_end) = (escape_key(key), escape_key(range_end));
+        let key = escape_key(key);
+        let range_end = escape_key(range_end);
         self.items.push(Item { op, key, range_end });
     }
 }

@@ -180,7 +180,8 @@ fn calls_that_are_never_recorded_are_known_in_advance() {
     assert!(may("rules: [{detail: none, calls: [Range], outcomes: done}]", range));
     assert!(may("rules: [{detail: none, users: [a]}, {detail: call}]", range));
     assert!(!may("rules: [{detail: none, users: [a]}, {detail: none}]", range));
-    let (by_default, ok) = (Policy::default(), Record { code: "OK", ..Record::default() });
+    let by_default = Policy::default();
+    let ok = Record { code: "OK", ..Record::default() };
     assert!(by_default.may_record(range), "when it fails");
     assert_eq!(by_default.detail_of(&Record { call: range, ..ok.clone() }), Detail::None);
     assert_eq!(by_default.detail_of(&Record { call: range, ..Record::default() }), Detail::Keys);
@@ -358,7 +359,8 @@ fn large_records_fill_the_queue_by_their_bytes() {
     assert!(made.success());
     // The pipe is opened but not read, so the writer blocks once the pipe is full.
     let pipe = fs::File::options().read(true).write(true).open(directory.file());
-    let (_pipe, trail) = (pipe.expect("opened"), directory.start_log(None));
+    let _pipe = pipe.expect("opened");
+    let trail = directory.start_log(None);
     let mut large = put(b"k");
     (0..3_000).for_each(|_| large.request.as_mut().expect("a put").push_item("range", b"", b""));
     assert!(large.shorten() <= mainstay_types::limits::AUDIT_RECORD_BYTES_MAX);

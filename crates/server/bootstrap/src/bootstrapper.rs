@@ -92,7 +92,8 @@ impl<'a, N: Resolver> Bootstrapper<'a, N> {
             info!("Bootstrapping cluster using v3 discovery.");
             discovery_v3::join(&self.config.discovery, me, &list.to_string(), self.timeouts).await
         } else {
-            let (url, proxy) = (&self.config.discovery_url, &self.config.discovery_proxy);
+            let url = &self.config.discovery_url;
+            let proxy = &self.config.discovery_proxy;
             discovery_v2::join(url, me, &list.to_string(), proxy, self.timeouts).await
         };
         let text = found.map_err(|why| self.discovery_error(&why))?;

@@ -138,7 +138,8 @@ impl<'a> DiscoveryClient<'a> {
     /// Like Go's client, log in only with both a user and a password. A service without
     /// authentication is no error.
     async fn token(&self, client: &Client) -> Result<Option<AsciiMetadataValue>, ConnectFailure> {
-        let (name, password) = (&self.settings.user, self.settings.password.text());
+        let name = &self.settings.user;
+        let password = self.settings.password.text();
         if name.is_empty() || password.is_empty() {
             return Ok(None);
         }

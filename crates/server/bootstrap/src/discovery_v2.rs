@@ -279,7 +279,8 @@ impl Discovery<'_> {
     /// Sends one request and follows its redirections. Returns the node, and the index of the
     /// store.
     async fn keys(&self, ask: HttpRequest, within: Duration) -> Result<(Node, u64), Failure> {
-        let (mut target, mut ask) = (self.target.clone(), ask);
+        let mut target = self.target.clone();
+        let mut ask = ask;
         let mut answer = self.request_once(&target, ask.clone(), within).await?;
         for _ in 0..REDIRECTS_MAX {
             let Some(to) = answer.location() else { return read(&answer) };
@@ -308,7 +309,8 @@ impl Discovery<'_> {
     ) -> Result<HttpResponse, Failure> {
         match self.http.request(target, ask, within).await {
             Ok(answer) if answer.status.is_server_error() => {
-                let (url, status) = (self.url.to_owned(), answer.status);
+                let url = self.url.to_owned();
+                let status = answer.status;
                 Err(Failure::Unreachable(Unreachable::ServerError { url, status }))
             }
             Ok(answer) => Ok(answer),

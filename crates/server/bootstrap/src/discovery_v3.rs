@@ -166,7 +166,8 @@ impl Discovery<'_> {
         let Some(size) = read_size(&kv.value) else {
             return Ok(Err(DiscoveryError::BadSize));
         };
-        let (from, to) = (self.keys.members.clone(), prefix_end(&self.keys.members));
+        let from = self.keys.members.clone();
+        let to = prefix_end(&self.keys.members);
         let answer = match self.range(&from, &to).await {
             Ok(answer) => answer,
             Err(error) => {
@@ -265,7 +266,8 @@ impl Discovery<'_> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         let entry =
             Entry { key: text(&kv.key), value: text(&kv.value), revision: kv.create_revision };
-        let (key, value) = (&entry.key, &entry.value);
+        let key = &entry.key;
+        let value = &entry.value;
         match members.add(&self.keys, &entry) {
             Ok(()) => {
                 info!("memberKey" = %key, "memberInfo" = %value, "found peer from discovery service");
@@ -321,7 +323,8 @@ mod tests {
         assert_eq!(prefix_end(&keys.members), "/_etcd/registry/t/membert");
         let mut members = Registered::default();
         for (id, revision) in [("a", 9), ("b", 4), ("c", 7)] {
-            let (key, value) = (format!("{}/{id}", keys.members), format!("{id}=http://{id}:1"));
+            let key = format!("{}/{id}", keys.members);
+            let value = format!("{id}=http://{id}:1");
             assert_eq!(members.add(&keys, &entry(&key, &value, revision)), Ok(()));
         }
         let again = entry(&format!("{}/a", keys.members), "a=http://a:2", 10);

@@ -117,8 +117,10 @@ impl FakePeer {
     pub(crate) fn start() -> FakePeer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let address = listener.local_addr().expect("it is bound");
-        let (routes, asked) = (Routes::default(), Arc::<Mutex<Vec<String>>>::default());
-        let (theirs, log) = (Arc::clone(&routes), Arc::clone(&asked));
+        let routes = Routes::default();
+        let asked = Arc::<Mutex<Vec<String>>>::default();
+        let theirs = Arc::clone(&routes);
+        let log = Arc::clone(&asked);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 serve(stream, &theirs, &log);

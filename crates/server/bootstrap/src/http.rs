@@ -180,7 +180,8 @@ impl Http {
 
     async fn exchange(&self, target: &Target, ask: HttpRequest) -> Result<HttpResponse, HttpError> {
         let late = |_| HttpError::DialTimeout(target.authority.clone());
-        let (proxy, deadline) = (self.proxy_for(target)?, deadline_after(self.dial_timeout));
+        let proxy = self.proxy_for(target)?;
+        let deadline = deadline_after(self.dial_timeout);
         let connecting = self.connect(target, proxy.as_ref(), deadline);
         let stream = timeout_at(deadline, connecting).await.map_err(late)??;
         let (mut sender, connection) =

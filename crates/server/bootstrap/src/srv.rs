@@ -91,7 +91,9 @@ async fn of_service<N: Resolver>(
     let about = |why| ServiceError::Records { service: service.to_owned(), why };
     let records = names.services(service, &config.discovery_srv).await;
     let records = records.map_err(|why| about(RecordError::Resolve(why)))?;
-    let (mut members, mut error, mut number) = (Vec::new(), None, 0);
+    let mut members = Vec::new();
+    let mut error = None;
+    let mut number = 0;
     for record in &records {
         let host_port = match address(names, &record.target, record.port).await {
             Ok(host_port) => host_port,
@@ -114,7 +116,8 @@ async fn of_service<N: Resolver>(
         let url = format!("{scheme}://{host}:{}", record.port);
         match mine.filter(|own| own.as_str().split(':').next() != Some(scheme)) {
             Some(own) => {
-                let (service, own) = (service.to_owned(), own.to_string());
+                let service = service.to_owned();
+                let own = own.to_string();
                 error = Some(RecordError::Scheme { url, service, own });
             }
             None => members.push(format!("{name}={url}")),

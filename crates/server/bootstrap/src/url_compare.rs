@@ -36,11 +36,13 @@ impl<N: Resolver> UrlComparer<'_, N> {
         if a.len() != b.len() {
             return Err(UrlMismatch::Length(a.to_vec(), b.to_vec()));
         }
-        let (a, b) = (sorted(a.to_vec()), sorted(b.to_vec()));
+        let a = sorted(a.to_vec());
+        let b = sorted(b.to_vec());
         if a.iter().map(Url::normalized).eq(b.iter().map(Url::normalized)) {
             return Ok(());
         }
-        let (a, b) = (self.resolved(&a).await?, self.resolved(&b).await?);
+        let a = self.resolved(&a).await?;
+        let b = self.resolved(&b).await?;
         match a.iter().zip(&b).find(|(a, b)| a.normalized() != b.normalized()) {
             None => Ok(()),
             Some((a, b)) => Err(UrlMismatch::Address(a.as_str().to_owned(), b.as_str().to_owned())),

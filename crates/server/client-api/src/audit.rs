@@ -51,7 +51,8 @@ impl PendingRecord {
         }
         let begun = Instant::now();
         let request = Rc::new(RefCell::new(request.cloned()));
-        let (audit_log, rpc) = (audit_log.clone(), call.method.rpc);
+        let audit_log = audit_log.clone();
+        let rpc = call.method.rpc;
         Some(PendingRecord { audit_log, rpc, request, record: Some(record), begun })
     }
 

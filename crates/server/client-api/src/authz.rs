@@ -323,7 +323,8 @@ pub(crate) fn authorize_now<M: MemberApi, T: AccessRule>(
     }
     let mut caller = Cow::Borrowed(caller);
     loop {
-        let (auth, user) = (member.auth(), caller.identity());
+        let auth = member.auth();
+        let user = caller.identity();
         let checked = if auth.is_enabled() { request.check(&auth, user) } else { Ok(()) };
         let Err(error) = checked else {
             return Ok(Authorized::new(request, user.clone(), auth.is_enabled()));
@@ -424,7 +425,8 @@ pub(crate) async fn authorize_renewal<M: MemberApi>(
     request: pb::LeaseKeepAliveRequest,
     leaders_keys: impl Future<Output = Result<Vec<bytes::Bytes>, Status>>,
 ) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
-    let (lease, user) = (request.id, caller.identity());
+    let lease = request.id;
+    let user = caller.identity();
     if member.auth_enabled()
         && require_user(user).is_ok()
         && member.auth().check_admin(user).is_err()
@@ -452,7 +454,8 @@ async fn check_lease_keys<M: MemberApi>(
     auth_info: &AuthInfo,
     (leases, what): (Vec<i64>, LeaseAccess),
 ) -> Result<(), Status> {
-    let (auth, auth_info) = (Arc::clone(auth), auth_info.clone());
+    let auth = Arc::clone(auth);
+    let auth_info = auth_info.clone();
     let checked = member.check_leases(leases, move |next| match what {
         LeaseAccess::Renew => auth.check_write_all(&auth_info, next),
         LeaseAccess::ListKeys => auth.check_read_all(&auth_info, next),
@@ -470,7 +473,8 @@ pub(crate) fn check_keys_readable<M: MemberApi>(
     auth_info: &AuthInfo,
     keys: &[bytes::Bytes],
 ) -> Result<(), Status> {
-    let (auth, point) = (member.auth(), bytes::Bytes::new());
+    let auth = member.auth();
+    let point = bytes::Bytes::new();
     let readable = keys.iter().try_for_each(|key| auth.check_read(auth_info, key, &point));
     readable.map_err(IntoStatus::into_status)
 }
@@ -486,7 +490,8 @@ pub(crate) async fn authorize_all_leases<M: MemberApi>(
     member: &M,
     caller: &Caller,
 ) -> Result<Authorized<pb::LeaseLeasesRequest>, Status> {
-    let (request, checked) = (pb::LeaseLeasesRequest {}, member.auth_enabled());
+    let request = pb::LeaseLeasesRequest {};
+    let checked = member.auth_enabled();
     let all = Authorized::new(request, caller.identity().clone(), checked);
     if !checked {
         return Ok(all);

@@ -12,7 +12,8 @@ use crate::gateway::{self, websocket_frames};
 /// Parses websocket frames that arrive in pieces of `piece` bytes. Returns the messages, and the
 /// close code if a frame was refused.
 pub fn websocket(bytes: &[u8], piece: usize, max: usize) -> (Vec<Vec<u8>>, Option<u16>) {
-    let (mut protocol, mut payloads) = (websocket_frames::protocol(&[], max), Vec::new());
+    let mut protocol = websocket_frames::protocol(&[], max);
+    let mut payloads = Vec::new();
     for piece in bytes.chunks(piece) {
         protocol.get_mut().inbox.extend_from_slice(piece);
         loop {

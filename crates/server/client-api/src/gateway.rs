@@ -44,7 +44,8 @@ pub(crate) struct Gateway<S> {
 
 impl<S: Clone> Clone for Gateway<S> {
     fn clone(&self) -> Gateway<S> {
-        let (services, counters) = (self.services.clone(), Rc::clone(&self.counters));
+        let services = self.services.clone();
+        let counters = Rc::clone(&self.counters);
         Gateway { services, counters, limits: self.limits.clone() }
     }
 }
@@ -71,7 +72,8 @@ impl<S: Service> Gateway<S> {
         {
             return websocket::upgrade(self, asked, path.to_owned(), &slot);
         }
-        let (verb, body) = (asked.request.method(), asked.body.take());
+        let verb = asked.request.method();
+        let body = asked.body.take();
         let admitted = route(path, verb).and_then(|route| {
             let metadata = metadata::metadata(headers);
             Ok((route.clone(), call(&route, headers, metadata, &asked.client, Protocol::Json)?))
@@ -110,7 +112,8 @@ impl<S: Service> Gateway<S> {
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
-        let (method, types) = (route.method, route.call);
+        let method = route.method;
+        let types = route.call;
         let held = call.client.reservation();
         if method.kind == Kind::BidiStream {
             let call_metrics = CallMetrics::start(&self.counters, method);

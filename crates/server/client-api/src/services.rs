@@ -464,7 +464,8 @@ impl<M: MemberApi> Services<M> {
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        let (before, mut seen) = (out.len(), Observation::begin(self, caller, call, &request));
+        let before = out.len();
+        let mut seen = Observation::begin(self, caller, call, &request);
         let result = match call.method.rpc {
             Rpc::Range => self.range(caller, call, request, out, &mut seen).await,
             Rpc::Put => self.put(caller, call, request, out, &mut seen).await,
@@ -493,7 +494,8 @@ impl<M: MemberApi> Services<M> {
         W: ResponseSink,
     {
         let requires_leader = call.requires_leader();
-        let (this, rpc) = (self.clone(), call.method.rpc);
+        let this = self.clone();
+        let rpc = call.method.rpc;
         let serving = self.dispatch_stream(caller, call, requests, responses);
         tokio::select! {
             biased;

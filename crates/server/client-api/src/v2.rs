@@ -184,7 +184,8 @@ impl<S: Service> V2<S> {
     /// Reads a complete body, within the limits for its length and for all incomplete bodies.
     async fn read(&self, asked: &mut HttpRequest) -> Result<Bytes, BodyError> {
         let Some(mut body) = asked.body.take() else { return Ok(Bytes::new()) };
-        let (mut text, mut held) = (Vec::new(), asked.client.reservation());
+        let mut text = Vec::new();
+        let mut held = asked.client.reservation();
         let announced = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
         loop {
             let length = announced.unwrap_or_else(|| unknown_length(text.len(), self.body_max));
@@ -331,7 +332,8 @@ fn wait_for_event<M: MemberApi, S: Service>(
     since: Option<u64>,
     stream: bool,
 ) -> Result<Response<Body>, V2Error> {
-    let (revision, compacted) = (member.revision(), member.sizes().compacted);
+    let revision = member.revision();
+    let compacted = member.sizes().compacted;
     let since = since.map_or(revision + 1, |since| i64::try_from(since).unwrap_or(i64::MAX));
     if since < compacted {
         let cause = format!("the requested history has been cleared [{compacted}/{since}]");

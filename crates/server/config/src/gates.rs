@@ -122,7 +122,8 @@ impl Gates {
             let (name, value) = part
                 .split_once('=')
                 .ok_or_else(|| GateError::MissingValue(part.trim().to_owned()))?;
-            let (name, value) = (name.trim(), value.trim());
+            let name = name.trim();
+            let value = value.trim();
             let on = parse_bool(value).map_err(|_| GateError::InvalidValue {
                 name: name.to_owned(),
                 value: value.to_owned(),

@@ -31,7 +31,9 @@ fn load_with(args: &[String], env: &[(String, String)], yaml: &str) -> Loaded {
 /// Splits a line into words. Quotes (`'...'`) keep spaces within a word.
 fn words(line: &str) -> Vec<String> {
     let mut out = vec![];
-    let (mut word, mut begun, mut quoted) = (String::new(), false, false);
+    let mut word = String::new();
+    let mut begun = false;
+    let mut quoted = false;
     for c in line.chars() {
         match c {
             '\'' => (quoted, begun) = (!quoted, true),

@@ -296,8 +296,8 @@ fn system(source: &Source) -> Result<SystemConfig, Invalid> {
 }
 
 fn compaction(source: &Source, notices: &mut Vec<Notice>) -> Result<CompactionConfig, Invalid> {
-    let (mode, retention) =
-        (source.text("auto-compaction-mode"), source.text("auto-compaction-retention"));
+    let mode = source.text("auto-compaction-mode");
+    let retention = source.text("auto-compaction-retention");
     Ok(CompactionConfig {
         auto: auto_compaction(&mode, &retention, notices)?,
         batch_limit: source.count_or("compaction-batch-limit", 1_000)?,
@@ -444,7 +444,8 @@ impl Source {
 
     fn tls(&self, prefix: &str, notices: &mut Vec<Notice>) -> TlsFiles {
         let path = |name: &str| self.path(&format!("{prefix}{name}"));
-        let (cert, key) = (path("cert-file"), path("key-file"));
+        let cert = path("cert-file");
+        let key = path("key-file");
         let wants_own = self.on(&format!("{prefix}auto-tls"));
         let given = cert.is_some() || key.is_some();
         // The names of these client flags begin with `client-`, unlike those of other client flags.
@@ -649,8 +650,11 @@ fn rotation(text: &str, notices: &mut Vec<Notice>) -> Result<LogRotation, Invali
     let wrong = |why: String| Invalid(format!("invalid log rotation configuration: {why}"));
     let json: serde_json::Value = serde_json::from_str(text).map_err(|e| wrong(e.to_string()))?;
     let map = json.as_object().ok_or_else(|| wrong("not an object".to_owned()))?;
-    let (mut megabytes, mut days, mut backups) = (0, 0, 0);
-    let (mut compress, mut local_time) = (false, false);
+    let mut megabytes = 0;
+    let mut days = 0;
+    let mut backups = 0;
+    let mut compress = false;
+    let mut local_time = false;
     for (name, value) in map.iter().filter(|(_, value)| !value.is_null()) {
         let number =
             || value.as_i64().ok_or_else(|| wrong(format!("{name} is not a whole number")));

@@ -132,8 +132,8 @@ fn bootstrap(config: &Config) -> Result<(), Invalid> {
 }
 
 fn times(config: &Config) -> Result<(), Invalid> {
-    let (beat, election) =
-        (config.heartbeat_interval.as_millis(), config.election_timeout.as_millis());
+    let beat = config.heartbeat_interval.as_millis();
+    let election = config.election_timeout.as_millis();
     if beat == 0 {
         return wrong("--heartbeat-interval must be >0 (set to 0ms)");
     }
@@ -223,7 +223,8 @@ fn tls(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Result<()
             "--cipher-suites lists no TLS1.2 suite, and --tls-max-version allows no other version",
         );
     }
-    let (cns, hostnames) = (&config.peer_tls.allowed_cns, &config.peer_tls.allowed_hostnames);
+    let cns = &config.peer_tls.allowed_cns;
+    let hostnames = &config.peer_tls.allowed_hostnames;
     if !cns.is_empty() && !hostnames.is_empty() {
         let quoted = |names: &[String]| {
             names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(" ")
@@ -234,7 +235,8 @@ fn tls(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Result<()
             quoted(hostnames)
         ));
     }
-    let (cert, key) = (&config.peer_tls.client_cert, &config.peer_tls.client_key);
+    let cert = &config.peer_tls.client_cert;
+    let key = &config.peer_tls.client_key;
     if cert.is_some() != key.is_some() {
         let shown = |path: &Option<PathBuf>| {
             path.as_deref().map(|path| path.display().to_string()).unwrap_or_default()

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn only_the_same_in_everything_is_right() {
-        let (hasher, mut known) = (LoginHasher::new(&[7; 32]), LoginCache::default());
+        let hasher = LoginHasher::new(&[7; 32]);
+        let mut known = LoginCache::default();
         let at = Duration::from_secs;
         known.add("alice", hasher.of("alice", b"hash", "secret"), at(1));
         assert!(known.contains("alice", &hasher.of("alice", b"hash", "secret"), at(2)));
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn cached_logins_expire() {
-        let (hasher, mut known) = (LoginHasher::new(&[7; 32]), LoginCache::default());
+        let hasher = LoginHasher::new(&[7; 32]);
+        let mut known = LoginCache::default();
         let sum = hasher.of("alice", b"hash", "secret");
         let mut now = Duration::from_secs(1);
         known.add("alice", sum, now);
@@ -126,7 +128,8 @@ mod tests {
 
     #[test]
     fn there_is_a_bound() {
-        let (hasher, mut known) = (LoginHasher::new(&[7; 32]), LoginCache::default());
+        let hasher = LoginHasher::new(&[7; 32]);
+        let mut known = LoginCache::default();
         let sum = hasher.of("x", b"h", "s");
         for n in 0..2 * LOGINS_CACHED_MAX as u64 {
             known.add(&format!("user{n}"), sum, Duration::from_micros(n));

@@ -101,7 +101,8 @@ impl PasswordHasher {
         // The queue keeps no long text of a client. bcrypt ignores the rest of a password.
         let user = stored.map_or("", |_| user).to_owned();
         let password: Vec<u8> = password.bytes().take(PASSWORD_BYTES_MAX).collect();
-        let (stored, inner) = (stored.map(<[u8]>::to_vec), Arc::clone(&self.inner));
+        let stored = stored.map(<[u8]>::to_vec);
+        let inner = Arc::clone(&self.inner);
         let (job, answer) = with_reply(move || {
             // The cache is read only at the login's turn, which a wrong password spends in bcrypt.
             // An earlier look would let a guesser abandon every guess that is not answered at once.

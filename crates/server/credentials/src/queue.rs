@@ -159,7 +159,8 @@ mod tests {
 
     #[test]
     fn a_flood_waits_for_itself_only() {
-        let (queue, log) = (Queue::default(), Log::default());
+        let queue = Queue::default();
+        let log = Log::default();
         for n in 0..2 * PASSWORDS_WAITING_MAX {
             add(&queue, &log, 1, n);
         }
@@ -184,7 +185,8 @@ mod tests {
 
     #[test]
     fn many_origins_share_the_room() {
-        let (queue, log) = (Queue::default(), Log::default());
+        let queue = Queue::default();
+        let log = Log::default();
         for n in 0..PASSWORDS_WAITING_MAX {
             for from in 0..8 {
                 add(&queue, &log, from, n);
@@ -201,7 +203,8 @@ mod tests {
 
     #[test]
     fn own_jobs_come_first_and_are_bounded() {
-        let (queue, log) = (Queue::default(), Log::default());
+        let queue = Queue::default();
+        let log = Log::default();
         add(&queue, &log, 1, 0);
         for n in 0..PASSWORDS_WAITING_MAX + 1 {
             let log = Arc::clone(&log);

@@ -139,7 +139,8 @@ impl Cipher for Keys {
         from.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut start)?;
         let has_header = start.windows(5).any(|bytes| bytes == b"\n--- ");
         let is_short = MAGIC.starts_with(&start);
-        let (is_plain, whole) = (!start.starts_with(MAGIC), Cursor::new(start).chain(from));
+        let is_plain = !start.starts_with(MAGIC);
+        let whole = Cursor::new(start).chain(from);
         match (is_plain, &self.path) {
             (true, _) if providers.reads_plain => return Ok(Box::new(whole)),
             (true, _) if is_short => return Err(invalid("it is truncated")),

@@ -40,7 +40,8 @@ impl Key {
 
     fn unwrap(&self, body: &[u8]) -> Option<FileKey> {
         let (nonce, sealed) = body.split_at_checked(NONCE_LEN)?;
-        let (nonce, mut sealed) = (Nonce::try_assume_unique_for_key(nonce).ok()?, sealed.to_vec());
+        let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
+        let mut sealed = sealed.to_vec();
         let plain = self.0.open_in_place(nonce, Aad::empty(), &mut sealed).ok()?;
         Some(FileKey::new(Box::new(<[u8; 16]>::try_from(&*plain).ok()?)))
     }
@@ -137,7 +138,8 @@ impl age::Identity for Unwrapper<'_> {
                 .find_map(|(_, key)| key.unwrap(&stanza.body))
                 .map(Ok);
         }
-        let (name, request) = (bytes_of(stanza, 0)?, bytes_of(stanza, 1)?);
+        let name = bytes_of(stanza, 0)?;
+        let request = bytes_of(stanza, 1)?;
         let plugin = self.providers.plugins.iter().find(|plugin| plugin.name.as_bytes() == name)?;
         let key = plugin.decrypt(&request).map_err(|error| self.failure.replace(Some(error)));
         key.ok()??.unwrap(&stanza.body).map(Ok)

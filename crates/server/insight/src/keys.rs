@@ -29,10 +29,13 @@ pub fn live_bytes(index: &KeyIndex, prefix: &[u8]) -> u64 {
 
 /// Returns the sizes below a prefix.
 pub fn usage(index: &KeyIndex, request: &pb::UsageRequest) -> pb::UsageResponse {
-    let (mut tally, (start, end)) = (Tally::new(request.clone()), prefix_range(&request.prefix));
+    let mut tally = Tally::new(request.clone());
+    let (start, end) = prefix_range(&request.prefix);
     let mut rest = KeyRange::from_wire(start, end);
     loop {
-        let (mut row, mut walked, mut large) = (Vec::new(), 0, None);
+        let mut row = Vec::new();
+        let mut walked = 0;
+        let mut large = None;
         index.summaries(&rest, &mut |key, summary| {
             let (name, is_whole) = tally.row_of(key);
             if name != row {
@@ -125,8 +128,8 @@ impl KeySelection {
 
 /// Finds keys below a prefix.
 pub fn keys(index: &KeyIndex, request: &pb::KeysRequest) -> pb::KeysResponse {
-    let (mut selection, (start, end)) =
-        (KeySelection::new(request.clone()), prefix_range(&request.prefix));
+    let mut selection = KeySelection::new(request.clone());
+    let (start, end) = prefix_range(&request.prefix);
     index.summaries(&KeyRange::from_wire(start, end), &mut |key, summary| {
         selection.add(key, summary);
         Continue(())

@@ -40,7 +40,9 @@ struct Tier {
 impl Tier {
     fn push(&mut self, period: pb::Period) {
         let mut open = merge(self.open.take().into_iter().chain([period]));
-        let (start, end, revision) = (open.start, open.end, open.revision);
+        let start = open.start;
+        let end = open.end;
+        let revision = open.revision;
         // A clock that was set back closes the period too.
         if (1..self.millis).contains(&(end - start)) {
             trim(&mut open, OPEN_FACTOR * INSIGHT_PERIOD_BYTES_MAX);
@@ -248,7 +250,8 @@ impl Past {
     fn time_of(&self, revision: i64) -> i64 {
         let in_tier = |tier: &Tier| {
             let at = tier.closed.partition_point(|it| it.revision < revision);
-            let (before, this) = (tier.closed.get(at.checked_sub(1)?)?, tier.closed.get(at)?);
+            let before = tier.closed.get(at.checked_sub(1)?)?;
+            let this = tier.closed.get(at)?;
             // While the member was down, other members may have reached it at any time.
             (this.start - before.end < 1000).then_some(this.end)
         };

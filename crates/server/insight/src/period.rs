@@ -23,7 +23,8 @@ pub fn bucket_of(micros: u64) -> usize {
 pub fn percentile(buckets: &[u64], share: f64) -> Option<u64> {
     let mut left = buckets.iter().map(|count| *count as f64).sum::<f64>() * share;
     buckets.iter().take(LATENCY_BUCKETS).enumerate().find_map(|(at, count)| {
-        let (count, end) = (*count as f64, (FIRST_BUCKET_MICROS << at) as f64);
+        let count = *count as f64;
+        let end = (FIRST_BUCKET_MICROS << at) as f64;
         let start = if at == 0 { 0.0 } else { end / 2.0 };
         left -= count;
         (left <= 0.0 && count > 0.0).then(|| (end + (end - start) * left / count) as u64)

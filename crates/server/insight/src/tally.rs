@@ -16,7 +16,8 @@ pub fn group_of(key: &[u8]) -> &[u8] {
 
 /// Returns the group, and whether every key below it has the same one.
 fn split_group(key: &[u8]) -> (&[u8], bool) {
-    let (mut end, mut left) = (usize::from(key.starts_with(b"/")), 2);
+    let mut end = usize::from(key.starts_with(b"/"));
+    let mut left = 2;
     for level in 0.. {
         let Some(length) = key[end..].iter().position(|byte| *byte == b'/') else { break };
         left += usize::from(level == 1 && key[end..end + length].contains(&b'.'));

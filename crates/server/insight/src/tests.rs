@@ -8,7 +8,10 @@ use mainstay_types::limits::INSIGHT_PERIOD_BYTES_MAX;
 use super::*;
 
 fn put<'a>(client: &'a Arc<str>, key: &'a [u8], revision: i64) -> Request<'a> {
-    let (is_one_key, is_write, is_error, is_conflict) = (true, true, false, false);
+    let is_one_key = true;
+    let is_write = true;
+    let is_error = false;
+    let is_conflict = false;
     Request {
         client,
         operation: "put",
@@ -94,7 +97,8 @@ fn a_thread_that_holds_the_tables_delays_no_request() {
 
 #[test]
 fn every_span_has_each_request_once_and_a_restart_keeps_the_end() {
-    let (insight, start) = (Insight::default(), now());
+    let insight = Insight::default();
+    let start = now();
     let client = insight.client("", "a:1").unwrap();
     for n in 0..5000 {
         insight.count(0, &put(&client, b"key", 0));

@@ -22,8 +22,10 @@ impl TraceParent {
         let mut number = |digits: usize| {
             u128::from_str_radix(parts.next().filter(|it| it.len() == digits)?, 16).ok()
         };
-        let (version, trace_id, span_id, flags) =
-            (number(2)?, number(32)?, number(16)? as u64, number(2)?);
+        let version = number(2)?;
+        let trace_id = number(32)?;
+        let span_id = number(16)? as u64;
+        let flags = number(2)?;
         (version != 0xff && trace_id != 0 && span_id != 0).then_some(TraceParent {
             trace_id,
             span_id,

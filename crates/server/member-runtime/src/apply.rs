@@ -125,7 +125,8 @@ impl Part for ApplyPart {
 /// Returns whether so many rows are not in the db file that the applier has to wait. Raft's backlog
 /// then fills up, which slows the writers. A full disk gets more, so that alarm and deletions pass.
 pub(crate) fn waits_for_db(shared: &Shared) -> bool {
-    let (pending, limits) = (shared.backend.pending_bytes(), shared.options.limits);
+    let pending = shared.backend.pending_bytes();
+    let limits = shared.options.limits;
     pending >= limits.overlay
         && (pending >= limits.overlay_on_full_disk() || !shared.space.is_db_full())
         && !shared.apply.is_stopping()
@@ -176,7 +177,8 @@ impl Applier {
         if self.failed {
             return 0;
         }
-        let (mut turn, mut count) = (ApplyResults::default(), 0);
+        let mut turn = ApplyResults::default();
+        let mut count = 0;
         for entry in entries.iter().take(APPLY_BATCH_ENTRIES_MAX) {
             // A new lease counts down already, so its reply must not wait for a slow entry.
             if turn.has_granted_lease && may_be_slow(entry) {
@@ -464,7 +466,8 @@ impl Applier {
         shared.membership.store(Arc::clone(self.machine.membership()));
         shared.alarms.store(Arc::clone(self.machine.alarms()));
         let view = self.machine.view();
-        let (revision, compacted) = (view.revision(), view.compact_revision());
+        let revision = view.revision();
+        let compacted = view.compact_revision();
         self.compacted = compacted;
         shared.hashes.clear();
         shared.void_changed_tokens(self.machine.auth());

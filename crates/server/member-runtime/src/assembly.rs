@@ -117,7 +117,8 @@ impl Assembly {
         let Environment { disk, clock, transport, hooks, seed } = env;
         let Booted { identity, wal, backend, machine, member, applied, is_new, .. } = booted;
         let stats = Arc::new(new_stats(&options));
-        let (stop, space) = (StopSignal::default(), new_space_monitor(&options, &disk));
+        let stop = StopSignal::default();
+        let space = new_space_monitor(&options, &disk);
         let (combiner, commands) = new_combiner();
         let (apply, apply_queue) = ApplyHandle::new();
         let (committer, commit_queue) = CommitterHandle::new(batch_limit(&options));
@@ -203,7 +204,8 @@ impl Assembly {
         let combiner = Arc::clone(&shared.consensus);
         combiner.install(Box::new(consensus));
         parts.push((PartName::Consensus, Box::new(ConsensusPart { combiner, commands })));
-        let ((ready_sender, ready), running) = (tokio::sync::watch::channel(false), bounded(1));
+        let (ready_sender, ready) = tokio::sync::watch::channel(false);
+        let running = bounded(1);
         let background = BackgroundTasks::new(shared.clone(), running.1.clone(), ready_sender);
         parts.push((PartName::Background, Box::new(background)));
         parts
@@ -266,7 +268,8 @@ fn watch_deps(
 }
 
 fn new_lease_timers(options: &Options, clock: &Arc<dyn Clock>) -> LeaseTimers {
-    let (retry, checkpoint_every) = (options.request_timeout(), options.lease_checkpoint_every);
+    let retry = options.request_timeout();
+    let checkpoint_every = options.lease_checkpoint_every;
     LeaseTimers::new(Arc::clone(clock), TimerOptions { retry, checkpoint_every })
 }
 
@@ -276,8 +279,9 @@ fn batch_limit(options: &Options) -> BatchLimit {
 }
 
 fn new_committer(shared: &Arc<Shared>) -> Committer {
-    let (notified, applier, hooks) =
-        (Arc::clone(shared), shared.apply.clone(), shared.hooks.clone());
+    let notified = Arc::clone(shared);
+    let applier = shared.apply.clone();
+    let hooks = shared.hooks.clone();
     let alarmed = Arc::clone(shared);
     Committer {
         awaits_disarm: Box::new(move || {

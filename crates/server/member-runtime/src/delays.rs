@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn only_the_overlap_with_slow_work_counts() {
-        let (delays, ms) = (Delays::default(), Duration::from_millis);
+        let delays = Delays::default();
+        let ms = Duration::from_millis;
         delays.end(ms(0), ms(100));
         delays.end(ms(100), ms(9));
         delays.begin(ms(200));

@@ -55,7 +55,8 @@ fn encode_request<M: Message>(
         prost::encoding::message::encode(field, message, &mut out);
     }
     if auth_info.revision != 0 {
-        let (username, auth_revision) = (auth_info.user.clone(), auth_info.revision);
+        let username = auth_info.user.clone();
+        let auth_revision = auth_info.revision;
         let header = pb::RequestHeader { id, username, auth_revision };
         prost::encoding::message::encode(HEADER, &header, &mut out);
     }
@@ -390,7 +391,8 @@ impl Handle {
 
     /// Returns how much of the last `time` was spent in slow writes of the log, and in slow entries.
     pub fn delays(&self, time: Duration) -> [Duration; 2] {
-        let (stats, now) = (self.stats(), self.shared.clock.now());
+        let stats = self.stats();
+        let now = self.shared.clock.now();
         [&stats.log_delays, &stats.apply_delays].map(|it| it.since(now.saturating_sub(time), now))
     }
 

@@ -179,7 +179,8 @@ fn start_threads(options: Options, env: Environment, booted: Booted) -> std::io:
     }
     joins.push(start_watchdog(&shared, &running.1, &ready)?);
     start_monitors(&shared, &running.1, &mut joins)?;
-    let (handle, background) = (Handle { shared }, Some(running.0));
+    let handle = Handle { shared };
+    let background = Some(running.0);
     Ok(Driver { handle, ready, background, parts: threads, joins, is_new })
 }
 
@@ -189,7 +190,8 @@ fn spawn_part(
     mut part: Box<dyn Part>,
     shared: &Shared,
 ) -> std::io::Result<JoinHandle<()>> {
-    let (clock, watched) = (Arc::clone(&shared.clock), Arc::clone(&shared.watched_threads));
+    let clock = Arc::clone(&shared.clock);
+    let watched = Arc::clone(&shared.watched_threads);
     spawn(name.thread_name(), move || {
         let watch = || watched.add_current(part.inbox().wakeup_flag());
         // One turn of these reads the whole store or index, and no request waits for it.
@@ -204,7 +206,9 @@ fn start_watchdog(
     running: &Receiver<()>,
     ready: &tokio::sync::watch::Receiver<bool>,
 ) -> std::io::Result<JoinHandle<()>> {
-    let (shared, running, ready) = (Arc::clone(shared), running.clone(), ready.clone());
+    let shared = Arc::clone(shared);
+    let running = running.clone();
+    let ready = ready.clone();
     let (reports, to_log) = std::sync::mpsc::sync_channel::<Report>(REPORTS_WAITING_MAX);
     let events = shared.options.events.clone();
     // Not joined at the end: the logger may hang.
@@ -230,7 +234,9 @@ fn start_monitors(
     running: &Receiver<()>,
     joins: &mut Vec<JoinHandle<()>>,
 ) -> std::io::Result<()> {
-    let (monitored, until, scrubbed) = (running.clone(), running.clone(), running.clone());
+    let monitored = running.clone();
+    let until = running.clone();
+    let scrubbed = running.clone();
     let monitor = VersionMonitor { shared: Arc::clone(shared) };
     // Not joined at the end: the thread may be waiting for another member's reply.
     drop(spawn("version", move || monitor.run(&monitored))?);

@@ -150,9 +150,11 @@ struct HubState {
 pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
     let WatchDeps { history, clock, stats, progress_interval, seed, hooks, limits } = deps;
     // The senders bound both queues: batches, commands and reads each have their limit.
-    let ((inputs, input_queue), (reads, read_queue)) = (bounded(usize::MAX), bounded(usize::MAX));
+    let (inputs, input_queue) = bounded(usize::MAX);
+    let (reads, read_queue) = bounded(usize::MAX);
     let state = Arc::new(HubState::default());
-    let (revision, compact_revision) = (history.revision(), history.compact_revision());
+    let revision = history.revision();
+    let compact_revision = history.compact_revision();
     let own_bytes = hooks.tune(Setting::WatchResponseBytes, 1 << 30) as usize;
     let memory = Client::new(&Arc::new(Budget::sharing(own_bytes, own_bytes)), "");
     let own_client = WatchClient { name: None, memory, needs_copies: false };
@@ -173,7 +175,8 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
         stats: Arc::clone(&stats),
         shared: Arc::clone(&state),
     }));
-    let (next_stream, weak) = (AtomicU64::new(0), Arc::downgrade(&worker));
+    let next_stream = AtomicU64::new(0);
+    let weak = Arc::downgrade(&worker);
     let batch_bytes_max = hooks.tune(Setting::WatchQueueBytes, limits.watch_queue) as usize;
     let front = HandleInner {
         inputs,

@@ -30,7 +30,8 @@ pub struct PeerHttp(pub(crate) Arc<Shared>);
 
 impl RaftHttpHandler for PeerHttp {
     fn handle(&self, request: Request<Incoming>, remote: &str) -> RaftResponse {
-        let (shared, remote) = (Arc::clone(&self.0), remote.to_owned());
+        let shared = Arc::clone(&self.0);
+        let remote = remote.to_owned();
         Box::pin(async move { handle(&shared, request, &remote).await })
     }
 }

@@ -72,7 +72,8 @@ pub(crate) fn check(headers: &HeaderMap, me: (ClusterId, MemberId)) -> Result<()
         version => version.parse().ok(),
     };
     let remote = text(headers, &SERVER_FROM);
-    let (server, min_cluster) = (version_in(&SERVER_VERSION), version_in(&MIN_CLUSTER_VERSION));
+    let server = version_in(&SERVER_VERSION);
+    let min_cluster = version_in(&MIN_CLUSTER_VERSION);
     let fits = server.is_some_and(|server| server.without_patch() >= MIN_CLUSTER)
         && min_cluster.is_some_and(|min| min.without_patch() <= ETCD_VERSION.without_patch());
     if !fits {

@@ -86,7 +86,8 @@ struct TestBody {
 
 impl TestBody {
     fn new(head: &[u8], left: usize) -> TestBody {
-        let (head, piece) = (Some(Bytes::copy_from_slice(head)), vec![0; MEGABYTE].into());
+        let head = Some(Bytes::copy_from_slice(head));
+        let piece = vec![0; MEGABYTE].into();
         TestBody { head, piece, left, ends: true, taken: Rc::default() }
     }
 }

@@ -59,7 +59,8 @@ pub trait LocalRaft: Send + Sync + 'static {
 
     /// Returns why this member must not talk to a member of this version, or `None` if it may.
     fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
-        let (_, _) = (member, version);
+        let _ = member;
+        let _ = version;
         None
     }
 

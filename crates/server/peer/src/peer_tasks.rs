@@ -20,7 +20,8 @@ pub(crate) fn update_members(shared: &Arc<Shared>, membership: &Membership) {
     let before = shared.table.load();
     let mut table = PeerTable::default();
     for member in membership.members().filter(|member| member.id != me) {
-        let (id, urls) = (member.id, &member.peer_urls);
+        let id = member.id;
+        let urls = &member.peer_urls;
         let peer = match before.peers.get(&id) {
             Some(peer) => {
                 if peer.picker.update(urls) {

@@ -100,7 +100,9 @@ impl Shared {
     /// Checks that a message is for this member, and that its sender was not removed.
     pub(crate) fn check_message(&self, message: &Message) -> Result<(), Rejected> {
         let local = self.local();
-        let (me, from, to) = (local.member(), message.from, message.to);
+        let me = local.member();
+        let from = message.from;
+        let to = message.to;
         if local.is_removed(from) {
             tracing::warn!(
                 "local-member-id" = %me,

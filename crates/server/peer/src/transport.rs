@@ -215,7 +215,8 @@ impl Transport for PeerTransport {
         sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<FetchedDb, FetchError> {
         let (sender, pieces) = db_fetch::pieces();
-        let (shared, ask) = (Arc::clone(&self.shared), ask.clone());
+        let shared = Arc::clone(&self.shared);
+        let ask = ask.clone();
         let fetching = async move {
             let caller = query_client(&shared, ask.identity);
             db_fetch::DbFetcher { client: caller, request: &ask }.run(&sender).await;
@@ -226,7 +227,8 @@ impl Transport for PeerTransport {
 
     fn query_terms(&self, ask: &TermQuery) -> term_query::TermReports {
         let (sender, answers) = oneshot::channel();
-        let (shared, asked) = (Arc::clone(&self.shared), ask.clone());
+        let shared = Arc::clone(&self.shared);
+        let asked = ask.clone();
         let asking = async move {
             let answers =
                 term_query::query_all(&query_client(&shared, asked.identity), &asked).await;

@@ -110,7 +110,8 @@ fn needs_deleted_key<'a>(txn: &'a pb::TxnRequest, gone: &mut Option<&'a [u8]>) -
 /// the length of its longest list. The default of 128 operations therefore also limits the nesting.
 /// `depth_left` limits the nesting for larger settings.
 fn txn_ops(request: &pb::TxnRequest, ops_left: usize, depth_left: usize) -> Result<(), CheckError> {
-    let (success, failure) = (&request.success, &request.failure);
+    let success = &request.success;
+    let failure = &request.failure;
     let longest = request.compare.len().max(success.len()).max(failure.len());
     if longest > ops_left || depth_left == 0 {
         return Err(CheckError::TooManyOps);
@@ -219,7 +220,8 @@ impl<'a> Intervals<'a> {
     /// Merges the new range with all ranges that it touches. [`Intervals::contains`] then needs
     /// only one lookup.
     fn add_interval(&mut self, start: &'a [u8], end: &'a [u8]) {
-        let (mut from, mut to) = (start, end);
+        let mut from = start;
+        let mut to = end;
         if let Some((left, End::Before(left_end))) = self.ends.range(..=start).next_back()
             && *left_end >= start
         {

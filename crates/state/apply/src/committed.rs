@@ -26,7 +26,9 @@ pub struct CommittedState {
 pub fn committed_state(backend: &Backend) -> Result<CommittedState, LoadError> {
     // One view for all parts, because the apply thread may install another file meanwhile.
     let view = backend.snapshot();
-    let (reader, meta, membership) = (view.reader().clone(), view.meta()?, load_membership(&view)?);
+    let reader = view.reader().clone();
+    let meta = view.meta()?;
+    let membership = load_membership(&view)?;
     let snapshot = Snapshot {
         index: meta.applied,
         term: meta.term,

@@ -136,7 +136,8 @@ impl Machine {
                 .version()
                 .is_some_and(|version| version >= CHECKPOINTS_PERSISTED_SINCE);
         for checkpoint in &request.checkpoints {
-            let (id, remaining) = (LeaseId(checkpoint.id), checkpoint.remaining_ttl);
+            let id = LeaseId(checkpoint.id);
+            let remaining = checkpoint.remaining_ttl;
             let Some(lease) = self.leases.checkpoint(id, remaining) else { continue };
             if persist {
                 write_lease(turn, lease);
@@ -178,7 +179,8 @@ impl Machine {
         version: Version,
     ) -> Result<Reply, Failure> {
         if version.without_patch() > ETCD_VERSION.without_patch() {
-            let (cluster, ours) = (version, ETCD_VERSION);
+            let cluster = version;
+            let ours = ETCD_VERSION;
             return Err(EntryFault::InvalidDowngrade { cluster, ours }.into());
         }
         let before = self.membership.version();

@@ -159,7 +159,8 @@ impl IndexCheckpoint {
     /// # Errors
     /// The first error of `write`.
     pub fn encode<E>(&self, write: &mut dyn FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
-        let (mut sum, mut frame) = (0, Vec::new());
+        let mut sum = 0;
+        let mut frame = Vec::new();
         let mut write_block = |kind: u8, content: &[u8]| {
             sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &[kind]), content);
             frame.clear();
@@ -173,7 +174,8 @@ impl IndexCheckpoint {
         };
         write_block(HEADER, &self.header.encode())?;
         self.index.encode(BLOCK_BYTES, &mut |block| write_block(CHANGES, block))?;
-        let (mut block, mut keys) = (Vec::new(), self.leases.attached_keys().peekable());
+        let mut block = Vec::new();
+        let mut keys = self.leases.attached_keys().peekable();
         while let Some((key, lease)) = keys.next() {
             block.put_i64_le(lease.0);
             block.put_u32_le(key.len() as u32);
@@ -256,7 +258,8 @@ impl Blocks {
         let mut frame = [0; FRAME_BYTES];
         self.file.read_exact_at(self.offset, &mut frame)?;
         let mut frame = &frame[..];
-        let (length, sum) = (frame.get_u32_le(), frame.get_u32_le());
+        let length = frame.get_u32_le();
+        let sum = frame.get_u32_le();
         let start = self.offset + FRAME_BYTES as u64;
         self.offset = start + u64::from(length);
         if length == 0 || self.offset > self.len {
@@ -277,7 +280,8 @@ impl Blocks {
         revision: i64,
         compact_at: Option<i64>,
     ) -> Result<StoreLoader, CheckpointError> {
-        let (mut index, mut attached) = (IndexDecoder::new(revision, compact_at), Vec::new());
+        let mut index = IndexDecoder::new(revision, compact_at);
+        let mut attached = Vec::new();
         loop {
             let decoded = match self.next()? {
                 (CHANGES, content) => index.add_block(content),

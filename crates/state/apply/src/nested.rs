@@ -151,7 +151,8 @@ mod tests {
         let value = pb::PutRequest { value: "v".into(), ..Default::default() };
         let range = pb::RangeRequest { key: "r".into(), ..Default::default() };
         let op = |request| pb::RequestOp { request: Some(request) }.encode_to_vec();
-        let (key, value) = (op(Op::RequestPut(key)), op(Op::RequestPut(value)));
+        let key = op(Op::RequestPut(key));
+        let value = op(Op::RequestPut(value));
         let range = op(Op::RequestRange(range));
         for parts in [vec![&key, &value], vec![&range, &key, &value], vec![&key, &range]] {
             let bytes = Bytes::from(parts.into_iter().flatten().copied().collect::<Vec<u8>>());

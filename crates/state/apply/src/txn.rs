@@ -116,7 +116,8 @@ pub(crate) fn read_only_txn(
     check(reads, request, &mut path.iter())?;
     let succeeded = path[0];
     let ops = if succeeded { &request.success } else { &request.failure };
-    let (mut responses, mut bytes) = (Vec::with_capacity(ops.len()), 0);
+    let mut responses = Vec::with_capacity(ops.len());
+    let mut bytes = 0;
     for op in ops {
         let Some(Op::RequestRange(range)) = &op.request else {
             unreachable!("the caller has made sure that it only reads");

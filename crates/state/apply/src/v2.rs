@@ -99,7 +99,8 @@ impl Machine {
     /// # Errors
     /// When a change cannot be decoded.
     pub fn membership_after(&self, entries: &[Entry]) -> Result<Membership, StopError> {
-        let (mut membership, applied) = (Membership::clone(&self.membership), self.applied().0);
+        let mut membership = Membership::clone(&self.membership);
+        let applied = self.applied().0;
         for entry in entries.iter().filter(|it| it.index > applied && it.kind != EntryKind::Normal)
         {
             self.apply_to_membership(&mut membership, entry)?;

@@ -86,7 +86,8 @@ impl Random {
     }
 
     fn auth_change(&mut self) -> Raft {
-        let (name, role) = (self.pick(&USERS), self.pick(&ROLES));
+        let name = self.pick(&USERS);
+        let role = self.pick(&ROLES);
         let (key, range_end) = self.range();
         let mut raft = Raft::default();
         match self.rng.below(40) {
@@ -124,7 +125,8 @@ impl Random {
             21 if self.rng.chance(4) => raft.auth_disable = Some(pb::AuthDisableRequest {}),
             22 => raft.auth_status = Some(pb::AuthStatusRequest {}),
             23 | 24 => {
-                let (password, simple_token) = (String::new(), "abcdefghijklmnop".to_owned());
+                let password = String::new();
+                let simple_token = "abcdefghijklmnop".to_owned();
                 let request = pb::InternalAuthenticateRequest { name, password, simple_token };
                 raft.authenticate = Some(request);
             }
@@ -219,7 +221,8 @@ impl Random {
         let mut raft = Raft::default();
         match self.rng.below(8) {
             0..3 => {
-                let (id, remaining_ttl) = (1 + self.rng.below(4) as i64, 3);
+                let id = 1 + self.rng.below(4) as i64;
+                let remaining_ttl = 3;
                 let checkpoints = vec![pb::LeaseCheckpoint { id, remaining_ttl }];
                 raft.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints });
             }
@@ -375,7 +378,8 @@ fn every_request_does_what_it_does_in_3_7_1() {
     let mut random = Random { rng: XorShift64Star(seed), auth_revision: 1, revision: 1 };
     let add = Change::Add(Member { id: MEMBER, ..Member::default() }).encode(1).encode_to_vec();
     let mut entries = vec![(EntryKind::ConfChange, add)];
-    let (mut requests, mut lines) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut lines = Vec::new();
     for index in 1.. {
         if index > REQUESTS + 1 {
             break;

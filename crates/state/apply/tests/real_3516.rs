@@ -345,7 +345,8 @@ fn a_real_log_gives_the_real_answers_and_the_real_hash() {
     check(&machine);
     machine.backend().commit().unwrap();
     check(&machine);
-    let (voters, applied) = (machine.conf_state().voters, machine.applied());
+    let voters = machine.conf_state().voters;
+    let applied = machine.applied();
     drop(machine);
     let reopened = open(&disk);
     check(&reopened);

@@ -249,7 +249,8 @@ impl Archive {
         from: Box<dyn Read + 'a>,
     ) -> Result<impl Read + use<'a>, ArchiveError> {
         let damaged = |error| ArchiveError::damaged(name, error);
-        let (mut plain, expected) = (decrypt(&*self.cipher, name, from)?, label(timeline_id, name));
+        let mut plain = decrypt(&*self.cipher, name, from)?;
+        let expected = label(timeline_id, name);
         let mut found = vec![0; expected.len()];
         plain.read_exact(&mut found).map_err(|error| {
             ArchiveError::damaged(name, format!("its header is unreadable: {error}"))

@@ -205,7 +205,8 @@ impl Archiver {
         if !self.is_due() {
             return Ok(false);
         }
-        let (now, wall) = (self.clock.now(), self.clock.wall());
+        let now = self.clock.now();
+        let wall = self.clock.wall();
         // The monotonic clock stands still while a machine sleeps. A writer that has slept for an
         // hour could create a name again that was merged and deleted.
         let is_fresh = |(then, then_wall): (Duration, Duration)| {
@@ -242,8 +243,8 @@ impl Archiver {
     }
 
     fn collect_checkpoints(&mut self) {
-        let (now, archived) =
-            (self.clock.now(), self.position.as_ref().map_or(0, |it| it.mark.index));
+        let now = self.clock.now();
+        let archived = self.position.as_ref().map_or(0, |it| it.mark.index);
         for checkpoint in self.member.take_checkpoints().into_iter().chain([self.member.applied()])
         {
             match self.unarchived.back_mut() {
@@ -260,7 +261,8 @@ impl Archiver {
 
     fn is_due(&self) -> bool {
         let Some(position) = &self.position else { return false };
-        let (now, interval) = (self.clock.now(), self.settings.interval);
+        let now = self.clock.now();
+        let interval = self.settings.interval;
         let is_rested = now - self.last_request >= interval;
         if !position.is_active {
             return self.is_behind || is_rested && self.is_late(self.member.rank().0);
@@ -289,7 +291,9 @@ impl Archiver {
             numbers.pop();
         }
         let mut cause = if numbers.is_empty() { Cause::First } else { Cause::OtherHistory };
-        let (mut progress, mut locked, mut newer_began) = (Vec::new(), None, None);
+        let mut progress = Vec::new();
+        let mut locked = None;
+        let mut newer_began = None;
         for number in numbers.iter().rev().take(TIMELINES_MAX) {
             let mut listing = Listing::of_log(&self.archive, *number)?;
             let is_newest = Some(number) == numbers.last();
@@ -315,7 +319,8 @@ impl Archiver {
         }
         locked.map_or(Ok(()), |listing| self.wait_for_key(listing))?;
         // The own log will reach the end of a timeline that another member keeps writing.
-        let (now, silence) = (self.clock.now(), self.settings.interval + SILENCE);
+        let now = self.clock.now();
+        let silence = self.settings.interval + SILENCE;
         if !progress.is_empty() && self.member.rank().1 > 1 {
             self.undecided.take_if(|(before, _)| *before != progress);
             if now - self.undecided.get_or_insert((progress, now)).1 < silence {
@@ -359,7 +364,8 @@ impl Archiver {
 
     /// Fails while another member may still write this timeline, with a key that this one lacks.
     fn wait_for_key(&mut self, listing: Listing) -> Result<(), ArchiveError> {
-        let (now, end) = (self.clock.now(), (listing.number, listing.last_serial().unwrap_or(0)));
+        let now = self.clock.now();
+        let end = (listing.number, listing.last_serial().unwrap_or(0));
         self.locked.take_if(|(before, _)| *before != end);
         if self.member.rank().1 > 1 && now - self.locked.get_or_insert((end, now)).1 < LOCKED_DELAY
         {
@@ -565,7 +571,8 @@ impl Archiver {
             false => own.complete_until,
         };
         if let Some((newest, _)) = self.unarchived.back() {
-            let (from, to) = (Index(object.start.index + 1), Index(newest.index));
+            let from = Index(object.start.index + 1);
+            let to = Index(newest.index);
             let entries = match self.member.entries(from, to, ARCHIVE_OBJECT_BYTES) {
                 Ok(entries) if entries.is_empty() => return Ok(None),
                 Err(error) if is_gone(&error) => {
@@ -585,7 +592,8 @@ impl Archiver {
             object.end.advance(&entries);
             let entries = entries.into_iter().map(without_credentials);
             object.entries = entries.map(|entry| entry_to_pb(&entry)).collect();
-            let (end, known) = (object.end.index, self.unarchived.iter().map(|(it, _)| *it));
+            let end = object.end.index;
+            let known = self.unarchived.iter().map(|(it, _)| *it);
             object.checkpoints = known.clone().take_while(|it| it.index <= end).collect();
             object.bound = known.clone().find(|it| it.index >= end).unwrap_or(*newest);
         } else if bound.index != object.end.index {
@@ -657,7 +665,8 @@ impl Archiver {
 /// the start of an outage keeps as many checkpoints as its end.
 fn thin_out(checkpoints: &mut VecDeque<(Checkpoint, Duration)>) {
     for shift in 1..u64::BITS {
-        let (mut all, mut kept) = (checkpoints.iter().peekable(), VecDeque::new());
+        let mut all = checkpoints.iter().peekable();
+        let mut kept = VecDeque::new();
         while let Some(this) = all.next() {
             if all.peek().is_none_or(|next| next.0.time >> shift != this.0.time >> shift) {
                 kept.push_back(*this);

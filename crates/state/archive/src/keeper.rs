@@ -163,7 +163,8 @@ impl Keeper {
         }
         (self.last_round, self.was_active) =
             (Some((position.timeline_id, now)), position.is_active);
-        let (listing, placed) = (self.list(position)?, self.archive.store.check_place());
+        let listing = self.list(position)?;
+        let placed = self.archive.store.check_place();
         let restorable_max = if placed.is_ok() { listing.restorable_max() } else { 0 };
         self.restorable_max = (position.timeline_id, restorable_max);
         let health = placed.map_err(ArchiveError::Place);
@@ -286,7 +287,8 @@ impl Keeper {
             return Ok(());
         }
         // The replay begins behind the last object, which may have other keys.
-        let (index, serial) = (database.index.0, position.serial + 1);
+        let index = database.index.0;
+        let serial = position.serial + 1;
         let time = applied.time.max(position.time);
         let base = BaseName { index, serial, revision: applied.revision, time };
         let label = (position.timeline_id, &*base.in_timeline(position.timeline));
@@ -311,7 +313,8 @@ impl Keeper {
 
     /// Writes the db and its checksum, which is a snapshot file.
     fn write_snapshot(&self, database: &mut Database, to: &mut dyn Write) -> io::Result<()> {
-        let (mut sum, mut buffer) = (Context::new(&SHA256), vec![0; RESTORE_CHUNK_BYTES]);
+        let mut sum = Context::new(&SHA256);
+        let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
         let mut left = database.len;
         while left > 0 {
             let disk = self.disk.fs_stats(self.staging.parent().unwrap_or(&self.staging))?;
@@ -340,8 +343,8 @@ impl Keeper {
             let mut file = file.map_err(ArchiveError::disk(&self.staging))?;
             match self.archive.upload(&name, &mut file) {
                 Err(error) if !error.is_taken() => {
-                    let (due, backoff) =
-                        (self.clock.now() + backoff, ROUND_INTERVAL.min(2 * backoff));
+                    let due = self.clock.now() + backoff;
+                    let backoff = ROUND_INTERVAL.min(2 * backoff);
                     self.staged = Some(Staged { timeline_id, base, due, backoff });
                     return Err(error);
                 }
@@ -356,7 +359,8 @@ impl Keeper {
 
     /// Copies runs of log objects into merged ones, so that a restore needs few requests.
     fn merge(&self, listing: &Listing) -> Result<(), ArchiveError> {
-        let (mut first, mut bytes) = (0, 0);
+        let mut first = 0;
+        let mut bytes = 0;
         for (at, next) in listing.single.iter().enumerate() {
             let run = &listing.single[first..at];
             if let (Some(oldest), Some(newest)) = (run.first(), run.last())
@@ -389,7 +393,8 @@ impl Keeper {
         let directory = names::directory(listing.number, names::LOG);
         let oldest = self.archive.store.list(&directory, "", DELETIONS_PER_ROUND);
         let old = listing.last_written().saturating_sub(SINGLE_AGE);
-        let (mut reader, mut damage) = (LogReader::new(&self.archive, listing), Ok(()));
+        let mut reader = LogReader::new(&self.archive, listing);
+        let mut damage = Ok(());
         for single in oldest.map_err(ArchiveError::store(&directory))? {
             let Some([serial]) = names::parse(&single.name) else { continue };
             let run = listing.merged.iter().find(|run| run.has(serial));

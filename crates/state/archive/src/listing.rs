@@ -117,7 +117,8 @@ impl Listing {
             read => return Ok(Some(End { serial, object: read?, damage: None, stray: None })),
         };
         // An exponential search, because a wrong key file opens none of a week's objects.
-        let (mut bad, mut good) = (0, None);
+        let mut bad = 0;
+        let mut good = None;
         loop {
             let further = (2 * bad + 1).min(serials.len() - 1);
             let at = good.as_ref().map_or(further, |(good, _)| usize::midpoint(bad, *good));
@@ -171,7 +172,8 @@ impl Listing {
 
     /// Returns the serial number from which on no log object is missing.
     pub(crate) fn complete_from(&self) -> u64 {
-        let (mut from, mut next) = (0, 0);
+        let mut from = 0;
+        let mut next = 0;
         for run in self.runs() {
             if run.first > next {
                 from = run.first;
@@ -236,7 +238,8 @@ pub(crate) struct LogReader {
 
 impl LogReader {
     pub(crate) fn new(archive: &Archive, listing: &Listing) -> LogReader {
-        let (archive, merged) = (archive.clone(), listing.merged.clone());
+        let archive = archive.clone();
+        let merged = listing.merged.clone();
         LogReader { archive, timeline: listing.number, merged, kept: None, bytes: 0 }
     }
 

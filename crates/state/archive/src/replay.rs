@@ -227,7 +227,8 @@ impl Replay {
         (disk, path): (&Arc<dyn Disk>, &Path),
         progress: &Progress,
     ) -> Result<Replay, ReplayError> {
-        let (listing, mut warnings) = (&timeline.listing, Vec::new());
+        let listing = &timeline.listing;
+        let mut warnings = Vec::new();
         let is_trusted = |base: &BaseName| listing.trusted().is_none_or(|it| base.serial <= it);
         for base in listing.bases.iter().rev() {
             if !target.is_behind(&base.0) || !is_trusted(&base.0) {
@@ -252,9 +253,11 @@ impl Replay {
         (disk, path): (&Arc<dyn Disk>, &Path),
         progress: &Progress,
     ) -> Result<Replay, ReplayError> {
-        let (listing, last) = (&timeline.listing, &timeline.last);
+        let listing = &timeline.listing;
+        let last = &timeline.last;
         let name = base.in_timeline(listing.number);
-        let (before, progress) = (stored.bytes, Arc::clone(progress));
+        let before = stored.bytes;
+        let progress = Arc::clone(progress);
         let total = before.saturating_add(listing.bytes_from(base.serial));
         let counted = |bytes| progress(bytes, total);
         download(archive, (last.timeline_id, &name), (&**disk, path), &counted)?;
@@ -293,7 +296,8 @@ impl Replay {
         DiskFile::open(&**disk, path).map_err(ArchiveError::disk(path))?;
         let file = OpenOptions { no_sync: false, checksums: None };
         let machine = Machine::open(Arc::clone(disk), path, file, place.options.into())?;
-        let (index, revision) = (machine.applied().0.0, machine.view().revision());
+        let index = machine.applied().0.0;
+        let revision = machine.view().revision();
         let listing = Listing { number: place.timeline, ..Listing::default() };
         Ok(Replay {
             machine,
@@ -392,7 +396,8 @@ impl Replay {
         {
             return Ok(());
         }
-        let (time, revision) = (format_time(self.reached.time), self.reached.revision);
+        let time = format_time(self.reached.time);
+        let revision = self.reached.revision;
         let end = format!("timeline {} ends at {time}, revision {revision}", self.listing.number);
         Err(ReplayError::NotCovered(target, vec![end]))
     }

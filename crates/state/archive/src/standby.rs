@@ -157,7 +157,8 @@ impl Standby {
 
     /// Returns the timeline of a place, or the last one that continues it after gaps.
     fn continuation(&mut self, place: Place) -> Result<Option<Timeline>, ArchiveError> {
-        let (mut last, mut is_same) = (None, true);
+        let mut last = None;
+        let mut is_same = true;
         for number in self.archive.timelines()?.into_iter().filter(|it| *it >= place.timeline) {
             let timeline = match Timeline::read(&self.archive, number) {
                 Err(error) if error.is_lasting() && number > place.timeline => None,
@@ -226,7 +227,8 @@ impl Standby {
     }
 
     fn resume(&mut self) -> Result<(), ReplayError> {
-        let (path, mut bytes) = (self.directory.join(PLACE), Vec::new());
+        let path = self.directory.join(PLACE);
+        let mut bytes = Vec::new();
         match DiskFile::open(&*self.disk, &path).and_then(|mut file| file.read_to_end(&mut bytes)) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
             read => read.map_err(ArchiveError::disk(&path))?,

@@ -107,12 +107,14 @@ impl Timeline {
 
     /// Says what can be restored from this timeline.
     pub fn describe(&self) -> String {
-        let (number, end) = (self.listing.number, self.last.bound);
+        let number = self.listing.number;
+        let end = self.last.bound;
         let Some(base) = self.listing.first_base() else {
             return format!("timeline {number} has no base yet");
         };
         let [from, to] = [base.time, end.time].map(crate::format_time);
-        let (first, last) = (base.revision, end.revision);
+        let first = base.revision;
+        let last = end.revision;
         format!("timeline {number} covers {from} to {to}, revisions {first} to {last}")
     }
 }
@@ -148,7 +150,8 @@ pub fn choose(
 /// # Errors
 /// The store fails, the newest writes cannot be restored, or two histories have them.
 pub fn choose_newest(archive: &Archive) -> Result<Option<(Timeline, i64)>, ReplayError> {
-    let (mut newest, mut highest) = (None::<Timeline>, 0);
+    let mut newest = None::<Timeline>;
+    let mut highest = 0;
     for number in archive.timelines()?.into_iter().rev() {
         let read = Timeline::read(archive, number);
         let Some(newest) = &newest else {

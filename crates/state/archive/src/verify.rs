@@ -54,15 +54,16 @@ pub fn verify(
     (scratch, clock): ((&Arc<dyn Disk>, &Path), &dyn Clock),
     progress: &Progress,
 ) -> Result<Verified, ReplayError> {
-    let (listing, bases) = (&timeline.listing, bases_of(timeline, scope));
+    let listing = &timeline.listing;
+    let bases = bases_of(timeline, scope);
     let mut run = Run { archive, timeline, scratch, clock, progress, trusted: None };
     let verified = run.compare_and_restore(&bases);
     let note = |name: String| archive.create(&name, Bytes::new()).map(|()| name);
     let mut verified = verified.inspect_err(|error| {
         let differs = matches!(error, ReplayError::Differs(..));
         if differs || error.object_error().is_some_and(ArchiveError::is_damage) {
-            let (time, trusted) =
-                (clock.wall().as_millis() as u64, run.trusted.filter(|_| differs));
+            let time = clock.wall().as_millis() as u64;
+            let trusted = run.trusted.filter(|_| differs);
             // The error says enough if these credentials only read.
             let _ = note(Failure { time, trusted }.in_timeline(listing.number));
         }
@@ -77,7 +78,8 @@ pub fn verify(
 
 /// Returns the bases that a verification loads, oldest first.
 fn bases_of(timeline: &Timeline, scope: Scope) -> Vec<&(BaseName, Listed)> {
-    let (listing, first) = (&timeline.listing, timeline.listing.first_base());
+    let listing = &timeline.listing;
+    let first = timeline.listing.first_base();
     let all = listing.bases.iter().skip_while(|(base, _)| Some(*base) != first);
     // A name beyond the end of the log is that of a stray object.
     let mut all: Vec<_> = all.filter(|(base, _)| base.index <= timeline.last.end.index).collect();
@@ -110,7 +112,8 @@ fn clean_up(
     loaded: &[&(BaseName, Listed)],
     result: &str,
 ) -> Result<(), ArchiveError> {
-    let (number, listing) = (timeline.listing.number, &timeline.listing);
+    let number = timeline.listing.number;
+    let listing = &timeline.listing;
     if let [(trusted, _), (newest, _)] = loaded
         && Some(trusted.serial) == listing.trusted()
     {
@@ -144,7 +147,9 @@ impl Run<'_> {
     ) -> Result<Verified, ReplayError> {
         let none = || ReplayError::NotCovered(Target::Latest, vec![self.timeline.describe()]);
         let newest = bases.last().ok_or_else(none)?;
-        let (mut replayed, mut bases_compared, mut locked) = (None, 0, Vec::new());
+        let mut replayed = None;
+        let mut bases_compared = 0;
+        let mut locked = Vec::new();
         for pair in bases.windows(2) {
             let next = self.load(pair[0], replayed.take()).and_then(|mut replay| {
                 replay.run(Target::Index(pair[1].0.index), &mut |_, _| {})?;
@@ -166,7 +171,8 @@ impl Run<'_> {
         replay.run(Target::Latest, &mut |_, _| {})?;
         let end = replay.reached();
         replay.into_snapshot(0)?;
-        let (time, took) = (self.clock.wall(), self.clock.now() - begun);
+        let time = self.clock.wall();
+        let took = self.clock.now() - begun;
         let [time, took] = [time, took].map(|it| it.as_millis() as u64);
         let verification = Verification { time, base: newest.0.index, took };
         Ok(Verified { end, bases_compared, verification, locked, not_recorded: None })
@@ -195,7 +201,8 @@ type Summary = Vec<(&'static str, Vec<(Bytes, Bytes)>)>;
 fn summary(machine: &Machine) -> Result<Summary, ReplayError> {
     let backend = machine.backend();
     backend.commit()?;
-    let (view, hash) = (machine.view(), machine.view().hash_kv(0)?.hash);
+    let view = machine.view();
+    let hash = machine.view().hash_kv(0)?.hash;
     let keys = (view.revision().to_string().into(), hash.to_string().into());
     // The rows of leases have options of the member that wrote them.
     let leases = backend.rows_of(Bucket::Lease)?.into_iter().map(|(id, _)| (id, Bytes::new()));

@@ -50,7 +50,8 @@ impl fmt::Debug for Auth {
 
 impl Default for Auth {
     fn default() -> Auth {
-        let (users, roles) = (BTreeMap::new(), BTreeMap::new());
+        let users = BTreeMap::new();
+        let roles = BTreeMap::new();
         Auth { enabled: false, revision: FIRST_REVISION, stored: false, users, roles, bytes: 0 }
     }
 }
@@ -109,7 +110,8 @@ fn search<T>(list: &[T], holds: impl Fn(&T) -> bool) -> Option<&T> {
 }
 
 fn search_index<T>(list: &[T], holds: impl Fn(&T) -> bool) -> usize {
-    let (mut low, mut high) = (0, list.len());
+    let mut low = 0;
+    let mut high = list.len();
     while low < high {
         let middle = low.midpoint(high);
         if holds(&list[middle]) {
@@ -189,7 +191,8 @@ impl Auth {
     pub fn permissions_of(&self, role: &str) -> Result<Vec<Permission>, AuthError> {
         let role = self.role(role)?;
         if *role.name == *ROOT.as_bytes() {
-            let (perm_type, range_end) = (Type::Readwrite as i32, Bytes::from_static(&[0]));
+            let perm_type = Type::Readwrite as i32;
+            let range_end = Bytes::from_static(&[0]);
             return Ok(vec![Permission { perm_type, key: Bytes::new(), range_end }]);
         }
         Ok(role.key_permission.clone())
@@ -475,7 +478,8 @@ impl Auth {
         if role != ROOT {
             self.role(role)?;
         }
-        let (roles, role) = (&account.user.roles, bytes(role));
+        let roles = &account.user.roles;
+        let role = bytes(role);
         if search(roles, |has| *has >= role).is_some_and(|has| *has == role) {
             return Ok(());
         }

@@ -49,7 +49,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
 
     /// Sorts `from..to`. After `bad_left` bad pivots the function switches to heap sort.
     fn quicksort(&mut self, mut from: usize, mut to: usize, mut bad_left: u32) {
-        let (mut balanced, mut partitioned) = (true, true);
+        let mut balanced = true;
+        let mut partitioned = true;
         loop {
             let len = to - from;
             if len <= INSERTION_MAX {
@@ -80,7 +81,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
             }
             let (middle, untouched) = self.partition(from, to, pivot);
             partitioned = untouched;
-            let (left, right) = (middle - from, to - middle);
+            let left = middle - from;
+            let right = to - middle;
             balanced = left.min(right) >= len / 8;
             if left < right {
                 self.quicksort(from, middle, bad_left);
@@ -135,7 +137,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
     /// new position of the pivot, and whether no other element moved.
     fn partition(&mut self, from: usize, to: usize, pivot: usize) -> (usize, bool) {
         self.data.swap(from, pivot);
-        let (mut i, mut j) = (from + 1, to - 1);
+        let mut i = from + 1;
+        let mut j = to - 1;
         let mut untouched = true;
         loop {
             while i <= j && self.less(i, from) {
@@ -160,7 +163,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
     /// Returns the start of the larger ones.
     fn partition_equals(&mut self, from: usize, to: usize, pivot: usize) -> usize {
         self.data.swap(from, pivot);
-        let (mut i, mut j) = (from + 1, to - 1);
+        let mut i = from + 1;
+        let mut j = to - 1;
         loop {
             while i <= j && !self.less(from, i) {
                 i += 1;

@@ -99,7 +99,9 @@ impl Intervals {
     /// `key` on.
     pub fn insert(&mut self, key: &Bytes, range_end: &Bytes) {
         let span = Span::from_wire(key, range_end);
-        let (mut parent, mut at, mut left) = (NIL, self.root, false);
+        let mut parent = NIL;
+        let mut at = self.root;
+        let mut left = false;
         while at != NIL {
             parent = at;
             left = span.before(&self.nodes[at].span);
@@ -202,7 +204,8 @@ impl Intervals {
             if compare(&node.max, max).is_eq() {
                 break;
             }
-            let (max, parent) = (max.clone(), node.parent);
+            let max = max.clone();
+            let parent = node.parent;
             self.nodes[at].max = max;
             at = parent;
         }

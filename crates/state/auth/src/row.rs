@@ -25,7 +25,8 @@ pub struct Rows {
 /// Without a row the revision is 0. Any value other than a single byte 1 means disabled, as in
 /// etcd.
 pub(crate) fn read_flags(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64), RowError> {
-    let (mut enabled, mut revision) = (false, 0);
+    let mut enabled = false;
+    let mut revision = 0;
     for (key, value) in rows {
         match key.as_ref() {
             ENABLED => enabled = value.as_ref() == [1],

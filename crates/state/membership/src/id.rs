@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn order_of_urls_and_members_does_not_matter() {
-        let (a, b) = ("http://a:2380".to_owned(), "http://b:2380".to_owned());
+        let a = "http://a:2380".to_owned();
+        let b = "http://b:2380".to_owned();
         let one = member_id(&[a.clone(), b.clone()], "", Some(1_700_000_000));
         let two = member_id(&[b, a], "", Some(1_700_000_000));
         assert_eq!(one, two);

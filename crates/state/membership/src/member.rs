@@ -107,7 +107,8 @@ impl Change {
         let context = entry.context.as_deref().unwrap_or_default();
         let context: ContextJson = serde_json::from_slice(context)
             .map_err(|source| ChangeError::Context { id, source })?;
-        let (is_promote, member) = (context.is_promote, Member::from(context.member));
+        let is_promote = context.is_promote;
+        let member = Member::from(context.member);
         if member.id != id {
             return Err(ChangeError::OtherMember { entry: id, context: member.id });
         }

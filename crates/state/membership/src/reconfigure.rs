@@ -126,12 +126,14 @@ pub fn is_in_sync(progress: Progress) -> Result<(), Refusal> {
 /// # Errors
 /// [`Refusal::NotEnoughStarted`].
 pub fn may_promote(cluster: &Membership) -> Result<(), Refusal> {
-    let (started, voters) = (started(voters(cluster)) + 1, voters(cluster).count() + 1);
+    let started = started(voters(cluster)) + 1;
+    let voters = voters(cluster).count() + 1;
     if started < quorum(voters) { Err(Refusal::NotEnoughStarted) } else { Ok(()) }
 }
 
 fn enough_started_to_add(cluster: &Membership) -> bool {
-    let (started, after) = (started(voters(cluster)), voters(cluster).count() + 1);
+    let started = started(voters(cluster));
+    let after = voters(cluster).count() + 1;
     // A single started voter may always add another one. A restored cluster grows in this way.
     (started == 1 && after == 2) || started >= quorum(after)
 }

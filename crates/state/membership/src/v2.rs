@@ -207,7 +207,8 @@ fn read_version(text: &str) -> Result<Version, V2Error> {
 fn read_member(name: &str, node: &NodeIn) -> Result<Member, V2Error> {
     let path = format!("/0/members/{name}");
     let id = node_id(name, &path)?;
-    let (mut raft, mut attributes) = (None, None);
+    let mut raft = None;
+    let mut attributes = None;
     for (name, child) in node.children() {
         let path = format!("{path}/{name}");
         let explain = |error: serde_json::Error| node_error(&path, error.to_string());

@@ -39,15 +39,16 @@ impl View {
             return Estimate::default();
         }
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-        let (sizes, plan) = (self.index.sizes(&range), RangePlan::of(request));
+        let sizes = self.index.sizes(&range);
+        let plan = RangePlan::of(request);
         let past = Some(request.revision).filter(|at| (1..self.revision).contains(at));
         let values = if past.is_some() { sizes.stored_bytes } else { sizes.live_bytes };
         // Keys may have been deleted since.
         let keys = past.map_or(sizes.keys, |at| self.index.count_at(&range, at) as u64);
         let listed = keys.min(plan.fetch.min(plan.listed_max) as u64);
         let limit = plan.limit.filter(|_| request.sort_target() != SortTarget::Value);
-        let (whole, wanted) =
-            (values + keys * PAIR_OVERHEAD_BYTES, listed.min(limit.map_or(listed, |it| it as u64)));
+        let whole = values + keys * PAIR_OVERHEAD_BYTES;
+        let wanted = listed.min(limit.map_or(listed, |it| it as u64));
         let lists = listed * (LISTED_BYTES + if plan.from_index { KEY_BYTES } else { 0 });
         let pair = if plan.from_index { KEY_BYTES } else { sizes.live_bytes / sizes.keys.max(1) };
         if whole <= SMALL_RANGE_BYTES && wanted == keys && !plan.from_index {
@@ -56,7 +57,9 @@ impl View {
         if !plan.is_plain && wanted < keys && !plan.from_index {
             return Estimate { bytes: whole / keys * wanted, lists, pair };
         }
-        let (mut bytes, mut found, mut examined) = (0, 0, 0);
+        let mut bytes = 0;
+        let mut found = 0;
+        let mut examined = 0;
         self.index.walk_items(&range.start, &mut |key, item| {
             if let Some(put) = item.put_at(past.unwrap_or(i64::MAX)).filter(|_| found < wanted) {
                 bytes += if plan.from_index { key.len() as u64 } else { put.bytes.into() };

@@ -50,7 +50,9 @@ impl View {
             return Err(MvccError::Compacted);
         }
         let mut found = History { events: Vec::new(), next: self.revision + 1 };
-        let (mut revisions, mut bytes, mut last) = (0, 0, 0);
+        let mut revisions = 0;
+        let mut bytes = 0;
+        let mut last = 0;
         let mut rows = self.rows().rows(Revision::new(from, 0), self.revision)?;
         let mut scanned = 0;
         while let Some(row) = rows.next()? {

@@ -209,7 +209,8 @@ impl KeyIndex {
         lease: LeaseId,
     ) -> (Option<KeyState>, KeyState) {
         let effect = self.edit(key, Edit::Put(modified, bytes, lease));
-        let (created, version) = (effect.change.created, effect.change.version());
+        let created = effect.change.created;
+        let version = effect.change.version();
         (effect.before, KeyState { modified, created, version })
     }
 
@@ -258,7 +259,8 @@ impl KeyIndex {
 
     /// Returns the sizes of the keys smaller than `key`.
     fn sizes_below(&self, key: &[u8]) -> Sizes {
-        let (mut node, mut sum) = (&*self.root, Sizes::default());
+        let mut node = &*self.root;
+        let mut sum = Sizes::default();
         loop {
             match node {
                 Node::Leaf(leaf) => {
@@ -393,7 +395,8 @@ fn count_below(node: &Node, from: Option<&[u8]>, to: Option<&[u8]>, at: i64) -> 
     let mut sum = 0;
     for n in first..=last {
         let child = &branch.children[n];
-        let (from, to) = (from.filter(|_| n == first), to.filter(|_| n == last));
+        let from = from.filter(|_| n == first);
+        let to = to.filter(|_| n == last);
         sum += match child.changed <= at && from.is_none() && to.is_none() {
             true => child.sizes.keys as usize,
             false => count_below(&child.node, from, to, at),

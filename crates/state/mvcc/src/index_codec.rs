@@ -26,7 +26,9 @@ impl KeyIndex {
         block_bytes: usize,
         write: &mut dyn FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let (mut block, mut previous, mut changes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut block = Vec::new();
+        let mut previous = Vec::new();
+        let mut changes = Vec::new();
         let mut result = Ok(());
         self.walk_items(b"", &mut |key, item| {
             let mut common = shared(&previous, key);
@@ -67,8 +69,9 @@ fn decode_change(bytes: &mut &[u8]) -> Option<Change> {
     let mut next =
         |max: i64| decode_varint(bytes).ok().filter(|n| *n <= max as u64).map(|n| n as i64);
     let modified = Revision::new(next(REVISION_MAX)?, next(u32::MAX.into())?);
-    let (size, version, extra) =
-        (next(u32::MAX.into())?, next(KEY_VERSION_MAX)?, next(u8::MAX.into())?);
+    let size = next(u32::MAX.into())?;
+    let version = next(KEY_VERSION_MAX)?;
+    let extra = next(u8::MAX.into())?;
     let age = decode_varint(bytes).ok()? as i64;
     let created = if version > 0 { modified.main.wrapping_sub(age) } else { 0 };
     Some(Change::new(modified, created, version, size as usize).with_extra_bytes(extra as u8))

@@ -97,7 +97,8 @@ impl Change {
 
     /// Returns the sizes of a key that has only this change.
     fn sizes(&self) -> Sizes {
-        let (keys, bytes) = (u64::from(self.is_live()), u64::from(self.bytes));
+        let keys = u64::from(self.is_live());
+        let bytes = u64::from(self.bytes);
         Sizes { keys, live_bytes: keys * bytes, stored_bytes: bytes }
     }
 

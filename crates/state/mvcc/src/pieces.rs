@@ -51,10 +51,12 @@ impl RangePieces {
         }
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let count = view.index.count_at(&range, at);
-        let (limit, keys_only) = (plan.limit.unwrap_or(usize::MAX), plan.from_index);
+        let limit = plan.limit.unwrap_or(usize::MAX);
+        let keys_only = plan.from_index;
         let mut sorted = (!plan.is_plain)
             .then(|| Vec::with_capacity(count.min(plan.fetch).min(plan.listed_max)));
-        let (mut keys, mut bytes) = (0, Some(0));
+        let mut keys = 0;
+        let mut bytes = Some(0);
         view.index.walk_puts(&range, Some(at), &mut |key, put| {
             let len = field_len(key, put, keys_only);
             (keys, bytes) = (keys + 1, bytes.zip(len).map(|(sum, more)| sum + more));
@@ -73,8 +75,11 @@ impl RangePieces {
             sorted.truncate(limit);
             bytes_left = sorted.iter().map(|((_, len), _)| len).sum();
         }
-        let (more, count, revision) = (found > limit, count as i64, view.revision);
-        let (keys_left, sorted) = (found.min(limit), sorted.map(Vec::into_iter));
+        let more = found > limit;
+        let count = count as i64;
+        let revision = view.revision;
+        let keys_left = found.min(limit);
+        let sorted = sorted.map(Vec::into_iter);
         let pieces = RangePieces { view, range, at, keys_only, keys_left, bytes_left, sorted };
         Ok(Some((RangeReply { kvs: Vec::new(), more, count, revision }, pieces)))
     }
@@ -106,7 +111,9 @@ impl RangePieces {
     /// When the disk fails or a row is damaged.
     pub fn read(&mut self, bytes_max: usize) -> Result<Vec<Bytes>, MvccError> {
         let keys_max = self.keys_left.min(RANGE_PIECE_KEYS_MAX);
-        let (mut found, mut bytes, mut next) = (Vec::new(), 0, None);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        let mut next = None;
         if let Some(sorted) = &mut self.sorted {
             for ((key, len), state) in sorted.take(keys_max) {
                 found.push((key, state));

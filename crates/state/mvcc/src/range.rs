@@ -117,7 +117,8 @@ impl RangePlan {
             || request.max_mod_revision != 0
             || request.min_create_revision != 0
             || request.max_create_revision != 0;
-        let (target, order) = (request.sort_target(), request.sort_order());
+        let target = request.sort_target();
+        let order = request.sort_order();
         let pushed_down =
             order == SortOrder::None || (target == SortTarget::Key && order == SortOrder::Ascend);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);

@@ -109,7 +109,8 @@ mod tests {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (state >> 33) % below
         };
-        let (mut gone, mut model) = (RowsToDelete::default(), BTreeSet::new());
+        let mut gone = RowsToDelete::default();
+        let mut model = BTreeSet::new();
         for round in 0..200_000 {
             if rng(5) < 3 {
                 let main = rng(if round % 1000 < 500 { 9_000 } else { 1 << 40 }) as i64 + 1;

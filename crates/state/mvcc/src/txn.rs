@@ -81,7 +81,8 @@ pub struct WriteTxn<'s> {
 impl<'s> WriteTxn<'s> {
     pub(crate) fn new(store: &'s mut Store) -> WriteTxn<'s> {
         let main = store.revision + 1;
-        let (rows, events) = (Vec::new(), Vec::new());
+        let rows = Vec::new();
+        let events = Vec::new();
         WriteTxn { store, main, rows, events, ranges: Cell::new(0), counts: Counts::default() }
     }
 

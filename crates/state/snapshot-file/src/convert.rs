@@ -17,8 +17,8 @@ pub fn into_db(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
     let file = disk.open(path, OpenMode::ReadWrite).context("open", path)?;
     let len = file.len().context("stat", path)?;
     if len % 512 == CHECKSUM_BYTES {
-        let (mut expected, mut found) =
-            ([0; CHECKSUM_BYTES as usize], [0; CHECKSUM_BYTES as usize]);
+        let mut expected = [0; CHECKSUM_BYTES as usize];
+        let mut found = [0; CHECKSUM_BYTES as usize];
         file.read_exact_at(len - CHECKSUM_BYTES, &mut expected).context("read", path)?;
         found.copy_from_slice(&checksum(disk, path)?);
         if expected != found {
@@ -36,7 +36,8 @@ pub fn into_db(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
 /// When the db is damaged, or the disk fails.
 pub fn into_snapshot(disk: &dyn Disk, path: &Path, raise_to: i64) -> Result<(), BackupError> {
     let latest = verify(disk, path)?.latest;
-    let (mut bolt, mut batch) = (Bolt::open(disk, path, Options::default())?, WriteBatch::new());
+    let mut bolt = Bolt::open(disk, path, Options::default())?;
+    let mut batch = WriteBatch::new();
     drop_alarms(&bolt.reader(), &mut batch)?;
     bump_revision(latest, distance(latest, raise_to), &mut batch)?;
     bolt.commit(batch)?;

@@ -110,8 +110,8 @@ impl SnapshotFile<'_> {
 
     /// Compares the checksum behind the db with the one of its bytes.
     fn check_hash(&self, sum: Context) -> Result<(), BackupError> {
-        let (mut found, mut expected) =
-            ([0; CHECKSUM_BYTES as usize], [0; CHECKSUM_BYTES as usize]);
+        let mut found = [0; CHECKSUM_BYTES as usize];
+        let mut expected = [0; CHECKSUM_BYTES as usize];
         found.copy_from_slice(sum.finish().as_ref());
         self.file.read_exact_at(self.db_bytes, &mut expected).context("read", self.path)?;
         if expected == found { Ok(()) } else { Err(BackupError::HashWrong { expected, found }) }

@@ -48,7 +48,8 @@ impl InitialMembers {
         if !by_name.values().flatten().all(|url| seen.insert(url)) {
             return Err(InitialMembersError::DuplicateUrl(shown(by_name)));
         }
-        let (mut members, mut me) = (BTreeMap::new(), MemberId::NONE);
+        let mut members = BTreeMap::new();
+        let mut me = MemberId::NONE;
         for (of, urls) in by_name {
             let mut peer_urls = urls.clone();
             peer_urls.sort_unstable();

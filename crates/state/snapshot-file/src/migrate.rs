@@ -59,7 +59,8 @@ pub(crate) enum VersionRow {
 /// Plans the way from `current` to `target`, one minor version at a time as in etcd. No step
 /// changes other rows.
 pub(crate) fn plan(current: Version, target: Version) -> Result<VersionRow, TargetError> {
-    let (mut at, target) = (current.without_patch(), target.without_patch());
+    let mut at = current.without_patch();
+    let target = target.without_patch();
     if at.major != target.major {
         return Err(TargetError::Major);
     }
@@ -107,7 +108,8 @@ mod tests {
         assert_eq!(plan(V37, V35), Ok(VersionRow::Remove));
         assert_eq!(plan(V35, V37), Ok(VersionRow::Set(V37)));
         assert_eq!(plan(V35, V35), Ok(VersionRow::Keep));
-        let (v38, v40) = (Version::major_minor(3, 8), Version::major_minor(4, 0));
+        let v38 = Version::major_minor(3, 8);
+        let v40 = Version::major_minor(4, 0);
         assert_eq!(plan(v38, V37), Err(TargetError::Unknown(v38)));
         assert_eq!(plan(V37, v38), Err(TargetError::Unknown(v38)));
         assert_eq!(plan(V37, v40), Err(TargetError::Major));

@@ -218,7 +218,8 @@ impl<'a> StagingDir<'a> {
     pub(crate) fn rename_into_place(&mut self) -> Result<(), BackupError> {
         sync_tree(self.disk, &self.data())?;
         if let Some(elsewhere) = &self.external_wal {
-            let (wal_dir, building) = (&elsewhere.wal_dir, &elsewhere.staging_wal());
+            let wal_dir = &elsewhere.wal_dir;
+            let building = &elsewhere.staging_wal();
             sync_tree(self.disk, building)?;
             let owner_file = self.staging.join(OWNER_FILE);
             self.owner_file.sync().context("sync", &owner_file)?;
@@ -335,7 +336,8 @@ impl Leftovers {
 /// Refuses a data directory with data of a member, or of a v2 proxy, beside which no member starts.
 fn check_no_member(disk: &dyn Disk, data_dir: &Path) -> Result<(), BackupError> {
     let taken = || BackupError::DataDirNotEmpty(data_dir.to_owned());
-    let (member, proxy) = (data_dir.join(DataDir::MEMBER), data_dir.join(DataDir::PROXY));
+    let member = data_dir.join(DataDir::MEMBER);
+    let proxy = data_dir.join(DataDir::PROXY);
     let is_there = |path: &Path| disk.metadata(path).map_err(|_| taken());
     let is_free = match is_there(&member)? {
         None => true,

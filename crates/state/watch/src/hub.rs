@@ -501,7 +501,8 @@ impl Hub {
         if entry.paused {
             return false;
         }
-        let (watch_id, fragment) = (watcher.id, watcher.fragment);
+        let watch_id = watcher.id;
+        let fragment = watcher.fragment;
         let body = Body::Events(events);
         let taken = port.try_send(watcher.stream, Response { watch_id, revision, fragment, body });
         entry.paused = !taken;
@@ -579,7 +580,8 @@ impl Hub {
         self.lagging -= 1;
         let watcher = self.watcher_mut(ix);
         watcher.phase = Phase::Canceled;
-        let (stream, watch_id) = (watcher.stream, watcher.id);
+        let stream = watcher.stream;
+        let watch_id = watcher.id;
         self.streams.get_mut(&stream).expect(OPEN).canceled_watchers += 1;
         self.drop_progress_requests(stream);
         port.push(stream, Response { watch_id, revision, fragment: false, body });

@@ -124,7 +124,8 @@ impl Intervals {
 
     fn remove_below(&mut self, at: u32, start: &[u8], end: &End) -> u32 {
         assert!(at != NONE, "only a range that was added is removed");
-        let (left, right) = (self.node(at).left, self.node(at).right);
+        let left = self.node(at).left;
+        let right = self.node(at).right;
         match compare((start, end), self.node(at)) {
             Ordering::Equal => {
                 let node = self.node_mut(at);

@@ -63,7 +63,8 @@ impl Recent {
         let oldest = self.oldest().expect("the caller has seen that it is at hand");
         let first = usize::try_from(from - oldest).expect("not before the oldest");
         let batches = &mut self.batches.make_contiguous()[first..];
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for shared in batches.iter_mut().take(WATCH_CATCHUP_REVISIONS_MAX) {
             self.bytes -= shared.bytes();
             prepare(shared, port);

@@ -81,7 +81,9 @@ impl Buf for Tail {
             }
             return usize::from(some);
         };
-        let (mut left, mut read, mut filled) = (run.left, run.read, 0);
+        let mut left = run.left;
+        let mut read = run.read;
+        let mut filled = 0;
         for (event, slot) in run.events.as_slice()[run.at..].iter().zip(out) {
             if left == 0 {
                 break;
@@ -126,7 +128,8 @@ mod tests {
         );
         let run = || Tail::run(&list, 1, 3);
         for step in 1..12 {
-            let (mut tail, mut seen) = (run(), Vec::new());
+            let mut tail = run();
+            let mut seen = Vec::new();
             while tail.has_remaining() {
                 let piece = tail.copy_to_bytes(step.min(tail.remaining()));
                 seen.extend_from_slice(&piece);

@@ -510,7 +510,9 @@ fn check_events(got: &[mvccpb::Event], want: &[(i64, Event)], prev_kv: bool, sto
 
 #[test]
 fn every_watcher_sees_exactly_its_events() {
-    let (mut delivered, mut progress, mut compactions) = (0, 0, 0);
+    let mut delivered = 0;
+    let mut progress = 0;
+    let mut compactions = 0;
     for seed in 0..gate_or_soak(400, 1500) {
         let mut run = Run::new(seed);
         for _ in 0..3 {

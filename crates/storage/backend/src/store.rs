@@ -212,7 +212,8 @@ impl Backend {
     ) -> Backend {
         let sizes = Sizes::of(&front.reader);
         let path = path.to_owned();
-        let (front, writer) = (Mutex::new(front), Mutex::new(Some(bolt)));
+        let front = Mutex::new(front);
+        let writer = Mutex::new(Some(bolt));
         let on_damage = OnceLock::new();
         Backend(Arc::new(Inner {
             disk,
@@ -235,7 +236,8 @@ impl Backend {
     /// Appends the rows of the next entry, without waiting for the disk.
     pub fn append(&self, batch: Batch) {
         fail_point!("beforeWritebackBuf");
-        let (bytes, new_bytes) = (batch.memory_bytes(), batch.new_bytes());
+        let bytes = batch.memory_bytes();
+        let new_bytes = batch.new_bytes();
         let mut front = self.0.shared.lock();
         self.0.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.0.new_bytes.fetch_add(new_bytes, Ordering::Relaxed);
@@ -447,7 +449,8 @@ fn open_file(
         Ok((revision, tombstone)) => visit(revision, tombstone, value),
         Err(error) => bad = Some(error),
     };
-    let (checksums, name) = (options.checksum_location(disk), Bucket::Key.name());
+    let checksums = options.checksum_location(disk);
+    let name = Bucket::Key.name();
     let mut bolt = Bolt::open_with_checksums(
         &**disk,
         path,

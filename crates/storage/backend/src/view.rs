@@ -87,7 +87,8 @@ impl BackendView {
         until: i64,
         visit: &mut dyn FnMut(Revision, bool, &[u8]),
     ) -> Result<(), BackendError> {
-        let (mut next, mut bad) = (Revision::default(), None);
+        let mut next = Revision::default();
+        let mut bad = None;
         self.keys.for_each_row(&mut |key, value| match decode_revision(key) {
             Ok((revision, tombstone)) if revision.main <= until => {
                 next = Revision::new(revision.main, revision.sub.saturating_add(1));

@@ -87,7 +87,8 @@ impl BatchGet<'_> {
     fn adjacent_children(&self, parts: &[ChildKeys]) -> usize {
         let first = parts[0].id;
         let near = |pair: &[ChildKeys]| {
-            let (last, next) = (pair[0].id, pair[1].id);
+            let last = pair[0].id;
+            let next = pair[1].id;
             next > last
                 && next - last <= GAP_PAGES + 1
                 && next - first < RUN_PAGES
@@ -98,7 +99,8 @@ impl BatchGet<'_> {
 
     /// Reads the pages from the first part to the last.
     fn read(&self, run: &[ChildKeys]) -> Result<Bytes> {
-        let (first, last) = (run[0].id, run[run.len() - 1].id);
+        let first = run[0].id;
+        let last = run[run.len() - 1].id;
         self.pager.check_span(first, 0, self.high_water)?;
         let mut bytes = vec![0; (last - first + 1) as usize * self.pager.page_size];
         self.pager.read_raw(first, &mut bytes)?;

@@ -136,7 +136,8 @@ impl Bolt {
         if opened.loaded.lineage != Some(lineage) || opened.meta.freelist != NO_FREELIST {
             return Ok(None);
         }
-        let (mut free, mut first) = (FreeList::default(), 2);
+        let mut free = FreeList::default();
+        let mut first = 2;
         let end = opened.meta.high_water;
         for used in (2..end).filter(|id| opened.pager.checksums.get(*id) != UNKNOWN).chain([end]) {
             if first < used {
@@ -299,7 +300,8 @@ impl Bolt {
         };
         freed.extend(self.stored_freelist);
         let end = self.lowered_end(high_water);
-        let (txid, sequence) = (base.txid + 1, chain(base.sequence, &sums));
+        let txid = base.txid + 1;
+        let sequence = chain(base.sequence, &sums);
         let next = Meta { root, sequence, freelist: NO_FREELIST, high_water: end, txid, ..base };
         self.make_durable(&next, &sums, &freed)?;
         self.stored_freelist = None;

@@ -20,7 +20,8 @@ impl Reader {
         if meta.freelist != NO_FREELIST {
             self.check_stored(&walk, &mut found)?;
         }
-        let (reached, counted) = (walk.pages, self.pages_used());
+        let reached = walk.pages;
+        let counted = self.pages_used();
         let mut problems = walk.into_problems();
         // `Reader::open` does not count free pages, so a file opened by it may have any number.
         if problems.is_empty() && reached != counted && counted != meta.high_water {
@@ -33,7 +34,8 @@ impl Reader {
 
     /// Compares the stored free list with the pages in use.
     fn check_stored(&self, walk: &Walk<'_>, found: &mut Vec<Problem>) -> Result<()> {
-        let (pager, meta) = (self.pager(), self.meta());
+        let pager = self.pager();
+        let meta = self.meta();
         // The walk has already reported a bad header.
         let Ok(pages) = freelist_pages(pager, meta) else { return Ok(()) };
         let mut buf = vec![0; pages as usize * pager.page_size];

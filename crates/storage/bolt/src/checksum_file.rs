@@ -72,7 +72,8 @@ impl ChecksumLocation {
             return None;
         }
         let mut ids = &fields[HEADER_BYTES - 20..];
-        let (cluster, member) = (ids.get_u64_le(), ids.get_u64_le());
+        let cluster = ids.get_u64_le();
+        let member = ids.get_u64_le();
         Some(ChecksumLocation { disk, path: path.to_owned(), cluster, member, seed: 0 })
     }
 }
@@ -247,7 +248,8 @@ pub(crate) fn load_checksums(
         },
         Some(Err(mismatch)) if mismatch.newest_lost => {
             let page = 1 - meta.slot();
-            let (why, txid) = (mismatch.why, meta.txid);
+            let why = mismatch.why;
+            let txid = meta.txid;
             return Err(Error::Damaged {
                 path: path.to_owned(),
                 page,
@@ -350,13 +352,18 @@ fn replay(
     found: DbIdentity,
 ) -> std::result::Result<MatchingFile, Box<MismatchedFile>> {
     let sums = PageChecksums::default();
-    let (mut rest, mut first_end) = (&bytes[HEADER_BYTES..], 0);
+    let mut rest = &bytes[HEADER_BYTES..];
+    let mut first_end = 0;
     // `level`: the last record matches. `fits`: one has matched, and later ones belong to the next
     // transaction.
-    let (mut fits, mut level) = (false, false);
-    let (mut last, mut lineage) = (None, Lineage::default());
+    let mut fits = false;
+    let mut level = false;
+    let mut last = None;
+    let mut lineage = Lineage::default();
     while let Some((mut body, after)) = next_record(rest) {
-        let (txid, meta, before) = (body.get_u64_le(), body.get_u64_le(), body.get_u64_le());
+        let txid = body.get_u64_le();
+        let meta = body.get_u64_le();
+        let before = body.get_u64_le();
         let identity = DbIdentity { txid, meta, before };
         lineage = Lineage(body.get_u64_le());
         // The db still uses the pages that the next transaction would have freed.
@@ -399,7 +406,8 @@ fn replay(
 /// Returns the body of the next record and the bytes after it, if the record is complete.
 fn next_record(rest: &[u8]) -> Option<(&[u8], &[u8])> {
     let (mut frame, after) = rest.split_at_checked(FRAME_BYTES)?;
-    let (len, sum) = (frame.get_u32_le() as usize, frame.get_u32_le());
+    let len = frame.get_u32_le() as usize;
+    let sum = frame.get_u32_le();
     let (body, after) = after.split_at_checked(len)?;
     (body.len() >= IDENTITY_BYTES && crc32c::crc32c(body) == sum).then_some((body, after))
 }
@@ -408,7 +416,8 @@ fn next_record(rest: &[u8]) -> Option<(&[u8], &[u8])> {
 fn apply(mut body: &[u8], pages: u64, sums: &PageChecksums) -> Option<()> {
     while !body.is_empty() {
         let (mut run, after) = body.split_at_checked(RUN_BYTES)?;
-        let (first, count) = (run.get_u64_le(), u64::from(run.get_u32_le()));
+        let first = run.get_u64_le();
+        let count = u64::from(run.get_u32_le());
         let (mut list, after) = after.split_at_checked(usize::try_from(count * 4).ok()?)?;
         // The db may have become shorter since.
         for id in (first..first.checked_add(count)?).take_while(|id| *id < pages) {

@@ -170,7 +170,8 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 /// Writes a meta again as it is. After a failed sync the page cache still shows it, but no later
 /// sync would write it.
 pub(crate) fn rewrite(file: &dyn File, meta: &Meta) -> io::Result<()> {
-    let (mut buf, at) = ([0; HEADER + META_BYTES], meta.slot() * u64::from(meta.page_size));
+    let mut buf = [0; HEADER + META_BYTES];
+    let at = meta.slot() * u64::from(meta.page_size);
     let n = file.read_at(at, &mut buf)?;
     match file.write_at(at, &buf[..n]) {
         // A file system that copies on write may have no room, and the db must still open.

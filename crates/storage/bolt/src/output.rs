@@ -45,7 +45,9 @@ impl<'a> Output<'a> {
         (file_len, stopped): (&'a mut u64, &'a mut bool),
         syncs: bool,
     ) -> Self {
-        let (buf, sums, unsynced) = (Vec::new(), Vec::new(), syncs.then_some(0));
+        let buf = Vec::new();
+        let sums = Vec::new();
+        let unsynced = syncs.then_some(0);
         Self { pager, file_len, stopped, buf, first: 0, unsynced, sums }
     }
 

@@ -285,7 +285,8 @@ impl<'a> PageView<'a> {
 
     /// Returns the index of `key`, or of the first greater key as an error.
     pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let (mut low, mut high) = (0, self.count);
+        let mut low = 0;
+        let mut high = self.count;
         while low < high {
             let middle = low.midpoint(high);
             match self.key(middle).cmp(key) {
@@ -338,7 +339,8 @@ impl Page {
     /// Validates a whole node, overflow pages included.
     pub(crate) fn parse(id: u64, bytes: Bytes) -> Result<Self, PageError> {
         let view = PageView::check(&bytes, id)?;
-        let (kind, count) = (view.kind, view.count);
+        let kind = view.kind;
+        let count = view.count;
         Ok(Self { id, kind, count, bytes })
     }
 

@@ -312,7 +312,8 @@ impl FileImage {
         let meta = self.reader.meta();
         let clears = self.reader.pages_used() < meta.high_water && meta.freelist == NO_FREELIST;
         while !buf.is_empty() {
-            let (id, skip) = (at / size as u64, (at % size as u64) as usize);
+            let id = at / size as u64;
+            let skip = (at % size as u64) as usize;
             let whole = if skip == 0 { buf.len() / size * size } else { 0 };
             let n = if whole > 0 {
                 pager.read_stable(id, &mut buf[..whole], clears)?;

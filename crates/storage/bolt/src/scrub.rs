@@ -30,7 +30,8 @@ impl Reader {
     /// # Errors
     /// [`Error::Damaged`] names the first damaged page. The caller may continue after it.
     pub fn scrub(&self, from: u64, most: u64) -> Result<Scrubbed> {
-        let (pager, end) = (self.pager(), self.meta().high_water);
+        let pager = self.pager();
+        let end = self.meta().high_water;
         let known = |id: &u64| pager.checksums.get(*id) != UNKNOWN;
         let mut pages = 0;
         let mut at = from.max(2);

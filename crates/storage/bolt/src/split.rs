@@ -32,7 +32,8 @@ pub(crate) fn piece_ends(kind: Kind, elems: &[Elem], page_size: usize, fill: Fil
     };
     let fewest = kind.elements_min();
     let mut ends = Vec::new();
-    let (mut start, mut size) = (0, HEADER);
+    let mut start = 0;
+    let mut size = HEADER;
     for (i, elem) in elems.iter().enumerate() {
         let count = i - start;
         let full = size + elem.size() > piece_bytes_max(kind, size, page_size, fill);

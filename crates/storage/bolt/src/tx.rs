@@ -209,7 +209,9 @@ impl Tx<'_> {
         last: bool,
     ) -> Result<Option<OpenNode>> {
         let view = page.view();
-        let (mut changed, mut shrunk, mut i) = (false, false, 0);
+        let mut changed = false;
+        let mut shrunk = false;
+        let mut i = 0;
         let mut elems = Vec::with_capacity(view.count + ops.len());
         let mut real = ops.iter().filter(|op| !matches!(op.change, Change::Touch)).peekable();
         let above =
@@ -322,7 +324,8 @@ impl Tx<'_> {
             if open.is_empty() {
                 continue;
             }
-            let (part, kind) = (Child::Rewritten, open.kind);
+            let part = Child::Rewritten;
+            let kind = open.kind;
             let (left, right) = match parts.pop_front() {
                 Some(right) if self.should_merge(&open, &right) => (part(open), right),
                 Some(right @ Child::Rewritten(_)) if self.too_small(&open) => (part(open), right),
@@ -336,7 +339,8 @@ impl Tx<'_> {
                     (left, part(open))
                 }
             };
-            let (left, right) = (self.open(left, kind)?, self.open(right, kind)?);
+            let left = self.open(left, kind)?;
+            let right = self.open(right, kind)?;
             parts.push_front(Child::Rewritten(self.join(left, right)?));
         }
         Ok(done)
@@ -344,7 +348,8 @@ impl Tx<'_> {
 
     /// Merges two neighbours.
     fn join(&mut self, mut left: OpenNode, right: OpenNode) -> Result<OpenNode> {
-        let (shrunk, may_merge) = (left.shrunk || right.shrunk, left.may_merge || right.may_merge);
+        let shrunk = left.shrunk || right.shrunk;
+        let may_merge = left.may_merge || right.may_merge;
         // No key was inserted between theirs.
         let fill = if left.may_merge && right.may_merge { Fill::Append } else { right.fill };
         if left.only_child.is_some() || right.only_child.is_some() {

@@ -34,7 +34,8 @@ struct Sink<'v> {
 impl Sink<'_> {
     fn leaf(&mut self, view: &PageView<'_>) -> std::result::Result<(), PageError> {
         for i in 0..view.count {
-            let (key, value) = (view.key(i), view.value(i));
+            let key = view.key(i);
+            let value = view.value(i);
             if view.flags(i) != FLAG_BUCKET {
                 if let Some(visit) = &mut self.visit {
                     visit(key, value);
@@ -229,7 +230,8 @@ impl<'a> Walk<'a> {
     fn mark(&mut self, first: u64, pages: u64) -> Result<bool> {
         let mut fresh = true;
         for id in first..first + pages {
-            let (word, bit) = ((id / 64) as usize, 1 << (id % 64));
+            let word = (id / 64) as usize;
+            let bit = 1 << (id % 64);
             if self.seen[word] & bit != 0 {
                 let error =
                     self.pager.damage_error(id, "one reference to the page, there are more");

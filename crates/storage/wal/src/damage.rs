@@ -191,7 +191,8 @@ impl Suspect<'_> {
         if self.may_complete(lost, following) {
             return Diagnosis::Completable { at: offset as u64, bytes: vec![was] };
         }
-        let (starts, part) = (self.at, self.part_of(offset));
+        let starts = self.at;
+        let part = self.part_of(offset);
         Diagnosis::Corrupt {
             offset: offset as u64,
             expected: format!("byte {was:#04x} in the {part} of the record at offset {starts}"),

@@ -59,7 +59,8 @@ pub(crate) fn segments_from(
         return Err(WalError::Missing { dir: dir.to_owned(), what });
     }
     let Some(start) = all.iter().rposition(|segment| segment.first <= index) else {
-        let (dir, oldest) = (dir.to_owned(), all[0].to_string());
+        let dir = dir.to_owned();
+        let oldest = all[0].to_string();
         return Err(WalError::BeginsLate { dir, from: index, oldest });
     };
     all.drain(..start);

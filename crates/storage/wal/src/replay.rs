@@ -103,7 +103,8 @@ fn collect_snapshots(
     }
     check_sequence(dir, &names)?;
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
-    let (mut marks, mut commit) = (Vec::new(), Index(0));
+    let mut marks = Vec::new();
+    let mut commit = Index(0);
     // Terms of the entries that were written at the index of a snapshot, behind its record.
     let mut later_terms = BTreeMap::new();
     read(&segments, &mut |position: &RecordPosition<'_>, content| {
@@ -273,7 +274,8 @@ impl Collector {
             Content::Metadata(metadata) => {
                 let known = *self.metadata.get_or_insert(metadata);
                 if known != metadata {
-                    let (expected, found) = (describe_owner(known), describe_owner(metadata));
+                    let expected = describe_owner(known);
+                    let found = describe_owner(metadata);
                     return Err(position.corrupt(&expected, &found));
                 }
             }

@@ -301,7 +301,8 @@ pub(crate) fn read_growing(
     at: &mut (u64, Option<u32>),
     visit: &mut dyn FnMut(Content) -> Result<bool, WalError>,
 ) -> Result<bool, WalError> {
-    let (mut reader, first) = (Reader::new(segment)?, at.0);
+    let mut reader = Reader::new(segment)?;
+    let first = at.0;
     let mut goes_on = true;
     while goes_on {
         let position = RecordPosition { file: &segment.path, offset: at.0 };
@@ -332,7 +333,8 @@ pub(crate) struct SegmentHead {
 /// Reads and verifies the head of a segment.
 pub(crate) fn read_head(segment: &Segment) -> Result<SegmentHead, WalError> {
     let mut reader = Reader::new(segment)?;
-    let (mut offset, mut crc) = (0, 0);
+    let mut offset = 0;
+    let mut crc = 0;
     for kind in [Kind::Crc, Kind::Metadata] {
         let position = RecordPosition { file: &segment.path, offset };
         let Some((record, end)) = reader
@@ -390,7 +392,8 @@ pub(crate) struct RecordPosition<'a> {
 
 impl RecordPosition<'_> {
     pub(crate) fn corrupt(&self, expected: &str, found: &str) -> WalError {
-        let (file, offset) = (self.file.to_owned(), self.offset);
+        let file = self.file.to_owned();
+        let offset = self.offset;
         WalError::Corrupt { file, offset, expected: expected.into(), found: found.into() }
     }
 

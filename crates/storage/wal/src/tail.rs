@@ -192,7 +192,8 @@ impl Suffix {
     }
 
     fn take(&mut self, to: Index, bytes: usize) -> Vec<Entry> {
-        let (mut taken, mut sum) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut sum = 0;
         while self.committed.0 > 0 && self.next <= to && sum < bytes {
             taken.extend(self.pop().inspect(|entry| sum += size(entry)));
         }

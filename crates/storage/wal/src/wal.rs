@@ -668,7 +668,8 @@ pub(crate) fn clean_tail(
     let Segment { file, path, .. } = tail;
     let mut copy = None;
     if let Some(torn) = &end.torn {
-        let (path, len) = (with_suffix(path, ".broken"), torn.offset + torn.bytes);
+        let path = with_suffix(path, ".broken");
+        let len = torn.offset + torn.bytes;
         // The member must start on a disk that is nearly full, and must not fill it. The removed
         // bytes were never acknowledged.
         let free = disk.fs_stats(dir).map_or(u64::MAX, |stats| stats.free);

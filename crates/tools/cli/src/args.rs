@@ -76,7 +76,8 @@ impl Shell {
             Shell::Fish => clap_complete::Shell::Fish,
             Shell::Powershell => clap_complete::Shell::PowerShell,
         };
-        let (name, mut script) = (program.get_name().to_owned(), Vec::new());
+        let name = program.get_name().to_owned();
+        let mut script = Vec::new();
         clap_complete::generate(shell, &mut for_readers(program), name, &mut script);
         String::from_utf8_lossy(&script).into_owned()
     }
@@ -134,7 +135,9 @@ fn split_command(
     additions: &[&str],
     args: &[OsString],
 ) -> (Vec<String>, Vec<OsString>) {
-    let (mut path, mut rest, mut selected) = (Vec::new(), Vec::new(), program);
+    let mut path = Vec::new();
+    let mut rest = Vec::new();
+    let mut selected = program;
     let mut args = args.iter().peekable();
     let is_flag = |arg: &OsString| arg.as_encoded_bytes().starts_with(b"-");
     while selected.has_subcommands()
@@ -208,7 +211,8 @@ fn flag_with_syntax(flag: Arg) -> Arg {
         let flag = flag.action(ArgAction::Set).num_args(0..=1).require_equals(true);
         return flag.default_missing_value("true").value_parser(parse_bool);
     }
-    let (kind, flag) = (flag.get_value_parser().type_id(), flag.allow_hyphen_values(true));
+    let kind = flag.get_value_parser().type_id();
+    let flag = flag.allow_hyphen_values(true);
     if kind == TypeId::of::<i64>() {
         flag.value_parser(parse_flag_int)
     } else if kind == TypeId::of::<u64>() {

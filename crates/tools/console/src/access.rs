@@ -119,8 +119,9 @@ mod tests {
             );
             matches!(access.check(&request.body(()).unwrap().into_parts().0), Admission::Refused(_))
         };
-        let (host, cookie, page) =
-            (("host", "localhost:9"), ("cookie", access.cookie.as_str()), access.path.as_str());
+        let host = ("host", "localhost:9");
+        let cookie = ("cookie", access.cookie.as_str());
+        let page = access.path.as_str();
         let link = format!("/?token={}", access.token.lock());
         assert!(
             is_refused("GET", &link, &[("host", "127.0.0.1.example.com:9")])

@@ -75,9 +75,8 @@ impl Axis {
         let lines: Vec<_> =
             state.members.iter().map(|member| (member, points(&member.activity.periods))).collect();
         let highest = lines.iter().flat_map(|it| &it.1).filter_map(|it| it.2).reduce(f64::max);
-        let (top, text) = (round_up(highest.unwrap_or_default()), |value: Option<f64>| {
-            Cell::from(value.map(measure.unit)).text()
-        });
+        let top = round_up(highest.unwrap_or_default());
+        let text = |value: Option<f64>| Cell::from(value.map(measure.unit)).text();
         let at_step = |points: &[Point], step: usize| {
             points
                 .iter()
@@ -180,9 +179,11 @@ type Point = (f64, f64, Option<f64>);
 
 /// Returns the outlines of a line and of the area below it. Both have gaps where values are missing.
 fn paths(points: &[Point], top: f64) -> (String, String) {
-    let (mut line, mut area) = (String::new(), String::new());
+    let mut line = String::new();
+    let mut area = String::new();
     for run in points.chunk_by(|a, b| a.2.is_some() && b.2.is_some() && b.0 - a.1 < 0.02) {
-        let (first, last) = (run[0], run[run.len() - 1]);
+        let first = run[0];
+        let last = run[run.len() - 1];
         let corners = [(first.0, first.2)]
             .into_iter()
             .chain(run.iter().map(|it| (it.0.midpoint(it.1), it.2)))
@@ -270,7 +271,9 @@ pub(crate) fn treemap(tiles: &[Tile]) -> Markup {
 fn squarify(sizes: &[f64]) -> Vec<[f64; 4]> {
     let scale = TREEMAP_ASPECT / sizes.iter().sum::<f64>();
     let areas: Vec<f64> = sizes.iter().map(|size| size * scale).collect();
-    let (mut placed, mut rest, [mut x, mut y]) = (Vec::new(), &areas[..], [0.0; 2]);
+    let mut placed = Vec::new();
+    let mut rest = &areas[..];
+    let [mut x, mut y] = [0.0; 2];
     while !rest.is_empty() {
         let is_wide = TREEMAP_ASPECT - x >= 1.0 - y;
         let side = f64::min(TREEMAP_ASPECT - x, 1.0 - y).max(1e-9);
@@ -280,7 +283,8 @@ fn squarify(sizes: &[f64]) -> Vec<[f64; 4]> {
         };
         let count =
             (1..rest.len()).find(|count| worst(count + 1) > worst(*count)).unwrap_or(rest.len());
-        let (depth, mut along) = (depth(count), 0.0);
+        let depth = depth(count);
+        let mut along = 0.0;
         for length in rest[..count].iter().map(|area| area / depth) {
             placed.push(if is_wide {
                 [x, y + along, depth, length]

@@ -58,7 +58,8 @@ pub(crate) async fn render(console: &Console, query: &Query) -> (StatusCode, Mar
 }
 
 fn frame(console: &Console, query: &Query, page: &Page, has_time: bool) -> Markup {
-    let (span, current) = (query.span(), if query.page == "key" { "keys" } else { &query.page });
+    let span = query.span();
+    let current = if query.page == "key" { "keys" } else { &query.page };
     let title = PAGES.iter().find(|it| it.0 == current).map_or("", |it| it.1);
     html! {
         (DOCTYPE)

@@ -40,7 +40,8 @@ fn path(query: &Query, name: &[u8]) -> Markup {
 }
 
 pub(crate) async fn storage(source: &Source, query: &Query) -> Result<Page, Error> {
-    let (prefix, by) = (query.get("prefix"), query.get("by"));
+    let prefix = query.get("prefix");
+    let by = query.get("by");
     let storage = Storage::fetch(source, prefix.clone()).await?;
     let mut report = storage.report();
     report.notes.retain(|note| Some(note) != storage.db_line().as_ref());
@@ -119,10 +120,8 @@ fn tiles(query: &Query, storage: &Storage, by: &[u8]) -> Vec<Tile> {
 }
 
 pub(crate) async fn keys(source: &Source, query: &Query) -> Result<Page, Error> {
-    let (prefix, order) = (
-        query.get("prefix"),
-        ORDERS.iter().find(|it| query.get("order") == it.0).map_or(Order::Name, |it| it.2),
-    );
+    let prefix = query.get("prefix");
+    let order = ORDERS.iter().find(|it| query.get("order") == it.0).map_or(Order::Name, |it| it.2);
     let request = KeysRequest {
         prefix: prefix.clone(),
         order: order.into(),

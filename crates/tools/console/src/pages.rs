@@ -59,14 +59,15 @@ const WATCHERS: Measure = Measure {
 };
 
 fn charts(state: &State, measures: &[Measure]) -> Markup {
-    let (axis, mut events) = (Axis::of(state), events::entries(state));
+    let axis = Axis::of(state);
+    let mut events = events::entries(state);
     events.retain(|it| matches!(it.kind, Election | Compaction | Defragmentation | Alarm));
     html! { @if state.snapshot.is_none() { div.charts { @for measure in measures { (axis.chart(state, measure, &events)) } } } }
 }
 
 pub(crate) async fn overview(source: &Source, query: &Query) -> Result<Page, Error> {
-    let (state, diagnosis) =
-        (source.state(query.span()).await?, doctor::examine(source, false).await);
+    let state = source.state(query.span()).await?;
+    let diagnosis = doctor::examine(source, false).await;
     let verdict = match diagnosis.as_ref().map(|it| it.findings.len()) {
         Ok(0) if diagnosis.as_ref().is_ok_and(|diagnosis| !diagnosis.unknown.is_empty()) => {
             "Some checks could not be completed.".to_owned()
@@ -152,7 +153,8 @@ pub(crate) async fn activity(source: &Source, query: &Query) -> Result<Page, Err
         ("leases", _) => (View::Leases, "Leases by TTL and prefix"),
         _ => (View::Events, "Events"),
     };
-    let (report, axis) = (view.report(source, &state).await, Axis::of(&state));
+    let report = view.report(source, &state).await;
+    let axis = Axis::of(&state);
     let tabs = html! { @for (it, name) in &View::ALL[..3] { (tab(&query.with(&[("by", name.as_bytes())]), name, *it == view)) } };
     let (above, controls) = match view {
         _ if state.snapshot.is_some() => (html! {}, None),

@@ -38,7 +38,8 @@ pub fn watches(state: &State, groups: &[(String, pb::WatcherGroup)]) -> Report {
             pb::WatcherGroup { lagging: 1.., .. } => format!("{} catching up", count(it.lagging)),
             _ => "live".to_owned(),
         };
-        let (prefix, lag) = (Cell::Prefix(it.prefix.clone()), Cell::Count(it.lag.unsigned_abs()));
+        let prefix = Cell::Prefix(it.prefix.clone());
+        let lag = Cell::Count(it.lag.unsigned_abs());
         vec![
             it.client.as_str().into(),
             prefix,

@@ -165,7 +165,8 @@ fn election_cause(all: &[Entry], at: usize) -> Cause {
 
 /// Lists the events, the newest first.
 pub fn report(state: &State) -> Report {
-    let (entries, when) = (entries(state), state.span.event_words());
+    let entries = entries(state);
+    let when = state.span.event_words();
     let elections: Vec<_> = entries.iter().filter(|it| it.kind == EventKind::Election).collect();
     let sentence = match elections.last() {
         Some(last) => format!(

@@ -73,7 +73,8 @@ impl History {
         let listed = source
             .revisions(pb::HistoryRequest { key: key.clone(), limit: limit as u32 + 1 })
             .await?;
-        let (mut all, mut next) = (Vec::<Revision>::new(), 0);
+        let mut all = Vec::<Revision>::new();
+        let mut next = 0;
         while all.len() <= limit {
             // Upstream etcd lists no revisions. Each value tells where to look for the one before.
             if let Some(listed) = &listed {
@@ -182,14 +183,10 @@ impl History {
                 }
                 .to_owned(),
             };
-            let (time, client) = (
-                it.writer.as_ref().map(|it| Cell::Time(it.time)),
-                it.writer.as_ref().map(|it| it.client.as_str()),
-            );
-            let (size, manager) = (
-                it.object.as_ref().map(|_| Cell::Bytes(it.bytes)),
-                it.object.as_ref().and_then(Object::manager),
-            );
+            let time = it.writer.as_ref().map(|it| Cell::Time(it.time));
+            let client = it.writer.as_ref().map(|it| it.client.as_str());
+            let size = it.object.as_ref().map(|_| Cell::Bytes(it.bytes));
+            let manager = it.object.as_ref().and_then(Object::manager);
             vec![
                 Cell::Revision(it.revision),
                 time.into(),

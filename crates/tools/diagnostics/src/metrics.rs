@@ -34,7 +34,8 @@ impl Metrics {
 
     /// Returns a histogram of seconds in the buckets of [`pb::Counts::latency`].
     pub(crate) fn buckets(&self, name: &str, has_labels: impl Fn(&str) -> bool) -> Vec<u64> {
-        let (mut buckets, mut below) = (vec![0u64; LATENCY_BUCKETS], 0.0);
+        let mut buckets = vec![0u64; LATENCY_BUCKETS];
+        let mut below = 0.0;
         for (labels, total) in self.samples(&format!("{name}_bucket")).filter(|it| has_labels(it.0))
         {
             let end: f64 = label(labels, "le").parse().unwrap_or(f64::INFINITY);

@@ -294,8 +294,8 @@ pub fn duration(micros: u64) -> String {
 /// Returns the local time, with the date unless it is today's.
 pub fn time(millis: i64) -> String {
     let Ok(at) = jiff::Timestamp::from_millisecond(millis) else { return "-".to_owned() };
-    let (at, now) =
-        (at.to_zoned_datetime(jiff::tz::TimeZone::system()), jiff::ZonedDateTime::now());
+    let at = at.to_zoned_datetime(jiff::tz::TimeZone::system());
+    let now = jiff::ZonedDateTime::now();
     at.strftime(if at.date() == now.date() { "%T" } else { "%F %T" }).to_string()
 }
 

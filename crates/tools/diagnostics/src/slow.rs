@@ -125,10 +125,8 @@ pub fn report(state: &State) -> Report {
     let when = state.span.event_words();
     let sentence = match by_cause.iter().max_by_key(|(_, micros)| **micros) {
         Some((cause, micros)) => {
-            let (part, slow) = (
-                Cell::Percent(share(*micros, by_cause.values().sum())),
-                plural(all.len() as u64, "slow request", "slow requests"),
-            );
+            let part = Cell::Percent(share(*micros, by_cause.values().sum()));
+            let slow = plural(all.len() as u64, "slow request", "slow requests");
             format!("{} of the time of {slow} {when} was caused by {cause}.", part.text())
         }
         None => format!("No request took 100 ms or more {when}."),

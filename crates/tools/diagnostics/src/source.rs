@@ -89,7 +89,8 @@ impl Source {
 
     /// Reads from a snapshot that `machine` has opened.
     pub fn snapshot(machine: &Machine) -> Source {
-        let (view, backend) = (machine.view(), machine.backend());
+        let view = machine.view();
+        let backend = machine.backend();
         let db = Db {
             bytes: backend.size(),
             bytes_in_use: backend.size_in_use(),
@@ -97,8 +98,8 @@ impl Source {
             revision: view.revision(),
             compact_revision: Some(view.compact_revision()),
         };
-        let (leases, alarms) =
-            (mainstay_insight::lease_groups(machine.leases()), machine.alarms().list(0));
+        let leases = mainstay_insight::lease_groups(machine.leases());
+        let alarms = machine.alarms().list(0);
         Source::new(Kind::Snapshot { view, db, leases, alarms })
     }
 
@@ -236,7 +237,8 @@ impl Source {
                 }
                 Kind::Snapshot { .. } => self.range(request.clone()).await?,
             };
-            let (took, keys) = (began.elapsed(), page.kvs.len());
+            let took = began.elapsed();
+            let keys = page.kvs.len();
             let next =
                 page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat());
             let fitting = PAGE_BYTES * keys / page.encoded_len().max(1);
@@ -385,7 +387,8 @@ impl Source {
         if let Some(response) = self.unless_etcd(response)?.or_else(recent) {
             return Ok(response);
         }
-        let (mut client, mut tally) = (cluster.client.lease(), LeaseTally::default());
+        let mut client = cluster.client.lease();
+        let mut tally = LeaseTally::default();
         let all =
             within(cluster.timeout, client.lease_leases(api::LeaseLeasesRequest {})).await?.leases;
         for (done, lease) in (1..).zip(&all) {

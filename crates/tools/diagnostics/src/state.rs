@@ -300,8 +300,8 @@ impl State {
     /// Returns one sentence about the members and the leader.
     pub fn summary(&self) -> String {
         let revision = count(self.db().map_or(0, |db| db.revision.unsigned_abs()));
-        let (all, up) =
-            (self.members.len(), self.members.iter().filter(|it| it.status.is_some()).count());
+        let all = self.members.len();
+        let up = self.members.iter().filter(|it| it.status.is_some()).count();
         let members = if up == all {
             plural(all as u64, "member is", "members are")
         } else {

@@ -35,7 +35,8 @@ pub fn stored_bytes(row: &pb::UsageRow) -> u64 {
 /// Returns the bytes by which the largest db has grown in an hour.
 pub(crate) fn hourly_growth(state: &State) -> Option<u64> {
     let periods = &state.fullest()?.activity.periods;
-    let (first, last) = (periods.first()?, periods.last()?);
+    let first = periods.first()?;
+    let last = periods.last()?;
     let millis = Some(last.end.saturating_sub(first.end)).filter(|it| *it >= GROWTH_MILLIS_MIN)?;
     // Free pages take up growth until they run out, and history comes and goes.
     let grown = last
@@ -60,8 +61,8 @@ impl Storage {
         let usage = source
             .usage(pb::UsageRequest { by_group: prefix.is_empty(), prefix, limit: 0 })
             .await?;
-        let (has_history, span) =
-            (!source.is_etcd(), Span { event_seconds: 0, ..Span::last(3600, 12) });
+        let has_history = !source.is_etcd();
+        let span = Span { event_seconds: 0, ..Span::last(3600, 12) };
         Ok(Storage {
             total: usage.total.unwrap_or_default(),
             rows: usage.rows,
@@ -126,7 +127,8 @@ impl Storage {
 
     /// Lists the rows.
     pub fn report(&self) -> Report {
-        let (total, keys) = (stored_bytes(&self.total), plural(self.total.keys, "key", "keys"));
+        let total = stored_bytes(&self.total);
+        let keys = plural(self.total.keys, "key", "keys");
         let sentence = match self.rows.first() {
             Some(it) => format!(
                 "{} holds {} of {} in {keys}.",
@@ -140,10 +142,8 @@ impl Storage {
             }
         };
         let row = |it: &pb::UsageRow| {
-            let (history, growth) = (
-                self.has_history.then_some(Cell::Bytes(it.history_bytes)),
-                self.growth(it).map(Cell::Growth),
-            );
+            let history = self.has_history.then_some(Cell::Bytes(it.history_bytes));
+            let growth = self.growth(it).map(Cell::Growth);
             vec![
                 self.name_of(it),
                 Cell::Count(it.keys),
@@ -218,8 +218,8 @@ async fn changes(source: &Source, order: Order, found: &pb::KeysResponse) -> Rep
             1 => "created",
             _ => "updated",
         };
-        let (time, client) =
-            (writer.map(|it| Cell::Time(it.time)), writer.map(|it| it.client.as_str()));
+        let time = writer.map(|it| Cell::Time(it.time));
+        let client = writer.map(|it| it.client.as_str());
         vec![
             Cell::Key(it.key.clone()),
             change.into(),

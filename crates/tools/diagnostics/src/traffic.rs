@@ -200,10 +200,8 @@ pub fn heat(state: &State, (start, end): (i64, i64), steps: usize) -> Vec<(Bytes
     let mut rates = BTreeMap::<&Bytes, Vec<f64>>::new();
     let step = (end - start).max(1) as f64 / steps as f64;
     for period in state.members.iter().flat_map(|it| &it.activity.periods) {
-        let (from, to) = (
-            period.start.saturating_sub(start) as f64 / step,
-            period.end.saturating_sub(start) as f64 / step,
-        );
+        let from = period.start.saturating_sub(start) as f64 / step;
+        let to = period.end.saturating_sub(start) as f64 / step;
         for row in &period.groups {
             let rate = row.counts.as_ref().map_or(0, |it| it.requests) as f64 * 1000.0
                 / ((to - from) * step).max(1.0);

@@ -41,7 +41,8 @@ pub(crate) fn check_limit() -> Result<(), LimitTooLow> {
 pub(crate) fn monitor() -> io::Result<()> {
     let count = || {
         loop {
-            let (began, limit) = (Instant::now(), descriptor_limit());
+            let began = Instant::now();
+            let limit = descriptor_limit();
             // Without `/proc` there is no count. The listeners still warn at the limit.
             let used = open_descriptors().unwrap_or(0);
             if used >= limit / 5 * 4 {

@@ -38,8 +38,10 @@ fn serve(mut socket: TcpStream) -> io::Result<()> {
     let mut line = String::new();
     reader.read_line(&mut line)?;
     let mut words = line.split(' ');
-    let (method, target) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
-    let (method, target) = (method.to_owned(), target.to_owned());
+    let method = words.next().unwrap_or("");
+    let target = words.next().unwrap_or("");
+    let method = method.to_owned();
+    let target = target.to_owned();
     let mut length = 0;
     loop {
         line.clear();

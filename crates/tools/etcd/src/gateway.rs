@@ -116,7 +116,8 @@ pub(crate) async fn discovered(
     line: &Cluster,
     ca_file: &OsStr,
 ) -> anyhow::Result<Vec<(String, SrvRecord)>> {
-    let (dns, domain) = (Dns::from_machine(), line.discovery_srv.as_str());
+    let dns = Dns::from_machine();
+    let domain = line.discovery_srv.as_str();
     let mut found = dns.lookup_client_srv(domain, line.discovery_srv_name.as_str()).await?;
     let to_json = |found: &[(String, _)]| json_strings(found.iter().map(|(endpoint, _)| endpoint));
     let endpoints = to_json(&found);
@@ -127,7 +128,8 @@ pub(crate) async fn discovered(
     );
     if !line.insecure_discovery {
         let ca_file = Some(ca_file).filter(|path| !path.is_empty());
-        let (mut good, mut errors) = (Vec::new(), Vec::new());
+        let mut good = Vec::new();
+        let mut errors = Vec::new();
         for (endpoint, service) in found {
             match check_secure_endpoint(&endpoint, ca_file).await {
                 Ok(()) => good.push((endpoint, service)),

@@ -55,7 +55,8 @@ pub(crate) fn run(line: &GrpcProxy, args: &[OsString]) -> ExitCode {
 
 /// Refuses unusable flags in etcd's words, and flags that this proxy does not support.
 fn check(line: &GrpcProxy) -> anyhow::Result<()> {
-    let (prefix, ttl) = (line.resolver_prefix.as_str(), line.resolver_ttl);
+    let prefix = line.resolver_prefix.as_str();
+    let ttl = line.resolver_ttl;
     if !prefix.is_empty() && ttl < 1 {
         bail!("invalid resolver-ttl {ttl}");
     }
@@ -73,7 +74,8 @@ fn check(line: &GrpcProxy) -> anyhow::Result<()> {
     if let Some((min, max)) = lowest.zip(highest)
         && min > max
     {
-        let (min, max) = (line.tls_min_version.as_str(), line.tls_max_version.as_str());
+        let min = line.tls_min_version.as_str();
+        let max = line.tls_max_version.as_str();
         bail!("min version ({min}) is greater than max version ({max})");
     }
     if lowest == Some(TlsVersion::Tls13) && !list(&line.listen_cipher_suites).is_empty() {
@@ -136,7 +138,8 @@ async fn start(line: &GrpcProxy) -> anyhow::Result<i32> {
 /// Returns the supported suites of `--listen-cipher-suites`, by the rules of a member's list.
 fn cipher_suites(line: &GrpcProxy) -> Result<Option<Vec<String>>, Invalid> {
     let flag = "listen-cipher-suites";
-    let (names, mut notices) = (list(&line.listen_cipher_suites), Vec::new());
+    let names = list(&line.listen_cipher_suites);
+    let mut notices = Vec::new();
     let suites = tls12_suites(flag, &names, &mut notices)?;
     startup_log::notices(&notices);
     Ok((!names.is_empty()).then_some(suites))

@@ -38,7 +38,8 @@ pub(crate) struct Collector {
 
 impl Collector {
     pub(crate) fn start(insight: Arc<Insight>, handle: Handle) -> io::Result<Collector> {
-        let ((stop, stopped), (alive, ended)) = (mpsc::channel(), mpsc::channel::<()>());
+        let (stop, stopped) = mpsc::channel();
+        let (alive, ended) = mpsc::channel::<()>();
         std::thread::Builder::new().name("insight".into()).spawn(move || {
             contained(|| load(&insight, &file_of(&handle)));
             let run = || Thread::new(Arc::clone(&insight), handle.clone()).run(&stopped);
@@ -87,8 +88,9 @@ struct Thread {
 impl Thread {
     fn new(insight: Arc<Insight>, handle: Handle) -> Thread {
         let path = file_of(&handle);
-        let (ended, times, syncs) =
-            (Instant::now(), ProcessTimes::read(), handle.stats().wal_fsync.counts());
+        let ended = Instant::now();
+        let times = ProcessTimes::read();
+        let syncs = handle.stats().wal_fsync.counts();
         Thread {
             insight,
             handle,
@@ -146,14 +148,13 @@ impl Thread {
     fn measure(&mut self, late: Duration) -> (pb::Period, Vec<pb::Delay>) {
         let length = std::mem::replace(&mut self.ended, Instant::now()).elapsed();
         let before = std::mem::replace(&mut self.times, ProcessTimes::read());
-        let (cpu, throttled) = (
-            self.times.cpu.saturating_sub(before.cpu),
-            self.times.throttled.saturating_sub(before.throttled),
-        );
+        let cpu = self.times.cpu.saturating_sub(before.cpu);
+        let throttled = self.times.throttled.saturating_sub(before.throttled);
         // Reading all threads would be a large part of an idle member's work.
         let wait = if cpu >= length / 100 { self.waits.longest() } else { Duration::ZERO };
         let [disk, apply] = self.handle.delays(length);
-        let (end, backend) = (now(), self.handle.backend());
+        let end = now();
+        let backend = self.handle.backend();
         let start = end - length.as_millis() as i64;
         let delays = [
             (Kind::Disk, disk),

@@ -31,7 +31,9 @@ pub(crate) static BUDGET: LazyLock<Arc<Budget>> = LazyLock::new(|| {
 /// they grow beyond half of it. Never returns.
 pub(crate) async fn count_index(member: Handle) {
     let mut counted = Client::new(&BUDGET, "").count(Account::Index, 0);
-    let (mut changes, mut index_bytes, mut warns_at) = (0, 0, BUDGET.shared() / 2);
+    let mut changes = 0;
+    let mut index_bytes = 0;
+    let mut warns_at = BUDGET.shared() / 2;
     loop {
         let index = member.view().key_index().clone();
         if index.changes().abs_diff(changes) > changes / 64 {

@@ -73,7 +73,8 @@ pub(crate) fn data_dir(dir: &Path) -> anyhow::Result<()> {
         }
         Err(e) => return Err(anyhow!("failed to list data directory {shown}: {e}")),
     };
-    let (mut member, mut proxy) = (false, false);
+    let mut member = false;
+    let mut proxy = false;
     for entry in listed {
         let name = entry?.file_name();
         match name.to_str() {

@@ -93,7 +93,8 @@ pub(crate) fn running(args: &[String]) {
 fn without_passwords(args: &[String]) -> Vec<String> {
     let is_password = |name: &str| name.trim_start_matches('-') == "discovery-password";
     let is_archive = |name: &str| name.trim_start_matches('-') == "archive-url";
-    let (mut value_follows, mut url_follows) = (false, false);
+    let mut value_follows = false;
+    let mut url_follows = false;
     let shown = args.iter().map(|arg| {
         let hidden = std::mem::replace(&mut value_follows, is_password(arg));
         // The member refuses such a URL of an archive, but only after this line.

@@ -51,7 +51,10 @@ async fn run(config: &TracingConfig, traces: &mut Receiver<Trace>) {
     let attributes =
         names.map(|(name, value)| attribute((name, Attribute::Text(value.clone())))).collect();
     let resource = Some(Resource { attributes, ..Resource::default() });
-    let (mut batch, mut client, mut rng, mut has_failed) = (Vec::new(), None, OsRng::new(), false);
+    let mut batch = Vec::new();
+    let mut client = None;
+    let mut rng = OsRng::new();
+    let mut has_failed = false;
     while let count @ 1.. = traces.recv_many(&mut batch, BATCH_TRACES_MAX).await {
         let spans = batch.drain(..).flat_map(|trace| spans(trace, &mut rng)).collect();
         let scope_spans = vec![ScopeSpans { spans, ..ScopeSpans::default() }];
@@ -128,7 +131,8 @@ fn spans(trace: Trace, rng: &mut OsRng) -> Vec<Span> {
     let Some((name, attributes)) = trace.request else { return vec![call] };
     let request =
         Span { attributes: attributes.into_iter().map(attribute).collect(), ..child(&call, name) };
-    let (mut all, mut time) = (Vec::new(), start);
+    let mut all = Vec::new();
+    let mut time = start;
     for stage in trace.stages {
         let span = child(&request, &stage.kind().as_str_name().to_lowercase());
         all.push(Span {

@@ -52,7 +52,8 @@ pub(crate) async fn enable(session: &Session, line: &NoArguments) -> Result<(), 
                     if status.message() == mainstay_grpc::errors::ROOT_ROLE_NOT_EXIST.text =>
                 {
                     auth.role_add(pb::AuthRoleAddRequest { name: ROOT.into() }).await?;
-                    let (user, role) = (ROOT.into(), ROOT.into());
+                    let user = ROOT.into();
+                    let role = ROOT.into();
                     auth.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await?;
                 }
                 Err(status) => return Err(status),
@@ -235,7 +236,8 @@ pub(crate) async fn role_revoke(session: &Session, line: &RoleRevoke) -> Result<
         return Err(Failure::bad_args(wanted));
     };
     let [given, ..] = range else { return Err(Failure::bad_args(wanted)) };
-    let (role, given) = (text(role)?, given.display());
+    let role = text(role)?;
+    let given = given.display();
     let (key, range_end) = permission_range(&line.extent, range)?;
     let client = session.client().await?;
     let request = pb::AuthRoleRevokePermissionRequest {
@@ -259,7 +261,8 @@ pub(crate) async fn role_revoke(session: &Session, line: &RoleRevoke) -> Result<
 
 /// Returns the key range of a permission.
 fn permission_range(line: &Extent, range: &[OsString]) -> Result<(Bytes, Bytes), Failure> {
-    let (prefix, from_key) = (line.prefix, line.from_key);
+    let prefix = line.prefix;
+    let from_key = line.from_key;
     let both = || Failure::bad_args("--from-key and --prefix flags are mutually exclusive");
     let zero = || Bytes::from_static(&[0]);
     let bytes = |key: &OsString| Bytes::copy_from_slice(key.as_bytes());

@@ -64,7 +64,8 @@ pub(crate) async fn perf(session: &Session, line: &CheckLoad) -> Result<(), Fail
     }
     let wanted = f64::from(load.puts_per_second);
     let reached = figures.seconds.len() as f64 / figures.duration.as_secs_f64();
-    let (slowest, deviation) = (figures.slowest(), figures.deviation());
+    let slowest = figures.slowest();
+    let deviation = figures.deviation();
     let rate = reached as u64 + 1;
     let verdicts = [
         (
@@ -102,7 +103,8 @@ pub(crate) async fn data_scale(session: &Session, line: &CheckLoad) -> Result<()
         load.keys, load.clients
     ));
     let begun = Instant::now();
-    let (interval, time) = (Duration::ZERO, Duration::MAX);
+    let interval = Duration::ZERO;
+    let time = Duration::MAX;
     let schedule =
         PutSchedule { begun, next: begun, interval, time, puts_started: 0, puts_max: load.keys };
     let figures = puts(&clients, prefix, [512, 512], schedule).await?;
@@ -233,7 +235,8 @@ async fn puts(
     schedule: PutSchedule,
 ) -> Result<Figures, Failure> {
     let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
-    let (begun, schedule) = (schedule.begun, Arc::new(Mutex::new(schedule)));
+    let begun = schedule.begun;
+    let schedule = Arc::new(Mutex::new(schedule));
     let value = Bytes::from(vec![0; value]);
     let mut putting: JoinSet<Figures> = clients
         .iter()

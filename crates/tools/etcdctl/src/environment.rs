@@ -99,7 +99,8 @@ fn variable(flag: &Arg) -> String {
 }
 
 fn log(level: &str, message: &str, variable: &str) {
-    let (message, variable) = (json!(message), json!(variable));
+    let message = json!(message);
+    let variable = json!(variable);
     print_error(&format!(
         r#"{{"level":"{level}","msg":{message},"environment-variable":{variable}}}"#
     ));

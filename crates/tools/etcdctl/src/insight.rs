@@ -64,7 +64,8 @@ async fn open_quietly(
     offline: &Offline,
 ) -> Result<(Source, Option<SnapshotCopy>), Failure> {
     let Some(path) = &offline.snapshot else {
-        let (client, timeout) = (session.client().await?, session.flags.command_timeout);
+        let client = session.client().await?;
+        let timeout = session.flags.command_timeout;
         return Ok((
             Source::cluster(client, session.endpoints(), session.options(), timeout),
             None,
@@ -81,8 +82,8 @@ async fn open(
     session: &Session,
     offline: &Offline,
 ) -> Result<(Source, Option<SnapshotCopy>), Failure> {
-    let ((source, copy), bar) =
-        (open_quietly(session, offline).await?, std::sync::Mutex::new(None));
+    let (source, copy) = open_quietly(session, offline).await?;
+    let bar = std::sync::Mutex::new(None);
     let progress = move |done: u64, total: u64| {
         let Ok(mut bar) = bar.lock() else { return };
         if done < total {
@@ -116,7 +117,8 @@ fn until(at: Option<Time>) -> i64 {
 }
 
 async fn show(session: &Session, line: &Show) -> Result<(), Failure> {
-    let ((source, _copy), key) = (open(session, &line.offline).await?, line.key.as_bytes());
+    let (source, _copy) = open(session, &line.offline).await?;
+    let key = line.key.as_bytes();
     let Some(kv) = source.get(key, line.rev).await? else {
         let hint = format!("for a deleted key try: etcdctl history {}", shell_word(key));
         return Err(Failure::error(format!("{} does not exist; {hint}", printable(key))));
@@ -152,7 +154,8 @@ async fn history(session: &Session, line: &History) -> Result<(), Failure> {
     if line.deleted && !line.prefix {
         return Err(Failure::bad_args("--deleted requires --prefix"));
     }
-    let ((source, _copy), key) = (open(session, &line.offline).await?, bytes(&line.key));
+    let (source, _copy) = open(session, &line.offline).await?;
+    let key = bytes(&line.key);
     if line.prefix {
         let order = if line.deleted { Order::Deletion } else { Order::Change }.into();
         print_report(
@@ -200,10 +203,8 @@ fn has_colors() -> bool {
 }
 
 async fn du(session: &Session, line: &Du) -> Result<(), Failure> {
-    let ((source, _copy), prefix) = (
-        open(session, &line.offline).await?,
-        line.prefix.as_deref().map(bytes).unwrap_or_default(),
-    );
+    let (source, _copy) = open(session, &line.offline).await?;
+    let prefix = line.prefix.as_deref().map(bytes).unwrap_or_default();
     if line.keys {
         let request = KeysRequest {
             prefix,
@@ -269,7 +270,8 @@ async fn console(session: &Session, line: &Console) -> Result<(), Failure> {
         Failure::error(format!("the console cannot listen on port {} (--port): {why}", line.port))
     };
     let listener = mainstay_console::listen(line.port).await.map_err(failed)?;
-    let (port, is_json) = (listener.local_addr().map_err(failed)?.port(), wants_json(session));
+    let port = listener.local_addr().map_err(failed)?.port();
+    let is_json = wants_json(session);
     if !is_json {
         print_line(&format!(
             "The console is read-only. Press Ctrl-C to stop it.\nFrom another machine, first \

@@ -94,7 +94,8 @@ pub(crate) fn range_request(line: &Get) -> Result<pb::RangeRequest, Failure> {
 }
 
 fn set_sort(line: &Get, request: &mut pb::RangeRequest) -> Result<(), Failure> {
-    let (order, target) = (line.order.as_str(), line.sort_by.as_str());
+    let order = line.order.as_str();
+    let target = line.sort_by.as_str();
     let order = match order.to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
@@ -129,7 +130,8 @@ fn key_range(command: &str, line: &KeyRange) -> Result<(Bytes, Bytes), Failure> 
             "{command} command needs one argument as key and an optional argument as range_end"
         )));
     };
-    let (prefix, from_key) = (line.prefix, line.from_key);
+    let prefix = line.prefix;
+    let from_key = line.from_key;
     if prefix && from_key {
         return Err(Failure::bad_args(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",

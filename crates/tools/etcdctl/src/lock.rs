@@ -42,7 +42,8 @@ pub(crate) async fn lock(session: &Session, line: &Lock) -> Result<(), Failure> 
     };
     let mut stop = StopSignals::listen().map_err(|e| Failure::error(e.to_string()))?;
     let ttl = Some(line.ttl).filter(|ttl| *ttl > 0).unwrap_or(TTL);
-    let (queue, runs) = (Queue::new(session, name).await?, Cell::new(false));
+    let queue = Queue::new(session, name).await?;
+    let runs = Cell::new(false);
     with_lease(&queue, ttl, "session expired", &runs, async |lease| {
         let held = tokio::select! {
             held = queue.acquire(lease, Bytes::new()) => held?,
@@ -151,7 +152,8 @@ impl<'a> Queue<'a> {
     ) -> Result<[pb::RangeResponse; N], Failure> {
         let op = |request: &Request| pb::RequestOp { request: Some(request.clone()) };
         let reads = requests.iter().filter(|request| matches!(request, Request::RequestRange(_)));
-        let (success, failure) = (requests.iter().map(op).collect(), reads.map(op).collect());
+        let success = requests.iter().map(op).collect();
+        let failure = reads.map(op).collect();
         let txn = pb::TxnRequest { compare, success, failure };
         let send = async || self.client.kv().txn(txn.clone()).await;
         let pb::TxnResponse { header, responses, .. } =

@@ -91,7 +91,8 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
 
 /// Returns the output of a command that reads neither global flags nor the environment.
 fn text_of(command: &Command) -> Option<String> {
-    let (major, minor) = (ETCD_VERSION.major, ETCD_VERSION.minor);
+    let major = ETCD_VERSION.major;
+    let minor = ETCD_VERSION.minor;
     Some(match command {
         Command::Options => args::global_options::<Etcdctl>(),
         Command::Completion(shell) => shell.script(Etcdctl::command()),

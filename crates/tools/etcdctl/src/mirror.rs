@@ -39,7 +39,8 @@ pub(crate) async fn make_mirror(session: &Session, line: &MakeMirror) -> Result<
         (other, false) => other,
     };
     let to = session.destination(text(destination)?, line).await?;
-    let (source, target) = (session.client().await?, to.client().await?);
+    let source = session.client().await?;
+    let target = to.client().await?;
     let mirror = Mirror {
         line,
         from: session,
@@ -166,7 +167,8 @@ impl Mirror<'_> {
     }
 
     fn put(&self, kv: mvccpb::KeyValue) -> pb::RequestOp {
-        let (key, value) = (self.key(&kv.key), kv.value);
+        let key = self.key(&kv.key);
+        let value = kv.value;
         let put = pb::PutRequest { key, value, ..Default::default() };
         pb::RequestOp { request: Some(Op::RequestPut(put)) }
     }

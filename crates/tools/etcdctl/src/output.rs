@@ -185,7 +185,9 @@ impl Printer {
         let mut simple = if r.granted_ttl == 0 && r.ttl == -1 {
             format!("lease {:016x} already expired", r.id)
         } else {
-            let (id, granted, left) = (r.id, r.granted_ttl, r.ttl);
+            let id = r.id;
+            let granted = r.granted_ttl;
+            let left = r.ttl;
             format!("lease {id:016x} granted with TTL({granted}s), remaining({left}s)")
         };
         let text = |k: &[u8]| String::from_utf8_lossy(k).into_owned();

@@ -240,7 +240,8 @@ fn login(line: &Global) -> Result<Option<Login>, Failure> {
     if !token.is_empty() {
         return Ok(Some(Login::Token(token.to_owned())));
     }
-    let (user, password) = (line.user.as_str(), line.password.as_str());
+    let user = line.user.as_str();
+    let password = line.password.as_str();
     let (user, password) = match user.split_once(':') {
         _ if user.is_empty() => return Ok(None),
         _ if !password.is_empty() => (user, password.to_owned()),

@@ -101,7 +101,9 @@ async fn receive(
         let why = format!("write {}: {}", part.display(), go_text(&error));
         invalid_snapshot(format!("could not write snapshot: {why}"))
     };
-    let (mut sum, mut version, mut received) = (TrailingSum::new(), String::new(), 0);
+    let mut sum = TrailingSum::new();
+    let mut version = String::new();
+    let mut received = 0;
     let mut next = stream.message().await.map_err(|s| invalid_snapshot(status_text(&s)))?;
     // Reserve the space now, so that a full disk is reported at once.
     let all =
@@ -154,7 +156,8 @@ fn go_text(error: &io::Error) -> String {
 
 fn finish(part: &Path, path: &Path) -> Result<(), Failure> {
     fs::rename(part, path).map_err(|error| {
-        let (part, path) = (part.display(), path.display());
+        let part = part.display();
+        let path = path.display();
         let why = format!("rename {part} {path}: {}", go_text(&error));
         invalid_snapshot(format!("could not rename {part} to {path} ({why})"))
     })?;
@@ -189,7 +192,8 @@ pub(crate) fn defrag(data_dir: &Path) -> Result<(), Failure> {
 pub(crate) fn run_etcdutl(
     command: impl FnOnce(&mut Context<'_>) -> Result<(), etcdutl::Failure>,
 ) -> Result<(), Failure> {
-    let (mut out, mut log) = (io::stdout(), io::stderr());
+    let mut out = io::stdout();
+    let mut log = io::stderr();
     let mut run = Context::new(Arc::new(OsDisk::new()), &mut out, &mut log);
     command(&mut run).map_err(|failure| {
         let etcdutl::Failure { code, message, usage } = failure;

@@ -236,7 +236,8 @@ impl Run<'_> {
             outcome.end = None;
             outcome.source = format!("etcd {} at {endpoint}", status.version);
         }
-        let (cluster, is_done) = (status.header.unwrap_or_default().cluster_id, Cell::new(false));
+        let cluster = status.header.unwrap_or_default().cluster_id;
+        let is_done = Cell::new(false);
         let follow = follow::follow(sides.copy, changes, &applied, &is_done, &self.outcome);
         let compare = async {
             self.compare_until_end(sides, copy, &applied, endpoint).await?;
@@ -276,7 +277,8 @@ impl Run<'_> {
         applied: &Cell<i64>,
         endpoint: &str,
     ) -> Result<(), End> {
-        let (mut due, mut compacted) = (Instant::now(), 0);
+        let mut due = Instant::now();
+        let mut compacted = 0;
         let mut attempts = 0;
         loop {
             let is_last = self.is_ending.get();

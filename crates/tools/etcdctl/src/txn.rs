@@ -73,7 +73,9 @@ fn parse_compare(bytes: &[u8]) -> Result<pb::Compare, Failure> {
     let (key, op, value) = parts(&bytes[at + 1..]);
     let (Some(key), Some(op), Some(value)) = (&key, &op, &value) else {
         let shown = |part: &Option<Vec<u8>>| quote(part.as_deref().unwrap_or_default());
-        let (key, op, value) = (shown(&key), op.unwrap_or_default(), shown(&value));
+        let key = shown(&key);
+        let op = op.unwrap_or_default();
+        let value = shown(&value);
         return Err(bad(format!("malformed comparison: {line}; got {target}({key}) {op} {value}")));
     };
     let text = String::from_utf8_lossy(value);

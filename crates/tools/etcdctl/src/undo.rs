@@ -137,7 +137,8 @@ async fn write(
     live: &LiveObjects,
 ) -> Result<(), Failure> {
     services::reserve_node_ports(cluster, steps).await?;
-    let (progress, mut stage) = (mainstay_cli::progress::percent(), None);
+    let progress = mainstay_cli::progress::percent();
+    let mut stage = None;
     for at in 0..steps.len() {
         progress.set_position((at * 100 / steps.len()) as u64);
         let step = &mut steps[at];

@@ -59,11 +59,13 @@ fn print(run: &mut Context<'_>, json: Object, text: &str) {
 
 fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
     let file = line.file.as_deref().context("specify the name of the file to write")?;
-    let (target, opened) = (past::target(line.moment)?, Opened::new(&line.source)?);
+    let target = past::target(line.moment)?;
+    let opened = Opened::new(&line.source)?;
     let part = ScratchFile::for_name(file)?;
     let replay = opened.replay(target, &part.path)?;
     past::doubt(&replay, target).into_iter().for_each(warn);
-    let (reached, has_alarms) = (replay.reached(), !replay.machine().alarms().list(0).is_empty());
+    let reached = replay.reached();
+    let has_alarms = !replay.machine().alarms().list(0).is_empty();
     let highest = opened.timelines.iter().map(|it| it.last.bound.revision).max().unwrap_or(0);
     let revision = match line.bump_revision {
         Some(by) => reached.revision.saturating_add_unsigned(by),
@@ -71,7 +73,8 @@ fn export(line: &Export, run: &mut Context<'_>) -> anyhow::Result<()> {
     };
     replay.into_snapshot(revision)?;
     part.give_name(file)?;
-    let (time, file) = (format_time(reached.time), file.display());
+    let time = format_time(reached.time);
+    let file = file.display();
     let mut text = format!("exported revision {} of {time} to {file}", reached.revision);
     if has_alarms {
         text.push_str("; its alarms are dropped");
@@ -111,8 +114,10 @@ fn get(line: &Get, run: &mut Context<'_>) -> anyhow::Result<()> {
 }
 
 fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let (opened, scratch) = (Opened::new(&line.source)?, scratch_file(&line.scratch)?);
-    let (timeline, begun) = (opened.newest()?, run.clock.wall());
+    let opened = Opened::new(&line.source)?;
+    let scratch = scratch_file(&line.scratch)?;
+    let timeline = opened.newest()?;
+    let begun = run.clock.wall();
     // A newer timeline that cannot be read must not pass for the verification of an older one.
     ensure!(
         line.source.timeline.is_some() || opened.is_newest(timeline),
@@ -130,8 +135,11 @@ fn verify(line: &Verify, run: &mut Context<'_>) -> anyhow::Result<()> {
     if let Some(error) = &verified.not_recorded {
         warn(format_args!("the result could not be recorded in the archive: {error}"));
     }
-    let (number, end, took) = (timeline.listing.number, verified.end, verified.verification.took);
-    let (time, compared) = (format_time(end.time), verified.bases_compared);
+    let number = timeline.listing.number;
+    let end = verified.end;
+    let took = verified.verification.took;
+    let time = format_time(end.time);
+    let compared = verified.bases_compared;
     let text = format!(
         "timeline {number} restores to revision {} of {time}, in {}\nbases that match the \
          replay from the previous base: {compared}",
@@ -176,7 +184,8 @@ fn prune(line: &Prune, run: &mut Context<'_>) -> anyhow::Result<()> {
             format!("timeline {number} may be the last usable backup, so nothing was deleted")
         })?;
     }
-    let (count, bytes) = (objects.len(), objects.iter().map(|object| object.bytes).sum());
+    let count = objects.len();
+    let bytes = objects.iter().map(|object| object.bytes).sum();
     let what = format!("timeline {number}: {count} objects, {}", format_bytes(bytes));
     let text = if line.apply {
         objects.iter().try_for_each(|object| archive.delete(&object.name))?;

@@ -41,7 +41,8 @@ impl<'a> Context<'a> {
     /// Returns a context with a disk, standard output, and a stream for messages. If standard error
     /// is a terminal, long work shows its progress.
     pub fn new(disk: Arc<dyn Disk>, out: &'a mut dyn Write, log: &'a mut dyn Write) -> Context<'a> {
-        let (clock, form) = (OsClock::new(), OutputFormat::Simple);
+        let clock = OsClock::new();
+        let form = OutputFormat::Simple;
         let mut run = Context {
             disk,
             clock,

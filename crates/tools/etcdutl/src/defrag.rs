@@ -75,7 +75,8 @@ fn compact(
     write_compacted(before, &*run.disk, next, options).map_err(to_failure)?;
     let after = open_db(run, next)?;
     run.start_progress("comparing the new file with the old", &dir.db, 2);
-    let (was, is) = (hash(before).map_err(to_failure)?, hash(&after).map_err(to_failure)?);
+    let was = hash(before).map_err(to_failure)?;
+    let is = hash(&after).map_err(to_failure)?;
     if was != is {
         let what = format!(
             "the copy has hash {is}, but the database has hash {was}; the database was left unchanged"

@@ -68,7 +68,8 @@ pub(crate) fn iterate_bucket(line: &IterateBucket, run: &mut Context<'_>) -> Res
     // The names of etcd's buckets are text.
     let bucket = &*bucket.to_string_lossy();
     let found = found.ok_or_else(|| to_failure(format!("got nil bucket for {bucket}")))?;
-    let (decode, limit) = (line.decode, line.limit);
+    let decode = line.decode;
+    let limit = line.limit;
     let mut cursor = found.cursor();
     let mut next = cursor.last().map_err(to_failure)?;
     let mut shown = 0;
@@ -98,7 +99,8 @@ fn decoded(bucket: &str, key: &[u8], value: &[u8]) -> Result<String, Failure> {
         "lease" => {
             let id = key.try_into().map(i64::from_be_bytes).map_err(|_| bad())?;
             let lease = leasepb::Lease::decode(value).map_err(|_| bad())?;
-            let (ttl, left) = (lease.ttl, lease.remaining_ttl);
+            let ttl = lease.ttl;
+            let left = lease.remaining_ttl;
             format!("lease ID={id:016x}, TTL={ttl}s, remaining TTL={left}s")
         }
         "auth" if key == b"authRevision" => format!("key={quoted}, value={}", number()?),

@@ -191,7 +191,8 @@ fn list(line: &DumpLogs, run: &mut Context<'_>, entries: &[&raftpb::Entry]) -> R
             continue;
         }
         count += 1;
-        let (term, index) = (entry.term.unwrap_or(0), entry.index.unwrap_or(0));
+        let term = entry.term.unwrap_or(0);
+        let index = entry.index.unwrap_or(0);
         let mut row = format!("{term:4}\t{index:10}\t{}", format_entry(entry, &what));
         if let Some(decoder) = &mut decoder {
             let (status, decoded) = decoder.decode(entry.data.as_deref().unwrap_or_default())?;
@@ -340,7 +341,8 @@ fn v2_request(data: &[u8]) -> String {
     let Ok(request) = mainstay_proto::etcdserverpb::Request::decode(data) else {
         return "???".to_owned();
     };
-    let (path, value) = (request.path.unwrap_or_default(), request.val.unwrap_or_default());
+    let path = request.path.unwrap_or_default();
+    let value = request.val.unwrap_or_default();
     match request.method.as_deref().unwrap_or_default() {
         "" => "noop".to_owned(),
         "SYNC" => {

@@ -76,7 +76,8 @@ fn target_version(text: &str) -> Result<Version, Failure> {
         .parse()
         .map_err(|e| Failure::bad_args(format!("failed to parse target version: {e}")))?;
     if version < V3_5 {
-        let (major, minor) = (version.major, version.minor);
+        let major = version.major;
+        let minor = version.minor;
         let what = format!("target version \"{major}.{minor}\" not supported. Minimal \"3.5\"");
         return Err(Failure::bad_args(what));
     }

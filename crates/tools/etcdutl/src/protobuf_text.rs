@@ -25,7 +25,8 @@ pub(crate) fn fields(mut bytes: &[u8]) -> Option<Vec<(u64, Value<'_>)>> {
     let mut found = Vec::new();
     while !bytes.is_empty() {
         let tag = varint(&mut bytes)?;
-        let (number, kind) = (tag >> 3, tag & 7);
+        let number = tag >> 3;
+        let kind = tag & 7;
         if number == 0 {
             return None;
         }
@@ -95,7 +96,8 @@ fn write(message: &MessageDescriptor, bytes: &[u8], out: &mut String, depth: usi
     if depth > DEPTH_MAX {
         return None;
     }
-    let (found, known) = (fields(bytes)?, known_fields(message));
+    let found = fields(bytes)?;
+    let known = known_fields(message);
     for (wanted, name, kind) in &known {
         for (_, value) in found.iter().filter(|(number, _)| number == wanted) {
             write_field(name, kind, *value, out, depth)?;

@@ -138,7 +138,8 @@ fn read(run: &mut Context<'_>, root: &Path, dir: &DataDir) -> Result<Survivor, F
     run.start_progress("checking the database of a surviving member", &dir.db, 4);
     let reader = open_member_db(run, &dir.db)?;
     if let Some(problem) = reader.check().map_err(to_failure)?.first() {
-        let (page, what) = (problem.page, &problem.what);
+        let page = problem.page;
+        let what = &problem.what;
         return Err(damaged(format!("{}: page {page}: {what}", dir.db.display())));
     }
     let db = describe(run, dir)?;
@@ -180,7 +181,8 @@ fn check(survivors: &[Survivor]) -> Result<(), Failure> {
     let mut seen: Vec<&Survivor> = Vec::new();
     for survivor in survivors {
         for before in &seen {
-            let (a, b) = (before.root.display(), survivor.root.display());
+            let a = before.root.display();
+            let b = survivor.root.display();
             if before.cluster != survivor.cluster {
                 return Err(to_failure(format!("{a} and {b} belong to different clusters")));
             }

@@ -81,7 +81,8 @@ fn against_log(
     last: Index,
 ) -> Result<(), Failure> {
     let (index, term) = applied(reader)?;
-    let (commit, newest) = (state.commit.max(mark.index).0, state.term.0.max(mark.term.0));
+    let commit = state.commit.max(mark.index).0;
+    let newest = state.term.0.max(mark.term.0);
     // A commit index is written only with the next record that needs a sync. So the db may be ahead
     // of the logged commit index (disk.md 6.2), but not of the last entry.
     if index > last.0 {

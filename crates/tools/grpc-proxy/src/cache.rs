@@ -90,8 +90,10 @@ impl Cache {
         }
         let answer = entry.reply.clone();
         self.clock += 1;
-        let (from, to) = (std::mem::replace(&mut entry.last_use, self.clock), self.clock);
-        let (range, revision) = (entry.range.clone(), entry.revision);
+        let from = std::mem::replace(&mut entry.last_use, self.clock);
+        let to = self.clock;
+        let range = entry.range.clone();
+        let revision = entry.revision;
         self.by_use.remove(&from);
         self.by_use.insert(to, question.clone());
         if revision == 0 {
@@ -269,8 +271,10 @@ mod tests {
 
     #[test]
     fn reads_that_overlap_a_write_are_not_cached() {
-        let (mut cache, now) = (Cache::default(), Instant::now());
-        let (old, other) = (cache.begin_read(range(b"a", b"")), cache.begin_read(range(b"b", b"")));
+        let mut cache = Cache::default();
+        let now = Instant::now();
+        let old = cache.begin_read(range(b"a", b""));
+        let other = cache.begin_read(range(b"b", b""));
         cache.invalidate(&range(b"a", b""));
         cache.end_read(old, question("a"), 0, Some(&"old".into()), now);
         cache.end_read(other, question("b"), 0, Some(&"good".into()), now);
@@ -285,7 +289,8 @@ mod tests {
 
     #[test]
     fn the_cache_is_bounded_and_keeps_recently_used_replies() {
-        let (mut cache, now) = (Cache::default(), Instant::now());
+        let mut cache = Cache::default();
+        let now = Instant::now();
         for n in 0..ENTRIES_MAX as u32 + 10 {
             store_reply(&mut cache, &n.to_string(), range(&n.to_be_bytes(), b""), 0, now);
             assert!(cache.get(&question("0"), now).is_some());

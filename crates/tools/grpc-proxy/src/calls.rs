@@ -64,7 +64,8 @@ impl Proxy {
         }
         // A stream of lease renewals, the only other kind.
         if method.kind == Kind::BidiStream {
-            let (outbox, upstream) = (self.watches.new_outbox(), Rc::clone(&self.upstream));
+            let outbox = self.watches.new_outbox();
+            let upstream = Rc::clone(&self.upstream);
             let requests = requests(RENEWAL_BYTES_MAX);
             spawn_local(forward_renewals(upstream, headers, requests, Rc::clone(&outbox)));
             return stream(&outbox, call_metrics);

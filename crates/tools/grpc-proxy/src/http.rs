@@ -66,7 +66,8 @@ impl Proxy {
     /// Reads a key from the cluster, and returns the error if that fails.
     async fn cluster_health(&self) -> Result<(), Unhealthy> {
         let request = pb::RangeRequest { key: KEY.into(), ..Default::default() };
-        let (headers, request) = (own_headers(), request.encode_to_vec().into());
+        let headers = own_headers();
+        let request = request.encode_to_vec().into();
         let reading = self.kv.call(Rpc::Range, &headers, request);
         let refused = match tokio::time::timeout(READ_TIMEOUT, reading).await {
             Ok(Ok(_)) => return Ok(()),

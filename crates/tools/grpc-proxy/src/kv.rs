@@ -151,7 +151,8 @@ impl Kv {
         // Do not cache the reply of a member that lacks writes through this proxy.
         let is_new = is_pinned || revision(&answer) >= self.written.get();
         let kept = Some(&answer).filter(|_| is_new);
-        let (now, pinned) = (Instant::now(), request.revision);
+        let now = Instant::now();
+        let pinned = request.revision;
         self.cache.borrow_mut().end_read(number, question, pinned, kept, now);
         drop(asking);
         self.count_keys();
@@ -272,7 +273,8 @@ fn written_ranges(txn: &pb::TxnRequest, written: &mut Vec<KeyRange>) {
         match &op.request {
             Some(Request::RequestPut(put)) => written.push(KeyRange::single(put.key.clone())),
             Some(Request::RequestDeleteRange(delete)) => {
-                let (key, end) = (delete.key.clone(), delete.range_end.clone());
+                let key = delete.key.clone();
+                let end = delete.range_end.clone();
                 written.push(KeyRange::from_wire(key, end));
             }
             Some(Request::RequestTxn(txn)) => written_ranges(txn, written),

@@ -26,7 +26,9 @@ pub(crate) async fn forward_renewals(
     let asks = Rc::<Outbox>::default();
     let body = Body::Requests(Reader::new(&asks));
     let mut beginning = pin!(upstream.send(Rpc::LeaseKeepAlive.method().path, headers, body));
-    let (mut answers, mut unanswered, mut is_asking) = (None::<Messages>, 0, true);
+    let mut answers = None::<Messages>;
+    let mut unanswered = 0;
+    let mut is_asking = true;
     let end = loop {
         if outbox.is_reader_dropped() {
             break None;

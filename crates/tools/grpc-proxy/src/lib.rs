@@ -95,7 +95,8 @@ impl Proxy {
             let requires_tls = upstream.options().have_tls(&endpoints);
             spawn_local(sync_endpoints(Rc::clone(&upstream), interval, requires_tls));
         }
-        let (namespace, counts) = (Namespace(settings.namespace.into()), Rc::<Metrics>::default());
+        let namespace = Namespace(settings.namespace.into());
+        let counts = Rc::<Metrics>::default();
         let kv =
             Kv::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&counts), settings.in_order);
         let kv = Rc::new(kv);

@@ -55,7 +55,8 @@ impl Metrics {
     pub(crate) fn text(&self, budget: &Budget) -> String {
         let mut table = Table::default();
         self.report(&mut table);
-        let (mut started, mut handled) = (Vec::new(), Vec::new());
+        let mut started = Vec::new();
+        let mut handled = Vec::new();
         for calls in self.calls.borrow().values() {
             let method = calls.method;
             let labels = [

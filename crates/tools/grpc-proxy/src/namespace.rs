@@ -107,7 +107,8 @@ mod tests {
     #[test]
     fn ranges_stay_in_the_namespace() {
         let moved = |prefix: &'static [u8], key: &'static [u8], end: &'static [u8]| {
-            let (mut key, mut end) = (Bytes::from_static(key), Bytes::from_static(end));
+            let mut key = Bytes::from_static(key);
+            let mut end = Bytes::from_static(end);
             Namespace(prefix.into()).range(&mut key, &mut end);
             (key.to_vec(), end.to_vec())
         };

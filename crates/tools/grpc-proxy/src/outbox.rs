@@ -135,7 +135,8 @@ impl Reader {
             inner.waker = Some(cx.waker().clone());
             return Poll::Pending;
         };
-        let (mut count, mut len) = (1, first.len());
+        let mut count = 1;
+        let mut len = first.len();
         let mut joined = BytesMut::new();
         while let Some(next) = inner.messages.pop_front_if(|next| len + next.len() <= JOINED_BYTES)
         {
@@ -176,7 +177,8 @@ mod tests {
     #[test]
     fn a_reader_is_behind_when_too_much_waits_for_it_or_for_all() {
         let all = Rc::default();
-        let (one, other) = (Rc::new(Outbox::sharing(&all)), Rc::new(Outbox::sharing(&all)));
+        let one = Rc::new(Outbox::sharing(&all));
+        let other = Rc::new(Outbox::sharing(&all));
         let readers = [Reader::new(&one), Reader::new(&other)];
         push(&other, 100);
         assert!(!other.is_full(), "there is room");

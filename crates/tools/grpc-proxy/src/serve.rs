@@ -132,7 +132,8 @@ async fn accept(
                 admission.mark_trusted();
                 // At the limit, further connections wait in the system's queue.
                 let permit = admission.take_place().await;
-                let (proxy, listener) = (Rc::clone(&proxy), Rc::clone(&listener));
+                let proxy = Rc::clone(&proxy);
+                let listener = Rc::clone(&listener);
                 spawn_local(async move {
                     admission
                         .run(pin!(handshake(proxy, &listener, serving, socket, &admission)))
@@ -181,9 +182,11 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
     io: IO,
     admission: &Rc<Admission>,
 ) {
-    let (remote, of_calls) = (admission.remote(), Rc::clone(admission));
+    let remote = admission.remote();
+    let of_calls = Rc::clone(admission);
     let service = service_fn(move |request| {
-        let (proxy, admission) = (Rc::clone(&proxy), Rc::clone(&of_calls));
+        let proxy = Rc::clone(&proxy);
+        let admission = Rc::clone(&of_calls);
         // Boxed, because hyper moves the future of a call several times before it first runs.
         Box::pin(async move {
             let (response, open) = match OpenRequest::begin(&admission, &request) {

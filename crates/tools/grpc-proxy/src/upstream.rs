@@ -99,7 +99,8 @@ impl Upstream {
         pings: Option<bool>,
         budget: &Arc<Budget>,
     ) -> Result<Upstream, ConnectError> {
-        let (members, turn) = (RefCell::default(), Cell::new(0));
+        let members = RefCell::default();
+        let turn = Cell::new(0);
         let control = AdmissionControl::new(Arc::clone(budget), 1, Duration::ZERO);
         let admission = Rc::new(Admission::new(&Arc::new(control), ""));
         admission.mark_trusted();
@@ -186,7 +187,8 @@ impl Upstream {
     /// Returns the next connected member, or `None` while some are being dialed.
     fn pick(&self) -> Result<Option<SelectedMember>, Status> {
         let members = self.members.borrow();
-        let (mut why, mut is_dialling) = (String::new(), false);
+        let mut why = String::new();
+        let mut is_dialling = false;
         for _ in 0..members.len() {
             let turn = self.next.get() % members.len();
             self.next.set(turn + 1);
@@ -268,7 +270,8 @@ impl Upstream {
         rpc: Rpc,
         request: &impl Message,
     ) -> Result<A, Refusal> {
-        let (request, headers) = (request.encode_to_vec().into(), own_headers());
+        let request = request.encode_to_vec().into();
+        let headers = own_headers();
         let asking = self.unary(rpc.method().path, &headers, &request, false);
         let answer = tokio::time::timeout(OWN_TIMEOUT, asking).await;
         read(answer.unwrap_or_else(|_| Err(Status::deadline_exceeded().into()))?)
@@ -388,7 +391,8 @@ async fn keep_connected(
 ) {
     let mut pause = RETRY.0;
     loop {
-        let (begun, mut was_there) = (Instant::now(), false);
+        let begun = Instant::now();
+        let mut was_there = false;
         let error = match connect(&member.dialer, &options, pings, window).await {
             Ok((sender, connection)) => {
                 member.set(Connection::Up(sender));

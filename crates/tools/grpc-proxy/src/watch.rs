@@ -356,7 +356,8 @@ impl Subscriber {
 
     /// Serves the client until it has left.
     async fn serve_client(mut self, mut requests: Messages) {
-        let (mut is_asking, mut received) = (true, None);
+        let mut is_asking = true;
+        let mut received = None;
         while !self.outbox.is_reader_dropped() {
             if !self.outbox.is_full() {
                 self.reattach();

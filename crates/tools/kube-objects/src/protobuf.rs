@@ -26,7 +26,8 @@ struct Field {
 }
 
 static MESSAGES: LazyLock<BTreeMap<&str, BTreeMap<u32, Field>>> = LazyLock::new(|| {
-    let (mut messages, mut message) = (BTreeMap::<_, BTreeMap<_, _>>::new(), "");
+    let mut messages = BTreeMap::<_, BTreeMap<_, _>>::new();
+    let mut message = "";
     for line in include_str!("../messages.txt").lines() {
         let words: Vec<&str> = line.split(' ').collect();
         if let ["", number, name, kind, ref rest @ ..] = words[..] {
@@ -62,7 +63,8 @@ impl<'a> Wire<'a> {
 
     /// Returns the fields of a message with their numbers.
     fn fields(self) -> Result<Vec<(u32, Wire<'a>)>, DecodeError> {
-        let (mut rest, mut fields) = (self.bytes()?, Vec::new());
+        let mut rest = self.bytes()?;
+        let mut fields = Vec::new();
         while !rest.is_empty() {
             let (number, wire_type) = decode_key(&mut rest).map_err(|_| Protobuf)?;
             let mut varint = || decode_varint(&mut rest).map_err(|_| Protobuf);
@@ -93,7 +95,8 @@ impl<'a> Wire<'a> {
 pub(crate) fn decode(envelope: &[u8]) -> Result<Value, DecodeError> {
     let [Some(kind), Some(object)] = Wire::Bytes(envelope).first()? else { return Err(Protobuf) };
     let [Some(version), Some(kind)] = kind.first()? else { return Err(Protobuf) };
-    let (version, kind) = (version.text()?, kind.text()?);
+    let version = version.text()?;
+    let kind = kind.text()?;
     let name = format!("{version}.{kind}");
     let name = if MESSAGES.contains_key(name.as_str()) { &name } else { ANY_KIND };
     let Value::Object(mut fields) = message(name, object, DEPTH_MAX)? else { return Err(Protobuf) };
@@ -152,7 +155,8 @@ fn replace(message: &[u8], path: &[u32], value: &Value) -> Option<Vec<u8>> {
 
 fn message(name: &str, wire: Wire<'_>, depth: usize) -> Result<Value, DecodeError> {
     let depth = depth.checked_sub(1).ok_or(DecodeError::TooDeep)?;
-    let (known, mut shown) = (MESSAGES.get(name), Map::new());
+    let known = MESSAGES.get(name);
+    let mut shown = Map::new();
     for (number, wire) in wire.fields()? {
         let Some(field) = known.and_then(|known| known.get(&number)) else {
             let raw =

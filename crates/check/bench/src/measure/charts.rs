@@ -59,7 +59,8 @@ fn bars(title: &str, unit: &str, rows: &[(String, [f64; 2])]) -> anyhow::Result<
         chart.draw_series([Text::new(name.clone(), (-0.02, top - 0.4), text(HPos::Right))])?;
         let longest = values[0].max(values[1]).max(f64::MIN_POSITIVE);
         for ((value, (side, colour)), top) in values.iter().zip(SIDES).zip([top, top - 0.4]) {
-            let (end, label) = (value / longest, format!("{side} {value:.1} {unit}"));
+            let end = value / longest;
+            let label = format!("{side} {value:.1} {unit}");
             chart
                 .draw_series([Rectangle::new([(0.0, top), (end, top - 0.36)], colour.filled())])?;
             chart.draw_series([Text::new(label, (end + 0.02, top - 0.18), text(HPos::Left))])?;

@@ -18,7 +18,8 @@ impl Fanout {
     /// Parses `1000s100`: 1000 watchers on 100 streams.
     pub(crate) fn parse(text: &str, own_key: bool) -> Option<Fanout> {
         let (watchers, streams) = text.split_once('s')?;
-        let (watchers, streams) = (watchers.parse().ok()?, streams.parse().ok()?);
+        let watchers = watchers.parse().ok()?;
+        let streams = streams.parse().ok()?;
         (streams > 0 && watchers >= streams).then_some(Fanout { watchers, streams, own_key })
     }
 

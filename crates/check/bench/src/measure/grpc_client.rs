@@ -240,7 +240,8 @@ mod tests {
     fn cuts_messages_wherever_chunks_end() {
         let whole = [framed("one"), framed(""), framed("three")].concat();
         for at in 0..whole.len() {
-            let (mut partial, mut found) = (BytesMut::new(), Vec::new());
+            let mut partial = BytesMut::new();
+            let mut found = Vec::new();
             for part in [&whole[..at], &whole[at..]] {
                 let mut chunk = Bytes::copy_from_slice(part);
                 while let Some(message) = split_message(&mut partial, &mut chunk) {

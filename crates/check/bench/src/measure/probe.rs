@@ -57,7 +57,8 @@ pub(crate) async fn probe_hash_kv(endpoint: &Endpoint) -> Result<HashKvLatency, 
     // Replies to probes that began during the call may arrive after it.
     tokio::time::sleep(Duration::from_millis(200)).await;
     print_line(&format!("HashKV {:08x} at revision {}", answer.hash, answer.hash_revision));
-    let (reads, puts) = (reads.stop()?, puts.stop()?);
+    let reads = reads.stop()?;
+    let puts = puts.stop()?;
     let during = (called, answered);
     Ok(HashKvLatency {
         hash: answered - called,
@@ -141,8 +142,10 @@ impl Probes {
         let (path, framed) = request(put);
         let tasks = (0..IN_FLIGHT)
             .map(|_| {
-                let (connection, schedule) = (connection.clone(), Arc::clone(&schedule));
-                let (seen, framed) = (Arc::clone(&seen), framed.clone());
+                let connection = connection.clone();
+                let schedule = Arc::clone(&schedule);
+                let seen = Arc::clone(&seen);
+                let framed = framed.clone();
                 tokio::spawn(probe(connection, schedule, seen, path, framed))
             })
             .collect();

@@ -55,7 +55,8 @@ pub(crate) fn read_all(pids: &[u32]) -> Reading {
 /// whole folios of the page cache, even if only a few bytes changed.
 pub(crate) fn disk_bytes_written(directory: &Path) -> u64 {
     let Ok(there) = fs::metadata(directory) else { return 0 };
-    let (major, minor) = (major(there.st_dev()), minor(there.st_dev()));
+    let major = major(there.st_dev());
+    let minor = minor(there.st_dev());
     let stat = fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat"));
     sectors_written(&stat.unwrap_or_default()) * 512
 }

@@ -78,7 +78,9 @@ pub(crate) fn print_line(line: &str) {
 /// Prints the results of one run on one line.
 pub(crate) fn print_result(name: &str, row: &Row, shown: &RowResult) {
     if row.kind == Kind::Idle {
-        let (row, cpu, switches) = (row.to_string(), cpu_ms_per_minute(shown), shown.switches);
+        let row = row.to_string();
+        let cpu = cpu_ms_per_minute(shown);
+        let switches = shown.switches;
         return print_line(&format!(
             "{name:6} {row:30} CPU {cpu:.1} ms/minute, {switches:.0} switches/s"
         ));
@@ -135,7 +137,9 @@ pub(crate) fn thread_table(lines: &[Line]) -> Vec<String> {
                 let cpu = median(costs.clone().map(|cost| cost.cpu_us));
                 let switches = median(costs.map(|cost| cost.switches));
                 if cpu >= all * THREAD_SHARE_MIN {
-                    let (row, side, (role, name)) = (line.row, side.name(), group);
+                    let row = line.row;
+                    let side = side.name();
+                    let (role, name) = group;
                     body.push(format!(
                         "| {row} | {side} | {role} | {name} | {cpu:.1} | {switches:.2} |"
                     ));

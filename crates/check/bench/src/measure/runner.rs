@@ -165,7 +165,8 @@ pub(crate) struct Counters {
 
 impl Counters {
     async fn read(target: &Target) -> Counters {
-        let (pids, leader) = (target.pids.clone(), target.leader);
+        let pids = target.pids.clone();
+        let leader = target.leader;
         // Reading a hundred files on this thread would delay requests.
         let threads = tokio::task::spawn_blocking(move || Threads::read(&pids, leader));
         Counters {

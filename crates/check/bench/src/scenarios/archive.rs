@@ -92,8 +92,9 @@ async fn oldest_lost(pair: &Pair, store: &Path, time: Duration) -> anyhow::Resul
     let cluster = Cluster::start(pair, Side::Ours, None, None).await?;
     until_archived(pair, store, 1).await?;
     let connection = Connection::open(&cluster.members[0].server.endpoint).await?;
-    let (begun, mut acknowledged, mut ticks) =
-        (Instant::now(), Vec::new(), tokio::time::interval(PUT_INTERVAL));
+    let begun = Instant::now();
+    let mut acknowledged = Vec::new();
+    let mut ticks = tokio::time::interval(PUT_INTERVAL);
     while begun.elapsed() < time {
         ticks.tick().await;
         let put = pb::PutRequest { key: key(0), value: "v".into(), ..Default::default() };
@@ -109,7 +110,8 @@ async fn oldest_lost(pair: &Pair, store: &Path, time: Duration) -> anyhow::Resul
 
 /// Returns the megabytes of keys and values that an export replays in a second.
 async fn replay(pair: &Pair, store: &Path) -> anyhow::Result<f64> {
-    let (recipe, (keys, value_bytes)) = (pair.recipe(Side::Ours, None), REPLAYED);
+    let recipe = pair.recipe(Side::Ours, None);
+    let (keys, value_bytes) = REPLAYED;
     remove(&recipe.data_dir)?;
     let (server, _) = Server::start(&recipe).await?;
     until_archived(pair, store, 1).await?;
@@ -118,7 +120,8 @@ async fn replay(pair: &Pair, store: &Path) -> anyhow::Result<f64> {
     fill(&server.endpoint, plan).await?;
     until_archived(pair, store, revision(&server.endpoint).await?).await?;
     server.kill();
-    let (file, begun) = (recipe.data_dir.join("export.db"), Instant::now());
+    let file = recipe.data_dir.join("export.db");
+    let begun = Instant::now();
     etcdutl(pair, "export", store, &["--latest", &file.display().to_string()])?;
     let bytes = keys as f64 * (key(0).len() + value_bytes) as f64;
     let speed = bytes / MB / begun.elapsed().as_secs_f64();

@@ -139,7 +139,8 @@ async fn one_turn(
         Some(binary) => Some(server.start_proxy(binary, &log).await?),
         None => None,
     };
-    let (mut all, target) = (Vec::new(), loaded.as_ref().unwrap_or(&server).target());
+    let mut all = Vec::new();
+    let target = loaded.as_ref().unwrap_or(&server).target();
     for row in rows {
         let plan = Plan { row: *row, space, warm_up: pair.warm_up, time: pair.time };
         let shown = run(&target, &plan).await;

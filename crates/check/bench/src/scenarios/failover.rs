@@ -83,7 +83,9 @@ pub(crate) async fn failover(pair: &Pair, times: usize, fault: Option<&str>) -> 
             let of = |gaps: &Vec<f64>| gaps[((gaps.len() - 1) as f64 * quantile).round() as usize];
             [of(&gaps[0]), of(&gaps[1])]
         };
-        let (p50, p99, worst) = (at(0.5), at(0.99), at(1.0));
+        let p50 = at(0.5);
+        let p99 = at(0.99);
+        let worst = at(1.0);
         print_line(&format!(
             "| {name} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {times} |",
             p50[0],
@@ -176,7 +178,8 @@ async fn probe(connection: Arc<Connection>, acknowledged: Sender<Instant>) {
     let mut every = tokio::time::interval(PUT_INTERVAL);
     loop {
         every.tick().await;
-        let (connection, acknowledged) = (Arc::clone(&connection), acknowledged.clone());
+        let connection = Arc::clone(&connection);
+        let acknowledged = acknowledged.clone();
         tokio::spawn(async move {
             if put(&connection).await {
                 // The channel is full if another put was acknowledged first.

@@ -93,7 +93,8 @@ pub(crate) async fn faults(pair: &Pair, only: Option<&str>) -> anyhow::Result<()
     for (name, faults) in FAULTS.iter().filter(|(name, _)| wanted.contains(name)) {
         let (ours, theirs) =
             tokio::join!(run(pair, Side::Ours, faults), run(pair, Side::Theirs, faults));
-        let (ours, theirs) = (ours.context(*name)?, theirs.context(*name)?);
+        let ours = ours.context(*name)?;
+        let theirs = theirs.context(*name)?;
         let is_worse = is_worse(&ours, &theirs);
         worse.extend(is_worse.then_some(*name));
         let both = |of: fn(&Harm) -> u64| format!("{} / {}", of(&ours), of(&theirs));
@@ -233,7 +234,8 @@ mod tests {
 
     #[test]
     fn an_election_that_the_other_program_does_not_need_is_worse() {
-        let (calm, one) = (Harm::default(), Harm { elections: 1, ..Harm::default() });
+        let calm = Harm::default();
+        let one = Harm { elections: 1, ..Harm::default() };
         assert!(is_worse(&one, &calm) && !is_worse(&calm, &one) && !is_worse(&one, &one));
         let slower = Harm { without_writes: Duration::from_secs(1), ..one };
         assert!(!is_worse(&slower, &one) && is_worse(&Harm { elections: 0, ..slower }, &calm));

@@ -115,7 +115,8 @@ impl AttackResult {
 
     fn cells(&self, attack: Attack) -> [String; 2] {
         let p99 = |histogram: &Histogram<u64>| histogram.value_at_quantile(0.99) as f64 / 1e6;
-        let (quiet, during) = (p99(&self.quiet), p99(&self.during));
+        let quiet = p99(&self.quiet);
+        let during = p99(&self.during);
         let ratio = during / quiet;
         let verdict = |met: bool| if met { "" } else { " MISSED" };
         let growth = self.growth as f64 / MB;
@@ -142,9 +143,11 @@ async fn run_attack(
     fill(&server.endpoint).await?;
     let healthy = Connection::open(&server.endpoint).await?;
     // Warm up, so that the server can write its data and release the memory from filling.
-    let (mut warm, mut failed) = (Vec::new(), 0);
+    let mut warm = Vec::new();
+    let mut failed = 0;
     run_healthy_client(&healthy, pair.warm_up, &mut warm, &mut failed).await;
-    let (mut quiet, mut during) = (Vec::new(), Vec::new());
+    let mut quiet = Vec::new();
+    let mut during = Vec::new();
     run_healthy_client(&healthy, pair.time, &mut quiet, &mut failed).await;
     if failed > 0 {
         bail!("{failed} requests failed before the attack");
@@ -205,7 +208,8 @@ fn schedule(policy: &[&str], priority: u8) -> io::Result<()> {
 
 /// Returns the highest resident memory within `time`.
 async fn watch_memory(pid: u32, time: Duration) -> u64 {
-    let (end, mut peak) = (Instant::now() + time, 0);
+    let end = Instant::now() + time;
+    let mut peak = 0;
     while Instant::now() < end {
         peak = peak.max(process::read(pid).rss);
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -48,7 +48,8 @@ pub(crate) async fn insight(pair: &Pair, flood: Duration) -> anyhow::Result<()> 
         remove(&recipe.data_dir)?;
         servers.push(Server::start(&recipe).await?.0);
     }
-    let (ours, theirs) = (&servers[0], &servers[1]);
+    let ours = &servers[0];
+    let theirs = &servers[1];
     tokio::try_join!(read_long_names(ours, flood), read_long_names(theirs, flood))?;
     let more = (process::read(ours.pid()).rss_anon as f64
         - process::read(theirs.pid()).rss_anon as f64)
@@ -92,10 +93,8 @@ pub(crate) async fn insight(pair: &Pair, flood: Duration) -> anyhow::Result<()> 
 
 /// Reads keys of which each is a new group, 5,000 per second.
 async fn read_long_names(server: &Server, time: Duration) -> Result<(), GrpcError> {
-    let (connection, mut ticks) = (
-        Connection::open(&server.endpoint).await?,
-        tokio::time::interval(Duration::from_millis(10)),
-    );
+    let connection = Connection::open(&server.endpoint).await?;
+    let mut ticks = tokio::time::interval(Duration::from_millis(10));
     for tick in 0..time.as_millis() / 10 {
         ticks.tick().await;
         for n in 0..50 {

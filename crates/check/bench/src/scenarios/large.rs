@@ -75,8 +75,8 @@ impl Turn<'_> {
         self.task(&server, 50, "defragment", defragment(&to)).await?;
         self.figures.add(55, "file after that, MB", self.file_bytes() / MB);
         let backup = self.recipe.data_dir.with_extension("snapshot");
-        let (path, endpoint) =
-            (backup.display().to_string(), format!("--endpoints={}", server.endpoint.address));
+        let path = backup.display().to_string();
+        let endpoint = format!("--endpoints={}", server.endpoint.address);
         let etcdctl = self.recipe.binary.with_file_name("etcdctl");
         self.task(&server, 60, "save", run_ctl(&etcdctl, &["snapshot", "save", &path, &endpoint]))
             .await?;
@@ -200,8 +200,8 @@ async fn change(
     call: &str,
     request: impl prost::Message,
 ) -> Result<(), GrpcError> {
-    let (path, deadline) =
-        (format!("/etcdserverpb.Cluster/{call}"), Instant::now() + PROMOTION_TIMEOUT);
+    let path = format!("/etcdserverpb.Cluster/{call}");
+    let deadline = Instant::now() + PROMOTION_TIMEOUT;
     loop {
         match to.unary::<_, ()>(&path, &request).await {
             Err(GrpcError::Status { .. }) if Instant::now() < deadline => {

@@ -79,7 +79,8 @@ async fn one_turn(pair: &Pair, side: Side) -> anyhow::Result<Figures> {
     let leader = cluster.leader().await?;
     let endpoint = cluster.members[leader].server.endpoint.clone();
     let batch = (400_000 / pair.value_bytes as u64).clamp(1, 100);
-    let (keys, value_bytes) = (pair.keys, pair.value_bytes);
+    let keys = pair.keys;
+    let value_bytes = pair.value_bytes;
     let filling = Fill { keys, among: None, value_bytes, batch, clients: 8, connections: 4 };
     let failed = |e: &dyn std::fmt::Display| anyhow!("{}: {e}", side.name());
     fill(&endpoint, filling).await.map_err(|e| failed(&e))?;
@@ -183,7 +184,8 @@ async fn add_and_promote(
     };
     wait_for_list(leader, begun).await?;
     let server = Server::spawn(recipe)?;
-    let (mut learner_anon, mut leader_anon) = (0, 0);
+    let mut learner_anon = 0;
+    let mut leader_anon = 0;
     let mut sampling = tokio::time::interval(MEMORY_INTERVAL);
     let voting = adding.end(leader);
     tokio::pin!(voting);

@@ -136,7 +136,8 @@ async fn attach(to: &Connection, leases: u64) -> Result<(), GrpcError> {
             };
             let put = |id| pb::request_op::Request::RequestPut(put(id));
             let success = ids.iter().map(|id| pb::RequestOp { request: Some(put(id)) }).collect();
-            let (to, txn) = (to.clone(), pb::TxnRequest { success, ..Default::default() });
+            let to = to.clone();
+            let txn = pb::TxnRequest { success, ..Default::default() };
             clients.spawn(async move {
                 to.unary::<_, pb::TxnResponse>("/etcdserverpb.KV/Txn", &txn).await.map(drop)
             });

@@ -261,7 +261,8 @@ fn outcome(kind: Kind, answer: Result<String, GrpcError>) -> Result<usize, GrpcE
 /// the median latencies in milliseconds.
 async fn time_wrong_logins(endpoint: &Endpoint) -> Result<(f64, f64), GrpcError> {
     let connection = Connection::open(endpoint).await?;
-    let (mut known, mut unknown) = (Vec::new(), Vec::new());
+    let mut known = Vec::new();
+    let mut unknown = Vec::new();
     for n in 0..TIMED_LOGINS {
         let wrong = format!("wrong, timed {n}");
         for (name, waits) in [("user0", &mut known), ("somebody", &mut unknown)] {

@@ -162,7 +162,8 @@ async fn measure(
     chosen: &Selection,
     figures: &mut Figures,
 ) -> Result<(), GrpcError> {
-    let (keys, value_bytes) = (pair.keys, pair.value_bytes);
+    let keys = pair.keys;
+    let value_bytes = pair.value_bytes;
     let once = Fill { keys, among: None, value_bytes, batch: 20, clients: 8, connections: 4 };
     fill(&server.endpoint, once).await?;
     let updates = Fill { keys: keys * UPDATES_PERCENT / 100, among: Some(keys), ..once };
@@ -221,8 +222,8 @@ async fn compaction(
     (directory, quiet): (&Path, f64),
     figures: &mut Figures,
 ) -> Result<(), GrpcError> {
-    let (probes, disk_probe) =
-        (ReadAndPutProbes::start(&server.endpoint).await?, DiskProbe::start(directory)?);
+    let probes = ReadAndPutProbes::start(&server.endpoint).await?;
+    let disk_probe = DiskProbe::start(directory)?;
     let before = process::disk_bytes_written(directory);
     let (compacted, span) = during(compact(&server.endpoint, connection)).await;
     compacted?;
@@ -231,11 +232,13 @@ async fn compaction(
     tokio::time::sleep(ROUND_TIME).await;
     let whole = (process::disk_bytes_written(directory) - before) as f64;
     let whole = whole - quiet * (seconds(span) + ROUND_TIME.as_secs_f64());
-    let (seen, disk_probe) = (probes.stop().await?, disk_probe.stop()?);
+    let seen = probes.stop().await?;
+    let disk_probe = disk_probe.stop()?;
     figures.add(40, "compaction, s", seconds(span));
     figures.add(41, "compaction: written meanwhile, MB", written / MB);
     figures.add(42, "compaction: written until 20 s later, MB", whole / MB);
-    let (name, whole) = ("compaction and 20 s after", (span.0, Instant::now()));
+    let name = "compaction and 20 s after";
+    let whole = (span.0, Instant::now());
     figures.add_latencies(43, name, &seen, whole);
     add_disk_probe(figures, 47, name, &disk_probe, whole);
     Ok(())
@@ -260,8 +263,10 @@ async fn run_baseline_rounds(
     directory: &Path,
     rounds: usize,
 ) -> Result<Baseline, GrpcError> {
-    let (mut found, mut waited) = (Vec::new(), 0.0_f64);
-    let (before, begun) = (process::disk_bytes_written(directory), Instant::now());
+    let mut found = Vec::new();
+    let mut waited = 0.0_f64;
+    let before = process::disk_bytes_written(directory);
+    let begun = Instant::now();
     let disk_probe = DiskProbe::start(directory)?;
     for _ in 0..rounds {
         let probes = ReadAndPutProbes::start(&server.endpoint).await?;
@@ -303,8 +308,8 @@ async fn repeat_task(
     mut work: impl AsyncFnMut() -> Result<(), GrpcError>,
     figures: &mut Figures,
 ) -> Result<(), GrpcError> {
-    let (probes, disk_probe) =
-        (ReadAndPutProbes::start(&server.endpoint).await?, DiskProbe::start(directory)?);
+    let probes = ReadAndPutProbes::start(&server.endpoint).await?;
+    let disk_probe = DiskProbe::start(directory)?;
     let begun = Instant::now();
     let mut spans: Vec<Span> = Vec::new();
     while begun.elapsed() < ROUND_TIME && spans.len() < REPETITIONS_MAX {
@@ -315,7 +320,8 @@ async fn repeat_task(
         tokio::time::sleep(REPETITION_PAUSE).await;
     }
     let whole = (begun, Instant::now());
-    let (seen, disk_probe) = (probes.stop().await?, disk_probe.stop()?);
+    let seen = probes.stop().await?;
+    let disk_probe = disk_probe.stop()?;
     figures.add(position, format!("{name}, s"), median(spans.iter().map(|span| seconds(*span))));
     figures.add_latencies(position + 1, name, &seen, whole);
     add_disk_probe(figures, position + 5, name, &disk_probe, whole);

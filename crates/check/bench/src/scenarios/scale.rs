@@ -34,7 +34,8 @@ const STARTS: usize = 3;
 
 /// Runs both servers in turns and prints the table.
 pub(crate) async fn scale(pair: &Pair) -> anyhow::Result<()> {
-    let (mut all, small_keys) = (Turns::default(), (pair.keys / SMALL_DIVISOR).max(1));
+    let mut all = Turns::default();
+    let small_keys = (pair.keys / SMALL_DIVISOR).max(1);
     for (turn, side) in pair.turns().into_iter().enumerate() {
         print_line(&format!(
             "# turn {}: {}, load {}",
@@ -42,7 +43,8 @@ pub(crate) async fn scale(pair: &Pair) -> anyhow::Result<()> {
             side.name(),
             process::load_average()
         ));
-        let (recipe, mut figures) = (pair.recipe(side, None), Figures::default());
+        let recipe = pair.recipe(side, None);
+        let mut figures = Figures::default();
         let server = filled_and_killed(&recipe, small_keys, SMALL_VALUE_BYTES).await?;
         lists(&server, small_keys, &mut figures).await.context(recipe.name.to_owned())?;
         quiet_puts(&server, &recipe, pair, small_keys, &mut figures).await?;
@@ -137,7 +139,8 @@ async fn quiet_puts(
     let before = written();
     let result = run(&server.target(), &plan(pair.time)).await?;
     anyhow::ensure!(result.errors == 0, "{}: {row}: {}", recipe.name, result.last_error);
-    let (after, puts) = (written(), PUTS_PER_SECOND * pair.time.as_secs_f64());
+    let after = written();
+    let puts = PUTS_PER_SECOND * pair.time.as_secs_f64();
     for (n, by) in ["the process", "the whole disk"].into_iter().enumerate() {
         figures.add(
             10,

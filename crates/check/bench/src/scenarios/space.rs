@@ -113,7 +113,8 @@ async fn measure(
 
 /// Puts every key and deletes nine of ten.
 async fn delete_most(endpoint: &Endpoint, to: &Connection, pair: &Pair) -> Result<(), GrpcError> {
-    let (keys, value_bytes) = (pair.keys, pair.value_bytes);
+    let keys = pair.keys;
+    let value_bytes = pair.value_bytes;
     fill(endpoint, Fill { keys, among: None, value_bytes, batch: 20, clients: 8, connections: 4 })
         .await?;
     let starts: Vec<u64> = (0..keys).step_by(KEPT_ONE_IN as usize).collect();

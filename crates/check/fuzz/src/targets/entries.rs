@@ -100,13 +100,15 @@ fn seeds() -> Vec<Vec<u8>> {
 
 fn run(input: &[u8]) -> u64 {
     let mut pieces = Pieces::new(input);
-    let (mut here, mut there) = (TestMachine::new(), TestMachine::new());
+    let mut here = TestMachine::new();
+    let mut there = TestMachine::new();
     let mut kind = Kind::default();
     for _ in 0..ENTRIES_MAX {
         if pieces.is_empty() {
             break;
         }
-        let (flags, data) = (pieces.byte(), pieces.string());
+        let flags = pieces.byte();
+        let data = pieces.string();
         let entry = match flags % 4 {
             1 => EntryKind::ConfChange,
             2 => EntryKind::ConfChangeV2,

@@ -73,7 +73,8 @@ fn run(input: &[u8]) -> u64 {
 
 /// Returns the objects of a text, followed by `None` if there is other content.
 fn cut(text: &[u8], piece: usize) -> Vec<Option<Vec<u8>>> {
-    let (mut values, mut found) = (ObjectSplitter::default(), Vec::new());
+    let mut values = ObjectSplitter::default();
+    let mut found = Vec::new();
     for piece in text.chunks(piece) {
         values.add(piece);
         loop {
@@ -96,7 +97,8 @@ fn one(descriptor: &MessageDescriptor, text: &[u8], kind: &mut Kind) {
         Err(error) => kind.add_text(&error.to_string()),
         Ok(message) => {
             assert!(message.len() <= MESSAGE_BYTES_MAX);
-            let (mut once, mut twice) = (Vec::new(), Vec::new());
+            let mut once = Vec::new();
+            let mut twice = Vec::new();
             write(descriptor, &message, &mut once).expect("what was read is a message");
             let again =
                 read(descriptor, &once, MESSAGE_BYTES_MAX).expect("what was written is read");

@@ -39,7 +39,9 @@ fn messages() -> Vec<Message> {
         if kind == MessageKind::Snap {
             let conf_state =
                 ConfState { voters: vec![MemberId(1), MemberId(2)], ..ConfState::default() };
-            let (index, term, data) = (Index(9), Term(2), Bytes::from_static(b"{}"));
+            let index = Index(9);
+            let term = Term(2);
+            let data = Bytes::from_static(b"{}");
             message.snapshot = Some(Box::new(Snapshot { data, index, term, conf_state }));
         }
         if kind == MessageKind::Heartbeat {
@@ -82,7 +84,8 @@ fn seeds() -> Vec<Vec<u8>> {
         seeds.push(out.to_vec());
     }
     for step in [0, 1, 7] {
-        let (mut encoder, mut out) = (AppEncoder::default(), BytesMut::from(&[APPENDS, step][..]));
+        let mut encoder = AppEncoder::default();
+        let mut out = BytesMut::from(&[APPENDS, step][..]);
         for message in appends() {
             encoder.encode(&message, &mut out);
             encoder.heartbeat(&mut out);
@@ -148,7 +151,8 @@ fn pieces(
     step: usize,
     mut decode: impl FnMut(&mut ChunkQueue) -> Result<Option<StreamItem>, Malformed>,
 ) -> Read {
-    let (mut chunks, mut arrivals) = (ChunkQueue::default(), Vec::new());
+    let mut chunks = ChunkQueue::default();
+    let mut arrivals = Vec::new();
     for piece in bytes.chunks(step.max(1)) {
         chunks.push(Bytes::copy_from_slice(piece));
         loop {

@@ -46,7 +46,9 @@ fn seeds() -> Vec<Vec<u8>> {
             message.entries = vec![entry(2, 4), entry(2, 5)];
         }
         if kind == MessageKind::Snap {
-            let (index, term, conf_state) = (Index(9), Term(2), conf_state());
+            let index = Index(9);
+            let term = Term(2);
+            let conf_state = conf_state();
             let data = Bytes::from_static(b"{}");
             message.snapshot = Some(Box::new(Snapshot { data, index, term, conf_state }));
         }

@@ -48,10 +48,12 @@ fn disk(input: &[u8]) -> SimDisk {
     let mut pieces = Pieces::new(input);
     while !pieces.is_empty() {
         let bucket = Bucket::ALL[usize::from(pieces.byte()) % Bucket::ALL.len()];
-        let (key, value) = (pieces.string(), pieces.string());
+        let key = pieces.string();
+        let value = pieces.string();
         batch.create_bucket(bucket.name());
         if !key.is_empty() && key.len() < 1000 {
-            let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+            let key = Bytes::copy_from_slice(key);
+            let value = Bytes::copy_from_slice(value);
             batch.put(bucket.name(), key, value);
         }
     }

@@ -65,7 +65,8 @@ fn run(input: &[u8]) -> u64 {
         1 => {
             let inside = raftpb::Snapshot::decode(rest).ok().and_then(|s| s.metadata);
             let inside = inside.unwrap_or_default();
-            let (term, index) = (inside.term.unwrap_or(0), inside.index.unwrap_or(0));
+            let term = inside.term.unwrap_or(0);
+            let index = inside.index.unwrap_or(0);
             let data = Bytes::copy_from_slice(rest);
             let outer =
                 snappb::Snapshot { crc: Some(super::wal::crc32c(0, rest)), data: Some(data) };

@@ -61,8 +61,10 @@ fn seeds() -> Vec<Vec<u8>> {
             seeds.push(seed);
         }
     }
-    let (metadata, mark) = ([8, 7, 16, 8], [8, 0, 16, 0]);
-    let (state, entry) = ([8, 2, 16, 7, 24, 0], [8, 0, 16, 2, 24, 1, 34, 1, 120]);
+    let metadata = [8, 7, 16, 8];
+    let mark = [8, 0, 16, 0];
+    let state = [8, 2, 16, 7, 24, 0];
+    let entry = [8, 0, 16, 2, 24, 1, 34, 1, 120];
     let mut seed = vec![RECORDS];
     for (kind, data) in [(1, &metadata[..]), (5, &mark), (2, &entry), (3, &state)] {
         seed.push(kind);
@@ -120,7 +122,8 @@ fn segments(input: &[u8]) -> Vec<Vec<u8>> {
     let mut segments = vec![Vec::new()];
     frame(&mut segments[0], &mut crc, 4, &[]);
     while !pieces.is_empty() {
-        let (kind, data) = (pieces.byte(), pieces.string());
+        let kind = pieces.byte();
+        let data = pieces.string();
         if kind == CUT && segments.len() < 4 {
             segments.push(Vec::new());
         }

@@ -61,11 +61,13 @@ fn seeds() -> Vec<Vec<u8>> {
 
 fn run(input: &[u8]) -> u64 {
     let Some((&[which, piece], bytes)) = input.split_first_chunk() else { return 0 };
-    let (whole, piece) = (bytes.len().max(1), usize::from(piece).max(1));
+    let whole = bytes.len().max(1);
+    let piece = usize::from(piece).max(1);
     let mut kind = Kind::default();
     kind.add(u64::from(which.min(1)));
     if which == HTTP2 {
-        let (once, pieces) = (filter_http2(bytes, whole), filter_http2(bytes, piece));
+        let once = filter_http2(bytes, whole);
+        let pieces = filter_http2(bytes, piece);
         assert_eq!(once, pieces, "the same bytes are read");
         kind.add_size(once.len().abs_diff(bytes.len()));
     } else {

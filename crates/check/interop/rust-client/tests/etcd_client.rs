@@ -84,7 +84,8 @@ async fn ranges() -> Done {
 #[tokio::test]
 async fn transactions() -> Done {
     let mut c = client().await?;
-    let (a, b) = ("/rust/txn/a", "/rust/txn/b");
+    let a = "/rust/txn/a";
+    let b = "/rust/txn/b";
     c.delete(a, None).await?;
     let create = || {
         Txn::new()
@@ -208,7 +209,8 @@ async fn the_cluster_and_its_maintenance() -> Done {
     assert_eq!(members.members()[0].id(), status.leader());
     assert!(c.hash_kv(0).await?.hash() > 0);
     c.defragment().await?;
-    let (mut stream, mut bytes) = (c.snapshot().await?, 0);
+    let mut stream = c.snapshot().await?;
+    let mut bytes = 0;
     while let Some(piece) = stream.message().await? {
         bytes += piece.blob().len();
     }

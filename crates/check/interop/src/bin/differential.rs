@@ -36,7 +36,8 @@ struct Flags {
 fn main() -> ExitCode {
     mainstay_testing::enable_soak();
     let Flags { ops, seed, pairs, episode, shrink } = Flags::parse();
-    let (pairing, shrink_time) = (Pairing::OURS_AND_REAL, Duration::from_secs(shrink));
+    let pairing = Pairing::OURS_AND_REAL;
+    let shrink_time = Duration::from_secs(shrink);
     let plan = Plan { pairing, seed, ops, episode, pairs, shrink_time };
     let Some(report) = run(plan, print_line) else { return ExitCode::from(2) };
     print_line(&report.tally.to_string());

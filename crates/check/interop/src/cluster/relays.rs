@@ -61,7 +61,8 @@ impl Relays {
             passed_over.push(listener);
         };
         listener.set_nonblocking(true).expect("a socket can wait");
-        let (pids, cuts) = (Arc::clone(&self.pids), self.cuts.clone());
+        let pids = Arc::clone(&self.pids);
+        let cuts = self.cuts.clone();
         self.runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).expect("inside an event loop");
             while let Ok((near, from)) = listener.accept().await {

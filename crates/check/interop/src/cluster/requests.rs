@@ -265,7 +265,8 @@ impl Cluster {
                 });
                 hash.ok()
             });
-            let (name, make) = (&self.nodes[n].name, self.nodes[n].implementation);
+            let name = &self.nodes[n].name;
+            let make = self.nodes[n].implementation;
             let first = first.get_or_insert((hash, n));
             assert_eq!(
                 first.0, hash,

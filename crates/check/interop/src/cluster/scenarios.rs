@@ -140,7 +140,8 @@ pub struct Rounds {
 /// The cluster does not recover, or a check has failed.
 pub fn rounds(rounds: &Rounds) -> Option<Report> {
     let Rounds { seed, implementations: makes, count, duration: lasts, only, on_hosts } = rounds;
-    let (seed, count) = (*seed, *count);
+    let seed = *seed;
+    let count = *count;
     let plan = Plan::new("rounds", makes).flag("--snapshot-count=2000");
     let plan = if *on_hosts { plan.on_hosts() } else { plan.with_relays() };
     let mut cluster = plan.start()?;

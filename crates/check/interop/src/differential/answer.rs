@@ -105,11 +105,13 @@ impl Reply {
 
 /// Lists the fields in which two results differ, each with its path.
 pub fn differences(ours: &Outcome, real: &Outcome) -> Vec<String> {
-    let (ours, real) = (leaves(ours), leaves(real));
+    let ours = leaves(ours);
+    let real = leaves(real);
     let mut lines = Vec::new();
     for at in 0..ours.len().max(real.len()) {
         let nothing = "(nothing)".to_owned();
-        let (left, right) = (ours.get(at).unwrap_or(&nothing), real.get(at).unwrap_or(&nothing));
+        let left = ours.get(at).unwrap_or(&nothing);
+        let right = real.get(at).unwrap_or(&nothing);
         if left != right {
             lines.push(format!("ours {left}"));
             lines.push(format!("real {right}"));

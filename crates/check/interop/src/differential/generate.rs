@@ -275,8 +275,9 @@ impl Generator {
 
     fn read_txn(&mut self) -> pb::TxnRequest {
         let many = |rng: &mut CaseRng| rng.below(4);
-        let (compares, success, failure) =
-            (many(&mut self.rng), many(&mut self.rng), many(&mut self.rng));
+        let compares = many(&mut self.rng);
+        let success = many(&mut self.rng);
+        let failure = many(&mut self.rng);
         let range = |this: &mut Generator| pb::RequestOp {
             request: Some(Request::RequestRange(this.range(true))),
         };

@@ -70,7 +70,9 @@ pub fn run(plan: Plan, progress: fn(&str)) -> Option<Report> {
     drop(Pair::start(plan.pairing)?);
     let begin = Instant::now();
     let episodes = plan.ops.div_ceil(plan.episode);
-    let (next, done, stop) = (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
+    let next = AtomicU64::new(0);
+    let done = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let differences = Mutex::new(Vec::new());
     let tally = Mutex::new(Tally::default());
     std::thread::scope(|scope| {

@@ -60,8 +60,11 @@ fn only_ties_of_long_sorted_lists_may_change_places() {
         let kvs = kvs.to_vec();
         outcome(Reply::Range(pb::RangeResponse { header: header(5), kvs, more: false, count }))
     };
-    let (a, b, c) = (kv("a", 1), kv("b", 1), kv("c", 2));
-    let (one, two) = ([a.clone(), b.clone(), c.clone()], [b, a, c]);
+    let a = kv("a", 1);
+    let b = kv("b", 1);
+    let c = kv("c", 2);
+    let one = [a.clone(), b.clone(), c.clone()];
+    let two = [b, a, c];
     let mut request = pb::RangeRequest { sort_target: 1, sort_order: 1, ..Default::default() };
     let op = Op::Range(request.clone());
     assert!(differs(&op, answer(&one, 13), answer(&two, 13)).is_none());

@@ -171,7 +171,8 @@ fn check_rows(writers: &[Writer], found: &[(Bytes, Row)]) -> anyhow::Result<()> 
         writers.iter().flat_map(|writer| &writer.state.rows).collect();
     let found: BTreeMap<&Bytes, &Row> = found.iter().map(|(key, row)| (key, row)).collect();
     for key in expected.keys().chain(found.keys()) {
-        let (wanted, is) = (expected.get(key), found.get(key));
+        let wanted = expected.get(key);
+        let is = found.get(key);
         if wanted != is {
             return Err(shortened(&format!("{key:?} should be {wanted:?} and is {is:?}")));
         }

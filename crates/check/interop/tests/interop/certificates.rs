@@ -67,7 +67,9 @@ fn go_and_ours_accept_the_same_chains() {
         .output()
         .expect("go starts");
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let (mut accepted, mut judged, mut faults) = (0, 0, Vec::new());
+    let mut accepted = 0;
+    let mut judged = 0;
+    let mut faults = Vec::new();
     for line in String::from_utf8_lossy(&made.stdout).lines() {
         let case: Value = serde_json::from_str(line).expect("a case");
         let go_accepts = case["accepted"] == true;
@@ -130,7 +132,9 @@ fn go_and_ours_shake_hands_with_the_same_keys() {
         .stdout(Stdio::piped())
         .spawn()
         .expect("go starts");
-    let (mut count, mut accepted, mut faults) = (0, 0, Vec::new());
+    let mut count = 0;
+    let mut accepted = 0;
+    let mut faults = Vec::new();
     for line in BufReader::new(go.stdout.take().expect("a pipe")).lines() {
         let case: Value = serde_json::from_str(&line.expect("a line")).expect("a case");
         let ours = greet(&case).map_err(|error| error.to_string());

@@ -84,7 +84,8 @@ impl Session {
         let mut start = Start::new(kind, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
         start.ports = ports;
         let member = start.run()?;
-        let (lease, revision) = (None, String::new());
+        let lease = None;
+        let revision = String::new();
         Some(Session { ctl: ctl.to_owned(), member, directory, lease, revision })
     }
 

@@ -128,7 +128,8 @@ fn a_damaged_page_is_data_loss_and_the_rest_is_served() {
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.run().expect("ours is there");
     let world = LoadOnMember::new(1);
-    let (endpoint, options) = (member.endpoint(), patient::options());
+    let endpoint = member.endpoint();
+    let options = patient::options();
     let client = mainstay_client::Client::connect(&endpoint, &options);
     let client = world.runtime.block_on(client).expect("it serves");
     let value = |n: u64| format!("value-{n:04}-{}", "x".repeat(500));
@@ -191,9 +192,11 @@ fn a_page_that_cannot_be_read_ends_a_member_without_a_marker_and_without_a_check
         return;
     };
     let node = &cluster.nodes[0];
-    let (files, endpoint) = (node.dir().join("member/mainstay"), node.endpoint());
+    let files = node.dir().join("member/mainstay");
+    let endpoint = node.endpoint();
     fs::write(files.join("index"), "a checkpoint").expect("writes");
-    let (pid, db) = (node.pid().expect("it runs"), FaultyFile::Db.path(node.dir()));
+    let pid = node.pid().expect("it runs");
+    let db = FaultyFile::Db.path(node.dir());
     let Some(injection) = Injection::into(pid, "pread64", "EIO", &db) else { return };
     // Another read may end the member first.
     let _ = LoadOnMember::new(1).runtime.block_on(async {
@@ -358,7 +361,8 @@ fn snapshots_go_on_after_a_full_disk_has_failed_the_removal_of_a_received_db() {
         mainstay_interop::Start::new(mainstay_interop::Kind::Ours, &directory.path().join("m"));
     let member = start.clone().flag("--snapshot-count=5").run().unwrap();
     let stale = start.data_dir.join("member/snap/0000000000000001.snap.db");
-    let (calls, path) = ("?unlink,?unlinkat", stale.to_str().unwrap());
+    let calls = "?unlink,?unlinkat";
+    let path = stale.to_str().unwrap();
     let Some(_strace) = Injection::of(member.pid(), calls, "error=ENOSPC:when=1", path) else {
         return;
     };

@@ -59,7 +59,8 @@ impl LoadOnMember {
         let asked = async {
             let client = Client::connect(&member.endpoint(), &patient::options()).await;
             let client = client.map_err(|e| tonic::Status::unavailable(e.to_string()))?;
-            let (mut call, begun) = (std::pin::pin!(call(client)), Instant::now());
+            let mut call = std::pin::pin!(call(client));
+            let begun = Instant::now();
             loop {
                 if let Ok(answer) = tokio::time::timeout(Duration::from_secs(2), &mut call).await {
                     return answer.map(drop);

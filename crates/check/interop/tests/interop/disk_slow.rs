@@ -103,7 +103,8 @@ fn a_leader_whose_log_is_stuck_hands_over() {
     let leader = cluster.leader();
     let node = &cluster.nodes[leader];
     let log = node.dir().join("member/wal/0000000000000000-0000000000000000.wal");
-    let (pid, path) = (node.pid().expect("it runs"), log.display().to_string());
+    let pid = node.pid().expect("it runs");
+    let path = log.display().to_string();
     let Some(injection) = Injection::of(pid, "fdatasync", "delay_exit=600000000", &path) else {
         return;
     };

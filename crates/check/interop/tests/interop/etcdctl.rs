@@ -357,7 +357,8 @@ fn the_status_has_all_of_what_3_5_shows() {
         let list: serde_json::Value = serde_json::from_str(&said.out).expect("JSON");
         list[0].clone()
     };
-    let (theirs, ours) = (read(&theirs), read(&ours));
+    let theirs = read(&theirs);
+    let ours = read(&ours);
     assert_eq!(theirs["Endpoint"], ours["Endpoint"]);
     for (name, value) in theirs["Status"].as_object().expect("an object") {
         assert_eq!(value, &ours["Status"][name], "{name}");

@@ -260,8 +260,10 @@ fn run_steps(
         if step.starts_with("member add") {
             names.learn(&trio, setup);
         }
-        let (out, err) = (names.masked(&told.out), names.masked(&told.err));
-        let (out, err) = (sorted(&sort_members(&normalized(&out))), sorted(&err));
+        let out = names.masked(&told.out);
+        let err = names.masked(&told.err);
+        let out = sorted(&sort_members(&normalized(&out)));
+        let err = sorted(&err);
         said.push(CommandOutput { code: told.code, out, err });
     }
     Some(said)
@@ -328,7 +330,8 @@ fn check_same(steps: &[&str]) {
     let Some(debian) = debian_etcdctl() else { return };
     let ports = ports();
     let run = |ctl: &Path| run_steps(ctl, &debian, Kind::Real, ports, steps);
-    let (theirs, ours) = (run(&debian), run(&our_program("etcdctl")));
+    let theirs = run(&debian);
+    let ours = run(&our_program("etcdctl"));
     let (theirs, ours) = theirs.zip(ours).expect("the real etcd is there");
     compare(steps, &theirs, &ours, ACCEPTED_DIFFERENCES);
 }
@@ -338,7 +341,8 @@ fn check_same_members(steps: &[&str], explained: &[(&str, &str, &str, &str)]) {
     let Some(debian) = debian_etcdctl() else { return };
     let ports = ports();
     let run = |kind| run_steps(&debian, &debian, kind, ports, steps);
-    let (theirs, ours) = (run(Kind::Real), run(Kind::Ours));
+    let theirs = run(Kind::Real);
+    let ours = run(Kind::Ours);
     let (theirs, ours) = theirs.zip(ours).expect("the real etcd is there");
     compare(steps, &theirs, &ours, explained);
 }

@@ -25,7 +25,8 @@ fn call(program: &Path, args: &[&str]) -> Output {
 fn run_ours(args: &[&str]) -> String {
     let output = call(&our_program("etcdutl"), args);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    let out = text(&output.stdout);
+    let err = text(&output.stderr);
     assert!(output.status.success(), "{args:?}: {}\n{out}{err}", output.status);
     out
 }

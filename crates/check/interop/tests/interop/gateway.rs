@@ -199,12 +199,14 @@ fn the_same_requests_get_the_same_answers() {
     let ours = ours.flag("--initial-cluster-version=3.5").run().expect("ours is always there");
     let mut wrong = Vec::new();
     for (path, body, how) in REQUESTS {
-        let (mine, theirs) = (post(&ours, path, body), post(&real, path, body));
+        let mine = post(&ours, path, body);
+        let theirs = post(&real, path, body);
         if let Comparison::Newer(status, why) = how {
             assert!(mine.0 == *status && theirs.0 != *status, "{path}: {why}: {mine:?}");
             continue;
         }
-        let (a, b) = (comparable(&mine.1, *how), comparable(&theirs.1, *how));
+        let a = comparable(&mine.1, *how);
+        let b = comparable(&theirs.1, *how);
         if (mine.0, &a) != (theirs.0, &b) {
             wrong.push(format!("{path} {body}: {} {a:?}\n   beside {} {b:?}", mine.0, theirs.0));
         }

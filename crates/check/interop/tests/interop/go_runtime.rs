@@ -75,12 +75,13 @@ fn every_program_goes_on_when_the_first_address_of_a_name_is_silent() {
             .env("RESOLV_MULTI", "off");
         command
     };
-    let (ports, runtime) = ([free_ports(), free_ports()], event_loop());
+    let ports = [free_ports(), free_ports()];
+    let runtime = event_loop();
     let _context = runtime.enter();
     // The kernel drops the packets for a listener whose queue is full.
     let _silent = [ports[0].0, ports[0].1, ports[1].1].map(|port| {
-        let (socket, address) =
-            (TcpSocket::new_v4().expect("a socket"), ([127, 0, 0, 2], port).into());
+        let socket = TcpSocket::new_v4().expect("a socket");
+        let address = ([127, 0, 0, 2], port).into();
         socket.bind(address).expect("a free port");
         (socket.listen(0).expect("it listens"), TcpStream::connect(address).expect("room for one"))
     });
@@ -98,7 +99,8 @@ fn every_program_goes_on_when_the_first_address_of_a_name_is_silent() {
 
 /// Serves a connection as an HTTP proxy that alone knows the host `etcd.test`.
 fn forward(mut client: TcpStream) -> Option<()> {
-    let (mut head, mut byte) = (String::new(), [0]);
+    let mut head = String::new();
+    let mut byte = [0];
     while !head.ends_with("\r\n\r\n") {
         client.read_exact(&mut byte).ok()?;
         head.push(byte[0].into());
@@ -116,7 +118,8 @@ fn forward(mut client: TcpStream) -> Option<()> {
         let _ = std::io::copy(&mut from, &mut to);
         to.shutdown(Shutdown::Both).ok()
     };
-    let (to_client, from_server) = (client.try_clone().ok()?, server.try_clone().ok()?);
+    let to_client = client.try_clone().ok()?;
+    let from_server = server.try_clone().ok()?;
     std::thread::spawn(move || copy(from_server, to_client));
     copy(client, server)
 }

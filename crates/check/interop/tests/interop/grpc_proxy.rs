@@ -242,7 +242,8 @@ async fn slow_watchers_miss_nothing_and_delay_no_others() {
     let value = bytes::Bytes::from(vec![7; 1 << 20]);
     let mut revisions = Vec::new();
     for _ in 0..32 {
-        let (key, value) = ("k".into(), value.clone());
+        let key = "k".into();
+        let value = value.clone();
         let put = pb::PutRequest { key, value, ..Default::default() };
         let answer = client.kv().put(put).await.expect("put").into_inner();
         revisions.push(answer.header.expect("always").revision);
@@ -338,7 +339,8 @@ async fn a_client_without_manners_ends_nobody_elses_calls() {
     }
     let asked = UnboundedReceiverStream::new(asked);
     let answers = other.lease().lease_keep_alive(asked).await.expect("a stream");
-    let (mut answers, mut count) = (answers.into_inner(), 0);
+    let mut answers = answers.into_inner();
+    let mut count = 0;
     while count < RENEWALS {
         let answer = tokio::time::timeout(TIMEOUT, answers.message()).await.expect("in time");
         assert_eq!(answer.expect("the stream goes on").expect("the stream goes on").ttl, 600);
@@ -434,9 +436,11 @@ async fn large_calls_wait_in_a_small_proxy_and_a_client_with_many_streams_leaves
     let proxy = ours(&member.endpoint(), &["--limits=memory-bytes=64MiB"]);
     let connect =
         async || Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
-    let (client, other) = (connect().await, connect().await);
+    let client = connect().await;
+    let other = connect().await;
     let write_and_read = |_| {
-        let (value, mut kv) = (vec![0; 1 << 20].into(), client.kv());
+        let value = vec![0; 1 << 20].into();
+        let mut kv = client.kv();
         async move {
             kv.put(pb::PutRequest { key: "k".into(), value, ..Default::default() }).await?;
             kv.range(pb::RangeRequest { key: "k".into(), ..Default::default() }).await.map(drop)
@@ -515,7 +519,8 @@ async fn a_namespace_hides_all_other_keys() {
 async fn set_up_users(client: &Client) {
     let mut auth = client.auth();
     for name in ["root", "alice", "bob"] {
-        let (name, password) = (name.to_owned(), "canary".to_owned());
+        let name = name.to_owned();
+        let password = "canary".to_owned();
         let request = pb::AuthUserAddRequest { name, password, ..Default::default() };
         auth.user_add(request).await.expect("a user");
     }
@@ -542,7 +547,8 @@ async fn cached_replies_are_not_shared_between_users() {
     put(&open, "a").await;
     set_up_users(&open).await;
     let login = |user: &str| {
-        let (user, password) = (user.to_owned(), "canary".to_owned());
+        let user = user.to_owned();
+        let password = "canary".to_owned();
         let login = Some(mainstay_client::Login::Password { user, password });
         Options { login, ..patient::options() }
     };
@@ -569,7 +575,8 @@ async fn proxies_know_of_each_other_until_they_end() {
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member: Member = start.run().expect("ours is never missing");
     let flags = ["--resolver-prefix=___proxies", "--resolver-ttl=600"];
-    let (first, second) = (ours(&member.endpoint(), &flags), ours(&member.endpoint(), &flags));
+    let first = ours(&member.endpoint(), &flags);
+    let second = ours(&member.endpoint(), &flags);
     let client = Client::connect(&first.address, &patient::options()).await.expect("it listens");
     let mut wanted = vec![first.address.clone(), second.address.clone()];
     wanted.sort();

@@ -42,7 +42,8 @@ fn run(page: &str) {
     let Some(mut bash) = tool("ip").and(namespace(&["--user", "--map-root-user", "--net"])) else {
         return;
     };
-    let (directory, script) = (Directory::new("guide"), script(page));
+    let directory = Directory::new("guide");
+    let script = script(page);
     assert!(script.contains("snapshot restore"), "{script}");
     let binaries = our_program("etcd").with_file_name("");
     let path = format!("{}:{}", binaries.display(), std::env::var("PATH").expect("a PATH"));

@@ -18,7 +18,8 @@ use crate::patient;
 /// Sends a POST, with a token unless it is empty. Returns status and body.
 fn post(member: &Member, token: &str, path: &str, body: &Value) -> (u16, Value) {
     let headers = if token.is_empty() { vec![] } else { vec![("Authorization", token)] };
-    let (path, body) = (format!("/v3/{path}"), body.to_string());
+    let path = format!("/v3/{path}");
+    let body = body.to_string();
     let response = http::request(&member.endpoint(), "POST", &path, &headers, body.as_bytes());
     let response = response.expect("an answer");
     let mut answer = serde_json::from_slice(&response.body).unwrap_or(Value::Null);
@@ -101,7 +102,8 @@ fn tokens_are_good_on_both_sides() {
     let base = |kind| {
         Start::new(kind, &directory.path().join(format!("{kind:?}.etcd"))).flag("--bcrypt-cost=4")
     };
-    let (ours, theirs) = (base(Kind::Ours), base(Kind::Real));
+    let ours = base(Kind::Ours);
+    let theirs = base(Kind::Real);
     let mut fresh = true;
     for method in ["HS256", "HS512", "RS256", "RS512", "PS256", "PS384", "ES256", "ES384"] {
         let [private, _] = key_pair(directory.path(), method);
@@ -290,10 +292,8 @@ fn guessing_gets_nobody_in_and_locks_nobody_out() {
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
     let member = start.run().expect("ours is never missing");
     set_up(&member);
-    let (token, alice) = (
-        token_of(&member, "root", "canary-of-root"),
-        token_of(&member, "alice", "canary-of-alice"),
-    );
+    let token = token_of(&member, "root", "canary-of-root");
+    let alice = token_of(&member, "alice", "canary-of-alice");
     for guess in 0..100 {
         assert_eq!(log_in(&member, "alice", &format!("guess {guess}")).0, 400);
     }
@@ -329,7 +329,8 @@ fn renewals(member: &Member, token: &str) -> impl FnMut() -> String + use<> {
     let client =
         runtime.block_on(Client::connect(&member.endpoint(), &options)).expect("it serves");
     let (requests, receiver) = mpsc::unbounded_channel();
-    let (mut receiver, mut responses) = (Some(UnboundedReceiverStream::new(receiver)), None);
+    let mut receiver = Some(UnboundedReceiverStream::new(receiver));
+    let mut responses = None;
     move || {
         // A stream that has ended takes no request, and still has its error.
         let _ = requests.send(pb::LeaseKeepAliveRequest { id: 7 });

@@ -96,7 +96,8 @@ fn events_and_leases_go_to_a_second_cluster() {
     let directory = Directory::new("overrides");
     let member =
         |name| Start::new(Kind::Ours, &directory.path().join(name)).run().expect("ours is there");
-    let (first, second) = (member("first.etcd"), member("second.etcd"));
+    let first = member("first.etcd");
+    let second = member("second.etcd");
     let url = format!("http://{}", second.endpoint());
     let overrides =
         format!("--etcd-servers-overrides=/events#{url},coordination.k8s.io/leases#{url}");
@@ -106,7 +107,8 @@ fn events_and_leases_go_to_a_second_cluster() {
         server.request("POST", "/api/v1/namespaces/default/events", &event).is_some()
     });
     until("the API server has its own lease", || keys(&second).contains("/registry/leases/"));
-    let (first, second) = (keys(&first), keys(&second));
+    let first = keys(&first);
+    let second = keys(&second);
     assert!(
         second.contains("/registry/events/default/e") && !second.contains("/registry/namespaces/"),
         "{second}"

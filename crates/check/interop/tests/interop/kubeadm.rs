@@ -97,7 +97,8 @@ impl Node {
         fs::set_permissions(root.join("var/lib/etcd"), fs::Permissions::from_mode(0o710))
             .expect("its mode");
         certificates(&root.join(PKI), &["server", "peer", "healthcheck-client"]);
-        let ((client, peer), (metrics, _)) = (free_ports(), free_ports());
+        let (client, peer) = free_ports();
+        let (metrics, _) = free_ports();
         let client = format!("https://127.0.0.1:{client}");
         let manifest = include_str!("../../../../../deploy/kubeadm-etcd.yaml")
             .replace("https://127.0.0.1:2379,https://192.0.2.10:2379", &client)
@@ -145,7 +146,8 @@ impl Node {
 
     /// Replaces the manifest, and waits until its member answers.
     fn place(&self, manifest: &str) {
-        let (old, new) = (self.kubelet.pid("etcd"), self.root.join("etcd.yaml"));
+        let old = self.kubelet.pid("etcd");
+        let new = self.root.join("etcd.yaml");
         fs::write(&new, manifest).expect("a file");
         fs::rename(new, self.root.join(MANIFEST)).expect("a manifest");
         until("a new member", || self.kubelet.pid("etcd").is_some_and(|pid| Some(pid) != old));
@@ -360,8 +362,8 @@ impl Systemd {
             .replace("/usr/bin/etcd", &our_program("etcd").display().to_string());
         fs::write(root.join(UNIT), unit).expect("a unit");
         let (client, peer) = free_ports();
-        let (client, peer) =
-            (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+        let client = format!("http://127.0.0.1:{client}");
+        let peer = format!("http://127.0.0.1:{peer}");
         let environment = format!(
             "ETCD_LISTEN_CLIENT_URLS=\"{client}\"\nETCD_ADVERTISE_CLIENT_URLS={client}\n\
              ETCD_LISTEN_PEER_URLS={peer}\nETCD_INITIAL_ADVERTISE_PEER_URLS={peer}\n\

@@ -15,7 +15,8 @@ fn elections_alarms_and_slow_reads_are_logged_in_etcds_words() {
         Plan::new("log-texts", &[Implementation::Ours; 2]).flag("--quota-backend-bytes=1000000");
     let Some(mut cluster) = plan.start() else { return };
     let leader = cluster.leader();
-    let (follower, id) = (1 - leader, cluster.nodes[leader].id);
+    let follower = 1 - leader;
+    let id = cluster.nodes[leader].id;
     wait_for(&cluster, leader, &format!("{id:x} is starting a new election at term "));
     for role in ["follower", "pre-candidate", "candidate", "leader"] {
         wait_for(&cluster, leader, &format!("{id:x} became {role} at term "));
@@ -32,7 +33,8 @@ fn elections_alarms_and_slow_reads_are_logged_in_etcds_words() {
     // The response has an error status.
     let _ = cluster.http_get(follower, "/health");
     wait_for(&cluster, follower, "serving /health false due to an alarm");
-    let (action, alarm) = (AlarmAction::Deactivate.into(), pb::AlarmType::Nospace.into());
+    let action = AlarmAction::Deactivate.into();
+    let alarm = pb::AlarmType::Nospace.into();
     let disarm = pb::AlarmRequest { action, member_id: id, alarm };
     let disarmed =
         cluster.query(leader, |client| async move { client.maintenance().alarm(disarm).await });

@@ -81,7 +81,9 @@ fn sample_and_inject_faults(
     duration: Duration,
 ) {
     let begun = Instant::now();
-    let (mut kills, mut of_leaders, mut transfers) = (0, 0, 0);
+    let mut kills = 0;
+    let mut of_leaders = 0;
+    let mut transfers = 0;
     for sample in 1..=SAMPLES {
         std::thread::sleep((duration * sample / SAMPLES).saturating_sub(begun.elapsed()));
         recorder.record(begun.elapsed(), cluster);

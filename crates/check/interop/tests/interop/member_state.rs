@@ -56,13 +56,15 @@ impl MemberState {
             say("alarms", &self.alarms, &other.alarms);
         }
         for id in self.leases.keys().chain(other.leases.keys()) {
-            let (ours, theirs) = (self.leases.get(id), other.leases.get(id));
+            let ours = self.leases.get(id);
+            let theirs = other.leases.get(id);
             if ours != theirs {
                 say(&format!("lease {id}"), &ours, &theirs);
             }
         }
         for revision in self.hashes.keys().chain(other.hashes.keys()) {
-            let (ours, theirs) = (self.hashes.get(revision), other.hashes.get(revision));
+            let ours = self.hashes.get(revision);
+            let theirs = other.hashes.get(revision);
             if ours != theirs {
                 say(&format!("hash at {revision}"), &ours, &theirs);
             }
@@ -82,7 +84,9 @@ impl MemberState {
 impl fmt::Display for MemberState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let MemberState { revision, compacted, leases, hashes, alarms, .. } = self;
-        let (leases, hashes, alarms) = (leases.len(), hashes.len(), alarms.len());
+        let leases = leases.len();
+        let hashes = hashes.len();
+        let alarms = alarms.len();
         write!(
             f,
             "revision {revision}, compacted {compacted}, {leases} leases, {alarms} alarms, \

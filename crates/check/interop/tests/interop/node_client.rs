@@ -10,7 +10,8 @@ use mainstay_interop::{Kind, tool};
 fn node_tests_pass_on(kind: Kind) {
     let Some(node) = tool("node") else { return };
     let Some(npm) = tool("npm") else { return };
-    let (sources, directory) = (third_party::sources("node"), third_party::installed("node"));
+    let sources = third_party::sources("node");
+    let directory = third_party::installed("node");
     let pins = sources.join("package.json");
     fs::create_dir_all(&directory).expect("a directory beside the build");
     // Node searches for modules beside the script. The source tree must stay unchanged, so copy the

@@ -24,7 +24,8 @@ async fn client(endpoint: &str) -> anyhow::Result<Client> {
 }
 
 fn put(n: usize) -> pb::PutRequest {
-    let (key, value) = (format!("k{n:06}"), vec![n as u8; VALUE_BYTES]);
+    let key = format!("k{n:06}");
+    let value = vec![n as u8; VALUE_BYTES];
     pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() }
 }
 

@@ -505,7 +505,8 @@ fn a_restore_that_cannot_begin_changes_nothing() {
     let host = Host::single_host(directory.path());
     let good = directory.path().join("good");
     assert!(host.backup(&good).status.success());
-    let (snapshot, tarball) = (only(&good, ".db"), only(&good, ".tar.gz"));
+    let snapshot = only(&good, ".db");
+    let tarball = only(&good, ".tar.gz");
     let environment =
         host.path(&format!("{RESOURCES}/etcd-certs/configmaps/etcd-scripts/etcd.env"));
     fs::create_dir_all(environment.parent().expect("a directory")).expect("a directory");
@@ -598,8 +599,8 @@ fn check_killed_restore(host: &Host, dir: &Path) {
 fn a_container_that_does_not_end(host: &Host, dir: &Path) {
     let manifest = host.path(&format!("{MANIFESTS}/kube-scheduler-pod.yaml"));
     let stubborn = ["/bin/sh", "-c", "trap '' TERM; exec sleep infinity"].map(str::to_owned);
-    let (quiet, former) =
-        (fs::read(&manifest).expect("it is there"), host.kubelet.pid("kube-scheduler"));
+    let quiet = fs::read(&manifest).expect("it is there");
+    let former = host.kubelet.pid("kube-scheduler");
     fs::write(&manifest, pod(&[("kube-scheduler", stubborn.to_vec())])).expect("a file");
     let is_deaf = || {
         let pid = host.kubelet.pid("kube-scheduler").filter(|pid| Some(*pid) != former);
@@ -662,7 +663,8 @@ fn a_restore_that_fails_half_way_says_how_to_go_back_and_on() {
     // Two restores without an undo in between, followed by two undos, the newest first. Each
     // failure waits for a timeout.
     if mainstay_testing::is_soak() {
-        let (first, second) = (fails(), fails());
+        let first = fails();
+        let second = fails();
         let warned = text(&second.stderr);
         assert!(warned.contains("an earlier restore did not finish"), "{warned}");
         run_undo_commands(&second);

@@ -54,7 +54,8 @@ struct TestResponse {
 
 fn request(port: u16, asked: &TestRequest, id: &str) -> TestResponse {
     let (method, path, headers, body) = asked;
-    let (address, path) = (format!("127.0.0.1:{port}"), path.replace("$ID", id));
+    let address = format!("127.0.0.1:{port}");
+    let path = path.replace("$ID", id);
     let response = http::request(&address, method, &path, headers, body).expect("an answer");
     let compared =
         response.headers.iter().filter(|(name, _)| COMPARED_HEADERS.contains(&name.as_str()));

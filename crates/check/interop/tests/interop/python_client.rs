@@ -8,7 +8,8 @@ use mainstay_interop::{Kind, tool};
 
 fn python_tests_pass_on(kind: Kind, flags: &[&str], module: &str, ran: &str) {
     let Some(python) = tool("python3") else { return };
-    let (sources, directory) = (third_party::sources("python"), third_party::installed("python"));
+    let sources = third_party::sources("python");
+    let directory = third_party::installed("python");
     let pins = sources.join("requirements.txt");
     let mut venv = Command::new(python);
     venv.args(["-m", "venv", "venv"]);

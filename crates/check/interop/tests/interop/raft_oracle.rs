@@ -26,7 +26,8 @@ fn the_published_crate_agrees() {
     tests.args(["test", "--quiet", "--locked", "--tests"]).current_dir(sources);
     let told = tests.env("CARGO_TARGET_DIR", installed).output();
     let told = told.unwrap_or_else(|e| panic!("{tests:?}: {e}"));
-    let (out, err) = (String::from_utf8_lossy(&told.stdout), String::from_utf8_lossy(&told.stderr));
+    let out = String::from_utf8_lossy(&told.stdout);
+    let err = String::from_utf8_lossy(&told.stderr);
     assert!(told.status.success(), "{tests:?}: {}\n{out}\n{err}", told.status);
     assert!(out.contains("2 passed"), "tests must have run: {out}\n{err}");
 }

@@ -375,7 +375,8 @@ fn a_lone_member_and_a_directory_without_a_log_are_refused() {
     };
     cluster.stop(0);
     let dir = cluster.nodes[0].dir().to_owned();
-    let (kept, wal) = (cluster.directory().join("sound.db"), dir.join("member/wal"));
+    let kept = cluster.directory().join("sound.db");
+    let wal = dir.join("member/wal");
     fs::copy(db(&dir), &kept).expect("copies");
     flip_both_metas(&dir);
     let said = check_refused_start(&mut cluster, 0, &[]);

@@ -22,7 +22,8 @@ async fn connect(member: &Member) -> Client {
 /// Puts keys in transactions. Values differ in length, and every third key has `lease`.
 async fn fill(client: &Client, keys: std::ops::Range<usize>, value_bytes: usize, lease: i64) {
     let put = |n: usize| {
-        let (key, value) = (format!("k{n:07}").into(), vec![n as u8; n % (value_bytes + 1)].into());
+        let key = format!("k{n:07}").into();
+        let value = vec![n as u8; n % (value_bytes + 1)].into();
         let lease = if n.is_multiple_of(3) { lease } else { 0 };
         let put = pb::PutRequest { key, value, lease, ..Default::default() };
         pb::RequestOp { request: Some(Op::RequestPut(put)) }
@@ -100,8 +101,8 @@ async fn a_list_in_pieces_equals_the_whole_one_also_if_its_client_pauses_beyond_
     for (sort_order, sort_target, limit) in [(2, 0, 0), (2, 3, 7_000), (0, 2, 7_000), (1, 1, 9)] {
         let request =
             pb::RangeRequest { sort_order, sort_target, limit, min_mod_revision: 4, ..all_keys() };
-        let (pieces, whole) =
-            (range(&client, request.clone()).await, whole(&client, request).await);
+        let pieces = range(&client, request.clone()).await;
+        let whole = whole(&client, request).await;
         assert!(pieces == whole, "{sort_order} {sort_target} {limit}");
     }
     // With a limit, the keys are pruned while they are found.
@@ -162,7 +163,8 @@ async fn lists_that_are_read_steadily_outlast_a_compaction() {
     let mut steady = bodies.remove(0);
     compact(&client, delete(&client, "k", "l").await).await;
     // A slow link: the list takes longer than the old view and a paused client are tolerated.
-    let (begun, mut bytes) = (tokio::time::Instant::now(), 0);
+    let begun = tokio::time::Instant::now();
+    let mut bytes = 0;
     while let Some(data) = steady.data().await {
         let data = data.expect("the list goes on");
         bytes += data.len();
@@ -322,7 +324,8 @@ async fn users_roles_and_alarms_have_limits() {
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
     let member = start.flag("--limits=auth-bytes=8KiB,alarms=1").run().expect("ours is there");
     let client = connect(&member).await;
-    let (mut auth, large) = (client.auth(), "r".repeat(8 << 10));
+    let mut auth = client.auth();
+    let large = "r".repeat(8 << 10);
     let user = |name: &str| pb::AuthUserAddRequest { name: name.into(), ..Default::default() };
     let hash = |bytes| pb::AuthUserChangePasswordRequest {
         name: "first".into(),
@@ -369,7 +372,8 @@ async fn unread_watch_responses_have_a_limit_in_every_protocol() {
         begin_http(&member, &format!("PUT /v2/keys/{n}"), &value).await;
     }
     let start_revision = delete(&connect(&member).await, "etcd-v2/", "etcd-v20").await;
-    let (key, range_end) = ("\0".into(), "\0".into());
+    let key = "\0".into();
+    let range_end = "\0".into();
     let create = pb::WatchCreateRequest {
         key,
         range_end,

@@ -89,7 +89,8 @@ fn send_by_http(member: &Member, [root, alice]: &[String; 2], outputs: &mut Outp
     let value = base64(VALUE.as_bytes());
     let put = json!({"key": "a2V5", "value": value}).to_string();
     let bearer = |token: &str| format!("Authorization: Bearer {token}\r\n");
-    let (name, wrong) = (NAME, WRONG);
+    let name = NAME;
+    let wrong = WRONG;
     let login = "/v3/auth/authenticate";
     let forged = FORGED.to_owned();
     let other = format!("{alice}x");
@@ -137,7 +138,8 @@ fn send_by_http(member: &Member, [root, alice]: &[String; 2], outputs: &mut Outp
 /// Sends requests over gRPC with etcdctl, whose output is searched, too.
 fn send_by_etcdctl(member: &Member, [root, _]: &[String; 2], outputs: &mut Outputs) {
     let user = |name: &str, password: &str| format!("--user={name}:{password}");
-    let (root_user, alice) = (user("root", ROOT), user("alice", ALICE));
+    let root_user = user("root", ROOT);
+    let alice = user("alice", ALICE);
     let passwd = format!("user add bob:{CHANGED}");
     for (who, line) in [
         (&root_user, "put key other"),

@@ -69,7 +69,8 @@ pub(crate) fn check_client_with_flags(
     let Some(member) = flags.iter().copied().fold(start, Start::flag).run() else { return };
     let told = client.env("INTEROP_ENDPOINT", member.endpoint()).output();
     let told = told.unwrap_or_else(|e| panic!("{client:?}: {e}"));
-    let (out, err) = (String::from_utf8_lossy(&told.stdout), String::from_utf8_lossy(&told.stderr));
+    let out = String::from_utf8_lossy(&told.stdout);
+    let err = String::from_utf8_lossy(&told.stderr);
     assert!(told.status.success(), "{client:?}: {}\n{out}\n{err}\n{}", told.status, member.log());
     assert!(out.contains(ran) || err.contains(ran), "tests must have run: {out}\n{err}");
     member.stop();

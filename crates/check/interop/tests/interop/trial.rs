@@ -106,7 +106,8 @@ fn write(endpoint: &str, round: usize, flags: &str) {
 fn a_copy_stays_equal_through_compactions_and_a_restart() {
     let directory = Directory::new("trial");
     let Some(member) = upstream(&directory) else { return };
-    let (at, root) = (member.endpoint(), " --user=root:p");
+    let at = member.endpoint();
+    let root = " --user=root:p";
     write(&at, 0, "");
     ctl(&at, "user add root:p");
     ctl(&at, "auth enable");
@@ -216,7 +217,8 @@ fn a_difference_in_the_copy_is_reported_with_its_key() {
     assert_eq!((code, &report["difference"]["key"]), (Some(1), &"/planted".into()), "{report}");
 
     // This member starts with one value changed in its db.
-    let (wrapper, etcd) = (directory.path().join("wrapper"), our_program("etcd"));
+    let wrapper = directory.path().join("wrapper");
+    let etcd = our_program("etcd");
     let edit = "[ \"$1\" = --version ] || LC_ALL=C /bin/sed -i s/original/replaced/g \"$4/member/snap/db\"";
     fs::write(&wrapper, format!("#!/bin/sh\n{edit}\nexec {} \"$@\"\n", etcd.display()))
         .expect("a file");
@@ -231,7 +233,8 @@ fn a_difference_in_the_copy_is_reported_with_its_key() {
 fn a_copy_that_falls_behind_starts_again_and_a_killed_trial_leaves_nothing() {
     let directory = Directory::new("trial-behind");
     let Some(member) = upstream(&directory) else { return };
-    let (at, trial) = (member.endpoint(), Trial::start(&directory, &member, "--compare-every=1s"));
+    let at = member.endpoint();
+    let trial = Trial::start(&directory, &member, "--compare-every=1s");
     trial.reaches(1);
     write(&at, 0, "");
     trial.reaches(revision(&at, ""));
@@ -289,8 +292,8 @@ fn a_copy_stays_equal_under_kube_apiserver() {
     else {
         return;
     };
-    let (at, trial) =
-        (member.endpoint(), Trial::start(&directory, &member, "--hash --compare-every=2s"));
+    let at = member.endpoint();
+    let trial = Trial::start(&directory, &member, "--hash --compare-every=2s");
     until("the API server has started", || {
         !ctl(&at, "get /registry/leases/ --prefix --keys-only").is_empty()
     });

@@ -51,7 +51,8 @@ impl Trio {
         };
         let dir = self.directory.path().join(format!("m{}.etcd", n + 1));
         let log = File::create(dir.with_extension("log")).expect("a new file");
-        let (client, peer) = (self.client_url(n), self.peer_url(n));
+        let client = self.client_url(n);
+        let peer = self.peer_url(n);
         let child = Command::new(binary)
             .envs(mainstay_testing::go_variables())
             .arg(format!("--name=m{}", n + 1))
@@ -107,7 +108,8 @@ impl Trio {
     }
 
     fn wait_healthy(&self, n: usize) {
-        let (ctl, endpoint) = (our_program("etcdctl"), self.endpoint(n));
+        let ctl = our_program("etcdctl");
+        let endpoint = self.endpoint(n);
         eventually(&format!("member {} is healthy", n + 1), || {
             let line = format!("endpoint health --endpoints={endpoint} --command-timeout=1s");
             (run(&ctl, &line).code == Some(0)).then_some(())

@@ -197,8 +197,8 @@ pub(crate) fn undo(test: &mut Scenario) {
     create(CART);
     let cart = test.get("/apis/example.org/v1/namespaces/shop/carts/one")["metadata"]["uid"].take();
     create(&OWNED.replace("UID", &cart.to_string()));
-    let (host, map) =
-        (&test.bed.hosts[0], "{apiVersion: v1, kind: ConfigMap, metadata: {name: c&}}");
+    let host = &test.bed.hosts[0];
+    let map = "{apiVersion: v1, kind: ConfigMap, metadata: {name: c&}}";
     host.run(&format!(
         "seq {CONFIG_MAPS} | sed 's/.*/---\\n{map}/' | kubectl -n shop create -f - >/dev/null"
     ));

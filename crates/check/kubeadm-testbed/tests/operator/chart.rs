@@ -33,8 +33,8 @@ pub(crate) struct HelmHost {
 
 impl HelmHost {
     pub(crate) fn start() -> Option<HelmHost> {
-        let (etcd, etcdctl) =
-            (real_program(RealProgram::Etcd)?, real_program(RealProgram::Etcdctl)?);
+        let etcd = real_program(RealProgram::Etcd)?;
+        let etcdctl = real_program(RealProgram::Etcdctl)?;
         let Some(helm) = std::env::var_os("MAINSTAY_HELM") else {
             missing("helm", "eval \"$(.ci/peers DIR)\"");
             return None;
@@ -111,7 +111,8 @@ impl HelmHost {
             errors
         };
         std::thread::scope(|scope| {
-            let (writer, stop) = (scope.spawn(write), Stop(&is_done));
+            let writer = scope.spawn(write);
+            let stop = Stop(&is_done);
             work();
             drop(stop);
             writer.join().expect("the writer does not panic")

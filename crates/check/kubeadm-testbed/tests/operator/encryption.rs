@@ -120,7 +120,8 @@ pub(crate) fn rotate_by_time(test: &mut Scenario) {
 
 /// kubeadm writes the manifest anew from the cluster's configuration, as `kubeadm upgrade` does.
 pub(crate) fn kubeadm_writes_manifest(test: &mut Scenario) {
-    let (first, before) = (&test.bed.hosts[0], test.bed.restarts().len());
+    let first = &test.bed.hosts[0];
+    let before = test.bed.restarts().len();
     let revision = test.until_latest("kubeapiserver");
     let restarts = test.restarts_in(|| {
         first.run(

@@ -28,7 +28,8 @@ fn etcdctl(test: &Scenario, line: &str) -> Value {
 
 /// Returns the object as the API server has it in the stored version.
 fn served(test: &Scenario, object: &Value) -> Option<Value> {
-    let (version, metadata) = (object["apiVersion"].as_str()?, &object["metadata"]);
+    let version = object["apiVersion"].as_str()?;
+    let metadata = &object["metadata"];
     let group = if version == "v1" { "/api/v1".to_owned() } else { format!("/apis/{version}") };
     let resources = test.get(&group);
     let resource =
@@ -57,8 +58,9 @@ fn without_zeros(value: &Value) -> Value {
 
 pub(crate) fn every_object_is_what_the_api_server_returns(test: &mut Scenario) {
     test.bed.type_in(MORE_KINDS);
-    let (mut kinds, mut exact, keys) =
-        (std::collections::BTreeSet::new(), 0, test.stored("/registry/"));
+    let mut kinds = std::collections::BTreeSet::new();
+    let mut exact = 0;
+    let keys = test.stored("/registry/");
     for (key, _) in keys.iter().filter(|(key, _)| !UNSERVED.iter().any(|it| key.starts_with(it))) {
         let both = || {
             let shown =

@@ -80,7 +80,8 @@ impl Scenario {
         let begun = Instant::now();
         let bed = Bed::start(count, members)?;
         say(&format!("{count} nodes are ready after {:.0?}", begun.elapsed()));
-        let (load, restarts_at_once) = (Some(Load::start(&bed)), operators == Operators::Killed);
+        let load = Some(Load::start(&bed));
+        let restarts_at_once = operators == Operators::Killed;
         Some(Scenario { bed, load, operators, restarts_at_once, _turn: turn })
     }
 
@@ -127,7 +128,8 @@ impl Scenario {
         if skipped.split(',').any(|number| name.split(' ').next() == Some(number)) {
             return say(&format!("SKIPPED {name}"));
         }
-        let (begun, crashes) = (Instant::now(), self.crashes());
+        let begun = Instant::now();
+        let crashes = self.crashes();
         scenario(self);
         let crashes = self.crashes().saturating_sub(crashes);
         say(&format!("PASSED {name}: {:.0?}, {crashes} crashes", begun.elapsed()));

@@ -59,7 +59,8 @@ pub(crate) fn redeploy_etcd(test: &mut Scenario) {
     assert_once_on_each_host(test, &restarts, "etcd");
     assert_eq!(pod_ids(test), pods, "a new pod would keep its member away for most of a minute");
     // The log has each value of the condition, of which polling could miss one.
-    let (logs, half_done) = (test.logs(), "2 nodes are at revision 1; 1 nodes are at revision 2");
+    let logs = test.logs();
+    let half_done = "2 nodes are at revision 1; 1 nodes are at revision 2";
     assert!(test.bed.hosts.len() != 3 || logs.contains(half_done), "{logs}");
 }
 
@@ -109,7 +110,8 @@ pub(crate) fn take_back(test: &mut Scenario) {
     let manifests = || -> Vec<String> {
         test.bed.hosts.iter().map(|host| host.read("/etc/kubernetes/manifests/etcd.yaml")).collect()
     };
-    let (before, good) = (manifests(), test.until_latest("etcd"));
+    let before = manifests();
+    let good = test.until_latest("etcd");
     test.install(&["--restart-timeout=90s"]);
     let restarts = test.restarts_in(|| {
         test.patch("etcd", r#"{"arguments": {"peer-cert-file": "/nowhere.crt"}}"#);

@@ -107,7 +107,8 @@ pub(crate) fn reboot(test: &mut Scenario) {
 
 /// The restore of the tutorials, which the operator reports and `kubeadm-restore.sh` makes final.
 pub(crate) fn short_restore(test: &mut Scenario) {
-    let (condition, other) = ("DataPathDegraded", "/var/lib/etcd-from-backup");
+    let condition = "DataPathDegraded";
+    let other = "/var/lib/etcd-from-backup";
     assert_eq!(test.condition("etcd", condition).0, "AsExpected");
     test.end_load();
     let host = &test.bed.hosts[0];

@@ -87,7 +87,8 @@ impl RaftChecker {
             let known = self.logged[at].iter_mut().find(|known| known.entry.term == entry.term);
             match known {
                 Some(known) => {
-                    let (one, other) = (known.by, by);
+                    let one = known.by;
+                    let other = by;
                     assert_eq!(known.entry, *entry, "{one} and {other} have different entries");
                     if let (Some(theirs), Some(ours)) = (known.before, before) {
                         assert_eq!(

@@ -79,7 +79,8 @@ fn check_snap_file(disk: &dyn Disk, from: Index) {
 
 /// Checks that a checkpoint has given the index and the free pages that reading the whole db gives.
 fn check_resumed(machine: &Machine) -> anyhow::Result<()> {
-    let (view, mut loader) = (machine.view(), StoreLoader::default());
+    let view = machine.view();
+    let mut loader = StoreLoader::default();
     view.rows()
         .for_each_row(i64::MAX, &mut |at, tombstone, value| loader.row(at, tombstone, value))?;
     let problems = view.rows().reader().check()?;
@@ -249,7 +250,8 @@ impl Node {
         // The simulated network carries no db for a repair, so the operator replaces the member.
         let mut options = Options { repair_from_peers: false, ..self.options.clone() };
         options.defers_lease_countdown = !ctx.has(Bug::CountdownDuringStart);
-        let (status, applied) = (booted.member.status(), booted.applied);
+        let status = booted.member.status();
+        let applied = booted.applied;
         let unapplied_bytes = booted.member.memory().unapplied;
         let (member, parts) = SimulatedMember::new(options, environment, booted);
         *observer.handle.lock() = Some(member.handle.clone());

@@ -103,7 +103,8 @@ impl RunningNode {
     /// Checks raft's state.
     pub(super) fn check_raft(&mut self, ctx: &mut Ctx) {
         let core = self.member.core();
-        let (before, status) = (self.status, core.status());
+        let before = self.status;
+        let status = core.status();
         self.status = status;
         if ctx.may_fork {
             return;

@@ -15,9 +15,12 @@ const OTHER_APPLY_ORDERS: usize = 4;
 impl RunningNode {
     /// Checks the limits after an event, before which raft had the status `before`.
     pub(super) fn check_limits(&mut self, ctx: &mut Ctx, before: &NodeStatus) {
-        let (id, status) = (self.id, self.status);
-        let (limits, memory) = (ctx.plan.limits, self.member.core().memory());
-        let (queues, overlay) = (self.member.queues(), self.handle().backend().pending_bytes());
+        let id = self.id;
+        let status = self.status;
+        let limits = ctx.plan.limits;
+        let memory = self.member.core().memory();
+        let queues = self.member.queues();
+        let overlay = self.handle().backend().pending_bytes();
         let backlog = std::mem::replace(&mut self.unapplied_bytes, memory.unapplied);
         let log_bytes = std::mem::replace(&mut self.log_bytes, queues.log_bytes);
         // One message may bring all that a follower lacks, so the rule is that a full queue does

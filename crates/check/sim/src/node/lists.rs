@@ -59,7 +59,8 @@ impl RunningNode {
         };
         let plan = RangePieces::plan(view, &request).expect("the view has the revision");
         let (reply, pieces) = plan.expect("the index has the length of each small row");
-        let (announced_bytes, installs) = (pieces.bytes_left(), self.snapshots.installs);
+        let announced_bytes = pieces.bytes_left();
+        let installs = self.snapshots.installs;
         Some(List { request, reply, pieces, announced_bytes, installs })
     }
 

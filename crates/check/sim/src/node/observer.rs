@@ -100,7 +100,8 @@ impl Observer {
             && let Some(handle) = &*self.handle.lock()
             && handle.auth().revision() >= users
         {
-            let (id, shown) = (handle.identity().member, handle.view().revision());
+            let id = handle.identity().member;
+            let shown = handle.view().revision();
             assert!(shown >= keys, "{id} shows revision {shown} to the users of revision {keys}");
         }
     }

@@ -22,8 +22,10 @@ impl Node {
     /// Outdates the rows of a member that is down. `members` are the ids of all nodes.
     pub(crate) fn outdate_rows(&self, ctx: &mut Ctx, members: &[MemberId]) -> anyhow::Result<()> {
         let mut bolt = Bolt::open(&self.disk, &db_path(), Options::default())?;
-        let (reader, mut batch) = (bolt.reader(), WriteBatch::new());
-        let (of_meta, of_members) = (Bucket::Meta.name(), Bucket::Members.name());
+        let reader = bolt.reader();
+        let mut batch = WriteBatch::new();
+        let of_meta = Bucket::Meta.name();
+        let of_members = Bucket::Members.name();
         let has_row = reader.get(of_meta, meta::CONF_STATE)?.is_some();
         anyhow::ensure!(has_row, "the db has no members yet");
         batch.put(of_meta, meta::CONF_STATE.into(), CONF_STATE_BEFORE_RESTORE.into());

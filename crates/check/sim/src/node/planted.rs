@@ -250,8 +250,8 @@ impl PlantedBug {
             }
             (Bug::RenameBeforeRecord, Some(snapshot)) => {
                 // A copy, because the driver renames the received file later.
-                let (db, copy) =
-                    (self.disk.contents(received_db(snapshot.index)), snap_dir().join("tmp.copy"));
+                let db = self.disk.contents(received_db(snapshot.index));
+                let copy = snap_dir().join("tmp.copy");
                 self.disk.install(&copy, &db.unwrap_or_default());
                 // If the disk fails here, the next operation reports the error.
                 let _ = self.disk.rename(&copy, &db_path());

@@ -108,7 +108,8 @@ impl RunningNode {
     pub(super) fn transfer(&mut self, ctx: &mut Ctx, to: MemberId) {
         let handle = self.handle().clone();
         let moving = async move { handle.move_leader(to).await.map(|()| Reply::Refused) };
-        let (future, expires) = (Box::pin(moving), ctx.now() + TASK_TIMEOUT);
+        let future = Box::pin(moving);
+        let expires = ctx.now() + TASK_TIMEOUT;
         self.spawn(ctx, Task { op: None, future, expires, proposal: None, is_renewal: false });
     }
 
@@ -197,7 +198,8 @@ impl RunningNode {
 
     /// Opens a stream with one watch.
     pub(crate) fn watch(&mut self, ctx: &mut Ctx, create: Create) -> StreamId {
-        let (id, stream) = (StreamId(ctx.next_id()), self.handle().watch_stream(None));
+        let id = StreamId(ctx.next_id());
+        let stream = self.handle().watch_stream(None);
         stream.send(WatchCommand::Create(create));
         self.streams.insert(id, stream);
         self.schedule_threads(ctx);
@@ -218,7 +220,8 @@ impl RunningNode {
     /// Returns the responses that wait for a client.
     pub(crate) fn watch_take(&mut self, ctx: &mut Ctx, stream: StreamId) -> Vec<Response> {
         let stream = self.streams.get_mut(&stream).expect("the client has not closed the stream");
-        let (mut taken, mut cx) = (Vec::new(), Context::from_waker(Waker::noop()));
+        let mut taken = Vec::new();
+        let mut cx = Context::from_waker(Waker::noop());
         while let Poll::Ready(Some(response)) = stream.poll_next(&mut cx) {
             taken.push(response);
         }

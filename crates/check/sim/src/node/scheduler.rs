@@ -32,8 +32,11 @@ pub(super) struct Thread {
 
 impl Thread {
     pub(super) fn new((name, part): (PartName, Box<dyn Part>)) -> Thread {
-        let (is_runnable, is_stalled, has_missed_turn) = (false, false, false);
-        let (next, timer) = (NextTurn::Now, None);
+        let is_runnable = false;
+        let is_stalled = false;
+        let has_missed_turn = false;
+        let next = NextTurn::Now;
+        let timer = None;
         Thread { name, part, next, is_runnable, timer, is_stalled, has_missed_turn, slowness: 0 }
     }
 
@@ -198,11 +201,13 @@ impl RunningNode {
     /// Checks that no work waits for a thread that sleeps. The next tick would hide such a fault,
     /// and only the latency would show it.
     pub(super) fn check_hand_overs(&self, ctx: &Ctx) {
-        let (id, (round, kept)) = (self.id, self.member.next_round());
+        let id = self.id;
+        let (round, kept) = self.member.next_round();
         let mut has_timer = false;
         for thread in &self.threads {
-            let (name, sleeps, is_idle) =
-                (thread.name, thread.waits_for_input(), thread.part.inbox().is_empty());
+            let name = thread.name;
+            let sleeps = thread.waits_for_input();
+            let is_idle = thread.part.inbox().is_empty();
             let awaits_round = name == PartName::Consensus && round.is_some();
             assert!(!sleeps || is_idle || awaits_round, "{name:?} of {id} sleeps with work queued");
             if matches!(name, PartName::Consensus | PartName::Log) {

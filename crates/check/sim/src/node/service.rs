@@ -42,7 +42,8 @@ impl RunningNode {
             let delay = ctx.rng.below(longest);
             self.after(ctx, delay, NodeEvent::Listen);
         }
-        let (term, now) = (self.status.term, ctx.now());
+        let term = self.status.term;
+        let now = ctx.now();
         let leads = self.status.role == Role::Leader && ctx.checkers.raft.is_newest_term(term);
         let is_closed = leads && !self.service.accepts_clients();
         let before = self.service.closed_leader.take().filter(|(led, _)| leads && *led == term);
@@ -56,7 +57,8 @@ impl RunningNode {
     /// members exited for a slow entry or sync, nobody could delete keys.
     pub(super) fn check_exit_for_space(&self, ctx: &mut Ctx) {
         ctx.stats.count("exits for a full disk");
-        let (space, status) = (self.member.space(), self.handle().raft_status());
+        let space = self.member.space();
+        let status = self.handle().raft_status();
         let overlay_max = ctx.plan.limits.overlay_on_full_disk();
         let lacks_room = space.log_waits || self.handle().backend().pending_bytes() >= overlay_max;
         let is_behind = status.applied < status.committed;

@@ -84,7 +84,8 @@ impl RunningNode {
         self.snapshots.unsaved.clear();
         let Some(before) = before else { return };
         ctx.stats.count("writes of the log beside a late snapshot");
-        let (id, newest) = (self.id, self.snapshots.newest_received);
+        let id = self.id;
+        let newest = self.snapshots.newest_received;
         for index in self.snapshot_records().unwrap_or_default() {
             let is_late = index < newest && !before.contains(&index);
             assert!(!is_late, "{id} records the snapshot at {index} behind that at {newest}");

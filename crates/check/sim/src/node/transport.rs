@@ -23,7 +23,8 @@ impl RunningNode {
         if message.kind == MessageKind::VoteResp && !message.reject {
             ctx.maybe_kill(10, self.id, "fault: killed after a vote");
         }
-        let (to, incarnation) = (message.to, self.number);
+        let to = message.to;
+        let incarnation = self.number;
         if !self.knows(to) {
             if db.is_some() {
                 self.after(ctx, MS, NodeEvent::SnapshotOutcome { to, ok: false });
@@ -139,7 +140,8 @@ impl RunningNode {
         let Some(snapshot) = &message.snapshot else { return Ok(false) };
         self.maybe_cut_power(ctx, 4, 30);
         self.maybe_stall_log(ctx);
-        let (disk, index) = (Arc::new(self.disk.clone()), snapshot.index);
+        let disk = Arc::new(self.disk.clone());
+        let index = snapshot.index;
         let written = if ctx.has(Bug::UnsyncedReceive) {
             super::planted::receive_unsynced(&*disk, index, db)
         } else {

@@ -238,9 +238,11 @@ impl Run {
         let mut rng = SplitMix64::new(seed);
         let voters = (1..=all).map(MemberId).collect();
         let conf_state = ConfState { voters, ..ConfState::default() };
-        let (index, term) = (Index(1), Term(1));
+        let index = Index(1);
+        let term = Term(1);
         let snapshot = Snapshot { index, term, conf_state, ..Snapshot::default() };
-        let (pre_vote, check_quorum) = (rng.index(4) != 0, rng.index(4) != 0);
+        let pre_vote = rng.index(4) != 0;
+        let check_quorum = rng.index(4) != 0;
         // At least one core of each kind.
         let kinds = 1 + rng.next_u64() % ((1 << all) - 2);
         let cores = (1..=all).map(|id| {
@@ -282,7 +284,8 @@ impl Run {
             }
             850..930 => self.core(id).propose(Bytes::from(format!("p{count}"))),
             930..960 => {
-                let (newest, incarnation) = (self.laws.newest(), self.core(id).incarnation());
+                let newest = self.laws.newest();
+                let incarnation = self.core(id).incarnation();
                 self.laws.asked.insert((id, incarnation, count), newest);
                 self.core(id).read(count);
             }
@@ -329,7 +332,9 @@ impl Run {
     }
 
     fn take(&mut self, message: Message, arrives: bool) {
-        let (from, to, is_snapshot) = (message.from, message.to, message.snapshot.is_some());
+        let from = message.from;
+        let to = message.to;
+        let is_snapshot = message.snapshot.is_some();
         if arrives {
             self.core(to).step(message);
             self.turn(to);
@@ -381,7 +386,9 @@ impl Run {
 fn run_seeds(seeds: std::ops::Range<u64>, all: u64, steps: usize) {
     let times = std::env::var("ORACLE_TIMES").ok().and_then(|times| times.parse().ok());
     let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * times.unwrap_or(1);
-    let (mut led, mut applied, mut reads) = ([0, 0], 0, 0);
+    let mut led = [0, 0];
+    let mut applied = 0;
+    let mut reads = 0;
     for seed in seeds {
         let done = std::panic::catch_unwind(|| {
             let mut run = Run::new(seed, all);

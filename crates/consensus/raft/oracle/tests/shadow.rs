@@ -62,7 +62,8 @@ impl Pair {
     /// Lets both cores process everything pending, and compares them. Returns the messages of our
     /// core.
     fn settle(&mut self) -> Vec<Message> {
-        let (mut said, mut shadowed) = (Vec::new(), Vec::new());
+        let mut said = Vec::new();
+        let mut shadowed = Vec::new();
         loop {
             while self.ours.raft.has_output() || !self.ours.writes.is_empty() {
                 self.ours.turn(&mut said);
@@ -150,9 +151,11 @@ impl Run {
         let mut rng = SplitMix64::new(seed);
         let voters = (1..=all).map(MemberId).collect();
         let conf_state = ConfState { voters, ..ConfState::default() };
-        let (index, term) = (Index(1), Term(1));
+        let index = Index(1);
+        let term = Term(1);
         let snapshot = Snapshot { index, term, conf_state, ..Snapshot::default() };
-        let (pre_vote, check_quorum) = (rng.index(2) != 0, rng.index(2) != 0);
+        let pre_vote = rng.index(2) != 0;
+        let check_quorum = rng.index(2) != 0;
         let small = rng.index(2) != 0;
         let pairs = (1..=all).map(|id| {
             let mut config = Config::new(MemberId(id));
@@ -230,7 +233,8 @@ impl Run {
             0 => self.wire[at].clone(),
             _ => self.wire.remove(at),
         };
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         let is_cut = (self.split >> from.0 & 1) != (self.split >> to.0 & 1);
         let arrives = self.rng.index(20) != 0 && !is_cut;
         let is_snapshot = message.snapshot.is_some();

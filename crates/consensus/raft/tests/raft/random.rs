@@ -128,7 +128,8 @@ struct Run {
 impl Run {
     fn new(seed: u64, all: u64, voters: u64) -> Run {
         let mut rng = SplitMix64::new(seed);
-        let (pre_vote, check_quorum) = (rng.index(4) != 0, rng.index(4) != 0);
+        let pre_vote = rng.index(4) != 0;
+        let check_quorum = rng.index(4) != 0;
         let window = 1 + rng.index(4);
         let small = rng.index(2) == 0;
         let step_down = rng.index(2) == 0;
@@ -273,7 +274,8 @@ impl Run {
         let kinds =
             [ConfChangeKind::AddNode, ConfChangeKind::RemoveNode, ConfChangeKind::AddLearnerNode];
         let mut pick = || (kinds[self.rng.index(3)], MemberId(1 + self.rng.index(5) as u64));
-        let (one, other) = (pick(), pick());
+        let one = pick();
+        let other = pick();
         let raft = &mut self.cluster.nodes.get_mut(&id).expect("it runs").raft;
         // Without a leader the proposal is refused.
         let _ = match one.1.0 {
@@ -371,7 +373,8 @@ fn run(seed: u64, all: u64, voters: u64, steps: usize) -> (usize, bool) {
 /// Runs the seeds and prints the one that fails.
 fn run_seeds(seeds: std::ops::Range<u64>, all: u64, voters: u64, steps: usize) {
     let total = seeds.clone().count();
-    let (mut work, mut healed) = (0, 0);
+    let mut work = 0;
+    let mut healed = 0;
     for seed in seeds {
         let done = std::panic::catch_unwind(|| run(seed, all, voters, steps));
         match done {

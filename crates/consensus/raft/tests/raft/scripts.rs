@@ -113,7 +113,8 @@ impl ScriptRunner {
             "status" => return self.status(out),
             "heal" => self.cut.clear(),
             "cut" => {
-                let (a, b) = (id(rest.first()?)?, id(rest.get(1)?)?);
+                let a = id(rest.first()?)?;
+                let b = id(rest.get(1)?)?;
                 self.cut.extend([(a, b), (b, a)]);
             }
             _ => return self.at(command, id(rest.first()?)?, &rest[1..], out),
@@ -329,7 +330,8 @@ fn load_log(node: &mut Node, terms: &[&str]) -> Option<()> {
     let mut entries = Vec::new();
     let numbers = terms.iter().filter(|word| !word.contains('='));
     for (index, term) in (first.0..).zip(numbers) {
-        let (term, index) = (Term(term.parse().ok()?), Index(index));
+        let term = Term(term.parse().ok()?);
+        let index = Index(index);
         entries.push(Entry { term, index, ..Entry::default() });
     }
     let last = entries.last().map_or(node.disk.snapshot.term, |entry| entry.term);

@@ -19,7 +19,8 @@ fn cluster(voters: u64, behind: usize, seed: u64) -> Cluster {
         config.seed = seed * 10 + config.id.0;
     });
     for node in cluster.nodes.values_mut().skip(behind) {
-        let (term, index) = (node.disk.snapshot.term, Index(2));
+        let term = node.disk.snapshot.term;
+        let index = Index(2);
         node.disk.entries.push(Entry { term, index, ..Default::default() });
         node.crash(0);
     }

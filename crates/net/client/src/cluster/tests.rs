@@ -54,7 +54,9 @@ async fn serve(socket: TcpStream, deal: Arc<Handler>, calls: Arc<AtomicUsize>) {
     let hang_up = Arc::new(tokio::sync::Notify::new());
     let end = Arc::clone(&hang_up);
     let service = service_fn(move |request: Request<Incoming>| {
-        let (deal, calls, hang_up) = (Arc::clone(&deal), Arc::clone(&calls), Arc::clone(&hang_up));
+        let deal = Arc::clone(&deal);
+        let calls = Arc::clone(&calls);
+        let hang_up = Arc::clone(&hang_up);
         async move {
             let reply = deal(request.uri().path(), request.headers());
             calls.fetch_add(1, SeqCst);
@@ -179,7 +181,8 @@ async fn a_read_goes_on_from_a_member_that_cannot_serve() {
 
 /// Returns the replies of a cluster whose tokens are valid for one call each.
 fn single_use_tokens() -> Handler {
-    let (tokens, used) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let tokens = AtomicUsize::new(0);
+    let used = AtomicUsize::new(0);
     Box::new(move |path, headers| {
         if path.ends_with("/Authenticate") {
             let token = (tokens.fetch_add(1, SeqCst) + 1).to_string();
@@ -219,7 +222,8 @@ async fn a_token_that_has_ended_is_replaced() {
 
 #[tokio::test]
 async fn each_endpoint_has_its_reason() {
-    let (endpoints, options) = ([closed()], patient());
+    let endpoints = [closed()];
+    let options = patient();
     // The search always takes its whole time, which grows until one attempt has ended within it.
     let mut patience = Duration::from_millis(250);
     let failed = loop {

@@ -36,7 +36,8 @@ impl OpenRequest {
         admission: &Rc<Admission>,
         request: &Request<B>,
     ) -> Result<Rc<OpenRequest>, Status> {
-        let (mut memory, open) = (None, admission.open_requests.get() + 1);
+        let mut memory = None;
+        let open = admission.open_requests.get() + 1;
         // An earlier request of the same read may have left the connection idle.
         admission.count_calls((open * CALL_BYTES).saturating_sub(admission.received.get()));
         if !admission.is_counted() && request.version() == Version::HTTP_2 {

@@ -298,7 +298,8 @@ const OTHER: u8 = b'\\';
 fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(bytes.len() * 8 / 5);
     // Undecoded bits, beginning at the highest bit.
-    let (mut bits, mut count) = (0_u64, 0);
+    let mut bits = 0_u64;
+    let mut count = 0;
     let mut rest = bytes.iter();
     loop {
         while count <= 32
@@ -320,7 +321,9 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the symbol at the highest bits, and the length of its code.
 fn symbol(bits: u64) -> Option<(u8, u32)> {
-    let (mut first, mut before, mut length_before) = (0_u64, 0, 0);
+    let mut first = 0_u64;
+    let mut before = 0;
+    let mut length_before = 0;
     for (length, codes) in CODES {
         first <<= length - length_before;
         let code = bits >> (64 - length);

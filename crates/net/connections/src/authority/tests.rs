@@ -11,7 +11,8 @@ fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 fn passed(bytes: &[u8], piece: usize) -> Option<Vec<u8>> {
-    let (mut headers, mut out) = (Headers::new(), Vec::new());
+    let mut headers = Headers::new();
+    let mut out = Vec::new();
     for piece in bytes.chunks(piece) {
         headers.filter(piece, &mut out).ok()?;
     }
@@ -113,7 +114,8 @@ async fn rewritten_headers_are_those_that_were_sent() {
     let ask = async {
         let (mut send, connection) = h2::client::handshake(near).await.expect("the server answers");
         let connection = tokio::spawn(connection);
-        let (mut any, mut sent) = (Any(1), Vec::new());
+        let mut any = Any(1);
+        let mut sent = Vec::new();
         for _ in 0..2_000 {
             let mut request = Request::post("http://m:2379/a/b").body(()).expect("a request");
             request.headers_mut().extend(any.headers());
@@ -137,7 +139,8 @@ async fn rewritten_headers_are_those_that_were_sent() {
 fn a_proper_name_ends_the_search() {
     let preface = [b'P'; PREFACE_BYTES];
     let named = |name: &[u8]| frame(HEADERS, END_HEADERS, &[b"\x83\x41", name].concat());
-    let (proper, path) = (named(b"\x06m:2379"), named(b"\x06/m%2Fn"));
+    let proper = named(b"\x06m:2379");
+    let path = named(b"\x06/m%2Fn");
     let data = frame(0, END_STREAM, &path);
     let stream = [&preface[..], &data, &proper, &path, &data].concat();
     let other = [&preface[..], &data, &path, &proper, &data].concat();

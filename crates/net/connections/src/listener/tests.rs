@@ -51,7 +51,8 @@ async fn many_may_connect_before_anybody_is_accepted() {
         let listener =
             Listener::bind(ListenerKind::Client, place, reuse_port).expect("a free address");
         let connecting = async {
-            let (mut tcp, mut unix) = (Vec::new(), Vec::new());
+            let mut tcp = Vec::new();
+            let mut unix = Vec::new();
             for _ in 0..many {
                 match &listener.addr {
                     Address::Tcp(address) => {

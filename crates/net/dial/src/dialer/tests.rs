@@ -29,9 +29,12 @@ async fn silent() -> (impl Sized, SocketAddr) {
 
 #[tokio::test]
 async fn silent_and_refusing_addresses_give_way_to_the_next() {
-    let (first, second, third) = (silent().await, refusing(), silent().await);
+    let first = silent().await;
+    let second = refusing();
+    let third = silent().await;
     let (_listener, live) = accepting(8);
-    let (dialer, deadline) = (TcpDialer::default(), deadline_after(HANG_TIMEOUT));
+    let dialer = TcpDialer::default();
+    let deadline = deadline_after(HANG_TIMEOUT);
     let socket = dialer.race(vec![first.1, second.1, third.1, live], deadline).await;
     let socket = socket.expect("the last address");
     assert_eq!(socket.peer_addr().expect("connected"), live);
@@ -43,7 +46,8 @@ async fn silent_and_refusing_addresses_give_way_to_the_next() {
 
 #[tokio::test]
 async fn the_error_names_every_address_and_silence_is_no_refusal() {
-    let ((_closed, closed), (_full, silent)) = (refusing(), silent().await);
+    let (_closed, closed) = refusing();
+    let (_full, silent) = silent().await;
     let dialer = TcpDialer::default();
     let refused = dialer.race(vec![closed], deadline_after(HANG_TIMEOUT)).await.expect_err("none");
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
@@ -66,7 +70,8 @@ async fn the_error_names_every_address_and_silence_is_no_refusal() {
 async fn unspecified_hosts_are_this_machine() {
     let (_listener, live) = accepting(8);
     for host in ["", "0.0.0.0", "::", "localhost"] {
-        let (dialer, deadline) = (TcpDialer::default(), deadline_after(HANG_TIMEOUT));
+        let dialer = TcpDialer::default();
+        let deadline = deadline_after(HANG_TIMEOUT);
         let socket = dialer.dial(host, live.port(), deadline).await.expect(host);
         assert_eq!(socket.peer_addr().expect("connected"), live);
     }

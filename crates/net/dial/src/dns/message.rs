@@ -43,7 +43,8 @@ pub(super) fn is_reply_to(reply: &[u8], query: &[u8]) -> bool {
 /// Parses a reply.
 pub(super) fn read(bytes: &[u8]) -> Result<DnsReply, Malformed> {
     let message = Message::from_slice(bytes).map_err(|_| Malformed)?;
-    let (code, truncated) = (message.header().rcode(), message.header().tc());
+    let code = message.header().rcode();
+    let truncated = message.header().tc();
     let mut reply = DnsReply { code, truncated, records: Vec::new(), names: Vec::new() };
     let mut records = message.answer().map_err(|_| Malformed)?;
     match records.try_for_each(|record| reply.add(&record?)) {
@@ -64,7 +65,9 @@ impl DnsReply {
         }
         if let Some(record) = record.to_record::<Srv<ParsedName<_>>>()? {
             let srv = record.data();
-            let (priority, weight, port) = (srv.priority(), srv.weight(), srv.port());
+            let priority = srv.priority();
+            let weight = srv.weight();
+            let port = srv.port();
             self.records.push(SrvRecord { priority, weight, port, target: text(srv.target()) });
         } else if let Some(record) = record.to_record::<Ptr<ParsedName<_>>>()? {
             self.names.push(text(record.data().ptrdname()));

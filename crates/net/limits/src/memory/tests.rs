@@ -38,7 +38,8 @@ fn an_account_borrows_unused_memory_and_leaves_the_others_their_shares() {
 #[test]
 fn small_reservations_and_light_clients_pass_a_full_queue() {
     let [heavy, light] = clients();
-    let (_large, mut waiting) = (fill(&heavy, Responses, MIB), heavy.reserve(Responses, MIB));
+    let _large = fill(&heavy, Responses, MIB);
+    let mut waiting = heavy.reserve(Responses, MIB);
     let small = fill(&heavy, Responses, SMALL_RESERVATION_BYTES_MAX);
     assert_eq!(small.len() * SMALL_RESERVATION_BYTES_MAX, 5 * MIB);
     assert!(light.try_reserve(Responses, 200 << 10).is_some());
@@ -63,7 +64,8 @@ fn clients_take_turns_and_each_keeps_its_order() {
 fn a_waiter_that_leaves_holds_up_nobody_and_returns_its_grant() {
     let [one, other] = clients();
     let _held = one.try_reserve(Responses, 20 * MIB).unwrap();
-    let (large, next) = (one.reserve(Responses, 20 * MIB), one.reserve(Responses, 5 * MIB));
+    let large = one.reserve(Responses, 20 * MIB);
+    let next = one.reserve(Responses, 5 * MIB);
     assert!(other.try_reserve(Responses, 5 * MIB).is_none(), "it fits, but came later");
     drop(large);
     assert_eq!(one.held(Responses), 25 * MIB);

@@ -70,7 +70,9 @@ impl World {
             return Some(Plan::File(file));
         }
         let step = next_step(view.as_ref(), host, &installed, &PERIODS);
-        let (time, faults, restart) = (self.now, self.faults, self.store.restart.0);
+        let time = self.now;
+        let faults = self.faults;
+        let restart = self.store.restart.0;
         let requested_at =
             Component::ALL.map(|c| self.store.statuses.get(&c).map_or(0, |(_, s)| s.requested_at));
         Some(Plan::Agent { step, seen: Seen { time, faults, is_partial, restart, requested_at } })
@@ -227,8 +229,8 @@ impl World {
         let machine = self.machines.get_mut(host).unwrap();
         let Some(process) = machine.processes.get_mut(&component) else { return };
         process.revision = revision;
-        let (disk, requested_at) =
-            (self.disk(host, component), seen.requested_at[component as usize]);
+        let disk = self.disk(host, component);
+        let requested_at = seen.requested_at[component as usize];
         disk.manifest = Some(revision);
         disk.directories.insert(revision, Directory { proved: true, failed: false, requested_at });
     }
@@ -251,7 +253,8 @@ impl World {
 
     /// Puts a manifest in place; the kubelet replaces the process.
     fn place(&mut self, host: &str, component: Component, revision: u32, restarted: bool) {
-        let (now, starts) = (self.now, 3 + self.random.below(15) as u64);
+        let now = self.now;
+        let starts = 3 + self.random.below(15) as u64;
         let is_broken = self.broken.contains(&(component, revision));
         let disk = self.disk(host, component);
         (disk.manifest, disk.placed, disk.taken) = (Some(revision), now, None);

@@ -178,7 +178,8 @@ impl World {
             self.take_away(name, Component::Etcd);
             self.take_away(name, Component::ApiServer);
         }
-        let (now, file) = (self.now, self.store.keyring.1.file.clone());
+        let now = self.now;
+        let file = self.store.keyring.1.file.clone();
         let machine = self.machines.get_mut(host).unwrap();
         machine.data = Some(self.cluster);
         machine.file.clone_from(&file);
@@ -211,7 +212,8 @@ impl World {
     pub(crate) fn repair(&mut self) {
         self.is_calm = true;
         self.broken.clear();
-        let (now, cluster) = (self.now, self.cluster);
+        let now = self.now;
+        let cluster = self.cluster;
         for machine in self.machines.values_mut() {
             machine.up = true;
             machine.cordoned = false;
@@ -236,7 +238,8 @@ impl World {
     fn put_back(&mut self, host: &str, component: Component) {
         let is_member = self.members.iter().any(|member| member.host == host && member.started);
         let file = self.store.keyring.1.file.clone();
-        let (now, cluster) = (self.now, self.cluster);
+        let now = self.now;
+        let cluster = self.cluster;
         let machine = self.machines.get_mut(host).unwrap();
         let disk = machine.disks.get_mut(&component).unwrap();
         if !is_member || disk.manifest.is_some() || machine.data != Some(cluster) {

@@ -12,7 +12,8 @@ use crate::manifest;
 /// Writes a snapshot and the resources of the static pods, both or none.
 pub(super) fn cluster(host: &Host, options: &ClusterBackup) -> anyhow::Result<()> {
     let directory = options.directory.components().as_path();
-    let (existed, mut made) = (directory.is_dir(), Vec::new());
+    let existed = directory.is_dir();
+    let mut made = Vec::new();
     write_both(host, &options.endpoint, directory, &mut made).map_err(|error| {
         // Some of them were never made.
         made.iter().for_each(|file| drop(fs::remove_file(file)));

@@ -47,7 +47,8 @@ impl Resources {
         ensure!((tar.len() as u64) < BYTES_MAX, "it unpacks to more than {BYTES_MAX} bytes");
         let mut files = Vec::new();
         for entry in tar::Archive::new(&tar[..]).entries()? {
-            let (mut entry, mut bytes) = (entry?, Vec::new());
+            let mut entry = entry?;
+            let mut bytes = Vec::new();
             if entry.header().entry_type().is_file() {
                 entry.read_to_end(&mut bytes)?;
                 files.push(Resource { path: entry.path()?.display().to_string(), bytes });

@@ -97,7 +97,8 @@ impl Attempt<'_> {
     }
 
     fn set_data_aside(&mut self) -> anyhow::Result<()> {
-        let (aside, data) = (self.host.path(ASIDE), self.plan.data.clone());
+        let aside = self.host.path(ASIDE);
+        let data = self.plan.data.clone();
         let mut former = self.plan.kubeadm.as_ref().map(|kubeadm| kubeadm.former_data.clone());
         if exists(&aside)? {
             let older = self.make_room_aside()?;
@@ -158,10 +159,11 @@ impl Attempt<'_> {
 
     fn start_member(&mut self) -> anyhow::Result<()> {
         say("starting restore-etcd static pod");
-        let (aside, data) = (self.host.path(ASIDE), self.host.path(&self.plan.data));
+        let aside = self.host.path(ASIDE);
+        let data = self.host.path(&self.plan.data);
         // The way back is the reverse: the pod goes, its container ends, and its data is moved.
-        let (member, undone) =
-            (quote(data.join(DataDir::MEMBER)), quote(aside.join("restored-member")));
+        let member = quote(data.join(DataDir::MEMBER));
+        let undone = quote(aside.join("restored-member"));
         self.rollback.add(format_args!("[ ! -e {member} ] || mv {member} {undone}"))?;
         if self.plan.kubeadm.is_some() {
             // Inside of the data directory, which may be a file system of its own.
@@ -175,7 +177,8 @@ impl Attempt<'_> {
         }
         self.rollback.add(match self.plan.layout {
             Layout::Kubeadm => {
-                let (this, root) = (quote(std::env::current_exe()?), quote(&self.host.root));
+                let this = quote(std::env::current_exe()?);
+                let root = quote(&self.host.root);
                 format!("{this} wait-for-etcd-to-stop --root {root}")
             }
             Layout::OpenShift => format!(
@@ -261,7 +264,8 @@ impl Attempt<'_> {
     }
 
     fn start_from_backup(&mut self, pod: &str, resources: &Resources) -> anyhow::Result<()> {
-        let (file, kubernetes) = (resources.manifest(pod)?, self.host.path(KUBERNETES));
+        let file = resources.manifest(pod)?;
+        let kubernetes = self.host.path(KUBERNETES);
         let revision = Path::new(&file.path).parent().context("a manifest has a directory")?;
         // Its certificates and configuration, if the host has lost them.
         if !kubernetes.join(revision).is_dir() {

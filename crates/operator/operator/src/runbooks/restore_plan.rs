@@ -109,7 +109,8 @@ impl Plan {
     }
 
     fn check_host(&self, host: &Host) -> anyhow::Result<()> {
-        let (data, beside) = (host.path(&self.data), host.path("/var/lib"));
+        let data = host.path(&self.data);
+        let beside = host.path("/var/lib");
         if self.layout == Layout::Kubeadm {
             fs::create_dir_all(&data).with_context(|| data.display().to_string())?;
         }
@@ -203,12 +204,13 @@ fn read_backup(layout: Layout, backup: &Path) -> anyhow::Result<(PathBuf, Option
         found.retain(|(name, path)| {
             name.starts_with(start) && name.ends_with(end) && path.is_file()
         });
-        let (shown, count) = (backup.display(), found.len());
+        let shown = backup.display();
+        let count = found.len();
         ensure!(count == 1, "{shown} has {count} files {start}*{end}, and must have exactly one");
         Ok(found.remove(0).1)
     };
-    let (snapshot, archive) =
-        (only("snapshot_", ".db")?, only("static_kuberesources_", ".tar.gz")?);
+    let snapshot = only("snapshot_", ".db")?;
+    let archive = only("static_kuberesources_", ".tar.gz")?;
     let why = || format!("{} is damaged", archive.display());
     let resources = Resources::read(&archive).with_context(why)?;
     for pod in OTHERS {
@@ -261,8 +263,9 @@ fn for_kubeadm(
 ) -> anyhow::Result<(String, KubeadmRestore)> {
     let flag =
         |name| manifest::setting(text, name).with_context(|| format!("etcd.yaml lacks --{name}"));
-    let (name, peers, named) =
-        (flag("name")?, flag("initial-advertise-peer-urls")?, flag("data-dir")?);
+    let name = flag("name")?;
+    let peers = flag("initial-advertise-peer-urls")?;
+    let named = flag("data-dir")?;
     let data = options.data_dir.as_deref().unwrap_or(DATA);
     let (former_data, edited) = manifest::data_path(text)
         .zip(manifest::with_data_path(text, data))

@@ -43,7 +43,8 @@ pub(super) struct Rollback {
 
 impl Rollback {
     pub(super) fn begin(host: &Host) -> anyhow::Result<Rollback> {
-        let (stopped, mut time) = (host.path(STOPPED), host.time.clone());
+        let stopped = host.path(STOPPED);
+        let mut time = host.time.clone();
         fs::create_dir_all(&stopped).with_context(|| stopped.display().to_string())?;
         while let Err(error) = fs::create_dir(stopped.join(&time)) {
             if error.kind() != ErrorKind::AlreadyExists {

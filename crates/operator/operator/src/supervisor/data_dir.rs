@@ -163,7 +163,8 @@ impl DataDir {
 
     /// Swaps this directory's member with the member of `other`, atomically.
     fn exchange_member(&self, other: &Path) -> Result<()> {
-        let (old, new) = (self.0.join(MEMBER), other.join(MEMBER));
+        let old = self.0.join(MEMBER);
+        let new = other.join(MEMBER);
         self.named(renameat_with(CWD, &old, CWD, &new, RenameFlags::EXCHANGE).map_err(Into::into))?;
         log_former_data(other);
         self.named(sync_directory(other).and(sync_directory(&self.0)))

@@ -22,7 +22,8 @@ use crate::etcd::Etcd;
 
 pub(super) async fn found(settings: &Settings<'_>, data: &DataDir) -> Result<()> {
     let staging = data.staging()?;
-    let (prepared, own) = (staging.join("data"), &settings.hosts[settings.own]);
+    let prepared = staging.join("data");
+    let own = &settings.hosts[settings.own];
     let mut identity: Vec<OsString> = vec![
         format!("--name={}", own.name).into(),
         format!("--initial-advertise-peer-urls={}", own.peer_url).into(),
@@ -50,7 +51,8 @@ pub(super) async fn found(settings: &Settings<'_>, data: &DataDir) -> Result<()>
 
 /// Returns the snapshot file that the cluster begins with, if any.
 async fn snapshot(settings: &Settings<'_>, staging: &Path) -> Result<Option<PathBuf>> {
-    let (flags, archive) = (settings.flags, settings.member.archive.as_ref());
+    let flags = settings.flags;
+    let archive = settings.member.archive.as_ref();
     if let Some(file) = &flags.restore_snapshot {
         ensure!(file.exists(), "waiting for the snapshot file {}", file.display());
         return Ok(Some(file.clone()));

@@ -86,7 +86,8 @@ impl<'a> Hosts<'a> {
         {
             view.peers[host] = Peer::Serves;
         }
-        let (etcd, endpoint) = (self.clients[host].clone(), hosts[host].client_url.to_string());
+        let etcd = self.clients[host].clone();
+        let endpoint = hosts[host].client_url.to_string();
         (view, Some(Quorum { etcd, endpoint, cluster: header.cluster_id }))
     }
 

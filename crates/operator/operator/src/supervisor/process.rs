@@ -72,7 +72,8 @@ pub(super) async fn run(command: &mut Command) -> Result<()> {
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let mut process = started?;
     let output = tokio::task::spawn_blocking(|| std::io::read_to_string(reader)).await?;
-    let (status, output) = (process.wait().await?, output.unwrap_or_default());
+    let status = process.wait().await?;
+    let output = output.unwrap_or_default();
     ensure!(status.success(), "{}", output.lines().last().map_or(status.to_string(), Into::into));
     Ok(())
 }

@@ -56,7 +56,8 @@ impl Settings<'_> {
     pub(super) fn new(flags: &Flags) -> Result<Settings<'_>> {
         let text = |text: std::ffi::OsString| mainstay_config::to_text(&text);
         let env: Vec<_> = std::env::vars_os().map(|(name, it)| (text(name), text(it))).collect();
-        let (args, read_file) = (&flags.command[1..], &|path: &str| fs::read_to_string(path));
+        let args = &flags.command[1..];
+        let read_file = &|path: &str| fs::read_to_string(path);
         let member = match mainstay_config::load(&Input {
             args,
             env: &env,

@@ -146,7 +146,8 @@ fn two_members_of_one_name_are_refused_and_a_leaderless_service_is_asked_again()
 
 #[test]
 fn the_service_may_send_us_to_another_one() {
-    let (first, second) = (FakePeer::start(), FakePeer::start());
+    let first = FakePeer::start();
+    let second = FakePeer::start();
     let url = format!("{}/v2/keys/d", first.url());
     let me = own_id(&url);
     let to = format!("{}/v2/keys/d/_config/size?{GET}", second.url());

@@ -116,13 +116,11 @@ fn members_know_each_other_by_their_certificates() {
         let flags: Vec<&str> = base.iter().chain(more).map(String::as_str).collect();
         bootstrap(&flags, FakeResolver::default())
     };
-    let (ca, own) = (
-        shown("peer-trusted-ca-file", &certificates.at("ca.pem")),
-        [
-            shown("peer-cert-file", &certificates.at("own.pem")),
-            shown("peer-key-file", &certificates.at("own-key.pem")),
-        ],
-    );
+    let ca = shown("peer-trusted-ca-file", &certificates.at("ca.pem"));
+    let own = [
+        shown("peer-cert-file", &certificates.at("own.pem")),
+        shown("peer-key-file", &certificates.at("own-key.pem")),
+    ];
     let calling = [
         shown("peer-client-cert-file", &certificates.at("calling.pem")),
         shown("peer-client-key-file", &certificates.at("calling-key.pem")),

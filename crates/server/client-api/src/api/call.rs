@@ -105,7 +105,8 @@ impl Call {
         client: &Rc<ClientConn>,
         protocol: Protocol,
     ) -> Call {
-        let (client, (reservation, pieces)) = (Rc::clone(client), Default::default());
+        let client = Rc::clone(client);
+        let (reservation, pieces) = Default::default();
         Call {
             method,
             metadata,
@@ -120,8 +121,8 @@ impl Call {
 
     /// Returns the client of a watch stream, with its `name` for reports.
     pub(crate) fn watch_client(&self, name: Arc<str>) -> WatchClient {
-        let (memory, needs_copies) =
-            (self.client.memory().clone(), self.protocol != Protocol::Grpc);
+        let memory = self.client.memory().clone();
+        let needs_copies = self.protocol != Protocol::Grpc;
         WatchClient { name: Some(name), memory, needs_copies }
     }
 

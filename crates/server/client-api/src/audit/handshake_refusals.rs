@@ -53,7 +53,8 @@ impl RateLimit {
 
 impl HandshakeRefusals {
     pub(crate) fn new(audit_log: AuditLog) -> HandshakeRefusals {
-        let (allowed, filled) = (AUDIT_REFUSALS_BURST, Instant::now());
+        let allowed = AUDIT_REFUSALS_BURST;
+        let filled = Instant::now();
         let rate_limit = RateLimit { allowed, filled, skipped: 0 };
         HandshakeRefusals { audit_log, rate_limit: Arc::new(Mutex::new(rate_limit)) }
     }

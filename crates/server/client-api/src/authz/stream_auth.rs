@@ -115,7 +115,8 @@ impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
 
     fn recheck(&self, key: &Bytes, range_end: &Bytes) -> Result<(), Cow<'static, str>> {
         let caller = self.refresh_caller().map_err(|status| cancel_reason(&status))?;
-        let (key, range_end) = (key.clone(), range_end.clone());
+        let key = key.clone();
+        let range_end = range_end.clone();
         let range = pb::RangeRequest { key, range_end, ..Default::default() };
         let seen = authorize_now(&self.member, &caller, range);
         seen.map(drop).map_err(|(status, _)| cancel_reason(&status))

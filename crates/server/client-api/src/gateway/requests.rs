@@ -92,7 +92,8 @@ pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
         return Err(too_long(announced, bounds.text));
     }
     let mut values = ObjectSplitter::default();
-    let (mut object, mut total) = (None, 0);
+    let mut object = None;
+    let mut total = 0;
     while whole || object.is_none() {
         let length = if announced > 0 { announced } else { unknown_length(total, bounds.text) };
         held.reserve(length).await?;

@@ -352,7 +352,8 @@ mod tests {
         let mut waiting = ResponseQueue { coalesces: gathers, ..ResponseQueue::default() };
         let unread = UnsentBytes::default();
         for (n, len) in lengths.iter().enumerate() {
-            let (head, tail) = (vec![n as u8; len / 3], vec![n as u8; len - len / 3]);
+            let head = vec![n as u8; len / 3];
+            let tail = vec![n as u8; len - len / 3];
             waiting.push(head.into(), Bytes::from(tail).into(), &unread);
         }
         assert_eq!(waiting.sent, lengths.len() as u64);
@@ -371,8 +372,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_detached_handler_goes_on_while_nobody_takes_its_messages() {
-        let ((mut sink, receiver), (done, is_done)) =
-            (ResponseReceiver::new(), tokio::sync::oneshot::channel());
+        let (mut sink, receiver) = ResponseReceiver::new();
+        let (done, is_done) = tokio::sync::oneshot::channel();
         let handler = Box::pin(async move {
             sink.send(Bytes::new()).await;
             tokio::task::yield_now().await;

@@ -228,9 +228,11 @@ pub(crate) fn streaming<S: Service>(
     call_metrics: CallMetrics,
 ) -> Streaming {
     let (sink, receiver) = ResponseReceiver::new();
-    let (timeout, rpc) = (call.timeout, call.method.rpc);
+    let timeout = call.timeout;
+    let rpc = call.method.rpc;
     // Boxed, because each future that passes these values on would have its own copy of them.
-    let (call, requests) = (Box::new(call), Box::new(requests));
+    let call = Box::new(call);
+    let requests = Box::new(requests);
     let handler = async move {
         let serving = pin!(service.stream(call, requests, sink));
         with_timeout(timeout, serving).await.and_then(|result| result)

@@ -103,7 +103,8 @@ mod tests {
     #[test]
     fn a_call_has_much_while_all_have_little() {
         let cx = Context::from_waker(Waker::noop());
-        let (one, other) = (UnsentBytes::default(), UnsentBytes::default());
+        let one = UnsentBytes::default();
+        let other = UnsentBytes::default();
         let mut sent = Vec::new();
         while one.poll_capacity(&cx).is_ready() {
             sent.push(one.count(1_000));

@@ -100,7 +100,8 @@ async fn promote<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<
         let text = format!("member {id} not found in cluster");
         return with_cluster_id(&http.member, error(StatusCode::NOT_FOUND, &text));
     };
-    let (request, headers) = (MemberPromoteRequest { id: number }, asked.request.headers());
+    let request = MemberPromoteRequest { id: number };
+    let headers = asked.request.headers();
     let token = headers.get(http::header::AUTHORIZATION).and_then(|it| it.to_str().ok());
     let promotion = async {
         // Older members, and those with a user from a certificate, send no token.

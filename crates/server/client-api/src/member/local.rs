@@ -557,7 +557,8 @@ impl WatchLink for Link {
     }
 
     fn sent(&self, kind: ResponseKind, events: usize, begun: Instant) {
-        let (stats, took) = (self.handle.stats(), begun.elapsed());
+        let stats = self.handle.stats();
+        let took = begun.elapsed();
         match kind {
             ResponseKind::Events => {
                 stats.watch_send.observe(took);

@@ -299,7 +299,8 @@ fn parse_request(
                 // A slice would keep the whole request in memory as long as the watcher lives.
                 create.key = Bytes::copy_from_slice(&create.key);
                 create.range_end = Bytes::copy_from_slice(&create.range_end);
-                let (key, end) = (create.key.clone(), create.range_end.clone());
+                let key = create.key.clone();
+                let end = create.range_end.clone();
                 watched.requested.push_back(Some(Range { key, end, _reservation }));
                 WatchCommand::Create(translate_create(create))
             }

@@ -75,7 +75,8 @@ impl HealthCounters {
         let mut counts = Vec::new();
         for ((endpoint, checks), counters) in ENDPOINTS.iter().zip(&self.checks) {
             for (check, counters) in checks.iter().zip(counters) {
-                let (success, failures) = (counters.success.get(), counters.failures.get());
+                let success = counters.success.get();
+                let failures = counters.failures.get();
                 if success + failures > 0 {
                     let last = counters.last.get();
                     let check = check.name();

@@ -25,8 +25,11 @@ pub(crate) fn read() -> Option<Process> {
     // The command name is in parentheses and may contain spaces.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-    let (user, system, start) = (field(14)?, field(15)?, field(22)?);
-    let (virtual_bytes, resident_pages) = (field(23)?, field(24)?);
+    let user = field(14)?;
+    let system = field(15)?;
+    let start = field(22)?;
+    let virtual_bytes = field(23)?;
+    let resident_pages = field(24)?;
     let (received_bytes, transmitted_bytes) = network().unwrap_or_default();
     let address_space = getrlimit(Resource::As).current;
     Some(Process {
@@ -51,7 +54,8 @@ fn boot_seconds() -> Option<f64> {
 fn network() -> Option<(u64, u64)> {
     let netstat = fs::read_to_string("/proc/self/net/netstat").ok()?;
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
-    let (names, values) = (lines.next()?, lines.next()?);
+    let names = lines.next()?;
+    let values = lines.next()?;
     let named = |wanted: &str| {
         let position = names.split(' ').position(|name| name == wanted)?;
         values.split(' ').nth(position)?.parse().ok()

@@ -54,7 +54,9 @@ pub(super) fn families<M: MemberApi>(
 }
 
 fn server<M: MemberApi>(t: &mut Table, member: &M) {
-    let (raft_status, sizes, stats) = (member.raft_status(), member.sizes(), member.stats());
+    let raft_status = member.raft_status();
+    let sizes = member.sizes();
+    let stats = member.stats();
     let identity = member.identity();
     let flag = |on: bool| if on { 1.0 } else { 0.0 };
     t.gauge(
@@ -90,7 +92,9 @@ fn server<M: MemberApi>(t: &mut Table, member: &M) {
 }
 
 fn proposals<M: MemberApi>(t: &mut Table, member: &M) {
-    let (raft_status, sizes, stats) = (member.raft_status(), member.sizes(), member.stats());
+    let raft_status = member.raft_status();
+    let sizes = member.sizes();
+    let stats = member.stats();
     t.gauge(
         "etcd_server_proposals_committed_total",
         "Index of the last committed entry.",
@@ -384,7 +388,8 @@ fn health(t: &mut Table, registry: &Registry) {
         "Total number of failed /health checks.",
         health.failures.get(),
     );
-    let (mut last, mut totals) = (Vec::new(), Vec::new());
+    let mut last = Vec::new();
+    let mut totals = Vec::new();
     for count in health.counts() {
         let labels = |status: Option<&str>| -> Labels {
             let both = [("name", count.check.to_owned()), ("type", count.endpoint.to_owned())];
@@ -501,7 +506,8 @@ fn handling(registry: &Registry, method: &Method, labels: Labels) -> Option<Samp
     let shards = registry.shards.iter().filter_map(|shard| shard.handling.as_ref());
     let mut shards = shards.map(|handling| &handling[method.rpc as usize]);
     let first = shards.next()?;
-    let (mut counts, mut sum) = (first.counts(), first.sum());
+    let mut counts = first.counts();
+    let mut sum = first.sum();
     for shard in shards {
         counts.iter_mut().zip(shard.counts()).for_each(|(total, count)| *total += count);
         sum += shard.sum();

@@ -107,7 +107,8 @@ async fn run_http2<M: MemberApi>(
 ) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
     let budget = context.admission.client().budget();
-    let (builder, window) = (http2_builder(&context.shard, budget), stream_window(budget));
+    let builder = http2_builder(&context.shard, budget);
+    let window = stream_window(budget);
     let goaway = GoAway::default();
     // grpc-go limits pings only on connections that it serves itself. Encrypted connections that
     // also serve HTTP belong to Go's HTTP server, which has no limit.
@@ -119,7 +120,8 @@ async fn run_http2<M: MemberApi>(
     let min_time = context.shard.keepalive.min_time;
     let pings =
         counts_pings.then(|| PingPolicy::new(min_time, context.calls.clone(), goaway.clone()));
-    let (tick, admission) = (PollTick::default(), Rc::clone(&context.admission));
+    let tick = PollTick::default();
+    let admission = Rc::clone(&context.admission);
     let guarded = FloodGuard::http2(io, Rc::clone(&admission), tick.clone(), pings);
     // Boxed, because hyper and tokio move the future of a call four times before its first poll.
     let service = service_fn(move |request| Box::pin(http2_request(Rc::clone(&context), request)));
@@ -164,7 +166,8 @@ async fn run_http1<M: MemberApi>(
     let shutdown = context.shard.shutdown.clone();
     let upgrade = Upgrade::default();
     let slot = upgrade.clone();
-    let (admission, header_timeout) = (Rc::clone(&context.admission), context.shard.header_timeout);
+    let admission = Rc::clone(&context.admission);
+    let header_timeout = context.shard.header_timeout;
     // Only peer connections are closed after an idle time, as in etcd.
     let idles = context.listener != ListenerKind::Peer;
     let guarded = FloodGuard::http1(io, Rc::clone(&admission));
@@ -256,7 +259,8 @@ async fn http2_request<M: MemberApi>(
         let call = context.calls.enter();
         // With TLS gRPC is a part of etcd's HTTP server, which needs no name.
         let needs_name = !context.client.tls || context.listener == ListenerKind::ClientGrpc;
-        let (services, counters) = (&shard.services, &shard.counters);
+        let services = &shard.services;
+        let counters = &shard.counters;
         let mut response = match grpc::refuse_without_name(&request).filter(|_| needs_name) {
             Some(refusal) => refusal,
             None => {
@@ -319,7 +323,8 @@ async fn handle_http<M: MemberApi>(
     let (parts, body) = request.into_parts();
     let body = Some(RequestBody::new(body, &parts.headers, unread));
     let request = Request::from_parts(parts, ());
-    let (listener, client) = (context.listener, Rc::clone(&context.client));
+    let listener = context.listener;
+    let client = Rc::clone(&context.client);
     let request = HttpRequest { listener, client, request, body, upgrade };
     crate::http::handle(&context.shard.http, request).await
 }
@@ -454,7 +459,8 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn a_client_that_pauses_gets_the_whole_last_response_of_its_connection() {
-        let ((io, mut client), (_trigger, shutdown)) = (tokio::io::duplex(256), Shutdown::pair());
+        let (io, mut client) = tokio::io::duplex(256);
+        let (_trigger, shutdown) = Shutdown::pair();
         let body = "x".repeat(10_000);
         let serving = async {
             let writes = CoalescedWrites::new(io, u32::MAX);

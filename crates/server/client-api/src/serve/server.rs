@@ -379,9 +379,11 @@ impl<M: MemberApi> Server<M> {
             (0..count).map(|_| mpsc::unbounded_channel()).unzip();
         let mut threads = Vec::with_capacity(count);
         for (number, new_connections) in new_connections.into_iter().enumerate() {
-            let (accept_loop, acceptors) = (accept_loop.clone(), std::mem::take(&mut acceptors));
+            let accept_loop = accept_loop.clone();
+            let acceptors = std::mem::take(&mut acceptors);
             let negotiators = if acceptors.is_empty() { Vec::new() } else { negotiators.clone() };
-            let (name, member) = (format!("accept-{number}"), self.member.clone());
+            let name = format!("accept-{number}");
+            let member = self.member.clone();
             threads.push(std::thread::Builder::new().name(name).spawn(move || {
                 let report = member.report_progress();
                 if let Err(error) =
@@ -404,11 +406,16 @@ impl<M: MemberApi> Server<M> {
         permits: &BuildPermits,
         number: usize,
     ) -> impl FnOnce() -> ShardContext<M> + Send + use<M> {
-        let (registry, access) = (Arc::clone(registry), Arc::clone(access));
-        let (member, shutdown) = (self.member.clone(), shutdown.clone());
-        let (config, raft) = (self.config.clone(), self.raft.clone());
-        let (audit_log, permits) = (self.audit_log.clone(), permits.clone());
-        let (message_bytes, accepts_clients) = (self.message_bytes(), self.accepts_clients.clone());
+        let registry = Arc::clone(registry);
+        let access = Arc::clone(access);
+        let member = self.member.clone();
+        let shutdown = shutdown.clone();
+        let config = self.config.clone();
+        let raft = self.raft.clone();
+        let audit_log = self.audit_log.clone();
+        let permits = permits.clone();
+        let message_bytes = self.message_bytes();
+        let accepts_clients = self.accepts_clients.clone();
         move || {
             let counters = GrpcCounters::new(Arc::clone(&registry.shards[number]));
             let services = Services::new(
@@ -577,7 +584,8 @@ fn bind_all(config: &ServerConfig) -> Result<Vec<Listener>, BindError> {
     ];
     let mut listeners = Vec::new();
     // Certificates are loaded once for all client listeners, and once for all peer listeners.
-    let (mut clients, mut peers) = (None, None);
+    let mut clients = None;
+    let mut peers = None;
     for group in groups {
         let tls = if group.kind == ListenerKind::Peer { &mut peers } else { &mut clients };
         bind_group(&group, config.reuse_port, tls, &mut listeners)?;

@@ -33,7 +33,8 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: CampaignRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
-        let (lease, enter) = (request.lease, Candidate::enter(client, request));
+        let lease = request.lease;
+        let enter = Candidate::enter(client, request);
         encode(out, &wait_in_queue(lease, enter, self.until_shutdown()).await?)
     }
 
@@ -218,7 +219,8 @@ impl<S: Service> Candidate<S> {
             failure: vec![operation(Op::RequestRange(own))],
         };
         let mut reply = client.txn(&txn).await?;
-        let (header, is_new) = (reply.header, reply.succeeded);
+        let header = reply.header;
+        let is_new = reply.succeeded;
         let mut rev = header.map_or(0, |header| header.revision);
         if !is_new {
             let own = first_of(&mut reply, 0);

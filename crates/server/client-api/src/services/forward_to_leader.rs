@@ -49,7 +49,8 @@ pub(crate) async fn lease_times<M: MemberApi>(
     member: &M,
     request: &Authorized<pb::LeaseTimeToLiveRequest>,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
-    let (id, keys) = (request.id, request.keys);
+    let id = request.id;
+    let keys = request.keys;
     let missing = || pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
     let handle_reply = |answer| match answer {
         Ok(PeerAnswer::LeaseTimes { ttl, granted, keys }) => {

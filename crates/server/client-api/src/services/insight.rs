@@ -49,8 +49,8 @@ impl<M: MemberApi> Services<M> {
             }
             Rpc::History => {
                 let request = self.permitted::<pb::HistoryRequest>(caller, request).await?;
-                let (index, compacted) =
-                    (self.member().key_index(&request), self.member().sizes().compacted);
+                let index = self.member().key_index(&request);
+                let compacted = self.member().sizes().compacted;
                 self.recheck(&request)?;
                 encode(out, &mainstay_insight::history(&index, compacted, &request))
             }
@@ -100,8 +100,8 @@ impl<M: MemberApi> Services<M> {
         T: Message + Default + AccessRule + 'static,
         R: Send + 'static,
     {
-        let (request, member) =
-            (self.permitted::<T>(caller, request).await?, self.member().clone());
+        let request = self.permitted::<T>(caller, request).await?;
+        let member = self.member().clone();
         // A call that waits must not keep an old index in memory.
         let walk = move || or_internal(|| (report(&member.key_index(&request), &request), request));
         let (response, request) = self.in_background(walk).await??;
@@ -137,8 +137,8 @@ impl<M: MemberApi> Services<M> {
             .split_inclusive('\n')
             .filter(|it| !it.starts_with('#') && !it.starts_with("grpc_"))
             .collect();
-        let (settings, counts_requests) =
-            (self.0.insight.settings.list(), self.0.insight.counts_requests());
+        let settings = self.0.insight.settings.list();
+        let counts_requests = self.0.insight.counts_requests();
         let budget = &self.registry().budget;
         let wanted = Account::ALL.into_iter().filter(|it| budget.is_short(*it));
         let holder = |account: Account| {

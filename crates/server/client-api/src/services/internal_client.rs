@@ -67,7 +67,8 @@ impl<S: Service> InternalClient<S> {
         rpc: Rpc,
         request: &impl Message,
     ) -> Result<A, Status> {
-        let (call, mut out) = (self.new_call(rpc), BytesMut::new());
+        let call = self.new_call(rpc);
+        let mut out = BytesMut::new();
         let request = Bytes::from(request.encode_to_vec());
         self.services.unary(&call, request, &mut out).await.map_err(as_client_error)?;
         A::decode(out.freeze()).map_err(|error| Status::internal(error.to_string()))

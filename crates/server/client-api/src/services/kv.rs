@@ -96,8 +96,10 @@ impl<M: MemberApi> Services<M> {
             };
             // The response is encoded on the read pool too, because copying a large one would block
             // the shard.
-            let (mut appended, mut header) = (std::mem::take(out), self.header_at(0));
-            let (registry, reservation) = (Arc::clone(&self.0.registry), call.reservation.take());
+            let mut appended = std::mem::take(out);
+            let mut header = self.header_at(0);
+            let registry = Arc::clone(&self.0.registry);
+            let reservation = call.reservation.take();
             let room = reservation.as_ref().map_or(SMALL_MESSAGE_BYTES_MAX, |it| it.bytes());
             let work = move |member: &M| {
                 // Permit and memory last until the response is built, even if the caller has left.

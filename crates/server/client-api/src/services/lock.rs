@@ -27,7 +27,8 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: LockRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
-        let (lease, enter) = (request.lease, LockEntry::enter(client, request));
+        let lease = request.lease;
+        let enter = LockEntry::enter(client, request);
         encode(out, &wait_in_queue(lease, enter, self.until_shutdown()).await?)
     }
 

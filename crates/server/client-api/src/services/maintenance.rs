@@ -52,7 +52,8 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn status(&self, caller: &Caller, out: &mut BytesMut) -> Result<(), Status> {
         self.authorize(caller, pb::StatusRequest {}).await?;
         let member = self.member();
-        let (raft_status, sizes) = (member.raft_status(), member.sizes());
+        let raft_status = member.raft_status();
+        let sizes = member.sizes();
         let mut errors = Vec::new();
         if raft_status.leader == MemberId::NONE {
             errors.push(errors::NO_LEADER.text.to_owned());

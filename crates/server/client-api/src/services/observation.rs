@@ -148,12 +148,14 @@ impl<'a, M: MemberApi> Observation<'a, M> {
     }
 
     fn count(&self, took: Duration) {
-        let (insight, shard) = (&self.services.0.insight, self.services.0.shard);
+        let insight = &self.services.0.insight;
+        let shard = self.services.0.shard;
         let client = self.call.client.name(&self.caller.identity().user, insight);
         let Observation { operation, is_one_key, is_write, is_conflict, revision, .. } = *self;
-        let (bytes, micros) =
-            ((self.request.len() as u64, self.response_bytes as u64), took.as_micros() as u64);
-        let (key, is_error) = (&*self.key, self.code != Code::Ok);
+        let bytes = (self.request.len() as u64, self.response_bytes as u64);
+        let micros = took.as_micros() as u64;
+        let key = &*self.key;
+        let is_error = self.code != Code::Ok;
         insight.count(
             shard,
             &Request {
@@ -191,9 +193,11 @@ impl<'a, M: MemberApi> Observation<'a, M> {
 
     /// Divides the duration. A wait that no delay of this member explains was one for the others.
     fn stages(&self, took: Duration) -> Vec<Stage> {
-        let (member, end) = (self.services.member(), self.start + took);
+        let member = self.services.member();
+        let end = self.start + took;
         let waits = !matches!(self.operation, "compact" | "login" | "auth" | "");
-        let (confirmed, read_from) = (self.confirmed.unwrap_or(end), self.read_from.unwrap_or(end));
+        let confirmed = self.confirmed.unwrap_or(end);
+        let read_from = self.read_from.unwrap_or(end);
         let waited = confirmed - self.start;
         let [disk, apply] = member.delays(took).map(|delay| delay.min(waited));
         let apply = apply.min(waited - disk);
@@ -253,7 +257,8 @@ impl<'a, M: MemberApi> Observation<'a, M> {
             tracing::warn!(took = ?took, "expected-duration" = ?expected, prefix, request, response, "apply request took too long");
         }
         if took > self.services.0.insight.settings.slow_call() {
-            let (content, mut start) = (self.content(), String::new());
+            let content = self.content();
+            let mut start = String::new();
             let since_1970 =
                 SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(took);
             mainstay_logging::push_timestamp(&mut start, since_1970.as_micros() as i64);
@@ -279,7 +284,8 @@ impl<'a, M: MemberApi> Observation<'a, M> {
 
     /// Returns the trace, if the call is sampled. As in etcd, the caller's decision wins over the rate.
     fn trace(&self, took: Duration) -> Option<Trace> {
-        let (parent, inner) = (self.parent(), &self.services.0);
+        let parent = self.parent();
+        let inner = &self.services.0;
         let is_drawn = || {
             let credit = inner.sampling_credit.get() + inner.insight.settings.sampling_rate();
             inner.sampling_credit.set(credit % MILLION);
@@ -299,7 +305,8 @@ impl<'a, M: MemberApi> Observation<'a, M> {
 
 impl<M: MemberApi> Drop for Observation<'_, M> {
     fn drop(&mut self) {
-        let (took, insight) = (self.start.elapsed(), &self.services.0.insight);
+        let took = self.start.elapsed();
+        let insight = &self.services.0.insight;
         if insight.counts_requests() && !self.operation.is_empty() {
             contained(|| self.count(took));
         }

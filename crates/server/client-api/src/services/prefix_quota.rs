@@ -26,7 +26,8 @@ impl<M: MemberApi> Services<M> {
             let mut touched =
                 quotas.iter().filter(|it| puts_any(&|key| key.starts_with(it.prefix.as_bytes())));
             let full = touched.find(|quota| {
-                let (index, prefix) = (self.member().key_index(permitted), quota.prefix.as_bytes());
+                let index = self.member().key_index(permitted);
+                let prefix = quota.prefix.as_bytes();
                 puts_any(&|key| key.starts_with(prefix) && index.get(key).is_none())
                     && live_bytes(&index, prefix) >= quota.bytes
             });

@@ -320,7 +320,8 @@ fn versions_are_told_and_finalized() {
     };
     run(async {
         let client = Client::connect(&server.address()).await;
-        let (status, finalize) = ("/mainstaypb.Upgrade/Status", "/mainstaypb.Upgrade/Finalize");
+        let status = "/mainstaypb.Upgrade/Status";
+        let finalize = "/mainstaypb.Upgrade/Finalize";
         member.queue_answer(runs("3.5.16"));
         member.queue_answer(Err(CallError::Unreachable("away".into())));
         let answer = client.call(status, &mainstaypb::StatusRequest {}).await;

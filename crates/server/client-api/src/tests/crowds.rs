@@ -39,7 +39,8 @@ fn large_put() -> Bytes {
 
 /// Sends a large write on each of `clients`. All begin before the first one can end.
 async fn write_together(clients: &[Client], token: Option<&str>) {
-    let (put, mut calls) = (large_put(), Vec::new());
+    let put = large_put();
+    let mut calls = Vec::new();
     for client in clients {
         let mut request = client.request(PUT);
         request.headers_mut().extend(token.map(|token| {
@@ -133,7 +134,8 @@ fn connections_without_a_call_stay_open() {
 
 #[test]
 fn encrypted_connections_without_a_call_stay_open() {
-    let (dir, authority) = (scratch("crowd-tls"), Authority::new());
+    let dir = scratch("crowd-tls");
+    let authority = Authority::new();
     let server = Running::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(files(&dir, &authority.leaf())),
@@ -194,7 +196,8 @@ fn probes_are_answered_while_clients_have_all_connections() {
     let server =
         Running::start(ServerConfig { max_connections: Some(1), metrics_urls, ..patient(1) });
     run(async {
-        let (address, metrics) = (server.address(), host(&server.metrics[0]));
+        let address = server.address();
+        let metrics = host(&server.metrics[0]);
         let client = Client::connect(&address).await;
         client.call(STATUS, &pb::StatusRequest {}).await.ok::<pb::StatusResponse>();
         let mut waiting = vec![super::hostile::open(&address).await];
@@ -226,8 +229,8 @@ fn thousands_of_small_messages_arrive_at_once() {
             stream.send_data(renewal.clone(), false).expect("sent");
         }
         client.call(STATUS, &pb::StatusRequest {}).await.ok::<pb::StatusResponse>();
-        let (mut body, mut held) =
-            (response.await.expect("a response").into_body(), BytesMut::new());
+        let mut body = response.await.expect("a response").into_body();
+        let mut held = BytesMut::new();
         for _ in 0..RENEWALS {
             next_message(&mut body, &mut held).await.expect("an answer");
         }
@@ -237,7 +240,8 @@ fn thousands_of_small_messages_arrive_at_once() {
 #[test]
 fn large_cookies_and_many_header_fields_are_read() {
     let server = Running::start(patient(1));
-    let (cookie, fields) = ("c".repeat(40_000), "x-forwarded-for: 10.0.0.1\r\n".repeat(300));
+    let cookie = "c".repeat(40_000);
+    let fields = "x-forwarded-for: 10.0.0.1\r\n".repeat(300);
     run(async {
         let socket = TcpStream::connect(server.address()).await.expect("it listens");
         let head = format!("host: m\r\nconnection: close\r\ncookie: {cookie}\r\n{fields}");

@@ -114,7 +114,8 @@ impl Fake {
     pub(super) fn set(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> i64 {
         let mut revision = self.0.revision.lock();
         *revision += 1;
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         let kv = KeyValue {
             key: key.clone(),
             value,
@@ -294,7 +295,8 @@ impl MemberApi for Fake {
     }
 
     async fn change_auth(&self, request: Authorized<AuthRequest>) -> Result<Reply, Status> {
-        let (enabled, auth_revision) = (self.auth_enabled(), self.auth().revision());
+        let enabled = self.auth_enabled();
+        let auth_revision = self.auth().revision();
         Ok(match *request {
             AuthRequest::Status => {
                 let header = header(0);
@@ -437,7 +439,8 @@ impl MemberApi for Fake {
         &self,
         request: Authorized<pb::LeaseGrantRequest>,
     ) -> Result<pb::LeaseGrantResponse, Status> {
-        let (id, ttl) = (request.id.max(1), request.ttl.max(2));
+        let id = request.id.max(1);
+        let ttl = request.ttl.max(2);
         Ok(pb::LeaseGrantResponse { header: header(0), id, ttl, error: String::new() })
     }
 
@@ -577,8 +580,9 @@ impl Running {
         change: impl FnOnce(Server<Fake>) -> Server<Fake>,
     ) -> Running {
         let server = change(Server::bind(config, member.clone()).expect("the listeners bind"));
-        let (client, metrics, peer) =
-            (server.client_urls(), server.metrics_urls(), server.peer_urls());
+        let client = server.client_urls();
+        let metrics = server.metrics_urls();
+        let peer = server.peer_urls();
         let http = server.http_only_urls();
         let serving = Some(server.serve().expect("the shards start"));
         Running { member, client, metrics, peer, http, serving }

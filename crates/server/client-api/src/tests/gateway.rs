@@ -300,7 +300,8 @@ async fn push(address: &str, head: &str, piece: &[u8], times: usize) -> String {
     let socket = TcpStream::connect(address).await.expect("it listens");
     let (mut read, mut write) = socket.into_split();
     let head = format!("POST /v3/kv/range HTTP/1.1\r\nhost: m\r\n{head}\r\n");
-    let (head, piece) = (head.into_bytes(), piece.to_vec());
+    let head = head.into_bytes();
+    let piece = piece.to_vec();
     tokio::spawn(async move {
         // The server may stop reading at any time.
         let _ = write.write_all(&head).await;

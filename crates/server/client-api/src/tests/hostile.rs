@@ -74,7 +74,8 @@ fn floods_of_empty_frames_leave_other_connections_their_turn() {
         let healthy = Client::connect(&server.address()).await;
         for each in [frame(4, 0, 0, &[]), frame(2, 0, 3, &[0, 0, 0, 0, 1]), frame(0xbb, 0, 0, &[])]
         {
-            let (mut socket, text) = (open(&server.address()).await, each.repeat(10_000));
+            let mut socket = open(&server.address()).await;
+            let text = each.repeat(10_000);
             socket.write_all(&text).await.expect("sent");
             let flood = async {
                 flood_until_closed(socket, &text, usize::MAX).await;
@@ -195,7 +196,8 @@ fn a_crowd_that_says_nothing_makes_room() {
 #[test]
 fn connections_without_a_login_are_closed_for_others() {
     for (name, line) in [("get", "GET /version"), ("options", "OPTIONS /v3/auth/authenticate")] {
-        let (name, config) = (format!("untrusted-{name}"), with_connections(6));
+        let name = format!("untrusted-{name}");
+        let config = with_connections(6);
         let member = RealMember::start_logging_in(&name, Options::default(), config, Login::new(4));
         run(async {
             let root = Client::connect(&member.address).await;
@@ -216,7 +218,8 @@ fn connections_without_a_login_are_closed_for_others() {
 
 #[test]
 fn a_public_call_with_a_forged_token_makes_no_connection_trusted() {
-    let (config, login) = (with_connections(6), Login::new(4));
+    let config = with_connections(6);
+    let login = Login::new(4);
     let member = RealMember::start_logging_in("forged-token", Options::default(), config, login);
     run(async {
         let root = Client::connect(&member.address).await;

@@ -229,7 +229,8 @@ fn each_listener_has_its_own_paths() {
         peer_urls: vec!["http://127.0.0.1:0".into()],
         ..local()
     });
-    let (metrics, peer) = (host(&server.metrics[0]), host(&server.peer[0]));
+    let metrics = host(&server.metrics[0]);
+    let peer = host(&server.peer[0]);
     run(async {
         let status = async |address: &str, path: &str| get(address, path).await.0;
         assert_eq!(status(&metrics, "/metrics").await, 200);

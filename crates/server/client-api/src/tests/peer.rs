@@ -178,7 +178,8 @@ fn learners_are_promoted_for_other_members() {
 
 #[test]
 fn the_token_of_a_forwarded_promotion_is_checked() {
-    let (peer, with_root) = (PeerListener::start(), super::auth::member("peer-promote"));
+    let peer = PeerListener::start();
+    let with_root = super::auth::member("peer-promote");
     run(async {
         super::auth::enable(&super::client::Client::connect(&with_root.address).await).await;
         let state = &peer.server.member.0;
@@ -274,7 +275,8 @@ struct LengthHandler;
 impl RaftHttpHandler for LengthHandler {
     fn handle(&self, request: http::Request<hyper::body::Incoming>, _: &str) -> RaftResponse {
         Box::pin(async {
-            let (mut body, mut length) = (request.into_body(), 0);
+            let mut body = request.into_body();
+            let mut length = 0;
             while let Some(Ok(frame)) = body.frame().await {
                 length += frame.data_ref().map_or(0, Bytes::len);
             }

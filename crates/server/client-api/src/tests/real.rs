@@ -89,7 +89,8 @@ impl RealMember {
         let server = Server::bind(config, bridge).expect("the listeners bind");
         let server = server.with_audit(trail);
         let urls = server.client_urls();
-        let (address, other_address) = (host(&urls[0]), host(&urls[urls.len() - 1]));
+        let address = host(&urls[0]);
+        let other_address = host(&urls[urls.len() - 1]);
         let serving = server.serve().expect("the shards start");
         RealMember {
             clock,
@@ -130,7 +131,8 @@ impl Drop for RealMember {
 }
 
 pub(super) fn put(key: &str, value: &str) -> pb::PutRequest {
-    let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
+    let key = Bytes::from(key.to_owned());
+    let value = Bytes::from(value.to_owned());
     pb::PutRequest { key, value, ..Default::default() }
 }
 

@@ -170,7 +170,8 @@ const TABLE: &[(&str, Expected)] = &[
 /// Returns the sum of the values or observations of each family.
 fn families(text: &str) -> BTreeMap<&str, f64> {
     let mut families = BTreeMap::new();
-    let (mut name, mut counted) = ("", String::new());
+    let mut name = "";
+    let mut counted = String::new();
     for line in text.lines() {
         if let Some(typed) = line.strip_prefix("# TYPE ") {
             let (family, kind) = typed.split_once(' ').expect("a name and a type");

@@ -400,7 +400,8 @@ fn large_requests_wait_for_the_memory_of_hanging_ones_and_small_ones_pass() {
         let hanging = pb::RangeRequest { serializable: false, ..large.clone() };
         let mut waiting = tokio::task::JoinSet::new();
         for _ in 0..20 {
-            let (client, hanging) = (client.clone(), hanging.clone());
+            let client = client.clone();
+            let hanging = hanging.clone();
             waiting.spawn(async move { client.call(RANGE, &hanging).await.code });
         }
         eventually(|| state.hung.load(Ordering::SeqCst) == 7).await;

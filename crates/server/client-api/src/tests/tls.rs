@@ -160,7 +160,8 @@ const GET_HEALTH: &str = "GET /health HTTP/1.1\r\nhost: m\r\nconnection: close\r
 
 #[test]
 fn grpc_and_http_over_one_encrypted_port() {
-    let (dir, authority) = (scratch("tls"), Authority::new());
+    let dir = scratch("tls");
+    let authority = Authority::new();
     let server = serve(files(&dir, &authority.leaf()));
     assert!(server.client[0].starts_with("https://127.0.0.1:"));
     run(async {
@@ -186,7 +187,8 @@ fn grpc_and_http_over_one_encrypted_port() {
 
 #[test]
 fn plain_text_on_an_encrypted_port_is_refused() {
-    let (dir, authority) = (scratch("plain-on-tls"), Authority::new());
+    let dir = scratch("plain-on-tls");
+    let authority = Authority::new();
     let server = serve(files(&dir, &authority.leaf()));
     run(async {
         let mut socket = TcpStream::connect(server.address()).await.expect("it listens");
@@ -203,7 +205,8 @@ fn plain_text_on_an_encrypted_port_is_refused() {
 
 #[test]
 fn one_port_may_be_plain_and_encrypted() {
-    let (dir, authority) = (scratch("both"), Authority::new());
+    let dir = scratch("both");
+    let authority = Authority::new();
     let (port, _) = mainstay_testing::free_ports();
     let server = Running::start(ServerConfig {
         client_urls: vec![format!("http://127.0.0.1:{port}"), format!("https://127.0.0.1:{port}")],
@@ -223,7 +226,9 @@ fn one_port_may_be_plain_and_encrypted() {
 
 #[test]
 fn a_trusted_ca_alone_demands_client_certificates() {
-    let (dir, authority, stranger) = (scratch("mutual"), Authority::new(), Authority::new());
+    let dir = scratch("mutual");
+    let authority = Authority::new();
+    let stranger = Authority::new();
     let mut files = files(&dir, &authority.leaf());
     files.trusted_ca_file = Some(write(&dir, "ca.pem", &authority.pem));
     let server = serve(files);
@@ -245,7 +250,8 @@ fn a_trusted_ca_alone_demands_client_certificates() {
 
 #[test]
 fn certificates_are_read_again_when_they_change() {
-    let (dir, authority) = (scratch("reload"), Authority::new());
+    let dir = scratch("reload");
+    let authority = Authority::new();
     let first = authority.leaf();
     let server = serve(files(&dir, &first));
     let shown = async || {
@@ -273,9 +279,11 @@ fn certificates_are_read_again_when_they_change() {
 
 #[test]
 fn a_certificate_file_that_hangs_stops_no_handshake() {
-    let (dir, authority) = (scratch("reload-hangs"), Authority::new());
+    let dir = scratch("reload-hangs");
+    let authority = Authority::new();
     let server = serve(files(&dir, &authority.leaf()));
-    let (pipe, cert) = (dir.join("pipe"), dir.join("cert.pem"));
+    let pipe = dir.join("pipe");
+    let cert = dir.join("cert.pem");
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("runs").success());
     std::fs::rename(&pipe, &cert).expect("renamed");
     // The pipe opens once a reload reads it, and that read then hangs.
@@ -290,7 +298,8 @@ fn a_certificate_file_that_hangs_stops_no_handshake() {
 
 #[test]
 fn versions_are_bounded() {
-    let (dir, authority) = (scratch("versions"), Authority::new());
+    let dir = scratch("versions");
+    let authority = Authority::new();
     let mut files = files(&dir, &authority.leaf());
     files.max_version = Some(TlsVersion::Tls12);
     let server = serve(files.clone());
@@ -308,7 +317,8 @@ fn versions_are_bounded() {
 
 #[test]
 fn errors_name_the_flag_and_the_file() {
-    let (dir, authority) = (scratch("errors"), Authority::new());
+    let dir = scratch("errors");
+    let authority = Authority::new();
     let good = files(&dir, &authority.leaf());
     let missing = TlsSettings { cert_file: dir.join("nope.pem"), ..good.clone() };
     let text = refused(missing).to_string();
@@ -338,7 +348,8 @@ fn refused(files: TlsSettings) -> BindError {
 
 #[test]
 fn a_handshake_that_never_comes_frees_its_place() {
-    let (dir, authority) = (scratch("half"), Authority::new());
+    let dir = scratch("half");
+    let authority = Authority::new();
     let server = Running::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(files(&dir, &authority.leaf())),
@@ -361,7 +372,8 @@ fn a_handshake_that_never_comes_frees_its_place() {
 
 #[test]
 fn only_allowed_names_and_hosts_are_let_in() {
-    let (dir, authority) = (scratch("tls-allowed"), Authority::new());
+    let dir = scratch("tls-allowed");
+    let authority = Authority::new();
     let ca = write(&dir, "ca.pem", &authority.pem);
     let some = |text: &str| vec![text.to_owned()];
     let rules = [
@@ -394,7 +406,8 @@ fn only_allowed_names_and_hosts_are_let_in() {
 
 #[test]
 fn a_peer_must_be_where_its_certificate_says() {
-    let (dir, authority) = (scratch("tls-place"), Authority::new());
+    let dir = scratch("tls-place");
+    let authority = Authority::new();
     let ca = write(&dir, "ca.pem", &authority.pem);
     let files = TlsSettings {
         trusted_ca_file: Some(ca),

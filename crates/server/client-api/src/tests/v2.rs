@@ -32,7 +32,9 @@ async fn ask(address: &str, line: &str) -> (u16, Value) {
 async fn open(address: &str, line: &str) -> TcpStream {
     let mut parts = line.splitn(3, ' ');
     let mut part = || parts.next().unwrap_or_default();
-    let (method, path, form) = (part(), part(), part());
+    let method = part();
+    let path = part();
+    let form = part();
     let request = format!(
         "{method} /v2/keys{path} HTTP/1.1\r\nhost: m\r\nconnection: close\r\ncontent-type: \
          application/x-www-form-urlencoded\r\ncontent-length: {}\r\n\r\n{form}",
@@ -241,7 +243,8 @@ fn an_expired_node_has_its_event_before_it_is_replaced() {
     let member = start("v2-overdue");
     run(async {
         let base64 = |text: &str| mainstay_types::base64::encode(text.as_bytes());
-        let (key, value) = (base64("etcd-v2/a"), base64(r#"{"value":"1","expiresMillis":1}"#));
+        let key = base64("etcd-v2/a");
+        let value = base64(r#"{"value":"1","expiresMillis":1}"#);
         post(&member.address, "/v3/lease/grant", r#"{"ID":7,"TTL":600}"#).await;
         let put = json!({"key": key, "value": value, "lease": 7}).to_string();
         post(&member.address, "/v3/kv/put", &put).await;

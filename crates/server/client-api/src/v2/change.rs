@@ -172,7 +172,8 @@ pub(super) fn delete(
         }
     }
     operations.push(event_put(action, path, false));
-    let (created, dir) = (found.node.created, is_dir);
+    let created = found.node.created;
+    let dir = is_dir;
     let node = Node { path: path.to_owned(), dir, created, ..Node::default() };
     let event = Event { action, node: Some(node), prev: Some(found.node.clone()) };
     let around = lease_around(view, path).map_or(0, |(_, lease)| lease);
@@ -186,7 +187,8 @@ fn compare(
     previous: &Precondition,
 ) -> Result<(), V2Error> {
     let Some(StoredNode { node, .. }) = found else { return Ok(()) };
-    let (value, index) = (node.value.as_deref().unwrap_or_default(), node.modified.unsigned_abs());
+    let value = node.value.as_deref().unwrap_or_default();
+    let index = node.modified.unsigned_abs();
     let mut causes = Vec::new();
     if !previous.value.is_empty() && previous.value != value {
         causes.push(format!("[{} != {value}]", previous.value));

@@ -146,7 +146,8 @@ pub(super) fn handle_other<M: MemberApi>(
     if asked.request.method() != Method::GET {
         return error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
-    let (cluster, own) = (member.membership(), member.identity().member);
+    let cluster = member.membership();
+    let own = member.identity().member;
     let leader = member.raft_status().leader;
     match path {
         "/v2/machines" => {

@@ -150,9 +150,12 @@ impl Request {
             value: form.get("prevValue").unwrap_or_default().to_owned(),
         };
         let since = form.number("waitIndex", Code::IndexNaN)?.filter(|index| *index > 0);
-        let (recursive, wait) = (form.flag("recursive")?, form.flag("wait")?);
-        let (dir, stream) = (form.flag("dir")?, form.flag("stream")?);
-        let (quorum, _) = (form.flag("quorum")?, form.flag("sorted")?);
+        let recursive = form.flag("recursive")?;
+        let wait = form.flag("wait")?;
+        let dir = form.flag("dir")?;
+        let stream = form.flag("stream")?;
+        let quorum = form.flag("quorum")?;
+        let _ = form.flag("sorted")?;
         let is_read = [Method::GET, Method::HEAD].contains(method);
         if wait && method != Method::GET {
             let text = "\"wait\" can only be used with GET requests";

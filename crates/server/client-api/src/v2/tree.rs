@@ -88,7 +88,8 @@ impl Record {
 
 /// Returns the node of a key, without its children.
 pub(super) fn node(kv: &KeyValue) -> Option<Node> {
-    let (path, record) = (path_of(&kv.key)?, Record::read(&kv.value)?);
+    let path = path_of(&kv.key)?;
+    let record = Record::read(&kv.value)?;
     // Deeper keys were written by a v3 client. They are ignored, because listing is recursive and
     // would need too much stack. One more level than the maximum is valid, because a POST adds one
     // part to the path.

@@ -58,7 +58,8 @@ fn key(change: &mvccpb::Event) -> &[u8] {
 /// Returns the event of a change that was made through the v2 API.
 fn made(primary: &mvccpb::Event, group: &[mvccpb::Event]) -> Option<Event> {
     let fields: Value = serde_json::from_slice(&primary.kv.as_ref()?.value).ok()?;
-    let (action, path) = (Action::from_name(fields["action"].as_str()?)?, fields["key"].as_str()?);
+    let action = Action::from_name(fields["action"].as_str()?)?;
+    let path = fields["key"].as_str()?;
     if fields["refresh"] == true {
         return None;
     }

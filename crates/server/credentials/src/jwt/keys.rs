@@ -137,7 +137,8 @@ impl Key {
                 TokenOptionError::Options(format!("open {}: {error}", path.display()))
             }),
         };
-        let (public, private) = (read(&options.public)?, read(&options.private)?);
+        let public = read(&options.public)?;
+        let private = read(&options.private)?;
         let public = (&public[..], options.public.as_deref().unwrap_or(Path::new("")));
         let private = (&private[..], options.private.as_deref().unwrap_or(Path::new("")));
         match options.method.algorithm() {

@@ -149,7 +149,8 @@ fn own_tokens_are_valid() {
     // An RSA key takes long to generate, so its six methods share two.
     let rsa_pairs = [rsa_pair(), rsa_pair()];
     for method in Method::ALL {
-        let (directory, name) = (TempDir::new(), method.name());
+        let directory = TempDir::new();
+        let name = method.name();
         let [pair, stranger] = rsa_pairs.each_ref().map(|rsa| pair_for(method, rsa));
         let private = directory.put("private", &pair.private);
         let jwt = load(&format!("jwt,sign-method={name},priv-key={private},ttl=1m")).expect(name);
@@ -181,7 +182,9 @@ fn own_tokens_are_valid() {
 fn keys_that_are_none_are_refused() {
     let directory = TempDir::new();
     let path = |name: &str, text: &str| directory.put(name, text);
-    let (rsa, ec, ed) = (rsa_pair(), ec_pair(Method::Es256), ed_pair());
+    let rsa = rsa_pair();
+    let ec = ec_pair(Method::Es256);
+    let ed = ed_pair();
     let refused = |text: String| load(&text).expect_err(&text).to_string();
     for method in Method::ALL.map(Method::name) {
         assert_eq!(refused(format!("jwt,sign-method={method}")), "auth: missing key data");
@@ -228,7 +231,8 @@ const ALICE: &str = r#"{"username":"alice","revision":7,"exp":4102444800}"#;
 
 #[test]
 fn no_other_method_gets_to_the_key() {
-    let (directory, pair) = (TempDir::new(), rsa_pair());
+    let directory = TempDir::new();
+    let pair = rsa_pair();
     let public = directory.put("public", &pair.public);
     let rs = load(&format!("jwt,sign-method=RS256,pub-key={public}")).expect("a key");
     // Uses the public key as the secret of another method. Many libraries once accepted such
@@ -345,8 +349,9 @@ fn cache_of_verified_tokens_is_bounded() {
 
 #[test]
 fn keys_are_read_again_and_former_tokens_last_their_time() {
-    let (directory, first, second) =
-        (TempDir::new(), ec_pair(Method::Es256), ec_pair(Method::Es256));
+    let directory = TempDir::new();
+    let first = ec_pair(Method::Es256);
+    let second = ec_pair(Method::Es256);
     let private = directory.put("private", &first.private);
     let public = directory.put("public", &first.public);
     let text = format!("jwt,sign-method=ES256,pub-key={public},priv-key={private},ttl=1m");

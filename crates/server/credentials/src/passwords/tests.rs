@@ -57,7 +57,8 @@ fn to_be_wrong_is_the_same_work_for_everybody() {
     block_on(async {
         let of_cost =
             async |cost| PasswordHasher::new(cost).hash("secret".into()).await.expect("hash");
-        let (cheap, dear) = (of_cost(4).await, of_cost(8).await);
+        let cheap = of_cost(4).await;
+        let dear = of_cost(8).await;
         let passwords = PasswordHasher::new(6);
         for (user, stored) in [
             ("known", Some(&*dear)),

@@ -9,7 +9,8 @@ use mainstay_types::{MemberId, Version};
 pub(super) fn log_alarms(events: &Events, before: &Alarms, after: &Alarms) {
     let [before, after] = [before, after].map(|alarms| alarms.list(AlarmType::None as i32));
     let log = |alarm: &AlarmMember, verb| {
-        let (name, from) = (alarm.alarm().as_str_name(), MemberId(alarm.member_id));
+        let name = alarm.alarm().as_str_name();
+        let from = MemberId(alarm.member_id);
         mainstay_events::emit!(
             events,
             Alarm(from),

@@ -157,7 +157,8 @@ impl Applier {
         stats.index_compaction_pause_ms.observe_value(millis(running.index_time));
         let wall = self.shared.clock.wall().as_secs();
         stats.compaction_last.set(i64::try_from(wall).unwrap_or(i64::MAX));
-        let (size, in_use) = (self.shared.backend.size(), self.shared.backend.size_in_use());
+        let size = self.shared.backend.size();
+        let in_use = self.shared.backend.size_in_use();
         mainstay_events::emit!(
             self.shared.options.events,
             Compaction,

@@ -77,7 +77,8 @@ struct Table {
 impl CompactionHashes {
     /// Creates an empty table, with the part that fills it.
     pub(crate) fn new() -> (CompactionHashes, HashPart) {
-        let (inner, (sender, jobs)) = (Arc::<Inner>::default(), bounded(COMPUTATIONS_MAX));
+        let inner = Arc::<Inner>::default();
+        let (sender, jobs) = bounded(COMPUTATIONS_MAX);
         (CompactionHashes { inner: Arc::clone(&inner), jobs: sender }, HashPart { inner, jobs })
     }
 

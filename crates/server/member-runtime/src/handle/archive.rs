@@ -71,12 +71,14 @@ impl Member for ArchivedMember {
         }
         let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(unavailable)?;
         let export = runtime.block_on(self.shared.committer.export_db()).map_err(unavailable)?;
-        let (index, len) = (export.index, export.copy.len());
+        let index = export.index;
+        let len = export.copy.len();
         Ok(Database { index, len, bytes: Box::new(DbReader { copy: export.copy, at: 0 }) })
     }
 
     fn rank(&self) -> (u32, u32) {
-        let (membership, me) = (self.shared.membership.load(), self.shared.identity.member);
+        let membership = self.shared.membership.load();
+        let me = self.shared.identity.member;
         let lower = membership.members().filter(|member| member.id < me).count();
         (lower as u32, membership.members().count() as u32)
     }

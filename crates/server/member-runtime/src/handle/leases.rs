@@ -117,7 +117,8 @@ impl Handle {
     /// Waits until a quorum has confirmed the leader. If that is another member, this one has ended
     /// its countdown by then.
     async fn confirm_leader(&self) -> Result<(), RequestError> {
-        let (started, wall) = (self.shared.clock.now(), self.shared.clock.wall());
+        let started = self.shared.clock.now();
+        let wall = self.shared.clock.wall();
         let (mut slot, answer) = ReadReplySender::new();
         // Leases must stay alive while the applier lags.
         slot.needs_view = false;
@@ -146,7 +147,8 @@ impl Handle {
         let Shared { leases: timers, hooks, clock, .. } = &*self.shared;
         let is_applied = || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining > 0);
         if !hooks.skips(Step::ClearProposedCheckpoint) || is_applied() {
-            let (id, field) = (self.shared.next_request_id(), RequestField::LeaseCheckpoint);
+            let id = self.shared.next_request_id();
+            let field = RequestField::LeaseCheckpoint;
             let data = encode_request(id, &AuthInfo::default(), field, &clear_request(&[lease]));
             let (slot, committed) = ReadReplySender::new();
             self.send_batched(Command::ProposeAsLeader { id, term, data, on_commit: Some(slot) })?;

@@ -27,7 +27,8 @@ pub(crate) struct AutoCompactor {
 
 impl AutoCompactor {
     pub(crate) fn new(mode: AutoCompaction) -> AutoCompactor {
-        let (due, earliest) = (None, Duration::ZERO);
+        let due = None;
+        let earliest = Duration::ZERO;
         AutoCompactor { mode, due, earliest, samples: VecDeque::new(), last: 0 }
     }
 

@@ -140,7 +140,8 @@ impl BackgroundTasks {
     /// that a change of leader delays no compaction.
     fn compact(&mut self, leads: bool) {
         let Some(compactor) = &mut self.compactor else { return };
-        let (now, revision) = (self.shared.clock.now(), self.shared.view.load().revision());
+        let now = self.shared.clock.now();
+        let revision = self.shared.view.load().revision();
         let Some(revision) = compactor.run(now, revision, leads) else { return };
         tracing::info!(revision, "starting auto {} compaction", compactor.mode_name());
         self.shared.propose_unacknowledged(pb::InternalRaftRequest {

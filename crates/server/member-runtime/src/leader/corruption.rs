@@ -65,8 +65,8 @@ impl CorruptionChecker {
     pub(crate) fn run(mut self, stop: &Receiver<()>) {
         let clock = Arc::clone(&self.shared.clock);
         let options = &self.shared.options;
-        let (periodic, compactions) =
-            (options.corrupt_check_every, options.compact_hash_check_every);
+        let periodic = options.corrupt_check_every;
+        let compactions = options.compact_hash_check_every;
         let mut last = (clock.now(), clock.now());
         while let Err(RecvError::Timeout) = stop.recv_timeout(CHECK_INTERVAL) {
             let now = clock.now();

@@ -61,7 +61,9 @@ impl FullDisk {
     /// Returns whether a committed entry has waited for space too long. If the whole cluster stands
     /// still, no entry is committed, and the member goes on to serve reads.
     fn is_left_behind(&mut self, shared: &Shared) -> bool {
-        let (now, status, space) = (shared.clock.now(), &shared.status, &shared.space);
+        let now = shared.clock.now();
+        let status = &shared.status;
+        let space = &shared.space;
         let is_behind = (space.is_log_waiting() || space.is_db_full() && waits_for_db(shared))
             && status.applied.load(Ordering::Acquire) < status.committed.load(Ordering::Acquire);
         self.behind_since = is_behind.then(|| self.behind_since.unwrap_or(now));
@@ -74,7 +76,8 @@ impl FullDisk {
         if std::mem::replace(&mut self.logged, state) == state {
             return;
         }
-        let (path, free) = (shared.options.data_dir.display(), shared.space.free());
+        let path = shared.options.data_dir.display();
+        let free = shared.space.free();
         match state {
             DiskState::HasRoom => {
                 mainstay_events::emit!(

@@ -73,7 +73,8 @@ impl LeaseExpiry {
             .leases
             .with_timer(|timer, now, term| (timer.expired(now, limit), term))
             .filter(|(ids, _)| !ids.is_empty() && !shared.leases.has_stopped_expiry())?;
-        let (has_successor, read) = (is_fast && ids.len() == limit, shared.begin_read().ok()?);
+        let has_successor = is_fast && ids.len() == limit;
+        let read = shared.begin_read().ok()?;
         Some(Batch { term, ids, found_at, has_successor, read: Some(read) })
     }
 }

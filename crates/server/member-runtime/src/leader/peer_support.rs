@@ -39,7 +39,8 @@ impl PeerSupport {
         has: fn(PeerFeatures) -> bool,
     ) -> ClusterSupport {
         self.collect_responses();
-        let (membership, now) = (shared.membership.load_full(), shared.clock.now());
+        let membership = shared.membership.load_full();
+        let now = shared.clock.now();
         let me = shared.identity.member;
         let others = || membership.members().map(|member| member.id).filter(|id| *id != me);
         self.responses.retain(|id, _| others().any(|other| other == *id));
@@ -89,7 +90,8 @@ mod tests {
 
     #[test]
     fn a_response_counts_as_long_as_the_connection_stands() {
-        let (asked, now) = (Duration::from_secs(100), Duration::from_secs(160));
+        let asked = Duration::from_secs(100);
+        let now = Duration::from_secs(160);
         assert!(is_current(asked, Some(Duration::from_secs(60)), now));
         assert!(is_current(asked, Some(Duration::from_secs(500)), now));
         assert!(!is_current(asked, Some(Duration::from_secs(59)), now), "it came back meanwhile");

@@ -108,8 +108,10 @@ mod tests {
             let data = request.encode_to_vec();
             Entry { index: Index(*index), data: data.into(), ..Entry::default() }
         };
-        let (entries, commit) = (indexes.iter().map(entry).collect(), Index(commit));
-        let (kind, term) = (MessageKind::App, Term(2));
+        let entries = indexes.iter().map(entry).collect();
+        let commit = Index(commit);
+        let kind = MessageKind::App;
+        let term = Term(2);
         let mut message = Message { kind, term, entries, commit, ..Message::default() };
         barrier.admit(&mut message, Index(applied), Index(indexes[0] - 1));
         message.entries.iter().map(|entry| entry.index.0).collect()

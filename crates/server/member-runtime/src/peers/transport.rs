@@ -71,7 +71,8 @@ pub trait Transport: Send + Sync + 'static {
         ask: &DbRequest,
         sink: &mut dyn FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<FetchedDb, FetchError> {
-        let (_, _) = (ask, sink);
+        let _ = ask;
+        let _ = sink;
         Err(unsupported())
     }
 

@@ -143,7 +143,8 @@ mod tests {
     #[test]
     fn a_raised_alarm_makes_older_members_a_risk() {
         let alarm = |kind: AlarmType| [AlarmMember { member_id: 1, alarm: kind as i32 }];
-        let (nospace, corrupt) = (alarm(AlarmType::Nospace), alarm(AlarmType::Corrupt));
+        let nospace = alarm(AlarmType::Nospace);
+        let corrupt = alarm(AlarmType::Corrupt);
         let is_risk =
             |alarms: &[AlarmMember], auth, text| risk_under(alarms, auth, version(text)).is_some();
         // Permissions.

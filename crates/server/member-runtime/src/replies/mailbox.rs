@@ -137,8 +137,8 @@ impl Mailbox {
     fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
-        let (replies, sleepers) =
-            (std::mem::take(&mut state.replies), std::mem::take(&mut state.stream_wakers));
+        let replies = std::mem::take(&mut state.replies);
+        let sleepers = std::mem::take(&mut state.stream_wakers);
         drop(state);
         send_all(replies);
         sleepers.into_iter().for_each(Waker::wake);
@@ -319,7 +319,8 @@ mod tests {
                 let sent = Rc::new(Cell::new(0));
                 let watchers = 10 * WATCH_WAKES_PER_BATCH;
                 for _ in 0..watchers {
-                    let (sent, mailbox) = (Rc::clone(&sent), Arc::clone(&mailbox));
+                    let sent = Rc::clone(&sent);
+                    let mailbox = Arc::clone(&mailbox);
                     let mut asleep = false;
                     tokio::task::spawn_local(poll_fn(move |cx| {
                         if std::mem::replace(&mut asleep, true) {

@@ -189,7 +189,8 @@ fn parent_dirs(disk: &dyn Disk, new: &Path) -> Result<Vec<ParentDir>, BootError>
 /// # Errors
 /// The directory has data but no log (with advice), or the error of the disk. Nothing is changed.
 pub fn refuse_without_log(disk: &Arc<dyn Disk>, options: &Options) -> Result<(), BootError> {
-    let (path, directory) = (options.db_path(), options.snap_path());
+    let path = options.db_path();
+    let directory = options.snap_path();
     let found = disk.metadata(&path).map_err(disk_error("look at", &path))?;
     if found.is_some_and(|found| found.len > 0) {
         let file = OpenOptions { no_sync: options.no_fsync, ..OpenOptions::default() };
@@ -236,7 +237,8 @@ fn defragment(options: &Options, backend: &Backend, threshold: u64) -> Result<()
     if threshold == 0 {
         return Ok(());
     }
-    let (size, in_use) = (backend.size(), backend.size_in_use());
+    let size = backend.size();
+    let in_use = backend.size_in_use();
     if size.saturating_sub(in_use) < threshold {
         tracing::info!(
             "current-db-size-bytes" = size,
@@ -265,7 +267,8 @@ fn defragment(options: &Options, backend: &Backend, threshold: u64) -> Result<()
         }
         done => done?,
     }
-    let (after, in_use_after) = (backend.size(), backend.size_in_use());
+    let after = backend.size();
+    let in_use_after = backend.size_in_use();
     mainstay_events::emit!(
         options.events,
         Defragmentation,
@@ -298,7 +301,8 @@ fn resume_machine(
     identity: Identity,
     seed: u64,
 ) -> Result<Option<Machine>, BootError> {
-    let (db, path) = (options.db_path(), options.index_path());
+    let db = options.db_path();
+    let path = options.index_path();
     let Ok(Some(_)) = disk.metadata(&path) else { return Ok(None) };
     let file = own_db_options(options, identity, seed);
     match Machine::resume(Arc::clone(disk), (&db, &path), file, apply_options(options)) {
@@ -434,7 +438,8 @@ impl Start<'_> {
             }
             // A joining member learns everything from the leader.
             Bootstrap::Join { .. } => {
-                let (none, no_members) = (HardState::default(), ConfState::default());
+                let none = HardState::default();
+                let no_members = ConfState::default();
                 MemberCore::new(config, none, no_members, LogStart::default())?
             }
         };
@@ -452,7 +457,8 @@ impl Start<'_> {
 
     /// Starts a member from a directory that has a log.
     fn open(mut self) -> Result<Booted, BootError> {
-        let (disk, options) = (self.disk, self.options);
+        let disk = self.disk;
+        let options = self.options;
         let db = options.db_path();
         if disk.metadata(&db).map_err(disk_error("look at", &db))?.is_none() {
             return Err(BootError::DbMissing(db));

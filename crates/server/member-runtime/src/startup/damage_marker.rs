@@ -160,7 +160,9 @@ pub(crate) fn read_json_line(
 fn parse_line(bytes: &[u8], expected: &str) -> Result<String, MarkerError> {
     let text = std::str::from_utf8(bytes)?;
     let mut words = text.trim_end_matches('\n').splitn(3, ' ');
-    let (format, sum, json) = (words.next(), words.next(), words.next().unwrap_or_default());
+    let format = words.next();
+    let sum = words.next();
+    let json = words.next().unwrap_or_default();
     if format != Some(expected) {
         return Err(MarkerError::Format(expected.to_owned()));
     }

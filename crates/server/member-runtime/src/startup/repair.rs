@@ -181,8 +181,10 @@ impl Repair<'_> {
         if surviving.lacks_end() {
             self.learn_promised_term(&surviving, &why)?;
         }
-        let (is_log, found) = (surviving.is_damaged(), self.find_db(&surviving, &why)?);
-        let (index, term) = (found.index.0, found.term.0);
+        let is_log = surviving.is_damaged();
+        let found = self.find_db(&surviving, &why)?;
+        let index = found.index.0;
+        let term = found.term.0;
         self.install(&mut surviving, &found)?;
         if is_log {
             repairs.logs += 1;
@@ -248,7 +250,8 @@ impl Repair<'_> {
 
     /// Keeps the old db under another name, and gives its name to the new one.
     fn replace_db(&self, new: &Path) -> Result<(), BootError> {
-        let (db, broken) = (self.options.db_path(), self.broken_db_path());
+        let db = self.options.db_path();
+        let broken = self.broken_db_path();
         if self.exists(&db)? {
             self.rename(&db, &broken)?;
         }

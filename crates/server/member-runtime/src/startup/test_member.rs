@@ -43,7 +43,8 @@ impl TestMember {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let booted = boot(&disk, options, 1, &mut SmallSegments).expect("starts");
         let clock = Arc::new(SimClock::new(Duration::ZERO));
-        let (transport, hooks) = (Arc::new(NoPeers), Arc::new(()));
+        let transport = Arc::new(NoPeers);
+        let hooks = Arc::new(());
         let env = Environment { disk, clock: clock.clone(), transport, hooks, seed: 1 };
         let (member, parts) = SimulatedMember::new(options.clone(), env, booted);
         let mut started = TestMember { member, parts, clock };
@@ -58,7 +59,8 @@ impl TestMember {
 
     /// Puts 300 bytes under the key with this number.
     pub(super) fn put(&mut self, number: usize) {
-        let (key, value) = (format!("k{number}").into(), vec![b'v'; 300].into());
+        let key = format!("k{number}").into();
+        let value = vec![b'v'; 300].into();
         let put = pb::PutRequest { key, value, ..Default::default() };
         self.block_on(self.handle().propose(RequestField::Put, &put)).expect("put");
     }
@@ -69,7 +71,8 @@ impl TestMember {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let runtime = runtime.expect("a runtime");
         let _entered = runtime.enter();
-        let (mut request, mut answer) = (pin!(request), None);
+        let mut request = pin!(request);
+        let mut answer = None;
         self.run_until(|_| {
             if let Poll::Ready(reply) =
                 request.as_mut().poll(&mut Context::from_waker(Waker::noop()))

@@ -277,8 +277,10 @@ impl Committer {
         purged.map_err(Failure::of_snapshot)?;
         // Only now, because raft requests no other snapshot until this one is reported.
         self.requested_snapshot = None;
-        let (notify, disk) = (Arc::clone(&self.notify), Arc::clone(&self.disk));
-        let (dir, keep) = (self.snap_dir.clone(), self.max_snapshots);
+        let notify = Arc::clone(&self.notify);
+        let disk = Arc::clone(&self.disk);
+        let dir = self.snap_dir.clone();
+        let keep = self.max_snapshots;
         let recorded = move || {
             // Removed only after the log has the record, because until then only the older
             // snapshots count.

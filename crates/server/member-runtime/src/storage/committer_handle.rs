@@ -92,7 +92,8 @@ pub(crate) struct CommitterHandle {
 
 impl CommitterHandle {
     pub(crate) fn new(limit: BatchLimit) -> (CommitterHandle, CommitQueue) {
-        let ((commands, queue), flags) = (bounded(usize::MAX), Arc::<CommitFlags>::default());
+        let (commands, queue) = bounded(usize::MAX);
+        let flags = Arc::<CommitFlags>::default();
         (
             CommitterHandle { commands, flags: Arc::clone(&flags), limit },
             CommitQueue { queue, flags },

@@ -133,15 +133,16 @@ impl IndexWriter {
             }
             Err(_) => return false,
         }
-        let (path, begun) = (self.shared.options.index_path(), self.shared.clock.now());
+        let path = self.shared.options.index_path();
+        let begun = self.shared.clock.now();
         let temporary = path.with_extension("tmp");
         self.may_have_files = true;
         self.written = match self.write(&checkpoint, &temporary, &path) {
             Ok(bytes) => {
                 let took = self.shared.clock.now().saturating_sub(begun);
                 tracing::info!(bytes, took = ?took, "wrote a key index checkpoint");
-                let (rows, compacted) =
-                    (weighted_rows(checkpoint.index()), checkpoint.compact_revision());
+                let rows = weighted_rows(checkpoint.index());
+                let compacted = checkpoint.compact_revision();
                 Some(Written { rows, compacted, lineage })
             }
             Err(error) => {
@@ -167,7 +168,8 @@ impl IndexWriter {
     ) -> io::Result<u64> {
         let Shared { disk, options, apply, .. } = &*self.shared;
         self.remove(temporary)?;
-        let (file, mut length) = (disk.open(temporary, OpenMode::CreateNew)?, 0);
+        let file = disk.open(temporary, OpenMode::CreateNew)?;
+        let mut length = 0;
         let free_min = options.disk_reserve_mib.saturating_mul(FREE_RESERVES << 20);
         checkpoint.encode(&mut |block| {
             if apply.is_stopping() {

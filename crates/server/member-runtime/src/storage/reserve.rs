@@ -107,8 +107,9 @@ impl Reserve {
     /// `StorageFull` without the [needed bytes](Reserve::needed_bytes), or the error of the disk.
     pub(crate) fn fill(&self, fs_stats: FsStats) -> io::Result<()> {
         let mut slot = self.file.lock();
-        let (held, size, needed) =
-            (self.reserved_bytes(), self.size(fs_stats), self.needed_bytes(fs_stats));
+        let held = self.reserved_bytes();
+        let size = self.size(fs_stats);
+        let needed = self.needed_bytes(fs_stats);
         if held >= size {
             return Ok(());
         }

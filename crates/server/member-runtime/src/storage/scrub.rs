@@ -44,7 +44,9 @@ impl Scrub {
         let page_bytes = shared.backend.page_bytes();
         let slice = (SLICE_BYTES / page_bytes).max(1);
         let rate = shared.options.scrub_bytes_per_second.max(1);
-        let (mut at, mut pages, mut damaged) = (0, 0, 0);
+        let mut at = 0;
+        let mut pages = 0;
+        let mut damaged = 0;
         let begun = shared.clock.now();
         loop {
             let scrubbed = match shared.backend.scrub(at, slice) {

@@ -76,7 +76,9 @@ impl SnapshotReceiver {
         let temporary = snap_dir.join(format!("tmp.{:016x}.{serial}", index.0));
         let target = received_db_path(&snap_dir, index);
         let file = disk.open(&temporary, OpenMode::CreateNew)?;
-        let (file, expected_index, timer) = (Some(file), None, None);
+        let file = Some(file);
+        let expected_index = None;
+        let timer = None;
         Ok(SnapshotReceiver {
             disk,
             snap_dir,

@@ -131,7 +131,8 @@ impl Watchdog {
     }
 
     fn samples_without_progress(&mut self, activity: &Activity, now: Duration) -> u64 {
-        let (turns, thread) = (activity.turns.load(Ordering::Relaxed), activity.name.clone());
+        let turns = activity.turns.load(Ordering::Relaxed);
+        let thread = activity.name.clone();
         let (seen_turns, samples) = self.seen.entry(activity.id).or_default();
         let has_moved = std::mem::replace(seen_turns, turns) != turns;
         let took = SAMPLE_INTERVAL * u32::try_from(*samples + 1).unwrap_or(u32::MAX);

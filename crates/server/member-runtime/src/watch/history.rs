@@ -121,7 +121,8 @@ pub(super) fn batches_of(
     read: &HistoryRead,
     mut previous: impl FnMut(&[u8], i64) -> Result<Option<Bytes>, HistoryError>,
 ) -> Result<(Vec<EventBatch>, Option<i64>), HistoryError> {
-    let (mut batches, mut bytes) = (Vec::<EventBatch>::new(), 0);
+    let mut batches = Vec::<EventBatch>::new();
+    let mut bytes = 0;
     for past in events {
         let revision = past.revision.main;
         if bytes >= read.bytes_max && batches.last().is_some_and(|last| last.revision != revision) {

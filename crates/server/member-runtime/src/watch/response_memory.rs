@@ -75,7 +75,8 @@ impl ResponseMemory {
         if bytes <= self.small_bytes_max {
             return true;
         }
-        let (memory, copies) = (&client.memory, if client.needs_copies { COPY_FACTOR } else { 1 });
+        let memory = &client.memory;
+        let copies = if client.needs_copies { COPY_FACTOR } else { 1 };
         let address = match events.as_slice() {
             [event] => event.as_ptr().addr(),
             list => list.as_ptr().addr(),
@@ -160,7 +161,8 @@ mod tests {
     #[test]
     fn shared_events_count_once_and_copies_each_time() {
         for (needs_copies, fitting) in [(false, 99), (true, 1)] {
-            let (mut memory, client) = (ResponseMemory::new(0), client(needs_copies));
+            let mut memory = ResponseMemory::new(0);
+            let client = client(needs_copies);
             let mut all = vec![large(); 99];
             let reserved =
                 (0..).zip(&mut all).map(|(n, it)| memory.reserve((StreamId(n), 0), &client, it));
@@ -174,7 +176,8 @@ mod tests {
 
     #[test]
     fn a_client_that_has_read_shared_events_is_not_awaited_for_another() {
-        let (mut memory, fast) = (ResponseMemory::new(0), client(false));
+        let mut memory = ResponseMemory::new(0);
+        let fast = client(false);
         let slow = WatchClient { memory: Client::new(fast.memory.budget(), ""), ..fast.clone() };
         let mut read = large();
         let mut unread = read.clone();
@@ -186,7 +189,8 @@ mod tests {
 
     #[test]
     fn a_waiting_watcher_gets_its_grant_and_an_unused_one_expires() {
-        let (mut memory, client) = (ResponseMemory::new(0), client(false));
+        let mut memory = ResponseMemory::new(0);
+        let client = client(false);
         let mut all = [(); 5].map(|()| large());
         let fits = (0..).zip(&mut all).map(|(n, it)| memory.reserve((StreamId(n), 0), &client, it));
         assert_eq!(fits.collect::<Vec<_>>(), [true, true, true, false, false]);

@@ -33,7 +33,8 @@ fn fill_and_damage(scratch: &Scratch, driver: &mut Driver) -> Handle {
     block_on(async {
         driver.ready().await;
         let put = async |n: usize| {
-            let (key, value) = (format!("k{n}").into(), value(n).into());
+            let key = format!("k{n}").into();
+            let value = value(n).into();
             let put = pb::PutRequest { key, value, ..Default::default() };
             handle.propose(RequestField::Put, &put).await.expect("put");
         };

@@ -151,7 +151,8 @@ fn messages_of_others_are_bounded_by_their_bytes() {
 #[test]
 fn a_compaction_deletes_no_row_before_it_is_hashed() {
     const KEYS: i64 = 40;
-    let (scratch, gate) = (Scratch::new("hashed"), Gate::default());
+    let scratch = Scratch::new("hashed");
+    let gate = Gate::default();
     let mut driver = start_on(&scratch, GatedDisk(gate.clone()));
     block_on(async {
         driver.ready().await;
@@ -191,7 +192,8 @@ fn a_compaction_deletes_no_row_before_it_is_hashed() {
 /// of load balancers and of Kubernetes are such reads, and must fail.
 #[test]
 fn a_log_that_hangs_fails_reads_and_health_checks() {
-    let (scratch, gate) = (Scratch::new("hung"), Gate::at_log_syncs());
+    let scratch = Scratch::new("hung");
+    let gate = Gate::at_log_syncs();
     gate.open();
     let clock = Arc::new(SkippingClock::default());
     let disk = GatedDisk(gate.clone());

@@ -98,8 +98,10 @@ struct BackgroundPuts {
 
 impl BackgroundPuts {
     fn start(handle: Handle) -> BackgroundPuts {
-        let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let (until, count) = (Arc::clone(&stop), Arc::clone(&done));
+        let stop = Arc::new(AtomicBool::new(false));
+        let done = Arc::new(AtomicUsize::new(0));
+        let until = Arc::clone(&stop);
+        let count = Arc::clone(&done);
         let thread = std::thread::spawn(move || {
             block_on(async {
                 while !until.load(Ordering::Relaxed) {
@@ -140,7 +142,8 @@ fn deleted_space_is_freed_while_puts_go_on() {
         let puts = BackgroundPuts::start(handle.clone());
         let before = puts.count();
         delete_most(&handle, KEYS).await;
-        let (backend, begun) = (handle.backend(), Instant::now());
+        let backend = handle.backend();
+        let begun = Instant::now();
         wait_until("the file is small", || {
             let live = backend.size_in_use();
             if begun.elapsed() > TIMEOUT - Duration::from_secs(1) {
@@ -173,7 +176,8 @@ fn a_defragmentation_stops_nobody() {
         delete_most(&handle, KEYS).await;
         let puts = BackgroundPuts::start(handle.clone());
         let view = handle.view();
-        let (one, other) = (handle.clone(), handle.clone());
+        let one = handle.clone();
+        let other = handle.clone();
         let before = puts.count();
         let both = async { tokio::join!(one.defragment(), other.defragment()) };
         assert_eq!(both.await, (Ok(()), Ok(())));
@@ -224,7 +228,8 @@ const QUOTA: u64 = 8 << 20;
 const DISARM_PERCENT: u64 = 60;
 
 fn start_with_quota(scratch: &Scratch) -> Driver {
-    let (quota_bytes, quota_auto_disarm_percent) = (QUOTA.cast_signed(), DISARM_PERCENT);
+    let quota_bytes = QUOTA.cast_signed();
+    let quota_auto_disarm_percent = DISARM_PERCENT;
     start(scratch, Options { quota_bytes, quota_auto_disarm_percent, ..patient() })
 }
 
@@ -294,7 +299,8 @@ fn a_db_with_an_alarm_shrinks_further_when_it_is_no_longer_near_its_quota() {
 fn a_compaction_writes_to_the_room_that_it_makes() {
     const KEYS: usize = 16_000;
     let scratch = Scratch::new("room");
-    let (clock, pause) = (Arc::new(SkippingClock::default()), Duration::from_millis(10));
+    let clock = Arc::new(SkippingClock::default());
+    let pause = Duration::from_millis(10);
     let options = Options { compaction_batch: 200, compaction_pause: pause, ..patient() };
     let mut driver = scratch.start_with_clock(options, OsDisk, clock.clone()).expect("starts");
     block_on(async {

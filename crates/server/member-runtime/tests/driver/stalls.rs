@@ -15,7 +15,8 @@ use crate::clock::SkippingClock;
 use crate::support::{Scratch, block_on, patient};
 
 fn start(scratch: &Scratch, limits: ByteLimits) -> (Driver, Handle, Arc<SkippingClock>) {
-    let (clock, options) = (Arc::new(SkippingClock::default()), Options { limits, ..patient() });
+    let clock = Arc::new(SkippingClock::default());
+    let options = Options { limits, ..patient() };
     let mut driver = scratch.start_with_clock(options, OsDisk, clock.clone()).expect("starts");
     block_on(driver.ready());
     let handle = driver.handle();

@@ -58,7 +58,8 @@ pub(crate) fn wait_for_locks(data_dir: &Path) {
         Ok(file) => file.try_lock(kind).expect("a file system with locks"),
         Err(_) => true,
     };
-    let (db, wal) = (data_dir.join("member/snap/db"), data_dir.join("member/wal"));
+    let db = data_dir.join("member/snap/db");
+    let wal = data_dir.join("member/wal");
     until("the db is released", || is_free(db.clone(), LockKind::Flock));
     for name in OsDisk.list(&wal).unwrap_or_default() {
         until("the log is released", || is_free(wal.join(&name), LockKind::OpenFileDescription));

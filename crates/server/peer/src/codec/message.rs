@@ -37,7 +37,8 @@ pub fn encode_entry(entry: &Entry, out: &mut BytesMut) {
 /// # Errors
 /// When `data` is not an entry, or its kind is unknown.
 pub fn decode_entry(mut data: Bytes) -> Result<Entry, Malformed> {
-    let (mut entry, length) = (Entry::default(), data.len());
+    let mut entry = Entry::default();
+    let length = data.len();
     while let Some(field) = field(&mut data)? {
         match field {
             (1, Value::Number(0)) => entry.kind = EntryKind::Normal,
@@ -119,7 +120,8 @@ pub fn encode_message(message: &Message, out: &mut BytesMut) {
 /// # Errors
 /// Not a message, of a kind that is not known, with absurd numbers or absurdly many entries.
 pub fn decode_message(mut data: Bytes) -> Result<Message, Malformed> {
-    let (mut message, length) = (Message::default(), data.len());
+    let mut message = Message::default();
+    let length = data.len();
     while let Some(field) = field(&mut data)? {
         match field {
             (1, Value::Number(number)) => {

@@ -46,7 +46,8 @@ fn read(
     step: usize,
     mut decode: impl FnMut(&mut ChunkQueue) -> Result<Option<StreamItem>, Malformed>,
 ) -> Result<Vec<StreamItem>, Malformed> {
-    let (mut intake, mut arrivals) = (ChunkQueue::default(), Vec::new());
+    let mut intake = ChunkQueue::default();
+    let mut arrivals = Vec::new();
     for chunk in bytes.chunks(step.max(1)) {
         intake.push(Bytes::copy_from_slice(chunk));
         while let Some(arrival) = decode(&mut intake)? {
@@ -57,7 +58,8 @@ fn read(
 }
 
 fn write_apps(messages: &[Message]) -> BytesMut {
-    let (mut encoder, mut out) = (AppEncoder::default(), BytesMut::new());
+    let mut encoder = AppEncoder::default();
+    let mut out = BytesMut::new();
     messages.iter().for_each(|message| encoder.encode(message, &mut out));
     out
 }

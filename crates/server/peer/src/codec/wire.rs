@@ -24,7 +24,8 @@ pub(super) fn field(data: &mut Bytes) -> Result<Option<(u64, Value)>, Malformed>
         return Ok(None);
     }
     let tag = varint(data)?;
-    let (number, kind) = (tag >> 3, tag & 7);
+    let number = tag >> 3;
+    let kind = tag & 7;
     if number == 0 || number > u64::from(u32::MAX >> 3) {
         return Err(Malformed("a field has an illegal number"));
     }

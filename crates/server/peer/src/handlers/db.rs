@@ -85,7 +85,9 @@ async fn send_db(shared: &Arc<Shared>, requester: MemberId, remote: &str) -> Res
         Ok(offer) => offer,
         Err(why) => return error_response(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()),
     };
-    let (index, term, bytes) = (offer.index, offer.term, offer.copy.len());
+    let index = offer.index;
+    let term = offer.term;
+    let bytes = offer.copy.len();
     tracing::info!(
         "remote-peer-id" = %requester,
         "remote-addr" = remote,
@@ -145,7 +147,8 @@ fn body(copy: Arc<dyn DbCopy>, permit: TransferPermit) -> RaftBody {
 /// Reads the file and computes its checksum. Stops when the receiver is gone.
 fn read_all(copy: &dyn DbCopy, chunks: &mpsc::Sender<Bytes>) -> io::Result<()> {
     let mut sum = digest::Context::new(&SHA256);
-    let (mut at, length) = (0, copy.len());
+    let mut at = 0;
+    let length = copy.len();
     while at < length {
         let wanted = (length - at).min(PEER_SNAPSHOT_CHUNK_BYTES as u64);
         let bytes = usize::try_from(wanted).unwrap_or(PEER_SNAPSHOT_CHUNK_BYTES);

@@ -111,7 +111,8 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let (mut input, mut unfinished) = (ChunkQueue::default(), shared.unfinished());
+    let mut input = ChunkQueue::default();
+    let mut unfinished = shared.unfinished();
     while let Some(chunk) = next_chunk(&mut body).await? {
         input.push_copy(&chunk);
         let fits = unfinished.try_resize(input.len());

@@ -79,7 +79,8 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let (began, me) = (Instant::now(), shared.me().1);
+    let began = Instant::now();
+    let me = shared.me().1;
     let mut input = ChunkQueue::default();
     let message = match read_message(shared, &mut body, &mut input).await {
         Ok(message) => message,
@@ -99,7 +100,8 @@ where
     if let Err(refusal) = check_message(shared, &message) {
         return *refusal;
     }
-    let (from, index) = (message.from, index_of(&message));
+    let from = message.from;
+    let index = index_of(&message);
     tracing::info!(
         "local-member-id" = %me,
         "remote-snapshot-sender-id" = %from,
@@ -250,7 +252,8 @@ where
         for chunk in input.drain() {
             pieces.send(Piece::Bytes(chunk)).await.map_err(|_| SnapshotError::NotTaken)?;
         }
-        let (began, mut arrived) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut arrived = 0;
         while let Some(chunk) = next_chunk(&mut body).await? {
             arrived += chunk.len() as u64;
             if is_too_slow(arrived, began.elapsed().as_secs()) {

@@ -281,7 +281,8 @@ pub(crate) struct ConnectionPool {
 
 impl ConnectionPool {
     pub(crate) fn new(connections: usize) -> ConnectionPool {
-        let (requests, dials) = (Semaphore::new(connections), Semaphore::new(PEER_DIALS_MAX));
+        let requests = Semaphore::new(connections);
+        let dials = Semaphore::new(PEER_DIALS_MAX);
         ConnectionPool { idle: Mutex::default(), requests, dials }
     }
 

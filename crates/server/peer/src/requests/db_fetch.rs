@@ -173,13 +173,15 @@ impl DbFetcher<'_> {
     async fn rank_donors(&self) -> Result<Vec<Donor>, FetchError> {
         let queries = self.request.others.iter().map(|(id, urls)| self.query_donor(*id, urls));
         let mut donors = Vec::new();
-        let (mut reason, mut is_permanent) = (Vec::new(), true);
+        let mut reason = Vec::new();
+        let mut is_permanent = true;
         for (found, (id, _)) in join_all(queries).await.into_iter().zip(&self.request.others) {
             match found {
                 Ok(donor) if donor.applied >= self.request.min_index => donors.push(donor),
                 Ok(donor) => {
                     is_permanent = false;
-                    let (has, least) = (donor.applied, self.request.min_index);
+                    let has = donor.applied;
+                    let least = self.request.min_index;
                     reason.push(format!("member {id} has applied {has}, and {least} is needed"));
                 }
                 Err(no) => {
@@ -280,7 +282,8 @@ async fn forward_body(
         }
         if reason.elapsed() >= PROGRESS_INTERVAL {
             reason = Instant::now();
-            let (got, of) = (format_bytes(arriving.at), format_bytes(bytes));
+            let got = format_bytes(arriving.at);
+            let of = format_bytes(bytes);
             tracing::info!("remote-peer-id" = %from, got, of, "still fetching the database");
         }
     }

@@ -94,7 +94,8 @@ pub(crate) fn check_response(
     answer: &FullResponse,
 ) -> io::Result<()> {
     let text = answer.text();
-    let (me, remote) = (shared.me(), peer.id);
+    let me = shared.me();
+    let remote = peer.id;
     Err(io::Error::other(match (answer.status, text.as_str()) {
         (204, _) => return Ok(()),
         // Another member has taken over the address of one that left, and a change of the

@@ -25,10 +25,12 @@ const DRIFT_MAX: Duration = Duration::from_secs(1);
 
 /// Probes a peer, for as long as the task lives.
 pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
-    let (mut complained, mut drift_logged) = (None, None);
+    let mut complained = None;
+    let mut drift_logged = None;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let (began, sent) = (Instant::now(), Timestamp::now());
+        let began = Instant::now();
+        let sent = Timestamp::now();
         let problem = match tokio::time::timeout(PROBE_TIMEOUT, probe(&shared, &peer)).await {
             Ok(Ok(answer)) if answer.status == 200 => {
                 let round_trip = began.elapsed();

@@ -51,7 +51,8 @@ pub(crate) async fn query(
 fn request(shared: &Shared, origin: &Origin, call: &PeerCall) -> Request<RequestBody> {
     const JSON: HeaderValue = HeaderValue::from_static("application/json");
     const PROTOBUF: HeaderValue = HeaderValue::from_static("application/protobuf");
-    let (get, post) = (Method::GET, Method::POST);
+    let get = Method::GET;
+    let post = Method::POST;
     let (method, path, body, kind) = match call {
         PeerCall::Version => (get, "/version".to_owned(), Bytes::new(), None),
         PeerCall::Features => (get, FEATURES_PATH.to_owned(), Bytes::new(), None),
@@ -145,7 +146,8 @@ fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, AnswerError> 
             let answer = leasepb::LeaseInternalResponse::decode(body.clone())?;
             let times = answer.lease_time_to_live_response.unwrap_or_default();
             check_lease_id(*lease, times.id)?;
-            let (ttl, granted) = (times.ttl, times.granted_ttl);
+            let ttl = times.ttl;
+            let granted = times.granted_ttl;
             Ok(PeerAnswer::LeaseTimes { ttl, granted, keys: times.keys })
         }
         PeerCall::Promote { .. } => {

@@ -61,7 +61,8 @@ pub(crate) async fn send(
 ) {
     let began = Instant::now();
     let index = message.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.index);
-    let (remote, bytes) = (peer.id, db.len());
+    let remote = peer.id;
+    let bytes = db.len();
     tracing::info!(
         "snapshot-index" = index.0,
         "remote-peer-id" = %remote,
@@ -163,10 +164,12 @@ async fn feed(
     db: Arc<dyn DbCopy>,
     parts: mpsc::Sender<io::Result<Bytes>>,
 ) -> io::Result<()> {
-    let (remote, bytes) = (peer.id, db.len());
+    let remote = peer.id;
+    let bytes = db.len();
     let (read, mut chunks) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
     tokio::task::spawn_blocking(move || read_all(&*db, &read));
-    let (mut fed, mut logged_at) = (0, Instant::now());
+    let mut fed = 0;
+    let mut logged_at = Instant::now();
     let mut next: Option<io::Result<Bytes>> = Some(Ok(head));
     while let Some(chunk) = next {
         let problem = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
@@ -193,7 +196,8 @@ async fn feed(
 
 /// Reads the file, on a thread that may block. Stops when the receiver is gone.
 fn read_all(db: &dyn DbCopy, chunks: &mpsc::Sender<io::Result<Bytes>>) {
-    let (mut at, length) = (0, db.len());
+    let mut at = 0;
+    let length = db.len();
     while at < length {
         let wanted = (length - at).min(PEER_SNAPSHOT_CHUNK_BYTES as u64);
         let mut chunk =

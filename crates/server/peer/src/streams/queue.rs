@@ -91,7 +91,8 @@ impl StreamQueue {
         if state.closed {
             return None;
         }
-        let (replaced, lost) = (state.stream.is_some(), state.take_waiting());
+        let replaced = state.stream.is_some();
+        let lost = state.take_waiting();
         state.attached_before += 1;
         state.stream = Some(state.attached_before);
         let attached = Attached { stream: state.attached_before, replaced, lost };

@@ -32,7 +32,8 @@ const STABLE_TIME: Duration = Duration::from_secs(1);
 
 /// Keeps one stream from `peer` open, for as long as the task lives.
 pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) {
-    let (local, remote) = (shared.me().1, peer.id);
+    let local = shared.me().1;
+    let remote = peer.id;
     // Number of refused connections in a row since the last stream was lost.
     let mut refused: Option<usize> = None;
     loop {
@@ -167,7 +168,8 @@ async fn check_response(
         }
         return Ok(response.into_body());
     }
-    let (me, remote) = (shared.me(), peer.id);
+    let me = shared.me();
+    let remote = peer.id;
     let their_cluster = text(response.headers(), &CLUSTER_ID).to_owned();
     let reading = tokio::time::timeout(shared.options.read_timeout, read_response(response)).await;
     let body = reading.ok().and_then(Result::ok).map(|answer| answer.text()).unwrap_or_default();
@@ -240,7 +242,8 @@ impl<'a> StreamReader<'a> {
         // Silence is counted in checks. After a pause of this process, the timer expires before the
         // messages are read that have arrived meanwhile.
         let interval = self.shared.options.read_timeout / SILENT_CHECKS_MAX;
-        let (mut check, mut silent_checks) = (std::pin::pin!(tokio::time::sleep(interval)), 0);
+        let mut check = std::pin::pin!(tokio::time::sleep(interval));
+        let mut silent_checks = 0;
         loop {
             let frame = tokio::select! {
                 biased;

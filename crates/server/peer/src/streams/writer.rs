@@ -50,7 +50,8 @@ impl StreamWriter {
         kind: StreamKind,
     ) -> Option<StreamWriter> {
         let attached = peer.stream_queue(kind).attach()?;
-        let (local, remote) = (shared.me().1, peer.id);
+        let local = shared.me().1;
+        let remote = peer.id;
         if !attached.lost.is_empty() {
             shared.unreachable(remote);
             shared.return_unsent(attached.lost);
@@ -143,7 +144,8 @@ impl http_body::Body for StreamWriter {
 
 impl Drop for StreamWriter {
     fn drop(&mut self) {
-        let (local, remote) = (self.shared.me().1, self.peer.id);
+        let local = self.shared.me().1;
+        let remote = self.peer.id;
         let Some(lost) = self.peer.stream_queue(self.kind).detach(self.stream) else {
             // Another stream has replaced this one, or the peer has left.
             tracing::info!(

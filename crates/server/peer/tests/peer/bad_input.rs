@@ -31,7 +31,8 @@ fn send_request(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> RawResponse {
-    let (mut lines, cluster) = (String::new(), CLUSTER.to_string());
+    let mut lines = String::new();
+    let cluster = CLUSTER.to_string();
     let usual = [
         ("Host", "member"),
         ("X-Server-From", "1"),
@@ -119,7 +120,8 @@ fn encoded(message: &Message) -> BytesMut {
 #[test]
 fn posts_of_messages() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let good = numbered(MessageKind::Vote, a, b, 1);
     let post = |message: &Message| send_request(b, "POST", "/raft", &[], &encoded(message));
     let answer = post(&good);
@@ -177,7 +179,8 @@ fn posts_of_messages() {
 fn not_everyone_is_remembered() {
     let nodes = cluster(2);
     let b = &nodes[1];
-    let (listener, vote) = (Listener::open(), MessageKind::PreVoteResp);
+    let listener = Listener::open();
+    let vote = MessageKind::PreVoteResp;
     let url = listener.url();
     for stranger in 0..2 * PEER_REMOTES_MAX {
         let from = format!("{:x}", 0x1000 + stranger);

@@ -48,7 +48,8 @@ impl GoMember {
         let dir = mainstay_testing::temp_path(name);
         std::fs::create_dir_all(&dir).expect("a directory");
         let scheme = if tls.is_some() { "https" } else { "http" };
-        let (client, peer) = (free_address(), format!("{scheme}://{}", free_address()));
+        let client = free_address();
+        let peer = format!("{scheme}://{}", free_address());
         let log = std::fs::File::create(dir.join("log")).expect("a file");
         let client_url = format!("http://{client}");
         let mut command = Command::new(program);
@@ -195,7 +196,8 @@ fn try_put(go: &GoMember, node: &Node, follower: &mut Follower) -> u16 {
 #[test]
 fn etcd_3_5_leads_and_we_follow() {
     let Some(program) = real_program(RealProgram::Etcd) else { return };
-    let (listener, token) = (Listener::open(), "peer-test");
+    let listener = Listener::open();
+    let token = "peer-test";
     let ours = listener.url();
     let go = GoMember::start(&program, token, &ours, None);
     let me = member_id(&[ours], token, None);
@@ -249,12 +251,11 @@ fn etcd_3_5_leads_and_we_follow() {
 fn etcd_3_5_and_we_show_certificates() {
     let Some(program) = real_program(RealProgram::Etcd) else { return };
     let authority = Authority::new("go");
-    let (theirs, mut files) = (
-        authority.sign("go", "member", "127.0.0.1"),
-        authority.sign("ours", "member", "127.0.0.1"),
-    );
+    let theirs = authority.sign("go", "member", "127.0.0.1");
+    let mut files = authority.sign("ours", "member", "127.0.0.1");
     files.allowlist.names = vec!["member".to_owned()];
-    let (listener, token) = (Listener::open(), "peer-tls");
+    let listener = Listener::open();
+    let token = "peer-tls";
     let ours = listener.url().replace("http", "https");
     let go = GoMember::start(&program, token, &ours, Some(&theirs));
     let me = member_id(&[ours], token, None);

@@ -17,7 +17,8 @@ use crate::support::{
 #[test]
 fn every_kind_arrives() {
     let nodes = cluster(3);
-    let (from, to) = (&nodes[0], &nodes[2]);
+    let from = &nodes[0];
+    let to = &nodes[2];
     for kind in MessageKind::ALL.into_iter().filter(|kind| !kind.is_local()) {
         let mut message = match kind {
             MessageKind::App => append(from, to, 9),
@@ -38,7 +39,8 @@ fn every_kind_arrives() {
 #[test]
 fn messages_keep_their_order() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     const COUNT: u64 = 3_000;
     // Both streams, both ways, in batches as raft makes them.
     let mut sent = 0;
@@ -71,7 +73,8 @@ fn messages_keep_their_order() {
 #[test]
 fn a_short_entry_does_not_hold_the_read_buffer_of_its_connection() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let [mut first, _] = [1, 2].map(|index| {
         a.transport.send(vec![append(a, b, index)]);
         b.fake.take(1).remove(0)
@@ -85,7 +88,8 @@ fn a_member_that_restarts_is_found_again() {
     let mut nodes = cluster(2);
     let b = nodes.pop().expect("two");
     let a = nodes.pop().expect("two");
-    let (members, id) = ([a.as_member(), b.as_member()], b.id());
+    let members = [a.as_member(), b.as_member()];
+    let id = b.id();
     let address = b.stop();
     a.fake.wait_until(|seen| seen.unreachable.contains(&id).then_some(()));
     // The stopping member may have accepted one more connection.
@@ -104,7 +108,8 @@ fn a_member_that_restarts_is_found_again() {
 
 #[test]
 fn another_url_is_tried_when_one_fails() {
-    let (a, b) = (Node::start(1), Node::start(2));
+    let a = Node::start(1);
+    let b = Node::start(2);
     // The first URL refuses connections.
     let nobody = refusing_url();
     let mut other = b.as_member();
@@ -120,7 +125,8 @@ fn another_url_is_tried_when_one_fails() {
 #[test]
 fn messages_are_posted_while_there_is_no_stream() {
     // `b` does not know `a` as a member, so it gives it no stream.
-    let (a, b) = (Node::start(1), Node::start(2));
+    let a = Node::start(1);
+    let b = Node::start(2);
     a.update_members(&[a.as_member(), b.as_member()]);
     let message = numbered(MessageKind::PreVote, &a, &b, 1);
     a.transport.send(vec![message.clone()]);
@@ -172,7 +178,8 @@ fn messages_to_unknown_members_are_reported() {
 #[test]
 fn a_member_that_leaves_is_left() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let stats = a.transport.stats().of(b.id());
     wait(|| stats.active.get() == 1);
     a.update_members(&[a.as_member()]);
@@ -191,7 +198,8 @@ impl Node {
 #[test]
 fn a_removed_member_learns_it() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     a.fake.removed.lock().insert(b.id());
     a.update_members(&[a.as_member()]);
     // The removed member asks for new streams, and gets status 410.
@@ -228,7 +236,8 @@ fn another_cluster_is_kept_out() {
 #[test]
 fn a_member_that_cannot_take_more_loses_messages_and_keeps_its_streams() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     b.fake.full.store(true, Ordering::Relaxed);
     a.transport.send(vec![append(a, b, 1), numbered(MessageKind::Heartbeat, a, b, 1)]);
     let stats = b.transport.stats().of(a.id());
@@ -245,7 +254,8 @@ fn silent_streams_stay_open() {
     let nodes = cluster(2);
     // Longer than a reader waits: only heartbeats keep the streams open.
     let deadline = Instant::now() + Duration::from_secs(7);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     assert!(TIMEOUT > Duration::from_secs(10));
     wait(|| {
         assert!(a.transport.connected_for(b.id()).is_some());
@@ -274,7 +284,8 @@ fn a_membership_that_comes_early_waits_for_the_member() {
 
 #[test]
 fn another_member_at_the_address_is_no_reason_to_stop() {
-    let (a, b) = (Node::start(1), Node::start(2));
+    let a = Node::start(1);
+    let b = Node::start(2);
     // Member 3 had the address before, and `a` does not know that it has left.
     let mut gone = b.as_member();
     gone.id = MemberId(3);

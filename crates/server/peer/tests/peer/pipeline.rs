@@ -28,7 +28,8 @@ impl RecordingPeer {
         let count = Arc::new(std::sync::atomic::AtomicUsize::new(0));
         std::thread::spawn(move || {
             for socket in listener.incoming() {
-                let (say, count) = (say.clone(), Arc::clone(&count));
+                let say = say.clone();
+                let count = Arc::clone(&count);
                 let hang_up = move || {
                     count.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1 == hangs_up_after
                 };
@@ -47,7 +48,8 @@ impl RecordingPeer {
 fn serve(socket: TcpStream, say: &mpsc::Sender<Vec<u8>>, hang_up: &dyn Fn() -> bool) {
     let mut reader = BufReader::new(socket);
     loop {
-        let (mut head, mut length) = (String::new(), 0);
+        let mut head = String::new();
+        let mut length = 0;
         while !head.ends_with("\r\n\r\n") {
             let mut line = String::new();
             if !reader.read_line(&mut line).is_ok_and(|read| read > 0) {
@@ -84,7 +86,8 @@ fn serve(socket: TcpStream, say: &mpsc::Sender<Vec<u8>>, hang_up: &dyn Fn() -> b
 /// But the message had arrived.
 #[test]
 fn a_message_without_an_answer_is_not_sent_again() {
-    let (node, other) = (Node::start(1), Node::start(2));
+    let node = Node::start(1);
+    let other = Node::start(2);
     let taker = RecordingPeer::start(2);
     let peer = Member { id: MemberId(2), peer_urls: vec![taker.url.clone()], ..Member::default() };
     node.update_members(&[node.as_member(), peer]);
@@ -106,7 +109,8 @@ fn a_message_without_an_answer_is_not_sent_again() {
 
 #[test]
 fn proposals_that_found_nobody_are_given_back() {
-    let (node, other) = (Node::start(1), Node::start(2));
+    let node = Node::start(1);
+    let other = Node::start(2);
     let url = refusing_url();
     let peer = Member { id: MemberId(2), peer_urls: vec![url], ..Member::default() };
     node.update_members(&[node.as_member(), peer]);
@@ -140,7 +144,9 @@ fn proposals_that_wait_for_a_stream_that_ends_are_given_back() {
 
 #[test]
 fn a_forwarded_message_of_a_removed_member_stops_no_other_one() {
-    let (follower, leader, removed) = (Node::start(1), Node::start(2), Node::start(3));
+    let follower = Node::start(1);
+    let leader = Node::start(2);
+    let removed = Node::start(3);
     // The leader opens no stream to a member that it does not know, so messages are posted.
     leader.update_members(&[leader.as_member()]);
     leader.fake.removed.lock().insert(removed.id());

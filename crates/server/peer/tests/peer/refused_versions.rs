@@ -14,7 +14,8 @@ use crate::support::{Node, cluster, numbered, wait};
 #[test]
 fn a_refused_peer_gets_no_messages_and_none_of_its_own_are_taken() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     b.fake.refuses_peers.store(true, Ordering::SeqCst);
     // A change of the membership makes a member check its peers again.
     b.update_members(&[a.as_member(), b.as_member()]);

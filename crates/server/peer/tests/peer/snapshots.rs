@@ -56,7 +56,8 @@ pub(crate) fn snapshot(from: &Node, to: &Node) -> Message {
 #[test]
 fn a_snapshot_of_any_size_arrives() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     for length in [0, 1, PEER_SNAPSHOT_CHUNK_BYTES, 5 * PEER_SNAPSHOT_CHUNK_BYTES + 17] {
         let message = snapshot(a, b);
         a.transport.send_snapshot(message.clone(), Db::whole(length));
@@ -74,7 +75,8 @@ fn a_snapshot_of_any_size_arrives() {
 #[test]
 fn a_file_that_cannot_be_read_is_not_taken_for_whole() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let chunk = PEER_SNAPSHOT_CHUNK_BYTES as u64;
     for readable in [0, chunk, 3 * chunk] {
         let db = Db { bytes: Db::of(4 * PEER_SNAPSHOT_CHUNK_BYTES), readable };
@@ -89,7 +91,8 @@ fn a_file_that_cannot_be_read_is_not_taken_for_whole() {
 #[test]
 fn a_disk_that_is_full_is_reported() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     b.fake.full.store(true, Ordering::Relaxed);
     a.transport.send_snapshot(snapshot(a, b), Db::whole(1 << 20));
     assert_eq!(a.fake.wait_until(|seen| seen.snapshots_sent.pop()), (b.id(), false));
@@ -121,7 +124,8 @@ impl DbCopy for Endless {
 #[test]
 fn a_member_that_leaves_gets_no_more_of_it() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     // The test keeps the received bytes in memory, so the transfer must end soon.
     a.transport.send_snapshot(snapshot(a, b), Arc::new(Endless));
     b.fake.wait_until(|seen| (seen.begun == 1).then_some(()));
@@ -168,7 +172,8 @@ fn post(to: &Node, body: &[u8]) -> u16 {
 #[test]
 fn a_stream_that_is_cut_off_is_discarded() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let mut body = BytesMut::new();
     encode_plain(&snapshot(a, b), &mut body);
     // The first chunk has 5 bytes in front of it.
@@ -202,7 +207,8 @@ fn a_stream_that_is_cut_off_is_discarded() {
 #[test]
 fn invalid_snapshots_are_refused() {
     let nodes = cluster(2);
-    let (a, b) = (&nodes[0], &nodes[1]);
+    let a = &nodes[0];
+    let b = &nodes[1];
     let refused = |message: &Message, status| {
         let mut body = BytesMut::new();
         encode_plain(message, &mut body);

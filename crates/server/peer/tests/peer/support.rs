@@ -300,7 +300,8 @@ async fn accept(listener: tokio::net::TcpListener, face: Arc<PeerHttp>, tls: Tls
     loop {
         let Ok((socket, remote)) = listener.accept().await else { return };
         let _ = socket.set_nodelay(true);
-        let (face, tls) = (Arc::clone(&face), tls.clone());
+        let face = Arc::clone(&face);
+        let tls = tls.clone();
         tokio::task::spawn_local(async move {
             match tls {
                 None => serve(socket, face, remote).await,
@@ -361,7 +362,8 @@ impl Node {
         tune: impl FnOnce(Options) -> Options,
     ) -> Node {
         let scheme = if listen.is_some() { "https" } else { "http" };
-        let (url, address) = (format!("{scheme}://{}", listener.address), listener.address);
+        let url = format!("{scheme}://{}", listener.address);
+        let address = listener.address;
         let options = Options { dial_timeout: TIMEOUT, ..tune(Options::new(vec![url.clone()])) };
         let transport = PeerTransport::start(options, dial).expect("a transport");
         transport.attach(Arc::clone(&fake) as Arc<dyn LocalRaft>);

@@ -119,7 +119,8 @@ fn connections_that_take_no_bytes_are_closed_after_the_write_timeout() {
 /// A follower reads nothing while it syncs a part of the snapshot.
 #[test]
 fn a_snapshot_outlasts_the_write_timeout() {
-    let (node, other) = (with_timeouts(SHORT), Node::start(2));
+    let node = with_timeouts(SHORT);
+    let other = Node::start(2);
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     set_peer(&node, &listener);
     let begun = Instant::now();

@@ -132,7 +132,8 @@ fn a_certificate_for_another_host_is_refused() {
 
 #[test]
 fn a_certificate_of_another_ca_is_refused() {
-    let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
+    let ours = Authority::new("ours");
+    let theirs = Authority::new("theirs");
     let a = ours.node(1, &ours.sign("a", "m1", "127.0.0.1"));
     let b = theirs.node(2, &theirs.sign("b", "m2", "127.0.0.1"));
     assert_refuses(&a, &b);
@@ -162,7 +163,8 @@ fn only_allowed_names_are_dialled() {
 
 #[test]
 fn a_certificate_that_is_replaced_is_shown_from_then_on() {
-    let (ours, theirs) = (Authority::new("before"), Authority::new("after"));
+    let ours = Authority::new("before");
+    let theirs = Authority::new("after");
     // `b` trusts only the other CA, so it refuses `a` until `a` presents a certificate of
     // that one.
     let mut files = ours.sign("a", "m1", "127.0.0.1");

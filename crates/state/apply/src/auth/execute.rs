@@ -43,7 +43,8 @@ impl Machine {
 
     fn execute_auth_query(&self, request: AuthRequest) -> Result<Reply, Failure> {
         use AuthRequest as A;
-        let (auth, header) = (&self.auth, header(self.store.revision()));
+        let auth = &self.auth;
+        let header = header(self.store.revision());
         Ok(match request {
             A::UserGet(request) => {
                 let roles = auth.roles_of(&request.name).map_err(ApplyError::from)?;
@@ -61,7 +62,8 @@ impl Machine {
             }
             // The remaining request is Status. The caller passes only queries.
             _ => {
-                let (enabled, auth_revision) = (auth.is_enabled(), auth.revision());
+                let enabled = auth.is_enabled();
+                let auth_revision = auth.revision();
                 Reply::AuthStatus(pb::AuthStatusResponse { header, enabled, auth_revision })
             }
         })

@@ -106,7 +106,8 @@ fn user_add(name: &str, no_password: bool) -> Raft {
 }
 
 fn user_grant(user: &str, role: &str) -> Raft {
-    let (user, role) = (user.to_owned(), role.to_owned());
+    let user = user.to_owned();
+    let role = role.to_owned();
     let request = Some(pb::AuthUserGrantRoleRequest { user, role });
     Raft { auth_user_grant_role: request, ..Default::default() }
 }
@@ -477,7 +478,8 @@ fn the_first_entry_stores_what_etcd_stores_at_its_start() {
 
 #[test]
 fn the_same_entries_give_the_same_rows_whoever_proposed() {
-    let (mut here, mut there) = (Rig::with(options()), Rig::with(options()));
+    let mut here = Rig::with(options());
+    let mut there = Rig::with(options());
     let legacy = pb::AuthUserAddRequest {
         name: "old".into(),
         password: "plain".into(),

@@ -294,7 +294,8 @@ fn ignored_values_and_leases_stay() {
 #[test]
 fn members_that_did_not_propose_skip_reads_but_agree() {
     let request = || then(vec![put_op("a", "1"), range_op("a", 0), delete_op("b", "")]);
-    let (mut here, mut there) = (Model::new(), Model::new());
+    let mut here = Model::new();
+    let mut there = Model::new();
     let ours = txn(&mut here, request(), true).unwrap();
     let theirs = txn(&mut there, request(), false).unwrap();
     assert_eq!(here.log, there.log);

@@ -160,7 +160,8 @@ impl AuthRun<'_> {
     }
 
     fn send_auth_change(&mut self) {
-        let (user, role) = (self.pick(&USERS), self.pick(&ROLES));
+        let user = self.pick(&USERS);
+        let role = self.pick(&ROLES);
         let (mut key, mut end) = self.range();
         match self.rng.below(20) {
             0 => std::mem::swap(&mut key, &mut end),
@@ -227,7 +228,8 @@ impl AuthRun<'_> {
         let mut txn = pb::TxnRequest::default();
         for _ in 0..self.rng.below(2) {
             let (key, end) = self.range();
-            let (key, range_end) = (key.into(), end.into());
+            let key = key.into();
+            let range_end = end.into();
             txn.compare.push(pb::Compare { key, range_end, ..Default::default() });
         }
         for branch in [&mut txn.success, &mut txn.failure] {
@@ -237,7 +239,8 @@ impl AuthRun<'_> {
                     1 => Op::RequestDeleteRange(self.delete()),
                     _ => {
                         let (key, end) = self.range();
-                        let (key, range_end) = (key.into(), end.into());
+                        let key = key.into();
+                        let range_end = end.into();
                         Op::RequestRange(pb::RangeRequest { key, range_end, ..Default::default() })
                     }
                 };
@@ -321,7 +324,8 @@ fn real_users_and_roles_give_the_real_rows() {
     let options = ["--bcrypt-cost", "4", "--unsafe-no-fsync", "--backend-batch-limit", "1"];
     let mut etcd = Etcd::start_with(&program, "auth", &options);
     let rng = RequestGenerator::new(seed);
-    let (log, tokens) = (Vec::new(), Vec::new());
+    let log = Vec::new();
+    let tokens = Vec::new();
     let mut run = AuthRun { etcd: &etcd, rng, log, tokens, enabled: false };
     run.run_all();
     let log = run.log;
@@ -336,7 +340,9 @@ fn real_users_and_roles_give_the_real_rows() {
         !is_3516 && (message.contains("user name is empty") || message.contains("denied"))
     };
     let mut expected = log.iter();
-    let (mut warm_up, mut denied, mut issued) = (true, 0, 0);
+    let mut warm_up = true;
+    let mut denied = 0;
+    let mut issued = 0;
     let machine = replay_log(&disk, |entry, applied| {
         issued += usize::from(matches!(
             applied.effects.tokens.as_deref(),

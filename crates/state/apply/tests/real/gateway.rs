@@ -15,7 +15,8 @@ pub(crate) fn post(port: u16, path: &str, body: &Value) -> Value {
 
 /// Posts `body` like [`post`], with a token.
 pub(crate) fn post_as(port: u16, token: Option<&str>, path: &str, body: &Value) -> Value {
-    let (address, body) = (format!("127.0.0.1:{port}"), body.to_string());
+    let address = format!("127.0.0.1:{port}");
+    let body = body.to_string();
     let mut headers = vec![("Content-Type", "application/json")];
     headers.extend(token.map(|token| ("Authorization", token)));
     let response = http::request(&address, "POST", path, &headers, body.as_bytes());

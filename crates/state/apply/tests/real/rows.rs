@@ -31,7 +31,8 @@ pub(crate) fn compare_rows(disk: &SimDisk, is_3516: bool) -> usize {
     let mut count = 0;
     for bucket in Bucket::ALL {
         let name = String::from_utf8_lossy(bucket.name());
-        let (theirs, ours) = (rows(&theirs, bucket), rows(&ours, bucket));
+        let theirs = rows(&theirs, bucket);
+        let ours = rows(&ours, bucket);
         for (their, our) in theirs.iter().zip(&ours) {
             // etcd 3.5.16 never updates the row of a member. The database file keeps the original
             // URLs and the original voting right. At its start etcd 3.5.16 loads the membership

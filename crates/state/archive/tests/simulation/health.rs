@@ -243,7 +243,8 @@ fn a_member_that_begins_with_a_snapshot_waits_while_its_timeline_is_written() {
 fn a_member_that_takes_over_continues_the_object_that_the_store_has_kept() {
     let mut world = World::new(1, 2, HOUR);
     write_for(&mut world, 20);
-    let (first, second) = (world.active(), 1 - world.active());
+    let first = world.active();
+    let second = 1 - world.active();
     let commit = |world: &mut World, n: usize| {
         world.commit(0);
         world.clusters[0].nodes[n].member.write(&[]);

@@ -68,7 +68,8 @@ fn check_exports(world: &mut World) {
     let states = world.states();
     for timeline in world.timelines() {
         let Some(first) = timeline.listing.first_base() else { continue };
-        let (end, mut owners) = (timeline.last.bound, (0..states.len()).collect::<Vec<_>>());
+        let end = timeline.last.bound;
+        let mut owners = (0..states.len()).collect::<Vec<_>>();
         let time = first.time + world.rng.below(end.time.saturating_sub(first.time) + 1);
         let revision = first.revision
             + world.rng.below((end.revision - first.revision).max(0) as u64 + 1) as i64;
@@ -83,7 +84,8 @@ fn check_exports(world: &mut World) {
                 Err(ReplayError::NotCovered(..)) if target != Target::Latest => continue,
                 replay => replay.expect("a sound archive"),
             };
-            let (index, state) = (replay.reached().index, fingerprint(replay.machine()));
+            let index = replay.reached().index;
+            let state = fingerprint(replay.machine());
             owners.retain(|owner| states[*owner].get(&index) == Some(&state));
             let owner = &world.clusters[*owners.first().expect("one history has all its states")];
             // The state has every entry from before the time that the archive vouches for.
@@ -103,7 +105,8 @@ fn check_exports(world: &mut World) {
 fn every_export_is_a_prefix_of_one_history_and_everything_gets_archived() {
     for seed in 0..gate_or_soak(60, 3000) {
         println!("seed {seed}");
-        let (loses_logs, forks) = (seed % 4 >= 2, seed % 2 == 1);
+        let loses_logs = seed % 4 >= 2;
+        let forks = seed % 2 == 1;
         let mut world = World::new(seed, [1, 3, 3][seed as usize % 3], 168 * HOUR);
         world.store.0.lock().faults = seed % 5;
         world.run(2, SECOND);
@@ -190,7 +193,8 @@ fn verify_all(world: &World) -> Result<usize, ReplayError> {
 #[test]
 fn the_retention_keeps_its_time_and_deletes_the_rest() {
     let world = aged(4, 30 * HOUR);
-    let (timeline, now) = (&world.timelines()[0], world.clock.wall());
+    let timeline = &world.timelines()[0];
+    let now = world.clock.wall();
     let ago = |hours| Target::Time((now - HOUR * hours).as_millis() as u64);
     world.replay(timeline, ago(30)).unwrap();
     assert!(matches!(world.replay(timeline, ago(55)), Err(ReplayError::NotCovered(..))));
@@ -210,7 +214,8 @@ fn a_damaged_missing_or_swapped_object_is_named() {
     let mut world = aged(2, Duration::ZERO);
     let sound = world.store.0.lock().objects.clone();
     let names = |kind| sound.keys().filter(|name| name.contains(kind)).cloned().collect::<Vec<_>>();
-    let (merged, bases) = (names("/merged/"), names("/base/"));
+    let merged = names("/merged/");
+    let bases = names("/base/");
     for (name, other) in [(&merged[40], &merged[41]), (&bases[0], &bases[1])] {
         let bytes = &sound[name].0;
         let mut flipped = bytes.to_vec();
@@ -240,7 +245,8 @@ fn a_damaged_missing_or_swapped_object_is_named() {
 fn a_standby_that_loses_power_has_a_state_of_the_history_and_ends_with_the_last() {
     for seed in 0..gate_or_soak(16, 500) {
         println!("seed {seed}");
-        let (mut world, mut disk) = (World::new(seed, 1, HOUR), Arc::new(SimDisk::new(seed)));
+        let mut world = World::new(seed, 1, HOUR);
+        let mut disk = Arc::new(SimDisk::new(seed));
         let start = |world: &World, disk: &Arc<SimDisk>| {
             Standby::new(world.archive.clone(), (disk.clone(), world.clock.clone()), Path::new("/"))
         };

@@ -84,8 +84,8 @@ impl SimMember {
         let state = &mut *self.state.lock();
         for entry in &self.log.lock()[state.applied.index as usize..] {
             apply(&mut state.machine, entry);
-            let (revision, time) =
-                (state.machine.view().revision(), self.clock.wall().as_millis() as u64);
+            let revision = state.machine.view().revision();
+            let time = self.clock.wall().as_millis() as u64;
             state.checkpoints.push(state.applied);
             state.applied = Checkpoint { index: entry.index.0, revision, time, complete_until: 0 };
         }

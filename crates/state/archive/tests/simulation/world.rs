@@ -49,8 +49,8 @@ pub(crate) fn fingerprint(machine: &Machine) -> (i64, u32) {
 impl World {
     /// Starts one cluster.
     pub(crate) fn new(seed: u64, members: u32, retention: Duration) -> World {
-        let (mut rng, clock) =
-            (SimRng::new(seed), Arc::new(SimClock::new(Duration::from_secs(1 << 30))));
+        let mut rng = SimRng::new(seed);
+        let clock = Arc::new(SimClock::new(Duration::from_secs(1 << 30)));
         let store = Arc::new(SimStore::new(Arc::clone(&clock), rng.fork()));
         let archive = Archive::new(store.clone(), Arc::new(Plain));
         let interval = Duration::from_secs(1);
@@ -63,7 +63,8 @@ impl World {
     /// Starts a cluster with the same id from a part of a history, as from a copied directory.
     pub(crate) fn add_cluster(&mut self, entries: Vec<Entry>, times: Vec<u64>, members: u32) {
         let term = entries.last().map_or(1, |entry| entry.term.0);
-        let (log, at) = (Log::new(entries.into()), self.clusters.len());
+        let log = Log::new(entries.into());
+        let at = self.clusters.len();
         let member = |rank| Arc::new(SimMember::new(&log, &self.clock, (rank, members)));
         let members: Vec<_> = (0..members).map(member).collect();
         self.clusters.push(Cluster { log, nodes: Vec::new(), times, term });
@@ -78,7 +79,8 @@ impl World {
     }
 
     fn node(&mut self, member: Arc<SimMember>) -> Node {
-        let (archive, clock) = (self.archive.clone(), self.clock.clone());
+        let archive = self.archive.clone();
+        let clock = self.clock.clone();
         let place = (member.disk.clone() as _, clock.clone() as _);
         let keeper =
             Keeper::new(archive.clone(), member.clone(), place, self.settings, "/base".into());
@@ -98,7 +100,8 @@ impl World {
     pub(crate) fn diverge(&mut self) {
         self.commit(0);
         let cluster = &self.clusters[0];
-        let (member, at) = (Arc::clone(&cluster.nodes[0].member), cluster.times.len() - 1);
+        let member = Arc::clone(&cluster.nodes[0].member);
+        let at = cluster.times.len() - 1;
         member.write(&[]);
         let wrong = self.put(at + 1, 1);
         let right = std::mem::replace(&mut self.clusters[0].log.lock()[at], wrong);
@@ -115,7 +118,8 @@ impl World {
     }
 
     fn put(&mut self, index: usize, term: u64) -> Entry {
-        let (id, key) = (self.rng.next_u64() | 1, format!("k{}", self.rng.below(8)));
+        let id = self.rng.next_u64() | 1;
+        let key = format!("k{}", self.rng.below(8));
         let put = Some(pb::PutRequest {
             key: key.into(),
             value: id.to_string().into(),
@@ -133,7 +137,8 @@ impl World {
 
     /// Lets a member write entries that never commit, and elects another leader.
     pub(crate) fn lose_entries(&mut self, cluster: usize, n: usize) {
-        let (next, term) = (self.clusters[cluster].times.len() + 1, self.clusters[cluster].term);
+        let next = self.clusters[cluster].times.len() + 1;
+        let term = self.clusters[cluster].term;
         let lost: Vec<Entry> = (next..next + 3).map(|index| self.put(index, term)).collect();
         let cluster = &mut self.clusters[cluster];
         cluster.nodes[n].member.write(&lost);

@@ -102,7 +102,8 @@ fn changes_increment_the_auth_revision() {
 #[test]
 fn the_first_revision_is_stored_once() {
     let mut auth = Auth::default();
-    let (mut first, mut second) = (batch(), batch());
+    let mut first = batch();
+    let mut second = batch();
     auth.store_first_revision(&mut first);
     auth.store_first_revision(&mut second);
     let mut expected = batch();
@@ -201,7 +202,8 @@ fn a_grant_leaves_permissions_of_one_key_where_go_does() {
             let key = Bytes::copy_from_slice(&letters.as_bytes()[place..=place]);
             Permission { perm_type: 0, key, range_end: format!("~{place}").into() }
         };
-        let (b, last) = (&mut batch(), letters.len() - 1);
+        let b = &mut batch();
+        let last = letters.len() - 1;
         let mut auth = Auth::default();
         let key_permission = (0..last).map(at).collect();
         auth.put_role(Role { name: bytes("r"), key_permission }, b);
@@ -216,7 +218,8 @@ fn a_grant_leaves_permissions_of_one_key_where_go_does() {
 fn key_access_needs_a_permission_and_a_current_revision() {
     let mut auth = enabled();
     let revision = auth.revision();
-    let (key, point) = (Bytes::from("b"), Bytes::new());
+    let key = Bytes::from("b");
+    let point = Bytes::new();
     let write = |auth: &Auth, who: &AuthInfo| auth.check_write(who, &key, &point);
     assert_eq!(write(&auth, &auth_info("alice", revision)), Ok(()));
     assert_eq!(write(&auth, &auth_info("root", revision)), Ok(()));

@@ -13,7 +13,8 @@ fn cases() -> impl Iterator<Item = (Vec<u8>, Vec<usize>)> {
 
 #[test]
 fn equal_elements_end_up_where_go_puts_them() {
-    let (mut count, mut unstable) = (0, 0);
+    let mut count = 0;
+    let mut unstable = 0;
     for (letters, expected) in cases() {
         let mut got: Vec<(u8, usize)> = letters.iter().copied().zip(0..).collect();
         sort(&mut got, |a, b| a.0 < b.0);

@@ -13,7 +13,8 @@ fn range(text: &str) -> (Bytes, Bytes) {
 
 #[test]
 fn odd_ranges_are_covered_as_in_etcds_tree() {
-    let (mut yes, mut odd) = (0, 0);
+    let mut yes = 0;
+    let mut odd = 0;
     for line in include_str!("../../golden/covers.txt").lines() {
         let mut set = Intervals::default();
         for word in line.split_whitespace() {

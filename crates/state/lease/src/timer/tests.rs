@@ -114,8 +114,8 @@ fn a_checkpoint_that_is_left_over_is_cleared_before_a_renewal() {
 #[test]
 fn a_checkpoint_on_its_way_is_cleared_before_a_renewal() {
     let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let (mut timer, id) =
-        (Timer::promote(options, at(0), Duration::ZERO, [lease(1, 325)]), LeaseId(1));
+    let mut timer = Timer::promote(options, at(0), Duration::ZERO, [lease(1, 325)]);
+    let id = LeaseId(1);
     assert_eq!(timer.due_checkpoints(at(300), 10), [Checkpoint { id, remaining: 25 }]);
     assert_eq!(timer.renew(at(301), id), Renewal::ClearCheckpoint(1));
     timer.checkpointed(at(302), id, 0);
@@ -128,8 +128,8 @@ fn a_checkpoint_on_its_way_is_cleared_before_a_renewal() {
 #[test]
 fn a_checkpoint_that_is_applied_after_its_clearing_was_committed_does_not_settle_the_next() {
     let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let (mut timer, id) =
-        (Timer::promote(options, at(0), Duration::ZERO, [lease(1, 325)]), LeaseId(1));
+    let mut timer = Timer::promote(options, at(0), Duration::ZERO, [lease(1, 325)]);
+    let id = LeaseId(1);
     assert_eq!(timer.due_checkpoints(at(300), 10).len(), 1);
     assert_eq!(timer.renew(at(301), id), Renewal::ClearCheckpoint(1));
     timer.cleared(id, 1);

@@ -72,7 +72,8 @@ impl Keys {
         } else if !key.starts_with(self.prefix()) {
             *self = self.copy_with_prefix(0..self.len(), shared(self.prefix(), key));
         }
-        let (start, suffix) = (self.start(at), &key[self.shared..]);
+        let start = self.start(at);
+        let suffix = &key[self.shared..];
         let length = u32::try_from(suffix.len()).expect("a key is shorter than a request");
         reserve_tightly(&mut self.bytes, suffix.len());
         reserve_tightly(&mut self.ends, 1);
@@ -84,7 +85,8 @@ impl Keys {
     }
 
     pub(crate) fn remove(&mut self, at: usize) {
-        let (start, end) = (self.start(at), self.ends[at] as usize);
+        let start = self.start(at);
+        let end = self.ends[at] as usize;
         self.bytes.drain(start..end);
         self.ends.remove(at);
         self.ends[at..].iter_mut().for_each(|e| *e -= (end - start) as u32);
@@ -123,8 +125,8 @@ impl Keys {
             Vec::with_capacity(length + suffixes + keys.len() * moved.len() - keys.len() * cut);
         bytes.extend_from_slice(kept);
         bytes.extend_from_slice(&self.suffix(keys.start)[..cut]);
-        let (mut ends, mut heads) =
-            (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
+        let mut ends = Vec::with_capacity(keys.len());
+        let mut heads = Vec::with_capacity(keys.len());
         for at in keys {
             let start = bytes.len();
             bytes.extend_from_slice(moved);
@@ -192,7 +194,8 @@ mod tests {
         fn packed_keys_are_found_as_in_a_sorted_list(
             keys in prop::collection::vec((key(), any::<bool>()), 1..60), ask in key(), cut: u8,
         ) {
-            let (mut packed, mut list) = (Keys::default(), Vec::<Vec<u8>>::new());
+            let mut packed = Keys::default();
+            let mut list = Vec::<Vec<u8>>::new();
             for (key, removed) in keys {
                 let at = packed.find(&key);
                 prop_assert_eq!(at, list.binary_search(&key));

@@ -61,7 +61,8 @@ impl Leaf {
     /// Counts the keys between two bounds that existed at main revision `at`.
     pub(crate) fn count_at(&self, from: Option<&[u8]>, to: Option<&[u8]>, at: i64) -> usize {
         let position = |key| self.find(key).unwrap_or_else(|at| at);
-        let (first, last) = (from.map_or(0, position), to.map_or(self.len(), position));
+        let first = from.map_or(0, position);
+        let last = to.map_or(self.len(), position);
         let items = self.items[first..last.max(first)].iter();
         match self.changed <= at {
             true => items.filter(|item| item.newest.is_live()).count(),

@@ -108,9 +108,11 @@ proptest! {
         ops in prop::collection::vec((any::<u16>(), 0u8..10), 1..800),
         asks in prop::collection::vec((any::<u16>(), any::<u16>(), any::<u16>()), 20),
     ) {
-        let (mut index, mut model) = (KeyIndex::default(), Model::default());
+        let mut index = KeyIndex::default();
+        let mut model = Model::default();
         let mut snapshots = Vec::new();
-        let (mut main, mut compacted) = (1, 0);
+        let mut main = 1;
+        let mut compacted = 0;
         for (n, what) in ops {
             let key = key(n);
             match what {

@@ -27,7 +27,8 @@ fn a_slice_is_short_whatever_is_allowed() {
     }
     let mut begun = batch(1_000);
     store.compact(store.revision(), &mut begun).unwrap();
-    let (mut slices, mut deleted) = (0, 0);
+    let mut slices = 0;
+    let mut deleted = 0;
     while let Some(slice) = store.compaction_slice(usize::MAX, &mut batch(1_000)) {
         assert!(slice.deleted <= COMPACTION_SLICE_ROWS, "{slice:?}");
         (slices, deleted) = (slices + 1, deleted + slice.deleted);
@@ -58,7 +59,8 @@ fn rows_go_in_order_and_none_is_forgotten() {
     backend.commit().unwrap();
     let mut left: BTreeSet<Revision> =
         (2..2 + KEYS * ROUNDS).flat_map(|n| [0, 1].map(|sub| Revision::new(n, sub))).collect();
-    let (mut turns, mut last) = (0, Revision::default());
+    let mut turns = 0;
+    let mut last = Revision::default();
     let newest = store.revision();
     for (at, slices) in [(newest / 2, 1800), (newest, u64::MAX)] {
         let mut batch = batch(index);

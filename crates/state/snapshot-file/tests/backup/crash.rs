@@ -152,7 +152,8 @@ fn a_disk_that_fails_leaves_nothing_or_everything() {
         let whole = files(&disk);
         for call in [FailingCall::Read, FailingCall::Write, FailingCall::Sync, FailingCall::SyncDir]
         {
-            let (mut failures, mut passed) = (0, 0);
+            let mut failures = 0;
+            let mut passed = 0;
             for nth in 1.. {
                 let disk = shape.disk(&file);
                 disk.fail(call, nth);

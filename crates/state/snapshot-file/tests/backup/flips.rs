@@ -28,7 +28,8 @@ fn a_flipped_bit_is_refused() {
     let usual = restore_options(&founders);
     let mut rng = SimRng::new(5);
     for _ in 0..flips() {
-        let (at, bit) = (rng.below(file.len() as u64) as usize, rng.below(8));
+        let at = rng.below(file.len() as u64) as usize;
+        let bit = rng.below(8);
         let mut bytes = file.clone();
         bytes[at] ^= 1 << bit;
         let disk = disk_with(&bytes);
@@ -50,7 +51,8 @@ fn a_flipped_bit_without_checksum_is_found_or_harmless() {
     let mut rng = SimRng::new(6);
     let mut seen = BTreeMap::<&str, u64>::new();
     for _ in 0..flips() {
-        let (at, bit) = (rng.below(db.len() as u64) as usize, rng.below(8));
+        let at = rng.below(db.len() as u64) as usize;
+        let bit = rng.below(8);
         let mut bytes = db.clone();
         bytes[at] ^= 1 << bit;
         let disk = disk_with(&bytes);

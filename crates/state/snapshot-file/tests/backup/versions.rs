@@ -29,7 +29,8 @@ fn rows_that_do_not_name_the_old_cluster_are_kept() {
     let founders = initial_members();
     let restored = run_restore(&disk, &restore_options(&founders)).unwrap();
     assert_eq!((restored.latest.main, restored.rows), (41, 40));
-    let (before, after) = (rows(&disk, FILE), db(&disk));
+    let before = rows(&disk, FILE);
+    let after = db(&disk);
     let of_cluster = |(bucket, key): &(Bytes, Bytes)| {
         bucket.starts_with(b"members") || &key[..] == b"consistent_index" || &key[..] == b"term"
     };

@@ -54,7 +54,8 @@ impl Test {
         let config = Config { revision: 10, compact_revision: 5, progress_interval, seed: 3 };
         let mut hub = Hub::new(config);
         hub.open_stream(S, Duration::ZERO);
-        let (sent, reads) = (VecDeque::new(), Vec::new());
+        let sent = VecDeque::new();
+        let reads = Vec::new();
         Test {
             hub,
             port: TestPort {

@@ -91,8 +91,8 @@ impl Backend {
         *writer = None;
         let directory = directory_of(&inner.path);
         inner.disk.sync_dir(directory).map_err(|e| fail("sync", directory, e))?;
-        let (options, checksums) =
-            (bolt_options(&inner.options), inner.options.checksum_location(&inner.disk));
+        let options = bolt_options(&inner.options);
+        let checksums = inner.options.checksum_location(&inner.disk);
         let visit = &mut |_: &[u8], _: &[u8]| {};
         let bolt =
             Bolt::open_with_checksums(&*inner.disk, &inner.path, options, checksums, b"", visit)?;

@@ -122,10 +122,12 @@ fn write<T>(
 
 #[test]
 fn a_power_cut_at_any_step_loses_nothing_acknowledged() {
-    let (mut cuts, mut ahead) = (0, 0);
+    let mut cuts = 0;
+    let mut ahead = 0;
     for seed in 0..gate_or_soak(1, 3) {
         let judged = trace(seed, 1000, false);
-        let (count, first) = (judged.complaints.len(), judged.complaints.first());
+        let count = judged.complaints.len();
+        let first = judged.complaints.first();
         assert_eq!(first, None, "and {count} in all");
         cuts += judged.cuts;
         ahead += judged.ahead;

@@ -77,7 +77,8 @@ struct ExpectedState {
 impl ExpectedState {
     fn take(&mut self) {
         let Some(backend) = &self.backend else { return };
-        let (must, may) = (self.rows.clone(), self.all_rows.clone());
+        let must = self.rows.clone();
+        let may = self.all_rows.clone();
         let pinned = Pinned { view: backend.snapshot(), must, may, until: self.until };
         pinned.check();
         self.taken += 1;

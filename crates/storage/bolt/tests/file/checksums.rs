@@ -154,10 +154,12 @@ fn every_flipped_bit_is_found_or_harmless() {
     let (disk, state) = sample(3, 25);
     let len = open(&disk).reader().size();
     let mut rng = SimRng::new(17);
-    let (mut found, mut harmless) = (0, 0);
+    let mut found = 0;
+    let mut harmless = 0;
     for round in 0..600 {
         let disk = disk.copy();
-        let (at, bit) = (rng.below(len), rng.below(8) as u8);
+        let at = rng.below(len);
+        let bit = rng.below(8) as u8;
         disk.flip(PATH, at, bit);
         match try_open(&disk, options(1024)) {
             Ok(bolt) => {
@@ -275,7 +277,9 @@ fn a_scrub_finds_what_nobody_reads() {
     let mut bolt = open(&disk);
     let reader = bolt.reader();
     let all = |reader: &mainstay_bolt::Reader| {
-        let (mut at, mut pages, mut damaged) = (0, 0, Vec::new());
+        let mut at = 0;
+        let mut pages = 0;
+        let mut damaged = Vec::new();
         loop {
             match reader.scrub(at, 10) {
                 Ok(done) => {
@@ -356,7 +360,8 @@ fn a_copy_beside_a_writer_is_not_called_damaged() {
     let mut bolt = open(&disk);
     let mut generator = Generator::new(55);
     for _ in 0..gate_or_soak(3, 10) {
-        let (reader, expected) = (bolt.reader(), state.clone());
+        let reader = bolt.reader();
+        let expected = state.clone();
         let copy = reader.file_image();
         let mut bytes = vec![0; copy.len() as usize];
         for at in (0..copy.len()).step_by(9000) {
@@ -375,7 +380,8 @@ fn a_copy_beside_a_writer_is_not_called_damaged() {
 /// damaged, and no acknowledged row is lost.
 #[test]
 fn a_cut_or_a_kill_at_any_step_calls_nothing_damaged() {
-    let (mut kills, mut dropped) = (0, 0);
+    let mut kills = 0;
+    let mut dropped = 0;
     for seed in 0..gate_or_soak(1, 2) {
         let disk = SimDisk::new(seed);
         let seen = Arc::new(Mutex::new((0, 0)));
@@ -564,10 +570,12 @@ fn the_sums_give_the_free_pages_after_a_kill_at_every_step() {
     for seed in 0..gate_or_soak(3, 100) {
         let (disk, mut state) = sample(seed, 5);
         let mut bolt = open(&disk);
-        let (lineage, kills) = (bolt.lineage(), Arc::new(Mutex::new(Vec::new())));
+        let lineage = bolt.lineage();
+        let kills = Arc::new(Mutex::new(Vec::new()));
         let copies = Arc::clone(&kills);
         disk.observe(move |disk, _| copies.lock().unwrap().push(disk.copy()));
-        let (mut generator, mut snapshots) = (Generator::new(!seed), Vec::new());
+        let mut generator = Generator::new(!seed);
+        let mut snapshots = Vec::new();
         for round in 0..12 {
             snapshots.push(bolt.reader());
             snapshots.retain(|snapshot| (snapshot.txid() + round) % 5 != 0);
@@ -633,7 +641,8 @@ fn checksums_of_a_db_that_another_program_has_made_count_only_after_a_commit() {
 
 #[test]
 fn a_bad_sector_counts_only_in_a_page_that_is_in_use() {
-    let (disk, keys) = (SimDisk::new(1), (0..200).map(|n| format!("{n:03}")).collect::<Vec<_>>());
+    let disk = SimDisk::new(1);
+    let keys = (0..200).map(|n| format!("{n:03}")).collect::<Vec<_>>();
     let mut bolt = open(&disk);
     // The second commit leaves free pages between the leaves of the first.
     for step in [1, 12] {
@@ -652,7 +661,8 @@ fn a_bad_sector_counts_only_in_a_page_that_is_in_use() {
     let pages = || (0..).step_by(1024).zip(bytes.chunks(1024));
     pages().filter(|(_, page)| *page == [0; 1024]).for_each(|(at, _)| disk.break_sector(PATH, at));
 
-    let (bolt, reports) = (open(&disk), Arc::new(Mutex::new(0)));
+    let bolt = open(&disk);
+    let reports = Arc::new(Mutex::new(0));
     let counted = Arc::clone(&reports);
     bolt.on_damage(Arc::new(move |_| *counted.lock().unwrap() += 1));
     let bucket = bolt.reader().bucket(b"b").unwrap().unwrap();

@@ -82,7 +82,9 @@ fn a_power_cut_at_any_step_loses_nothing_acknowledged() {
 #[test]
 fn a_power_cut_after_a_killed_commit_leaves_a_whole_state() {
     let run = |kill_at: Option<u64>| {
-        let (disk, mut generator, mut state) = (SimDisk::new(1), Generator::new(5), State::new());
+        let disk = SimDisk::new(1);
+        let mut generator = Generator::new(5);
+        let mut state = State::new();
         let mut bolt = open(&disk, 1024);
         for _ in 0..5 {
             bolt.commit(generator.batch(&mut state)).unwrap();
@@ -111,7 +113,8 @@ fn a_power_cut_after_a_killed_commit_leaves_a_whole_state() {
 #[test]
 fn a_meta_page_whose_sync_failed_is_on_the_disk_after_the_next_open() {
     for seed in 0..20 {
-        let (disk, mut state) = (SimDisk::new(seed), State::new());
+        let disk = SimDisk::new(seed);
+        let mut state = State::new();
         let mut bolt = open(&disk, 1024);
         disk.fail(FailingCall::Sync, 2);
         bolt.commit(Generator::new(3).batch(&mut state)).unwrap_err();

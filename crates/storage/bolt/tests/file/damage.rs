@@ -53,7 +53,8 @@ fn exercise(disk: &SimDisk) -> Result<()> {
 fn flipped_bits_are_reported_and_never_panic() {
     let (bytes, _) = sample(3);
     let mut rng = SimRng::new(9);
-    let (mut named, mut unnoticed) = (0, 0);
+    let mut named = 0;
+    let mut unnoticed = 0;
     for round in 0..gate_or_soak(500, 1500) {
         let disk = SimDisk::new(round);
         disk.install(PATH, &bytes);

@@ -146,7 +146,8 @@ fn copies_are_files_of_their_own() {
     for _ in 0..40 {
         bolt.commit(generator.batch(&mut state)).unwrap();
     }
-    let (reader, then) = (bolt.reader(), state.clone());
+    let reader = bolt.reader();
+    let then = state.clone();
     for _ in 0..10 {
         bolt.commit(generator.batch(&mut state)).unwrap();
     }
@@ -217,7 +218,8 @@ fn thinned_out_leaves_are_joined() {
 fn no_branch_is_left_with_one_child() {
     let key = |n: u64| format!("{n:0>200}").into_bytes();
     for seed in 0..gate_or_soak(60, 2_000) {
-        let (disk, mut rng) = (SimDisk::new(seed), Generator::new(seed).rng);
+        let disk = SimDisk::new(seed);
+        let mut rng = Generator::new(seed).rng;
         let mut bolt = open(&disk, 1024);
         let mut rows: BTreeMap<_, _> = (0..600).map(|n| (key(n), Bytes::new())).collect();
         let mut batch = WriteBatch::new();
@@ -226,7 +228,8 @@ fn no_branch_is_left_with_one_child() {
         bolt.commit(batch).unwrap();
         for _ in 0..4 {
             let first = rng.below(600).saturating_sub(100);
-            let (end, keep_one_in) = (first + rng.below(700), 2 + rng.below(300));
+            let end = first + rng.below(700);
+            let keep_one_in = 2 + rng.below(300);
             let mut batch = WriteBatch::new();
             for n in 0..600 {
                 if (first..end).contains(&n) != rng.one_in(keep_one_in) {

@@ -19,7 +19,8 @@ const SLICE: u64 = 16 << 10;
 fn change_shrinking(bolt: &mut Bolt, generator: &mut Generator) -> u64 {
     match generator.rng.below(12) {
         0..2 => {
-            let (size, in_use) = (bolt.reader().size(), bolt.reader().in_use());
+            let size = bolt.reader().size();
+            let in_use = bolt.reader().in_use();
             let bytes = in_use + generator.rng.below(size - in_use + 1);
             bolt.shrink(Goal { bytes, pack: generator.rng.one_in(3) });
         }
@@ -65,7 +66,8 @@ fn run(seed: u64, page_size: usize, batches: usize) -> u64 {
     let mut bolt = open(&disk, page_size);
     let mut state = State::new();
     let mut held: Vec<(Reader, State)> = Vec::new();
-    let (mut cuts, mut len) = (0, 0);
+    let mut cuts = 0;
+    let mut len = 0;
     for i in 0..batches {
         let what = format!("seed {seed}, batch {i}");
         let bytes = change_shrinking(&mut bolt, &mut generator);
@@ -261,7 +263,8 @@ fn sparse_leaves_are_packed_when_asked() {
 fn a_reader_holds_the_end_of_the_file_and_nobody_waits() {
     let disk = SimDisk::new(3);
     let mut bolt = filled(&disk, 4_000, 1000);
-    let (reader, then) = (bolt.reader(), read_all(&bolt.reader()));
+    let reader = bolt.reader();
+    let then = read_all(&bolt.reader());
     delete(&mut bolt, (0..4_000).filter(|n| n % 10 != 0));
     bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: false });
     for n in 0..200 {
@@ -281,7 +284,8 @@ fn a_reader_holds_the_end_of_the_file_and_nobody_waits() {
 /// Runs a pass beside a snapshot that is renewed only when the pass waits for it, like the
 /// published view of an idle member. Returns the largest size of the file meanwhile.
 fn pass_beside(bolt: &mut Bolt, snapshot: &mut Reader) -> u64 {
-    let (mut most, in_use) = (bolt.reader().size(), bolt.reader().in_use());
+    let mut most = bolt.reader().size();
+    let in_use = bolt.reader().in_use();
     bolt.shrink(Goal { bytes: in_use + in_use / 10, pack: false });
     for _ in 0..1_000 {
         match bolt.shrink_progress().unwrap() {
@@ -299,7 +303,8 @@ fn pass_beside(bolt: &mut Bolt, snapshot: &mut Reader) -> u64 {
 #[test]
 fn a_pass_waits_for_held_pages_instead_of_growing_the_file() {
     for seed in 0..gate_or_soak(40, 1_000) {
-        let (disk, mut rng) = (SimDisk::new(seed), Generator::new(seed).rng);
+        let disk = SimDisk::new(seed);
+        let mut rng = Generator::new(seed).rng;
         let bytes = [200, 1_000, 2_500, 4_000, 20_000][seed as usize % 5];
         let rows = (4 << 20) / bytes as u64;
         let mut bolt = filled(&disk, rows as u32, bytes);
@@ -307,9 +312,11 @@ fn a_pass_waits_for_held_pages_instead_of_growing_the_file() {
         let first = rng.below(rows / 20) as u32;
         delete(&mut bolt, 0..first);
         let mut snapshot = bolt.reader();
-        let (last, kept) = ((rows / 4 + rng.below(rows / 2)) as u32, 4 + rng.below(12));
+        let last = (rows / 4 + rng.below(rows / 2)) as u32;
+        let kept = 4 + rng.below(12);
         delete(&mut bolt, (first..last).filter(|_| !rng.one_in(kept)));
-        let (before, in_use) = (bolt.reader().size(), bolt.reader().in_use());
+        let before = bolt.reader().size();
+        let in_use = bolt.reader().in_use();
         // A leaf of several pages may find its place only where the first pass has made one.
         let most = pass_beside(&mut bolt, &mut snapshot).max(pass_beside(&mut bolt, &mut snapshot));
         // Branches need a few pages.
@@ -357,7 +364,8 @@ fn a_pass_that_has_waited_takes_places_behind_its_goal() {
     (0..800).for_each(|n| batch.put(b"key", key(n), Bytes::from(vec![7; 1000])));
     bolt.commit(batch).unwrap();
     finish_shrinking(&mut bolt);
-    let (size, in_use) = (bolt.reader().size(), bolt.reader().in_use());
+    let size = bolt.reader().size();
+    let in_use = bolt.reader().in_use();
     assert!(size * 4 <= in_use * 5, "{size} bytes for {in_use} in use");
 }
 

@@ -85,7 +85,8 @@ impl ExpectedLog {
     }
 
     fn check_state(&self, found: HardState) {
-        let (written, newest) = (self.written, self.newest);
+        let written = self.written;
+        let newest = self.newest;
         let votes = [(written.term, written.vote), (newest.term, newest.vote)];
         assert!(votes.contains(&(found.term, found.vote)), "{found:?}, {written:?} to {newest:?}");
         assert!(written.commit <= found.commit && found.commit <= newest.commit);
@@ -105,7 +106,8 @@ impl ExpectedLog {
             }
         }
         let last = |entries: &[Entry]| entries.last().map(|entry| (entry.term, entry.index));
-        let (is, was) = (last(found), last(&self.entries));
+        let is = last(found);
+        let was = last(&self.entries);
         panic!("{} entries to {is:?}, promised to {was:?}, from {from}", found.len());
     }
 }

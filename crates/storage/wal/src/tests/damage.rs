@@ -40,7 +40,8 @@ impl Log {
     fn of(disk: SimDisk) -> Log {
         let path = last_segment(&disk);
         let all = disk.contents(&path).unwrap();
-        let (mut starts, mut at) = (Vec::new(), 0);
+        let mut starts = Vec::new();
+        let mut at = 0;
         while let Some(length) = Length::parse(all[at..at + 8].try_into().unwrap()) {
             starts.push(at);
             at += length.frame() as usize;
@@ -82,7 +83,9 @@ impl Log {
 
     /// Returns the content of the records that end at or before `end`.
     fn prefix(&self, end: usize) -> (Vec<Entry>, HardState, usize) {
-        let (mut entries, mut state, mut last) = (Vec::new(), HardState::default(), 0);
+        let mut entries = Vec::new();
+        let mut state = HardState::default();
+        let mut last = 0;
         for (position, start) in self.starts.iter().enumerate() {
             let stop = self.starts.get(position + 1).copied().unwrap_or(self.bytes.len());
             let record = Record::parse(&self.bytes[start + LENGTH_BYTES..]).unwrap();
@@ -112,7 +115,8 @@ impl Log {
 fn every_flipped_bit_is_found() {
     let log = Log::small_log(9, 40);
     let tail = vec![0; 1024];
-    let (mut corrupt, mut repaired) = (0, 0);
+    let mut corrupt = 0;
+    let mut repaired = 0;
     for offset in 0..log.bytes.len() {
         for bit in 0..8 {
             let mut bytes = [&log.bytes[..], &tail].concat();

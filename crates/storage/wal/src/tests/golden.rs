@@ -24,7 +24,8 @@ const RECORDS: &str = include_str!("golden/records.txt");
 
 /// Returns all records of a segment with their offsets and checksums.
 fn records(segment: &[u8]) -> Vec<(usize, u32, Content)> {
-    let (mut at, mut records) = (0, Vec::new());
+    let mut at = 0;
+    let mut records = Vec::new();
     while let Some(field) = segment.get(at..at + LENGTH_BYTES)
         && let Some(length) = Length::parse(field.try_into().unwrap())
     {

@@ -47,7 +47,8 @@ fn run(steps: &[Step]) {
     let disk = SimDisk::new(1);
     let options = small_segments(3000);
     let mut wal: Wal = create(&disk, options);
-    let (mut log, mut state) = (Vec::<Entry>::new(), HardState::default());
+    let mut log = Vec::<Entry>::new();
+    let mut state = HardState::default();
     let mut from = SnapshotMark::default();
     for (term, step) in (1..).zip(steps) {
         match step {

@@ -16,7 +16,8 @@ use crate::{SnapshotMark, WalError};
 fn written(disk: &SimDisk, seed: u64) -> (Vec<Entry>, HardState) {
     let mut rng = SimRng::new(seed);
     let mut wal = create(disk, small_segments(6000));
-    let (mut entries, mut term) = (Vec::<Entry>::new(), 1);
+    let mut entries = Vec::<Entry>::new();
+    let mut term = 1;
     let mut last = state(term, 1, 0);
     for save in 0..60 {
         if save % 20 == 10 {
@@ -94,7 +95,8 @@ fn segments(disk: &SimDisk) -> Vec<String> {
 fn a_flipped_bit_loses_one_entry_at_most() {
     let disk = SimDisk::new(1);
     let (entries, last) = written(&disk, 1);
-    let (mut salvaged, mut refused) = (0, 0);
+    let mut salvaged = 0;
+    let mut refused = 0;
     let paths = segments(&disk);
     assert!(paths.len() > 1);
     for path in &paths {

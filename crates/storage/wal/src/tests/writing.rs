@@ -269,7 +269,8 @@ fn saves_on_a_full_disk_are_written_later() {
     assert_eq!(read(&crashed, dir(), &ZERO).unwrap().entries.len() as u64, saved + 2);
     // The callback frees space, and the save that needed it succeeds.
     disk.set_capacity(Some(disk.used()));
-    let (told, theirs) = (Arc::new(AtomicUsize::new(0)), disk.clone());
+    let told = Arc::new(AtomicUsize::new(0));
+    let theirs = disk.clone();
     let counted = Arc::clone(&told);
     wal.when_full(Box::new(move |error| {
         assert!(error.is_full());

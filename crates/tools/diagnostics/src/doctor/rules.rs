@@ -99,7 +99,8 @@ impl Facts {
 
     /// Returns what fills the db, and the next step.
     fn filling(&self) -> (String, String) {
-        let (total, db) = (&self.storage.total, self.state.db().unwrap_or_default());
+        let total = &self.storage.total;
+        let db = self.state.db().unwrap_or_default();
         let free = db.bytes.saturating_sub(db.bytes_in_use);
         match self.storage.rows.first() {
             _ if free > db.bytes / 2 => (
@@ -124,7 +125,8 @@ impl Facts {
 
     /// For upstream etcd this is an estimate: pages that hold only live keys may be half empty.
     fn history_bytes(&self) -> u64 {
-        let (total, db) = (&self.storage.total, self.state.db().unwrap_or_default());
+        let total = &self.storage.total;
+        let db = self.state.db().unwrap_or_default();
         if self.storage.has_history {
             total.history_bytes
         } else {
@@ -138,7 +140,8 @@ fn quorum(facts: &Facts) -> Option<Finding> {
         return None;
     }
     let voters = || facts.state.members.iter().filter(|it| !it.is_learner);
-    let (up, all) = (voters().filter(|it| it.status.is_some()).count(), voters().count());
+    let up = voters().filter(|it| it.status.is_some()).count();
+    let all = voters().count();
     let (why, next) = if up > all / 2 {
         (
             "Enough voting members respond, but they cannot reach each other or an election \
@@ -346,8 +349,9 @@ fn quota(facts: &Facts) -> Option<Finding> {
 }
 
 fn compaction(facts: &Facts) -> Option<Finding> {
-    let (db, history, live) =
-        (facts.state.db()?, facts.history_bytes(), facts.storage.total.live_bytes);
+    let db = facts.state.db()?;
+    let history = facts.history_bytes();
+    let live = facts.storage.total.live_bytes;
     let since = |it: &Member| {
         facts
             .age(it, "etcd_debugging_mvcc_db_compaction_last")
@@ -372,8 +376,8 @@ fn compaction(facts: &Facts) -> Option<Finding> {
 }
 
 fn dominant_prefix(facts: &Facts) -> Option<Finding> {
-    let (total, top) =
-        (facts.storage.total.live_bytes, facts.storage.rows.iter().max_by_key(|it| it.live_bytes)?);
+    let total = facts.storage.total.live_bytes;
+    let top = facts.storage.rows.iter().max_by_key(|it| it.live_bytes)?;
     // An application with a single prefix is no fault.
     let dominates = top.prefix.starts_with(b"/registry/")
         && top.live_bytes > (total / 2).max(facts.quota() / 4);
@@ -505,7 +509,8 @@ fn cpu_limit(facts: &Facts) -> Option<Finding> {
 fn memory(facts: &Facts) -> Option<Finding> {
     facts.state.members.iter().find_map(|member| {
         if let Some(holder) = member.activity.memory_holders.last() {
-            let (client, bytes) = (&holder.client, format_bytes(holder.bytes));
+            let client = &holder.client;
+            let bytes = format_bytes(holder.bytes);
             let why =
                 format!("The client at {client} holds most of it: {bytes} for {}.", holder.account);
             let next = "Make that client request less data at a time, or raise the memory limit.";
@@ -516,8 +521,8 @@ fn memory(facts: &Facts) -> Option<Finding> {
                 next,
             );
         }
-        let (index, budget) =
-            (member.memory("index"), member.metrics.get("mainstay_memory_budget_bytes")? as u64);
+        let index = member.memory("index");
+        let budget = member.metrics.get("mainstay_memory_budget_bytes")? as u64;
         let problem =
             format!("The key index of {} uses more than half of its memory budget.", member.name);
         let why = format!(
@@ -543,10 +548,8 @@ fn elections(facts: &Facts) -> Option<Finding> {
         );
     }
     facts.state.members.iter().filter(|it| !it.is_mainstay).find_map(|member| {
-        let (changes, hours) = (
-            member.metrics.get("etcd_server_leader_changes_seen_total")?,
-            facts.age(member, "process_start_time_seconds")? / 3600.0,
-        );
+        let changes = member.metrics.get("etcd_server_leader_changes_seen_total")?;
+        let hours = facts.age(member, "process_start_time_seconds")? / 3600.0;
         let problem = format!(
             "{} has seen {changes} leaders in {}.",
             member.name,

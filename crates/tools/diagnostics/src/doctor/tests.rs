@@ -159,7 +159,8 @@ const FAULTS: &[Fault] = &[
     }),
     ("cpu-limit", "50 %", |it| period(it).throttled_micros = 30_000_000),
     ("memory", "10.0.0.9:7 holds most of it: 50 MB for responses", |it| {
-        let (account, client) = ("responses".into(), "10.0.0.9:7".into());
+        let account = "responses".into();
+        let client = "10.0.0.9:7".into();
         last(it).activity.memory_holders.push(pb::MemoryHolder {
             account,
             client,
@@ -231,8 +232,8 @@ fn each_fault_has_its_one_finding() {
         let mut facts = healthy();
         plant(&mut facts);
         let diagnosis = facts.diagnose();
-        let (text, rules) =
-            (diagnosis.text(), diagnosis.findings.iter().map(|it| it.rule).collect::<Vec<_>>());
+        let text = diagnosis.text();
+        let rules = diagnosis.findings.iter().map(|it| it.rule).collect::<Vec<_>>();
         assert!(rules == [*rule] && text.contains(words), "{rule}: {text}");
     }
 }

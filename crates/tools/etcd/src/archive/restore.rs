@@ -115,7 +115,8 @@ pub(super) fn make_member(replay: Replay, highest: i64, config: &Config) -> anyh
     let token = format!("{}-{:x}", config.initial_cluster_token, cluster_number(config)?);
     let members =
         InitialMembers::new(&BTreeMap::from([(config.name.clone(), urls)]), &token, &config.name)?;
-    let (reached, revision) = (replay.reached(), free_revision(highest, OsClock::new().wall()));
+    let reached = replay.reached();
+    let revision = free_revision(highest, OsClock::new().wall());
     let db = replay.close()?;
     let wanted = Restore {
         snapshot: &db,
@@ -131,7 +132,8 @@ pub(super) fn make_member(replay: Replay, highest: i64, config: &Config) -> anyh
     };
     mainstay_snapshot_file::restore(&(Arc::new(OsDisk) as Arc<dyn Disk>), &wanted, &mut |_| {})?;
     remove_replay(config);
-    let (old, time) = (reached.revision, format_time(reached.time));
+    let old = reached.revision;
+    let time = format_time(reached.time);
     let text = format!("restored revision {old} of {time}; new revisions begin after {revision}");
     tracing::info!("{text}");
     Ok(text)

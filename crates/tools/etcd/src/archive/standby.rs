@@ -100,7 +100,8 @@ fn follow(
     tracing::info!("following the archive as a standby");
     // Only systemd has a use for it, and says so itself.
     mainstay_logging::notify_ready();
-    let (mut failures, mut request) = (Failures::new("failed to follow the archive"), None);
+    let mut failures = Failures::new("failed to follow the archive");
+    let mut request = None;
     let mut socket = loop {
         if request.is_none()
             && let Ok(new) = Request::accept(&listener, clock.now())
@@ -151,7 +152,8 @@ struct Request {
 
 impl Request {
     fn accept(listener: &UnixListener, since: Duration) -> io::Result<Request> {
-        let (mut socket, mut byte) = (listener.accept()?.0, [0]);
+        let mut socket = listener.accept()?.0;
+        let mut byte = [0];
         socket.set_read_timeout(Some(CONNECTION_TIMEOUT))?;
         socket.read_exact(&mut byte)?;
         socket.set_nonblocking(true)?;

@@ -53,7 +53,8 @@ impl Threads {
         let (disk, clock): (Arc<dyn Disk>, Arc<dyn Clock>) =
             (Arc::new(OsDisk), Arc::new(OsClock::new()));
         let position = Arc::new(ArcSwapOption::empty());
-        let ((stop, stopped), (result, ended)) = (mpsc::channel(), mpsc::channel());
+        let (stop, stopped) = mpsc::channel();
+        let (result, ended) = mpsc::channel();
         let pause = (config.interval / 10).min(STEP_INTERVAL_MAX);
         let staging = handle.options().layout().archive_base();
         let log_failures = Failures::of_member(handle, "failed to write the archive");
@@ -62,11 +63,13 @@ impl Threads {
             "failed to write a base of the archive, or to maintain the archive",
         );
         let shared = || (archive.clone(), Arc::clone(&member), Arc::clone(&clock));
-        let (seen, (_, reader, wall)) = (Arc::downgrade(&position), shared());
+        let seen = Arc::downgrade(&position);
+        let (_, reader, wall) = shared();
         spawn("archive-reads", &link, log_failures.clone(), move |link| {
             confirm(&*reader, &*wall, link, &seen)
         })?;
-        let (seen, (store, source, time)) = (Arc::downgrade(&position), shared());
+        let seen = Arc::downgrade(&position);
+        let (store, source, time) = shared();
         spawn("archive-keeper", &link, log_failures.clone(), move |link| {
             let place = (Arc::clone(&disk), Arc::clone(&time));
             let keeper =
@@ -95,7 +98,8 @@ impl Threads {
     /// Waits until the timeline has a base, for at most `patience`, and no longer than to a failure.
     /// Without `patience`, waits for ever.
     pub(super) async fn first_base(&self, patience: Option<Duration>) {
-        let (begun, stats) = (Instant::now(), &self.link.stats);
+        let begun = Instant::now();
+        let stats = &self.link.stats;
         let gives_up = || patience.is_some_and(|it| begun.elapsed() > it || stats.errors.get() > 0);
         while stats.base.get() == 0 && !gives_up() {
             tokio::time::sleep(FIRST_BASE_INTERVAL).await;

@@ -145,7 +145,8 @@ fn every_file_of_a_member_may_be_a_pipe() {
     command.args(["-c", &format!("exec \"$0\" \"$@\" {}", piped.join(" ")), ETCD]);
     command.args(tls::flags(&directory, &pki)).current_dir(directory.path());
     let member = Program::start(command);
-    let (clients, peers) = (member.client_url(), member.serving("listen-peer-urls").remove(0));
+    let clients = member.client_url();
+    let peers = member.serving("listen-peer-urls").remove(0);
     pki.write("server.crt", &std::fs::read(pki.at("server.crt")).expect("it is there"));
     let reloaded = member.wait_line("certificates");
     assert_eq!(reloaded["msg"], "certificates read again", "{reloaded}");

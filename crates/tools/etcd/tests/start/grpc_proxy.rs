@@ -15,7 +15,8 @@ fn the_proxy_encrypts_on_both_sides_and_acts_as_no_user() {
     let pki = Pki::new(&directory);
     pki.issue("nobody", |params| params.distinguished_name = DistinguishedName::new());
     let files = |cert: &str, key: &str, ca: &str, name: &str| {
-        let (crt, secret) = (pki.at(&format!("{name}.crt")), pki.at(&format!("{name}.key")));
+        let crt = pki.at(&format!("{name}.crt"));
+        let secret = pki.at(&format!("{name}.key"));
         vec![
             format!("--{cert}={crt}"),
             format!("--{key}={secret}"),
@@ -52,7 +53,8 @@ fn the_proxy_encrypts_on_both_sides_and_acts_as_no_user() {
     let proxy = Program::start(proxy("nobody"));
     proxy.wait_line("started gRPC proxy");
     let url = format!("https://127.0.0.1:{port}");
-    let (known, unknown) = (pki.trust(Some("client")), pki.trust(None));
+    let known = pki.trust(Some("client"));
+    let unknown = pki.trust(None);
     for path in ["/health", "/proxy/health"] {
         // The proxy's own deadline for the check can pass on a busy machine.
         let answer = || request(&url, "GET", path, Some(&known)).expect("an answer");

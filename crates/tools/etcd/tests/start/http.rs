@@ -31,7 +31,8 @@ pub(crate) fn request(
     path: &str,
     trust: Option<&Trust>,
 ) -> std::io::Result<HttpReply> {
-    let (url, tls) = (url.to_owned(), trust.map(Trust::config));
+    let url = url.to_owned();
+    let tls = trust.map(Trust::config);
     let client = Client::new(move || connect(&url, tls.as_ref()));
     let response = client.request_once(method, path, &[], b"")?;
     Ok((response.status, response.text()))

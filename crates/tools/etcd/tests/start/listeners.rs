@@ -259,7 +259,8 @@ fn http_and_https_share_a_port() {
     let pki = Pki::new(&directory);
     // Both URLs have to name the port, so the test selects one first.
     let port = mainstay_testing::free_ports().0;
-    let (plain, secure) = (format!("http://127.0.0.1:{port}"), format!("https://127.0.0.1:{port}"));
+    let plain = format!("http://127.0.0.1:{port}");
+    let secure = format!("https://127.0.0.1:{port}");
     let mut command = ours();
     command.arg("--name=m1").arg(format!("--data-dir={}", directory.at("data"))).args([
         format!("--listen-client-urls={plain},{secure}"),

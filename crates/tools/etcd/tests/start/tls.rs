@@ -66,8 +66,10 @@ const OF_PEERS: [(&str, &str); 11] = [
 /// certificates for clients alone.
 #[test]
 fn the_peer_listener_refuses_clients_that_are_no_members() {
-    let (directory, elsewhere) = (Directory::new(), Directory::new());
-    let (pki, theirs) = (Pki::new(&directory), Pki::new(&elsewhere));
+    let directory = Directory::new();
+    let elsewhere = Directory::new();
+    let pki = Pki::new(&directory);
+    let theirs = Pki::new(&elsewhere);
     let usages = |all: &[ExtendedKeyUsagePurpose], name| {
         pki.issue(name, |params| params.extended_key_usages = all.to_vec());
     };

@@ -10,7 +10,8 @@ use crate::session::Session;
 pub(super) async fn run(session: &Session, line: &Settings) -> Result<(), Failure> {
     let request = request(line)?;
     let (source, _) = super::open(session, &Offline::default()).await?;
-    let (mut rows, mut failures) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut failures = Vec::new();
     for member in source.state(Span::last(1, 1)).await?.members {
         let row = |it: Setting| {
             let until = if it.until > 0 {

@@ -123,7 +123,8 @@ async fn fetch(source: &Source, question: &Question) -> Result<Data, Error> {
 }
 
 async fn follow(source: &Source, mut screen: Screen) -> std::io::Result<()> {
-    let (mut terminal, mut signals) = (ratatui::try_init()?, StopSignals::listen()?);
+    let mut terminal = ratatui::try_init()?;
+    let mut signals = StopSignals::listen()?;
     let (sender, mut events) = tokio::sync::mpsc::channel(16);
     std::thread::spawn(move || {
         while event::read().is_ok_and(|event| sender.blocking_send(event).is_ok()) {}

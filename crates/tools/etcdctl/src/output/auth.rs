@@ -112,7 +112,8 @@ fn simple_role(name: &str, permissions: &[Permission]) {
 }
 
 fn simple_permission(perm: &Permission) {
-    let (key, end) = (String::from_utf8_lossy(&perm.key), String::from_utf8_lossy(&perm.range_end));
+    let key = String::from_utf8_lossy(&perm.key);
+    let end = String::from_utf8_lossy(&perm.range_end);
     let prefix = if !perm.key.is_empty() && prefix_end(&perm.key) == perm.range_end {
         format!(" (prefix {key})")
     } else {

@@ -81,7 +81,8 @@ impl Printer {
     }
 
     pub(crate) fn finalized(&self, r: &mainstaypb::FinalizeResponse) -> PrintResult {
-        let (from, to) = (&r.previous_version, &r.cluster_version);
+        let from = &r.previous_version;
+        let to = &r.cluster_version;
         let line = if from == to {
             format!("The cluster version is already {to}")
         } else {

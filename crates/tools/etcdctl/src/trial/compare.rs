@@ -138,7 +138,8 @@ impl Sides<'_> {
         let mut lists = Lists::default();
         loop {
             let chunk = chunks.message().await?.and_then(|chunk| chunk.range_response);
-            let (is_last, ours) = (chunk.is_none(), chunk.unwrap_or_default().kvs);
+            let is_last = chunk.is_none();
+            let ours = chunk.unwrap_or_default().kvs;
             if ours.is_empty() && !is_last {
                 continue;
             }
@@ -184,7 +185,8 @@ impl Sides<'_> {
         let theirs = self.ask(async || self.source.maintenance().hash_kv(request).await).await?;
         let Some(theirs) = theirs else { return Ok(false) };
         if theirs.compact_revision == ours.compact_revision && theirs.hash != ours.hash {
-            let (theirs, ours) = (theirs.hash, ours.hash);
+            let theirs = theirs.hash;
+            let ours = ours.hash;
             let why = format!(
                 "the keys are equal at revision {revision}, but their histories are not: \
                  HashKV returns {theirs} in etcd and {ours} in Mainstay"
@@ -216,7 +218,9 @@ impl Sides<'_> {
 
 /// Returns the time of a list in pages, without the round trips, which depend on the network.
 async fn time_list(client: &Client, mut request: pb::RangeRequest) -> Result<Duration, Status> {
-    let (mut kv, mut round_trip, mut total) = (client.kv(), Duration::MAX, Duration::ZERO);
+    let mut kv = client.kv();
+    let mut round_trip = Duration::MAX;
+    let mut total = Duration::ZERO;
     for _ in 0..3 {
         let begun = Instant::now();
         kv.range(pb::RangeRequest { key: ALL, serializable: true, ..Default::default() }).await?;

@@ -125,7 +125,8 @@ pub(super) fn disk_bytes(db_bytes: i64) -> u64 {
 /// Restores the snapshot, for a member that asks for no login and lets no lease expire. Returns
 /// whether authentication was on.
 async fn restore(root: &Path) -> Result<bool> {
-    let (snapshot, data_dir) = (root.join(SNAPSHOT), root.join("data"));
+    let snapshot = root.join(SNAPSHOT);
+    let data_dir = root.join("data");
     let work = move || {
         let members = BTreeMap::from([(NAME.to_owned(), vec![PEER_URL.to_owned()])]);
         let wanted = Restore {

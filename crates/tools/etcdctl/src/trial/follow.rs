@@ -56,7 +56,8 @@ struct Follower<'a> {
 impl Follower<'_> {
     /// Applies the events of one revision, unless the copy has it.
     async fn apply(&mut self, events: &[Event]) -> Result<(), End> {
-        let (copy, wanted) = (self.copy, revision_of(&events[0]));
+        let copy = self.copy;
+        let wanted = revision_of(&events[0]);
         if wanted <= self.applied.get() {
             return Ok(());
         }

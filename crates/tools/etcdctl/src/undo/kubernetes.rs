@@ -234,7 +234,8 @@ async fn check_encryption(cluster: &Cluster<'_>, steps: &[Step]) -> Result<(), F
             })
             .await?;
         if !is_used {
-            let (resource, key) = (show_key(resource), show_key(key));
+            let resource = show_key(resource);
+            let key = show_key(key);
             return Err(Failure::error(format!(
                 "values under {resource} are encrypted as {key}, which no live value uses: \
                  check that kube-apiserver still has that key, then pass --force"

@@ -112,8 +112,8 @@ fn with_ports(value: &[u8], ports: &[u64]) -> Option<Vec<u8>> {
     let mut envelope = Envelope::decode(value.strip_prefix(MAGIC)?).ok()?;
     let RangeAllocation { range, data, .. } = &mut envelope.object;
     let (first, last) = range.split_once('-')?;
-    let (first, last) =
-        (u64::from(first.parse::<u16>().ok()?), u64::from(last.parse::<u16>().ok()?));
+    let first = u64::from(first.parse::<u16>().ok()?);
+    let last = u64::from(last.parse::<u16>().ok()?);
     data.reverse();
     for port in ports.iter().filter(|port| (first..=last).contains(port)) {
         let offset = (port - first) as usize;

@@ -22,7 +22,8 @@ const MINUTE: u64 = 60_000;
 type Counts = [u64; 3];
 
 pub(super) fn run(line: &Changes, run: &mut Context<'_>) -> anyhow::Result<()> {
-    let (opened, scratch) = (Opened::new(&line.source)?, scratch_file(&line.scratch)?);
+    let opened = Opened::new(&line.source)?;
+    let scratch = scratch_file(&line.scratch)?;
     let timeline = timeline(&opened, line)?;
     let first = timeline.listing.first_base().with_context(|| timeline.describe())?;
     let end = timeline.last.bound.time;
@@ -33,7 +34,8 @@ pub(super) fn run(line: &Changes, run: &mut Context<'_>) -> anyhow::Result<()> {
     let mut replay = opened.begin(timeline, since, &scratch.path, &shown)?;
     replay.run(since, &mut |_, _| {})?;
     let selector = Selector::new(&line.selection)?;
-    let (mut total, mut by_minute) = (Counts::default(), BTreeMap::<_, Counts>::new());
+    let mut total = Counts::default();
+    let mut by_minute = BTreeMap::<_, Counts>::new();
     let until =
         line.until.map(|it| it.0).filter(|until| *until < end).map_or(Target::Latest, Target::Time);
     replay.run(until, &mut |time, event| {
@@ -51,7 +53,8 @@ pub(super) fn run(line: &Changes, run: &mut Context<'_>) -> anyhow::Result<()> {
     })?;
     drop((replay, shown));
     for ((minute, directory), counts) in by_minute {
-        let (time, [created, changed, deleted]) = (format_time(minute), counts);
+        let time = format_time(minute);
+        let [created, changed, deleted] = counts;
         let json = Object::default().text("time", &time).with("directory", Json::bytes(&directory));
         let json = KINDS.into_iter().zip(counts).fold(json, |json, (kind, n)| json.number(kind, n));
         let counts = format!("{created:>7} created {changed:>7} changed {deleted:>7} deleted");
@@ -84,7 +87,8 @@ fn timeline<'a>(opened: &'a Opened, line: &Changes) -> anyhow::Result<&'a Timeli
 }
 
 fn print_change(run: &mut Context<'_>, time: u64, kind: &str, event: &Event) {
-    let (time, revision) = (format_time(time), event.revision.main);
+    let time = format_time(time);
+    let revision = event.revision.main;
     let json =
         Object::default().text("time", &time).number("revision", revision).text("kind", kind);
     let text = format!("{time}  {revision:>8}  {kind}  {}", show_key(&event.key));

@@ -116,7 +116,8 @@ pub(super) struct Opened {
 impl Opened {
     pub(super) fn new(source: &Source) -> anyhow::Result<Opened> {
         let archive = open(source)?;
-        let (mut timelines, mut failures) = (Vec::new(), Vec::new());
+        let mut timelines = Vec::new();
+        let mut failures = Vec::new();
         for number in archive.timelines()? {
             match Timeline::read(&archive, number) {
                 Err(error) => failures.push((number, error)),
@@ -226,7 +227,8 @@ impl Past {
     /// # Errors
     /// The source does not have the moment, or cannot be read.
     pub fn open(source: &Source, moment: Moment, scratch: &Scratch) -> anyhow::Result<Past> {
-        let (scratch, url) = (scratch_file(scratch)?, url(source)?);
+        let scratch = scratch_file(scratch)?;
+        let url = url(source)?;
         let (view, cluster, doubt) = if Path::new(&url).is_file() {
             ensure!(
                 moment.to_time.is_none(),
@@ -236,7 +238,8 @@ impl Past {
                 load_snapshot(Path::new(&url), source.archive_keys.as_ref(), &scratch.path);
             (loaded.context(url)?.view(), None, None)
         } else {
-            let (target, opened) = (target(moment)?, Opened::new(source)?);
+            let target = target(moment)?;
+            let opened = Opened::new(source)?;
             let replay = opened.replay(target, &scratch.path)?;
             let cluster = opened.choose(target)?.last.cluster;
             (replay.machine().view(), Some(cluster), doubt(&replay, target))

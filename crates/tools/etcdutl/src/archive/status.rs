@@ -125,7 +125,8 @@ fn cause(timeline: &Timeline) -> &'static str {
 }
 
 fn row(timeline: &Timeline) -> Vec<String> {
-    let (listing, end) = (&timeline.listing, timeline.last.bound);
+    let listing = &timeline.listing;
+    let end = timeline.last.bound;
     let first = listing.first_base();
     let verified = listing.verified.map(|it| {
         format!("{}, in {}", format_time(it.time), format_duration(Duration::from_millis(it.took)))
@@ -145,8 +146,10 @@ fn row(timeline: &Timeline) -> Vec<String> {
 }
 
 fn json(timeline: &Timeline, keys: &Keys, restorable_until: u64) -> Json {
-    let (listing, end) = (&timeline.listing, timeline.last.bound);
-    let (first, time) = (listing.first_base(), |time| Json::Text(format_time(time)));
+    let listing = &timeline.listing;
+    let end = timeline.last.bound;
+    let first = listing.first_base();
+    let time = |time| Json::Text(format_time(time));
     let span = |(from, names): &(u64, Vec<String>)| {
         let names = Json::List(names.iter().cloned().map(Json::Text).collect());
         Object::default().with("from", time(*from)).with("anyOf", names).end()

@@ -223,7 +223,8 @@ struct Walk<'p> {
 
 impl<'p> Walk<'p> {
     fn new(pages: &'p PageFile) -> Walk<'p> {
-        let (reached, damaged) = (BTreeSet::new(), Vec::new());
+        let reached = BTreeSet::new();
+        let damaged = Vec::new();
         Walk { pages, reached, stats: Stats::default(), prefix: Vec::new(), damaged }
     }
 

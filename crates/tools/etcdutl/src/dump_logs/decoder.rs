@@ -25,7 +25,8 @@ impl Decoder {
         decoder.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = mainstay_env_os::spawn_child(&mut decoder)
             .map_err(|e| to_failure(format!("stream-decoder {}: {e}", command.display())))?;
-        let (to, from) = (child.stdin.take(), child.stdout.take());
+        let to = child.stdin.take();
+        let from = child.stdout.take();
         let to = to.expect("it was asked for");
         let from = BufReader::new(from.expect("it was asked for"));
         Ok(Decoder { child, stdin: to, from })

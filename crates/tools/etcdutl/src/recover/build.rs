@@ -53,7 +53,8 @@ fn build(
     term: u64,
     building: &Path,
 ) -> Result<(), Failure> {
-    let (from, target) = (DataDir::new(&best.root), DataDir::new(building));
+    let from = DataDir::new(&best.root);
+    let target = DataDir::new(building);
     run.disk.create_dir_all(building).map_err(|e| path_error("mkdir", building, &e))?;
     // The member's user must own the new directory, wherever it lies. All files in it follow.
     if let Ok(old) = std::fs::metadata(&from.snap) {
@@ -64,7 +65,8 @@ fn build(
     run.start_progress("copying", &from.snap, 1);
     for name in run.disk.list(&from.snap).map_err(|e| path_error("open", &from.snap, &e))? {
         let is_left = name.contains(".tmp") || name.ends_with(".broken") || name.starts_with("tmp");
-        let (path, copied) = (from.snap.join(&name), target.snap.join(&name));
+        let path = from.snap.join(&name);
+        let copied = target.snap.join(&name);
         let found = run.disk.metadata(&path).map_err(|e| path_error("stat", &path, &e))?;
         if let Some(found) = found.filter(|found| !found.is_dir && !is_left) {
             copy(run, &path, &copied, found.len)?;
@@ -97,7 +99,8 @@ fn write_log(
         let mark = SnapshotMark { conf_state, ..best.mark.clone() };
         wal.save_received(&mark, Some(best.state)).map_err(to_failure)?;
     }
-    let (mut index, mut entries) = (best.last().1, best.entries.clone());
+    let mut index = best.last().1;
+    let mut entries = best.entries.clone();
     for other in others {
         index += 1;
         let change = ConfChange {

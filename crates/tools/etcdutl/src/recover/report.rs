@@ -71,7 +71,8 @@ fn entries_of_lost_voters(
         (voters.len().saturating_sub(alive), voters.len())
     });
     let (lost, all) = if 2 * committed.0 > committed.1 { committed } else { newest };
-    let (quorum, last) = (all / 2 + 1, best.last().1);
+    let quorum = all / 2 + 1;
+    let last = best.last().1;
     let absent = match survivors.iter().any(|survivor| survivor.may_lack_entries) {
         true => "are missing or have lost the end of their log",
         false => "are missing",
@@ -122,7 +123,9 @@ impl Conclusions {
                 let same = best.entries.iter().find(|ours| ours.index == entry.index);
                 same.map_or(entry.index.0 > last, |ours| ours.term != entry.term)
             });
-            let (from, to, root) = (differs?.index, other.last().1, other.root.display());
+            let from = differs?.index;
+            let to = other.last().1;
+            let root = other.root.display();
             Some(format!("entries {from} to {to} of {root}, which were never committed"))
         });
         let dropped = dropped.collect();

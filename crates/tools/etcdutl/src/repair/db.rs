@@ -455,7 +455,8 @@ impl<'p> Salvage<'p> {
     /// parts that end before the newest rows count, because newer rows may never have been committed.
     /// Only revisions above the last compaction count then, because others may have been deleted.
     fn orphans(&mut self, compacted: i64) -> Result<usize, Failure> {
-        let (key, mut ids) = (Bucket::Key.name(), 2..self.pages.high_water());
+        let key = Bucket::Key.name();
+        let mut ids = 2..self.pages.high_water();
         let checksums =
             self.checksums.as_ref().filter(|it| ids.clone().any(|id| it.has_checksum(id)));
         let compacted = if checksums.is_some() { 0 } else { compacted };

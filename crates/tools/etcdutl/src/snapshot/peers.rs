@@ -52,7 +52,8 @@ fn check_advertised_urls(name: &str, advertised: &[Url], listed: &[Url]) -> anyh
         urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
     };
     let all: Vec<String> = advertised.iter().map(Url::to_string).collect();
-    let (extra, missing) = (lacking(listed, advertised), lacking(advertised, listed));
+    let extra = lacking(listed, advertised);
+    let missing = lacking(advertised, listed);
     Err(if !extra.is_empty() {
         anyhow!(
             "--initial-cluster has {} but missing from --initial-advertise-peer-urls={} ({why})",
@@ -90,7 +91,8 @@ fn check_same_addresses(a: &[Url], b: &[Url]) -> anyhow::Result<()> {
         out.sort();
         Ok(out)
     };
-    let (a, b) = (resolved(a)?, resolved(b)?);
+    let a = resolved(a)?;
+    let b = resolved(b)?;
     match a.iter().zip(&b).find(|(a, b)| a.normalized() != b.normalized()) {
         None => Ok(()),
         Some((a, b)) => Err(anyhow!("resolved urls: {:?} != {:?}", a.as_str(), b.as_str())),

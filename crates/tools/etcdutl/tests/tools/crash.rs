@@ -60,9 +60,11 @@ fn check_power_cuts(directory: &Directory) {
     let whole = damaged.copy();
     on(&whole, "repair --data-dir $D --apply").ok();
     assert!(starts(&whole));
-    let (wanted, steps) = (state(&whole), whole.steps());
+    let wanted = state(&whole);
+    let steps = whole.steps();
     assert!(steps > 5, "{steps} steps");
-    let (mut before, mut after) = (0, 0);
+    let mut before = 0;
+    let mut after = 0;
     // `ETCDUTL_STEPS` tests every step. By default about five steps are tested.
     let every = std::env::var("ETCDUTL_STEPS").map_or((steps / 5).max(1), |_| 1);
     for step in (1..=steps).rev().step_by(usize::try_from(every).expect("small")) {

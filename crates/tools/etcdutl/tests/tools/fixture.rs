@@ -120,7 +120,8 @@ pub(crate) fn run_with_screen(
         .split_whitespace()
         .map(|word| word.replace("$D", &root).replace("$S", &format!("{root}/member/snap/db")));
     let args: Vec<OsString> = words.map(OsString::from).collect();
-    let (mut out, mut log) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut log = Vec::new();
     let mut run = Context::new(disk, &mut out, &mut log);
     if let Some(screen) = screen {
         let terminal = move || ProgressDrawTarget::term_like(Box::new(screen.clone()));
@@ -239,7 +240,8 @@ impl DirSpec {
     /// Creates the directory.
     pub(crate) fn make(&self, dir: &Path) {
         let disk = Arc::new(OsDisk::new());
-        let (wal_dir, snap_dir) = (dir.join("member/wal"), dir.join("member/snap"));
+        let wal_dir = dir.join("member/wal");
+        let snap_dir = dir.join("member/snap");
         fs::create_dir_all(&snap_dir).expect("a directory");
         let metadata = Metadata { member: MemberId(self.me), cluster: ClusterId(7) };
         let options = WalOptions { segment_bytes: 16 << 10, sync: false };
@@ -249,7 +251,8 @@ impl DirSpec {
             let state = HardState { term: entry.term, vote: MemberId(1), commit: Index(index) };
             wal.save(Some(&state), &[entry], true).expect("saved");
             if self.snapshots.contains(&index) {
-                let (conf_state, data) = (self.conf_state(), self.membership().to_v2_json());
+                let conf_state = self.conf_state();
+                let data = self.membership().to_v2_json();
                 let mark = SnapshotMark {
                     index: Index(index),
                     term: state.term,

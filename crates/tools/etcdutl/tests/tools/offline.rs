@@ -154,7 +154,8 @@ fn migrate_heeds_the_log() {
         downgrade_version_test: Some(pb::DowngradeVersionTestRequest { ver: "3.7.0".into() }),
         ..Default::default()
     };
-    let (applied, storage) = (39, Some(Version::major_minor(3, 7)));
+    let applied = 39;
+    let storage = Some(Version::major_minor(3, 7));
     DirSpec { last: Some(last), applied, storage, ..DirSpec::default() }.make(&directory.0);
     let (_, message, _) = run(&directory.0, "migrate --data-dir $D --target-version 3.6").failed();
     assert!(message.contains("WAL contains newer entries"), "{message}");

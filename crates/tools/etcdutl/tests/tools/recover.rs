@@ -50,7 +50,8 @@ fn the_longest_log_is_gone_on_with() {
         let new = directory.0.join("new");
         assert!(left.iter().all(|name| !new.join("member/snap").join(name).exists()));
         run(&new, "verify --data-dir $D").ok();
-        let (disk, wal) = (OsDisk::new(), new.join("member/wal"));
+        let disk = OsDisk::new();
+        let wal = new.join("member/wal");
         let marks = valid_snapshots(&disk, &wal).expect("a sound log");
         let mark = marks.into_iter().max_by_key(|mark| mark.index).expect("the first mark");
         let replay = read(&disk, &wal, &mark).expect("a sound log");
@@ -103,7 +104,8 @@ fn directories_that_do_not_belong_together_are_refused() {
 fn a_removal_that_is_not_committed_rules_out_no_missing_entries() {
     let directory = Directory::new();
     let dirs = survivors(&directory, &[40], &DirSpec { voters: 3, ..DirSpec::default() });
-    let (disk, path) = (std::sync::Arc::new(OsDisk::new()), directory.0.join("m1/member/wal"));
+    let disk = std::sync::Arc::new(OsDisk::new());
+    let path = directory.0.join("m1/member/wal");
     let (mut wal, _) = Wal::open(disk, &path, &Default::default()).expect("a sound log");
     let data = Change::Remove(MemberId(3)).encode(1).encode_to_vec().into();
     let removal = Entry { term: Term(2), index: Index(41), kind: EntryKind::ConfChange, data };
@@ -130,7 +132,8 @@ fn the_configuration_from_before_a_restore_does_not_count() {
     for old in [r#"{"voters":[1]}"#, r#"{"voters":[7,8,9]}"#] {
         let directory = Directory::new();
         let dirs = survivors(&directory, &[40], &DirSpec { voters: 3, ..DirSpec::default() });
-        let (mut batch, path) = (WriteBatch::new(), directory.0.join("m1/member/snap/db"));
+        let mut batch = WriteBatch::new();
+        let path = directory.0.join("m1/member/snap/db");
         batch.put(b"meta", "confState".into(), old.into());
         let db = Bolt::open(&OsDisk::new(), &path, Default::default());
         db.expect("a db").commit(batch).expect("written");

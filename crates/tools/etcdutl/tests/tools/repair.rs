@@ -45,7 +45,8 @@ fn apply(dir: &Path) -> String {
 
 /// Returns the newest snapshot's index, and the indexes of the entries behind it.
 fn log(dir: &Path) -> (u64, Vec<u64>) {
-    let (disk, wal) = (OsDisk::new(), dir.join("member/wal"));
+    let disk = OsDisk::new();
+    let wal = dir.join("member/wal");
     let marks = valid_snapshots(&disk, &wal).expect("a sound log");
     let mark = marks.into_iter().max_by_key(|mark| mark.index).expect("the first mark");
     let replay = read(&disk, &wal, &mark).expect("a sound log");
@@ -247,7 +248,8 @@ fn damaged_pages_of_the_db_are_left_out() {
     let number = |at: usize| -> u64 {
         words[at].split('/').next().and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("{out}"))
     };
-    let (first, until) = (number(7), number(9));
+    let first = number(7);
+    let until = number(9);
     assert!(first < until && until - first < 40, "{out}");
     apply(&directory.0);
     let rows = run(&directory.0, "dump-db iterate-bucket $D key").ok().lines().count() as u64;
@@ -328,7 +330,8 @@ fn the_log_may_lie_elsewhere() {
 fn add_checksums(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
     use mainstay_backend::{Backend, ChecksumConfig, OpenOptions};
     use mainstay_types::{ClusterId, MemberId};
-    let (db, path) = (dir.join("member/snap/db"), dir.join("member/mainstay/pages"));
+    let db = dir.join("member/snap/db");
+    let path = dir.join("member/mainstay/pages");
     let sums =
         ChecksumConfig { path: path.clone(), cluster: ClusterId(1), member: MemberId(1), seed: 0 };
     let options = OpenOptions { checksums: Some(sums), ..OpenOptions::default() };
@@ -447,7 +450,8 @@ fn a_db_with_a_damage_marker_and_without_checksums_is_refused() {
 
 #[test]
 fn a_log_that_ends_before_its_db_may_have_lost_more() {
-    let (short, whole) = (Directory::new(), Directory::new());
+    let short = Directory::new();
+    let whole = Directory::new();
     DirSpec { entries: 30, applied: 30, voters: 3, ..DirSpec::default() }.make(&short.0);
     DirSpec { applied: 35, voters: 3, ..DirSpec::default() }.make(&whole.0);
     fs::copy(whole.0.join("member/snap/db"), short.0.join("member/snap/db")).expect("copied");
@@ -479,13 +483,15 @@ fn a_value_that_looks_like_a_leaf_gives_no_rows() {
     let directory = Directory::new();
     let dir = &directory.0;
     DirSpec { value_bytes: 20_000, ..DirSpec::restored() }.make(dir);
-    let (db, pages) = (dir.join("member/snap/db"), run(dir, "bbolt pages $S").ok());
+    let db = dir.join("member/snap/db");
+    let pages = run(dir, "bbolt pages $S").ok();
     let mut bytes = fs::read(&db).expect("a db");
     let leaves = pages.lines().filter(|line| line.contains("leaf"));
     let mut ids = leaves.filter_map(|line| line.split(' ').next()?.parse::<usize>().ok());
     let id = ids.find(|id| bytes[id * 4096 + 12] > 1).expect("a leaf of several pages");
     // The second page gets a copy of the first, with only the first row and without its value.
-    let (first, second) = (id * 4096, (id + 1) * 4096);
+    let first = id * 4096;
+    let second = (id + 1) * 4096;
     bytes.copy_within(first..second, second);
     bytes[second..][..8].copy_from_slice(&(id as u64 + 1).to_le_bytes());
     bytes[second + 10..][..6].copy_from_slice(&[1, 0, 0, 0, 0, 0]);
@@ -522,7 +528,8 @@ fn a_damaged_checksum_changes_no_record() {
     let directory = Directory::new();
     DirSpec { applied: 30, ..DirSpec::default() }.make(&directory.0);
     let content = |dir: &Path| {
-        let (disk, wal) = (OsDisk::new(), dir.join("member/wal"));
+        let disk = OsDisk::new();
+        let wal = dir.join("member/wal");
         let mark = valid_snapshots(&disk, &wal).expect("a sound log").pop().expect("a mark");
         let mut replay = read(&disk, &wal, &mark).expect("a sound log");
         replay.entries.retain(|entry| entry.index.0 > 30);
@@ -530,7 +537,8 @@ fn a_damaged_checksum_changes_no_record() {
     };
     let wanted = content(&directory.0);
     let segment = &segments(&directory.0)[0];
-    let (bytes, key) = (fs::read(segment).expect("a file"), find(segment, b"key00035").unwrap());
+    let bytes = fs::read(segment).expect("a file");
+    let key = find(segment, b"key00035").unwrap();
     let record = |kind| {
         let begins = |at: &usize| at.is_multiple_of(8) && bytes[*at..].starts_with(&[8, kind, 16]);
         (0..key).rfind(begins).expect("a record of this kind")

@@ -322,9 +322,11 @@ impl WatchCoalescer {
     /// Creates an upstream watch that starts where the watcher does.
     fn create_upstream_watch(&mut self, watcher: &Watcher) -> UpstreamWatchId {
         self.last_upstream_watch += 1;
-        let (id, sharing_key) = (self.last_upstream_watch, watcher.sharing_key.clone());
+        let id = self.last_upstream_watch;
+        let sharing_key = watcher.sharing_key.clone();
         self.by_sharing_key.entry(sharing_key.clone()).or_default().insert(id);
-        let (start, watchers) = (watcher.next, BTreeSet::new());
+        let start = watcher.next;
+        let watchers = BTreeSet::new();
         let upstream = UpstreamWatch { sharing_key, start, at: None, past: 0, watchers };
         self.upstream_watches.insert(id, upstream);
         self.request_watch(id, watcher.created);
@@ -539,7 +541,8 @@ struct Encoded {
 
 impl Encoded {
     fn of(events: &[Event]) -> Encoded {
-        let (mut bytes, mut bounds) = (BytesMut::new(), vec![0]);
+        let mut bytes = BytesMut::new();
+        let mut bounds = vec![0];
         for event in events {
             encoding::message::encode(EVENTS_FIELD, event, &mut bytes);
             bounds.push(bytes.len());
@@ -550,7 +553,8 @@ impl Encoded {
     /// Returns the encoded events from index `from` on, with `fragments` in pieces of about
     /// [`FRAGMENT_BYTES`].
     fn pieces(&self, from: usize, fragments: bool) -> Vec<Bytes> {
-        let (mut pieces, mut begin) = (Vec::new(), self.bounds[from]);
+        let mut pieces = Vec::new();
+        let mut begin = self.bounds[from];
         for pair in self.bounds[from..].windows(2) {
             if fragments && pair[0] > begin && pair[1] - begin > FRAGMENT_BYTES {
                 pieces.push(self.bytes.slice(begin..pair[0]));

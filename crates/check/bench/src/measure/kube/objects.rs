@@ -104,7 +104,8 @@ impl Objects {
         let mut fillers = JoinSet::new();
         let share = puts.len().div_ceil(FILL_IN_FLIGHT).next_multiple_of(FILL_BATCH);
         for part in puts.chunks(share) {
-            let (connection, part) = (connection.clone(), part.to_vec());
+            let connection = connection.clone();
+            let part = part.to_vec();
             fillers.spawn(async move {
                 for batch in part.chunks(FILL_BATCH) {
                     put_all(&connection, batch.to_vec()).await?;

@@ -51,8 +51,9 @@ pub(super) struct Clients {
 
 impl Clients {
     pub(super) async fn start(endpoints: Vec<Endpoint>) -> anyhow::Result<Clients> {
-        let (mut writers, mut watches, mut renewals) =
-            (JoinSet::new(), JoinSet::new(), JoinSet::new());
+        let mut writers = JoinSet::new();
+        let mut watches = JoinSet::new();
+        let mut renewals = JoinSet::new();
         let stop = watch::Sender::new(false);
         for id in 1..=LEASES {
             let grant = pb::LeaseGrantRequest { id, ttl: LEASE_TTL.as_secs() as i64 };
@@ -116,7 +117,8 @@ async fn call<A: Message + Default>(
 }
 
 async fn write(endpoint: Endpoint, stop: watch::Receiver<bool>) -> Vec<Option<Instant>> {
-    let (mut puts, mut every) = (JoinSet::new(), interval(PUT_INTERVAL));
+    let mut puts = JoinSet::new();
+    let mut every = interval(PUT_INTERVAL);
     while !*stop.borrow() {
         every.tick().await;
         let endpoint = endpoint.clone();

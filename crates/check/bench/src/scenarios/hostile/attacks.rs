@@ -153,7 +153,8 @@ impl Plan {
             if self.is_over() {
                 break;
             }
-            let (plan, text) = (Arc::clone(self), Arc::clone(&text));
+            let plan = Arc::clone(self);
+            let text = Arc::clone(&text);
             held.spawn(async move {
                 let Some(mut socket) = plan.connect().await else { return };
                 let mut buffer = [0; 4096];
@@ -282,7 +283,8 @@ fn empty_streams(count: u32) -> Vec<u8> {
 }
 
 fn resets(turn: u32) -> Bytes {
-    let (mut text, block) = (Vec::new(), headers(RANGE));
+    let mut text = Vec::new();
+    let block = headers(RANGE);
     for n in 0..100 {
         let stream = stream(turn * 100 + n) & 0x7fff_ffff;
         text.extend(frame(HEADERS, END_HEADERS, stream, &block));

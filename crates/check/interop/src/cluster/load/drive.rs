@@ -183,7 +183,8 @@ fn record_result(
         // The revision of a write must be higher than any before, that of a read may be equal.
         Ok(told) => record.record_reply(member, sent, floor + i64::from(what == "write"), told),
         Err(error) => {
-            let (at, message) = (record.now(), error.to_string());
+            let at = record.now();
+            let message = error.to_string();
             record.failures.push(Failure { member, sent, at, what, message });
             Ok(())
         }

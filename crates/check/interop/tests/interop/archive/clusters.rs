@@ -42,7 +42,8 @@ fn another_member_continues_the_timeline_of_a_killed_one() {
         cluster.restart(active);
     }
     load.finish(&mut cluster).unwrap();
-    let (revision, at) = (cluster.check_equal_hashes(), cluster.nodes[0].endpoint());
+    let revision = cluster.check_equal_hashes();
+    let at = cluster.nodes[0].endpoint();
     assert_eq!(site.until_archived(revision).len(), 1);
     let theirs = json(&ctl(&at, &format!("endpoint hashkv --rev={revision} -w json")));
     assert_eq!(site.hash_at(revision), theirs[0]["HashKV"]["hash"]);
@@ -71,7 +72,8 @@ fn another_member_continues_while_the_active_one_cannot_reach_the_store() {
     let load = Load::start(1, &mut cluster, false);
     (0..3).for_each(|n| load.allow_failures(n));
     for _ in 0..gate_or_soak(1, 5) {
-        let (active, cut) = (active_member(&mut cluster), Instant::now());
+        let active = active_member(&mut cluster);
+        let cut = Instant::now();
         set_link(&link(active), &link(active));
         load.wait_for(&mut cluster, 20);
         site.until_archived(cluster.eventually("a read", |it| it.linearizable(active).ok()));

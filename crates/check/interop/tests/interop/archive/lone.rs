@@ -56,7 +56,8 @@ fn a_standby_follows_through_kills_and_is_promoted_when_the_cluster_has_stopped(
     let site = Site::new();
     site.set_away(false);
     let member = site.start("m").run().unwrap();
-    let (at, metrics) = (&member.endpoint(), format!("127.0.0.1:{}", free_ports().0));
+    let at = &member.endpoint();
+    let metrics = format!("127.0.0.1:{}", free_ports().0);
     let start = site
         .start("standby")
         .flag("--archive-follow")
@@ -93,7 +94,8 @@ fn a_standby_follows_through_kills_and_is_promoted_when_the_cluster_has_stopped(
         ctl(at, line).lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>()
     };
     let before = ["get  --prefix", "lease list"].map(|line| sorted(at, line));
-    let (old_hash, old_peer) = (hash(at), member.start().ports.1);
+    let old_hash = hash(at);
+    let old_peer = member.start().ports.1;
     member.stop();
     let old_peer = TcpListener::bind(("127.0.0.1", old_peer)).unwrap();
     old_peer.set_nonblocking(true).unwrap();

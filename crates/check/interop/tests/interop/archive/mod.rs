@@ -196,7 +196,8 @@ impl Site {
 
     /// Makes every request to a directory's store fail, or ends that.
     fn set_away(&self, is_away: bool) {
-        let (store, real) = (self.path("store"), self.path("real"));
+        let store = self.path("store");
+        let real = self.path("real");
         fs::create_dir_all(&real).expect("a directory");
         set_link(&store, if is_away { &store } else { &real });
     }
@@ -204,7 +205,8 @@ impl Site {
 
 /// Returns the flags of `snapshot restore` for a member with these settings.
 fn restore_flags(start: &Start) -> String {
-    let (peer, data) = (format!("http://127.0.0.1:{}", start.ports.1), start.data_dir.display());
+    let peer = format!("http://127.0.0.1:{}", start.ports.1);
+    let data = start.data_dir.display();
     format!(
         "--name=m1 --data-dir={data} --initial-cluster=m1={peer} --initial-advertise-peer-urls={peer}"
     )

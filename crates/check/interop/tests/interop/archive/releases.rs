@@ -35,7 +35,8 @@ fn the_files_of_every_release_open() {
 #[test]
 #[ignore = "soak: waits for the archive to merge log objects"]
 fn the_files_of_this_build_open() {
-    let (plain, encrypted) = (Site::new(), Site::encrypted());
+    let plain = Site::new();
+    let encrypted = Site::encrypted();
     std::thread::scope(|scope| {
         scope.spawn(|| write_files(&plain));
         scope.spawn(|| write_files(&encrypted));

@@ -59,8 +59,8 @@ fn any_revision_and_time_is_exported_as_the_member_had_it() {
 #[test]
 fn a_restored_export_has_leases_and_users_and_begins_another_timeline() {
     let site = Site::new();
-    let (first, lines) =
-        (site.start("first"), ["get  --prefix", "lease list", "user list", "alarm list"]);
+    let first = site.start("first");
+    let lines = ["get  --prefix", "lease list", "user list", "alarm list"];
     let member = first.run().unwrap();
     let at = &member.endpoint();
     site.until_archived(1);
@@ -206,7 +206,8 @@ fn outage_of_the_store(log_megabytes: usize) -> Vec<Value> {
         .flag(&format!("--archive-log-megabytes={log_megabytes}"))
         .run()
         .expect("ours is there");
-    let (at, begun) = (&member.endpoint(), std::time::Instant::now());
+    let at = &member.endpoint();
+    let begun = std::time::Instant::now();
     site.until_archived(1);
     site.set_away(true);
     while begun.elapsed() < Duration::from_secs(600) {

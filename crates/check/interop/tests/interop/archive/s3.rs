@@ -25,7 +25,8 @@ fn weed(site: &Site) -> Option<(Weed, u16)> {
         missing("SeaweedFS (MAINSTAY_WEED)", "eval \"$(bash .ci/peers DIRECTORY)\"");
         return None;
     };
-    let (mut command, mut port) = (Command::new(program), 0);
+    let mut command = Command::new(program);
+    let mut port = 0;
     command.args([
         "server",
         "-dir=.",

@@ -199,6 +199,7 @@ impl Stream {
 }
 
 pub(crate) fn put(key: &str, value: &str) -> pb::PutRequest {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let key = key.to_owned().into();
+    let value = value.to_owned().into();
     pb::PutRequest { key, value, ..Default::default() }
 }

@@ -138,7 +138,8 @@ pub(crate) async fn add_user(client: &Client, name: &str) {
 }
 
 pub(crate) async fn grant_range(client: &Client, role: &str, kind: Type, key: &str, end: &str) {
-    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = end.to_owned().into();
     let perm = Some(Permission { perm_type: kind.into(), key, range_end });
     let grant = pb::AuthRoleGrantPermissionRequest { name: role.into(), perm };
     let path = "/etcdserverpb.Auth/RoleGrantPermission";

@@ -11,8 +11,8 @@ use crate::bad_input::stopped_member::refused;
 /// Writes a certificate and its key.
 fn pair(directory: &Path, name: &str) -> (PathBuf, PathBuf) {
     let made = generate_simple_self_signed(vec!["localhost".to_owned()]).expect("a certificate");
-    let (cert, key) =
-        (directory.join(format!("{name}.crt")), directory.join(format!("{name}.key")));
+    let cert = directory.join(format!("{name}.crt"));
+    let key = directory.join(format!("{name}.key"));
     fs::write(&cert, made.cert.pem()).expect("a writable directory");
     fs::write(&key, made.signing_key.serialize_pem()).expect("a writable directory");
     (cert, key)
@@ -23,8 +23,8 @@ fn certificates_and_keys_that_do_not_fit_are_named() {
     let directory = Directory::new("bad-certificates");
     let (cert, key) = pair(directory.path(), "a");
     let (_, other_key) = pair(directory.path(), "b");
-    let (garbage, empty) =
-        (directory.path().join("garbage.pem"), directory.path().join("empty.pem"));
+    let garbage = directory.path().join("garbage.pem");
+    let empty = directory.path().join("empty.pem");
     fs::write(&garbage, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
         .expect("written");
     fs::write(&empty, "").expect("written");

@@ -181,7 +181,8 @@ fn etcdutl_leaves_the_unlocked_db_of_a_running_member_alone() {
     let directory = Directory::new("unlocked-db");
     let data_dir = directory.path().join("m.etcd");
     let _member = Start::new(Kind::Ours, &data_dir).run().expect("ours is never missing");
-    let (db, copy) = (data_dir.join("member/snap/db"), directory.path().join("copy"));
+    let db = data_dir.join("member/snap/db");
+    let copy = directory.path().join("copy");
     fs::copy(&db, &copy).and_then(|_| fs::rename(&copy, &db)).expect("a writable directory");
     let (code, errors) = defrag(&data_dir, "--timeout=1ms").end();
     assert!(code == Some(1) && errors.contains("another process"), "{errors}");
@@ -191,7 +192,8 @@ fn etcdutl_leaves_the_unlocked_db_of_a_running_member_alone() {
 #[test]
 fn a_waiting_etcdutl_does_not_take_the_lock_of_a_replaced_db() {
     let rest = StoppedMember::new("replaced-db");
-    let (db, copy) = (rest.path("snap/db"), rest.path("snap/copy"));
+    let db = rest.path("snap/db");
+    let copy = rest.path("snap/copy");
     fs::copy(&db, &copy).expect("a writable directory");
     let [old, _new] = [&db, &copy].map(|path| {
         let file = fs::File::open(path).expect("a db");

@@ -202,7 +202,8 @@ fn numbers_at_the_edge_are_answered() {
         let mut seen = std::collections::BTreeSet::new();
         for a in edges {
             for b in edges {
-                let (key, range_end) = ("k".into(), "\0".into());
+                let key = "k".into();
+                let range_end = "\0".into();
                 let range = pb::RangeRequest {
                     key,
                     range_end,

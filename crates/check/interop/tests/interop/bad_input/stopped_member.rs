@@ -76,7 +76,8 @@ impl StoppedMember {
         with_timeout(async {
             let raw = RawClient::connect(&member.endpoint()).await;
             for n in 0..KEYS {
-                let (key, value) = (format!("key-{n}").into(), vec![b'v'; 100].into());
+                let key = format!("key-{n}").into();
+                let value = vec![b'v'; 100].into();
                 let put = pb::PutRequest { key, value, ..Default::default() };
                 let _: pb::PutResponse = raw.request("/etcdserverpb.KV/Put", &put).await;
             }
@@ -118,7 +119,8 @@ impl StoppedMember {
         let member = self.next_start().run().expect("ours is never missing");
         with_timeout(async {
             let raw = RawClient::connect(&member.endpoint()).await;
-            let (key, range_end) = ("key-".into(), "key.".into());
+            let key = "key-".into();
+            let range_end = "key.".into();
             let all = pb::RangeRequest { key, range_end, ..Default::default() };
             let read: pb::RangeResponse = raw.request("/etcdserverpb.KV/Range", &all).await;
             assert_eq!(read.kvs.len(), KEYS);

@@ -91,12 +91,14 @@ fn a_running_cluster_is_joined_and_its_refusals_are_the_real_ones() {
 
 #[test]
 fn a_bootstrapped_member_cannot_start_again_without_data() {
-    let (one, two) = (free_ports(), free_ports());
+    let one = free_ports();
+    let two = free_ports();
     let list =
         format!("--initial-cluster=m1=http://127.0.0.1:{},m2=http://127.0.0.1:{}", one.1, two.1);
     let Some(m1) = Etcd::start_at("m1", one, &flags(&list)) else { return };
     let m2 = Etcd::start_at("m2", two, &flags(&list)).expect("it is here");
-    let (m1, m2) = (m1.wait_ready(), m2.wait_ready());
+    let m1 = m1.wait_ready();
+    let m2 = m2.wait_ready();
     // After a linearizable read, m2 knows that m1 has published its client URLs.
     m2.ctl("get k");
     let again = format!("--initial-advertise-peer-urls={} {list}", m1.peer_url());

@@ -194,10 +194,8 @@ fn the_pages_say_what_etcd_and_a_snapshot_lack() {
         };
         let welcome = get(&format!("/{path}"), "");
         assert_eq!(get(&format!("/{path}"), "").status, 403);
-        let (base, cookie) = (
-            welcome.header("location").expect("a path"),
-            welcome.header("set-cookie").expect("a cookie"),
-        );
+        let base = welcome.header("location").expect("a path");
+        let cookie = welcome.header("set-cookie").expect("a cookie");
         let pages = [
             ("", "Checks"),
             ("storage", "/registry/pods/"),

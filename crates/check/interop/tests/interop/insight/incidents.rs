@@ -143,7 +143,8 @@ fn until_blamed(scene: &Scene, cause: &str, plant: impl Fn()) {
 #[test]
 fn incident_6_a_slow_disk() {
     let scene = Scene::ours();
-    let (node, delay) = (&scene.cluster.nodes[0], "delay_exit=400000");
+    let node = &scene.cluster.nodes[0];
+    let delay = "delay_exit=400000";
     let log = node.dir().join("member/wal/0000000000000000-0000000000000000.wal");
     let Some(_slow) =
         Injection::of(node.pid().expect("it runs"), "fdatasync", delay, &log.display().to_string())
@@ -162,7 +163,8 @@ fn incident_6_a_slow_network() {
     let scene = Scene::start(plan).expect("ours is there");
     until_blamed(&scene, "the network of m1", || {
         scene.cluster.partition(&[0], &[1, 2]);
-        let (app, begun) = (scene.app.clone(), Instant::now());
+        let app = scene.app.clone();
+        let begun = Instant::now();
         let write = scene.runtime.spawn(async move {
             app.kv().put(pb::PutRequest { key: "/slow".into(), ..Default::default() }).await
         });
@@ -202,7 +204,8 @@ fn incident_6_a_cpu_limit() {
 fn incident_7_why_the_leader_has_changed() {
     let mut scene =
         Scene::start(Plan::new("insight", &[Implementation::Ours; 3])).expect("ours is there");
-    let (old, begun) = (scene.cluster.leader(), Instant::now());
+    let old = scene.cluster.leader();
+    let begun = Instant::now();
     scene.cluster.nodes[old].pause();
     until("another leader, and a pause of two periods", || {
         scene.cluster.leader_now().is_some_and(|it| it != old)

@@ -20,8 +20,8 @@ fn collector() -> (Runtime, String, Receiver<Span>) {
         .build()
         .expect("an event loop");
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a port");
-    let (address, (sender, spans)) =
-        (listener.local_addr().expect("an address").to_string(), channel());
+    let address = listener.local_addr().expect("an address").to_string();
+    let (sender, spans) = channel();
     runtime.spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
             let sender = sender.clone();
@@ -68,7 +68,8 @@ fn traced_member(directory: &Directory, collector: &str) -> mainstay_interop::Me
 
 #[test]
 fn a_sampled_call_joins_the_trace_of_its_caller() {
-    let (directory, (runtime, address, spans)) = (Directory::new("traces"), collector());
+    let directory = Directory::new("traces");
+    let (runtime, address, spans) = collector();
     let member = traced_member(&directory, &address);
     runtime.block_on(async {
         let client =
@@ -97,7 +98,8 @@ fn a_sampled_call_joins_the_trace_of_its_caller() {
 #[test]
 #[ignore = "soak: needs the kube-apiserver of .ci/kubernetes"]
 fn one_trace_has_spans_of_kube_apiserver_and_of_the_member() {
-    let (directory, (_runtime, address, spans)) = (Directory::new("traces"), collector());
+    let directory = Directory::new("traces");
+    let (_runtime, address, spans) = collector();
     let member = traced_member(&directory, &address);
     let tracing = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "TracingConfiguration", "endpoint": address, "samplingRatePerMillion": 1_000_000 });
     std::fs::write(directory.path().join("tracing"), tracing.to_string()).expect("a file");
@@ -107,7 +109,8 @@ fn one_trace_has_spans_of_kube_apiserver_and_of_the_member() {
         return;
     };
     // The API server creates its own namespaces through its own API.
-    let (mut creations, mut transactions) = (BTreeSet::new(), BTreeSet::new());
+    let mut creations = BTreeSet::new();
+    let mut transactions = BTreeSet::new();
     let deadline = std::time::Instant::now() + TIMEOUT;
     while creations.is_disjoint(&transactions) {
         let left = deadline.checked_duration_since(std::time::Instant::now());

@@ -14,8 +14,8 @@ pub(super) const HOSTILE: &[u8] =
 /// Writes two revisions of a Secret, and of a key that attacks terminals and browsers.
 pub(super) fn plant(scene: &Scene) {
     for n in 0..2 {
-        let (value, attack) =
-            (format!("{CANARY}-{n}"), format!("\u{1b}[2J\u{9b}</pre><script>alert({n})</script>"));
+        let value = format!("{CANARY}-{n}");
+        let attack = format!("\u{1b}[2J\u{9b}</pre><script>alert({n})</script>");
         let metadata =
             json!({ "name": "db", "annotations": { "last-applied-configuration": value } });
         scene.put(SECRET, json!({ "apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": { "password": value } }).to_string());

@@ -69,7 +69,8 @@ fn put(key: String, bytes: usize, prev_kv: bool) -> pb::PutRequest {
 }
 
 fn watch_all() -> pb::WatchRequest {
-    let (key, range_end) = ("k".into(), "l".into());
+    let key = "k".into();
+    let range_end = "l".into();
     let create = pb::WatchCreateRequest { key, range_end, start_revision: 2, ..Default::default() };
     pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
@@ -91,7 +92,8 @@ async fn post(endpoint: String, path: &'static str, body: String) -> usize {
 
 async fn put_at_once(client: &Client, count: usize, request: pb::PutRequest) {
     let put = |_| {
-        let (mut kv, request) = (client.kv(), request.clone());
+        let mut kv = client.kv();
+        let request = request.clone();
         async move { drop(kv.put(request).await.expect("put")) }
     };
     (0..count).map(put).collect::<JoinSet<_>>().join_all().await;
@@ -167,7 +169,8 @@ async fn run(heavy: Heavy, endpoint: String) {
 
 /// Writes and reads a small value until `is_done`. Returns the longest time that this took.
 async fn run_light(endpoint: String, is_done: Arc<AtomicBool>) -> Duration {
-    let (client, mut longest) = (connect(&endpoint).await, Duration::ZERO);
+    let client = connect(&endpoint).await;
+    let mut longest = Duration::ZERO;
     while !is_done.load(Ordering::Relaxed) {
         let begun = Instant::now();
         client.kv().put(put("light".into(), 10_000, false)).await.expect("a light put");
@@ -195,7 +198,8 @@ fn run_mixes(members: usize, mixes: &[Vec<(Heavy, usize)>]) {
             .expect("put");
     }
     for mix in mixes {
-        let (is_done, begun) = (Arc::new(AtomicBool::new(false)), Instant::now());
+        let is_done = Arc::new(AtomicBool::new(false));
+        let begun = Instant::now();
         let light = runtime.spawn(run_light(endpoints[0].clone(), Arc::clone(&is_done)));
         let clients = mix.iter().flat_map(|(heavy, count)| std::iter::repeat_n(*heavy, *count));
         let clients =

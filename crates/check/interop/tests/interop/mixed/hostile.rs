@@ -118,7 +118,8 @@ fn numbers_and_kinds_that_there_are_not(cluster: &Cluster, (go, id): (u64, u64),
     assert!(newer.contains("incompatible version"), "{newer}");
     let log = cluster.nodes[0].log();
     let named = |text: &str| {
-        let (quoted, text) = (format!("\"{go:x}\""), text.to_owned());
+        let quoted = format!("\"{go:x}\"");
+        let text = text.to_owned();
         log.lines().any(|line| line.contains(&text) && line.contains(&quoted))
     };
     assert!(named("a term or an index is out of range"), "the sender is named");
@@ -141,8 +142,10 @@ fn a_peer_listener_bears_strangers_and_rubbish() {
     load.remove_member(3);
     cluster.nodes[3].kill();
     cluster.eventually("a member is removed", |cluster| cluster.remove(0, 3).ok());
-    let (id, removed) = (cluster_id(&cluster), cluster.nodes[3].id);
-    let (me, go) = (cluster.nodes[0].id, cluster.nodes[1].id);
+    let id = cluster_id(&cluster);
+    let removed = cluster.nodes[3].id;
+    let me = cluster.nodes[0].id;
+    let go = cluster.nodes[1].id;
     let before = resident_kb(&cluster, 0);
     let port = cluster.nodes[0].peer_port;
     for round in 0..20u8 {
@@ -250,7 +253,8 @@ fn a_member_that_lies_is_named_and_borne() {
     let after = resident_kb(&cluster, 0);
     eprintln!("{before} KB before, {after} KB after {} lies", asked.load(Ordering::Relaxed));
     assert!(after < before + GROWTH_KB_MAX, "{before} KB before and {after} KB after");
-    let (log, liar) = (cluster.nodes[0].log(), format!("{:x}", cluster.nodes[1].id));
+    let log = cluster.nodes[0].log();
+    let liar = format!("{:x}", cluster.nodes[1].id);
     let named = log.lines().filter(|line| line.contains("\"warn\"") && line.contains(&liar));
     let named: Vec<&str> = named.collect();
     assert!(!named.is_empty(), "the liar is named");

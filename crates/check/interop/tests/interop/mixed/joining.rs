@@ -85,7 +85,8 @@ fn a_learner_whose_urls_change_still_learns() {
     let Some(mut cluster) = plan.start() else { return };
     let n = cluster.new_node(Implementation::Ours);
     member_add(&mut cluster, n);
-    let (id, url) = (format!("{:x}", cluster.nodes[n].id), "http://127.0.0.1:9".to_owned());
+    let id = format!("{:x}", cluster.nodes[n].id);
+    let url = "http://127.0.0.1:9".to_owned();
     let told = patient::etcdctl(our_program("etcdctl"))
         .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
         .args(["member", "update", &id, &format!("--peer-urls={url}")])

@@ -56,7 +56,8 @@ impl RenewedLease {
         match keep_alive(cluster, self.via, self.id) {
             Ok(TTL) => self.until = sent + Duration::from_secs(TTL as u64),
             Ok(ttl) => {
-                let (id, via) = (self.id, self.via + 1);
+                let id = self.id;
+                let via = self.via + 1;
                 // A pause of the machine may have lasted as long as the lease.
                 let due = Instant::now() >= self.until;
                 assert!(ttl == 0 && due, "lease {id} through member {via} was gone early");
@@ -210,7 +211,8 @@ fn checkpoints_go_from_leader_to_leader_but_not_to_one_that_would_not_clear_them
 
 /// Raises or clears the NOSPACE alarm of member `of`.
 fn alarm(cluster: &mut Cluster, via: usize, action: pb::alarm_request::AlarmAction, of: usize) {
-    let (member_id, alarm) = (cluster.nodes[of].id, pb::AlarmType::Nospace as i32);
+    let member_id = cluster.nodes[of].id;
+    let alarm = pb::AlarmType::Nospace as i32;
     let request = pb::AlarmRequest { action: action as i32, member_id, alarm };
     cluster.eventually("the alarm has changed", |cluster| {
         cluster.query(via, |client| async move { client.maintenance().alarm(request).await }).ok()

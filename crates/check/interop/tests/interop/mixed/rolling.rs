@@ -21,7 +21,8 @@ fn go_members_become_ours_one_at_a_time_and_go_again() {
 #[test]
 #[ignore = "soak: builds an earlier commit"]
 fn an_earlier_mainstay_is_upgraded_and_downgraded_one_member_at_a_time() {
-    let (earlier, directory) = (build_earlier(), Directory::new("earlier"));
+    let earlier = build_earlier();
+    let directory = Directory::new("earlier");
     let url = format!("file://{}/archive", directory.path().display());
     let plan = Plan::new("earlier", &[Implementation::Ours; 3]).short_logs();
     let plan = Plan { binary: Some(earlier.clone()), ..plan.flag(&format!("--archive-url={url}")) };

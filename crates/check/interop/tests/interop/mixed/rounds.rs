@@ -25,7 +25,8 @@ fn run(rounds: &Rounds) {
 /// Runs a partition on simulated hosts, where packets are lost, for one leader of each
 /// implementation.
 fn partition(seed: u64, makes: &[Implementation], fault: Fault) {
-    let (lasts, only) = (4_000..4_001, Some(fault));
+    let lasts = 4_000..4_001;
+    let only = Some(fault);
     run(&Rounds {
         seed,
         implementations: makes.to_vec(),

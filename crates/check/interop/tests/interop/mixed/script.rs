@@ -42,7 +42,9 @@ fn start_line(cluster: &Cluster, n: usize, pid_file: &Path) -> String {
     let mut words = vec![command.get_program().to_string_lossy().into_owned()];
     words.extend(command.get_args().map(|arg| format!("'{}'", arg.to_string_lossy())));
     let log = cluster.directory().join(format!("{n}.rolled.log"));
-    let (line, log, pid) = (words.join(" "), log.display(), pid_file.display());
+    let line = words.join(" ");
+    let log = log.display();
+    let pid = pid_file.display();
     format!("{line} >'{log}' 2>&1 </dev/null & echo $! >'{pid}'")
 }
 

@@ -11,12 +11,15 @@ use mainstay_wal::{SnapshotMark, snap};
 
 /// Checks that two restored directories have equal content.
 pub(crate) fn are_same(ours: &Path, theirs: &Path, what: &str) {
-    let (a, b) = (log(ours), log(theirs));
+    let a = log(ours);
+    let b = log(theirs);
     assert_eq!(a, b, "{what}: the log");
-    let (a, b) = (snapshot(ours), snapshot(theirs));
+    let a = snapshot(ours);
+    let b = snapshot(theirs);
     assert_eq!(a.0, b.0, "{what}: what .snap stands for");
     assert_eq!(a.1, b.1, "{what}: the members in .snap");
-    let (a, b) = (rows(ours), rows(theirs));
+    let a = rows(ours);
+    let b = rows(theirs);
     for place in a.keys().chain(b.keys()) {
         assert_eq!(a.get(place), b.get(place), "{what}: row {place:?}");
     }
@@ -24,7 +27,8 @@ pub(crate) fn are_same(ours: &Path, theirs: &Path, what: &str) {
 }
 
 fn log(dir: &Path) -> (mainstay_wal::Replay, Vec<SnapshotMark>) {
-    let (disk, wal) = (OsDisk::new(), dir.join("member/wal"));
+    let disk = OsDisk::new();
+    let wal = dir.join("member/wal");
     let replay = mainstay_wal::read(&disk, &wal, &SnapshotMark::default());
     let replay = replay.unwrap_or_else(|why| panic!("{}: {why}", wal.display()));
     let marks = mainstay_wal::valid_snapshots(&disk, &wal);
@@ -35,7 +39,8 @@ fn log(dir: &Path) -> (mainstay_wal::Replay, Vec<SnapshotMark>) {
 fn snapshot(
     dir: &Path,
 ) -> ((mainstay_types::Index, mainstay_types::Term, mainstay_raft::ConfState), V2Snapshot) {
-    let (disk, directory) = (OsDisk::new(), dir.join("member/snap"));
+    let disk = OsDisk::new();
+    let directory = dir.join("member/snap");
     let names = snap::list(&disk, &directory).expect("a directory");
     let [name] = names.as_slice() else { panic!("one .snap file, not {names:?}") };
     let snapshot = snap::load(&disk, &directory, *name).expect("a whole .snap file");

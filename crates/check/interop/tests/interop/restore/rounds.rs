@@ -92,7 +92,8 @@ fn status_says_what_3_5_says_where_it_means_the_same() {
             let said = run_ok(program, &["snapshot", "status", &file, "-w", "json"]);
             serde_json::from_str(&said.out).expect("JSON")
         };
-        let (theirs, ours) = (ask(&utl), ask(&our_program("etcdutl")));
+        let theirs = ask(&utl);
+        let ours = ask(&our_program("etcdutl"));
         // 3.5 counts the rows of all buckets as keys, 3.7 only keys that are not deleted.
         for name in ["hash", "revision", "totalSize"] {
             assert_eq!(theirs[name], ours[name], "{name}");

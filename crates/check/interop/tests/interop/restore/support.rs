@@ -176,8 +176,8 @@ impl Running {
         cluster: &str,
         flags: &[&str],
     ) -> Running {
-        let (client, peer) =
-            (format!("http://127.0.0.1:{}", ports.0), format!("http://127.0.0.1:{}", ports.1));
+        let client = format!("http://127.0.0.1:{}", ports.0);
+        let peer = format!("http://127.0.0.1:{}", ports.1);
         let log = dir.with_extension("log");
         let child = Command::new(etcd)
             .envs(mainstay_testing::go_variables())

@@ -58,7 +58,8 @@ impl Trio {
         let flags = [crate::patient::PATIENT_ELECTIONS];
         let members: Vec<Running> = (0..3)
             .map(|n| {
-                let (dir, name) = (self.dir(by, n), format!("m{n}"));
+                let dir = self.dir(by, n);
+                let name = format!("m{n}");
                 Running::start(etcd, &dir, &name, self.ports[n], &self.cluster(), &flags)
             })
             .collect();

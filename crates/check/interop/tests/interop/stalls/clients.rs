@@ -38,7 +38,8 @@ pub(super) fn prefix_end(prefix: &str) -> String {
 
 /// Returns a put without a lease.
 pub(super) fn put(key: &str, value: &str) -> pb::PutRequest {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let key = key.to_owned().into();
+    let value = value.to_owned().into();
     pb::PutRequest { key, value, ..Default::default() }
 }
 
@@ -119,7 +120,8 @@ impl Clients {
         self.shared.connections().insert(n, to.clone());
         self.record().watched.insert(n, 1);
         let _context = self.runtime.enter();
-        let (shared, mut tasks) = (&self.shared, JoinSet::new());
+        let shared = &self.shared;
+        let mut tasks = JoinSet::new();
         tasks.spawn(repeat(Arc::clone(shared), to.clone(), write));
         tasks.spawn(repeat(Arc::clone(shared), to.clone(), |shared, to| read(shared, to, false)));
         tasks.spawn(repeat(Arc::clone(shared), to.clone(), |shared, to| read(shared, to, true)));
@@ -187,7 +189,8 @@ async fn write(shared: Arc<Shared>, to: Connection) -> Option<()> {
         return None;
     }
     let number = shared.next_number();
-    let (key, value) = (format!("{DATA}{}", number % 4), number.to_string());
+    let key = format!("{DATA}{}", number % 4);
+    let value = number.to_string();
     let before = shared.record().seen.clone();
     let header = if shared.wants_large_write.swap(false, Ordering::Relaxed) {
         // The large value is in the branch that is not taken, so the db stays small.
@@ -195,7 +198,8 @@ async fn write(shared: Arc<Shared>, to: Connection) -> Option<()> {
             let request = pb::request_op::Request::RequestPut(put(&key, value));
             vec![pb::RequestOp { request: Some(request) }]
         };
-        let (success, failure) = (branch(&value), branch(&"x".repeat(LARGE_BYTES)));
+        let success = branch(&value);
+        let failure = branch(&"x".repeat(LARGE_BYTES));
         let answer = to.client.kv().txn(pb::TxnRequest { compare: vec![], success, failure }).await;
         if answer.as_ref().is_err_and(|status| status.message().contains("learner")) {
             shared.wants_large_write.store(true, Ordering::Relaxed);
@@ -209,7 +213,8 @@ async fn write(shared: Arc<Shared>, to: Connection) -> Option<()> {
 }
 
 async fn read(shared: Arc<Shared>, to: Connection, serializable: bool) -> Option<()> {
-    let (key, range_end) = (DATA.into(), prefix_end(DATA).into());
+    let key = DATA.into();
+    let range_end = prefix_end(DATA).into();
     let request = pb::RangeRequest { key, range_end, serializable, ..Default::default() };
     let before = shared.record().seen.clone();
     let answer = to.client.kv().range(request).await.ok()?.into_inner();
@@ -230,7 +235,8 @@ async fn grant(shared: &Shared, to: &Connection, ttl: i64) -> Option<i64> {
     if shared.pauses_writes.load(Ordering::Relaxed) {
         return None;
     }
-    let (id, sent) = (shared.next_number().cast_signed(), shared.record().now());
+    let id = shared.next_number().cast_signed();
+    let sent = shared.record().now();
     let granted = to.client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.ok()?;
     shared.record().lease_renewed(to.member, id, sent, granted.get_ref().ttl);
     let request = pb::PutRequest { lease: id, ..put(&format!("{LEASES}{id}"), "") };

@@ -165,10 +165,13 @@ fn may_trace(cluster: &Cluster) -> bool {
 /// of a user who may only use the keys of the test.
 fn enable_authentication(cluster: &mut Cluster) -> Login {
     let tokens = cluster.query(0, |client| async move {
-        let (mut auth, password) = (client.auth(), PASSWORD.to_owned());
+        let mut auth = client.auth();
+        let password = PASSWORD.to_owned();
         let names = ["root", "alice"].map(str::to_owned);
         for name in names.clone() {
-            let (user, role, password) = (name.clone(), name.clone(), password.clone());
+            let user = name.clone();
+            let role = name.clone();
+            let password = password.clone();
             auth.role_add(pb::AuthRoleAddRequest { name: name.clone() }).await?;
             auth.user_add(pb::AuthUserAddRequest { name, password, ..Default::default() }).await?;
             auth.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await?;

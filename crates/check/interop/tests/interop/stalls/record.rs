@@ -205,7 +205,8 @@ impl Record {
         let mut reads = std::mem::take(&mut self.reads);
         reads.sort_by_key(|(revision, ..)| *revision);
         let mut reads = reads.into_iter().peekable();
-        let (mut rows, mut values) = (Rows::new(), BTreeSet::new());
+        let mut rows = Rows::new();
+        let mut values = BTreeSet::new();
         for revision in 1..=end {
             for (key, value) in self.history.get(&revision).cloned().unwrap_or_default() {
                 let Some(value) = value.filter(|_| key.starts_with(DATA)) else { continue };

@@ -37,7 +37,9 @@ impl Run {
     pub(super) fn new(cluster: Cluster, mut clients: Clients, seed: u64) -> Run {
         let mut numbers = SplitMix64::new(seed);
         clients.add_member(0, &cluster.nodes[0].endpoint(), numbers.next_u64());
-        let (voters, learners, counts) = (vec![0], Vec::new(), BTreeMap::new());
+        let voters = vec![0];
+        let learners = Vec::new();
+        let counts = BTreeMap::new();
         Run {
             holds: Vec::new(),
             clients,
@@ -91,7 +93,8 @@ impl Run {
         for _ in 0..=self.numbers.below(3) {
             let Some(&n) = ours.get(self.numbers.index(ours.len().max(1))) else { return };
             let time = longest / 10 * (1 + self.numbers.below(10) as u32);
-            let (busy, any) = (self.pick(&BUSY_THREADS), self.numbers.index(1_000));
+            let busy = self.pick(&BUSY_THREADS);
+            let any = self.numbers.index(1_000);
             let all = self.cluster.nodes[n].pid().map(threads).unwrap_or_default();
             let other = all.get(any % all.len().max(1)).filter(|_| any < 250);
             self.hold(n, other.map_or(busy, |(name, _)| name), time);

@@ -64,7 +64,8 @@ impl Schedule {
     fn disturb(&self, run: &mut Run) {
         for _ in 0..if self.is_long { 2 } else { 0 } {
             run.hold_some(self.longest_hold);
-            let (member, voter) = (run.pick(&run.members()), run.pick(&run.voters.clone()));
+            let member = run.pick(&run.members());
+            let voter = run.pick(&run.voters.clone());
             // The pause lets work pile up behind the held threads.
             std::thread::sleep(self.longest_hold / 10 * run.numbers.below(6) as u32);
             match run.numbers.below(4) {
@@ -197,12 +198,14 @@ fn write_without_a_quorum(run: &mut Run, leader: usize) {
     let killed: Vec<usize> = newest.take(run.voters.len().div_ceil(2)).collect();
     killed.iter().for_each(|n| run.kill(*n));
     let written = run.cluster.query(leader, |client| async move {
-        let (mut kv, request) = (client.kv(), put(&format!("{PREFIX}minority"), ""));
+        let mut kv = client.kv();
+        let request = put(&format!("{PREFIX}minority"), "");
         let answer = tokio::time::timeout(Duration::from_secs(2), kv.put(request)).await;
         Ok(matches!(answer, Ok(Ok(_))))
     });
     if matches!(written, Ok(true)) {
-        let (all, down) = (run.voters.len(), killed.len());
+        let all = run.voters.len();
+        let down = killed.len();
         let example = format!("by m{}, with {down} of {all} voters killed", leader + 1);
         run.clients.record().fault("a write was acknowledged without a quorum", &example);
     }

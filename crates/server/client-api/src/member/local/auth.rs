@@ -204,8 +204,10 @@ impl LocalMember {
         name: &str,
         checked: &VerifiedLogin,
     ) -> Result<pb::AuthenticateResponse, Status> {
-        let (jwt, name) = (Arc::clone(jwt), name.to_owned());
-        let (revision, hash) = (checked.revision, checked.hash.clone());
+        let jwt = Arc::clone(jwt);
+        let name = name.to_owned();
+        let revision = checked.revision;
+        let hash = checked.hash.clone();
         let is_slow = jwt.is_slow();
         let sign = move || jwt.sign(&name, revision, &hash, wall_clock());
         let signed = if is_slow {

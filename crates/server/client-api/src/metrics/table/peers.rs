@@ -12,7 +12,8 @@ type Peers = [(MemberId, Arc<PeerStats>)];
 
 /// Adds the metric families about other members. Without peers, the families stay empty.
 pub(super) fn show<M: MemberApi>(t: &mut Table, member: &M, network: &NetworkStats) {
-    let (me, peers) = (member.identity().member, network.all());
+    let me = member.identity().member;
+    let peers = network.all();
     let both = |remote: MemberId| vec![("Local", me.to_string()), ("Remote", remote.to_string())];
     let membership = member.membership();
     let known = membership.members().map(|member| Sample::Value(both(member.id), 1.0));

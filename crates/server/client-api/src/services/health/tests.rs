@@ -22,7 +22,8 @@ fn a_defragmentation_counts_with_the_gate_only() {
     drop(held);
     let health = Health::new(true);
     let mut changes = health.subscribe();
-    let (one, other) = (health.defragmenting(), health.defragmenting());
+    let one = health.defragmenting();
+    let other = health.defragmenting();
     assert_eq!(told(&health), 2);
     assert!(changes.has_changed().expect("its sender lives"), "watchers are told");
     changes.mark_unchanged();

@@ -41,7 +41,8 @@ fn audited(name: &str) -> Audited {
     let policy = Policy::read("rules: []", &calls).expect("a policy");
     let settings = Settings { path: path.clone(), rotation: None, policy };
     let trail = AuditLog::start(settings).expect("started");
-    let (login, shared) = (Login::new(4), Some(trail.clone()));
+    let login = Login::new(4);
+    let shared = Some(trail.clone());
     let member = RealMember::start_audited(name, Options::default(), local(), login, shared);
     Audited { member, trail, path }
 }
@@ -259,7 +260,8 @@ fn a_full_audit_log_delays_no_renewal() {
 
 #[test]
 fn a_full_audit_log_does_not_delay_the_end_of_an_abandoned_lock_call() {
-    let (audited, path) = (audited("audit-lock"), "/v3lockpb.Lock/Lock");
+    let audited = audited("audit-lock");
+    let path = "/v3lockpb.Lock/Lock";
     run(async {
         let client = Client::connect(&audited.member.address).await;
         // The default lease of a lock would expire during the test, and delete the key too.

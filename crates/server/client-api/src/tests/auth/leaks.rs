@@ -105,7 +105,8 @@ fn a_name_with_escapes_does_not_log_in_with_the_password_of_another() {
     let member = member("auth-escaped-name");
     run(async {
         let client = Client::connect(&member.address).await;
-        let (root, name) = (super::enable(&client).await, "a\u{10ffe9}");
+        let root = super::enable(&client).await;
+        let name = "a\u{10ffe9}";
         let escaped = mainstay_proto::name::text(name.as_bytes());
         for user in [name, &escaped] {
             super::add_user(&client, &root, user).await;

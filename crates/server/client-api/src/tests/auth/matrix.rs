@@ -99,7 +99,8 @@ pub(super) fn row(path: &str, lease: i64) -> (ExpectedAccess, Vec<u8>) {
 fn lock_or_election(method: &str, lease: i64) -> Vec<u8> {
     let name = Bytes::from_static(b"secret");
     let leader = LeaderKey { name: name.clone(), key: name.clone(), rev: 1, lease };
-    let (leader, value) = (Some(leader), Bytes::new());
+    let leader = Some(leader);
+    let value = Bytes::new();
     match method {
         "Lock" => LockRequest { name, lease }.encode_to_vec(),
         "Unlock" => UnlockRequest { key: name }.encode_to_vec(),
@@ -188,7 +189,8 @@ impl Drop for TestCluster {
 
 impl TestCluster {
     fn new(name: &str) -> TestCluster {
-        let (dir, authority) = (scratch(&format!("{name}-tls")), Authority::new());
+        let dir = scratch(&format!("{name}-tls"));
+        let authority = Authority::new();
         let files = TlsSettings {
             trusted_ca_file: Some(write(&dir, "ca.pem", &authority.pem)),
             common_name_is_user: true,
@@ -209,7 +211,8 @@ impl TestCluster {
         let config = client_config(self.authority.roots(), Some(&own), &["h2"]);
         let stream = connect(&self.member.other_address, config).await.expect("a handshake");
         let client = Client::over(stream, "https").await;
-        let (token, is_root) = (String::new(), name == "root");
+        let token = String::new();
+        let is_root = name == "root";
         TestCaller { name, client, token, by_certificate: true, unknown: None, is_root }
     }
 
@@ -224,7 +227,8 @@ impl TestCluster {
         change(&client, &root, "RoleAdd", &pb::AuthRoleAddRequest { name: "b".into() }).await;
         grant(&client, &root, "b", permission(Type::Readwrite, "b", "c")).await;
         grant_role(&client, &root, "bob", "b").await;
-        let (gone, changed) = (log_in(&client, "gone").await, log_in(&client, "changed").await);
+        let gone = log_in(&client, "gone").await;
+        let changed = log_in(&client, "changed").await;
         let delete = pb::AuthUserDeleteRequest { name: "gone".into() };
         change(&client, &root, "UserDelete", &delete).await;
         let change_password = pb::AuthUserChangePasswordRequest {
@@ -239,7 +243,8 @@ impl TestCluster {
         let attached = pb::PutRequest { lease, ..put("secret", "v") };
         let _: pb::PutResponse = call(&client, &root, "/etcdserverpb.KV/Put", &attached).await.ok();
         let invalid = Some(INVALID_AUTH_TOKEN.text);
-        let (alice, bob) = (log_in(&client, "alice").await, log_in(&client, "bob").await);
+        let alice = log_in(&client, "alice").await;
+        let bob = log_in(&client, "bob").await;
         let mut callers: Vec<TestCaller> = [
             ("nobody", "", Some(USER_EMPTY.text)),
             ("garbage", "garbage", invalid),
@@ -278,7 +283,8 @@ fn every_call_and_every_caller() {
                     continue;
                 }
                 let found = caller.refusal_of(rule, path, message).await;
-                let (name, certified) = (caller.name, caller.by_certificate);
+                let name = caller.name;
+                let certified = caller.by_certificate;
                 assert_eq!(found, caller.expected(rule), "{path} by {name:?} {certified}");
                 asked += 1;
             }

@@ -67,7 +67,8 @@ impl KeyGenerator {
             0 => (self.key(), String::new()),
             1 => (self.key(), "\0".to_owned()),
             _ => {
-                let (one, other) = (self.key(), self.key());
+                let one = self.key();
+                let other = self.key();
                 if one == other {
                     (one, String::new())
                 } else {
@@ -192,7 +193,9 @@ async fn send_requests(
 ) -> Vec<(GeneratedRequest, String)> {
     let mut asking = JoinSet::new();
     for client in clients.iter().cycle().take(AT_ONCE) {
-        let (client, token, question) = (client.clone(), token.to_owned(), generate_request(rng));
+        let client = client.clone();
+        let token = token.to_owned();
+        let question = generate_request(rng);
         asking.spawn(async move {
             let answer = send(&client, &token, question.path, question.message.clone()).await;
             (question, answer.text)
@@ -216,7 +219,10 @@ fn random_questions_are_answered_as_the_model_answers_them() {
     let questions: usize = variable.and_then(|text| text.parse().ok()).unwrap_or(4000);
     let member = member("auth-model");
     let (root, token) = run(async { set_up(&Client::connect(&member.address).await).await });
-    let (mut rng, mut model, mut asked, mut allowed) = (KeyGenerator(42), Model::default(), 0, 0);
+    let mut rng = KeyGenerator(42);
+    let mut model = Model::default();
+    let mut asked = 0;
+    let mut allowed = 0;
     while asked < questions {
         run(async {
             let mut clients = Vec::new();
@@ -224,7 +230,8 @@ fn random_questions_are_answered_as_the_model_answers_them() {
                 clients.push(Client::connect(&member.address).await);
             }
             for _ in 0..CHANGES.min((questions - asked).div_ceil(2 * AT_ONCE)) {
-                let (before, mut others) = (model.clone(), KeyGenerator(rng.below(u64::MAX)));
+                let before = model.clone();
+                let mut others = KeyGenerator(rng.below(u64::MAX));
                 let change = model.change(&mut rng, &clients[0], &root);
                 let (racing, ()) =
                     tokio::join!(send_requests(&clients, &token, &mut others), change);

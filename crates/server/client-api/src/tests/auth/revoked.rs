@@ -160,7 +160,8 @@ fn a_watcher_from_a_time_without_authentication_is_checked_when_it_goes_on() {
         change(&client, &root, "AuthDisable", &pb::AuthDisableRequest {}).await;
         watch_more(&mut stream, "secret").await;
         change(&client, "", "AuthEnable", &pb::AuthEnableRequest {}).await;
-        let (root, put) = (log_in(&client, "root").await, put("secret", "v"));
+        let root = log_in(&client, "root").await;
+        let put = put("secret", "v");
         let _: pb::PutResponse = call(&client, &root, "/etcdserverpb.KV/Put", &put).await.ok();
         let ended = next(&mut stream).await;
         assert!(ended.canceled && ended.watch_id == 1, "{ended:?}");
@@ -169,15 +170,18 @@ fn a_watcher_from_a_time_without_authentication_is_checked_when_it_goes_on() {
 
 #[test]
 fn a_member_that_lags_takes_no_changes_from_an_old_token_of_root() {
-    let (member, lagging) = (member("auth-revoked-lag"), super::super::fake::Running::plain());
+    let member = member("auth-revoked-lag");
+    let lagging = super::super::fake::Running::plain();
     run(async {
         let client = Client::connect(&member.address).await;
         let root = enable(&client).await;
         let before = member.auth();
-        let (name, password) = ("root".into(), "new".into());
+        let name = "root".into();
+        let password = "new".into();
         let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
         change(&client, &root, "UserChangePassword", &request).await;
-        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        let client = Client::connect(&lagging.address()).await;
+        let state = &lagging.member.0;
         state.tokens.lock().insert("old".into(), "root".into());
         let methods =
             ["Auth/UserChangePassword", "Cluster/MemberRemove", "KV/Compact", "Lease/LeaseRevoke"];
@@ -192,11 +196,13 @@ fn a_member_that_lags_takes_no_changes_from_an_old_token_of_root() {
 
 #[test]
 fn a_member_that_has_not_applied_auth_enable_takes_no_changes_without_a_token() {
-    let (member, lagging) = (member("auth-enable-lag"), super::super::fake::Running::plain());
+    let member = member("auth-enable-lag");
+    let lagging = super::super::fake::Running::plain();
     run(async {
         let before = member.auth();
         enable(&Client::connect(&member.address).await).await;
-        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        let client = Client::connect(&lagging.address()).await;
+        let state = &lagging.member.0;
         for method in ["Cluster/MemberRemove", "Maintenance/Alarm", "KV/Compact"] {
             *state.auth.lock() = before.clone();
             *state.committed_auth.lock() = Some(member.auth());
@@ -209,11 +215,13 @@ fn a_member_that_has_not_applied_auth_enable_takes_no_changes_without_a_token() 
 
 #[test]
 fn a_member_that_has_not_applied_auth_enable_shows_nothing_newer_without_a_token() {
-    let (member, lagging) = (member("auth-enable-reads"), super::super::fake::Running::plain());
+    let member = member("auth-enable-reads");
+    let lagging = super::super::fake::Running::plain();
     run(async {
         let before = member.auth();
         enable(&Client::connect(&member.address).await).await;
-        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        let client = Client::connect(&lagging.address()).await;
+        let state = &lagging.member.0;
         let lag = || {
             *state.auth.lock() = before.clone();
             *state.committed_auth.lock() = Some(member.auth());
@@ -231,10 +239,12 @@ fn a_member_that_has_not_applied_auth_enable_shows_nothing_newer_without_a_token
 
 #[test]
 fn a_lease_that_is_gone_does_not_hold_up_its_stream_after_a_change_of_users() {
-    let (member, lagging) = (member("auth-gone-lease"), super::super::fake::Running::plain());
+    let member = member("auth-gone-lease");
+    let lagging = super::super::fake::Running::plain();
     run(async {
         bob(&Client::connect(&member.address).await).await;
-        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        let client = Client::connect(&lagging.address()).await;
+        let state = &lagging.member.0;
         *state.auth.lock() = member.auth();
         state.tokens.lock().insert("token".into(), "bob".into());
         let mut alive = Stream::open(&client, "token", KEEP_ALIVE).await;
@@ -249,7 +259,8 @@ fn a_lease_that_is_gone_does_not_hold_up_its_stream_after_a_change_of_users() {
 
 #[test]
 fn a_change_of_users_during_the_check_of_a_renewal_does_not_end_its_stream() {
-    let (member, fake) = (member("auth-raced-renewal"), super::super::fake::Running::plain());
+    let member = member("auth-raced-renewal");
+    let fake = super::super::fake::Running::plain();
     run(async {
         let client = Client::connect(&member.address).await;
         let (root, _) = bob(&client).await;
@@ -268,7 +279,8 @@ fn a_change_of_users_during_the_check_of_a_renewal_does_not_end_its_stream() {
 
 #[test]
 fn a_member_that_lags_renews_a_lease_for_a_newer_token() {
-    let (member, lagging) = (member("auth-newer-renewal"), super::super::fake::Running::plain());
+    let member = member("auth-newer-renewal");
+    let lagging = super::super::fake::Running::plain();
     run(async {
         bob(&Client::connect(&member.address).await).await;
         let state = &lagging.member.0;
@@ -283,9 +295,11 @@ fn a_member_that_lags_renews_a_lease_for_a_newer_token() {
 
 #[test]
 fn a_member_that_lags_serves_the_reads_of_valid_users() {
-    let (member, lagging) = (member("auth-lag-valid"), super::super::fake::Running::plain());
+    let member = member("auth-lag-valid");
+    let lagging = super::super::fake::Running::plain();
     run(async {
-        let (client, off) = (Client::connect(&member.address).await, member.auth());
+        let client = Client::connect(&member.address).await;
+        let off = member.auth();
         let root = enable(&client).await;
         let without_eve = member.auth();
         let add = pb::AuthUserAddRequest {
@@ -296,7 +310,8 @@ fn a_member_that_lags_serves_the_reads_of_valid_users() {
         change(&client, &root, "UserAdd", &add).await;
         let grant = pb::AuthUserGrantRoleRequest { user: "eve".into(), role: "root".into() };
         change(&client, &root, "UserGrantRole", &grant).await;
-        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        let client = Client::connect(&lagging.address()).await;
+        let state = &lagging.member.0;
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
         let keys = pb::LeaseTimeToLiveRequest { id: 1, keys: true }.encode_to_vec();
         let calls = [
@@ -352,12 +367,15 @@ fn an_outdated_token_is_refused_before_many_large_messages_are_complete() {
 
 #[test]
 fn a_member_that_lags_behind_a_login_does_not_call_its_token_invalid() {
-    let (member, lagging) = (member("auth-lag-login"), super::super::fake::Running::plain());
+    let member = member("auth-lag-login");
+    let lagging = super::super::fake::Running::plain();
     run(async {
         enable(&Client::connect(&member.address).await).await;
-        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        let client = Client::connect(&lagging.address()).await;
+        let state = &lagging.member.0;
         *state.auth.lock() = member.auth();
-        let (range, timeout) = ("/etcdserverpb.KV/Range", mainstay_grpc::errors::TIMEOUT);
+        let range = "/etcdserverpb.KV/Range";
+        let timeout = mainstay_grpc::errors::TIMEOUT;
         for (lags, path, error) in
             [(false, range, INVALID_AUTH_TOKEN), (true, range, timeout), (true, WATCH, timeout)]
         {
@@ -372,10 +390,12 @@ fn a_member_that_lags_behind_a_login_does_not_call_its_token_invalid() {
 
 #[test]
 fn large_messages_wait_for_a_member_that_lags_behind_the_login() {
-    let (member, lagging) = (member("auth-lag-large"), super::super::fake::Running::plain());
+    let member = member("auth-lag-large");
+    let lagging = super::super::fake::Running::plain();
     run(async {
         enable(&Client::connect(&member.address).await).await;
-        let (client, state) = (Client::connect(&lagging.address()).await, &lagging.member.0);
+        let client = Client::connect(&lagging.address()).await;
+        let state = &lagging.member.0;
         *state.auth.lock() = member.auth();
         state.reads_hang.store(true, std::sync::atomic::Ordering::SeqCst);
         let key = vec![1; 1 << 20].into();
@@ -393,9 +413,11 @@ fn large_messages_wait_for_a_member_that_lags_behind_the_login() {
 
 #[test]
 fn an_unrelated_change_of_roles_during_a_check_refuses_nobody() {
-    let (member, fake) = (member("auth-racing-change"), super::super::fake::Running::plain());
+    let member = member("auth-racing-change");
+    let fake = super::super::fake::Running::plain();
     run(async {
-        let (client, state) = (Client::connect(&member.address).await, &fake.member.0);
+        let client = Client::connect(&member.address).await;
+        let state = &fake.member.0;
         let root = enable(&client).await;
         *state.auth.lock() = member.auth();
         state.tokens.lock().insert("t".into(), "root".into());
@@ -406,7 +428,8 @@ fn an_unrelated_change_of_roles_during_a_check_refuses_nobody() {
         };
         change(&client, &root, "RoleAdd", &pb::AuthRoleAddRequest { name: "other".into() }).await;
         assert!(may_read());
-        let (name, password) = ("root".into(), "another".into());
+        let name = "root".into();
+        let password = "another".into();
         let request = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
         change(&client, &root, "UserChangePassword", &request).await;
         assert!(!may_read());
@@ -415,9 +438,11 @@ fn an_unrelated_change_of_roles_during_a_check_refuses_nobody() {
 
 #[test]
 fn an_unrelated_change_of_roles_makes_no_renewal_wait_for_the_applier() {
-    let (member, fake) = (member("auth-racing-renewal"), super::super::fake::Running::plain());
+    let member = member("auth-racing-renewal");
+    let fake = super::super::fake::Running::plain();
     run(async {
-        let (client, state) = (Client::connect(&member.address).await, &fake.member.0);
+        let client = Client::connect(&member.address).await;
+        let state = &fake.member.0;
         let (root, _) = bob(&client).await;
         *state.auth.lock() = member.auth();
         state.tokens.lock().insert("t".into(), "bob".into());
@@ -425,8 +450,8 @@ fn an_unrelated_change_of_roles_makes_no_renewal_wait_for_the_applier() {
         *state.read_error.lock() = Some(mainstay_grpc::errors::TIMEOUT.status());
         let renews = async |id| {
             *state.auth.lock() = member.auth();
-            let (request, keys) =
-                (pb::LeaseKeepAliveRequest { id }, async { Ok(vec!["b".into()]) });
+            let request = pb::LeaseKeepAliveRequest { id };
+            let keys = async { Ok(vec!["b".into()]) };
             crate::authz::authorize_renewal(&fake.member, &caller, request, keys).await.is_ok()
         };
         change(&client, &root, "RoleAdd", &pb::AuthRoleAddRequest { name: "other".into() }).await;

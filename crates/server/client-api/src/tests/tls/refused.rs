@@ -14,7 +14,8 @@ type Change = fn(&mut CertificateParams);
 /// Each case has one fault or none.
 #[test]
 fn a_client_is_let_in_by_a_certificate_without_fault() {
-    let (dir, authority) = (scratch("tls-faults"), Authority::new());
+    let dir = scratch("tls-faults");
+    let authority = Authority::new();
     let mut files = files(&dir, &authority.leaf());
     files.trusted_ca_file = Some(write(&dir, "ca.pem", &authority.pem));
     let server = serve(files);
@@ -80,12 +81,15 @@ async fn is_refused_now(address: &str, config: ClientConfig) -> bool {
 /// connections stay.
 #[test]
 fn cas_are_read_again_when_they_change() {
-    let (dir, before, after) = (scratch("tls-new-ca"), Authority::new(), Authority::new());
+    let dir = scratch("tls-new-ca");
+    let before = Authority::new();
+    let after = Authority::new();
     let mut files = files(&dir, &before.leaf());
     files.trusted_ca_file = Some(write(&dir, "ca.pem", &before.pem));
     let server = serve(files);
     let address = server.address();
-    let (old, new) = (before.leaf(), after.leaf());
+    let old = before.leaf();
+    let new = after.leaf();
     let config = |leaf: &Leaf| client_config(before.roots(), Some(leaf), &["h2"]);
     run(async {
         let stream = connect(&address, config(&old)).await.expect("a handshake");
@@ -113,7 +117,8 @@ fn cas_are_read_again_when_they_change() {
 /// Members with `--peer-client-cert-file` have such certificates.
 #[test]
 fn a_certificate_for_clients_alone_is_a_members_where_it_names_its_place() {
-    let (dir, authority) = (scratch("tls-members"), Authority::new());
+    let dir = scratch("tls-members");
+    let authority = Authority::new();
     let ca = write(&dir, "ca.pem", &authority.pem);
     let start = |servers_only: bool, check_client_place: bool| {
         let files = files(&dir, &authority.leaf());
@@ -146,7 +151,8 @@ fn a_certificate_for_clients_alone_is_a_members_where_it_names_its_place() {
         usage(&[ClientAuth], &["127.0.0.1"]),
         usage(&[ClientAuth], &["m1.invalid", "localhost"]),
     ];
-    let (client, elsewhere) = (usage(&[ClientAuth], &[]), usage(&[ClientAuth], &["*.example"]));
+    let client = usage(&[ClientAuth], &[]);
+    let elsewhere = usage(&[ClientAuth], &["*.example"]);
     for (servers_only, check_place) in [(true, true), (true, false), (false, true)] {
         let server = start(servers_only, check_place);
         let address = host(&server.peer[0]);
@@ -192,7 +198,8 @@ fn an_expired_ca_lets_nobody_in() {
 
 #[test]
 fn cipher_suites_are_those_that_were_named() {
-    let (dir, authority) = (scratch("tls-ciphers"), Authority::new());
+    let dir = scratch("tls-ciphers");
+    let authority = Authority::new();
     let named = |names: &[&str]| {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         TlsSettings { cipher_suites: Some(names), ..files(&dir, &authority.leaf()) }
@@ -234,7 +241,8 @@ fn cipher_suites_are_those_that_were_named() {
 /// etcd has no such metric.
 #[test]
 fn metrics_say_when_certificates_end() {
-    let (dir, authority) = (scratch("tls-ends"), Authority::new());
+    let dir = scratch("tls-ends");
+    let authority = Authority::new();
     let until = |year: i32| authority.made(|params| params.not_after = date_time_ymd(year, 1, 1));
     let mut files = files(&dir, &until(2031));
     files.trusted_ca_file = Some(write(&dir, "ca.pem", &authority.pem));
@@ -285,7 +293,8 @@ fn metrics_say_when_certificates_end() {
 /// An incomplete handshake and an incomplete request head are ended by their time limits.
 #[test]
 fn half_a_handshake_and_half_a_header_have_a_deadline() {
-    let (dir, authority) = (scratch("tls-slow"), Authority::new());
+    let dir = scratch("tls-slow");
+    let authority = Authority::new();
     let start = |handshake: u64, header: u64| {
         Running::start(ServerConfig {
             client_urls: vec!["https://127.0.0.1:0".into()],
@@ -297,7 +306,8 @@ fn half_a_handshake_and_half_a_header_have_a_deadline() {
         })
     };
     const LONG: u64 = 1_000_000;
-    let (hasty, idle) = (start(100, LONG), start(LONG, 100));
+    let hasty = start(100, LONG);
+    let idle = start(LONG, 100);
     run(async {
         use tokio::io::AsyncWriteExt as _;
         // One client sends nothing, and one sends an incomplete handshake record.
@@ -320,7 +330,8 @@ fn half_a_handshake_and_half_a_header_have_a_deadline() {
 /// trusted.
 #[test]
 fn connections_after_a_mere_handshake_are_closed_for_others() {
-    let (dir, authority) = (scratch("tls-crowd"), Authority::new());
+    let dir = scratch("tls-crowd");
+    let authority = Authority::new();
     let server = Running::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         client_tls: Some(files(&dir, &authority.leaf())),

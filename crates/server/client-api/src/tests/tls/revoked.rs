@@ -55,7 +55,8 @@ struct CrlFixture {
 
 impl CrlFixture {
     fn new(name: &str) -> CrlFixture {
-        let (dir, authority) = (scratch(name), Authority::new());
+        let dir = scratch(name);
+        let authority = Authority::new();
         let clients = SERIALS.map(|serial| {
             authority.made(|params| params.serial_number = Some(SerialNumber::from_slice(serial)))
         });
@@ -217,7 +218,8 @@ fn open_connections_end_when_their_certificate_is_revoked() {
             let stream = connect(&address, config).await.expect("a handshake");
             Client::over(stream, "https").await
         };
-        let (revoked, good) = (grpc(0).await, grpc(1).await);
+        let revoked = grpc(0).await;
+        let good = grpc(1).await;
         // Opens a waiting call, and an idle HTTP/1 connection.
         let (answer, _body) = revoked.open(revoked.request(WATCH)).await;
         let mut idle = connect(&address, world.config(0)).await.expect("a handshake");

@@ -25,9 +25,11 @@ fn run(interval_max: Duration, arrivals: Vec<Duration>, think: Option<Duration>)
     let mut rng = SimRng::new(1);
     let mut arrivals: BinaryHeap<_> = arrivals.into_iter().map(Reverse).collect();
     let mut pacer = RoundPacer::new(interval_max);
-    let (mut outcome, mut due) = (Outcome::default(), Duration::ZERO);
+    let mut outcome = Outcome::default();
+    let mut due = Duration::ZERO;
     while let Some(&Reverse(first)) = arrivals.peek().filter(|first| first.0 < RUN) {
-        let (now, mut count) = (first.max(due), 0);
+        let now = first.max(due);
+        let mut count = 0;
         while arrivals.peek().is_some_and(|next| next.0 <= now) {
             arrivals.pop();
             count += 1;
@@ -75,7 +77,8 @@ fn clients_that_wait_for_answers_keep_their_speed() {
     for clients in [1, 2, 8, 64] {
         for think in [Duration::ZERO, MS, 4 * MS] {
             let writes = |max| run(max, vec![MS; clients], Some(think)).writes;
-            let (paced, free) = (writes(INTERVAL_MAX), writes(Duration::ZERO));
+            let paced = writes(INTERVAL_MAX);
+            let free = writes(Duration::ZERO);
             assert!(paced * 100 >= free * 97, "{clients} clients, {think:?}: {paced} of {free}");
         }
     }

@@ -52,7 +52,8 @@ struct CrashStates {
 fn cut_at_every_step(disk: &SimDisk, options: &Options, times: usize) -> Vec<CrashStates> {
     let acknowledged = Arc::new(AtomicU64::new(0));
     let left = Arc::new(Mutex::new(Vec::new()));
-    let (known, found) = (Arc::clone(&acknowledged), Arc::clone(&left));
+    let known = Arc::clone(&acknowledged);
+    let found = Arc::clone(&left);
     disk.observe(move |disk, step| {
         let acknowledged = known.load(Ordering::Acquire);
         let crash = |way| disk.crash_with(way, step.number);
@@ -73,7 +74,8 @@ fn cut_at_every_step(disk: &SimDisk, options: &Options, times: usize) -> Vec<Cra
 /// (09a7417). Until then only the previous file counts.
 #[test]
 fn a_power_cut_at_any_step_leaves_a_member_that_starts() {
-    let (disk, options) = (SimDisk::new(1), options("/m"));
+    let disk = SimDisk::new(1);
+    let options = options("/m");
     let left = cut_at_every_step(&disk, &options, 60);
     let first = disk.list(&options.wal_path()).expect("a log")[0].clone();
     assert!(!first.ends_with("-0000000000000000.wal"), "old segments are given up: {first}");
@@ -93,7 +95,8 @@ fn a_power_cut_at_any_step_leaves_a_member_that_starts() {
 /// etcd 3.7 starts without `.snap` files, and 3.8 writes none.
 #[test]
 fn a_member_without_snap_files_starts_from_the_record_in_its_log() {
-    let (disk, options) = (SimDisk::new(1), options("/m"));
+    let disk = SimDisk::new(1);
+    let options = options("/m");
     cut_at_every_step(&disk, &options, 60);
     let disk = disk.crash_with(Unsynced::Lost, 1);
     let before = start(&disk.crash_with(Unsynced::Lost, 1), &options);
@@ -106,7 +109,8 @@ fn a_member_without_snap_files_starts_from_the_record_in_its_log() {
     assert_eq!(after.identity, before.identity);
     assert_eq!(after.applied, before.applied);
     assert_eq!(after.machine.conf_state(), before.machine.conf_state());
-    let (is, was) = (after.member.status(), before.member.status());
+    let is = after.member.status();
+    let was = before.member.status();
     assert_eq!((is.last, is.term, is.commit), (was.last, was.term, was.commit));
 }
 
@@ -114,7 +118,8 @@ fn a_member_without_snap_files_starts_from_the_record_in_its_log() {
 /// an earlier version has recorded an older snapshot after it.
 #[test]
 fn a_received_snapshot_without_its_file_is_started_from() {
-    let (disk, options) = (SimDisk::new(1), options("/m"));
+    let disk = SimDisk::new(1);
+    let options = options("/m");
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let metadata = Metadata { member: MemberId(1), cluster: ClusterId(2) };
     let mut wal = Wal::create(Arc::clone(&shared), &options.wal_path(), metadata).expect("a log");
@@ -142,7 +147,8 @@ fn empty_machine() -> Machine {
 
 #[test]
 fn a_forced_new_cluster_follows_what_the_changes_in_the_log_really_do() {
-    let (voter, me) = (MemberId(1), MemberId(2));
+    let voter = MemberId(1);
+    let me = MemberId(2);
     let add = |id: MemberId, is_learner| {
         let peer_urls = vec![format!("http://{id}:2380")];
         Change::Add(Member { id, peer_urls, is_learner, ..Member::default() })
@@ -156,7 +162,8 @@ fn a_forced_new_cluster_follows_what_the_changes_in_the_log_really_do() {
     let mut entries: Vec<Entry> = (1..).zip(changes).map(entry).collect();
     let metadata = Metadata { member: me, cluster: ClusterId(2) };
     let wal = Wal::create(Arc::new(SimDisk::new(1)), &options("/m").wal_path(), metadata);
-    let (mut wal, machine) = (wal.expect("a log"), empty_machine());
+    let mut wal = wal.expect("a log");
+    let machine = empty_machine();
     let state = HardState { term: Term(1), commit: Index(3), ..HardState::default() };
     wal.save(Some(&state), &entries, true).expect("saves");
     let mut log = LoadedLog { wal: &mut wal, entries: &mut entries, snapshot_index: Index(0) };
@@ -167,7 +174,8 @@ fn a_forced_new_cluster_follows_what_the_changes_in_the_log_really_do() {
 
 #[test]
 fn a_log_without_its_committed_end_is_not_forced_into_a_new_cluster() {
-    let (disk, path) = (SimDisk::new(1), options("/m").wal_path());
+    let disk = SimDisk::new(1);
+    let path = options("/m").wal_path();
     let metadata = Metadata { member: MemberId(1), cluster: ClusterId(2) };
     let mut wal = Wal::create(Arc::new(disk.clone()), &path, metadata).expect("a log");
     let mut entries = vec![Entry { index: Index(1), term: Term(1), ..Entry::default() }];
@@ -185,7 +193,8 @@ fn a_log_without_its_committed_end_is_not_forced_into_a_new_cluster() {
 /// 3.7.4 on).
 #[test]
 fn a_db_ahead_of_its_log_is_not_forced_into_a_new_cluster() {
-    let (disk, options) = (SimDisk::new(1), options("/m"));
+    let disk = SimDisk::new(1);
+    let options = options("/m");
     let left = cut_at_every_step(&disk, &options, 12);
     let disk = disk.crash_with(Unsynced::Lost, 1);
     let old = left.iter().find(|left| left.acknowledged == 6).expect("a step between two puts");
@@ -213,7 +222,8 @@ fn a_db_ahead_of_its_log_is_not_forced_into_a_new_cluster() {
 #[test]
 fn a_log_in_a_directory_that_is_there_survives_a_power_cut_at_any_step() {
     let disk = SimDisk::new(1);
-    let (options, notes) = (options("/m"), Path::new("/log/notes.txt"));
+    let options = options("/m");
+    let notes = Path::new("/log/notes.txt");
     let options = Options { wal_dir: Some("/log".into()), ..options };
     disk.create_dir_all(Path::new("/log/lost+found")).expect("makes it");
     disk.install(notes, b"mine");
@@ -245,7 +255,8 @@ impl BootHooks for AlwaysDefragment {
 /// 11).
 #[test]
 fn a_start_that_refuses_a_db_has_not_rewritten_it() {
-    let (disk, options) = (SimDisk::new(1), options("/m"));
+    let disk = SimDisk::new(1);
+    let options = options("/m");
     let left = cut_at_every_step(&disk, &options, 60);
     let early = left.iter().find(|left| left.acknowledged > 12).expect("there are many");
     let old = early.disks[0].contents(options.db_path()).expect("a db");
@@ -258,7 +269,8 @@ fn a_start_that_refuses_a_db_has_not_rewritten_it() {
 
 #[test]
 fn a_full_disk_has_no_room_to_defragment_and_the_member_starts() {
-    let (disk, options) = (SimDisk::new(1), options("/m"));
+    let disk = SimDisk::new(1);
+    let options = options("/m");
     cut_at_every_step(&disk, &options, 60);
     disk.set_capacity(Some(disk.used()));
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -271,9 +283,11 @@ fn a_full_disk_has_no_room_to_defragment_and_the_member_starts() {
 /// up.
 #[test]
 fn a_start_removes_received_dbs_that_the_log_cannot_need() {
-    let (disk, options) = (SimDisk::new(1), options("/m"));
+    let disk = SimDisk::new(1);
+    let options = options("/m");
     TestMember::start(&disk, &options).stop();
-    let (directory, applied) = (options.snap_path(), start(&disk, &options).applied);
+    let directory = options.snap_path();
+    let applied = start(&disk, &options).applied;
     let paths = [applied, Index(500), Index(600)].map(|index| received_db_path(&directory, index));
     paths.iter().for_each(|path| disk.install(path, b"a db"));
     // The log may have a record of this snapshot, which counts once its index is committed.
@@ -313,7 +327,8 @@ fn a_new_directory_does_not_vanish() {
 /// them.
 #[test]
 fn a_killed_first_start_and_a_later_power_cut_leave_a_member_that_starts() {
-    let (whole, options) = (SimDisk::new(1), options("/m"));
+    let whole = SimDisk::new(1);
+    let options = options("/m");
     start(&whole, &options);
     for step in 1..=whole.steps() {
         let disk = SimDisk::new(1);
@@ -348,9 +363,11 @@ fn streams_are_told_of_the_users_of_a_snapshot_before_its_view_is_published() {
 
 #[test]
 fn a_start_from_a_checkpoint_does_not_repeat_a_failed_sync() {
-    let (disk, options) = (SimDisk::new(1), options("/m"));
+    let disk = SimDisk::new(1);
+    let options = options("/m");
     TestMember::start(&disk, &options).stop();
-    let (Booted { machine, identity, .. }, mut bytes) = (start(&disk.copy(), &options), Vec::new());
+    let Booted { machine, identity, .. } = start(&disk.copy(), &options);
+    let mut bytes = Vec::new();
     let mut append = |block: &[u8]| std::io::Write::write_all(&mut bytes, block);
     machine.index_checkpoint().encode(&mut append).expect("in memory");
     disk.install(options.index_path(), &bytes);
@@ -361,7 +378,8 @@ fn a_start_from_a_checkpoint_does_not_repeat_a_failed_sync() {
 
 #[test]
 fn a_learner_that_etcd_3_5_has_updated_gets_no_vote() {
-    let (voter, learner) = (MemberId(1), MemberId(2));
+    let voter = MemberId(1);
+    let learner = MemberId(2);
     let members = [voter, learner].map(|id| Member { id, ..Member::default() });
     let snapshot = Snapshot {
         data: mainstay_membership::Membership::new(members).to_v2_json().into(),

@@ -49,7 +49,8 @@ fn a_flipped_note_is_one_that_cannot_be_read() {
 
 #[test]
 fn a_full_disk_takes_a_marker() {
-    let (disk, path) = (SimDisk::new(1), marker_path(Path::new("/m/member")));
+    let disk = SimDisk::new(1);
+    let path = marker_path(Path::new("/m/member"));
     disk.create_dir_all(Path::new("/m/member/mainstay")).expect("a directory");
     disk.set_capacity(Some(0));
     write_marker(&disk, &path, &damage()).expect("written");

@@ -91,7 +91,9 @@ impl Repair<'_> {
         let me = surviving.identity.member;
         let asked: Vec<_> = others.iter().map(|(id, urls)| (*id, urls.clone())).collect();
         let ask = TermQuery { identity: surviving.identity, others: asked };
-        let (mut named, mut highest, mut refused) = (Urls::new(), Term(0), BTreeMap::new());
+        let mut named = Urls::new();
+        let mut highest = Term(0);
+        let mut refused = BTreeMap::new();
         for (id, answer) in self.transport.query_terms(&ask) {
             match answer {
                 Ok(TermReport { term, members }) => {

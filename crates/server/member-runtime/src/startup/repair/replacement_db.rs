@@ -210,9 +210,11 @@ impl Repair<'_> {
         let found = self
             .verify(surviving, path, from)
             .map_err(|why| FetchedDbError::Invalid { from: fetched.from, why: Box::new(why) })?;
-        let (index, term) = (found.index, found.term);
+        let index = found.index;
+        let term = found.term;
         if (index, term) != (fetched.index, fetched.term) {
-            let (from, announced) = (fetched.from, (fetched.index, fetched.term));
+            let from = fetched.from;
+            let announced = (fetched.index, fetched.term);
             return Err(FetchedDbError::NotAsAnnounced { from, announced, index, term });
         }
         match surviving.fit(index, term) {
@@ -300,7 +302,8 @@ impl Repair<'_> {
             rows = verified.rows,
             "every page and row of the database is intact"
         );
-        let (index, term) = (snapshot.index, snapshot.term);
+        let index = snapshot.index;
+        let term = snapshot.term;
         Ok(VerifiedDb { path, from, index, term, snapshot })
     }
 }

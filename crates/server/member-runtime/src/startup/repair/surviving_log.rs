@@ -106,7 +106,8 @@ impl SurvivingLog {
     }
 
     fn open_intact(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
-        let (disk, options) = (repair.disk, repair.options);
+        let disk = repair.disk;
+        let options = repair.options;
         let file = WalOptions { sync: !options.no_fsync, ..WalOptions::default() };
         let OpenedLog { snapshot, wal, replay, .. } =
             OpenedLog::open(disk, options, file, &mut |_| {})?;
@@ -238,7 +239,8 @@ impl SurvivingLog {
     /// # Errors
     /// When the log contradicts the db, with the reason.
     pub(super) fn fit(&self, index: Index, term: Term) -> Result<LogFit, Misfit> {
-        let (least, commit) = (self.min_index, self.hard_state.commit);
+        let least = self.min_index;
+        let commit = self.hard_state.commit;
         if index < least {
             return Err(Misfit::TooOld { index, least });
         }
@@ -264,7 +266,8 @@ impl SurvivingLog {
         snapshot: &Snapshot,
     ) -> Result<(), BootError> {
         snap::save(&**repair.disk, &repair.options.snap_path(), snapshot)?;
-        let (mark, state) = (mark_of(snapshot), with_min_term(self.hard_state, snapshot.term));
+        let mark = mark_of(snapshot);
+        let state = with_min_term(self.hard_state, snapshot.term);
         match std::mem::replace(&mut self.log, LogState::Taken) {
             LogState::Intact(mut wal) => {
                 wal.save_received(&mark, Some(state))?;

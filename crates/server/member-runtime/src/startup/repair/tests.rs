@@ -212,7 +212,8 @@ fn check_repair(what: &str, disk: &SimDisk, giver: &Donor, before: &State) -> Re
 }
 
 fn check(what: &str, booted: &Booted, before: &State) {
-    let (was, is) = (before.hard_state, booted.wal.hard_state());
+    let was = before.hard_state;
+    let is = booted.wal.hard_state();
     assert!(is.term >= was.term, "{what}: term {} became {}", was.term, is.term);
     assert!(is.term > was.term || is.vote == was.vote, "{what}: the vote is forgotten");
     let last = booted.member.status().last;
@@ -274,7 +275,8 @@ fn a_lost_db_comes_back_whatever_the_power_does() {
             ("a note", &|disk| {
                 let file = "/m/member/snap/db".to_owned();
                 let owner = mainstay_wal::owner(disk, &options().wal_path()).expect("a log");
-                let (cluster, member) = (owner.cluster, owner.member);
+                let cluster = owner.cluster;
+                let member = owner.member;
                 let damage = Damage { cluster, member, file, offset: 0, what: "a page".into() };
                 let path = marker_path(&options().member_dir());
                 write_marker(disk, &path, &damage).expect("writes");
@@ -375,7 +377,8 @@ fn members_that_joined_before_the_damage_are_asked() {
     run_member(&disk, 5);
     let snaps = disk.list(&options().snap_path()).expect("a directory");
     assert!(!snaps.iter().any(|name| name.ends_with(".snap")), "{snaps:?}");
-    let (before, giver) = (state_of(&disk), donor(&disk));
+    let before = state_of(&disk);
+    let giver = donor(&disk);
     flip_in_log(&disk, "k2");
     without_db(&disk);
     let told = check_repair("no snapshot", &disk, &giver, &before);
@@ -686,13 +689,15 @@ fn a_member_that_has_moved_is_asked_for_its_term_at_its_new_url() {
         ..Member::default()
     };
     let mut member = TestMember::start(&disk, &Options { learners_max: 2, ..options() });
-    let (handle, added) = (member.handle(), Change::Add(at(MemberId(8), "http://10.0.0.8:2380")));
+    let handle = member.handle();
+    let added = Change::Add(at(MemberId(8), "http://10.0.0.8:2380"));
     member.block_on(handle.change_membership(&added)).expect("adds");
     (0..20).for_each(|number| member.put(number));
     let members =
         [handle.identity().member, MemberId(7), MemberId(8)].map(|id| at(id, NEW_URL)).into();
     member.stop();
-    let (disk, term_report) = (disk.copy(), Some(TermReport { term: Term(9), members }));
+    let disk = disk.copy();
+    let term_report = Some(TermReport { term: Term(9), members });
     let giver = Donor { term_report, ..donor(&disk) };
     without_newest_segment(&disk);
     without_db(&disk);
@@ -703,7 +708,8 @@ fn a_member_that_has_moved_is_asked_for_its_term_at_its_new_url() {
 fn replaced_entries_do_not_hide_that_the_log_has_lost_its_end() {
     let world = fixture();
     let mut wal = start(&world.disk, &world.equal).expect("starts").0.wal;
-    let (term, kind) = (wal.hard_state().term, mainstay_raft::EntryKind::Normal);
+    let term = wal.hard_state().term;
+    let kind = mainstay_raft::EntryKind::Normal;
     let entry = |index| Entry { term, index: Index(index), kind, data: Default::default() };
     let replaced: Vec<_> = (wal.last_index().0 + 1..=world.ahead.index.0).map(entry).collect();
     wal.save(None, &replaced, true).expect("saved");
@@ -753,7 +759,8 @@ fn an_uncommitted_change_hides_no_donor() {
         let mut wal = start(&world.disk, &world.equal).expect("starts").0.wal;
         let context = format!(r#"{{"id":7,"peerURLs":["{NEW_URL}"]}}"#).into();
         let data = ConfChange { id: 1, kind, node: MemberId(7), context }.encode();
-        let (term, index) = (wal.hard_state().term, wal.last_index().next());
+        let term = wal.hard_state().term;
+        let index = wal.last_index().next();
         let entry = Entry { term, index, kind: EntryKind::ConfChange, data };
         wal.save(None, &[entry], true).expect("saved");
         let disk = world.disk.copy();

@@ -116,14 +116,16 @@ impl Committer {
             return;
         }
         let now = self.clock.now();
-        let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
+        let size = self.backend.size();
+        let in_use = self.backend.size_in_use();
         // The next commit reports an error.
         if matches!(
             self.backend.shrink_progress(),
             Ok(ShrinkProgress::Finishing | ShrinkProgress::Blocked)
         ) {
             let before = (size, in_use);
-            let (waiting_since, asked) = (None, None);
+            let waiting_since = None;
+            let asked = None;
             let work = RunningDefrag {
                 begun: now,
                 before,
@@ -179,7 +181,8 @@ impl Committer {
         let now = self.clock.now();
         if self.online_defrag.running.is_none() {
             self.online_defrag.schedule.pass_begins();
-            let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
+            let size = self.backend.size();
+            let in_use = self.backend.size_in_use();
             mainstay_events::emit!(
                 self.stats.cluster_events,
                 Defragmentation,
@@ -227,7 +230,8 @@ impl Committer {
             }
             return committed;
         }
-        let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
+        let size = self.backend.size();
+        let in_use = self.backend.size_in_use();
         tracing::info!(
             path = %self.db_path().display(),
             "current-db-size-bytes" = size,
@@ -268,7 +272,8 @@ impl Committer {
 
     fn begin_pass(&mut self, asked: Option<DefragRequest>) -> Result<(), Failure> {
         let now = self.clock.now();
-        let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
+        let size = self.backend.size();
+        let in_use = self.backend.size_in_use();
         let slack_min = self.hooks.tune(Setting::DefragSlackBytes, REQUESTED_SLACK_MIN);
         let goal = match &asked {
             None => Goal { bytes: in_use + in_use / SLACK_DIVISOR, pack: false },
@@ -360,7 +365,8 @@ impl Committer {
         let Some(mut work) = self.online_defrag.running.take() else {
             return StepOutcome::NothingCommitted;
         };
-        let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
+        let size = self.backend.size();
+        let in_use = self.backend.size_in_use();
         if work.has_failed {
             self.schedule_defrag();
             return StepOutcome::NothingCommitted;
@@ -397,7 +403,8 @@ impl Committer {
         }
         self.online_defrag.running = Some(work);
         self.finish_request();
-        let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
+        let size = self.backend.size();
+        let in_use = self.backend.size_in_use();
         if smaller && size.saturating_sub(in_use) * 100 > size * LASTING_FREE_PERCENT {
             // Snapshots that were in the way are no longer read, or more space has become free
             // meanwhile.
@@ -421,7 +428,8 @@ impl Committer {
         let slack = 4 * self.hooks.tune(Setting::DefragSlackBytes, REQUESTED_SLACK_MIN);
         let result = match size.saturating_sub(needed) > slack.max(size / EXCESS_DIVISOR) {
             true => self.rewrite(needed).map_err(|why| {
-                let (size, needed) = (format_bytes(size), format_bytes(needed));
+                let size = format_bytes(size);
+                let needed = format_bytes(needed);
                 let text = format!(
                     "the database occupies {size} although about {needed} would be enough: {why}"
                 );
@@ -450,7 +458,8 @@ impl Committer {
         let Some(work) = &mut self.online_defrag.running else { return };
         let Some(asked) = work.request.take() else { return };
         let took = self.clock.now().saturating_sub(work.begun);
-        let (size, in_use) = (self.backend.size(), self.backend.size_in_use());
+        let size = self.backend.size();
+        let in_use = self.backend.size_in_use();
         let before = work.before;
         self.stats.defrag_inflight.set(0);
         let result = match fail_value!("defragdbFail") {

@@ -73,7 +73,8 @@ impl SyncProgress {
     }
 
     fn may_warn(&self, now: Duration, at_once: bool) -> bool {
-        let (now, again) = (millis(now) + 1, millis(WARN_INTERVAL));
+        let now = millis(now) + 1;
+        let again = millis(WARN_INTERVAL);
         let warned = self.warned.load(Ordering::Relaxed);
         let may = at_once || warned == 0 || now >= warned.saturating_add(again);
         if may {

@@ -117,8 +117,8 @@ fn a_power_cut_while_a_snapshot_is_taken_over_leaves_all_of_it_or_nothing() {
             found.lock().expect("one thread").push((story, disk.crash_with(way, seed)));
         }
     });
-    let (place, stats) =
-        ((SpaceMonitor::default(), options.snap_path(), 0), Arc::new(Stats::default()));
+    let place = (SpaceMonitor::default(), options.snap_path(), 0);
+    let stats = Arc::new(Stats::default());
     let clock: Arc<dyn mainstay_env::Clock> = Arc::new(OsClock::new());
     let mut writer = LogWriter::new(wal, place, shared, &clock, &stats, Arc::new(()));
     writer.save(&mut persist_batch(&snapshot)).expect("saves");
@@ -127,7 +127,8 @@ fn a_power_cut_while_a_snapshot_is_taken_over_leaves_all_of_it_or_nothing() {
     let mut ends = std::collections::BTreeSet::new();
     for (story, disk) in left.into_iter().chain([("the end".to_owned(), disk.copy())]) {
         let booted = start(&disk, &options).unwrap_or_else(|why| panic!("cut at {story}: {why}"));
-        let (applied, last) = (booted.applied.0, booted.member.status().last.0);
+        let applied = booted.applied.0;
+        let last = booted.member.status().last.0;
         let whole = applied == snapshot.index.0 && last >= applied;
         assert!(whole || (applied, last) == (0, 0), "cut at {story}: {applied} to {last}");
         ends.insert(last);

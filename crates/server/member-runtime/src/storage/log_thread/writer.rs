@@ -298,7 +298,8 @@ impl LogWriter {
 
     /// Starts to measure the writes of the log.
     fn observe_syncs(&mut self) {
-        let (clock, stats) = (Arc::clone(&self.clock), Arc::clone(&self.stats));
+        let clock = Arc::clone(&self.clock);
+        let stats = Arc::clone(&self.stats);
         let mut begun = Duration::ZERO;
         self.wal.observe(Box::new(move |step| {
             let now = clock.now();

@@ -74,14 +74,16 @@ fn db_at(index: u64) -> Vec<u8> {
 }
 
 fn open(disk: &SimDisk) -> Backend {
-    let (disk, options) = (Arc::new(disk.clone()), OpenOptions::default());
+    let disk = Arc::new(disk.clone());
+    let options = OpenOptions::default();
     Backend::open(disk, Path::new("/db"), options, &mut |_, _, _| {}).expect("opens")
 }
 
 /// The committer makes a snapshot for another member while the apply thread installs one.
 #[test]
 fn a_snapshot_is_of_one_db_while_received_ones_are_installed() {
-    let (disk, dbs) = (SimDisk::new(1), [db_at(1), db_at(2)]);
+    let disk = SimDisk::new(1);
+    let dbs = [db_at(1), db_at(2)];
     disk.install("/db", &dbs[0]);
     let backend = open(&disk);
     std::thread::scope(|scope| {

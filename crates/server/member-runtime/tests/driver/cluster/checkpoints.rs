@@ -55,7 +55,8 @@ fn wait_until_all(cluster: &Cluster, what: &str, holds: impl Fn(i64) -> bool) {
 fn skip_to_checkpoint(cluster: &Cluster) {
     // The countdown must have begun.
     counted_down(&leader(cluster));
-    let (handles, skip) = (handles(cluster), Duration::from_secs(2 * STEP.unsigned_abs()));
+    let handles = handles(cluster);
+    let skip = Duration::from_secs(2 * STEP.unsigned_abs());
     cluster.clock.skip(skip);
     until("all know what is left", || {
         // A leader that is elected before the checkpoint counts from the full TTL again.

@@ -68,7 +68,8 @@ impl Transport for TestTransport {
     }
 
     fn send_snapshot(&self, message: Message, db: Arc<dyn DbCopy>) {
-        let (wires, me) = (Arc::clone(&self.network), self.me);
+        let wires = Arc::clone(&self.network);
+        let me = self.me;
         std::thread::spawn(move || {
             let to = message.to;
             let sent = wires.reach(me, to).is_some_and(|handle| {
@@ -229,9 +230,11 @@ impl Cluster {
         for (n, &to) in ids.iter().enumerate() {
             // The step leaves room for the terms of leadership transfers.
             self.term = Term(self.term.0 + 10);
-            let (kind, from) = (MessageKind::TimeoutNow, ids[(n + 1) % ids.len()]);
+            let kind = MessageKind::TimeoutNow;
+            let from = ids[(n + 1) % ids.len()];
             let request = Message { kind, from, to, term: self.term, ..Message::default() };
-            let (handle, term) = (self.drivers[&to].handle(), Term(self.term.0 + 1));
+            let handle = self.drivers[&to].handle();
+            let term = Term(self.term.0 + 1);
             until("the election is decided", || {
                 // A member ignores the request until it has applied its membership.
                 if handle.raft_status().term < term {

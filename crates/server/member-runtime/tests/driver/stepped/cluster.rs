@@ -137,7 +137,8 @@ impl Cluster {
     pub(super) fn serving(size: usize, options: &Options) -> (Cluster, usize) {
         let mut cluster = Cluster::new(size, options);
         let leader = cluster.leader();
-        let (cluster_version, handle) = ("3.7.0".to_owned(), cluster.handle(leader));
+        let cluster_version = "3.7.0".to_owned();
+        let handle = cluster.handle(leader);
         let version =
             mainstay_proto::membershippb::ClusterVersionSetRequest { ver: cluster_version };
         let set = handle.propose(RequestField::ClusterVersionSet, &version);
@@ -150,7 +151,8 @@ impl Cluster {
         let node = &mut self.nodes[n];
         let disk: Arc<dyn Disk> = Arc::new(node.disk.clone());
         let booted = boot(&disk, &node.options, 1, &mut SmallSegments).expect("starts");
-        let (clock, transport) = (self.clock.clone(), self.wires.clone());
+        let clock = self.clock.clone();
+        let transport = self.wires.clone();
         let env = Environment { disk, clock, transport, hooks: Arc::new(()), seed: 1 };
         let (member, parts) = SimulatedMember::new(node.options.clone(), env, booted);
         self.wires.lock().handles.insert(node.id, member.handle.clone());
@@ -209,7 +211,8 @@ impl Cluster {
 
     /// Runs the cluster until `request` is answered.
     pub(super) fn block_on<T>(&mut self, request: impl Future<Output = T>) -> T {
-        let (mut request, mut answer) = (pin!(request), None);
+        let mut request = pin!(request);
+        let mut answer = None;
         self.run_until("the request is answered", |cluster| {
             answer = cluster.poll(request.as_mut());
             answer.is_some()
@@ -263,7 +266,8 @@ impl Cluster {
         let receiver = self.nodes.iter_mut().find(|node| node.id == message.to);
         receiver.expect("a member").snapshots += usize::from(db.is_some());
         let handle = |id| self.wires.lock().handles.get(&id).cloned();
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         let arrives = handle(to).is_some_and(|receiver| {
             let has_db = db.as_ref().is_none_or(|db| copy_db(&receiver, &message, &**db).is_ok());
             has_db && receiver.receive(message).is_ok()

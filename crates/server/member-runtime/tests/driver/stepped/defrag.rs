@@ -69,7 +69,8 @@ fn a_defragmentation_that_began_before_the_compaction_does_not_answer_a_later_re
 fn a_member_without_a_quorum_defragments() {
     let (mut cluster, leader, follower) = bloated();
     (0..3).filter(|n| *n != follower).for_each(|n| cluster.crash(n));
-    let (handle, lost) = (cluster.handle(follower), cluster.nodes[leader].id);
+    let handle = cluster.handle(follower);
+    let lost = cluster.nodes[leader].id;
     cluster.run_until("the leader is missed", |_| handle.raft_status().leader != lost);
     cluster.block_on(handle.defragment()).expect("defragmented");
 }
@@ -98,7 +99,8 @@ fn fill_and_thin_out(
 fn short_holes_before_large_values_are_freed_or_the_client_is_told() {
     let (mut cluster, _) = Cluster::serving(1, &Options::default());
     fill_and_thin_out(&mut cluster, &[(600, 7_000), (40, 100_000)], |n| n % 4 < 2);
-    let (handle, disk) = (cluster.handle(0), cluster.nodes[0].disk.clone());
+    let handle = cluster.handle(0);
+    let disk = cluster.nodes[0].disk.clone();
     // The passes cut off the unused end of the file, which makes room too.
     let file = disk.contents(cluster.nodes[0].options.db_path()).expect("a db").len() as u64;
     disk.set_capacity(Some(disk.used() - (file - handle.backend().size_in_use()) + (4 << 20)));
@@ -123,7 +125,8 @@ fn the_file_of_an_idle_member_stays_as_it_is() {
     let (mut cluster, _) = Cluster::serving(1, &Options::default());
     fill_and_thin_out(&mut cluster, &[(40, 500_000), (10, 500_000)], |_| true);
     cluster.run_for(Duration::from_millis(1_500));
-    let (handle, size) = (cluster.handle(0), cluster.handle(0).backend().size());
+    let handle = cluster.handle(0);
+    let size = cluster.handle(0).backend().size();
     let db = |cluster: &Cluster| cluster.nodes[0].disk.contents(cluster.nodes[0].options.db_path());
     let before = db(&cluster);
     cluster.run_for(Duration::from_secs(20));

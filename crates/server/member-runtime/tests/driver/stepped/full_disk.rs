@@ -51,7 +51,8 @@ fn a_full_leader_serves_while_it_keeps_up_then_hands_over_and_exits() {
 #[test]
 fn the_alarm_lasts_while_no_quorum_has_room_even_if_the_full_member_is_gone() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    let (full, away) = ((leader + 1) % 3, (leader + 2) % 3);
+    let full = (leader + 1) % 3;
+    let away = (leader + 2) % 3;
     fill(&mut cluster, full);
     cluster.crash(away);
     cluster.run_until("the alarm is raised", |cluster| has_alarm(cluster, leader));
@@ -108,8 +109,8 @@ fn of_five_members_the_third_full_disk_raises_the_alarm() {
 fn the_alarm_of_a_quota_stays_when_a_disk_has_room_again() {
     let (mut cluster, _) = Cluster::serving(1, &Options::default());
     let handle = cluster.handle(0);
-    let (action, member_id) =
-        (pb::alarm_request::AlarmAction::Activate, handle.identity().member.0);
+    let action = pb::alarm_request::AlarmAction::Activate;
+    let member_id = handle.identity().member.0;
     let alarm = pb::AlarmType::Nospace as i32;
     let raise = pb::AlarmRequest { action: action as i32, member_id, alarm };
     cluster.block_on(handle.propose(RequestField::Alarm, &raise)).expect("raised");
@@ -161,7 +162,8 @@ fn page_checksums_are_stored_again_once_they_fit() {
     let (mut cluster, _) =
         Cluster::serving(1, &Options { disk_reserve_mib: 0, ..Options::default() });
     cluster.crash(0);
-    let (disk, path) = (cluster.nodes[0].disk.clone(), cluster.nodes[0].options.checksums_path());
+    let disk = cluster.nodes[0].disk.clone();
+    let path = cluster.nodes[0].options.checksums_path();
     disk.remove_file(&path).expect("the member has stored checksums");
     disk.set_capacity(Some(disk.used()));
     cluster.start(0);

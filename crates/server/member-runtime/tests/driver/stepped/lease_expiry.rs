@@ -70,7 +70,8 @@ fn leases_count_down_only_once_their_leader_accepts_clients() {
 #[test]
 fn a_grant_is_answered_before_a_slow_entry_behind_it_is_applied() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    let (handle, request) = (cluster.handle(leader), pb::LeaseGrantRequest { id: 1, ttl: 3 });
+    let handle = cluster.handle(leader);
+    let request = pb::LeaseGrantRequest { id: 1, ttl: 3 };
     cluster.nodes[leader].stalled = vec![PartName::Log, PartName::Apply];
     let mut grant = Box::pin(handle.propose(RequestField::LeaseGrant, &request));
     let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };

@@ -40,10 +40,12 @@ fn a_stall_of_every_log_or_of_every_applier_causes_no_election() {
 #[test]
 fn entries_of_an_old_etcd_that_have_passed_the_fence_are_dropped() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    let (handle, follower) = (cluster.handle(leader), cluster.handle((leader + 1) % 3));
+    let handle = cluster.handle(leader);
+    let follower = cluster.handle((leader + 1) % 3);
     let old = "3.5.16".parse().expect("a version");
     assert_eq!(follower.version_refusal(cluster.nodes[leader].id, old), None);
-    let (root, options) = ("root".to_owned(), Some(authpb::UserAddOptions { no_password: true }));
+    let root = "root".to_owned();
+    let options = Some(authpb::UserAddOptions { no_password: true });
     let user = pb::AuthUserAddRequest { name: root.clone(), options, ..Default::default() };
     cluster.block_on(handle.propose(RequestField::AuthUserAdd, &user)).expect("added");
     let grant = pb::AuthUserGrantRoleRequest { user: root.clone(), role: root };
@@ -61,11 +63,14 @@ fn entries_of_an_old_etcd_that_have_passed_the_fence_are_dropped() {
 fn an_old_leader_that_has_joined_unnoticed_meets_the_barrier_too() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
     let n = (leader + 1) % 3;
-    let (follower, status) = (cluster.handle(n), cluster.member(n).core().status());
-    let (from, term) = (MemberId(77), Term(status.term.0 + 1));
+    let follower = cluster.handle(n);
+    let status = cluster.member(n).core().status();
+    let from = MemberId(77);
+    let term = Term(status.term.0 + 1);
     assert_eq!(follower.version_refusal(from, "3.5.16".parse().expect("a version")), None);
     let entry = |offset, request: pb::InternalRaftRequest| {
-        let (index, data) = (Index(status.last.0 + offset), request.encode_to_vec().into());
+        let index = Index(status.last.0 + offset);
+        let data = request.encode_to_vec().into();
         Entry { term, index, data, ..Entry::default() }
     };
     let entries = vec![
@@ -75,7 +80,10 @@ fn an_old_leader_that_has_joined_unnoticed_meets_the_barrier_too() {
         ),
         entry(2, pb::InternalRaftRequest { txn: Some(Default::default()), ..Default::default() }),
     ];
-    let (kind, to, index, log_term) = (MessageKind::App, status.id, status.last, status.term);
+    let kind = MessageKind::App;
+    let to = status.id;
+    let index = status.last;
+    let log_term = status.term;
     let commit = entries[1].index;
     let append =
         Message { kind, from, to, term, index, log_term, commit, entries, ..Default::default() };
@@ -88,11 +96,15 @@ fn an_old_leader_that_has_joined_unnoticed_meets_the_barrier_too() {
 fn the_db_of_a_snapshot_that_raft_ignores_is_removed_unless_the_log_may_name_it() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
     let n = (leader + 1) % 3;
-    let (directory, term, disk) =
-        (Path::new("/m/member/snap"), Term(1), cluster.nodes[n].disk.clone());
-    let (kind, from, to) = (MessageKind::Snap, cluster.nodes[leader].id, cluster.nodes[n].id);
+    let directory = Path::new("/m/member/snap");
+    let term = Term(1);
+    let disk = cluster.nodes[n].disk.clone();
+    let kind = MessageKind::Snap;
+    let from = cluster.nodes[leader].id;
+    let to = cluster.nodes[n].id;
     let snapshot = |index| Snapshot { index, term, ..Snapshot::default() };
-    let (before_crash, unused) = (Index(400), Index(500));
+    let before_crash = Index(400);
+    let unused = Index(500);
     mainstay_wal::snap::save(&disk, directory, &snapshot(before_crash)).expect("saved");
     for index in [before_crash, unused] {
         disk.install(received_db_path(directory, index), b"the db of a deposed leader");
@@ -118,7 +130,8 @@ fn a_deletion_is_applied_behind_the_rows_that_found_the_disk_full() {
         drop(cluster.send_put(0, 10_000));
         cluster.run_for(Duration::from_millis(50));
     }
-    let (handle, disk) = (cluster.handle(0), cluster.nodes[0].disk.clone());
+    let handle = cluster.handle(0);
+    let disk = cluster.nodes[0].disk.clone();
     assert!(handle.raft_status().applied < handle.raft_status().committed);
     disk.set_capacity(Some(disk.used()));
     cluster.nodes[0].stalled.clear();
@@ -155,7 +168,8 @@ fn voters_whose_syncs_take_longer_than_the_election_timeout_elect_a_leader() {
 #[test]
 fn the_storage_version_falls_only_with_a_snapshot_also_after_a_crash() {
     let (mut cluster, leader) = Cluster::serving(3, &Options::default());
-    let (n, handle) = ((leader + 1) % 3, cluster.handle(leader));
+    let n = (leader + 1) % 3;
+    let handle = cluster.handle(leader);
     let has_version = |cluster: &Cluster, minor| {
         cluster.handle(n).storage_version() == Some(Version::major_minor(3, minor))
     };

@@ -90,7 +90,8 @@ fn message() -> impl Strategy<Value = Message> {
 fn appends() -> impl Strategy<Value = Vec<Message>> {
     let step = (0..4_u64, 0..2_u64, vec(data(), 0..3));
     vec(step, 1..12).prop_map(|steps| {
-        let (mut term, mut index) = (1, 5);
+        let mut term = 1;
+        let mut index = 5;
         let make = |(jump, newer, datas): (u64, u64, Vec<Bytes>)| {
             let log_term = term;
             term += newer;

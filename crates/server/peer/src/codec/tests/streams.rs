@@ -79,8 +79,8 @@ fn an_append_out_of_sequence_is_whole() {
 
 /// The first byte of each frame, found by reading them one by one.
 fn first_bytes(bytes: &[u8]) -> Vec<u8> {
-    let (mut decoder, mut intake) =
-        (AppDecoder::new(MemberId(2), MemberId(1)), ChunkQueue::default());
+    let mut decoder = AppDecoder::new(MemberId(2), MemberId(1));
+    let mut intake = ChunkQueue::default();
     intake.push(Bytes::copy_from_slice(bytes));
     let mut kinds = Vec::new();
     while !intake.is_empty() {
@@ -123,8 +123,8 @@ fn data_is_not_copied() {
     let big = append(1, 0, 0, vec![mainstay_raft::Entry { data, ..entry(1, 1, "") }], 0);
     let bytes = write_apps(&[big]).freeze();
     let range = bytes.as_ptr_range();
-    let (mut decoder, mut intake) =
-        (AppDecoder::new(MemberId(2), MemberId(1)), ChunkQueue::default());
+    let mut decoder = AppDecoder::new(MemberId(2), MemberId(1));
+    let mut intake = ChunkQueue::default();
     intake.push(bytes);
     let Ok(Some(StreamItem::Message(message))) = decoder.decode(&mut intake) else {
         panic!("it is well formed")
@@ -188,7 +188,8 @@ fn a_message_that_arrives_byte_by_byte_takes_no_more_room() {
 #[test]
 fn small_and_large_pieces_keep_their_order() {
     let mut intake = ChunkQueue::default();
-    let (mut next, mut wanted) = (0_u32, Vec::new());
+    let mut next = 0_u32;
+    let mut wanted = Vec::new();
     for length in [10, 20, 5_000, 30, 70_000, 1, 1, 4_096, 4_095, 3, 66_000, 2] {
         let piece: Vec<u8> = (next..next + length).map(|n| (n % 251) as u8).collect();
         next += length;
@@ -233,8 +234,8 @@ fn an_append_has_a_length_as_a_whole() {
     let mut frame = BytesMut::from(&(entry_len(&one) as u64).to_be_bytes()[..]);
     encode_entry(&one, &mut frame);
     let frame = frame.freeze();
-    let (mut decoder, mut intake) =
-        (AppDecoder::new(MemberId(2), MemberId(1)), ChunkQueue::default());
+    let mut decoder = AppDecoder::new(MemberId(2), MemberId(1));
+    let mut intake = ChunkQueue::default();
     intake.push(Bytes::from_static(&[1, 0, 0, 0, 0, 0, 0, 4, 0]));
     let mut taken = 0;
     while decoder.decode(&mut intake).is_ok() {

@@ -324,7 +324,8 @@ proptest! {
         steps in prop::collection::vec((change(), permission_query()), 1..80),
         start_enabled in any::<bool>(),
     ) {
-        let (mut auth, mut model) = (Auth::default(), Model::default());
+        let mut auth = Auth::default();
+        let mut model = Model::default();
         let mut keys = BTreeSet::new();
         let start = [
             Change::AddUser("root".into(), false),
@@ -337,7 +338,8 @@ proptest! {
         let start = start.into_iter().filter(|_| start_enabled);
         let start = start.map(|change| (change, ("alice".to_owned(), 2, (Bytes::from("a"), Bytes::new()))));
         for (change, (user, age, range)) in start.chain(steps) {
-            let (mut got, mut expected) = (batch(), batch());
+            let mut got = batch();
+            let mut expected = batch();
             let wanted = model.apply(&change, &mut expected);
             if model.roles.values().any(|list| list.len() > PERMISSIONS_MAX) {
                 break;

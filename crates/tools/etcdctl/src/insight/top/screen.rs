@@ -85,8 +85,8 @@ impl Screen {
 
     /// Returns false for a key that ends the program.
     pub(super) fn press(&mut self, key: KeyEvent) -> bool {
-        let ((table, at), before) =
-            (self.table(), (self.question.view, self.question.opened.len()));
+        let (table, at) = self.table();
+        let before = (self.question.view, self.question.opened.len());
         let mut select = |at: usize| {
             self.selected = table.rows.get(at).or(table.rows.last()).map(|row| words(row))
         };
@@ -139,7 +139,8 @@ impl Screen {
 
     /// Moves by the length of the span, up to the present.
     fn shift(&mut self, steps: i64) {
-        let (span, now) = (&mut self.question.span, mainstay_insight::now());
+        let span = &mut self.question.span;
+        let now = mainstay_insight::now();
         let until =
             if span.until == 0 { now } else { span.until } + steps * i64::from(span.seconds) * 1000;
         span.until = if until >= now { 0 } else { until };
@@ -234,7 +235,8 @@ fn widget(table: &Table, area: Rect, sorted_by: Option<usize>) -> widgets::Table
         .map(|at| (at, table.width(at) as u16 + u16::from(sorted_by == Some(at))))
         .collect();
     let is_narrow = columns.iter().map(|(_, width)| width + GAP).sum::<u16>() > area.width + GAP;
-    let (mut left, last) = (area.width, columns.last().map(|it| it.0));
+    let mut left = area.width;
+    let last = columns.last().map(|it| it.0);
     columns.retain_mut(|(at, width)| {
         let wanted =
             if is_narrow && Some(*at) != last { (*width).min(area.width * 2 / 5) } else { *width };

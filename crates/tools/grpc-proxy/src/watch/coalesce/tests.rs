@@ -165,7 +165,8 @@ impl World {
         let from = (start_revision != 0).then_some(start_revision);
         known.watchers.insert(known.next_id, ClientWatcher { range, from, revisions: vec![] });
         known.next_id += 1;
-        let (key, range_end) = (key.into(), range_end.into());
+        let key = key.into();
+        let range_end = range_end.into();
         let request =
             pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
         self.relay.create(client, request);
@@ -222,7 +223,8 @@ impl World {
     }
 
     fn reconnect(&mut self) {
-        let (keys, compacted) = (std::mem::take(&mut self.cluster.keys), self.cluster.compacted);
+        let keys = std::mem::take(&mut self.cluster.keys);
+        let compacted = self.cluster.compacted;
         self.cluster = Cluster { keys, compacted, ..Cluster::default() };
         self.relay.resume_watches();
     }
@@ -252,11 +254,13 @@ impl World {
 
 #[test]
 fn every_watcher_sees_its_events_once_and_in_order() {
-    let (mut shared, mut compacted) = (0, 0);
+    let mut shared = 0;
+    let mut compacted = 0;
     for seed in 1..=gate_or_soak(500, 2_000) {
         let clients = (0..4).map(|n| (n, Client::default())).collect();
         let relay = WatchCoalescer::default();
-        let (rng, cluster) = (XorShift64(seed), Cluster::default());
+        let rng = XorShift64(seed);
+        let cluster = Cluster::default();
         let mut world = World { rng, relay, cluster, clients, compacted: 0 };
         (0..300).for_each(|_| world.step());
         world.deliver_all();

@@ -80,7 +80,8 @@ pub(crate) fn calls(kind: Kind) -> Holes {
     with_timeout(async {
         let mut holes = Vec::new();
         let nobody = world.client().await;
-        let (alice, bob) = (world.user("alice").await, world.user("bob").await);
+        let alice = world.user("alice").await;
+        let bob = world.user("bob").await;
         let callers = [
             ("nobody", nobody.clone()),
             ("a made-up token", nobody.with("abcdefghijklmnop.9")),
@@ -222,7 +223,8 @@ async fn revoke_access(root: &Client, what: &str, name: &str) {
             root.call("/etcdserverpb.Auth/UserRevokeRole", &revoke).await
         }
         "a permission is revoked" => {
-            let (key, range_end) = (bytes("a/"), bytes("a0"));
+            let key = bytes("a/");
+            let range_end = bytes("a0");
             let revoke =
                 pb::AuthRoleRevokePermissionRequest { role: "alice".into(), key, range_end };
             let path = "/etcdserverpb.Auth/RoleRevokePermission";
@@ -250,7 +252,8 @@ pub(crate) fn old_tokens(kind: Kind) -> Holes {
     with_timeout(async {
         let mut holes = Vec::new();
         let root = world.user("root").await;
-        let (alice, carol) = (world.user("alice").await, world.user("carol").await);
+        let alice = world.user("alice").await;
+        let carol = world.user("carol").await;
         assert!(alice.get("a/1").await.is_ok() && carol.put("a/2", "v").await.is_ok());
         for name in ["alice", "carol"] {
             let revoke = pb::AuthUserRevokeRoleRequest { name: name.into(), role: name.into() };

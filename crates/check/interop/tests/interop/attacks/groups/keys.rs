@@ -87,7 +87,8 @@ pub(crate) fn nested(kind: Kind) -> Holes {
     let world = World::guarded(kind, "nested", &[]);
     with_timeout(async {
         let mut holes = Vec::new();
-        let (alice, carol) = (world.user("alice").await, world.user("carol").await);
+        let alice = world.user("alice").await;
+        let carol = world.user("carol").await;
         for (who, client, ops) in [("alice", &alice, alices()), ("carol", &carol, carols())] {
             for (what, op) in ops {
                 for depth in 0..4 {
@@ -153,7 +154,8 @@ pub(crate) fn ranges(kind: Kind) -> Holes {
     let world = World::guarded(kind, "ranges", &[]);
     with_timeout(async {
         let mut holes = Vec::new();
-        let (root, alice) = (world.user("root").await, world.user("alice").await);
+        let root = world.user("root").await;
+        let alice = world.user("alice").await;
         for (key, end) in RANGES {
             let answer = alice.call(RANGE, &range(key, end)).await;
             let tells = answer.holds(SECRET.as_bytes());
@@ -198,7 +200,8 @@ pub(crate) fn without_space(kind: Kind) -> Holes {
     with_timeout(async {
         let mut holes = Vec::new();
         let root = world.user("root").await;
-        let (alice, bob) = (world.user("alice").await, world.user("bob").await);
+        let alice = world.user("alice").await;
+        let bob = world.user("bob").await;
         let value = "x".repeat(100_000);
         let mut puts = 0;
         while alice.put(&format!("a/fill{puts}"), &value).await.is_ok() {
@@ -241,7 +244,8 @@ pub(crate) fn leases(kind: Kind) -> Holes {
     let world = World::guarded(kind, "leases", &[]);
     with_timeout(async {
         let mut holes = Vec::new();
-        let (root, alice) = (world.user("root").await, world.user("alice").await);
+        let root = world.user("root").await;
+        let alice = world.user("alice").await;
         let nobody = world.client().await;
         for (who, client) in [("nobody", &nobody), ("alice", &alice)] {
             let times = pb::LeaseTimeToLiveRequest { id: LEASE, keys: true };

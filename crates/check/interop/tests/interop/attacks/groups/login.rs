@@ -45,7 +45,8 @@ fn hmac(secret: &str, text: &str) -> Vec<u8> {
 pub(crate) fn signed(kind: Kind) -> Holes {
     let directory = mainstay_interop::Directory::new("holes-keys");
     let pair = KeyPair::generate().expect("a key");
-    let (public, private) = (directory.path().join("pub.pem"), directory.path().join("priv.pem"));
+    let public = directory.path().join("pub.pem");
+    let private = directory.path().join("priv.pem");
     fs::write(&public, pair.public_key_pem()).expect("a file");
     fs::write(&private, pair.serialize_pem()).expect("a file");
     let flag = format!(
@@ -60,8 +61,8 @@ pub(crate) fn signed(kind: Kind) -> Holes {
         let client = world.client().await;
         let claims =
             |exp: u64| format!(r#"{{"username":"root","revision":{},"exp":{exp}}}"#, REVISION);
-        let (later, header) =
-            (claims(4_102_444_800), |alg: &str| format!(r#"{{"alg":"{alg}","typ":"JWT"}}"#));
+        let later = claims(4_102_444_800);
+        let header = |alg: &str| format!(r#"{{"alg":"{alg}","typ":"JWT"}}"#);
         let forged = [
             ("alg none", token(&header("none"), &later, |_| Vec::new())),
             ("alg None", token(&header("None"), &later, |_| Vec::new())),
@@ -161,7 +162,8 @@ async fn void(root: &Client, client: &Client) -> Holes {
         let path = "/etcdserverpb.Auth/UserGrantRole";
         let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &give).await;
     }
-    let (dave, erin) = (log_in(client, "dave").await, log_in(client, "erin").await);
+    let dave = log_in(client, "dave").await;
+    let erin = log_in(client, "erin").await;
     assert!(dave.get(HIDDEN).await.is_ok() && erin.get(HIDDEN).await.is_ok());
     let change = pb::AuthUserChangePasswordRequest {
         name: "dave".into(),
@@ -207,7 +209,8 @@ pub(crate) fn time(kind: Kind) -> Holes {
             for (name, cost) in ["alice", "nobody-of-this-name", ""].into_iter().zip(&mut costs) {
                 let wrong = format!("wrong {n}");
                 let request = pb::AuthenticateRequest { name: name.into(), password: wrong };
-                let (begun, ticks_before) = (Instant::now(), world.member.cpu_ticks());
+                let begun = Instant::now();
+                let ticks_before = world.member.cpu_ticks();
                 let answer = client.call(AUTHENTICATE, &request).await;
                 cost.shortest = begun.elapsed().min(cost.shortest);
                 cost.ticks += world.member.cpu_ticks() - ticks_before;

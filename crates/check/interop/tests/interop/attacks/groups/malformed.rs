@@ -164,7 +164,8 @@ pub(crate) fn numbers(kind: Kind) -> Holes {
         let mut holes = Vec::new();
         let client = world.client().await;
         assert!(client.put("k", "v").await.is_ok());
-        let (kv, lease) = ("/etcdserverpb.KV", "/etcdserverpb.Lease");
+        let kv = "/etcdserverpb.KV";
+        let lease = "/etcdserverpb.Lease";
         for n in [i64::MIN, -1, 0, 1, i64::MAX] {
             let range =
                 pb::RangeRequest { key: "k".into(), revision: n, limit: n, ..Default::default() };

@@ -230,7 +230,8 @@ pub(crate) fn revoked(kind: Kind) -> Holes {
             "one listener" => vec![("client", world.port)],
             _ => vec![("gRPC", world.port), ("HTTP", world.http_port)],
         };
-        let (good, bad) = (world.tls_client(Some("client")), world.tls_client(Some("revoked")));
+        let good = world.tls_client(Some("client"));
+        let bad = world.tls_client(Some("revoked"));
         for (name, port) in ports {
             assert!(good.is_accepted(port), "{what}: {name}: a sound certificate is let in");
             record_hole(&mut holes, bad.is_accepted(port), || {

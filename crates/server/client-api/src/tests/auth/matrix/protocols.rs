@@ -16,7 +16,8 @@ use crate::gateway::PATHS;
 
 /// Converts a request to the gateway's JSON.
 fn json(path: &str, message: &[u8]) -> Vec<u8> {
-    let (mut text, request) = (Vec::new(), descriptors::call(path).expect("a call").input());
+    let mut text = Vec::new();
+    let request = descriptors::call(path).expect("a call").input();
     mainstay_proto_json::write(&request, message, &mut text).expect("a message");
     text
 }

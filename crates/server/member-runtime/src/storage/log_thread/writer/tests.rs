@@ -22,7 +22,8 @@ fn writer(disk: &SimDisk, space: &SpaceMonitor) -> LogWriter {
 fn an_own_snapshot_is_not_recorded_after_a_newer_one_of_the_leader() {
     let disk = SimDisk::new(1);
     let mut writer = writer(&disk, &SpaceMonitor::default());
-    let (index, term) = (Index(971), Term(2));
+    let index = Index(971);
+    let term = Term(2);
     let snapshot = Some(Box::new(Snapshot { index, term, ..Snapshot::default() }));
     let hard_state = Some(HardState { term, commit: index, ..HardState::default() });
     let received = Persist { snapshot, hard_state, must_sync: true, ..Persist::default() };
