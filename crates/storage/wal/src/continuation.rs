@@ -1,4 +1,4 @@
-//! Finds the entries with which a log, damaged or not, continues a database.
+//! Recovers the entries that follow a database's applied index from a possibly damaged log.
 //!
 //! A database is usable if the log continues from its applied index without a gap. Damage before
 //! that index loses nothing. Entries after a later gap cannot be applied, because their revisions
@@ -6,7 +6,7 @@
 //! recover by this rule. A member with peers can fetch what it lacks, and uses [`crate::salvage`].
 //!
 //! **Forged records.** A client can store a value that looks like records. After damage of unknown
-//! length, records therefore count only if they verify up to the end of their segment, and
+//! length, records are therefore trusted only if they verify up to the end of their segment, and
 //! - the next segment continues their checksum, or
 //! - in the last segment, the database proves that the damaged position was synced.
 
@@ -22,12 +22,12 @@ use crate::error::{IoContext, WalError};
 use crate::name::segments;
 use crate::record::{BOOTSTRAP_TERM, Content, Kind, Metadata, SnapshotMark};
 use crate::replay::open_segments;
-use crate::restart::{NewLog, remove_earlier_broken, set_aside};
-use crate::resync::{Gap, ResyncPoint};
+use crate::restart::{NewLog, remove_old_broken_segments, set_segments_aside};
+use crate::resync::{RecordGap, ResyncPoint};
 use crate::segment::{RecordPosition, RecordVisitor, Segment, read_head, read_segment};
 use crate::snap;
 
-/// The state of the database that a log must continue.
+/// The position in the Raft log up to which a database has applied entries.
 #[derive(Clone, Copy, Debug)]
 pub struct DbPosition {
     /// The last applied entry, or 0 for an empty database.
@@ -40,10 +40,13 @@ pub struct DbPosition {
 
 /// Entries that are in neither the database nor the usable part of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Loss=LostEntries
 pub struct Loss {
     /// The first entry that is not recovered.
+    // RENAME first=first_index
     pub first: Index,
     /// The last entry that is known to have existed, if it is not recovered.
+    // RENAME last_known=last_known_index
     pub last_known: Option<Index>,
     /// Whether the log has lost its end, so that further entries and a vote may have existed.
     pub is_end_unknown: bool,
@@ -51,36 +54,40 @@ pub struct Loss {
 
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first = self.first;
+        let first_index = self.first;
         match self.last_known {
-            Some(last) if self.is_end_unknown => {
-                write!(f, "entries {first} to {last} of the log, and any later ones")
+            Some(last_index) if self.is_end_unknown => {
+                write!(f, "entries {first_index} to {last_index} of the log, and any later ones")
             }
-            Some(last) => write!(f, "entries {first} to {last} of the log"),
+            Some(last_index) => write!(f, "entries {first_index} to {last_index} of the log"),
             None => write!(
                 f,
-                "the end of the log, possibly including acknowledged entries from index {first} on"
+                "the end of the log, possibly including acknowledged entries from index \
+                 {first_index} on"
             ),
         }
     }
 }
 
-/// Why no log can be built on a database.
+/// The reason why a database and a log cannot be combined into a new log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME Mismatch=LogDbMismatch
 pub enum Mismatch {
     /// The head of every segment is damaged.
     #[error("the log no longer identifies its member")]
     UnknownOwner,
-    /// The database is empty, and the log cannot fill it.
+    /// The database is empty, and the log lacks some of the writes needed to rebuild it.
     #[error("the database is empty, and the log does not contain all writes since the first one")]
     IncompleteHistory,
     /// The two files record different terms for the same committed entry.
     #[error("the database and the log disagree about entry {0}, so they have different histories")]
+    // RENAME OtherHistory=DivergedHistory
     OtherHistory(Index),
 }
 
-/// What a log adds to a database. Only entries that the database lacks are kept in memory.
+/// The part of a log that follows a database's applied index. Earlier entries are not kept.
 #[derive(Debug)]
+// RENAME Continuation=LogContinuation
 pub struct Continuation {
     db: DbPosition,
     metadata: Option<Metadata>,
@@ -90,9 +97,9 @@ pub struct Continuation {
     /// The term that the log records for `db.index`.
     applied_term: Option<Term>,
     /// The last index that the log is known to have reached.
-    last_known: Index,
+    last_known_index: Index,
     /// The highest index in a snapshot record.
-    newest_snapshot: Index,
+    newest_snapshot_index: Index,
     /// The members in snapshots and configuration changes after `db.index`.
     later_members: BTreeSet<MemberId>,
     /// Whether the cluster may have started with data that no entry contains.
@@ -106,15 +113,15 @@ pub struct Continuation {
     is_stopped_by_corruption: Option<bool>,
     corrected_records: u64,
     /// Whether an interrupted recovery has left old segments before its new one.
-    is_resumed: bool,
+    is_resumed_recovery: bool,
 }
 
 impl Continuation {
-    /// Reads the log in `wal_dir` and the `.snap` files in `snap_dir`, and changes nothing. The
-    /// caller must keep other writers out.
+    /// Reads the log in `wal_dir` and the `.snap` files in `snap_dir` without modifying them.
+    /// The caller must ensure that no other process is writing to the log.
     ///
     /// # Errors
-    /// When the disk fails, or a newer version wrote the log. Damage is not an error.
+    /// Fails on an I/O error, or if a newer version wrote the log. Damage is not an error.
     pub fn read(
         disk: &dyn Disk,
         wal_dir: &Path,
@@ -122,9 +129,9 @@ impl Continuation {
         db: DbPosition,
     ) -> Result<Continuation, WalError> {
         let segments = open_segments(disk, wal_dir, &segments(disk, wal_dir)?, OpenMode::Read)?;
-        let head_crcs = segments.iter().map(head_crc).collect::<Result<Vec<_>, _>>()?;
+        let head_crcs = segments.iter().map(read_head_crc).collect::<Result<Vec<_>, _>>()?;
         // Only the first segment of a log starts with checksum 0.
-        let first = head_crcs.iter().rposition(|crc| *crc == Some(0)).unwrap_or(0);
+        let first_segment = head_crcs.iter().rposition(|crc| *crc == Some(0)).unwrap_or(0);
 
         let mut log = Continuation {
             db,
@@ -132,22 +139,23 @@ impl Continuation {
             hard_state: HardState::default(),
             entries: Vec::new(),
             applied_term: None,
-            last_known: Index(0),
-            newest_snapshot: Index(0),
+            last_known_index: Index(0),
+            newest_snapshot_index: Index(0),
             later_members: BTreeSet::new(),
             may_be_restored: false,
             may_lack_entries: false,
             may_lack_hard_state: false,
             is_stopped_by_corruption: None,
             corrected_records: 0,
-            is_resumed: first > 0,
+            is_resumed_recovery: first_segment > 0,
         };
+
         let mut crc = None;
-        for (number, segment) in segments.iter().enumerate().skip(first) {
+        for (position, segment) in segments.iter().enumerate().skip(first_segment) {
             let mut visitor = SegmentVisitor {
                 log: &mut log,
-                is_last: number + 1 == segments.len(),
-                next_head_crc: head_crcs.get(number + 1).copied().flatten(),
+                is_last: position + 1 == segments.len(),
+                next_head_crc: head_crcs.get(position + 1).copied().flatten(),
                 looks_like_lost_write: false,
             };
             crc = visitor.read(segment, crc)?;
@@ -161,7 +169,8 @@ impl Continuation {
     /// Returns the owner of the log, if a new log can be built on the database.
     ///
     /// # Errors
-    /// Why it cannot.
+    /// Fails if the owner is unknown, the log cannot rebuild an empty database, or the two have
+    /// different histories.
     pub fn check(&self) -> Result<Metadata, Mismatch> {
         let metadata = self.metadata.ok_or(Mismatch::UnknownOwner)?;
         if self.db.index == Index(0) && (self.may_be_restored || self.last_term() <= BOOTSTRAP_TERM)
@@ -171,24 +180,26 @@ impl Continuation {
         if self.db.term != Term(0) && self.applied_term.is_some_and(|term| term != self.db.term) {
             return Err(Mismatch::OtherHistory(self.db.index));
         }
+
         Ok(metadata)
     }
 
-    /// Returns the last entry that the database and the log recover together.
+    /// Returns the last index that can be recovered from the database and the log together.
     pub fn last_index(&self) -> Index {
         self.entries.last().map_or(self.db.index, |entry| entry.index)
     }
 
     /// Returns what is or may be lost, or `None` if the log is complete after the database.
     pub fn loss(&self) -> Option<Loss> {
-        let first = self.last_index().next();
-        let last_known = Some(self.last_known).filter(|last| *last >= first);
-        // Nobody relies on the vote of the only voter.
+        let first_lost_index = self.last_index().next();
+        let last_lost_index =
+            Some(self.last_known_index).filter(|index| *index >= first_lost_index);
+        // In a cluster with a single voter, no other member depends on its vote.
         let may_lack_vote = self.may_lack_hard_state && !self.db.is_only_voter;
         let is_end_unknown = self.may_lack_entries || may_lack_vote;
-        (last_known.is_some() || is_end_unknown).then_some(Loss {
-            first,
-            last_known,
+        (last_lost_index.is_some() || is_end_unknown).then_some(Loss {
+            first: first_lost_index,
+            last_known: last_lost_index,
             is_end_unknown,
         })
     }
@@ -201,30 +212,33 @@ impl Continuation {
 
     /// Returns whether the log records a snapshot that is newer than the database.
     pub fn has_snapshot_after_db(&self) -> bool {
-        self.newest_snapshot > self.db.index
+        self.newest_snapshot_index > self.db.index
     }
 
-    /// Returns whether anything newer than the database names a member other than the log's owner.
+    /// Returns whether a snapshot or configuration change that is newer than the database
+    /// mentions a member other than the log's owner.
+    // RENAME names_other_members=mentions_other_members
     pub fn names_other_members(&self) -> bool {
         let owner = self.metadata.map(|metadata| metadata.member);
         self.later_members.iter().any(|member| Some(*member) != owner)
     }
 
-    /// Returns the number of records whose checksum allowed a correction.
+    /// Returns the number of damaged records that were corrected using their checksums.
     pub fn corrected_records(&self) -> u64 {
         self.corrected_records
     }
 
-    /// Returns a log that starts at the database, whose configuration is `conf_state`.
+    /// Builds a log that starts at the database's applied index. `conf_state` is the
+    /// configuration at that index.
     ///
     /// # Errors
-    /// As [`Continuation::check`].
+    /// Fails under the same conditions as [`Continuation::check`].
     pub fn new_log(&self, conf_state: ConfState) -> Result<NewLog, Mismatch> {
         let metadata = self.check()?;
         let mark = if self.db.index == Index(0) {
             SnapshotMark::default()
         } else {
-            let term = self.term_of_db();
+            let term = self.db_term();
             SnapshotMark { index: self.db.index, term, conf_state: Some(conf_state) }
         };
 
@@ -239,26 +253,27 @@ impl Continuation {
     }
 
     /// Replaces the log that was read with `new_log`, and keeps its segments as `NAME.wal.broken`.
-    /// If the newest one may have entries that were not recovered, it becomes `NAME.wal.lost`, which
-    /// no later recovery removes.
+    /// If the newest one may have entries that were not recovered, it becomes `NAME.wal.lost`,
+    /// which no later recovery removes.
     ///
     /// # Errors
-    /// When the disk fails. The recovery can then be repeated.
+    /// Fails on an I/O error. The recovery can then be repeated.
     pub fn replace(self, disk: &dyn Disk, dir: &Path, new_log: &NewLog) -> Result<(), WalError> {
-        if !self.is_resumed {
-            remove_earlier_broken(disk, dir)?;
+        if !self.is_resumed_recovery {
+            remove_old_broken_segments(disk, dir)?;
         }
         let old_segments = new_log.write(disk, dir)?;
+
         let lost_count = usize::from(self.loss().is_some());
-        let (recovered, lost) =
+        let (recovered_segments, lost_segments) =
             old_segments.split_at(old_segments.len().saturating_sub(lost_count));
-        set_aside(disk, dir, recovered, "broken")?;
-        set_aside(disk, dir, lost, "lost")
+        set_segments_aside(disk, dir, recovered_segments, "broken")?;
+        set_segments_aside(disk, dir, lost_segments, "lost")
     }
 
     /// Returns the term of the database's last entry. etcd 3.4 does not record it, so the nearest
-    /// term in the log stands in.
-    fn term_of_db(&self) -> Term {
+    /// term in the log is used instead.
+    fn db_term(&self) -> Term {
         if self.db.term != Term(0) {
             return self.db.term;
         }
@@ -277,7 +292,7 @@ impl Continuation {
     }
 
     fn add_entry(&mut self, entry: Entry) {
-        self.last_known = entry.index;
+        self.last_known_index = entry.index;
         self.may_lack_entries = false;
         // An entry replaces the one at its index and all later ones.
         self.truncate_after(Index(entry.index.0 - 1));
@@ -287,6 +302,7 @@ impl Continuation {
             self.is_stopped_by_corruption = None;
             return;
         }
+
         if let Ok(Some(change)) = ConfChangeV2::of_entry(&entry) {
             self.later_members.extend(change.changes.iter().map(|change| change.node));
         }
@@ -299,8 +315,8 @@ impl Continuation {
     }
 
     fn add_snapshot(&mut self, mark: &SnapshotMark) {
-        self.last_known = self.last_known.max(mark.index);
-        self.newest_snapshot = self.newest_snapshot.max(mark.index);
+        self.last_known_index = self.last_known_index.max(mark.index);
+        self.newest_snapshot_index = self.newest_snapshot_index.max(mark.index);
         self.may_be_restored |= mark.may_be_from_restore();
         if mark.index == self.db.index {
             self.applied_term = Some(mark.term);
@@ -313,28 +329,29 @@ impl Continuation {
             self.later_members.extend(conf_state.voters.iter().chain(&conf_state.learners));
         }
         let position = self.entries.binary_search_by_key(&mark.index, |entry| entry.index);
-        let is_own = position.is_ok_and(|position| self.entries[position].term == mark.term);
-        if !is_own && !self.db.is_only_voter {
+        let matches_log = position.is_ok_and(|position| self.entries[position].term == mark.term);
+        if !matches_log && !self.db.is_only_voter {
             // A leader's snapshot has replaced the uncommitted entries.
             self.truncate_after(self.hard_state.commit);
         }
     }
 
     /// Records that one or more records are unreadable.
-    fn add_gap(&mut self, gap: Gap, looks_like_lost_write: bool) {
+    fn add_gap(&mut self, gap: RecordGap, looks_like_lost_write: bool) {
         self.may_lack_hard_state = true;
-        if gap == Gap::One(Some(Kind::State)) {
+        if gap == RecordGap::One(Some(Kind::State)) {
             return;
         }
 
-        if gap != Gap::Many && self.last_known < self.db.index {
-            // One record holds at most the next entry, which the database has applied.
-            self.last_known = self.last_known.next();
+        if gap != RecordGap::Many && self.last_known_index < self.db.index {
+            // A single record can hold at most the next entry, which is already applied.
+            self.last_known_index = self.last_known_index.next();
             return;
         }
 
         self.may_lack_entries = true;
         self.is_stopped_by_corruption.get_or_insert(!looks_like_lost_write);
+
         // The gap may hide the snapshot record of a restore, or entries of another leader.
         self.may_be_restored |= self.last_term() <= BOOTSTRAP_TERM;
         if !self.db.is_only_voter {
@@ -345,21 +362,21 @@ impl Continuation {
         }
     }
 
-    /// Detects a log that has lost its end without a trace: the database has applied an entry that
-    /// the log lacks.
+    /// Detects a log that looks intact but has lost its end, which shows in the database having
+    /// applied an entry that the log lacks.
     fn compare_with_db(&mut self) {
         let was_replaced = self.hard_state.commit < self.db.index
             && self.applied_term.is_some_and(|term| term < self.db.term);
-        if was_replaced || self.last_known < self.db.index {
+        if was_replaced || self.last_known_index < self.db.index {
             self.entries.clear();
-            self.last_known = self.db.index;
+            self.last_known_index = self.db.index;
             self.applied_term = None;
             self.may_lack_entries = true;
             self.is_stopped_by_corruption.get_or_insert(false);
         }
     }
 
-    /// Adds the snapshots whose records may be lost.
+    /// Accounts for newer `.snap` files, whose records may be in the lost part of the log.
     fn add_snap_files(&mut self, disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
         for name in snap::list(disk, dir)? {
             if name.index <= self.last_index() {
@@ -369,7 +386,7 @@ impl Continuation {
                 Ok(snapshot) => {
                     let ConfState { voters, learners, .. } = snapshot.conf_state;
                     self.later_members.extend(voters.into_iter().chain(learners));
-                    self.last_known = self.last_known.max(snapshot.index);
+                    self.last_known_index = self.last_known_index.max(snapshot.index);
                 }
                 Err(error) if error.is_corrupt() => {}
                 Err(error) => return Err(error),
@@ -380,7 +397,7 @@ impl Continuation {
 }
 
 /// Returns the checksum with which a segment starts, or `None` if its head is damaged.
-fn head_crc(segment: &Segment) -> Result<Option<u32>, WalError> {
+fn read_head_crc(segment: &Segment) -> Result<Option<u32>, WalError> {
     match read_head(segment) {
         Ok(head) => Ok(Some(head.crc)),
         Err(error) if error.is_corrupt() => Ok(None),
@@ -398,24 +415,27 @@ struct SegmentVisitor<'a> {
 }
 
 impl SegmentVisitor<'_> {
-    /// Reads a segment that follows the checksum `crc`. Returns the checksum at its end, if known.
+    /// Reads a segment, given the running checksum `crc` at the end of the previous one. Returns
+    /// the checksum at the end of this segment, if known.
     fn read(&mut self, segment: &Segment, crc: Option<u32>) -> Result<Option<u32>, WalError> {
         let previous_index = Index(segment.name.first.0.saturating_sub(1));
-        self.log.last_known = self.log.last_known.max(previous_index);
+        self.log.last_known_index = self.log.last_known_index.max(previous_index);
 
         match read_segment(segment, crc, self.is_last, self) {
             Ok(end) => {
-                // A segment is cut after its last record when the next one starts.
-                let len = segment.file.len().context("measure", &segment.path)?;
-                let remaining = len.saturating_sub(end.offset);
-                let is_truncated = end.torn.is_some_and(|torn| torn.reaches_end_of_file(remaining));
-                if self.is_last && (remaining == 0 || is_truncated) {
-                    self.log.add_gap(Gap::Many, true);
+                // A segment is truncated to its last record when the next one is created. If the
+                // last segment has no preallocated space left, its successor may be missing.
+                let file_len = segment.file.len().context("measure", &segment.path)?;
+                let remaining_bytes = file_len.saturating_sub(end.offset);
+                let is_truncated =
+                    end.torn_tail.is_some_and(|tail| tail.reaches_end_of_file(remaining_bytes));
+                if self.is_last && (remaining_bytes == 0 || is_truncated) {
+                    self.log.add_gap(RecordGap::Many, true);
                 }
                 Ok(Some(end.crc))
             }
             Err(error) if error.is_corrupt() => {
-                self.log.add_gap(Gap::Many, self.looks_like_lost_write);
+                self.log.add_gap(RecordGap::Many, self.looks_like_lost_write);
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -434,13 +454,15 @@ impl RecordVisitor for SegmentVisitor<'_> {
             Content::Crc => {}
             Content::Metadata(metadata) => {
                 if *log.metadata.get_or_insert(metadata) != metadata {
-                    return Err(position.corrupt("the log of one member", "that of another"));
+                    return Err(
+                        position.corruption_error("the log of one member", "that of another")
+                    );
                 }
             }
             Content::State(hard_state) => {
                 log.hard_state = hard_state;
                 log.may_lack_hard_state = false;
-                log.last_known = log.last_known.max(hard_state.commit);
+                log.last_known_index = log.last_known_index.max(hard_state.commit);
             }
             Content::Snapshot(mark) => log.add_snapshot(&mark),
             Content::Entry(entry) => log.add_entry(entry),
@@ -452,12 +474,14 @@ impl RecordVisitor for SegmentVisitor<'_> {
         true
     }
 
-    fn trusts_records_after(&self, resumed: &ResyncPoint, _may_be_torn: bool) -> bool {
+    fn trusts_records_after(&self, resync_point: &ResyncPoint, _may_be_torn: bool) -> bool {
         if self.is_last {
-            self.log.last_known.max(resumed.before_later_gap.unwrap_or_default())
-                < self.log.db.index
+            // Entries are applied only after they are synced. If the database is ahead of the
+            // damage, it is therefore not a torn write that exposes a forged value.
+            let index_before_later_gap = resync_point.index_before_later_gap.unwrap_or_default();
+            self.log.last_known_index.max(index_before_later_gap) < self.log.db.index
         } else {
-            resumed.final_crc.is_some() && resumed.final_crc == self.next_head_crc
+            resync_point.final_crc.is_some() && resync_point.final_crc == self.next_head_crc
         }
     }
 
@@ -469,7 +493,12 @@ impl RecordVisitor for SegmentVisitor<'_> {
         self.log.corrected_records += 1;
     }
 
-    fn on_damage(&mut self, _: &RecordPosition<'_>, gap: Gap, _: WalError) -> Result<(), WalError> {
+    fn on_damage(
+        &mut self,
+        _: &RecordPosition<'_>,
+        gap: RecordGap,
+        _: WalError,
+    ) -> Result<(), WalError> {
         self.log.add_gap(gap, std::mem::take(&mut self.looks_like_lost_write));
         Ok(())
     }

@@ -1,23 +1,25 @@
-//! Conversion between raft's plain types and protobuf.
+//! Conversions between the Raft crate's types and their protobuf messages.
 //!
-//! Only this module and `peer` convert them. Every scalar is written, because Go before 3.7 does so
-//! and its readers expect it.
+//! Only this module and the `peer` crate convert them. Scalar fields are written even if they are
+//! zero, because upstream does so before 3.7 and its readers expect it.
 
 use mainstay_proto::raftpb;
 use mainstay_raft::{ConfState, Entry, EntryKind, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 
-/// Error of an entry or message whose kind this version does not know.
+/// The error for an entry or message of a kind that this version does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{of} kind {number} is not known; a newer version wrote it")]
+#[error("{} kind {number} is not known; a newer version wrote it", self.of)]
+// RENAME UnknownKind=UnknownRaftKind
 pub struct UnknownKind {
     /// The type of the value: `entry` or `message`.
+    // RENAME of=type_name
     pub of: &'static str,
-    /// The kind's number.
+    /// The unrecognized protobuf enum value.
     pub number: i32,
 }
 
-/// Encodes an entry. The data is shared, not copied.
+/// Converts an entry to protobuf. The data is shared, not copied.
 pub fn entry_to_pb(entry: &Entry) -> raftpb::Entry {
     raftpb::Entry {
         term: Some(entry.term.0),
@@ -27,21 +29,21 @@ pub fn entry_to_pb(entry: &Entry) -> raftpb::Entry {
     }
 }
 
-/// Decodes an entry.
+/// Converts an entry from protobuf. Missing fields default to zero.
 ///
 /// # Errors
-/// When its kind is unknown.
+/// Fails if the entry's kind is unknown.
 pub fn entry_from_pb(entry: raftpb::Entry) -> Result<Entry, UnknownKind> {
     let number = entry.r#type.unwrap_or_default();
     Ok(Entry {
         term: Term(entry.term.unwrap_or_default()),
         index: Index(entry.index.unwrap_or_default()),
-        kind: entry_kind(number as u64).ok_or(UnknownKind { of: "entry", number })?,
+        kind: entry_kind_from_number(number as u64).ok_or(UnknownKind { of: "entry", number })?,
         data: entry.data.unwrap_or_default(),
     })
 }
 
-/// Returns the number of a kind of entry (raftpb.EntryType).
+/// Returns the `raftpb.EntryType` value for an entry kind.
 pub(crate) fn entry_kind_number(kind: EntryKind) -> u64 {
     match kind {
         EntryKind::Normal => 0,
@@ -50,8 +52,8 @@ pub(crate) fn entry_kind_number(kind: EntryKind) -> u64 {
     }
 }
 
-/// Returns the kind of entry with a number.
-pub(crate) fn entry_kind(number: u64) -> Option<EntryKind> {
+/// Returns the entry kind for a `raftpb.EntryType` value, or `None` if it is unknown.
+pub(crate) fn entry_kind_from_number(number: u64) -> Option<EntryKind> {
     match number {
         0 => Some(EntryKind::Normal),
         1 => Some(EntryKind::ConfChange),
@@ -60,31 +62,31 @@ pub(crate) fn entry_kind(number: u64) -> Option<EntryKind> {
     }
 }
 
-/// Encodes a configuration.
+/// Converts a Raft configuration to protobuf.
 pub fn conf_state_to_pb(state: &ConfState) -> raftpb::ConfState {
-    let numbers = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
+    let to_raw_ids = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
     raftpb::ConfState {
-        voters: numbers(&state.voters),
-        learners: numbers(&state.learners),
-        voters_outgoing: numbers(&state.voters_outgoing),
-        learners_next: numbers(&state.learners_next),
+        voters: to_raw_ids(&state.voters),
+        learners: to_raw_ids(&state.learners),
+        voters_outgoing: to_raw_ids(&state.voters_outgoing),
+        learners_next: to_raw_ids(&state.learners_next),
         auto_leave: Some(state.auto_leave),
     }
 }
 
-/// Decodes a configuration.
+/// Converts a Raft configuration from protobuf.
 pub fn conf_state_from_pb(state: raftpb::ConfState) -> ConfState {
-    let members = |ids: Vec<u64>| ids.into_iter().map(MemberId).collect();
+    let to_member_ids = |ids: Vec<u64>| ids.into_iter().map(MemberId).collect();
     ConfState {
-        voters: members(state.voters),
-        learners: members(state.learners),
-        voters_outgoing: members(state.voters_outgoing),
-        learners_next: members(state.learners_next),
+        voters: to_member_ids(state.voters),
+        learners: to_member_ids(state.learners),
+        voters_outgoing: to_member_ids(state.voters_outgoing),
+        learners_next: to_member_ids(state.learners_next),
         auto_leave: state.auto_leave.unwrap_or_default(),
     }
 }
 
-/// Encodes a snapshot. The data is shared, not copied.
+/// Converts a snapshot to protobuf. The data is shared, not copied.
 pub fn snapshot_to_pb(snapshot: &Snapshot) -> raftpb::Snapshot {
     raftpb::Snapshot {
         data: (!snapshot.data.is_empty()).then(|| snapshot.data.clone()),
@@ -96,7 +98,7 @@ pub fn snapshot_to_pb(snapshot: &Snapshot) -> raftpb::Snapshot {
     }
 }
 
-/// Decodes a snapshot.
+/// Converts a snapshot from protobuf. Missing fields default to zero.
 pub fn snapshot_from_pb(snapshot: raftpb::Snapshot) -> Snapshot {
     let metadata = snapshot.metadata.unwrap_or_default();
     Snapshot {

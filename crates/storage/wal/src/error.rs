@@ -1,15 +1,15 @@
-//! Errors of the log, with their cause and a remedy.
+//! The error type of this crate. Each message states the cause and, if possible, a remedy.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use mainstay_types::{Index, Term};
 
-/// Error of a log or a `.snap` file that cannot be used.
+/// An error from reading or writing a log or a `.snap` file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WalError {
-    /// Synced bytes have changed. The file was left as it is, because cutting it could lose
+    /// Synced bytes have changed. The file was not modified, because truncating it could lose
     /// acknowledged entries.
     #[error(
         "{} is damaged at offset {offset}: expected {expected}, found {found}; the disk is faulty \
@@ -28,12 +28,15 @@ pub enum WalError {
         found: String,
     },
     /// Required files are missing.
-    #[error("{}: {what}; someone removed files of the log, or this is the wrong directory", dir.display())]
+    #[error(
+        "{}: {detail}; someone removed files of the log, or this is the wrong directory",
+        dir.display()
+    )]
     Missing {
         /// The log's directory.
         dir: PathBuf,
-        /// The missing files.
-        what: String,
+        /// A description of what is missing.
+        detail: String,
     },
     /// The oldest segment begins after the snapshot to start from. A log that lost its end can
     /// cause this error, because the record of a newer snapshot was lost, too.
@@ -42,6 +45,7 @@ pub enum WalError {
          files of the log, or this is the wrong directory",
         dir.display()
     )]
+    // RENAME BeginsLate=StartsAfterSnapshot
     BeginsLate {
         /// The log's directory.
         dir: PathBuf,
@@ -71,6 +75,7 @@ pub enum WalError {
          see what can be recovered",
         dir.display()
     )]
+    // RENAME Replaced=ReplacedBySnapshot
     Replaced {
         /// The log's directory.
         dir: PathBuf,
@@ -81,20 +86,24 @@ pub enum WalError {
     },
     /// A valid record has a kind or field that this version does not know.
     #[error(
-        "{} contains {what} at offset {offset}, which this version does not know; a newer version \
-         wrote it: run that version",
+        "{} contains {detail} at offset {offset}, which this version does not know; a newer \
+         version wrote it: run that version",
         file.display()
     )]
+    // RENAME Newer=NewerFormat
     Newer {
-        /// The file.
+        /// The segment that contains the record.
         file: PathBuf,
         /// The offset of the record.
         offset: u64,
-        /// The unknown part.
-        what: String,
+        /// A description of the unknown kind or field.
+        detail: String,
     },
     /// Another process has the log open.
-    #[error("{} is locked: another process, perhaps another etcd, is using it; stop that process", file.display())]
+    #[error(
+        "{} is locked: another process, perhaps another etcd, is using it; stop that process",
+        file.display()
+    )]
     Locked {
         /// The locked segment.
         file: PathBuf,
@@ -102,20 +111,20 @@ pub enum WalError {
     /// The directory already contains a log.
     #[error("{} already contains a log; nothing was changed", dir.display())]
     Exists {
-        /// The directory.
+        /// The directory in which a log was to be created.
         dir: PathBuf,
     },
     /// The caller passed an invalid record. Nothing was written.
     #[error("not written to the log: {0}; this is a bug in the caller")]
     Invalid(String),
-    /// A call to the disk failed.
-    #[error("cannot {doing} {}: {source}; check the disk", path.display())]
+    /// A file system operation failed.
+    #[error("cannot {operation} {}: {source}; check the disk", path.display())]
     Disk {
-        /// The call, as a verb.
-        doing: &'static str,
+        /// The failed operation as a verb, such as `write` or `sync`.
+        operation: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// An earlier write or sync failed, so the content of the disk is unknown.
@@ -127,15 +136,17 @@ pub enum WalError {
 }
 
 impl WalError {
-    /// Whether the disk or our quota is full.
+    /// Whether the disk is full or the disk quota is exceeded.
+    // RENAME is_full=is_disk_full
     pub fn is_full(&self) -> bool {
-        let full = |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-        matches!(self, WalError::Disk { source, .. } if full(source.kind()))
+        let is_out_of_space =
+            |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        matches!(self, WalError::Disk { source, .. } if is_out_of_space(source.kind()))
     }
 
-    /// Whether the call may be repeated once the disk has space. A failed sync never is.
+    /// Whether the call may be retried once the disk has space. A failed sync is never retried.
     pub fn may_retry(&self) -> bool {
-        self.is_full() && !matches!(self, WalError::Disk { doing: "sync", .. })
+        self.is_full() && !matches!(self, WalError::Disk { operation: "sync", .. })
     }
 
     /// Whether synced bytes have changed.
@@ -146,11 +157,11 @@ impl WalError {
 
 /// Adds the failed operation and path to an I/O error.
 pub(crate) trait IoContext<T> {
-    fn context(self, doing: &'static str, path: &Path) -> Result<T, WalError>;
+    fn context(self, operation: &'static str, path: &Path) -> Result<T, WalError>;
 }
 
 impl<T> IoContext<T> for io::Result<T> {
-    fn context(self, doing: &'static str, path: &Path) -> Result<T, WalError> {
-        self.map_err(|source| WalError::Disk { doing, path: path.to_owned(), source })
+    fn context(self, operation: &'static str, path: &Path) -> Result<T, WalError> {
+        self.map_err(|source| WalError::Disk { operation, path: path.to_owned(), source })
     }
 }

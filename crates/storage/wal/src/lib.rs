@@ -1,30 +1,67 @@
 //! Write-ahead log and `.snap` files in etcd's format, byte for byte.
 //!
 //! [`Wal`] writes: all records of a save are encoded into one buffer, written with one call and
-//! made durable with one `fdatasync`. [`read`], [`valid_snapshots`] and [`Wal::open`] read. Go's
-//! etcd and this crate can take turns on the same directory.
+//! made durable with one `fdatasync`. [`read`], [`valid_snapshots`] and [`Wal::open`] read.
+//! Upstream etcd and this crate can use the same directory alternately.
 //!
 //! This crate is the only parser of the format. [`salvage`] and [`continuation`] read damaged logs,
-//! and [`read_raw`] serves tools that display records.
+//! and [`read_raw`] serves tools that display records. The crate knows nothing about the requests
+//! inside entries, the database format or the network, and does all I/O through
+//! [`mainstay_env::Disk`].
 //!
-//! **Stricter checks than in etcd.** etcd's reader takes a flipped bit in a length field for a torn
-//! write and cuts all valid records after it. etcd also does not check kinds and tags, and refuses
-//! a tail whose zeros do not begin at a sector. Here, a record is accepted only in the exact form
-//! that etcd writes. A torn tail is recognized at any byte, and valid records that are cut off with
-//! it are reported. The module `damage` explains how torn writes are told from damage, the module
-//! `record` how kinds are told apart.
+//! Start reading at [`Wal::save`], then see the modules `record` for the format and `replay` for
+//! how a log is read back.
 //!
-//! **Recovery after a crash.**
-//! - During a save: the records before the first incomplete one are kept. None of the save was
+//! # Example
+//!
+//! ```
+//! use std::path::Path;
+//! use std::sync::Arc;
+//!
+//! use mainstay_env_sim::SimDisk;
+//! use mainstay_raft::{Entry, EntryKind, HardState};
+//! use mainstay_types::{ClusterId, Index, MemberId, Term};
+//! use mainstay_wal::{Metadata, SnapshotMark, Wal};
+//!
+//! let disk = Arc::new(SimDisk::new(1));
+//! let dir = Path::new("/data/member/wal");
+//! let owner = Metadata { member: MemberId(1), cluster: ClusterId(7) };
+//! let mut wal = Wal::create(disk.clone(), dir, owner)?;
+//!
+//! let hard_state = HardState { term: Term(2), vote: MemberId(1), commit: Index(0) };
+//! let entries =
+//!     [Entry { term: Term(2), index: Index(1), kind: EntryKind::Normal, data: "put".into() }];
+//! wal.save(Some(&hard_state), &entries, true)?;
+//! wal.close()?;
+//!
+//! // The default snapshot mark replays the log from the beginning.
+//! let (_wal, replay) = Wal::open(disk, dir, &SnapshotMark::default())?;
+//! assert_eq!(replay.hard_state, hard_state);
+//! assert_eq!(replay.entries, entries);
+//! # Ok::<(), mainstay_wal::WalError>(())
+//! ```
+//!
+//! # Stricter checks than upstream
+//!
+//! Upstream mistakes a flipped bit in a length field for a torn write, and discards all valid
+//! records after it. It also does not check record kinds and tags, and rejects a torn tail whose
+//! zeros do not begin at a sector boundary. This crate accepts a record only in the exact form that
+//! upstream writes. It recognizes a torn tail at any byte, and reports the valid records that are
+//! discarded with it. The `damage` module explains how torn writes are distinguished from damage.
+//!
+//! # Recovery after a crash
+//!
+//! - During a save: the records before the first incomplete one are kept. No part of the save was
 //!   acknowledged.
-//! - During a cut: the old segment is synced before the new one gets its name, and so is the head
-//!   of the new one. A leftover `N.tmp` is replaced.
-//! - During creation: the next creation replaces `0.tmp`.
-//! - During a repair: the tail is still torn, or already clean.
+//! - During a cut (the switch to a new segment): both the old segment and the head of the new one
+//!   are synced before the new one is renamed into place. A leftover `N.tmp` is replaced.
+//! - During creation: the next attempt replaces `0.tmp`.
+//! - During a repair: the tail is either still torn or already clean.
 //!
-//! **Differences to etcd's files**, readable by both: every save of entries ends with a hard state,
-//! also if it is unchanged. A hard state that only moves the commit index is written with the next
-//! record.
+//! # Differences from upstream's files
+//!
+//! Every save of entries ends with a hard state, even an unchanged one. A hard state that only
+//! advances the commit index is written with the next record. Neither affects compatibility.
 
 pub mod continuation;
 pub mod convert;

@@ -10,22 +10,30 @@ use crate::error::{IoContext, WalError};
 /// The parsed name of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentName {
-    /// The segment's number in the log, from 0.
+    /// The sequence number of the segment, starting at 0.
     pub seq: u64,
     /// The index that the first entry was expected to have when the segment was created.
+    // RENAME first=first_index
     pub first: Index,
 }
 
 impl SegmentName {
-    /// Parses a file name. Returns `None` if it is not a segment's.
+    /// Parses a file name. Returns `None` if it is not of the form `SEQ-INDEX.wal`.
     pub fn parse(name: &str) -> Option<SegmentName> {
-        let (seq, first) = name.strip_suffix(".wal")?.split_once('-')?;
-        let number = |text: &str| {
-            let plain = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-            plain.then(|| u64::from_str_radix(text, 16).ok()).flatten()
-        };
-        Some(SegmentName { seq: number(seq)?, first: Index(number(first)?) })
+        let (seq, first_index) = name.strip_suffix(".wal")?.split_once('-')?;
+        Some(SegmentName {
+            seq: parse_padded_hex(seq)?,
+            first: Index(parse_padded_hex(first_index)?),
+        })
     }
+}
+
+/// Parses a number of exactly sixteen hex digits, as used in file names.
+pub(crate) fn parse_padded_hex(digits: &str) -> Option<u64> {
+    if digits.len() != 16 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return None;
+    }
+    u64::from_str_radix(digits, 16).ok()
 }
 
 impl std::fmt::Display for SegmentName {
@@ -37,7 +45,8 @@ impl std::fmt::Display for SegmentName {
 /// Returns the segments of a directory, oldest first. Other files are ignored.
 ///
 /// # Errors
-/// When the directory cannot be listed.
+/// Fails if the directory cannot be listed.
+// RENAME segments=list_segments
 pub fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
     let names = disk.list(dir).context("list", dir)?;
     let mut segments: Vec<SegmentName> =
@@ -46,34 +55,36 @@ pub fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalErro
     Ok(segments)
 }
 
-/// Returns the segments to read for the entries after `index`: from the last one that starts at or
-/// before `index`. Fails when a segment between two others is missing.
-pub(crate) fn segments_from(
+/// Lists the segments needed to read the entries after `index`, beginning with the last one that
+/// starts at or before `index`. Fails if any of them is missing.
+pub(crate) fn list_segments_from(
     disk: &dyn Disk,
     dir: &Path,
     index: Index,
 ) -> Result<Vec<SegmentName>, WalError> {
-    let mut all = segments(disk, dir)?;
-    if all.is_empty() {
-        let what = "there is no segment (a file named SEQ-INDEX.wal)".to_owned();
-        return Err(WalError::Missing { dir: dir.to_owned(), what });
+    let mut names = segments(disk, dir)?;
+    if names.is_empty() {
+        let detail = "there is no segment (a file named SEQ-INDEX.wal)".to_owned();
+        return Err(WalError::Missing { dir: dir.to_owned(), detail });
     }
-    let Some(start) = all.iter().rposition(|segment| segment.first <= index) else {
+
+    let Some(start) = names.iter().rposition(|segment| segment.first <= index) else {
         let dir = dir.to_owned();
-        let oldest = all[0].to_string();
+        let oldest = names[0].to_string();
         return Err(WalError::BeginsLate { dir, from: index, oldest });
     };
-    all.drain(..start);
-    check_sequence(dir, &all)?;
-    Ok(all)
+
+    names.drain(..start);
+    check_sequence(dir, &names)?;
+    Ok(names)
 }
 
-/// Fails when a segment between two others is missing.
+/// Checks that the sequence numbers of `segments` are consecutive.
 pub(crate) fn check_sequence(dir: &Path, segments: &[SegmentName]) -> Result<(), WalError> {
     for pair in segments.windows(2) {
         if pair[1].seq != pair[0].seq + 1 {
-            let what = format!("no segment follows {}; the next is {}", pair[0], pair[1]);
-            return Err(WalError::Missing { dir: dir.to_owned(), what });
+            let detail = format!("no segment follows {}; the next is {}", pair[0], pair[1]);
+            return Err(WalError::Missing { dir: dir.to_owned(), detail });
         }
     }
     Ok(())
@@ -84,12 +95,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_etcds() {
+    fn segment_name_matches_upstream_format() {
         let name = SegmentName { seq: 10, first: Index(0xabc) };
         assert_eq!(name.to_string(), "000000000000000a-0000000000000abc.wal");
         assert_eq!(SegmentName::parse(&name.to_string()), Some(name));
-        for other in ["0.tmp", "a-b.wal", "000000000000000a-0000000000000abc.wal.broken"] {
-            assert_eq!(SegmentName::parse(other), None);
+        for invalid_name in ["0.tmp", "a-b.wal", "000000000000000a-0000000000000abc.wal.broken"] {
+            assert_eq!(SegmentName::parse(invalid_name), None);
         }
     }
 }

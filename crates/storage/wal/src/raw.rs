@@ -7,27 +7,27 @@ use mainstay_env::{Disk, OpenMode};
 use crate::error::WalError;
 use crate::name::SegmentName;
 use crate::record::{Content, Kind};
-use crate::segment::{Reader, RecordPosition, Segment};
+use crate::segment::{RecordPosition, Segment, SegmentReader};
 
 /// A well-formed record, whose checksum may be wrong.
 #[derive(Debug)]
 pub struct RawRecord<'a> {
     /// The position in the segment, in bytes.
     pub offset: u64,
-    /// The stored kind.
+    /// The kind as stored, which the checksum does not cover.
     pub kind: Kind,
     /// The checksum in the record.
     pub stored_crc: u32,
-    /// The checksum that follows from the previous record in the segment and from `data`.
+    /// The checksum computed from `data` and the previous record's stored checksum.
     pub computed_crc: u32,
     /// The encoded content.
     pub data: &'a [u8],
 }
 
 impl RawRecord<'_> {
-    /// Decodes the data. Returns `None` if it does not fit the record's kind.
+    /// Decodes the data. Returns `None` if it is invalid for the record's kind.
     pub fn content(&self) -> Option<Content> {
-        Content::read(self.kind, self.data).ok()
+        Content::decode(self.kind, self.data).ok()
     }
 }
 
@@ -35,8 +35,8 @@ impl RawRecord<'_> {
 /// appending to the segment.
 ///
 /// # Errors
-/// [`WalError::Corrupt`] at the first bytes that are not a record, an error of the disk, or the
-/// first error of `visit`.
+/// Returns [`WalError::Corrupt`] at the first bytes that are not a record. Also fails on an I/O
+/// error or if `visit` fails.
 pub fn read_raw(
     disk: &dyn Disk,
     dir: &Path,
@@ -44,10 +44,11 @@ pub fn read_raw(
     visit: &mut dyn FnMut(&RawRecord<'_>) -> Result<(), WalError>,
 ) -> Result<(), WalError> {
     let segment = Segment::open(disk, dir, name, OpenMode::Read)?;
-    let mut reader = Reader::new(&segment)?;
+    let mut reader = SegmentReader::new(&segment)?;
+
     let mut offset = 0;
     let mut crc = 0;
-    while let Some((record, end)) = reader.frame(offset)? {
+    while let Some((record, end)) = reader.read_frame(offset)? {
         let computed_crc = record.computed_crc(crc);
         let stored_crc = record.crc;
         visit(&RawRecord {
@@ -62,9 +63,9 @@ pub fn read_raw(
     }
 
     // A running member may have written the next record since its position was read.
-    if reader.is_zero_from(offset)? || Reader::new(&segment)?.frame(offset)?.is_some() {
+    if reader.is_zero_from(offset)? || SegmentReader::new(&segment)?.read_frame(offset)?.is_some() {
         return Ok(());
     }
     let position = RecordPosition { file: &segment.path, offset };
-    Err(position.corrupt("a record", "an incomplete or damaged one"))
+    Err(position.corruption_error("a record", "an incomplete or damaged one"))
 }

@@ -1,14 +1,14 @@
 //! Encoding and strict decoding of log records.
 //!
-//! A frame is eight bytes of length, little-endian, then a walpb.Record, then zeros up to a
-//! multiple of eight. The low 56 bits of the length count the record. The top byte is 0x80 plus the
-//! padding, or 0 without padding.
+//! A frame consists of an eight-byte little-endian length field, a `walpb.Record`, and zero padding
+//! up to a multiple of eight bytes. The low 56 bits of the field hold the record's length. The top
+//! byte is 0x80 plus the length of the padding, or 0 if there is none.
 //!
 //! The CRC of a record covers the data of all records up to this one, but no length, kind or field
 //! tag. The reader checks their form instead, because etcd writes each record in exactly one way:
-//! kind, crc, data, with the shortest varints. So the record itself gives its length, and the
-//! length field, the tags and the kind must agree with it. Only five kinds exist. Each has a fixed
-//! position, or data that no other kind can have (see [`Content::read`]).
+//! kind, crc, data, with the shortest varints. A record therefore implies its own length, and the
+//! length field, the tags and the kind must agree with it. Each of the five kinds has either a
+//! fixed position, or data that no other kind can have (see [`Content::decode`]).
 
 use bytes::Bytes;
 use mainstay_proto::{Message, etcdserverpb, walpb};
@@ -20,7 +20,7 @@ use crate::convert;
 
 /// Size of the length field, in bytes.
 pub(crate) const LENGTH_BYTES: usize = 8;
-/// Maximum number of bytes before a record's data: length field, tags and numbers.
+/// Maximum number of bytes before a record's data: length field, kind, checksum and data length.
 pub(crate) const FRAMING_BYTES_MAX: usize = LENGTH_BYTES + 2 + 6 + 6;
 
 const KIND_METADATA: u64 = 1;
@@ -29,28 +29,45 @@ const KIND_STATE: u64 = 3;
 const KIND_CRC: u64 = 4;
 const KIND_SNAPSHOT: u64 = 5;
 
-const TAG_KIND: u8 = 0x08;
+// Protobuf tags of `walpb.Record`.
+pub(crate) const TAG_KIND: u8 = 0x08;
 const TAG_CRC: u8 = 0x10;
 const TAG_DATA: u8 = 0x1a;
 
-/// The owner of a log. Every segment begins with it.
+// Protobuf tags of `etcdserverpb.Metadata`.
+const TAG_MEMBER_ID: u8 = 0x08;
+const TAG_CLUSTER_ID: u8 = 0x10;
+
+// Protobuf tags of `raftpb.Entry`.
+const TAG_ENTRY_KIND: u8 = 0x08;
+const TAG_ENTRY_TERM: u8 = 0x10;
+const TAG_ENTRY_INDEX: u8 = 0x18;
+const TAG_ENTRY_DATA: u8 = 0x22;
+
+// Protobuf tags of `raftpb.HardState`.
+const TAG_STATE_TERM: u8 = 0x08;
+const TAG_STATE_VOTE: u8 = 0x10;
+const TAG_STATE_COMMIT: u8 = 0x18;
+
+/// Identifies the owner of a log. It is repeated at the start of every segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Metadata=WalMetadata
 pub struct Metadata {
-    /// The member.
+    /// The member that writes the log.
     pub member: MemberId,
     /// The member's cluster.
     pub cluster: ClusterId,
 }
 
-/// Log record of a snapshot that is on the disk.
+/// The log record that refers to a snapshot on disk (`walpb.Snapshot`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMark {
     /// The last index that the snapshot covers.
     pub index: Index,
     /// The term of the entry at `index`.
     pub term: Term,
-    /// The configuration at `index`. Logs of etcd before 3.5 lack it. Records of this crate have it
-    /// unless `index` is 0.
+    /// The configuration at `index`. It is absent in logs written by etcd before 3.5. This crate
+    /// requires it unless `index` is 0.
     pub conf_state: Option<ConfState>,
 }
 
@@ -65,8 +82,9 @@ impl SnapshotMark {
     }
 }
 
-/// The kinds of record.
+/// The kind of a log record, which determines how its data is decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Kind=WalRecordKind
 pub enum Kind {
     /// See [`Content::Metadata`].
     Metadata,
@@ -95,152 +113,161 @@ impl Kind {
 
 /// A decoded length field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Length {
+pub(crate) struct LengthField {
     /// Length of the record in bytes, without padding.
-    pub(crate) record: u64,
+    pub(crate) record_len: u64,
     /// Number of zero bytes after the record.
-    pub(crate) padding: u64,
+    pub(crate) padding_len: u64,
 }
 
-impl Length {
-    pub(crate) fn of(record: usize) -> Length {
-        let record = record as u64;
-        Length { record, padding: record.wrapping_neg() % 8 }
+impl LengthField {
+    pub(crate) fn for_record(record_len: usize) -> LengthField {
+        let record_len = record_len as u64;
+        LengthField { record_len, padding_len: record_len.wrapping_neg() % 8 }
     }
 
-    /// Decodes a length field. Returns `None` if it contradicts itself.
-    pub(crate) fn parse(field: [u8; 8]) -> Option<Length> {
-        let number = u64::from_le_bytes(field);
-        let length = Length::of((number & 0x00ff_ffff_ffff_ffff) as usize);
-        let fits = length.record > 0 && length.record <= WAL_RECORD_BYTES_MAX;
-        (fits && length.field() == field).then_some(length)
+    /// Decodes a length field. Returns `None` if the length is out of range or does not match the
+    /// padding.
+    pub(crate) fn parse(field: [u8; 8]) -> Option<LengthField> {
+        let raw_value = u64::from_le_bytes(field);
+        let length = LengthField::for_record((raw_value & 0x00ff_ffff_ffff_ffff) as usize);
+        let is_in_range = length.record_len > 0 && length.record_len <= WAL_RECORD_BYTES_MAX;
+        (is_in_range && length.to_bytes() == field).then_some(length)
     }
 
-    pub(crate) fn field(self) -> [u8; 8] {
-        let top = if self.padding == 0 { 0 } else { 0x80 | self.padding };
-        (self.record | top << 56).to_le_bytes()
+    pub(crate) fn to_bytes(self) -> [u8; 8] {
+        let top_byte = if self.padding_len == 0 { 0 } else { 0x80 | self.padding_len };
+        (self.record_len | top_byte << 56).to_le_bytes()
     }
 
     /// Length of the whole frame in bytes.
-    pub(crate) fn frame(self) -> u64 {
-        LENGTH_BYTES as u64 + self.record + self.padding
+    pub(crate) fn frame_len(self) -> u64 {
+        LENGTH_BYTES as u64 + self.record_len + self.padding_len
     }
 }
 
-/// A record of valid form, whose checksum is not verified yet.
+/// A well-formed record whose checksum has not been verified yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Record<'a> {
-    /// The kind of the record.
     pub(crate) kind: Kind,
     /// The stored checksum.
     pub(crate) crc: u32,
     /// The payload; empty only for [`Kind::Crc`].
     pub(crate) data: &'a [u8],
-    /// Length of the encoded record in bytes, from its own fields.
+    /// Length of the encoded record in bytes, determined without the frame's length field.
     pub(crate) len: usize,
 }
 
 impl<'a> Record<'a> {
     /// Reads only the checksum of the record at the start of `bytes`.
     pub(crate) fn stored_crc(bytes: &'a [u8]) -> Option<u32> {
-        let mut reader = Reader { bytes, at: 0 };
-        number(&mut reader, TAG_KIND)?;
-        number(&mut reader, TAG_CRC).and_then(|crc| u32::try_from(crc).ok())
+        let mut decoder = StrictDecoder { bytes, offset: 0 };
+        decoder.read_field(TAG_KIND)?;
+        decoder.read_field(TAG_CRC).and_then(|crc| u32::try_from(crc).ok())
     }
 
-    /// Reads only the length that the record at the start of `bytes` gives itself.
+    /// Computes the length of the record at the start of `bytes` from its header alone.
     pub(crate) fn stored_len(bytes: &'a [u8]) -> Option<u64> {
-        let mut reader = Reader { bytes, at: 0 };
-        number(&mut reader, TAG_KIND)?;
-        number(&mut reader, TAG_CRC)?;
-        number(&mut reader, TAG_DATA)?.checked_add(reader.at as u64)
+        let mut decoder = StrictDecoder { bytes, offset: 0 };
+        decoder.read_field(TAG_KIND)?;
+        decoder.read_field(TAG_CRC)?;
+        let data_len = decoder.read_field(TAG_DATA)?;
+        data_len.checked_add(decoder.offset as u64)
     }
 
     /// Decodes the record at the start of `bytes`. More bytes may follow.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Record<'a>> {
-        let mut reader = Reader { bytes, at: 0 };
-        reader.tag(TAG_KIND)?;
-        let kind = Kind::from_number(reader.number()?)?;
-        reader.tag(TAG_CRC)?;
-        let crc = u32::try_from(reader.number()?).ok()?;
+        let mut decoder = StrictDecoder { bytes, offset: 0 };
+        let kind = Kind::from_number(decoder.read_field(TAG_KIND)?)?;
+        let crc = u32::try_from(decoder.read_field(TAG_CRC)?).ok()?;
         let data = if kind == Kind::Crc {
             &[]
         } else {
-            reader.tag(TAG_DATA)?;
-            let len = usize::try_from(reader.number()?).ok()?;
-            reader.take(len).filter(|data| !data.is_empty())?
+            let data_len = usize::try_from(decoder.read_field(TAG_DATA)?).ok()?;
+            decoder.read_bytes(data_len).filter(|data| !data.is_empty())?
         };
-        Some(Record { kind, crc, data, len: reader.at })
+        Some(Record { kind, crc, data, len: decoder.offset })
     }
 
-    /// Whether the checksum is right after a record with checksum `before`. A [`Kind::Crc`] record
-    /// always fits, because it sets the checksum.
-    pub(crate) fn has_valid_crc(&self, before: u32) -> bool {
-        self.computed_crc(before) == self.crc
+    /// Whether the stored checksum is correct, given the previous record's. A [`Kind::Crc`] record
+    /// is always valid, because it sets the running checksum.
+    pub(crate) fn has_valid_crc(&self, previous_crc: u32) -> bool {
+        self.computed_crc(previous_crc) == self.crc
     }
 
-    /// Returns the checksum that the record must have after one with checksum `before`.
-    pub(crate) fn computed_crc(&self, before: u32) -> u32 {
-        if self.kind == Kind::Crc { self.crc } else { crc32c::crc32c_append(before, self.data) }
+    /// Computes the checksum that this record should have, given the previous record's.
+    pub(crate) fn computed_crc(&self, previous_crc: u32) -> u32 {
+        if self.kind == Kind::Crc {
+            self.crc
+        } else {
+            crc32c::crc32c_append(previous_crc, self.data)
+        }
     }
 }
 
-/// Decoder that accepts only the encoding that etcd writes.
-struct Reader<'a> {
+/// A protobuf decoder that accepts only the encoding that etcd writes.
+struct StrictDecoder<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
-impl<'a> Reader<'a> {
-    fn tag(&mut self, tag: u8) -> Option<()> {
-        (self.byte()? == tag).then_some(())
+impl<'a> StrictDecoder<'a> {
+    /// Reads `tag` and the varint that follows it.
+    fn read_field(&mut self, tag: u8) -> Option<u64> {
+        self.expect_tag(tag)?;
+        self.read_varint()
     }
 
-    fn byte(&mut self) -> Option<u8> {
-        let byte = *self.bytes.get(self.at)?;
-        self.at += 1;
+    fn expect_tag(&mut self, tag: u8) -> Option<()> {
+        (self.read_byte()? == tag).then_some(())
+    }
+
+    fn read_byte(&mut self) -> Option<u8> {
+        let byte = *self.bytes.get(self.offset)?;
+        self.offset += 1;
         Some(byte)
     }
 
-    /// Reads a varint in its shortest form.
-    fn number(&mut self) -> Option<u64> {
-        let mut number = 0_u64;
+    /// Reads a varint. Returns `None` if it overflows or is not in its shortest form.
+    fn read_varint(&mut self) -> Option<u64> {
+        let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            let part = u64::from(byte & 0x7f);
-            if part << shift >> shift != part {
+            let byte = self.read_byte()?;
+            let bits = u64::from(byte & 0x7f);
+            if bits << shift >> shift != bits {
                 return None;
             }
-            number |= part << shift;
+            value |= bits << shift;
             if byte & 0x80 == 0 {
-                return (byte != 0 || shift == 0).then_some(number);
+                return (byte != 0 || shift == 0).then_some(value);
             }
         }
         None
     }
 
-    fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let taken = self.bytes.get(self.at..self.at.checked_add(len)?)?;
-        self.at += len;
-        Some(taken)
+    fn read_bytes(&mut self, len: usize) -> Option<&'a [u8]> {
+        let bytes = self.bytes.get(self.offset..self.offset.checked_add(len)?)?;
+        self.offset += len;
+        Some(bytes)
     }
 
-    fn at_end(&self) -> bool {
-        self.at == self.bytes.len()
+    fn is_at_end(&self) -> bool {
+        self.offset == self.bytes.len()
     }
 }
 
-/// Error of a record whose checksum is right but whose data cannot be decoded.
+/// The reason why the data of a record with a valid checksum cannot be decoded.
 #[derive(Debug)]
-pub(crate) enum DecodeError {
+pub(crate) enum ContentError {
     /// No version writes such data in a record of this kind.
     Invalid { expected: &'static str, found: String },
     /// The data has a field or value that this version does not know.
-    Newer(String),
+    NewerFormat(String),
 }
 
 /// The decoded data of a record.
 #[derive(Debug)]
+// RENAME Content=WalRecordContent
 pub enum Content {
     /// The owner of the log, in the second record of each segment.
     Metadata(Metadata),
@@ -248,7 +275,7 @@ pub enum Content {
     Entry(Entry),
     /// The term, vote and commit index.
     State(HardState),
-    /// A snapshot that is on the disk.
+    /// A reference to a snapshot on disk.
     Snapshot(SnapshotMark),
     /// The start of a segment, with only the running checksum.
     Crc,
@@ -258,198 +285,217 @@ impl Content {
     /// Decodes the data of a record.
     ///
     /// The checksum does not cover the kind, so a flipped bit can turn one kind into another. An
-    /// entry without data and a hard state have the same three fields. Two rules tell them apart: a
-    /// hard state has a term, and only an entry of kind 0 has no data. A hard state read as an
-    /// entry has its term as the kind. Terms 1 and 2 are kinds that need data, and larger kinds do
-    /// not exist.
-    pub(crate) fn read(kind: Kind, data: &[u8]) -> Result<Content, DecodeError> {
+    /// entry without data and a hard state have the same three fields, and two rules distinguish
+    /// them: a hard state has a nonzero term, and only an entry of kind 0 may lack data. If a hard
+    /// state is decoded as an entry, its term becomes the kind. Kinds 1 and 2 require data, and
+    /// larger kinds do not exist.
+    pub(crate) fn decode(kind: Kind, data: &[u8]) -> Result<Content, ContentError> {
         match kind {
-            Kind::Metadata => read_metadata(data).map(Content::Metadata),
-            Kind::Entry => read_entry(data).map(Content::Entry),
-            Kind::State => read_state(data).map(Content::State),
-            Kind::Snapshot => read_snapshot(data).map(Content::Snapshot),
+            Kind::Metadata => decode_metadata(data).map(Content::Metadata),
+            Kind::Entry => decode_entry(data).map(Content::Entry),
+            Kind::State => decode_hard_state(data).map(Content::State),
+            Kind::Snapshot => decode_snapshot(data).map(Content::Snapshot),
             Kind::Crc => Ok(Content::Crc),
         }
     }
 
     /// Decodes verified data whose stored kind is damaged, if it is an entry or a hard state. No
     /// data is valid as both, or as one of them and as another kind.
-    pub(crate) fn read_without_kind(data: &[u8]) -> Option<Content> {
-        Content::read(Kind::Entry, data).or_else(|_| Content::read(Kind::State, data)).ok()
+    pub(crate) fn decode_without_kind(data: &[u8]) -> Option<Content> {
+        Content::decode(Kind::Entry, data).or_else(|_| Content::decode(Kind::State, data)).ok()
     }
 }
 
-fn read_metadata(data: &[u8]) -> Result<Metadata, DecodeError> {
-    let wrong = |found: String| DecodeError::Invalid { expected: "a member and a cluster", found };
-    let pb = etcdserverpb::Metadata::decode(data).map_err(|error| wrong(error.to_string()))?;
-    match (pb.node_id, pb.cluster_id) {
+fn decode_metadata(data: &[u8]) -> Result<Metadata, ContentError> {
+    let invalid_data_error =
+        |found: String| ContentError::Invalid { expected: "a member and a cluster", found };
+    let message = etcdserverpb::Metadata::decode(data)
+        .map_err(|error| invalid_data_error(error.to_string()))?;
+    match (message.node_id, message.cluster_id) {
         (Some(member), Some(cluster)) => {
             Ok(Metadata { member: MemberId(member), cluster: ClusterId(cluster) })
         }
-        _ => Err(wrong("one without the other".into())),
+        _ => Err(invalid_data_error("one without the other".into())),
     }
 }
 
-fn read_snapshot(data: &[u8]) -> Result<SnapshotMark, DecodeError> {
-    let wrong =
-        |found: String| DecodeError::Invalid { expected: "a snapshot's index and term", found };
-    let pb = walpb::Snapshot::decode(data).map_err(|error| wrong(error.to_string()))?;
-    match (pb.index, pb.term) {
+fn decode_snapshot(data: &[u8]) -> Result<SnapshotMark, ContentError> {
+    let invalid_data_error =
+        |found: String| ContentError::Invalid { expected: "a snapshot's index and term", found };
+    let message =
+        walpb::Snapshot::decode(data).map_err(|error| invalid_data_error(error.to_string()))?;
+    match (message.index, message.term) {
         (Some(index), Some(term)) => Ok(SnapshotMark {
             index: Index(index),
             term: Term(term),
-            conf_state: pb.conf_state.map(convert::conf_state_from_pb),
+            conf_state: message.conf_state.map(convert::conf_state_from_pb),
         }),
-        _ => Err(wrong("one without the other".into())),
+        _ => Err(invalid_data_error("one without the other".into())),
     }
 }
 
-/// Reads a number with this tag.
-fn number(reader: &mut Reader<'_>, tag: u8) -> Option<u64> {
-    reader.tag(tag)?;
-    reader.number()
+fn read_hard_state_fields(decoder: &mut StrictDecoder<'_>) -> Option<HardState> {
+    let term = Term(decoder.read_field(TAG_STATE_TERM)?);
+    let vote = MemberId(decoder.read_field(TAG_STATE_VOTE)?);
+    let commit = Index(decoder.read_field(TAG_STATE_COMMIT)?);
+    Some(HardState { term, vote, commit })
 }
 
-/// Reads three numbers with the field numbers 1, 2 and 3.
-fn three_numbers(reader: &mut Reader<'_>) -> Option<[u64; 3]> {
-    Some([number(reader, 0x08)?, number(reader, 0x10)?, number(reader, 0x18)?])
+/// The unvalidated fields that precede an entry's data.
+struct EntryHeader {
+    kind: u64,
+    term: u64,
+    index: u64,
 }
 
-/// Reads the kind, term and index of an entry. Since 3.7, Go omits a kind of 0, but no other field.
-fn entry_numbers(reader: &mut Reader<'_>) -> Option<[u64; 3]> {
-    let kind = if reader.bytes.first() == Some(&0x08) { number(reader, 0x08)? } else { 0 };
-    Some([kind, number(reader, 0x10)?, number(reader, 0x18)?])
+fn read_entry_header(decoder: &mut StrictDecoder<'_>) -> Option<EntryHeader> {
+    // Since 3.7, upstream omits a kind of 0, but no other field.
+    let has_kind = decoder.bytes.first() == Some(&TAG_ENTRY_KIND);
+    let kind = if has_kind { decoder.read_field(TAG_ENTRY_KIND)? } else { 0 };
+    let term = decoder.read_field(TAG_ENTRY_TERM)?;
+    let index = decoder.read_field(TAG_ENTRY_INDEX)?;
+    Some(EntryHeader { kind, term, index })
 }
 
-fn read_state(data: &[u8]) -> Result<HardState, DecodeError> {
-    let wrong = |found: &str| DecodeError::Invalid {
+fn decode_hard_state(data: &[u8]) -> Result<HardState, ContentError> {
+    let invalid_data_error = |found: &str| ContentError::Invalid {
         expected: "a hard state (term, vote, commit)",
         found: found.into(),
     };
-    let mut reader = Reader { bytes: data, at: 0 };
-    let [term, vote, commit] = three_numbers(&mut reader).ok_or_else(|| wrong("other fields"))?;
-    if !reader.at_end() {
-        return Err(wrong("more than these fields"));
+
+    let mut decoder = StrictDecoder { bytes: data, offset: 0 };
+    let hard_state =
+        read_hard_state_fields(&mut decoder).ok_or_else(|| invalid_data_error("other fields"))?;
+    if !decoder.is_at_end() {
+        return Err(invalid_data_error("more than these fields"));
     }
-    if term == 0 {
-        return Err(wrong("term 0, as if the record were an entry"));
+    if hard_state.term == Term(0) {
+        return Err(invalid_data_error("term 0, as if the record were an entry"));
     }
-    Ok(HardState { term: Term(term), vote: MemberId(vote), commit: Index(commit) })
+    Ok(hard_state)
 }
 
-fn read_entry(data: &[u8]) -> Result<Entry, DecodeError> {
-    let wrong = |found: &str| DecodeError::Invalid {
+fn decode_entry(data: &[u8]) -> Result<Entry, ContentError> {
+    let invalid_data_error = |found: &str| ContentError::Invalid {
         expected: "an entry (kind, term, index, data)",
         found: found.into(),
     };
-    let mut reader = Reader { bytes: data, at: 0 };
-    let [kind, term, index] = entry_numbers(&mut reader).ok_or_else(|| wrong("other fields"))?;
-    let payload = if reader.at_end() {
+
+    let mut decoder = StrictDecoder { bytes: data, offset: 0 };
+    let EntryHeader { kind, term, index } =
+        read_entry_header(&mut decoder).ok_or_else(|| invalid_data_error("other fields"))?;
+    let payload = if decoder.is_at_end() {
         &[]
     } else {
-        if reader.tag(0x22).is_none() {
-            return Err(DecodeError::Newer("an entry with an unknown field".into()));
+        if decoder.expect_tag(TAG_ENTRY_DATA).is_none() {
+            return Err(ContentError::NewerFormat("an entry with an unknown field".into()));
         }
-        let len = reader.number().and_then(|len| usize::try_from(len).ok());
-        let payload = len.and_then(|len| reader.take(len));
-        payload.ok_or_else(|| wrong("data cut short"))?
+        let payload_len = decoder.read_varint().and_then(|len| usize::try_from(len).ok());
+        payload_len
+            .and_then(|len| decoder.read_bytes(len))
+            .ok_or_else(|| invalid_data_error("data cut short"))?
     };
-    if !reader.at_end() {
-        return Err(DecodeError::Newer("an entry with an unknown field".into()));
+    if !decoder.is_at_end() {
+        return Err(ContentError::NewerFormat("an entry with an unknown field".into()));
     }
-    let Some(kind) = convert::entry_kind(kind) else {
+
+    let Some(kind) = convert::entry_kind_from_number(kind) else {
         return Err(if payload.is_empty() {
-            wrong("no data and no kind, as if the record were a hard state")
+            invalid_data_error("no data and no kind, as if the record were a hard state")
         } else {
-            DecodeError::Newer(format!("an entry of kind {kind}"))
+            ContentError::NewerFormat(format!("an entry of kind {kind}"))
         });
     };
     if term == 0 || index == 0 {
-        return Err(wrong("term or index 0"));
+        return Err(invalid_data_error("term or index 0"));
     }
     if kind != EntryKind::Normal && payload.is_empty() {
-        return Err(wrong("a change of the configuration without data"));
+        return Err(invalid_data_error("a change of the configuration without data"));
     }
+
     let data = Bytes::copy_from_slice(payload);
     Ok(Entry { term: Term(term), index: Index(index), kind, data })
 }
 
 /// Encodes frames into one buffer and computes the running checksum.
 #[derive(Debug)]
-pub(crate) struct Encoder {
+pub(crate) struct RecordEncoder {
     /// Checksum of everything encoded so far.
     pub(crate) crc: u32,
-    /// Frames that are not written yet.
+    /// Frames that have not been written yet.
     pub(crate) buffer: Vec<u8>,
 }
 
-impl Encoder {
-    pub(crate) fn new(crc: u32) -> Encoder {
-        Encoder { crc, buffer: Vec::new() }
+impl RecordEncoder {
+    pub(crate) fn new(crc: u32) -> RecordEncoder {
+        RecordEncoder { crc, buffer: Vec::new() }
     }
 
     /// Encodes the first record of a segment, with the running checksum.
-    pub(crate) fn crc(&mut self) {
-        self.frame(KIND_CRC, &[], &[]);
+    pub(crate) fn encode_crc(&mut self) {
+        self.encode_frame(KIND_CRC, &[], &[]);
     }
 
-    pub(crate) fn metadata(&mut self, metadata: Metadata) {
+    pub(crate) fn encode_metadata(&mut self, metadata: Metadata) {
         let mut data = FieldBuffer::new();
-        data.field(0x08, metadata.member.0);
-        data.field(0x10, metadata.cluster.0);
-        self.frame(KIND_METADATA, data.bytes(), &[]);
+        data.push_field(TAG_MEMBER_ID, metadata.member.0);
+        data.push_field(TAG_CLUSTER_ID, metadata.cluster.0);
+        self.encode_frame(KIND_METADATA, data.bytes(), &[]);
     }
 
-    pub(crate) fn entry(&mut self, entry: &Entry) {
-        let mut head = FieldBuffer::new();
-        head.field(0x08, convert::entry_kind_number(entry.kind));
-        head.field(0x10, entry.term.0);
-        head.field(0x18, entry.index.0);
+    pub(crate) fn encode_entry(&mut self, entry: &Entry) {
+        let mut header = FieldBuffer::new();
+        header.push_field(TAG_ENTRY_KIND, convert::entry_kind_number(entry.kind));
+        header.push_field(TAG_ENTRY_TERM, entry.term.0);
+        header.push_field(TAG_ENTRY_INDEX, entry.index.0);
         if !entry.data.is_empty() {
-            head.field(0x22, entry.data.len() as u64);
+            header.push_field(TAG_ENTRY_DATA, entry.data.len() as u64);
         }
-        self.frame(KIND_ENTRY, head.bytes(), &entry.data);
+        self.encode_frame(KIND_ENTRY, header.bytes(), &entry.data);
     }
 
-    pub(crate) fn state(&mut self, state: &HardState) {
+    pub(crate) fn encode_state(&mut self, state: &HardState) {
         let mut data = FieldBuffer::new();
-        data.field(0x08, state.term.0);
-        data.field(0x10, state.vote.0);
-        data.field(0x18, state.commit.0);
-        self.frame(KIND_STATE, data.bytes(), &[]);
+        data.push_field(TAG_STATE_TERM, state.term.0);
+        data.push_field(TAG_STATE_VOTE, state.vote.0);
+        data.push_field(TAG_STATE_COMMIT, state.commit.0);
+        self.encode_frame(KIND_STATE, data.bytes(), &[]);
     }
 
-    pub(crate) fn snapshot(&mut self, mark: &SnapshotMark) {
-        let pb = walpb::Snapshot {
+    pub(crate) fn encode_snapshot(&mut self, mark: &SnapshotMark) {
+        let message = walpb::Snapshot {
             index: Some(mark.index.0),
             term: Some(mark.term.0),
             conf_state: mark.conf_state.as_ref().map(convert::conf_state_to_pb),
         };
-        self.frame(KIND_SNAPSHOT, &pb.encode_to_vec(), &[]);
+        self.encode_frame(KIND_SNAPSHOT, &message.encode_to_vec(), &[]);
     }
 
-    /// Encodes a frame whose data has two parts.
-    fn frame(&mut self, kind: u64, head: &[u8], tail: &[u8]) {
-        self.crc = crc32c::crc32c_append(crc32c::crc32c_append(self.crc, head), tail);
-        let mut front = FieldBuffer::new();
-        front.field(TAG_KIND, kind);
-        front.field(TAG_CRC, u64::from(self.crc));
-        let data = head.len() + tail.len();
+    /// Encodes a frame whose data is `fields` followed by `payload`. Passing them separately
+    /// avoids an extra copy of an entry's payload.
+    fn encode_frame(&mut self, kind: u64, fields: &[u8], payload: &[u8]) {
+        self.crc = crc32c::crc32c_append(crc32c::crc32c_append(self.crc, fields), payload);
+
+        let mut header = FieldBuffer::new();
+        header.push_field(TAG_KIND, kind);
+        header.push_field(TAG_CRC, u64::from(self.crc));
+        let data_len = fields.len() + payload.len();
         if kind != KIND_CRC {
-            front.field(TAG_DATA, data as u64);
+            header.push_field(TAG_DATA, data_len as u64);
         }
-        let front = front.bytes();
-        let length = Length::of(front.len() + data);
-        self.buffer.reserve(length.frame() as usize);
-        self.buffer.extend_from_slice(&length.field());
-        self.buffer.extend_from_slice(front);
-        self.buffer.extend_from_slice(head);
-        self.buffer.extend_from_slice(tail);
-        self.buffer.extend_from_slice(&[0; 7][..length.padding as usize]);
+        let header = header.bytes();
+
+        let length = LengthField::for_record(header.len() + data_len);
+        self.buffer.reserve(length.frame_len() as usize);
+        self.buffer.extend_from_slice(&length.to_bytes());
+        self.buffer.extend_from_slice(header);
+        self.buffer.extend_from_slice(fields);
+        self.buffer.extend_from_slice(payload);
+        self.buffer.extend_from_slice(&[0; 7][..length.padding_len as usize]);
     }
 }
 
-/// Buffer on the stack for up to four encoded fields of at most eleven bytes.
+/// A stack buffer for up to four encoded fields of at most eleven bytes each.
 struct FieldBuffer {
     bytes: [u8; 44],
     len: usize,
@@ -460,13 +506,14 @@ impl FieldBuffer {
         FieldBuffer { bytes: [0; 44], len: 0 }
     }
 
-    fn field(&mut self, tag: u8, mut number: u64) {
+    /// Appends `tag`, followed by `value` as a varint.
+    fn push_field(&mut self, tag: u8, mut value: u64) {
         self.push(tag);
-        while number >= 0x80 {
-            self.push(number as u8 | 0x80);
-            number >>= 7;
+        while value >= 0x80 {
+            self.push(value as u8 | 0x80);
+            value >>= 7;
         }
-        self.push(number as u8);
+        self.push(value as u8);
     }
 
     fn push(&mut self, byte: u8) {

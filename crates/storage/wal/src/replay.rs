@@ -1,4 +1,4 @@
-//! Reading of a whole log.
+//! Reads a whole log and reconstructs its entries, hard state and snapshots.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -10,15 +10,16 @@ use mainstay_raft::{Entry, HardState};
 use mainstay_types::{Index, Term};
 
 use crate::error::{IoContext, WalError};
-use crate::name::{SegmentName, check_sequence, segments, segments_from};
+use crate::name::{SegmentName, check_sequence, list_segments_from, segments};
 use crate::record::{Content, Metadata, SnapshotMark};
 use crate::segment::{
-    RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, read_growing, read_head,
-    read_segment,
+    ReadCursor, RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, read_head,
+    read_live_segment, read_segment,
 };
 
 /// The content of a log after a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Replay=WalReplay
 pub struct Replay {
     /// The owner of the log.
     pub metadata: Metadata,
@@ -38,52 +39,52 @@ pub struct Replay {
 /// Reads a log without locking or changing it. For the log of a running member, use [`scan_live`].
 ///
 /// # Errors
-/// When the log is damaged or incomplete, or does not contain the snapshot `from`.
-pub fn read(disk: &dyn Disk, dir: &Path, from: &SnapshotMark) -> Result<Replay, WalError> {
-    let names = segments_from(disk, dir, from.index)?;
+/// Fails if the log is damaged or incomplete, or has no record of the snapshot `start`.
+pub fn read(disk: &dyn Disk, dir: &Path, start: &SnapshotMark) -> Result<Replay, WalError> {
+    let names = list_segments_from(disk, dir, start.index)?;
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
-    let mut collector = Collector::new(from);
-    let end = read_all(&segments, &mut |position: &RecordPosition<'_>, content| {
-        collector.add_content(position, content)
+    let mut builder = ReplayBuilder::new(start);
+    let end = read_segments(&segments, &mut |position: &RecordPosition<'_>, content| {
+        builder.add_content(position, content)
     })?;
-    collector.finish(dir, &end)
+    builder.finish(dir, &end)
 }
 
-/// Returns the committed snapshots that the log records, the lowest index first. A `.snap` file is
+/// Returns the committed snapshots that the log records, ordered by index. A `.snap` file is
 /// valid only if it is among them.
 ///
 /// # Errors
-/// When the log is damaged or incomplete.
+/// Fails if the log is damaged or incomplete.
 pub fn valid_snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapshotMark>, WalError> {
-    collect_snapshots(disk, dir, |segments, visit| read_all(segments, visit).map(drop))
+    collect_snapshots(disk, dir, |segments, visitor| read_segments(segments, visitor).map(drop))
 }
 
 /// Like [`valid_snapshots`], for a log that a member may be appending to. Also passes every entry
 /// to `on_entry` in the order written, without keeping any in memory.
 ///
 /// # Errors
-/// When the log is damaged or incomplete.
+/// Fails if the log is damaged or incomplete.
 pub fn scan_live(
     disk: &dyn Disk,
     dir: &Path,
     on_entry: &mut dyn FnMut(&Entry),
 ) -> Result<Vec<SnapshotMark>, WalError> {
-    collect_snapshots(disk, dir, |segments, visit| {
-        let result = read_all(segments, &mut |position: &RecordPosition<'_>, content| {
+    collect_snapshots(disk, dir, |segments, visitor| {
+        let result = read_segments(segments, &mut |position: &RecordPosition<'_>, content| {
             if let Content::Entry(entry) = &content {
                 on_entry(entry);
             }
-            visit.on_content(position, content)
+            visitor.on_content(position, content)
         });
 
         // Records that are appended while the end is examined look like data after a hole. Unlike
         // real damage, that hole is gone when the segment is read again.
         if let Err(WalError::Corrupt { file, offset: offset @ 1.., .. }) = &result
-            && let Some(last) = segments.last().filter(|last| last.path == *file)
+            && let Some(segment) = segments.last().filter(|segment| segment.path == *file)
         {
-            let mut end = (0, None);
-            read_growing(last, &mut end, &mut |_| Ok(true))?;
-            if end.0 > *offset {
+            let mut cursor = ReadCursor::default();
+            read_live_segment(segment, &mut cursor, &mut |_| Ok(true))?;
+            if cursor.offset > *offset {
                 return Ok(());
             }
         }
@@ -91,30 +92,32 @@ pub fn scan_live(
     })
 }
 
+/// Opens all segments, reads them with `scan_segments`, and returns the valid snapshot records.
 fn collect_snapshots(
     disk: &dyn Disk,
     dir: &Path,
-    read: impl FnOnce(&[Segment], &mut dyn RecordVisitor) -> Result<(), WalError>,
+    scan_segments: impl FnOnce(&[Segment], &mut dyn RecordVisitor) -> Result<(), WalError>,
 ) -> Result<Vec<SnapshotMark>, WalError> {
     // Reading starts at the oldest segment, whatever its first index is.
     let names = segments(disk, dir)?;
     if names.is_empty() {
-        return segments_from(disk, dir, Index(0)).map(|_| Vec::new());
+        // This returns the error for a directory without segments.
+        return list_segments_from(disk, dir, Index(0)).map(|_| Vec::new());
     }
     check_sequence(dir, &names)?;
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
+
     let mut marks = Vec::new();
     let mut commit = Index(0);
-    // Terms of the entries that were written at the index of a snapshot, behind its record.
+    // For each snapshot index, the term in the latest entry or snapshot record at that index.
     let mut later_terms = BTreeMap::new();
-    read(&segments, &mut |position: &RecordPosition<'_>, content| {
+    scan_segments(&segments, &mut |position: &RecordPosition<'_>, content| {
         match content {
             Content::Snapshot(mark) => {
                 later_terms.insert(mark.index, mark.term);
-                marks.push((
-                    mark,
-                    segments.iter().position(|segment| segment.path == position.file),
-                ));
+                let segment_position =
+                    segments.iter().position(|segment| segment.path == position.file);
+                marks.push((mark, segment_position));
             }
             Content::State(state) => commit = state.commit,
             Content::Entry(entry) => {
@@ -124,37 +127,39 @@ fn collect_snapshots(
         }
         Ok(())
     })?;
-    // A forced new cluster can commit another entry in the place of a snapshot that never counted.
+
+    // `--force-new-cluster` can commit a different entry at the index of an uncommitted snapshot.
     marks.retain(|(mark, _)| later_terms.get(&mark.index) == Some(&mark.term));
-    Ok(keep_valid(marks, &names, commit))
+    Ok(select_valid_marks(marks, &names, commit))
 }
 
-/// Returns the valid snapshot records. `marks` has each with the position of its segment in
-/// `names`.
-pub(crate) fn keep_valid(
+/// Returns the snapshot records that took effect, ordered by index. Each of `marks` is paired with
+/// the position of its segment in `names`.
+pub(crate) fn select_valid_marks(
     mut marks: Vec<(SnapshotMark, Option<usize>)>,
     names: &[SegmentName],
     commit: Index,
 ) -> Vec<SnapshotMark> {
-    // The record must not lie before the segment where reading from the snapshot starts. Otherwise
-    // the snapshot never took effect, and the log has reached its index by itself since (sim seed
-    // 201794).
-    marks.retain(|(mark, at)| {
-        let start = names.iter().rposition(|name| name.first <= mark.index);
-        mark.index <= commit && (start.is_none() || start <= *at)
+    // The record must not precede the segment where a replay from the snapshot would start. If it
+    // does, the snapshot never took effect, and the log later reached its index through ordinary
+    // appends (sim seed 201794).
+    marks.retain(|(mark, record_segment)| {
+        let start_segment = names.iter().rposition(|name| name.first <= mark.index);
+        mark.index <= commit && (start_segment.is_none() || start_segment <= *record_segment)
     });
-    // A late own snapshot may be recorded after a newer one of the leader.
+
+    // A delayed local snapshot may be recorded after a newer one from the leader.
     marks.sort_by_key(|(mark, _)| mark.index);
     marks.into_iter().map(|(mark, _)| mark).collect()
 }
 
-/// Whether the directory contains a log, which has at least one segment.
+/// Returns whether `dir` contains at least one log segment.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails on an I/O error.
 pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     match disk.metadata(dir).context("look at", dir)? {
-        Some(found) if found.is_dir => Ok(!segments(disk, dir)?.is_empty()),
+        Some(metadata) if metadata.is_dir => Ok(!segments(disk, dir)?.is_empty()),
         _ => Ok(false),
     }
 }
@@ -162,59 +167,62 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
 /// Returns the owner of a log from the head of its newest segment. Nothing else is read.
 ///
 /// # Errors
-/// When there is no log, or the head of that segment is damaged.
+/// Fails if there is no log, or the head of that segment is damaged.
+// RENAME owner=read_owner
 pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Metadata, WalError> {
-    let Some(last) = segments(disk, dir)?.pop() else {
-        let what = "there is no segment (a file named SEQ-INDEX.wal)".to_owned();
-        return Err(WalError::Missing { dir: dir.to_owned(), what });
+    let Some(newest_name) = segments(disk, dir)?.pop() else {
+        let detail = "there is no segment (a file named SEQ-INDEX.wal)".to_owned();
+        return Err(WalError::Missing { dir: dir.to_owned(), detail });
     };
-    Ok(read_head(&Segment::open(disk, dir, last, OpenMode::Read)?)?.owner)
+    let segment = Segment::open(disk, dir, newest_name, OpenMode::Read)?;
+    Ok(read_head(&segment)?.owner)
 }
 
 /// Locks all segments, so that no member can open the log until the result is dropped.
 ///
 /// # Errors
-/// [`WalError::Locked`] when another process uses the log, or an error of the disk.
+/// Returns [`WalError::Locked`] if another process is using the log. Also fails on an I/O error.
 pub fn lock_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Box<dyn File>>, WalError> {
-    let locked = open_segments(disk, dir, &segments(disk, dir)?, OpenMode::ReadWrite)?;
-    Ok(locked.into_iter().map(|segment| segment.file).collect())
+    let locked_segments = open_segments(disk, dir, &segments(disk, dir)?, OpenMode::ReadWrite)?;
+    Ok(locked_segments.into_iter().map(|segment| segment.file).collect())
 }
 
-/// Opens segments. For writing, locks them as well.
+/// Opens the named segments, and locks them if they are opened for writing.
 pub(crate) fn open_segments(
     disk: &dyn Disk,
     dir: &Path,
     names: &[SegmentName],
     mode: OpenMode,
 ) -> Result<Vec<Segment>, WalError> {
-    let mut open = Vec::with_capacity(names.len());
+    let mut opened_segments = Vec::with_capacity(names.len());
     for name in names {
         let segment = Segment::open(disk, dir, *name, mode)?;
         if mode == OpenMode::ReadWrite {
-            let locked = segment.file.try_lock(LockKind::OpenFileDescription);
-            if !locked.context("lock", &segment.path)? {
+            let lock_result = segment.file.try_lock(LockKind::OpenFileDescription);
+            if !lock_result.context("lock", &segment.path)? {
                 return Err(WalError::Locked { file: segment.path });
             }
         }
-        open.push(segment);
+        opened_segments.push(segment);
     }
-    Ok(open)
+    Ok(opened_segments)
 }
 
 /// Reads consecutive segments. Returns the end of the last one.
-pub(crate) fn read_all(
+pub(crate) fn read_segments(
     segments: &[Segment],
-    visit: &mut dyn RecordVisitor,
+    visitor: &mut dyn RecordVisitor,
 ) -> Result<SegmentEnd, WalError> {
-    let (last, before) = segments.split_last().expect("a log has at least one segment");
+    let (last_segment, earlier_segments) =
+        segments.split_last().expect("a log has at least one segment");
     let mut crc = None;
-    for segment in before {
-        crc = Some(read_segment(segment, crc, false, visit)?.crc);
+    for segment in earlier_segments {
+        crc = Some(read_segment(segment, crc, false, visitor)?.crc);
     }
-    read_segment(last, crc, true, visit)
+    read_segment(last_segment, crc, true, visitor)
 }
 
-/// Relation between the log and the snapshot from which reading starts.
+/// How the records read so far relate to the snapshot from which the replay starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SnapshotLink {
     /// The log contains the snapshot's entry, or a valid record of the snapshot. Later entries
@@ -222,22 +230,32 @@ enum SnapshotLink {
     Linked,
     /// The entries so far do not lead to the snapshot.
     Unlinked,
-    /// As `Unlinked`, and the last record is the snapshot's, which a leader sent. When a hard state
-    /// commits the snapshot's index, the earlier entries are obsolete. (etcd keeps those after the
-    /// index, with an older term.)
+    /// Like `Unlinked`, but the snapshot was just recorded, so it came from a leader. Once a hard
+    /// state commits its index, all entries read before are obsolete. (Upstream keeps those after
+    /// that index, despite their older term.)
     Received,
 }
 
-/// Collects the content of a log from its records.
-pub(crate) struct Collector {
-    from: SnapshotMark,
-    found: bool,
-    /// The error for a record of another term at the index of `from`, in case it is the only one.
-    other_record: Option<WalError>,
-    ties: SnapshotLink,
-    /// A leader's snapshot after `from`, and whether it is committed. If so, it has replaced the
-    /// entries collected here. (etcd uses them all the same.)
-    replaced: Option<(Index, Term, bool)>,
+/// A snapshot that does not match the log's entries, and therefore came from a leader.
+#[derive(Clone, Copy)]
+struct LeaderSnapshot {
+    index: Index,
+    term: Term,
+    is_committed: bool,
+}
+
+/// Builds a [`Replay`] from the records of a log.
+pub(crate) struct ReplayBuilder {
+    /// The snapshot from which the replay starts.
+    start: SnapshotMark,
+    has_start_record: bool,
+    /// Set if a snapshot record has the index of `start` but a different term. The error is
+    /// returned only if no record matches.
+    term_mismatch_error: Option<WalError>,
+    link: SnapshotLink,
+    /// A leader's snapshot after `start`. Once committed, it has replaced the entries collected
+    /// here. (Upstream uses them anyway.)
+    leader_snapshot: Option<LeaderSnapshot>,
     metadata: Option<Metadata>,
     hard_state: HardState,
     entries: Vec<Entry>,
@@ -245,22 +263,22 @@ pub(crate) struct Collector {
     pub(crate) last_index: Index,
 }
 
-impl Collector {
-    pub(crate) fn new(from: &SnapshotMark) -> Collector {
-        Collector {
-            from: from.clone(),
-            found: false,
-            other_record: None,
-            ties: if from.index == Index(0) {
+impl ReplayBuilder {
+    pub(crate) fn new(start: &SnapshotMark) -> ReplayBuilder {
+        ReplayBuilder {
+            start: start.clone(),
+            has_start_record: false,
+            term_mismatch_error: None,
+            link: if start.index == Index(0) {
                 SnapshotLink::Linked
             } else {
                 SnapshotLink::Unlinked
             },
-            replaced: None,
+            leader_snapshot: None,
             metadata: None,
             hard_state: HardState::default(),
             entries: Vec::new(),
-            last_index: from.index,
+            last_index: start.index,
         }
     }
 
@@ -272,118 +290,130 @@ impl Collector {
         match content {
             Content::Crc => {}
             Content::Metadata(metadata) => {
-                let known = *self.metadata.get_or_insert(metadata);
-                if known != metadata {
-                    let expected = describe_owner(known);
-                    let found = describe_owner(metadata);
-                    return Err(position.corrupt(&expected, &found));
+                let owner = *self.metadata.get_or_insert(metadata);
+                if owner != metadata {
+                    let expected = describe_owner(owner);
+                    let actual = describe_owner(metadata);
+                    return Err(position.corruption_error(&expected, &actual));
                 }
             }
-            Content::State(state) => {
-                if self.ties == SnapshotLink::Received && state.commit >= self.from.index {
-                    self.entries.clear();
-                    self.last_index = self.from.index;
-                    self.ties = SnapshotLink::Linked;
-                }
-                if let Some((index, _, counts)) = &mut self.replaced {
-                    *counts |= state.commit >= *index;
-                }
-                self.hard_state = state;
-            }
-            Content::Snapshot(mark) => {
-                if mark.index == self.from.index && mark.term != self.from.term {
-                    let expected = format!("a snapshot of term {}", self.from.term);
-                    let found = format!("term {} at index {}", mark.term, mark.index);
-                    self.other_record = Some(position.corrupt(&expected, &found));
-                } else if mark.index == self.from.index {
-                    self.found = true;
-                    if self.ties == SnapshotLink::Unlinked {
-                        self.ties = SnapshotLink::Received;
-                    }
-                }
-                let is_replaced = matches!(self.replaced, Some((_, _, true)));
-                let is_behind = mark.index > self.from.index;
-                if is_behind && !is_replaced && self.term_at(mark.index) != Some(mark.term) {
-                    self.replaced = Some((mark.index, mark.term, false));
-                }
-                self.last_index = self.last_index.max(mark.index);
-            }
-            Content::Entry(entry) => {
-                match self.replaced {
-                    // Later entries continue the leader's snapshot.
-                    Some((_, _, true)) => return Ok(()),
-                    // The snapshot was never committed, and the old log continued.
-                    Some((index, ..)) if entry.index <= index => self.replaced = None,
-                    _ => {}
-                }
-                self.last_index = entry.index;
-                self.ties = self.link_after(&entry);
-                if entry.index > self.from.index {
-                    self.add_entry(position, entry)?;
-                } else {
-                    // An entry replaces all later ones, also those after the snapshot. (etcd keeps
-                    // them here, with an older term.)
-                    self.entries.clear();
-                }
-            }
+            Content::State(state) => self.add_hard_state(state),
+            Content::Snapshot(mark) => self.add_snapshot(position, &mark),
+            Content::Entry(entry) => self.add_entry(position, entry)?,
         }
         Ok(())
     }
 
-    /// Returns the term of an entry after `from`.
+    fn add_hard_state(&mut self, state: HardState) {
+        if self.link == SnapshotLink::Received && state.commit >= self.start.index {
+            self.entries.clear();
+            self.last_index = self.start.index;
+            self.link = SnapshotLink::Linked;
+        }
+        if let Some(snapshot) = &mut self.leader_snapshot {
+            snapshot.is_committed |= state.commit >= snapshot.index;
+        }
+        self.hard_state = state;
+    }
+
+    fn add_snapshot(&mut self, position: &RecordPosition<'_>, mark: &SnapshotMark) {
+        if mark.index == self.start.index && mark.term != self.start.term {
+            let expected = format!("a snapshot of term {}", self.start.term);
+            let actual = format!("term {} at index {}", mark.term, mark.index);
+            self.term_mismatch_error = Some(position.corruption_error(&expected, &actual));
+        } else if mark.index == self.start.index {
+            self.has_start_record = true;
+            if self.link == SnapshotLink::Unlinked {
+                self.link = SnapshotLink::Received;
+            }
+        }
+
+        let is_log_replaced = self.leader_snapshot.is_some_and(|snapshot| snapshot.is_committed);
+        let is_after_start = mark.index > self.start.index;
+        if is_after_start && !is_log_replaced && self.term_at(mark.index) != Some(mark.term) {
+            self.leader_snapshot =
+                Some(LeaderSnapshot { index: mark.index, term: mark.term, is_committed: false });
+        }
+        self.last_index = self.last_index.max(mark.index);
+    }
+
+    fn add_entry(&mut self, position: &RecordPosition<'_>, entry: Entry) -> Result<(), WalError> {
+        match self.leader_snapshot {
+            // This entry follows the leader's snapshot, not the entries collected here.
+            Some(snapshot) if snapshot.is_committed => return Ok(()),
+            // The snapshot was never committed, and the old log continued.
+            Some(snapshot) if entry.index <= snapshot.index => self.leader_snapshot = None,
+            _ => {}
+        }
+
+        self.last_index = entry.index;
+        self.link = self.link_after(&entry);
+        if entry.index > self.start.index {
+            self.truncate_and_append(position, entry)?;
+        } else {
+            // An entry replaces all later ones, including those after the snapshot. (Upstream
+            // keeps them, despite their older term.)
+            self.entries.clear();
+        }
+        Ok(())
+    }
+
+    /// Returns the term of an entry after `start`.
     fn term_at(&self, index: Index) -> Option<Term> {
-        let position = index.0.checked_sub(self.from.index.0 + 1)?;
+        let position = index.0.checked_sub(self.start.index.0 + 1)?;
         self.entries.get(usize::try_from(position).ok()?).map(|entry| entry.term)
     }
 
+    /// Returns how the log relates to `start` once `entry` has been appended.
     fn link_after(&self, entry: &Entry) -> SnapshotLink {
-        let SnapshotMark { index, term, .. } = self.from;
+        let SnapshotMark { index, term, .. } = self.start;
         match entry.index.cmp(&index) {
             Ordering::Equal if entry.term == term => SnapshotLink::Linked,
             Ordering::Less | Ordering::Equal => SnapshotLink::Unlinked,
             // The snapshot was not committed before this entry, so it has no effect.
-            Ordering::Greater if self.ties == SnapshotLink::Received => SnapshotLink::Unlinked,
-            Ordering::Greater => self.ties,
+            Ordering::Greater if self.link == SnapshotLink::Received => SnapshotLink::Unlinked,
+            Ordering::Greater => self.link,
         }
     }
 
-    /// Adds an entry. Earlier entries at its index and after are replaced.
-    fn add_entry(
+    /// Appends an entry, replacing any entries at or after its index.
+    fn truncate_and_append(
         &mut self,
         record_position: &RecordPosition<'_>,
         entry: Entry,
     ) -> Result<(), WalError> {
-        let position = entry.index.0 - self.from.index.0 - 1;
+        let position = entry.index.0 - self.start.index.0 - 1;
         if position > self.entries.len() as u64 {
-            let next = self.from.index.0 + self.entries.len() as u64 + 1;
-            let expected = format!("an entry at index {next} or before");
-            return Err(
-                record_position.corrupt(&expected, &format!("one at index {}", entry.index))
-            );
+            let next_index = self.start.index.0 + self.entries.len() as u64 + 1;
+            let expected = format!("an entry at index {next_index} or before");
+            return Err(record_position
+                .corruption_error(&expected, &format!("one at index {}", entry.index)));
         }
+
         self.entries.truncate(position as usize);
         self.entries.push(entry);
         Ok(())
     }
 
     pub(crate) fn finish(self, dir: &Path, end: &SegmentEnd) -> Result<Replay, WalError> {
-        if !self.found {
-            let SnapshotMark { index, term, .. } = self.from;
-            let missing = WalError::SnapshotMissing { dir: dir.to_owned(), index, term };
-            return Err(self.other_record.unwrap_or(missing));
+        if !self.has_start_record {
+            let SnapshotMark { index, term, .. } = self.start;
+            let missing_error = WalError::SnapshotMissing { dir: dir.to_owned(), index, term };
+            return Err(self.term_mismatch_error.unwrap_or(missing_error));
         }
-        if let Some((index, term, true)) = self.replaced {
+        if let Some(LeaderSnapshot { index, term, is_committed: true }) = self.leader_snapshot {
             return Err(WalError::Replaced { dir: dir.to_owned(), index, term });
         }
         let Some(metadata) = self.metadata else {
-            let what = "the log does not identify its member".to_owned();
-            return Err(WalError::Missing { dir: dir.to_owned(), what });
+            let detail = "the log does not identify its member".to_owned();
+            return Err(WalError::Missing { dir: dir.to_owned(), detail });
         };
+
         Ok(Replay {
             metadata,
             hard_state: self.hard_state,
             entries: self.entries,
-            torn_tail: end.torn.clone(),
+            torn_tail: end.torn_tail.clone(),
             completed_records: end.completions.len() as u64,
         })
     }
@@ -401,34 +431,37 @@ pub(crate) struct OpenedLog {
     pub(crate) last_index: Index,
 }
 
-/// Opens the log for writing and reads everything after `from`.
+/// Opens the log for writing and reads everything after `start`.
 pub(crate) fn open(
     disk: &Arc<dyn Disk>,
     dir: &Path,
-    from: &SnapshotMark,
+    start: &SnapshotMark,
     trim: &mut dyn FnMut(&mut Entry),
 ) -> Result<OpenedLog, WalError> {
-    let names = segments_from(&**disk, dir, from.index)?;
+    let names = list_segments_from(&**disk, dir, start.index)?;
     let segments = open_segments(&**disk, dir, &names, OpenMode::ReadWrite)?;
-    let mut collector = Collector::new(from);
-    let end = read_all(&segments, &mut |position: &RecordPosition<'_>, mut content| {
+
+    let mut builder = ReplayBuilder::new(start);
+    let end = read_segments(&segments, &mut |position: &RecordPosition<'_>, mut content| {
         if let Content::Entry(entry) = &mut content
-            && entry.index > from.index
+            && entry.index > start.index
         {
             trim(entry);
         }
-        collector.add_content(position, content)
+        builder.add_content(position, content)
     })?;
-    let last_index = collector.last_index;
-    let replay = collector.finish(dir, &end)?;
+
+    let last_index = builder.last_index;
+    let replay = builder.finish(dir, &end)?;
     Ok(OpenedLog { segments, replay, end, last_index })
 }
 
-/// Returns whether the log has an older entry than the one that its db has `applied` last. The log
-/// has then lost the saves that replaced its uncommitted entries, although it is long enough.
+/// Returns whether the log holds an entry of an older term at the index that the database has
+/// `applied` last. If so, the log is long enough, but has lost the saves that replaced its
+/// uncommitted entries.
 ///
-/// A lower term in the db proves nothing, because etcd 3.4 does not write that term.
+/// A lower term in the database proves nothing, because etcd 3.4 does not write that term.
 pub fn has_replaced_entry(entries: &[Entry], commit: Index, applied: (Index, Term)) -> bool {
     let (index, term) = applied;
-    index > commit && entries.iter().any(|it| it.index == index && it.term < term)
+    index > commit && entries.iter().any(|entry| entry.index == index && entry.term < term)
 }

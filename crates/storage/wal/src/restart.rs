@@ -1,7 +1,7 @@
 //! Replaces a damaged log with a new one of a single segment.
 //!
-//! The new segment is added after the old ones, which are set aside only once it is durable. A crash
-//! in between leaves a log that can be recovered again.
+//! The new segment is added after the old ones, which are set aside only once it is durable. A
+//! crash in between leaves a log that can be recovered again.
 
 use std::path::Path;
 
@@ -10,23 +10,24 @@ use mainstay_raft::{Entry, HardState};
 
 use crate::error::{IoContext, WalError};
 use crate::name::{SegmentName, segments};
-use crate::record::{Encoder, Metadata, SnapshotMark};
-use crate::wal::lock;
+use crate::record::{Metadata, RecordEncoder, SnapshotMark};
+use crate::wal::lock_file;
 
 /// Bytes allocated after the last record. They show that no later segment is missing
 /// ([`crate::Wal::may_lack_end`]).
 const SPARE_BYTES: u64 = 4096;
-/// Number of encoded bytes at which they are written.
+/// Encoded records are written out whenever the buffer reaches this size.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// The content of a new log.
+/// The content of a log that replaces a damaged one.
 #[derive(Debug)]
+// RENAME NewLog=ReplacementLog
 pub struct NewLog {
     /// The owner of the log.
     pub metadata: Metadata,
     /// The snapshot after which the log starts. Its `.snap` file and database must be durable.
     pub mark: SnapshotMark,
-    /// The hard state, whose commit index lies between the snapshot and the last entry.
+    /// The hard state, whose commit index is between the snapshot and the last entry.
     pub hard_state: HardState,
     /// The entries after the snapshot, without a gap.
     pub entries: Vec<Entry>,
@@ -34,16 +35,16 @@ pub struct NewLog {
 
 impl NewLog {
     /// Adds the log to `dir` as its newest segment, and returns the old segments. No member accepts
-    /// the log until the caller has removed those, because the checksums do not continue.
+    /// the log until the caller has removed those, because the checksum chain is broken.
     ///
     /// # Errors
-    /// When the disk fails. The old segments are unchanged.
+    /// Fails on an I/O error, leaving the old segments unchanged.
     pub fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
-        self.write_after_crc(disk, dir, 0)
+        self.write_with_initial_crc(disk, dir, 0)
     }
 
     /// Like [`NewLog::write`], but starts with the running checksum `crc`.
-    pub(crate) fn write_after_crc(
+    pub(crate) fn write_with_initial_crc(
         &self,
         disk: &dyn Disk,
         dir: &Path,
@@ -53,33 +54,33 @@ impl NewLog {
         let seq = old_segments.last().map_or(0, |newest| newest.seq.saturating_add(1));
         let name = SegmentName { seq, first: self.mark.index };
 
-        let temporary = dir.join("anew.tmp");
-        if disk.metadata(&temporary).context("look at", &temporary)?.is_some() {
-            disk.remove_file(&temporary).context("remove", &temporary)?;
+        let temp_path = dir.join("anew.tmp");
+        if disk.metadata(&temp_path).context("look at", &temp_path)?.is_some() {
+            disk.remove_file(&temp_path).context("remove", &temp_path)?;
         }
-        let file = disk.open(&temporary, OpenMode::CreateNew).context("create", &temporary)?;
-        lock(&*file, &temporary)?;
+        let file = disk.open(&temp_path, OpenMode::CreateNew).context("create", &temp_path)?;
+        lock_file(&*file, &temp_path)?;
 
-        let len = self.write_records(&*file, crc).context("write", &temporary)?;
-        match file.allocate(len + SPARE_BYTES).context("reserve space for", &temporary) {
+        let records_len = self.write_records(&*file, crc).context("write", &temp_path)?;
+        match file.allocate(records_len + SPARE_BYTES).context("reserve space for", &temp_path) {
             Err(error) if error.is_full() => {}
-            other => other?,
+            result => result?,
         }
-        file.sync().context("sync", &temporary)?;
+        file.sync().context("sync", &temp_path)?;
 
-        disk.rename(&temporary, &dir.join(name.to_string())).context("rename", &temporary)?;
+        disk.rename(&temp_path, &dir.join(name.to_string())).context("rename", &temp_path)?;
         disk.sync_dir(dir).context("sync", dir)?;
         Ok(old_segments)
     }
 
     /// Writes all records, and returns their length in bytes.
     fn write_records(&self, file: &dyn File, crc: u32) -> std::io::Result<u64> {
-        let mut encoder = Encoder::new(crc);
-        encoder.crc();
-        encoder.metadata(self.metadata);
-        encoder.snapshot(&self.mark);
+        let mut encoder = RecordEncoder::new(crc);
+        encoder.encode_crc();
+        encoder.encode_metadata(self.metadata);
+        encoder.encode_snapshot(&self.mark);
         // The hard state commits the snapshot, which makes its record valid.
-        encoder.state(&HardState { commit: self.mark.index, ..self.hard_state });
+        encoder.encode_state(&HardState { commit: self.mark.index, ..self.hard_state });
 
         let mut offset = 0;
         for entry in &self.entries {
@@ -88,10 +89,11 @@ impl NewLog {
                 offset += encoder.buffer.len() as u64;
                 encoder.buffer.clear();
             }
-            encoder.entry(entry);
+            encoder.encode_entry(entry);
         }
+
         if !self.entries.is_empty() || self.hard_state.commit > self.mark.index {
-            encoder.state(&self.hard_state);
+            encoder.encode_state(&self.hard_state);
         }
         file.write_at(offset, &encoder.buffer)?;
         Ok(offset + encoder.buffer.len() as u64)
@@ -99,11 +101,11 @@ impl NewLog {
 }
 
 /// Removes the segments that earlier recoveries have set aside, so that they do not fill the disk.
-pub(crate) fn remove_earlier_broken(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
-    let Some(oldest) = segments(disk, dir)?.first().copied() else { return Ok(()) };
+pub(crate) fn remove_old_broken_segments(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+    let Some(oldest_segment) = segments(disk, dir)?.first().copied() else { return Ok(()) };
     for file_name in disk.list(dir).context("list", dir)? {
         let segment = SegmentName::parse(file_name.trim_end_matches(".broken"));
-        if segment.is_some_and(|segment| segment < oldest) {
+        if segment.is_some_and(|segment| segment < oldest_segment) {
             let path = dir.join(file_name);
             disk.remove_file(&path).context("remove", &path)?;
         }
@@ -112,7 +114,7 @@ pub(crate) fn remove_earlier_broken(disk: &dyn Disk, dir: &Path) -> Result<(), W
 }
 
 /// Renames segments to `NAME.wal.SUFFIX`, oldest first.
-pub(crate) fn set_aside(
+pub(crate) fn set_segments_aside(
     disk: &dyn Disk,
     dir: &Path,
     names: &[SegmentName],
@@ -120,12 +122,14 @@ pub(crate) fn set_aside(
 ) -> Result<(), WalError> {
     for name in names {
         let path = dir.join(name.to_string());
-        let mut broken = dir.join(format!("{name}.{suffix}"));
-        // The copy of a torn segment has this name too, and contains bytes that were cut off since.
-        if disk.metadata(&broken).context("look at", &broken)?.is_some() {
-            broken = dir.join(format!("{name}.{suffix}.{suffix}"));
+        let mut new_path = dir.join(format!("{name}.{suffix}"));
+        // The backup of a torn segment has the same name. Keep it, because it is the only copy
+        // of the truncated bytes.
+        if disk.metadata(&new_path).context("look at", &new_path)?.is_some() {
+            new_path = dir.join(format!("{name}.{suffix}.{suffix}"));
         }
-        disk.rename(&path, &broken).context("rename", &path)?;
+
+        disk.rename(&path, &new_path).context("rename", &path)?;
         // Each rename is synced, so that the remaining segments are always the end of the log.
         disk.sync_dir(dir).context("sync", dir)?;
     }

@@ -2,23 +2,23 @@
 //!
 //! Each record stores the running checksum up to and including itself. The records after a damaged
 //! one are therefore verified with the damaged record's stored checksum. If only its framing is
-//! damaged, the checksum of its data serves as well.
+//! damaged, the checksum computed from its data works too.
 //!
-//! If neither can be read, the search goes on to a record from which all records up to the
-//! segment's end, or up to its torn last record, verify.
-//! A value may contain bytes that look like records, but they do not verify
-//! up to the end, unless the rest of their write is lost. The caller needs other evidence against
-//! that case. The search never enters a record whose header is intact.
+//! If neither is available, the search continues until it finds a record from which all records
+//! verify up to the end of the segment, or up to its torn last record. A value may contain bytes
+//! that look like records, but they do not verify up to the end unless the rest of their write is
+//! lost. The caller needs other evidence to rule out that case. The search never looks inside a
+//! record whose header is intact.
 
 use mainstay_types::Index;
 
-use crate::damage::{Suspect, valid_frame};
-use crate::record::{Content, Kind, LENGTH_BYTES, Length, Record};
+use crate::damage::{SuspectPosition, parse_frame};
+use crate::record::{Content, Kind, LENGTH_BYTES, LengthField, Record};
 use crate::zeros::used_len;
 
-/// The extent of a damaged part.
+/// The number of records that a damaged region hides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gap {
+pub(crate) enum RecordGap {
     /// One record, with its kind if that is certain.
     One(Option<Kind>),
     /// An unknown number of records.
@@ -27,116 +27,143 @@ pub(crate) enum Gap {
 
 /// The position after damage from which records verify again.
 pub(crate) struct ResyncPoint {
-    pub(crate) gap: Gap,
+    pub(crate) gap: RecordGap,
     /// The running checksum at `end`.
     pub(crate) crc: u32,
+    /// The offset at which the gap ends and reading resumes.
     pub(crate) end: usize,
-    /// The running checksum at the end of the segment. Set only for [`Gap::Many`].
+    /// The running checksum at the end of the segment. Set only for [`RecordGap::Many`].
     pub(crate) final_crc: Option<u32>,
-    /// The last entry before a further gap that the search has passed, and that may be a torn write.
-    /// That gap needs the same evidence as the first one.
-    pub(crate) before_later_gap: Option<Index>,
+    /// If the search skipped another gap that may be a torn write, the last entry before it. The
+    /// caller needs the same evidence for that gap as for the first one.
+    pub(crate) index_before_later_gap: Option<Index>,
 }
 
-/// Maximum length in bytes of damaged data that is taken for a hard state. No checksum covers the
-/// kind, so longer data may be an entry that writes a key. Usual hard states are shorter.
+/// Maximum length in bytes of damaged data that is assumed to be a hard state. No checksum covers
+/// the kind, so longer data may be an entry that writes a key. Typical hard states are shorter.
 const STATE_BYTES_MAX: usize = 20;
 
 /// Finds the next valid record after a damaged position.
-pub(crate) fn resync(damage: &Suspect<'_>) -> Option<ResyncPoint> {
-    after_one_record(damage.bytes, damage.at, damage.crc).or_else(|| after_many_records(damage))
+pub(crate) fn resync(damage: &SuspectPosition<'_>) -> Option<ResyncPoint> {
+    resync_after_one_record(damage.bytes, damage.offset, damage.crc)
+        .or_else(|| resync_after_many_records(damage))
 }
 
-fn after_one_record(bytes: &[u8], at: usize, before: u32) -> Option<ResyncPoint> {
-    let (field, rest) = bytes.get(at..)?.split_first_chunk::<LENGTH_BYTES>()?;
-    let by_field = Length::parse(*field);
-    let by_itself = Record::parse(rest).map(|record| Length::of(record.len));
-    for length in [by_field, by_itself].into_iter().flatten() {
-        let end = usize::try_from(length.frame()).ok().and_then(|len| at.checked_add(len))?;
-        let record = usize::try_from(length.record).ok().and_then(|len| rest.get(..len));
-        let record = record.and_then(Record::parse).filter(|r| r.len as u64 == length.record);
-        let stored = record.map(|record| record.crc).or_else(|| Record::stored_crc(rest));
-        let computed = record.map(|record| crc32c::crc32c_append(before, record.data));
-        let goes_on = |crc: &u32| {
-            valid_frame(bytes, end).is_some_and(|(record, _)| record.has_valid_crc(*crc))
+/// Handles damage that is confined to the record at `offset`, so that the next record verifies.
+fn resync_after_one_record(bytes: &[u8], offset: usize, previous_crc: u32) -> Option<ResyncPoint> {
+    let (field, body) = bytes.get(offset..)?.split_first_chunk::<LENGTH_BYTES>()?;
+    let length_from_field = LengthField::parse(*field);
+    let length_from_record = Record::parse(body).map(|record| LengthField::for_record(record.len));
+
+    for length in [length_from_field, length_from_record].into_iter().flatten() {
+        let end =
+            usize::try_from(length.frame_len()).ok().and_then(|len| offset.checked_add(len))?;
+        let record_bytes = usize::try_from(length.record_len).ok().and_then(|len| body.get(..len));
+        let record = record_bytes
+            .and_then(Record::parse)
+            .filter(|record| record.len as u64 == length.record_len);
+
+        let stored_crc = record.map(|record| record.crc).or_else(|| Record::stored_crc(body));
+        let computed_crc = record.map(|record| crc32c::crc32c_append(previous_crc, record.data));
+        let verifies_next_record = |crc: &u32| {
+            parse_frame(bytes, end).is_some_and(|(record, _)| record.has_valid_crc(*crc))
         };
-        if let Some(crc) = [stored, computed].into_iter().flatten().find(goes_on) {
-            let is_state = |record: &Record<'_>| {
+        if let Some(crc) =
+            [stored_crc, computed_crc].into_iter().flatten().find(verifies_next_record)
+        {
+            let is_hard_state = |record: &Record<'_>| {
                 record.kind == Kind::State && record.data.len() <= STATE_BYTES_MAX
             };
-            // If the checksum fits, the damaged part may be the kind itself.
-            let sure = record.filter(is_state).filter(|record| !record.has_valid_crc(before));
-            let gap = Gap::One(sure.map(|record| record.kind));
-            return Some(ResyncPoint { gap, crc, end, final_crc: None, before_later_gap: None });
+            // If the checksum matches, the damaged part may be the kind itself.
+            let state_record =
+                record.filter(is_hard_state).filter(|record| !record.has_valid_crc(previous_crc));
+            let gap = RecordGap::One(state_record.map(|record| record.kind));
+            return Some(ResyncPoint {
+                gap,
+                crc,
+                end,
+                final_crc: None,
+                index_before_later_gap: None,
+            });
         }
     }
     None
 }
 
-fn after_many_records(damage: &Suspect<'_>) -> Option<ResyncPoint> {
+/// Searches for a chain of at least two records that reaches the end of the segment.
+fn resync_after_many_records(damage: &SuspectPosition<'_>) -> Option<ResyncPoint> {
     let bytes = damage.bytes;
-    let used = used_len(bytes);
-    let mut before_later_gap = None;
-    let mut at = skip_damaged_record(bytes, damage.at);
-    while at < used {
-        let Some((record, end)) = valid_frame(bytes, at) else {
-            at += LENGTH_BYTES;
+    let used_end = used_len(bytes);
+    let mut index_before_later_gap = None;
+    let mut offset = skip_damaged_record(bytes, damage.offset);
+    while offset < used_end {
+        let Some((record, end)) = parse_frame(bytes, offset) else {
+            offset += LENGTH_BYTES;
             continue;
         };
 
         let chain = follow_chain(bytes, &record, end);
-        let may_be_torn = Suspect { at: chain.end, crc: chain.crc, ..*damage }.may_be_torn();
-        at = skip_damaged_record(bytes, chain.end);
-        // A value can imitate a torn record, but the real records after it would still be visible.
-        let has_frame = |offset| valid_frame(bytes, offset).is_some();
-        let ends_torn = may_be_torn
-            && at >= used
-            && !(chain.end + LENGTH_BYTES..used).step_by(LENGTH_BYTES).any(has_frame);
+        let may_be_torn =
+            SuspectPosition { offset: chain.end, crc: chain.crc, ..*damage }.may_be_torn();
+        offset = skip_damaged_record(bytes, chain.end);
+        // A value can imitate a torn record, but the genuine records after it would be visible.
+        let has_frame = |frame_offset| parse_frame(bytes, frame_offset).is_some();
+        let has_torn_end = may_be_torn
+            && offset >= used_end
+            && !(chain.end + LENGTH_BYTES..used_end).step_by(LENGTH_BYTES).any(has_frame);
 
-        if chain.end > end && (chain.end >= used || ends_torn) {
+        if chain.end > end && (chain.end >= used_end || has_torn_end) {
             let final_crc = Some(chain.crc);
             let crc = record.crc;
-            return Some(ResyncPoint { gap: Gap::Many, crc, end, final_crc, before_later_gap });
+            return Some(ResyncPoint {
+                gap: RecordGap::Many,
+                crc,
+                end,
+                final_crc,
+                index_before_later_gap,
+            });
         }
         if may_be_torn {
-            before_later_gap = before_later_gap.max(chain.last_entry);
+            index_before_later_gap = index_before_later_gap.max(chain.last_entry_index);
         }
     }
     None
 }
 
-/// Returns the first offset after `at` that is not known to lie within the record there. The end of
-/// a record is known if its length field and its own header agree.
-fn skip_damaged_record(bytes: &[u8], at: usize) -> usize {
-    let frame_len = bytes.get(at..).and_then(|frame| {
+/// Returns the end of the damaged record at `offset` if its length field and its header agree.
+/// Otherwise returns the next offset at which a frame could start.
+fn skip_damaged_record(bytes: &[u8], offset: usize) -> usize {
+    let frame_len = bytes.get(offset..).and_then(|frame| {
         let (field, record) = frame.split_first_chunk::<LENGTH_BYTES>()?;
-        let length = Length::parse(*field)?;
-        (Record::stored_len(record)? == length.record).then_some(length.frame() as usize)
+        let length = LengthField::parse(*field)?;
+        (Record::stored_len(record)? == length.record_len).then_some(length.frame_len() as usize)
     });
-    at + frame_len.unwrap_or(LENGTH_BYTES)
+    offset + frame_len.unwrap_or(LENGTH_BYTES)
 }
 
 /// Consecutive records whose checksums agree.
-struct Chain {
+struct RecordChain {
     /// The offset after the last record.
     end: usize,
     /// The running checksum at `end`.
     crc: u32,
-    last_entry: Option<Index>,
+    last_entry_index: Option<Index>,
 }
 
-/// Returns the chain that starts with the record `first`, which ends at `end`.
-fn follow_chain(bytes: &[u8], first: &Record<'_>, end: usize) -> Chain {
-    let entry_index = |record: &Record<'_>| match Content::read(record.kind, record.data) {
+/// Follows the checksum chain from `first_record`, whose frame ends at offset `end`.
+fn follow_chain(bytes: &[u8], first_record: &Record<'_>, end: usize) -> RecordChain {
+    let entry_index = |record: &Record<'_>| match Content::decode(record.kind, record.data) {
         Ok(Content::Entry(entry)) => Some(entry.index),
         _ => None,
     };
-    let mut chain = Chain { end, crc: first.crc, last_entry: entry_index(first) };
-    while let Some((record, end)) = valid_frame(bytes, chain.end)
+
+    let mut chain =
+        RecordChain { end, crc: first_record.crc, last_entry_index: entry_index(first_record) };
+    while let Some((record, end)) = parse_frame(bytes, chain.end)
         && record.has_valid_crc(chain.crc)
     {
-        let last_entry = entry_index(&record).or(chain.last_entry);
-        chain = Chain { end, crc: record.crc, last_entry };
+        let last_entry_index = entry_index(&record).or(chain.last_entry_index);
+        chain = RecordChain { end, crc: record.crc, last_entry_index };
     }
     chain
 }

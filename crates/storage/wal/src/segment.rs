@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use mainstay_env::{Disk, File, OpenMode};
 use mainstay_types::limits::WAL_RECORD_BYTES_MAX;
 
-use crate::damage::{Diagnosis, SECTOR, Suspect};
+use crate::damage::{RecordDiagnosis, SECTOR_BYTES, SuspectPosition};
 use crate::error::{IoContext, WalError};
 use crate::name::SegmentName;
-use crate::record::{Content, DecodeError, Kind, LENGTH_BYTES, Length, Metadata, Record};
-use crate::resync::{Gap, ResyncPoint, resync};
+use crate::record::{Content, ContentError, Kind, LENGTH_BYTES, LengthField, Metadata, Record};
+use crate::resync::{RecordGap, ResyncPoint, resync};
 use crate::zeros::used_len;
 
 /// Number of bytes per read.
@@ -23,20 +23,22 @@ pub struct TornTail {
     pub file: PathBuf,
     /// The offset of the first incomplete record.
     pub offset: u64,
-    /// Number of bytes from `offset` to the last one that is not zero.
+    /// Number of bytes from `offset` through the last nonzero byte.
     pub bytes: u64,
-    /// Number of valid records after the incomplete one, which are cut off with it.
+    /// Number of valid records after the incomplete one, which are discarded with it.
+    // RENAME following=following_records
     pub following: u64,
-    /// The copy of the segment from before the cut. `None` when the log was opened for reading, or
-    /// when the disk was full.
+    /// The path of a backup made before the segment was truncated. `None` if the log was opened
+    /// read-only or the disk was too full.
+    // RENAME copy=backup_path
     pub copy: Option<PathBuf>,
 }
 
 impl TornTail {
-    /// Returns whether the file ends within this write, given its number of bytes from `offset` on.
-    /// Segments are allocated in advance, so the file was probably truncated.
+    /// Returns whether the file, which has `remaining_bytes` after `offset`, ends within this
+    /// write. Segments are preallocated, so such a file was probably truncated.
     pub fn reaches_end_of_file(&self, remaining_bytes: u64) -> bool {
-        remaining_bytes < self.bytes + SECTOR as u64
+        remaining_bytes < self.bytes + SECTOR_BYTES as u64
     }
 }
 
@@ -60,24 +62,31 @@ impl Segment {
     }
 }
 
+/// Bytes that replace the stored bytes at an offset in a segment.
+#[derive(PartialEq, Eq)]
+pub(crate) struct SegmentPatch {
+    pub(crate) offset: u64,
+    pub(crate) bytes: Vec<u8>,
+}
+
 /// The end of a segment's valid records.
 pub(crate) struct SegmentEnd {
     /// The offset after the last record.
     pub(crate) offset: u64,
     /// The offset from which records may not have been synced.
-    pub(crate) last_save: u64,
+    pub(crate) last_save_offset: u64,
     /// The running checksum.
     pub(crate) crc: u32,
     /// Whether anything but zeros follows.
-    pub(crate) dirty: bool,
-    pub(crate) torn: Option<TornTail>,
-    /// Missing bytes of records that could be completed, with their offsets.
-    pub(crate) completions: Vec<(u64, Vec<u8>)>,
+    pub(crate) has_trailing_data: bool,
+    pub(crate) torn_tail: Option<TornTail>,
+    /// The missing bytes of torn records that could be completed.
+    pub(crate) completions: Vec<SegmentPatch>,
 }
 
 /// Callbacks for the records of a segment.
 pub(crate) trait RecordVisitor {
-    /// Receives a record and its position.
+    /// Called with the content of each valid record.
     fn on_content(
         &mut self,
         position: &RecordPosition<'_>,
@@ -89,22 +98,22 @@ pub(crate) trait RecordVisitor {
         false
     }
 
-    /// Whether the records after damage of unknown length are the log's, and not part of a value.
+    /// Whether the records after damage of unknown length are genuine, and not part of a value.
     fn trusts_records_after(&self, _: &ResyncPoint, _may_be_torn: bool) -> bool {
         false
     }
 
-    /// Announces that lost writes explain the damage that is reported next.
+    /// Called before damage is reported, if dropped writes can explain it.
     fn on_lost_write(&mut self) {}
 
-    /// Receives the error of a record whose flipped bit was found by its checksum and corrected.
+    /// Called when a damaged record has been corrected using its checksum.
     fn on_corrected_record(&mut self, _: WalError) {}
 
-    /// Receives damage after which valid records follow.
+    /// Called for damage that valid records follow. Returning an error stops the scan.
     fn on_damage(
         &mut self,
         _: &RecordPosition<'_>,
-        _: Gap,
+        _: RecordGap,
         error: WalError,
     ) -> Result<(), WalError> {
         Err(error)
@@ -121,33 +130,34 @@ impl<F: FnMut(&RecordPosition<'_>, Content) -> Result<(), WalError>> RecordVisit
     }
 }
 
-/// Reads all records of a segment and passes each to `visit`.
+/// Reads all records of a segment and passes each to `visitor`.
 ///
-/// `before` is the running checksum at the end of the previous segment, or `None` when reading
+/// `previous_crc` is the running checksum at the end of the previous segment, or `None` if reading
 /// starts with this one.
 pub(crate) fn read_segment(
     segment: &Segment,
-    before: Option<u32>,
-    last: bool,
-    visit: &mut dyn RecordVisitor,
+    previous_crc: Option<u32>,
+    is_last_segment: bool,
+    visitor: &mut dyn RecordVisitor,
 ) -> Result<SegmentEnd, WalError> {
-    let mut scan = Scan {
-        reader: Reader::new(segment)?,
+    let mut scan = SegmentScan {
+        reader: SegmentReader::new(segment)?,
         position: RecordPosition { file: &segment.path, offset: 0 },
-        crc_before_segment: before.or((segment.name.seq == 0).then_some(0)),
-        is_last: last,
+        crc_before_segment: previous_crc.or((segment.name.seq == 0).then_some(0)),
+        is_last_segment,
         crc: 0,
-        ordinal: 0,
-        last_save: 0,
+        record_count: 0,
+        last_save_offset: 0,
         last_kinds: [Kind::Crc; 2],
     };
+
     loop {
-        if scan.read_valid_record(visit)? {
+        if scan.read_valid_record(visitor)? {
             continue;
         }
-        if let Some(tail) = scan.handle_invalid_record(visit)? {
+        if let Some(tail) = scan.handle_invalid_record(visitor)? {
             let completions = scan.reader.completions;
-            return Ok(tail.into_end(&scan.position, scan.last_save, scan.crc, completions));
+            return Ok(tail.into_end(&scan.position, scan.last_save_offset, scan.crc, completions));
         }
     }
 }
@@ -156,112 +166,130 @@ pub(crate) fn read_segment(
 const HEAD_RECORDS: u64 = 2;
 
 /// The progress of [`read_segment`].
-struct Scan<'a> {
-    reader: Reader<'a>,
+struct SegmentScan<'a> {
+    reader: SegmentReader<'a>,
     position: RecordPosition<'a>,
     /// The checksum with which the segment must start, if known.
     crc_before_segment: Option<u32>,
-    is_last: bool,
+    is_last_segment: bool,
     /// The running checksum at `position`.
     crc: u32,
     /// Number of records before `position`.
-    ordinal: u64,
+    record_count: u64,
     /// The offset from which records may not have been synced.
-    last_save: u64,
+    last_save_offset: u64,
+    /// The kinds of the last two records, oldest first.
     last_kinds: [Kind; 2],
 }
 
-impl Scan<'_> {
+impl SegmentScan<'_> {
     fn is_in_head(&self) -> bool {
-        self.ordinal < HEAD_RECORDS
+        self.record_count < HEAD_RECORDS
     }
 
-    /// Passes the next record to `visit`. Returns false if no valid record follows.
-    fn read_valid_record(&mut self, visit: &mut dyn RecordVisitor) -> Result<bool, WalError> {
-        let may_continue = visit.continues_after_damage(self.is_in_head());
+    /// Passes the next record to `visitor`. Returns false if no valid record follows.
+    fn read_valid_record(&mut self, visitor: &mut dyn RecordVisitor) -> Result<bool, WalError> {
+        let may_continue = visitor.continues_after_damage(self.is_in_head());
         let position = &self.position;
-        let frame = self.reader.frame(position.offset)?;
+        let frame = self.reader.read_frame(position.offset)?;
         let Some((record, end)) = frame.filter(|(record, _)| record.has_valid_crc(self.crc)) else {
             return Ok(false);
         };
 
         // A hard state ends a save of entries, which is synced before the next record is written.
         if self.last_kinds == [Kind::Entry, Kind::State] {
-            self.last_save = position.offset;
+            self.last_save_offset = position.offset;
         }
         self.last_kinds = [self.last_kinds[1], record.kind];
         self.crc = record.crc;
 
-        let content = check_position(position, self.ordinal, record.kind).and_then(|()| {
-            Content::read(record.kind, record.data).map_err(|why| position.decode_error(why))
+        let content = check_record_order(position, self.record_count, record.kind).and_then(|()| {
+            Content::decode(record.kind, record.data).map_err(|error| position.decode_error(error))
         });
         match content {
-            Ok(Content::Crc) => self.check_first_crc(end, visit)?,
-            Ok(content) => visit.on_content(position, content)?,
+            Ok(Content::Crc) => self.check_first_crc(end, visitor)?,
+            Ok(content) => visitor.on_content(position, content)?,
             // A checksum record is valid with any value, so nothing after a misplaced one verifies.
             Err(error) if error.is_corrupt() && may_continue && record.kind != Kind::Crc => {
-                let corrected = match self.ordinal {
-                    1 => Content::read(Kind::Metadata, record.data).ok(),
-                    _ => Content::read_without_kind(record.data),
+                let corrected_content = match self.record_count {
+                    1 => Content::decode(Kind::Metadata, record.data).ok(),
+                    _ => Content::decode_without_kind(record.data),
                 };
-                if let Some(content) = corrected {
-                    visit.on_corrected_record(error);
-                    visit.on_content(position, content)?;
+                if let Some(content) = corrected_content {
+                    visitor.on_corrected_record(error);
+                    visitor.on_content(position, content)?;
                 } else {
-                    visit.on_damage(position, Gap::One(None), error)?;
+                    visitor.on_damage(position, RecordGap::One(None), error)?;
                 }
             }
             Err(error) => return Err(error),
         }
+
         self.position.offset = end;
-        self.ordinal += 1;
+        self.record_count += 1;
         Ok(true)
     }
 
-    /// Compares the first record, which ends at `end`, with the end of the previous segment.
-    fn check_first_crc(&mut self, end: u64, visit: &mut dyn RecordVisitor) -> Result<(), WalError> {
+    /// Checks that the checksum record, which ends at `end`, continues the previous segment.
+    fn check_first_crc(
+        &mut self,
+        end: u64,
+        visitor: &mut dyn RecordVisitor,
+    ) -> Result<(), WalError> {
         let name = self.reader.segment.name;
-        let Err(error) = check_chain(&self.position, name, self.crc_before_segment, self.crc)
+        let Err(error) = check_crc_chain(&self.position, name, self.crc_before_segment, self.crc)
         else {
             return Ok(());
         };
-        if !visit.continues_after_damage(true) {
+        if !visitor.continues_after_damage(true) {
             return Err(error);
         }
 
-        if let Some(expected) = self.crc_before_segment
-            && self.reader.frame(end)?.is_some_and(|(next, _)| next.has_valid_crc(expected))
+        // If the next record continues the previous segment, only the checksum record is damaged.
+        if let Some(expected_crc) = self.crc_before_segment
+            && self
+                .reader
+                .read_frame(end)?
+                .is_some_and(|(record, _)| record.has_valid_crc(expected_crc))
         {
-            self.crc = expected;
-            visit.on_corrected_record(error);
+            self.crc = expected_crc;
+            visitor.on_corrected_record(error);
             return Ok(());
         }
-        visit.on_damage(&self.position, Gap::Many, error)
+        visitor.on_damage(&self.position, RecordGap::Many, error)
     }
 
     /// Corrects or skips the record at the current position. Returns the tail if the segment ends
     /// here.
     fn handle_invalid_record(
         &mut self,
-        visit: &mut dyn RecordVisitor,
-    ) -> Result<Option<Tail>, WalError> {
-        let may_continue = visit.continues_after_damage(self.is_in_head());
-        // A wrong checksum before a record looks like a flipped bit in its first four bytes.
-        let is_crc_confirmed = self.ordinal != 1 || self.crc_before_segment == Some(self.crc);
+        visitor: &mut dyn RecordVisitor,
+    ) -> Result<Option<SegmentTail>, WalError> {
+        let may_continue = visitor.continues_after_damage(self.is_in_head());
+        // A wrong starting checksum looks like a flipped bit in the first four data bytes of the
+        // next record, which must not be "corrected".
+        let is_crc_confirmed = self.record_count != 1 || self.crc_before_segment == Some(self.crc);
         let may_correct = may_continue && is_crc_confirmed;
 
-        match self.reader.examine(&self.position, self.crc, self.is_last, may_correct) {
-            Ok(ExaminedPosition::Completed) => {}
-            Ok(ExaminedPosition::Corrected(error)) => visit.on_corrected_record(error),
-            // The head is synced before the segment gets its name, so a crash cannot tear it.
-            Ok(ExaminedPosition::Tail(tail)) if self.is_in_head() => {
-                if self.is_last {
-                    visit.on_lost_write();
+        match self.reader.examine_invalid_record(
+            &self.position,
+            self.crc,
+            self.is_last_segment,
+            may_correct,
+        ) {
+            Ok(InvalidRecordOutcome::Completed) => {}
+            Ok(InvalidRecordOutcome::Corrected(error)) => visitor.on_corrected_record(error),
+            // The head is synced before the segment is renamed, so a crash cannot tear it.
+            Ok(InvalidRecordOutcome::Tail(tail)) if self.is_in_head() => {
+                if self.is_last_segment {
+                    visitor.on_lost_write();
                 }
-                return Err(self.position.corrupt("the head of a segment", &tail.to_string()));
+                return Err(self
+                    .position
+                    .corruption_error("the head of a segment", &tail.to_string()));
             }
-            Ok(ExaminedPosition::Tail(tail)) => return Ok(Some(tail)),
-            Err(error) if error.is_corrupt() && may_continue => self.skip_damage(error, visit)?,
+            Ok(InvalidRecordOutcome::Tail(tail)) => return Ok(Some(tail)),
+            Err(error) if error.is_corrupt() && may_continue => self.skip_damage(error, visitor)?,
             Err(error) => return Err(error),
         }
         Ok(None)
@@ -271,56 +299,74 @@ impl Scan<'_> {
     fn skip_damage(
         &mut self,
         error: WalError,
-        visit: &mut dyn RecordVisitor,
+        visitor: &mut dyn RecordVisitor,
     ) -> Result<(), WalError> {
         let bytes = self.reader.load(0..self.reader.len)?;
-        let at = self.position.offset as usize;
-        let suspect = Suspect { bytes: &bytes, at, crc: self.crc, last: self.is_last };
+        let suspect = SuspectPosition {
+            bytes: &bytes,
+            offset: self.position.offset as usize,
+            crc: self.crc,
+            is_last_segment: self.is_last_segment,
+        };
         if suspect.looks_like_lost_write() {
-            visit.on_lost_write();
+            visitor.on_lost_write();
         }
 
-        let Some(resumed) = resync(&suspect) else { return Err(error) };
-        if resumed.gap == Gap::Many && !visit.trusts_records_after(&resumed, suspect.may_be_torn())
+        let Some(resync_point) = resync(&suspect) else { return Err(error) };
+        if resync_point.gap == RecordGap::Many
+            && !visitor.trusts_records_after(&resync_point, suspect.may_be_torn())
         {
             return Err(error);
         }
-        visit.on_damage(&self.position, resumed.gap, error)?;
+        visitor.on_damage(&self.position, resync_point.gap, error)?;
 
-        self.crc = resumed.crc;
-        self.position.offset = resumed.end as u64;
-        self.ordinal = HEAD_RECORDS.max(self.ordinal + 1);
+        self.crc = resync_point.crc;
+        self.position.offset = resync_point.end as u64;
+        self.record_count = HEAD_RECORDS.max(self.record_count + 1);
         Ok(())
     }
 }
 
-/// Reads the valid records of a segment that may be growing, from `at`: an offset and the running
-/// checksum there. Moves `at` behind each record. Returns false if `visit` has stopped the reading.
-pub(crate) fn read_growing(
+/// The position at which [`read_live_segment`] continues.
+#[derive(Default)]
+pub(crate) struct ReadCursor {
+    /// The offset of the next record.
+    pub(crate) offset: u64,
+    /// The running checksum at `offset`, or `None` if nothing has been read yet.
+    pub(crate) crc: Option<u32>,
+}
+
+/// Reads the valid records of a segment that may be growing, and advances `cursor` past each one.
+/// Returns `false` if `visit` stopped the read by returning `false`.
+pub(crate) fn read_live_segment(
     segment: &Segment,
-    at: &mut (u64, Option<u32>),
+    cursor: &mut ReadCursor,
     visit: &mut dyn FnMut(Content) -> Result<bool, WalError>,
 ) -> Result<bool, WalError> {
-    let mut reader = Reader::new(segment)?;
-    let first = at.0;
-    let mut goes_on = true;
-    while goes_on {
-        let position = RecordPosition { file: &segment.path, offset: at.0 };
-        let valid =
-            reader.frame(at.0)?.filter(|(record, _)| record.has_valid_crc(at.1.unwrap_or(0)));
-        let Some((kind, crc, end)) = valid.map(|(record, end)| (record.kind, record.crc, end))
-        else {
+    let mut reader = SegmentReader::new(segment)?;
+    let start_offset = cursor.offset;
+    let mut should_continue = true;
+    while should_continue {
+        let position = RecordPosition { file: &segment.path, offset: cursor.offset };
+        let Some((record, end)) = reader.read_frame(cursor.offset)? else { break };
+        if !record.has_valid_crc(cursor.crc.unwrap_or(0)) {
             break;
-        };
-        if kind == Kind::Crc {
-            check_chain(&position, segment.name, at.1, crc)?;
         }
-        goes_on = visit(reader.content(kind, at.0).map_err(|why| position.decode_error(why))?)?;
-        *at = (end, Some(crc));
+        let Record { kind, crc, .. } = record;
+        if kind == Kind::Crc {
+            check_crc_chain(&position, segment.name, cursor.crc, crc)?;
+        }
+
+        let content = reader
+            .decode_content(kind, cursor.offset)
+            .map_err(|error| position.decode_error(error))?;
+        should_continue = visit(content)?;
+        *cursor = ReadCursor { offset: end, crc: Some(crc) };
     }
+
     // The writer bypasses the cache, so cached zeros at the end could hide its next records.
-    segment.file.drop_cache(first, reader.len.saturating_sub(first));
-    Ok(goes_on)
+    segment.file.drop_cache(start_offset, reader.len.saturating_sub(start_offset));
+    Ok(should_continue)
 }
 
 /// The content of the first two records of a segment.
@@ -332,87 +378,96 @@ pub(crate) struct SegmentHead {
 
 /// Reads and verifies the head of a segment.
 pub(crate) fn read_head(segment: &Segment) -> Result<SegmentHead, WalError> {
-    let mut reader = Reader::new(segment)?;
+    let mut reader = SegmentReader::new(segment)?;
     let mut offset = 0;
     let mut crc = 0;
     for kind in [Kind::Crc, Kind::Metadata] {
         let position = RecordPosition { file: &segment.path, offset };
         let Some((record, end)) = reader
-            .frame(offset)?
+            .read_frame(offset)?
             .filter(|(record, _)| record.kind == kind && record.has_valid_crc(crc))
         else {
-            return Err(position.corrupt("the head of a segment", "something else"));
+            return Err(position.corruption_error("the head of a segment", "something else"));
         };
+
         let next_crc = record.crc;
-        let content = reader.content(kind, offset).map_err(|why| position.decode_error(why))?;
+        let content =
+            reader.decode_content(kind, offset).map_err(|error| position.decode_error(error))?;
         if let Content::Metadata(owner) = content {
             return Ok(SegmentHead { crc, owner });
         }
         crc = next_crc;
         offset = end;
     }
+
     let position = RecordPosition { file: &segment.path, offset: 0 };
-    Err(position.corrupt("the head of a segment", "no metadata"))
+    Err(position.corruption_error("the head of a segment", "no metadata"))
 }
 
 /// Checks that a segment starts with a checksum and the metadata, and that neither comes later.
-fn check_position(position: &RecordPosition<'_>, ordinal: u64, kind: Kind) -> Result<(), WalError> {
-    let expected = match (ordinal, kind) {
+fn check_record_order(
+    position: &RecordPosition<'_>,
+    record_count: u64,
+    kind: Kind,
+) -> Result<(), WalError> {
+    let expected = match (record_count, kind) {
         (0, Kind::Crc) | (1, Kind::Metadata) => return Ok(()),
         (0, _) => "a crc record",
         (1, _) => "a metadata record",
         (_, Kind::Crc | Kind::Metadata) => "an entry, state or snapshot record",
         _ => return Ok(()),
     };
-    Err(position.corrupt(expected, &format!("a {kind:?} record")))
+    Err(position.corruption_error(expected, &format!("a {kind:?} record")))
 }
 
-fn check_chain(
+/// Checks that a segment starts with the checksum at which the previous one ended.
+fn check_crc_chain(
     position: &RecordPosition<'_>,
     name: SegmentName,
-    before: Option<u32>,
-    stored: u32,
+    previous_crc: Option<u32>,
+    stored_crc: u32,
 ) -> Result<(), WalError> {
     // The first segment of a log starts with checksum 0.
-    let expected = before.or((name.seq == 0).then_some(0));
+    let expected = previous_crc.or((name.seq == 0).then_some(0));
     match expected {
-        Some(expected) if expected != stored => Err(position.corrupt(
+        Some(expected) if expected != stored_crc => Err(position.corruption_error(
             &format!("to continue the segment before, which ends with crc {expected:#010x}"),
-            &format!("crc {stored:#010x}: records between them are missing"),
+            &format!("crc {stored_crc:#010x}: records between them are missing"),
         )),
         _ => Ok(()),
     }
 }
 
-/// The position of a record.
+/// The file and offset of a record, for error messages.
 pub(crate) struct RecordPosition<'a> {
     pub(crate) file: &'a Path,
     pub(crate) offset: u64,
 }
 
 impl RecordPosition<'_> {
-    pub(crate) fn corrupt(&self, expected: &str, found: &str) -> WalError {
+    pub(crate) fn corruption_error(&self, expected: &str, found: &str) -> WalError {
         let file = self.file.to_owned();
         let offset = self.offset;
         WalError::Corrupt { file, offset, expected: expected.into(), found: found.into() }
     }
 
-    fn decode_error(&self, why: DecodeError) -> WalError {
-        match why {
-            DecodeError::Invalid { expected, found } => self.corrupt(
+    fn decode_error(&self, error: ContentError) -> WalError {
+        match error {
+            ContentError::Invalid { expected, found } => self.corruption_error(
                 &format!("{expected} in a record whose crc matches"),
                 &format!("{found}: the record's kind is damaged"),
             ),
-            DecodeError::Newer(what) => {
-                WalError::Newer { file: self.file.to_owned(), offset: self.offset, what }
+            ContentError::NewerFormat(detail) => {
+                WalError::Newer { file: self.file.to_owned(), offset: self.offset, detail }
             }
         }
     }
 }
 
 /// The result of examining a position without a valid record.
-enum ExaminedPosition {
-    Tail(Tail),
+enum InvalidRecordOutcome {
+    /// The records of the segment end here.
+    Tail(SegmentTail),
     /// The record was completed and must be read again.
     Completed,
     /// A flipped bit of the record was corrected, and the record must be read again.
@@ -420,181 +475,205 @@ enum ExaminedPosition {
 }
 
 /// The content of a segment after its last record.
-enum Tail {
+enum SegmentTail {
     Zeros,
     StrayBytes,
-    Torn { end: u64, following: u64 },
+    Torn { end: u64, following_records: u64 },
 }
 
-impl std::fmt::Display for Tail {
+impl std::fmt::Display for SegmentTail {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Tail::Zeros => f.write_str("the end of the file or zeros"),
-            Tail::StrayBytes => f.write_str("a stray bit among zeros"),
-            Tail::Torn { .. } => f.write_str("an incomplete record"),
+            SegmentTail::Zeros => f.write_str("the end of the file or zeros"),
+            SegmentTail::StrayBytes => f.write_str("a stray bit among zeros"),
+            SegmentTail::Torn { .. } => f.write_str("an incomplete record"),
         }
     }
 }
 
-impl Tail {
+impl SegmentTail {
     fn into_end(
         self,
         position: &RecordPosition<'_>,
-        last_save: u64,
+        last_save_offset: u64,
         crc: u32,
-        corrections: Vec<(u64, Vec<u8>)>,
+        completions: Vec<SegmentPatch>,
     ) -> SegmentEnd {
         let offset = position.offset;
-        let torn = match self {
-            Tail::Torn { end, following } => Some(TornTail {
+        let torn_tail = match self {
+            SegmentTail::Torn { end, following_records } => Some(TornTail {
                 file: position.file.to_owned(),
                 offset,
                 bytes: end - offset,
-                following,
+                following: following_records,
                 copy: None,
             }),
-            Tail::Zeros | Tail::StrayBytes => None,
+            SegmentTail::Zeros | SegmentTail::StrayBytes => None,
         };
         SegmentEnd {
             offset,
-            last_save,
+            last_save_offset,
             crc,
-            dirty: !matches!(self, Tail::Zeros),
-            torn,
-            completions: corrections,
+            has_trailing_data: !matches!(self, SegmentTail::Zeros),
+            torn_tail,
+            completions,
         }
     }
 }
 
-/// Window on a segment's bytes, with corrections applied.
-pub(crate) struct Reader<'a> {
+/// A buffered reader that applies completions and corrections to the bytes of a segment.
+pub(crate) struct SegmentReader<'a> {
     segment: &'a Segment,
     len: u64,
     window: Vec<u8>,
-    start: u64,
-    completions: Vec<(u64, Vec<u8>)>,
-    /// Corrected bytes of damaged records, with their offsets. The file is not changed.
-    turned_back: Vec<(u64, Vec<u8>)>,
+    window_start: u64,
+    /// The missing bytes of torn records. Opening the log for writing stores them in the file.
+    completions: Vec<SegmentPatch>,
+    /// The original bytes of damaged records. They are never written to the file.
+    corrections: Vec<SegmentPatch>,
 }
 
-impl<'a> Reader<'a> {
-    pub(crate) fn new(segment: &'a Segment) -> Result<Reader<'a>, WalError> {
+impl<'a> SegmentReader<'a> {
+    pub(crate) fn new(segment: &'a Segment) -> Result<SegmentReader<'a>, WalError> {
         let len = segment.file.len().context("measure", &segment.path)?;
-        let (window, corrections, turned_back) = Default::default();
-        Ok(Reader { segment, len, window, start: 0, completions: corrections, turned_back })
+        Ok(SegmentReader {
+            segment,
+            len,
+            window: Vec::new(),
+            window_start: 0,
+            completions: Vec::new(),
+            corrections: Vec::new(),
+        })
     }
 
-    /// Returns the bytes of a range within the file.
-    fn bytes(&mut self, range: Range<u64>) -> Result<&[u8], WalError> {
-        let loaded = self.start..self.start + self.window.len() as u64;
-        if range.start < loaded.start || range.end > loaded.end {
-            let wanted = (range.end - range.start).max(WINDOW_BYTES as u64);
-            self.window = self.load(range.start..self.len.min(range.start + wanted))?;
-            self.start = range.start;
+    /// Returns a range of bytes within the file, moving the window if necessary.
+    fn read_bytes(&mut self, range: Range<u64>) -> Result<&[u8], WalError> {
+        let window_range = self.window_start..self.window_start + self.window.len() as u64;
+        if range.start < window_range.start || range.end > window_range.end {
+            let read_len = (range.end - range.start).max(WINDOW_BYTES as u64);
+            self.window = self.load(range.start..self.len.min(range.start + read_len))?;
+            self.window_start = range.start;
         }
-        let from = (range.start - self.start) as usize;
-        Ok(&self.window[from..from + (range.end - range.start) as usize])
+        let start = (range.start - self.window_start) as usize;
+        Ok(&self.window[start..start + (range.end - range.start) as usize])
     }
 
+    /// Reads a range from the file, bypassing the window, and applies all patches to it.
     fn load(&self, range: Range<u64>) -> Result<Vec<u8>, WalError> {
         let Segment { file, path, .. } = self.segment;
         let mut bytes = vec![0; (range.end - range.start) as usize];
         // Completed records may extend beyond the end of the file.
-        let there = file.len().context("measure", path)?.min(range.end).saturating_sub(range.start);
-        file.read_exact_at(range.start, &mut bytes[..there as usize]).context("read", path)?;
-        for (at, correction) in self.completions.iter().chain(&self.turned_back) {
-            for (at, byte) in (*at..).zip(correction) {
-                if range.contains(&at) {
-                    bytes[(at - range.start) as usize] = *byte;
+        let file_len = file.len().context("measure", path)?;
+        let available_len = file_len.min(range.end).saturating_sub(range.start);
+        file.read_exact_at(range.start, &mut bytes[..available_len as usize])
+            .context("read", path)?;
+
+        for patch in self.completions.iter().chain(&self.corrections) {
+            for (offset, byte) in (patch.offset..).zip(&patch.bytes) {
+                if range.contains(&offset) {
+                    bytes[(offset - range.start) as usize] = *byte;
                 }
             }
         }
         Ok(bytes)
     }
 
-    /// Reads the frame at `at`. Returns the record and the frame's end, or `None` if the form is
-    /// invalid.
-    pub(crate) fn frame(&mut self, at: u64) -> Result<Option<(Record<'_>, u64)>, WalError> {
-        let head = at + LENGTH_BYTES as u64;
-        if head > self.len {
+    /// Reads the frame at `offset`. Returns the record and the end of the frame, or `None` if the
+    /// frame is malformed.
+    pub(crate) fn read_frame(
+        &mut self,
+        offset: u64,
+    ) -> Result<Option<(Record<'_>, u64)>, WalError> {
+        let record_start = offset + LENGTH_BYTES as u64;
+        if record_start > self.len {
             return Ok(None);
         }
+
         let mut field = [0; LENGTH_BYTES];
-        field.copy_from_slice(self.bytes(at..head)?);
-        let Some(length) = Length::parse(field) else { return Ok(None) };
-        let end = at + length.frame();
+        field.copy_from_slice(self.read_bytes(offset..record_start)?);
+        let Some(length) = LengthField::parse(field) else { return Ok(None) };
+        let end = offset + length.frame_len();
         if end > self.len {
             return Ok(None);
         }
-        let bytes = self.bytes(at..end)?;
-        let record = Record::parse(&bytes[LENGTH_BYTES..LENGTH_BYTES + length.record as usize]);
-        let whole = record.filter(|record| record.len as u64 == length.record);
-        Ok(whole.map(|record| (record, end)))
+
+        let bytes = self.read_bytes(offset..end)?;
+        let record = Record::parse(&bytes[LENGTH_BYTES..LENGTH_BYTES + length.record_len as usize]);
+        let complete_record = record.filter(|record| record.len as u64 == length.record_len);
+        Ok(complete_record.map(|record| (record, end)))
     }
 
-    /// Decodes the record that [`Reader::frame`] has just read at `at`.
-    fn content(&self, kind: Kind, at: u64) -> Result<Content, DecodeError> {
-        let from = (at - self.start) as usize + LENGTH_BYTES;
-        let record = Record::parse(&self.window[from..]).expect("the frame was parsed just now");
-        Content::read(kind, record.data)
+    /// Decodes the record that [`Self::read_frame`] has just read at `offset`.
+    fn decode_content(&self, kind: Kind, offset: u64) -> Result<Content, ContentError> {
+        let record_start = (offset - self.window_start) as usize + LENGTH_BYTES;
+        let record =
+            Record::parse(&self.window[record_start..]).expect("the frame was parsed just now");
+        Content::decode(kind, record.data)
     }
 
-    /// Examines a position without a valid record.
-    fn examine(
+    /// Diagnoses a position without a valid record, and patches the record if possible. Damage is
+    /// patched only if `may_correct` is set.
+    fn examine_invalid_record(
         &mut self,
         position: &RecordPosition<'_>,
         crc: u32,
-        last: bool,
-        turns_back: bool,
-    ) -> Result<ExaminedPosition, WalError> {
+        is_last_segment: bool,
+        may_correct: bool,
+    ) -> Result<InvalidRecordOutcome, WalError> {
         if self.is_zero_from(position.offset)? {
-            return Ok(ExaminedPosition::Tail(Tail::Zeros));
+            return Ok(InvalidRecordOutcome::Tail(SegmentTail::Zeros));
         }
+
         let bytes = self.load(0..self.len)?;
-        let suspect = Suspect { bytes: &bytes, at: position.offset as usize, crc, last };
+        let suspect = SuspectPosition {
+            bytes: &bytes,
+            offset: position.offset as usize,
+            crc,
+            is_last_segment,
+        };
         match suspect.diagnose() {
-            Diagnosis::End => Ok(ExaminedPosition::Tail(Tail::StrayBytes)),
-            Diagnosis::Torn { end, following } => {
-                Ok(ExaminedPosition::Tail(Tail::Torn { end, following }))
+            RecordDiagnosis::End => Ok(InvalidRecordOutcome::Tail(SegmentTail::StrayBytes)),
+            RecordDiagnosis::Torn { end, following_records } => {
+                Ok(InvalidRecordOutcome::Tail(SegmentTail::Torn { end, following_records }))
             }
-            Diagnosis::Completable { at, bytes } => {
-                let again = self
-                    .completions
-                    .iter()
-                    .any(|correction| (correction.0, &correction.1) == (at, &bytes));
-                assert!(!again, "a repaired record is valid");
-                self.len = self.len.max(at + bytes.len() as u64);
-                self.completions.push((at, bytes));
+            RecordDiagnosis::Completable { offset, bytes } => {
+                let patch = SegmentPatch { offset, bytes };
+                assert!(!self.completions.contains(&patch), "a completed record must be valid");
+
+                self.len = self.len.max(offset + patch.bytes.len() as u64);
+                self.completions.push(patch);
                 self.window.clear();
-                Ok(ExaminedPosition::Completed)
+                Ok(InvalidRecordOutcome::Completed)
             }
-            Diagnosis::Corrupt { offset, expected, found, whole } => {
-                let error = RecordPosition { offset, ..*position }.corrupt(&expected, &found);
+            RecordDiagnosis::Corrupt { offset, expected, found, correction } => {
+                let error =
+                    RecordPosition { offset, ..*position }.corruption_error(&expected, &found);
+                let Some(bytes) = correction else { return Err(error) };
+                let patch = SegmentPatch { offset, bytes };
                 // If the same correction was already applied, the record has other damage, too.
-                let is_new = |whole: &Vec<u8>| {
-                    !self.turned_back.iter().any(|done| (done.0, &done.1) == (offset, whole))
-                };
-                let Some(whole) = whole.filter(|whole| turns_back && is_new(whole)) else {
+                if !may_correct || self.corrections.contains(&patch) {
                     return Err(error);
-                };
-                self.turned_back.push((offset, whole));
+                }
+
+                self.corrections.push(patch);
                 self.window.clear();
-                Ok(ExaminedPosition::Corrected(error))
+                Ok(InvalidRecordOutcome::Corrected(error))
             }
         }
     }
 
-    pub(crate) fn is_zero_from(&mut self, at: u64) -> Result<bool, WalError> {
-        let mut at = at;
-        while at < self.len {
-            let end = self.len.min(at + WINDOW_BYTES as u64);
-            if used_len(self.bytes(at..end)?) > 0 {
+    /// Returns whether all bytes from `offset` to the end of the segment are zero.
+    pub(crate) fn is_zero_from(&mut self, mut offset: u64) -> Result<bool, WalError> {
+        while offset < self.len {
+            let end = self.len.min(offset + WINDOW_BYTES as u64);
+            if used_len(self.read_bytes(offset..end)?) > 0 {
                 return Ok(false);
             }
-            at = end;
+            offset = end;
         }
         Ok(true)
     }
 }
 
+// Record lengths are cast to `usize` and added to offsets.
 const _: () = assert!(WAL_RECORD_BYTES_MAX < usize::MAX as u64 / 2);

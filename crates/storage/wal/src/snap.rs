@@ -1,8 +1,8 @@
 //! Raft snapshot files, named `TERM-INDEX.snap` with sixteen hex digits each.
 //!
-//! A file is snappb.Snapshot{crc, data}: a CRC-32C and an encoded raftpb.Snapshot. etcd writes the
-//! file in place. Here, a temporary file is written and renamed, so that a crash leaves no partial
-//! file. The temporary name starts with `tmp`, which Go removes at startup.
+//! A file is a `snappb.Snapshot`: a CRC-32C and an encoded `raftpb.Snapshot`. Upstream writes the
+//! file in place. This module writes and renames a temporary file, so that a crash leaves no
+//! partial snapshot. The temporary name starts with `tmp`, so upstream removes it at startup.
 
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,7 @@ use mainstay_types::{DataDir, Index, Term};
 
 use crate::convert;
 use crate::error::{IoContext, WalError};
+use crate::name::parse_padded_hex;
 use crate::record::SnapshotMark;
 
 /// The name of a `.snap` file, ordered by age.
@@ -28,11 +29,10 @@ pub struct SnapName {
 impl SnapName {
     fn parse(name: &str) -> Option<SnapName> {
         let (term, index) = name.strip_suffix(".snap")?.split_once('-')?;
-        let number = |text: &str| {
-            let plain = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-            plain.then(|| u64::from_str_radix(text, 16).ok()).flatten()
-        };
-        Some(SnapName { term: Term(number(term)?), index: Index(number(index)?) })
+        Some(SnapName {
+            term: Term(parse_padded_hex(term)?),
+            index: Index(parse_padded_hex(index)?),
+        })
     }
 }
 
@@ -44,10 +44,12 @@ impl std::fmt::Display for SnapName {
 
 /// A `.snap` file that could not be read and was renamed.
 #[derive(Debug)]
+// RENAME Broken=BrokenSnapFile
 pub struct Broken {
     /// The new path, which ends in `.broken`.
     pub path: PathBuf,
-    /// The error of the file.
+    /// The reason why the file could not be read.
+    // RENAME why=error
     pub why: WalError,
 }
 
@@ -55,34 +57,44 @@ pub struct Broken {
 /// [`crate::Wal::save_snapshot`] has recorded it in the log.
 ///
 /// # Errors
-/// When the snapshot is empty, or the disk fails.
+/// Fails if the snapshot is empty, or on an I/O error.
 pub fn save(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<PathBuf, WalError> {
     if snapshot.index.0 == 0 {
         return Err(WalError::Invalid("an empty snapshot".into()));
     }
+
     let data = convert::snapshot_to_pb(snapshot).encode_to_vec();
     let crc = crc32c::crc32c(&data);
-    let file = snappb::Snapshot { crc: Some(crc), data: Some(data.into()) };
+    let envelope = snappb::Snapshot { crc: Some(crc), data: Some(data.into()) };
     let name = SnapName { term: snapshot.term, index: snapshot.index };
-    write(disk, dir, &name.to_string(), &file.encode_to_vec())
+    write_atomically(disk, dir, &name.to_string(), &envelope.encode_to_vec())
 }
 
-/// Writes a file atomically: complete, or not at all.
-fn write(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<PathBuf, WalError> {
-    let temporary = dir.join(format!("tmp.{name}"));
-    if disk.metadata(&temporary).context("look at", &temporary)?.is_some() {
-        disk.remove_file(&temporary).context("remove", &temporary)?;
+/// Writes a file so that after a crash it is either complete or absent.
+fn write_atomically(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: &str,
+    bytes: &[u8],
+) -> Result<PathBuf, WalError> {
+    let temp_path = dir.join(format!("tmp.{name}"));
+    if disk.metadata(&temp_path).context("look at", &temp_path)?.is_some() {
+        disk.remove_file(&temp_path).context("remove", &temp_path)?;
     }
-    let file = disk.open(&temporary, OpenMode::CreateNew).context("create", &temporary)?;
-    let written = file.write_at(0, bytes).context("write", &temporary);
-    let written = written.and_then(|()| file.sync().context("sync", &temporary));
-    if let Err(error) = written {
+
+    let file = disk.open(&temp_path, OpenMode::CreateNew).context("create", &temp_path)?;
+    let result = file
+        .write_at(0, bytes)
+        .context("write", &temp_path)
+        .and_then(|()| file.sync().context("sync", &temp_path));
+    if let Err(error) = result {
         // Best effort: the next save replaces a leftover file.
-        let _ = disk.remove_file(&temporary);
+        let _ = disk.remove_file(&temp_path);
         return Err(error);
     }
+
     let path = dir.join(name);
-    disk.rename(&temporary, &path).context("rename", &temporary)?;
+    disk.rename(&temp_path, &path).context("rename", &temp_path)?;
     disk.sync_dir(dir).context("sync", dir)?;
     Ok(path)
 }
@@ -90,7 +102,7 @@ fn write(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<PathBu
 /// Returns the `.snap` files of a directory, oldest first. A missing directory has none.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails on an I/O error.
 pub fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapName>, WalError> {
     let names = match disk.list(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
@@ -101,48 +113,54 @@ pub fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SnapName>, WalError> {
     Ok(snaps)
 }
 
-/// The error number of a read from a bad sector.
+/// The `errno` value for a read from a bad sector.
 const EIO: i32 = 5;
 
-/// Reads one `.snap` file.
+/// Reads and verifies one `.snap` file.
 ///
 /// # Errors
-/// When the file is damaged or contains another snapshot than its name says, or the disk fails.
+/// Fails if the file is damaged, if its content does not match its name, or on an I/O error.
 pub fn load(disk: &dyn Disk, dir: &Path, name: SnapName) -> Result<Snapshot, WalError> {
     let path = dir.join(name.to_string());
     let file = disk.open(&path, OpenMode::Read).context("open", &path)?;
     let mut bytes = vec![0; file.len().context("measure", &path)? as usize];
-    let corrupt = |expected: &str, found: String| WalError::Corrupt {
+    let corruption_error = |expected: &str, found: String| WalError::Corrupt {
         file: path.clone(),
         offset: 0,
         expected: expected.into(),
         found,
     };
+
     match file.read_exact_at(0, &mut bytes) {
         Err(error) if error.raw_os_error() == Some(EIO) => {
-            return Err(corrupt("a snapshot", format!("an unreadable sector: {error}")));
+            return Err(corruption_error("a snapshot", format!("an unreadable sector: {error}")));
         }
-        read => read.context("read", &path)?,
+        result => result.context("read", &path)?,
     }
     if bytes.is_empty() {
-        return Err(corrupt("a snapshot", "an empty file".into()));
+        return Err(corruption_error("a snapshot", "an empty file".into()));
     }
-    let outer = snappb::Snapshot::decode(Bytes::from(bytes))
-        .map_err(|error| corrupt("a snapshot with its crc", error.to_string()))?;
-    // In etcd, a crc of 0 marks an incomplete file.
-    let (Some(crc @ 1..), Some(data)) = (outer.crc, outer.data) else {
-        return Err(corrupt("a crc and data", "one of them missing".into()));
+
+    let envelope = snappb::Snapshot::decode(Bytes::from(bytes))
+        .map_err(|error| corruption_error("a snapshot with its crc", error.to_string()))?;
+    // Upstream treats a checksum of 0 as an incomplete file.
+    let (Some(crc @ 1..), Some(data)) = (envelope.crc, envelope.data) else {
+        return Err(corruption_error("a crc and data", "one of them missing".into()));
     };
-    let is = crc32c::crc32c(&data);
-    if is != crc {
-        return Err(corrupt(&format!("data with crc {crc:#010x}"), format!("crc {is:#010x}")));
+    let computed_crc = crc32c::crc32c(&data);
+    if computed_crc != crc {
+        return Err(corruption_error(
+            &format!("data with crc {crc:#010x}"),
+            format!("crc {computed_crc:#010x}"),
+        ));
     }
-    let snapshot = raftpb::Snapshot::decode(data)
-        .map_err(|error| corrupt("a raft snapshot", error.to_string()))?;
-    let snapshot = convert::snapshot_from_pb(snapshot);
-    let inside = SnapName { term: snapshot.term, index: snapshot.index };
-    if inside != name {
-        return Err(corrupt(&format!("the snapshot {name}"), format!("{inside}")));
+
+    let message = raftpb::Snapshot::decode(data)
+        .map_err(|error| corruption_error("a raft snapshot", error.to_string()))?;
+    let snapshot = convert::snapshot_from_pb(message);
+    let actual_name = SnapName { term: snapshot.term, index: snapshot.index };
+    if actual_name != name {
+        return Err(corruption_error(&format!("the snapshot {name}"), format!("{actual_name}")));
     }
     Ok(snapshot)
 }
@@ -151,119 +169,130 @@ pub fn load(disk: &dyn Disk, dir: &Path, name: SnapName) -> Result<Snapshot, Wal
 /// Damaged newer files are renamed to `NAME.snap.broken` and returned as well.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails on an I/O error.
 pub fn load_newest(
     disk: &dyn Disk,
     dir: &Path,
     marks: &[SnapshotMark],
 ) -> Result<(Option<Snapshot>, Vec<Broken>), WalError> {
-    let mut broken = Vec::new();
-    let mut newest = None;
+    let mut broken_files = Vec::new();
+    let mut newest_snapshot = None;
     for name in list(disk, dir)?.into_iter().rev() {
         match load(disk, dir, name) {
             Ok(snapshot) => {
-                let known =
+                let matches_file =
                     |mark: &SnapshotMark| (mark.index, mark.term) == (name.index, name.term);
-                if marks.iter().any(known) {
-                    newest = Some(snapshot);
+                if marks.iter().any(matches_file) {
+                    newest_snapshot = Some(snapshot);
                     break;
                 }
             }
-            Err(why @ WalError::Corrupt { .. }) => {
+            Err(error @ WalError::Corrupt { .. }) => {
                 let path = dir.join(format!("{name}.broken"));
-                let from = dir.join(name.to_string());
-                disk.rename(&from, &path).context("rename", &from)?;
-                broken.push(Broken { path, why });
+                let old_path = dir.join(name.to_string());
+                disk.rename(&old_path, &path).context("rename", &old_path)?;
+                broken_files.push(Broken { path, why: error });
             }
             Err(error) => return Err(error),
         }
     }
-    if !broken.is_empty() {
+
+    if !broken_files.is_empty() {
         disk.sync_dir(dir).context("sync", dir)?;
     }
-    Ok((newest, broken))
+    Ok((newest_snapshot, broken_files))
 }
 
 /// Prepares the directory for a log that restarts at `snapshot`: saves its file, and renames newer
 /// ones, which that log will not record, to `NAME.snap.broken`.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails on an I/O error.
 pub fn restart_at(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<(), WalError> {
     let name = SnapName { term: snapshot.term, index: snapshot.index };
     if snapshot.index > Index(0) && load(disk, dir, name).is_err() {
         save(disk, dir, snapshot)?;
     }
-    for newer in list(disk, dir)?.iter().filter(|other| other.index > snapshot.index) {
-        let path = dir.join(newer.to_string());
-        disk.rename(&path, &dir.join(format!("{newer}.broken"))).context("rename", &path)?;
+
+    for newer_name in list(disk, dir)?.iter().filter(|other| other.index > snapshot.index) {
+        let path = dir.join(newer_name.to_string());
+        disk.rename(&path, &dir.join(format!("{newer_name}.broken"))).context("rename", &path)?;
     }
     disk.sync_dir(dir).context("sync", dir)
 }
 
-/// Removes the oldest `.snap` files until `keep` are left, at least one. Returns the number of
-/// removed files. `recorded` is the index of the newest snapshot in the log. Newer files, left by a
-/// crash, are neither counted nor removed.
+/// Removes the oldest `.snap` files until `keep_count` remain, but always keeps one. Returns the
+/// number of files removed. `recorded_index` is the index of the newest snapshot in the log. Newer
+/// files, left by a crash, are neither counted nor removed.
 ///
 /// # Errors
-/// When the disk fails.
-pub fn purge(disk: &dyn Disk, dir: &Path, recorded: Index, keep: usize) -> Result<usize, WalError> {
+/// Fails on an I/O error.
+pub fn purge(
+    disk: &dyn Disk,
+    dir: &Path,
+    recorded_index: Index,
+    keep_count: usize,
+) -> Result<usize, WalError> {
     let mut names = list(disk, dir)?;
-    names.retain(|name| name.index <= recorded);
-    let excess = names.len().saturating_sub(keep.max(1));
-    for name in &names[..excess] {
+    names.retain(|name| name.index <= recorded_index);
+    let excess_count = names.len().saturating_sub(keep_count.max(1));
+
+    for name in &names[..excess_count] {
         let path = dir.join(name.to_string());
         disk.remove_file(&path).context("remove", &path)?;
     }
-    if excess > 0 {
+    if excess_count > 0 {
         disk.sync_dir(dir).context("sync", dir)?;
     }
-    Ok(excess)
+    Ok(excess_count)
 }
 
 /// Removes received databases (`INDEX.snap.db`) that are older than the snapshot at `index`.
-/// Returns their number.
+/// Returns the number of files removed.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails on an I/O error.
+// RENAME purge_received=purge_received_dbs
 pub fn purge_received(disk: &dyn Disk, dir: &Path, index: Index) -> Result<usize, WalError> {
-    remove_received(disk, dir, |received| received < index)
+    remove_received_dbs(disk, dir, |db_index| db_index < index)
 }
 
 /// Removes the `.snap` files and received databases after the snapshot at `index`, before a forced
-/// new cluster changes history. A crash may have left their records in the log. A record counts once
-/// the new history reaches its index, and a start would then install the db of the old cluster.
+/// new cluster changes history. A crash may have left their records in the log. Such a record
+/// becomes valid once the new history reaches its index, and the next startup would then install
+/// the old cluster's database.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails on an I/O error.
 pub fn remove_after(disk: &dyn Disk, dir: &Path, index: Index) -> Result<(), WalError> {
     for name in list(disk, dir)?.iter().filter(|name| name.index > index) {
         let path = dir.join(name.to_string());
         disk.remove_file(&path).context("remove", &path)?;
     }
     disk.sync_dir(dir).context("sync", dir)?;
-    remove_received(disk, dir, |received| received > index).map(drop)
+    remove_received_dbs(disk, dir, |db_index| db_index > index).map(drop)
 }
 
-fn remove_received(
+fn remove_received_dbs(
     disk: &dyn Disk,
     dir: &Path,
-    is_chosen: impl Fn(Index) -> bool,
+    should_remove: impl Fn(Index) -> bool,
 ) -> Result<usize, WalError> {
-    let mut removed = 0;
+    let mut removed_count = 0;
     for name in disk.list(dir).context("list", dir)? {
-        if DataDir::received_db_index(&name).is_some_and(&is_chosen) {
+        if DataDir::received_db_index(&name).is_some_and(&should_remove) {
             let path = dir.join(name);
             match disk.remove_in_background(&path) {
-                // Raft removes the db of a replaced snapshot too.
+                // Raft also removes the database of a superseded snapshot, and may be first.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                done => done.context("remove", &path)?,
+                result => result.context("remove", &path)?,
             }
-            removed += 1;
+            removed_count += 1;
         }
     }
-    if removed > 0 {
+
+    if removed_count > 0 {
         disk.sync_dir(dir).context("sync", dir)?;
     }
-    Ok(removed)
+    Ok(removed_count)
 }

@@ -1,8 +1,8 @@
 //! Reads the committed entries of a log while its member writes it.
 //!
-//! A log also has entries that were replaced, or will be. An entry is committed if a later hard
-//! state says so, or if the log has an entry behind it that the member has applied (raft paper 5.3,
-//! Log Matching).
+//! A log also contains entries that have been or will be replaced. An entry is known to be
+//! committed if a later hard state covers it, or if the member has applied that entry or a later
+//! one in the log (Raft paper 5.3, Log Matching).
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -12,73 +12,82 @@ use mainstay_raft::Entry;
 use mainstay_types::{Index, Term};
 
 use crate::error::WalError;
-use crate::name::{SegmentName, segments, segments_from};
+use crate::name::{SegmentName, list_segments_from, segments};
 use crate::record::Content;
-use crate::segment::{Segment, read_growing};
+use crate::segment::{ReadCursor, Segment, read_live_segment};
 
-/// A reader that takes no lock and keeps no file open. Consecutive reads continue where the last
-/// one has stopped; any other reads one segment from its start.
+/// A reader for a live log that takes no lock and keeps no file open. A sequential read resumes
+/// where the previous one stopped. Any other read starts at the beginning of a segment.
 pub struct TailReader {
     dir: PathBuf,
-    cursor: Option<Cursor>,
+    cursor: Option<TailCursor>,
 }
 
-struct Cursor {
+/// The state that is carried from one read to the next.
+struct TailCursor {
     segment: SegmentName,
-    /// Offset of the next record, and the running checksum there.
-    at: (u64, Option<u32>),
-    log: Suffix,
+    position: ReadCursor,
+    log: LogSuffix,
 }
 
-/// The log from one index on, as far as the records so far show it.
+/// The log from `next_index` on, according to the records read so far.
 #[derive(Default)]
-struct Suffix {
-    next: Index,
-    /// Consecutive entries from `next` on.
+struct LogSuffix {
+    next_index: Index,
+    /// Consecutive entries, starting at `next_index`.
     entries: VecDeque<Entry>,
-    /// Number of those that are committed, and their bytes.
-    committed: (usize, usize),
+    /// Number of entries at the front of `entries` that are committed.
+    committed_count: usize,
+    /// Total size of the committed entries.
+    committed_bytes: usize,
     /// A leader's snapshot that does not match the entries. It replaces them once it is committed.
-    received: Option<(Index, Term)>,
+    leader_snapshot: Option<(Index, Term)>,
 }
 
 impl TailReader {
-    /// Reads nothing yet.
+    /// Creates a reader for the log in `dir` without accessing the disk.
     pub fn new(dir: &Path) -> TailReader {
         TailReader { dir: dir.to_owned(), cursor: None }
     }
 
-    /// Returns committed entries from `from` to at most `to`, and stops after about `bytes`.
+    /// Returns the committed entries in an inclusive range of indexes, up to about `max_bytes`.
     /// `applied` is any entry that the member has applied.
     ///
     /// # Errors
-    /// `BeginsLate` or `Missing` when the log will never have the entry `from`, because it was
-    /// purged or a snapshot has replaced it. Others when the log is damaged or the disk fails.
+    /// Returns [`WalError::BeginsLate`] or [`WalError::Missing`] if the first entry was purged or
+    /// replaced by a snapshot. Also fails if the log is damaged, or on an I/O error.
     pub fn read(
         &mut self,
         disk: &dyn Disk,
-        (from, to): (Index, Index),
+        (first_index, last_index): (Index, Index),
         applied: (Index, Term),
-        bytes: usize,
+        max_bytes: usize,
     ) -> Result<Vec<Entry>, WalError> {
-        let start = segments_from(disk, &self.dir, from)?[0];
-        // After an error, the next read begins anew.
-        let usable = |it: &Cursor| it.log.next <= from && it.segment.seq + 1 >= start.seq;
-        let mut cursor = self.cursor.take().filter(usable).unwrap_or_else(|| Cursor {
-            segment: start,
-            at: (0, None),
-            log: Suffix { next: from, ..Suffix::default() },
+        let start_segment = list_segments_from(disk, &self.dir, first_index)?[0];
+        // The cursor is put back only on success, so the read after an error starts over.
+        let is_reusable = |cursor: &TailCursor| {
+            cursor.log.next_index <= first_index && cursor.segment.seq + 1 >= start_segment.seq
+        };
+        let mut cursor = self.cursor.take().filter(is_reusable).unwrap_or_else(|| TailCursor {
+            segment: start_segment,
+            position: ReadCursor::default(),
+            log: LogSuffix { next_index: first_index, ..LogSuffix::default() },
         });
-        cursor.log.skip_to(from);
-        let has_enough =
-            |log: &Suffix| log.committed.1 >= bytes || log.next.0 + log.committed.0 as u64 > to.0;
-        cursor.log.confirm(applied);
-        if cursor.segment < start && self.open(disk, cursor.segment).is_err() {
-            return self.read(disk, (from, to), applied, bytes);
+        cursor.log.skip_to(first_index);
+        cursor.log.commit_applied(applied);
+
+        if cursor.segment < start_segment && self.open_segment(disk, cursor.segment).is_err() {
+            // The cursor's segment may have been purged. Retry without the cursor.
+            return self.read(disk, (first_index, last_index), applied, max_bytes);
         }
-        let read = self.read_records(disk, &mut cursor, applied, &has_enough);
-        let entries = cursor.log.take(to, bytes);
-        match read {
+
+        let has_enough = |log: &LogSuffix| {
+            let first_uncommitted_index = log.next_index.0 + log.committed_count as u64;
+            log.committed_bytes >= max_bytes || first_uncommitted_index > last_index.0
+        };
+        let result = self.read_records(disk, &mut cursor, applied, &has_enough);
+        let entries = cursor.log.take_committed(last_index, max_bytes);
+        match result {
             Ok(()) => self.cursor = Some(cursor),
             Err(error) if entries.is_empty() => return Err(error),
             Err(_) => {}
@@ -86,74 +95,87 @@ impl TailReader {
         Ok(entries)
     }
 
-    fn open(&self, disk: &dyn Disk, name: SegmentName) -> Result<Segment, WalError> {
+    fn open_segment(&self, disk: &dyn Disk, name: SegmentName) -> Result<Segment, WalError> {
         Segment::open(disk, &self.dir, name, OpenMode::Read)
     }
 
     fn read_records(
         &self,
         disk: &dyn Disk,
-        cursor: &mut Cursor,
+        cursor: &mut TailCursor,
         applied: (Index, Term),
-        has_enough: &dyn Fn(&Suffix) -> bool,
+        has_enough: &dyn Fn(&LogSuffix) -> bool,
     ) -> Result<(), WalError> {
         while !has_enough(&cursor.log) {
-            // Listed first: a segment is complete once the next one has its name.
-            let following = segments(disk, &self.dir)?.into_iter().find(|it| *it > cursor.segment);
+            // List the directory before reading: if the next segment exists now, the current one
+            // is complete, and no record can be missed by moving on.
+            let next_segment =
+                segments(disk, &self.dir)?.into_iter().find(|name| *name > cursor.segment);
+
+            let segment = self.open_segment(disk, cursor.segment)?;
             let log = &mut cursor.log;
-            let is_at_end =
-                read_growing(&self.open(disk, cursor.segment)?, &mut cursor.at, &mut |it| {
-                    if !log.add(it) {
-                        let what = format!("a snapshot has replaced entry {}", log.next);
-                        return Err(WalError::Missing { dir: self.dir.clone(), what });
-                    }
-                    log.confirm(applied);
-                    Ok(!has_enough(log))
-                })?;
-            match following.filter(|_| is_at_end) {
-                Some(following) => (cursor.segment, cursor.at.0) = (following, 0),
-                None => break,
+            let is_at_end = read_live_segment(&segment, &mut cursor.position, &mut |content| {
+                if !log.add_record(content) {
+                    let detail = format!("a snapshot has replaced entry {}", log.next_index);
+                    return Err(WalError::Missing { dir: self.dir.clone(), detail });
+                }
+                log.commit_applied(applied);
+                Ok(!has_enough(log))
+            })?;
+
+            match next_segment {
+                Some(name) if is_at_end => {
+                    cursor.segment = name;
+                    cursor.position.offset = 0;
+                }
+                _ => break,
             }
         }
         Ok(())
     }
 }
 
-impl Suffix {
+impl LogSuffix {
     fn position(&self, index: Index) -> Option<usize> {
-        usize::try_from(index.0.checked_sub(self.next.0)?).ok()
+        usize::try_from(index.0.checked_sub(self.next_index.0)?).ok()
     }
 
-    fn has(&self, (index, term): (Index, Term)) -> bool {
-        self.position(index).and_then(|at| self.entries.get(at)).is_some_and(|it| it.term == term)
+    fn contains(&self, (index, term): (Index, Term)) -> bool {
+        self.position(index)
+            .and_then(|position| self.entries.get(position))
+            .is_some_and(|entry| entry.term == term)
     }
 
-    /// Takes the next record. Returns false if a snapshot has replaced entries that are wanted.
-    fn add(&mut self, record: Content) -> bool {
+    /// Processes the next record. Returns `false` if a snapshot has replaced requested entries.
+    fn add_record(&mut self, record: Content) -> bool {
         match record {
             Content::Entry(entry) => {
-                let at = self.position(entry.index);
-                let is_behind_snapshot = self.received.is_some_and(|(it, _)| entry.index > it);
-                if is_behind_snapshot || at > Some(self.entries.len()) {
+                let position = self.position(entry.index);
+                let is_after_snapshot =
+                    self.leader_snapshot.is_some_and(|(index, _)| entry.index > index);
+                if is_after_snapshot || position > Some(self.entries.len()) {
                     return false;
                 }
+
                 // The snapshot was never committed, and the old log has continued.
-                self.received = None;
+                self.leader_snapshot = None;
                 // Raft never replaces a committed entry, but may write it again.
-                if at.unwrap_or(0) >= self.committed.0 {
-                    self.entries.truncate(at.unwrap_or(0));
-                    self.entries.extend(at.map(|_| entry));
+                if position.unwrap_or(0) >= self.committed_count {
+                    self.entries.truncate(position.unwrap_or(0));
+                    if position.is_some() {
+                        self.entries.push_back(entry);
+                    }
                 }
             }
             Content::State(state) => {
-                if self.received.is_some_and(|(index, _)| state.commit >= index) {
+                if self.leader_snapshot.is_some_and(|(index, _)| state.commit >= index) {
                     return false;
                 }
                 self.commit(state.commit);
             }
             Content::Snapshot(mark) => {
-                if mark.index >= self.next && !self.has((mark.index, mark.term)) {
-                    self.received = Some((mark.index, mark.term));
+                if mark.index >= self.next_index && !self.contains((mark.index, mark.term)) {
+                    self.leader_snapshot = Some((mark.index, mark.term));
                 }
             }
             Content::Metadata(_) | Content::Crc => {}
@@ -161,46 +183,57 @@ impl Suffix {
         true
     }
 
-    fn confirm(&mut self, applied: (Index, Term)) {
-        if self.has(applied) {
+    /// Marks the entries up to `applied` as committed, if the log contains that entry.
+    fn commit_applied(&mut self, applied: (Index, Term)) {
+        if self.contains(applied) {
             self.commit(applied.0);
         }
     }
 
     fn commit(&mut self, index: Index) {
-        let count =
-            self.position(index).map_or(0, |at| at.saturating_add(1)).min(self.entries.len());
-        if count > self.committed.0 {
-            let bytes: usize = self.entries.range(self.committed.0..count).map(size).sum();
-            self.committed = (count, self.committed.1 + bytes);
+        let count = self
+            .position(index)
+            .map_or(0, |position| position.saturating_add(1))
+            .min(self.entries.len());
+        if count > self.committed_count {
+            let bytes: usize =
+                self.entries.range(self.committed_count..count).map(entry_bytes).sum();
+            self.committed_count = count;
+            self.committed_bytes += bytes;
         }
     }
 
     fn pop(&mut self) -> Option<Entry> {
         let entry = self.entries.pop_front()?;
-        self.next = self.next.next();
-        if let (count @ 1.., bytes) = self.committed {
-            self.committed = (count - 1, bytes - size(&entry));
+        self.next_index = self.next_index.next();
+        if self.committed_count > 0 {
+            self.committed_count -= 1;
+            self.committed_bytes -= entry_bytes(&entry);
         }
         Some(entry)
     }
 
     fn skip_to(&mut self, index: Index) {
-        while self.next < index && self.pop().is_some() {}
-        self.next = index;
-        self.received = self.received.filter(|(snapshot, _)| *snapshot >= index);
+        while self.next_index < index && !self.entries.is_empty() {
+            self.pop();
+        }
+        self.next_index = index;
+        self.leader_snapshot = self.leader_snapshot.filter(|(snapshot, _)| *snapshot >= index);
     }
 
-    fn take(&mut self, to: Index, bytes: usize) -> Vec<Entry> {
-        let mut taken = Vec::new();
-        let mut sum = 0;
-        while self.committed.0 > 0 && self.next <= to && sum < bytes {
-            taken.extend(self.pop().inspect(|entry| sum += size(entry)));
+    fn take_committed(&mut self, last_index: Index, max_bytes: usize) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        let mut total_bytes = 0;
+        while self.committed_count > 0 && self.next_index <= last_index && total_bytes < max_bytes {
+            if let Some(entry) = self.pop() {
+                total_bytes += entry_bytes(&entry);
+                entries.push(entry);
+            }
         }
-        taken
+        entries
     }
 }
 
-fn size(entry: &Entry) -> usize {
+fn entry_bytes(entry: &Entry) -> usize {
     entry.memory_bytes() as usize
 }

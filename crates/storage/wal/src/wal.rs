@@ -1,4 +1,4 @@
-//! Writer of the log.
+//! Creates and opens a log, appends records to it, and manages its segments.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,19 +13,19 @@ use mainstay_types::limits::{DISK_HEADROOM_BYTES, WAL_SEGMENT_BYTES};
 
 use crate::error::{IoContext, WalError};
 use crate::name::{self, SegmentName};
-use crate::record::{Encoder, Metadata, SnapshotMark};
+use crate::record::{Metadata, RecordEncoder, SnapshotMark};
 use crate::replay::{self, OpenedLog, Replay};
 use crate::segment::{Segment, SegmentEnd};
 
-/// Number of bytes by which a segment grows beyond its planned size.
+/// The increment, in bytes, by which a segment grows beyond its preallocated size.
 const GROW_BYTES: u64 = 256 << 10;
-/// Maximum buffer size that is kept between saves, in bytes. Memory of larger saves is freed.
-const BUFFER_KEEP_BYTES: usize = 1 << 20;
+/// Maximum buffer capacity that is retained between saves, in bytes.
+const RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
 /// Options for writing a log.
 #[derive(Clone, Copy, Debug)]
 pub struct WalOptions {
-    /// Size in bytes at which a segment is cut; in etcd 64,000,000.
+    /// Size in bytes at which a new segment is started. Upstream uses 64,000,000.
     pub segment_bytes: u64,
     /// Whether writes are synced. Off only for etcd's `--unsafe-no-fsync`: a power cut then loses
     /// data.
@@ -57,25 +57,26 @@ pub struct Wal {
     /// End of the valid records in the last segment, in bytes.
     offset: u64,
     /// Allocated size of the last segment, in bytes.
-    allocated: u64,
+    allocated_bytes: u64,
     /// Encoded records that are not written yet. Between calls, some remain only if the disk was
     /// full.
-    encoder: Encoder,
+    encoder: RecordEncoder,
     /// End offsets, in the encoder's buffer, of the writes that wait for disk space. Each write
-    /// gets its own sync, by which damage is told from a torn tail.
-    unallocated_writes: VecDeque<usize>,
-    prepared: Option<Prepared>,
-    /// Number of temporary files so far. Two names alternate.
-    temporaries: u64,
-    failed: bool,
+    /// gets its own sync, which readers rely on to distinguish damage from a torn tail.
+    pending_write_ends: VecDeque<usize>,
+    prepared_segment: Option<PreparedSegment>,
+    /// Number of temporary files created so far. Their names alternate between two values.
+    temp_file_count: u64,
+    has_failed: bool,
     observer: Option<Observer>,
-    when_full: Option<WhenFull>,
+    disk_full_handler: Option<WhenFull>,
     /// Whether the last segment grows instead of being cut.
-    grows: bool,
+    is_grow_only: bool,
 }
 
-/// The steps of a save, reported for metrics.
+/// The phases of a save, reported for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Step=WritePhase
 pub enum Step {
     /// The write begins.
     Write,
@@ -85,14 +86,16 @@ pub enum Step {
     Done,
 }
 
-/// Callback for each step of each save.
+/// A callback that is invoked at each phase of a save.
+// RENAME Observer=WritePhaseObserver
 pub type Observer = Box<dyn FnMut(Step) + Send>;
 
 /// Callback for a full disk. Returns whether to retry the write.
+// RENAME WhenFull=DiskFullHandler
 pub type WhenFull = Box<dyn FnMut(&WalError) -> bool + Send>;
 
 /// The next segment under its temporary name, filled with zeros.
-struct Prepared {
+struct PreparedSegment {
     path: PathBuf,
     file: Box<dyn File>,
 }
@@ -103,15 +106,15 @@ impl Wal {
     /// complete, synced and renamed.
     ///
     /// # Errors
-    /// When the directory already contains a log, or the disk fails.
+    /// Fails if the directory already contains a log, or on an I/O error.
     pub fn create(disk: Arc<dyn Disk>, dir: &Path, metadata: Metadata) -> Result<Wal, WalError> {
         Wal::create_with(disk, dir, metadata, WalOptions::default())
     }
 
-    /// Creates a log like [`Wal::create`], with other options.
+    /// Like [`Wal::create`], but with custom options.
     ///
     /// # Errors
-    /// As [`Wal::create`].
+    /// Fails under the same conditions as [`Wal::create`].
     pub fn create_with(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -121,7 +124,8 @@ impl Wal {
         if replay::exists(&*disk, dir)? {
             return Err(WalError::Exists { dir: dir.to_owned() });
         }
-        make_dir(&*disk, dir)?;
+        create_dir_durably(&*disk, dir)?;
+
         let mut wal = Wal {
             disk,
             dir: dir.to_owned(),
@@ -132,76 +136,79 @@ impl Wal {
             last_index: Index(0),
             segments: VecDeque::new(),
             offset: 0,
-            allocated: 0,
-            encoder: Encoder::new(0),
-            unallocated_writes: VecDeque::new(),
-            prepared: None,
-            temporaries: 0,
-            failed: false,
+            allocated_bytes: 0,
+            encoder: RecordEncoder::new(0),
+            pending_write_ends: VecDeque::new(),
+            prepared_segment: None,
+            temp_file_count: 0,
+            has_failed: false,
             observer: None,
-            when_full: None,
-            grows: false,
+            disk_full_handler: None,
+            is_grow_only: false,
         };
+
         wal.check_not_being_created()?;
         wal.prepare_next()?;
-        wal.encoder.crc();
-        wal.encoder.metadata(metadata);
-        wal.encoder.snapshot(&SnapshotMark::default());
+        wal.encoder.encode_crc();
+        wal.encoder.encode_metadata(metadata);
+        wal.encoder.encode_snapshot(&SnapshotMark::default());
         wal.begin_segment(SegmentName { seq: 0, first: Index(0) })?;
-        // The first temporary name is free again, and the next start replaces a leftover file under
-        // that name.
-        wal.temporaries = 0;
+
+        // Reuse `0.tmp` for the next segment. That is also the first name used after a restart, so
+        // a file left by a crash gets replaced.
+        wal.temp_file_count = 0;
         Ok(wal)
     }
 
-    /// Opens a log for writing and reads its content after the snapshot `from`
+    /// Opens a log for writing and reads its content after the snapshot `start`
     /// ([`SnapshotMark::default`] for the beginning). A torn tail is copied to `NAME.wal.broken`
-    /// and cut off.
+    /// and then truncated.
     ///
     /// # Errors
-    /// When the disk fails. Also when the log is damaged, incomplete, locked by another process, or
-    /// does not contain the snapshot; nothing is changed then.
+    /// Fails on an I/O error. Also fails, without changing anything, if the log is damaged,
+    /// incomplete, locked by another process, or has no record of the snapshot.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        from: &SnapshotMark,
+        start: &SnapshotMark,
     ) -> Result<(Wal, Replay), WalError> {
-        Wal::open_with(disk, dir, from, WalOptions::default())
+        Wal::open_with(disk, dir, start, WalOptions::default())
     }
 
-    /// Opens a log like [`Wal::open`], with other options.
+    /// Like [`Wal::open`], but with custom options.
     ///
     /// # Errors
-    /// As [`Wal::open`].
+    /// Fails under the same conditions as [`Wal::open`].
     pub fn open_with(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        from: &SnapshotMark,
+        start: &SnapshotMark,
         options: WalOptions,
     ) -> Result<(Wal, Replay), WalError> {
-        Wal::open_trimming(disk, dir, from, options, &mut |_| {})
+        Wal::open_trimming(disk, dir, start, options, &mut |_| {})
     }
 
-    /// Opens a log like [`Wal::open_with`]. `trim` gets each entry after `from` as it is read, and
-    /// may drop its data from memory.
+    /// Like [`Wal::open_with`], but passes each entry after `start` to `trim` as it is read.
+    /// `trim` may drop the entry's data to save memory.
     ///
     /// # Errors
-    /// As [`Wal::open`].
+    /// Fails under the same conditions as [`Wal::open`].
     pub fn open_trimming(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        from: &SnapshotMark,
+        start: &SnapshotMark,
         options: WalOptions,
         trim: &mut dyn FnMut(&mut Entry),
     ) -> Result<(Wal, Replay), WalError> {
         let OpenedLog { segments, mut replay, end, last_index } =
-            replay::open(&disk, dir, from, trim)?;
-        let tail = segments.last().expect("a log has at least one segment");
-        let copy = clean_tail(&*disk, dir, tail, &end)?;
-        if let Some(torn) = &mut replay.torn_tail {
-            torn.copy = copy;
+            replay::open(&disk, dir, start, trim)?;
+        let last_segment = segments.last().expect("a log has at least one segment");
+        let backup_path = clean_tail(&*disk, dir, last_segment, &end)?;
+        if let Some(torn_tail) = &mut replay.torn_tail {
+            torn_tail.copy = backup_path;
         }
-        let allocated = tail.file.len().context("measure", &tail.path)?;
+
+        let allocated_bytes = last_segment.file.len().context("measure", &last_segment.path)?;
         let wal = Wal {
             disk,
             dir: dir.to_owned(),
@@ -212,20 +219,21 @@ impl Wal {
             last_index,
             segments: segments.into(),
             offset: end.offset,
-            allocated,
-            encoder: Encoder::new(end.crc),
-            unallocated_writes: VecDeque::new(),
-            prepared: None,
-            temporaries: 0,
-            failed: false,
+            allocated_bytes,
+            encoder: RecordEncoder::new(end.crc),
+            pending_write_ends: VecDeque::new(),
+            prepared_segment: None,
+            temp_file_count: 0,
+            has_failed: false,
             observer: None,
-            when_full: None,
-            grows: false,
+            disk_full_handler: None,
+            is_grow_only: false,
         };
         Ok((wal, replay))
     }
 
-    /// Sets the callback for the steps of each save.
+    /// Sets the callback that is invoked at each phase of a save.
+    // RENAME observe=set_observer
     pub fn observe(&mut self, observer: Observer) {
         self.observer = Some(observer);
     }
@@ -233,22 +241,24 @@ impl Wal {
     /// Sets the callback for a full disk, which may wait before it returns. If it returns `true`,
     /// the write is retried.
     ///
-    /// If it returns `false`, or without a callback, the call fails with an error that [is
-    /// full](WalError::is_full). The records stay queued, and the next call writes them first. A
-    /// retry is safe because no sync has failed.
-    pub fn when_full(&mut self, when_full: WhenFull) {
-        self.when_full = Some(when_full);
+    /// If it returns `false`, or no callback is set, the save fails with an error for which
+    /// [`WalError::is_full`] is true. The records stay queued, and the next call writes them
+    /// first. A retry is safe because no sync has failed.
+    // RENAME when_full=set_disk_full_handler
+    pub fn when_full(&mut self, handler: WhenFull) {
+        self.disk_full_handler = Some(handler);
     }
 
-    /// While `on`, the last segment grows in small steps, and no next segment is created. An almost
-    /// full disk has no space for a whole segment.
-    pub fn grow_only(&mut self, on: bool) {
-        self.grows = on;
+    /// While enabled, the last segment grows in small increments and no new segment is created.
+    /// This is meant for a nearly full disk, which has no space for a whole segment.
+    // RENAME grow_only=set_grow_only
+    pub fn grow_only(&mut self, is_enabled: bool) {
+        self.is_grow_only = is_enabled;
     }
 
-    fn notify_observer(&mut self, step: Step) {
+    fn notify_observer(&mut self, phase: Step) {
         if let Some(observer) = &mut self.observer {
-            observer(step);
+            observer(phase);
         }
     }
 
@@ -274,12 +284,12 @@ impl Wal {
 
     /// Saves entries and a hard state with one write and one sync. On return they are durable.
     ///
-    /// A hard state that only moves the commit index is written with the next record, unless `sync`
-    /// is set. A crash may lose it, as raft allows and etcd does.
+    /// A hard state that only advances the commit index is written with the next record, unless
+    /// `sync` is set. A crash may lose it, which Raft allows and upstream also accepts.
     ///
     /// # Errors
-    /// [`WalError::Invalid`] when an entry is invalid; nothing is written then. After a failure of
-    /// the disk, further calls return [`WalError::Stopped`].
+    /// Returns [`WalError::Invalid`], without writing anything, if an entry or the hard state is
+    /// invalid. After a disk failure, further calls return [`WalError::Stopped`].
     pub fn save(
         &mut self,
         hard_state: Option<&HardState>,
@@ -288,72 +298,84 @@ impl Wal {
     ) -> Result<(), WalError> {
         self.check_running()?;
         check_entries(entries)?;
-        let before = self.hard_state;
+
+        let previous_state = self.hard_state;
         if let Some(state) = hard_state.filter(|state| !state.is_empty()) {
             if state.term.0 == 0 {
                 return Err(WalError::Invalid("a hard state without a term".into()));
             }
             self.hard_state = *state;
         }
-        let voted = (before.term, before.vote) != (self.hard_state.term, self.hard_state.vote);
-        let moved = self.hard_state != self.written_state;
-        let waits = !self.encoder.buffer.is_empty();
-        if entries.is_empty() && !voted && !(sync && (moved || waits)) {
+
+        let has_new_term_or_vote = previous_state.term != self.hard_state.term
+            || previous_state.vote != self.hard_state.vote;
+        let has_unwritten_state = self.hard_state != self.written_state;
+        let has_queued_records = !self.encoder.buffer.is_empty();
+        let needs_flush = sync && (has_unwritten_state || has_queued_records);
+        if entries.is_empty() && !has_new_term_or_vote && !needs_flush {
             return Ok(());
         }
+
         for entry in entries {
-            self.encoder.entry(entry);
+            self.encoder.encode_entry(entry);
             self.last_index = entry.index;
         }
         // Entries are always followed by a hard state, even an unchanged one. The hard state marks
-        // the end of the save, by which damage is told from a torn tail. A retry after a full disk
-        // adds none, because each would get its own sync.
-        if moved || !entries.is_empty() {
+        // the end of the save, which lets readers distinguish damage from a torn tail. A retry
+        // after a full disk adds no hard state, because each would need its own sync.
+        if has_unwritten_state || !entries.is_empty() {
             self.encode_state();
         }
-        self.write()?;
-        if self.offset >= self.options.segment_bytes { self.cut() } else { Ok(()) }
+
+        self.flush()?;
+        if self.offset >= self.options.segment_bytes { self.cut_segment() } else { Ok(()) }
     }
 
-    /// Records a snapshot. The `.snap` file and the db that belongs to it must already be durable.
+    /// Records a snapshot. Its `.snap` file and database must already be durable.
     ///
     /// # Errors
-    /// [`WalError::Invalid`] when the mark lacks its configuration, or as [`Wal::save`].
+    /// Returns [`WalError::Invalid`] if the mark lacks its configuration. Otherwise fails like
+    /// [`Wal::save`].
     pub fn save_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), WalError> {
         self.check_running()?;
         if mark.index.0 > 0 && mark.conf_state.is_none() {
-            let what = format!("the snapshot at index {} has no configuration", mark.index);
-            return Err(WalError::Invalid(what));
+            let reason = format!("the snapshot at index {} has no configuration", mark.index);
+            return Err(WalError::Invalid(reason));
         }
+
         if self.hard_state != self.written_state {
             self.encode_state();
         }
-        self.encoder.snapshot(mark);
+        self.encoder.encode_snapshot(mark);
         self.last_index = self.last_index.max(mark.index);
-        self.write()
+        self.flush()
     }
 
-    /// Records a leader's snapshot, which replaces the log so far. The `.snap` file and the db that
-    /// belongs to it must already be durable.
+    /// Records a leader's snapshot, which replaces the log so far. Its `.snap` file and database
+    /// must already be durable.
     ///
     /// The record takes effect when a hard state commits the snapshot's index, which this function
-    /// saves with a second write. Without that hard state, a start would continue the old log, and
-    /// the entries after the snapshot would leave a gap.
+    /// saves with a second write. Without that hard state, the next startup would continue the old
+    /// log, and the entries after the snapshot would leave a gap.
     ///
     /// The commit index in `state` is reduced to the snapshot's index, because the log does not
     /// contain the later entries yet. Otherwise a crash at this point would leave a log that ends
     /// before its commit index (sim seed 1015401).
     ///
     /// # Errors
-    /// As [`Wal::save_snapshot`].
+    /// Fails under the same conditions as [`Wal::save_snapshot`].
+    // RENAME save_received=save_received_snapshot
     pub fn save_received(
         &mut self,
         mark: &SnapshotMark,
         state: Option<HardState>,
     ) -> Result<(), WalError> {
         // On a full disk both records are queued, and each still gets its own sync.
-        self.save_snapshot(mark)
-            .or_else(|error| if error.may_retry() { Ok(()) } else { Err(error) })?;
+        match self.save_snapshot(mark) {
+            Err(error) if error.may_retry() => {}
+            result => result?,
+        }
+
         let state = state.unwrap_or(self.hard_state);
         self.save(Some(&HardState { commit: mark.index, ..state }), &[], true)
     }
@@ -362,7 +384,7 @@ impl Wal {
     /// newest segment that starts before `index` stays locked.
     ///
     /// # Errors
-    /// None today; a later version may report damage here.
+    /// Currently never fails.
     pub fn release_to(&mut self, index: Index) -> Result<(), WalError> {
         while self.segments.get(1).is_some_and(|next| next.name.first < index) {
             self.segments.pop_front();
@@ -370,71 +392,78 @@ impl Wal {
         Ok(())
     }
 
-    /// Returns the number of newest segments that have all entries from `index` on.
+    /// Returns how many of the newest segments must be kept to retain all entries from `index` on.
     ///
     /// # Errors
-    /// When the disk fails. The log remains usable.
+    /// Fails on an I/O error. The log remains usable.
+    // RENAME segments_from=count_segments_from
     pub fn segments_from(&self, index: Index) -> Result<usize, WalError> {
         let names = name::segments(&*self.disk, &self.dir)?;
         Ok(names.len() - names.iter().rposition(|name| name.first <= index).unwrap_or(0))
     }
 
-    /// Removes the oldest segments until `keep` are left, but stops at the first locked one.
+    /// Removes the oldest segments until `keep_count` remain, but stops at the first locked one.
     /// Returns the number of removed segments.
     ///
     /// # Errors
-    /// When the disk fails. The log remains usable.
-    pub fn purge(&mut self, keep: usize) -> Result<usize, WalError> {
+    /// Fails on an I/O error. The log remains usable.
+    pub fn purge(&mut self, keep_count: usize) -> Result<usize, WalError> {
         let names = name::segments(&*self.disk, &self.dir)?;
-        let excess = names.len().saturating_sub(keep);
-        let mut removed = 0;
-        for name in &names[..excess] {
+        let excess_count = names.len().saturating_sub(keep_count);
+
+        let mut removed_count = 0;
+        for name in &names[..excess_count] {
             let segment = Segment::open(&*self.disk, &self.dir, *name, OpenMode::ReadWrite)?;
-            let locked = segment.file.try_lock(LockKind::OpenFileDescription);
-            if !locked.context("lock", &segment.path)? {
+            let lock_result = segment.file.try_lock(LockKind::OpenFileDescription);
+            if !lock_result.context("lock", &segment.path)? {
                 break;
             }
             self.disk.remove_in_background(&segment.path).context("remove", &segment.path)?;
-            removed += 1;
+            removed_count += 1;
         }
-        if removed > 0 {
+
+        if removed_count > 0 {
             self.disk.sync_dir(&self.dir).context("sync", &self.dir)?;
         }
-        Ok(removed)
+        Ok(removed_count)
     }
 
-    /// Creates the next segment in advance, if there is none yet. Callers use idle moments, because
-    /// a cut must otherwise wait for the new file.
+    /// Creates the next segment in advance, if there is none yet. Call this while idle, so that
+    /// the save that fills the current segment does not have to wait for the new file.
     ///
     /// # Errors
-    /// When the disk fails or is full. The log remains usable.
+    /// Fails on an I/O error, including a full disk. The log remains usable.
+    // RENAME prepare_next=prepare_next_segment
     pub fn prepare_next(&mut self) -> Result<(), WalError> {
         if self.has_prepared_segment() {
             return Ok(());
         }
+
         let path = self.temporary_path();
         if self.disk.metadata(&path).context("look at", &path)?.is_some() {
             self.disk.remove_file(&path).context("remove", &path)?;
         }
+
         let file = self.disk.open(&path, OpenMode::CreateNew).context("create", &path)?;
-        let made = lock(&*file, &path).and_then(|()| {
+        let result = lock_file(&*file, &path).and_then(|()| {
             file.allocate(self.options.segment_bytes).context("reserve space for", &path)?;
-            // A durable length makes later syncs cheaper.
+            // Syncing the file length now makes later syncs cheaper.
             if self.options.sync { file.sync().context("sync", &path) } else { Ok(()) }
         });
-        if let Err(error) = made {
+        if let Err(error) = result {
             // Best effort: the next attempt replaces a leftover file.
             let _ = self.disk.remove_file(&path);
             return Err(error);
         }
-        self.temporaries += 1;
-        self.prepared = Some(Prepared { path, file });
+
+        self.temp_file_count += 1;
+        self.prepared_segment = Some(PreparedSegment { path, file });
         Ok(())
     }
 
     /// Returns the temporary path of the next segment.
     fn temporary_path(&self) -> PathBuf {
-        self.dir.join(format!("{}.tmp", self.temporaries % 2))
+        self.dir.join(format!("{}.tmp", self.temp_file_count % 2))
     }
 
     /// Fails when another process is creating a log in the same directory.
@@ -443,176 +472,200 @@ impl Wal {
         if self.disk.metadata(&path).context("look at", &path)?.is_none() {
             return Ok(());
         }
-        let left = self.disk.open(&path, OpenMode::ReadWrite).context("open", &path)?;
-        lock(&*left, &path)
+        let existing_file = self.disk.open(&path, OpenMode::ReadWrite).context("open", &path)?;
+        lock_file(&*existing_file, &path)
     }
 
     /// Returns the number of allocated, unused bytes in the last segment.
     pub fn spare_bytes(&self) -> u64 {
-        self.allocated.saturating_sub(self.offset)
+        self.allocated_bytes.saturating_sub(self.offset)
     }
 
-    /// Whether the last segment ends exactly with its last record. A segment is cut there when the
-    /// next one begins, so that next segment may be missing. After a crash during the cut, or on a
-    /// full disk, it may never have existed.
+    /// Whether the last segment ends exactly at its last record. A segment is truncated there when
+    /// the next one is created, so the next segment may be missing. It may also never have existed,
+    /// after a crash during the cut or on a full disk.
     pub fn may_lack_end(&self) -> bool {
-        self.offset == self.allocated
+        self.offset == self.allocated_bytes
     }
 
     /// Whether [`Wal::prepare_next`] would do nothing.
     pub fn has_prepared_segment(&self) -> bool {
-        self.prepared.is_some() || self.failed || self.grows
+        self.prepared_segment.is_some() || self.has_failed || self.is_grow_only
     }
 
     /// Writes and syncs all queued records, and closes the log.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on an I/O error.
     pub fn close(mut self) -> Result<(), WalError> {
-        if let Some(prepared) = self.prepared.take() {
-            self.disk.remove_file(&prepared.path).context("remove", &prepared.path)?;
+        if let Some(prepared_segment) = self.prepared_segment.take() {
+            self.disk
+                .remove_file(&prepared_segment.path)
+                .context("remove", &prepared_segment.path)?;
         }
-        if !self.failed && self.hard_state != self.written_state {
+
+        if !self.has_failed && self.hard_state != self.written_state {
             self.encode_state();
         }
-        if !self.failed && !self.encoder.buffer.is_empty() {
-            self.write()?;
+        if !self.has_failed && !self.encoder.buffer.is_empty() {
+            self.flush()?;
         }
         Ok(())
     }
 
     fn check_running(&self) -> Result<(), WalError> {
-        if self.failed { Err(WalError::Stopped) } else { Ok(()) }
+        if self.has_failed { Err(WalError::Stopped) } else { Ok(()) }
     }
 
     fn encode_state(&mut self) {
         if !self.hard_state.is_empty() {
-            self.encoder.state(&self.hard_state);
+            self.encoder.encode_state(&self.hard_state);
         }
         self.written_state = self.hard_state;
     }
 
-    /// Writes and syncs the encoded records, after those that wait for disk space.
-    fn write(&mut self) -> Result<(), WalError> {
-        // Set before the write: after any failure below, an appended record could follow a gap.
-        self.failed = true;
-        let end = self.encoder.buffer.len();
-        // A retry without new records adds no end.
-        if self.unallocated_writes.back() != Some(&end) {
-            self.unallocated_writes.push_back(end);
+    /// Writes and syncs all encoded records, starting with any that were waiting for disk space.
+    fn flush(&mut self) -> Result<(), WalError> {
+        // Assume failure until all writes succeed, so that no record is ever appended after a gap.
+        self.has_failed = true;
+        let buffer_len = self.encoder.buffer.len();
+        // A retry without new records does not queue another write.
+        if self.pending_write_ends.back() != Some(&buffer_len) {
+            self.pending_write_ends.push_back(buffer_len);
         }
-        while let Some(bytes) = self.unallocated_writes.front().copied() {
-            self.write_and_sync_prefix(bytes)?;
-            self.unallocated_writes.pop_front();
-            self.unallocated_writes.iter_mut().for_each(|end| *end -= bytes);
+
+        while let Some(write_len) = self.pending_write_ends.front().copied() {
+            self.write_and_sync_prefix(write_len)?;
+            self.pending_write_ends.pop_front();
+            for write_end in &mut self.pending_write_ends {
+                *write_end -= write_len;
+            }
         }
-        self.failed = false;
-        self.encoder.buffer.shrink_to(BUFFER_KEEP_BYTES);
+
+        self.has_failed = false;
+        self.encoder.buffer.shrink_to(RETAINED_BUFFER_BYTES);
         Ok(())
     }
 
-    /// Writes and syncs the first `bytes` of the encoder's buffer, and removes them from it.
-    fn write_and_sync_prefix(&mut self, bytes: usize) -> Result<(), WalError> {
-        if bytes == 0 {
+    /// Writes and syncs the first `write_len` bytes of the encoder's buffer, then removes them.
+    fn write_and_sync_prefix(&mut self, write_len: usize) -> Result<(), WalError> {
+        if write_len == 0 {
             return Ok(());
         }
+
         self.notify_observer(Step::Write);
-        while let Err(error) = self.write_allocated(bytes) {
-            let again = |when_full: &mut WhenFull| when_full(&error);
-            if !error.is_full() || !self.when_full.as_mut().is_some_and(again) {
-                // On a full disk the records stay queued. A sync that fails on a full disk stops
-                // the log.
-                self.failed = !error.is_full();
+        while let Err(error) = self.allocate_and_write(write_len) {
+            let should_retry = match &mut self.disk_full_handler {
+                Some(handler) if error.is_full() => handler(&error),
+                _ => false,
+            };
+            if !should_retry {
+                // On a full disk, the records stay queued and the log remains usable. In contrast,
+                // a failed sync below always stops the log.
+                self.has_failed = !error.is_full();
                 return Err(error);
             }
         }
-        self.notify_observer(Step::Sync(bytes));
+
+        self.notify_observer(Step::Sync(write_len));
         if self.options.sync {
             let Segment { file, path, .. } =
-                self.segments.back().expect("the log always has a tail segment");
+                self.segments.back().expect("a log has at least one segment");
             file.sync().context("sync", path)?;
         }
         self.notify_observer(Step::Done);
-        self.offset += bytes as u64;
-        self.encoder.buffer.drain(..bytes);
+
+        self.offset += write_len as u64;
+        self.encoder.buffer.drain(..write_len);
         Ok(())
     }
 
-    /// Writes the first `bytes` of the encoder's buffer into allocated space. On file systems
-    /// without real allocation, a full disk may store a part. The retry overwrites it with the same
-    /// bytes.
-    fn write_allocated(&mut self, bytes: usize) -> Result<(), WalError> {
-        let Segment { file, path, .. } = self.segments.back().expect("there is always a tail");
-        let end = self.offset + bytes as u64;
-        if end > self.allocated {
+    /// Allocates space for the first `write_len` bytes of the encoder's buffer, and writes them.
+    /// On file systems without true preallocation, a full disk may cause a partial write, which
+    /// the retry overwrites with the same bytes.
+    fn allocate_and_write(&mut self, write_len: usize) -> Result<(), WalError> {
+        let Segment { file, path, .. } =
+            self.segments.back().expect("a log has at least one segment");
+        let end = self.offset + write_len as u64;
+        if end > self.allocated_bytes {
             let rounded_end = end.next_multiple_of(GROW_BYTES);
-            let given = match file.allocate(rounded_end).context("reserve space for", path) {
-                Err(error) if error.is_full() => {
-                    file.allocate(end).context("reserve space for", path).map(|()| end)
-                }
-                done => done.map(|()| rounded_end),
-            };
-            self.allocated = given?;
+            self.allocated_bytes =
+                match file.allocate(rounded_end).context("reserve space for", path) {
+                    Ok(()) => rounded_end,
+                    // The records alone may still fit.
+                    Err(error) if error.is_full() => {
+                        file.allocate(end).context("reserve space for", path)?;
+                        end
+                    }
+                    Err(error) => return Err(error),
+                };
         }
-        let records = &self.encoder.buffer[..bytes];
+
+        let records = &self.encoder.buffer[..write_len];
         file.write_at(self.offset, records).context("write", path)
     }
 
-    /// Ends the segment and starts the next one, whose head is synced before it gets its name.
-    fn cut(&mut self) -> Result<(), WalError> {
-        if self.grows && self.prepared.is_none() {
+    /// Finishes the current segment and starts the next one.
+    fn cut_segment(&mut self) -> Result<(), WalError> {
+        if self.is_grow_only && self.prepared_segment.is_none() {
             return Ok(());
         }
         match self.prepare_next() {
             // The disk is full: the segment grows instead, and the next save tries again.
             Err(error) if error.is_full() => return Ok(()),
-            other => other?,
+            result => result?,
         }
-        self.failed = true;
-        let Segment { name, file, path } = self.segments.back().expect("there is always a tail");
-        // The segment's records are synced already. After a crash, the zeros behind them may
-        // return, which is harmless and not worth a sync.
+
+        self.has_failed = true;
+        let Segment { name, file, path } =
+            self.segments.back().expect("a log has at least one segment");
+        // The segment's records are already synced. A crash may undo this truncation and bring
+        // back the trailing zeros, which is harmless and not worth a sync.
         file.set_len(self.offset).context("cut", path)?;
-        let name = SegmentName { seq: name.seq + 1, first: self.last_index.next() };
-        self.encoder.crc();
-        self.encoder.metadata(self.metadata);
+
+        let next_name = SegmentName { seq: name.seq + 1, first: self.last_index.next() };
+        self.encoder.encode_crc();
+        self.encoder.encode_metadata(self.metadata);
         self.encode_state();
-        self.begin_segment(name)
+        self.begin_segment(next_name)
     }
 
     /// Writes the encoded records to the prepared segment, syncs it, and renames it.
     fn begin_segment(&mut self, name: SegmentName) -> Result<(), WalError> {
-        self.failed = true;
-        let Prepared { path: temporary, file } =
-            self.prepared.take().expect("it was prepared just now");
-        file.write_at(0, &self.encoder.buffer).context("write", &temporary)?;
-        file.sync().context("sync", &temporary)?;
+        self.has_failed = true;
+        let PreparedSegment { path: temp_path, file } =
+            self.prepared_segment.take().expect("the caller has prepared a segment");
+        file.write_at(0, &self.encoder.buffer).context("write", &temp_path)?;
+        file.sync().context("sync", &temp_path)?;
+
         let path = self.dir.join(name.to_string());
-        self.disk.rename(&temporary, &path).context("rename", &temporary)?;
+        self.disk.rename(&temp_path, &path).context("rename", &temp_path)?;
         self.disk.sync_dir(&self.dir).context("sync", &self.dir)?;
+
         self.offset = self.encoder.buffer.len() as u64;
-        self.allocated = self.options.segment_bytes.max(self.offset);
+        self.allocated_bytes = self.options.segment_bytes.max(self.offset);
         self.encoder.buffer.clear();
         self.segments.push_back(Segment { name, path, file });
-        self.failed = false;
+        self.has_failed = false;
         Ok(())
     }
 }
 
-/// Creates the directory of a log and makes its name durable.
-fn make_dir(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
-    let was_there = disk.metadata(dir).context("look at", dir)?.is_some();
+/// Creates the directory of a log and syncs its parent.
+fn create_dir_durably(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+    let already_exists = disk.metadata(dir).context("look at", dir)?.is_some();
     disk.create_dir_all(dir).context("create", dir)?;
-    let above = match dir.parent() {
-        Some(above) if above.as_os_str().is_empty() => Path::new("."),
-        Some(above) => above,
+
+    let parent = match dir.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
+        Some(parent) => parent,
         None => Path::new("/"),
     };
-    match disk.sync_dir(above) {
+    match disk.sync_dir(parent) {
         // An existing directory need not be synced. The process may lack access to the parent, or
         // the parent's file system may be read-only and support no sync.
         Err(error)
-            if was_there
+            if already_exists
                 && matches!(
                     error.kind(),
                     io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput
@@ -620,13 +673,14 @@ fn make_dir(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
         {
             Ok(())
         }
-        synced => synced.context("sync", above),
+        result => result.context("sync", parent),
     }
 }
 
+/// Rejects entries that could not be read back.
 fn check_entries(entries: &[Entry]) -> Result<(), WalError> {
     for entry in entries {
-        let what = if entry.term.0 == 0 || entry.index.0 == 0 {
+        let problem = if entry.term.0 == 0 || entry.index.0 == 0 {
             "no term or index"
         } else if entry.kind != EntryKind::Normal && entry.data.is_empty() {
             // Such an entry looks like a damaged hard state. etcd never writes one.
@@ -634,14 +688,14 @@ fn check_entries(entries: &[Entry]) -> Result<(), WalError> {
         } else {
             continue;
         };
-        return Err(WalError::Invalid(format!("the entry at index {} has {what}", entry.index)));
+        return Err(WalError::Invalid(format!("the entry at index {} has {problem}", entry.index)));
     }
     Ok(())
 }
 
-pub(crate) fn lock(file: &dyn File, path: &Path) -> Result<(), WalError> {
-    let locked = file.try_lock(LockKind::OpenFileDescription).context("lock", path)?;
-    if locked { Ok(()) } else { Err(WalError::Locked { file: path.to_owned() }) }
+pub(crate) fn lock_file(file: &dyn File, path: &Path) -> Result<(), WalError> {
+    let has_lock = file.try_lock(LockKind::OpenFileDescription).context("lock", path)?;
+    if has_lock { Ok(()) } else { Err(WalError::Locked { file: path.to_owned() }) }
 }
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -650,83 +704,95 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Bytes of a segment that are copied at once.
-const PIECE_BYTES: u64 = 1 << 20;
+/// Number of bytes per read and write when copying part of a segment.
+const COPY_CHUNK_BYTES: u64 = 1 << 20;
 
-/// Completes repaired records, fills everything after the last record with zeros, and syncs.
-/// Returns the path of a torn segment's copy.
+/// Prepares the last segment for appending: writes the missing bytes of completed records, zeroes
+/// everything after the last record, and syncs. Returns the path of the backup, if the tail was
+/// torn and a backup was made.
 ///
-/// - Without the zeros, the leftovers of two crashes could mix.
-/// - If only the process died, the records may be in the page cache alone, but the caller treats
-///   them as durable.
+/// Zeroing keeps the leftovers of two crashes from mixing. The sync is needed because after a
+/// process crash the records may be only in the page cache, while the caller treats them as
+/// durable.
 pub(crate) fn clean_tail(
     disk: &dyn Disk,
     dir: &Path,
-    tail: &Segment,
+    last_segment: &Segment,
     end: &SegmentEnd,
 ) -> Result<Option<PathBuf>, WalError> {
-    let Segment { file, path, .. } = tail;
-    let mut copy = None;
-    if let Some(torn) = &end.torn {
-        let path = with_suffix(path, ".broken");
-        let len = torn.offset + torn.bytes;
-        // The member must start on a disk that is nearly full, and must not fill it. The removed
-        // bytes were never acknowledged.
-        let free = disk.fs_stats(dir).map_or(u64::MAX, |stats| stats.free);
-        if free >= len + DISK_HEADROOM_BYTES {
-            match copy_broken(disk, dir, tail, (&path, len)) {
-                Err(error) if error.is_full() => drop(disk.remove_file(&path)),
-                copied => copy = Some(copied.map(|()| path)?),
+    let Segment { file, path, .. } = last_segment;
+    let mut backup_path = None;
+    if let Some(torn_tail) = &end.torn_tail {
+        let broken_path = with_suffix(path, ".broken");
+        let backup_len = torn_tail.offset + torn_tail.bytes;
+        // The backup is optional, because the torn bytes were never acknowledged. The member must
+        // be able to start on a nearly full disk, and must not fill it.
+        let free_bytes = disk.fs_stats(dir).map_or(u64::MAX, |stats| stats.free);
+        if free_bytes >= backup_len + DISK_HEADROOM_BYTES {
+            match back_up_torn_segment(disk, dir, last_segment, &broken_path, backup_len) {
+                Ok(()) => backup_path = Some(broken_path),
+                Err(error) if error.is_full() => {
+                    let _ = disk.remove_file(&broken_path);
+                }
+                Err(error) => return Err(error),
             }
         }
     }
-    for (at, bytes) in &end.completions {
-        file.write_at(*at, bytes).context("write", path)?;
+
+    for patch in &end.completions {
+        file.write_at(patch.offset, &patch.bytes).context("write", path)?;
     }
-    match rewrite(tail, end.last_save..end.offset) {
-        // A file system that copies on write may have no room, and the member must still start.
+    match rewrite_range(last_segment, end.last_save_offset..end.offset) {
+        // A copy-on-write file system may have no free space, but the member must still start.
         Err(error) if error.is_full() => {}
-        other => other?,
+        result => result?,
     }
-    if end.dirty {
+
+    if end.has_trailing_data {
         let len = file.len().context("measure", path)?;
         file.set_len(end.offset).context("cut", path)?;
         match file.allocate(len).context("reserve space for", path) {
             Err(error) if error.is_full() => {}
-            other => other?,
+            result => result?,
         }
     }
+
     file.sync().context("sync", path)?;
     disk.sync_dir(dir).context("sync", dir)?;
-    Ok(copy)
+    Ok(backup_path)
 }
 
-/// Writes bytes of a segment again as they are. After a failed sync the page cache still shows
-/// them, but no later sync would write them.
-fn rewrite(Segment { file, path, .. }: &Segment, bytes: Range<u64>) -> Result<(), WalError> {
-    for at in bytes.clone().step_by(PIECE_BYTES as usize) {
-        let mut piece = vec![0; PIECE_BYTES.min(bytes.end - at) as usize];
-        file.read_exact_at(at, &mut piece).context("read", path)?;
-        file.write_at(at, &piece).context("write", path)?;
+/// Rewrites a range of a segment with its current bytes. After a failed sync, the page cache still
+/// returns these bytes but considers them clean, so no later sync would write them.
+fn rewrite_range(segment: &Segment, range: Range<u64>) -> Result<(), WalError> {
+    let Segment { file, path, .. } = segment;
+    for offset in range.clone().step_by(COPY_CHUNK_BYTES as usize) {
+        let mut chunk = vec![0; COPY_CHUNK_BYTES.min(range.end - offset) as usize];
+        file.read_exact_at(offset, &mut chunk).context("read", path)?;
+        file.write_at(offset, &chunk).context("write", path)?;
     }
     Ok(())
 }
 
-fn copy_broken(
+/// Durably copies the first `len` bytes of the segment to `path`, replacing any existing file.
+fn back_up_torn_segment(
     disk: &dyn Disk,
     dir: &Path,
-    tail: &Segment,
-    (path, len): (&Path, u64),
+    last_segment: &Segment,
+    path: &Path,
+    len: u64,
 ) -> Result<(), WalError> {
     if disk.metadata(path).context("look at", path)?.is_some() {
         disk.remove_file(path).context("remove", path)?;
     }
+
     let file = disk.open(path, OpenMode::CreateNew).context("create", path)?;
-    for at in (0..len).step_by(PIECE_BYTES as usize) {
-        let mut piece = vec![0; PIECE_BYTES.min(len - at) as usize];
-        tail.file.read_exact_at(at, &mut piece).context("read", &tail.path)?;
-        file.write_at(at, &piece).context("write", path)?;
+    for offset in (0..len).step_by(COPY_CHUNK_BYTES as usize) {
+        let mut chunk = vec![0; COPY_CHUNK_BYTES.min(len - offset) as usize];
+        last_segment.file.read_exact_at(offset, &mut chunk).context("read", &last_segment.path)?;
+        file.write_at(offset, &chunk).context("write", path)?;
     }
+
     file.sync().context("sync", path)?;
     disk.sync_dir(dir).context("sync", dir)
 }

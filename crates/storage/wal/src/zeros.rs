@@ -1,12 +1,12 @@
 //! Finds the zeros at the end of a segment.
 
-/// Returns the length of `bytes` without the zeros at their end.
+/// Returns the length of `bytes` without trailing zeros.
 pub fn used_len(mut bytes: &[u8]) -> usize {
-    // Every start reads up to 64 MB of zeros. `memcmp` is many times faster than a loop over bytes.
-    while let Some(rest) = bytes.strip_suffix(&[0; 512]) {
-        bytes = rest;
+    // Every startup scans up to 64 MB of zeros. `memcmp` is many times faster than a byte loop.
+    while let Some(prefix) = bytes.strip_suffix(&[0; 512]) {
+        bytes = prefix;
     }
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |position| position + 1)
 }
 
 #[cfg(test)]
@@ -14,13 +14,15 @@ mod tests {
     use super::used_len;
 
     #[test]
-    fn one_byte_is_found_at_every_position() {
+    fn used_len_finds_nonzero_byte_at_every_offset() {
         let mut bytes = [0; 1300];
-        assert_eq!((used_len(&[]), used_len(&bytes)), (0, 0));
-        for at in 0..bytes.len() {
-            bytes[at] = 1;
-            assert_eq!(used_len(&bytes), at + 1);
-            bytes[at] = 0;
+        assert_eq!(used_len(&[]), 0);
+        assert_eq!(used_len(&bytes), 0);
+
+        for offset in 0..bytes.len() {
+            bytes[offset] = 1;
+            assert_eq!(used_len(&bytes), offset + 1);
+            bytes[offset] = 0;
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A damaged log continues a database only with entries that were written, and reports all others.
+//! Tests that recovery from a damaged log returns only entries that were actually written, and
+//! reports all others as lost.
 
 use std::path::Path;
 
@@ -9,64 +10,67 @@ use mainstay_types::{Index, Term};
 
 use super::support::*;
 use crate::continuation::{Continuation, DbPosition};
-use crate::record::Encoder;
+use crate::record::RecordEncoder;
 use crate::zeros::used_len;
 
 const SECTOR_BYTES: usize = 512;
 
-fn read(disk: &SimDisk, applied: u64) -> Continuation {
-    let db = DbPosition { index: Index(applied), term: Term(2), is_only_voter: true };
-    Continuation::read(disk, dir(), Path::new("/data/member/snap"), db).unwrap()
+fn read_continuation(disk: &SimDisk, applied_index: u64) -> Continuation {
+    let db = DbPosition { index: Index(applied_index), term: Term(2), is_only_voter: true };
+    Continuation::read(disk, wal_dir(), Path::new("/data/member/snap"), db).unwrap()
 }
 
 fn recovered_entries(log: &Continuation) -> Vec<Entry> {
     log.new_log(ConfState::default()).unwrap().entries
 }
 
-/// Saves each value as an entry of its own. Returns the entries, and the offset after each save.
+/// Saves each value as a separate entry. Returns the entries and the end offset of each save.
 fn write_log(disk: &SimDisk, segment_bytes: u64, values: Vec<Vec<u8>>) -> (Vec<Entry>, Vec<usize>) {
-    let mut wal = create(disk, small_segments(segment_bytes));
+    let mut wal = create_wal(disk, small_segments(segment_bytes));
     let entries: Vec<_> = (1..).zip(values).map(|(index, value)| entry(2, index, value)).collect();
-    let mut ends = Vec::new();
+
+    let mut save_ends = Vec::new();
     for entry in &entries {
-        wal.save(Some(&state(2, 1, entry.index.0 - 1)), std::slice::from_ref(entry), true).unwrap();
-        ends.push(used_len(&disk.contents(last_segment(disk)).unwrap()).next_multiple_of(8));
+        wal.save(Some(&hard_state(2, 1, entry.index.0 - 1)), std::slice::from_ref(entry), true)
+            .unwrap();
+        save_ends
+            .push(used_len(&disk.contents(last_segment_path(disk)).unwrap()).next_multiple_of(8));
     }
     wal.close().unwrap();
-    (entries, ends)
+    (entries, save_ends)
 }
 
-/// Returns a value with records for the entries 5 to 30, which are followed by zeros.
+/// Builds a value that contains forged records for entries 5 to 30, followed by zeros.
 fn forged_value(alignment: usize) -> Vec<u8> {
-    let mut forged = Encoder::new(1);
+    let mut encoder = RecordEncoder::new(1);
     for index in 5..=30 {
-        forged.entry(&entry(2, index, b"forged".to_vec()));
-        forged.state(&state(2, 1, index));
+        encoder.encode_entry(&entry(2, index, b"forged".to_vec()));
+        encoder.encode_state(&hard_state(2, 1, index));
     }
-    [vec![b'x'; 2_000 + alignment], forged.buffer, vec![0; 2_000], vec![b'x'; 100]].concat()
+    [vec![b'x'; 2_000 + alignment], encoder.buffer, vec![0; 2_000], vec![b'x'; 100]].concat()
 }
 
-fn zero(disk: &SimDisk, range: std::ops::Range<usize>) {
-    let path = last_segment(disk);
+fn zero_range(disk: &SimDisk, range: std::ops::Range<usize>) {
+    let path = last_segment_path(disk);
     let mut bytes = disk.contents(&path).unwrap();
     bytes[range].fill(0);
     disk.install(&path, &bytes);
 }
 
 #[test]
-fn random_damage_recovers_a_prefix_and_reports_the_rest() {
-    let intact = SimDisk::new(1);
-    let (entries, _) = write_log(&intact, 6_000, vec![vec![b'v'; 200]; 80]);
-    let mut paths = intact.paths();
+fn continuation_recovers_prefix_and_reports_loss_after_random_damage() {
+    let intact_disk = SimDisk::new(1);
+    let (entries, _) = write_log(&intact_disk, 6_000, vec![vec![b'v'; 200]; 80]);
+    let mut paths = intact_disk.paths();
     paths.retain(|path| path.ends_with(".wal"));
     let mut rng = SimRng::new(1);
-    let mut complete = 0;
+    let mut lossless_rounds = 0;
 
     for round in 0..3_000 {
-        let disk = intact.copy();
+        let disk = intact_disk.copy();
         let path = &paths[rng.below(paths.len() as u64) as usize];
         let mut bytes = disk.contents(path).unwrap();
-        // Zeros in the last save cannot be told from a torn write.
+        // Spare the last save, where zeros are indistinguishable from a torn write.
         let offset = rng.below(used_len(&bytes) as u64 - 1_200) as usize;
         match round % 3 {
             0 => bytes[offset] ^= 1 << rng.below(8),
@@ -75,41 +79,42 @@ fn random_damage_recovers_a_prefix_and_reports_the_rest() {
         }
         disk.install(path, &bytes);
 
-        let log = read(&disk, 60);
+        let log = read_continuation(&disk, 60);
         let context = format!("round {round}: {path} at {offset}");
         assert_eq!(log.check(), Ok(METADATA), "{context}");
         assert!(entries[60..].starts_with(&recovered_entries(&log)), "{context}");
         assert_eq!(log.loss().is_none(), log.last_index() == Index(80), "{context}");
         assert!(log.loss().is_none() || (round % 3 != 0 && *path > paths[1]), "{context}");
-        complete += u32::from(log.loss().is_none());
+        lossless_rounds += u32::from(log.loss().is_none());
     }
-    assert!((2_000..3_000).contains(&complete), "{complete}");
+    assert!((2_000..3_000).contains(&lossless_rounds), "{lossless_rounds}");
 }
 
 #[test]
-fn forged_records_in_a_torn_write_are_ignored() {
+fn continuation_ignores_forged_records_in_torn_write() {
     for alignment in 0..8 {
-        let intact = SimDisk::new(1);
+        let intact_disk = SimDisk::new(1);
         let mut values = vec![vec![b'v'; 400]; 9];
         values.push(forged_value(alignment));
-        let (_, ends) = write_log(&intact, 20_000, values);
-        zero(&intact, ends[9] - 1_000..ends[9]);
+        let (_, save_ends) = write_log(&intact_disk, 20_000, values);
+        zero_range(&intact_disk, save_ends[9] - 1_000..save_ends[9]);
 
-        let head = ends[8]..ends[8] + 1_200;
-        let middle = ends[8] + 100..ends[8] + 1_300;
+        let record_head = save_ends[8]..save_ends[8] + 1_200;
+        let record_middle = save_ends[8] + 100..save_ends[8] + 1_300;
         let earlier_sector = 2 * SECTOR_BYTES..3 * SECTOR_BYTES;
         let cases = [
-            (vec![&head], 9),
-            (vec![&middle], 10),
+            (vec![&record_head], 9),
+            (vec![&record_middle], 10),
             (vec![&earlier_sector], 9),
-            (vec![&earlier_sector, &head], 9),
+            (vec![&earlier_sector, &record_head], 9),
         ];
-        for (holes, applied) in cases {
-            let disk = intact.copy();
+
+        for (holes, applied_index) in cases {
+            let disk = intact_disk.copy();
             for hole in &holes {
-                zero(&disk, hole.start..hole.end);
+                zero_range(&disk, hole.start..hole.end);
             }
-            let log = read(&disk, applied);
+            let log = read_continuation(&disk, applied_index);
             assert_eq!(recovered_entries(&log), [], "{holes:?}");
             assert!(log.loss().is_none() || log.is_loss_from_dropped_writes(), "{holes:?}");
         }
@@ -117,105 +122,109 @@ fn forged_records_in_a_torn_write_are_ignored() {
 }
 
 #[test]
-fn forged_records_after_a_bad_sector_are_skipped() {
+fn continuation_skips_forged_records_after_bad_sector() {
     for alignment in 0..8 {
         let disk = SimDisk::new(1);
         let mut values = vec![vec![b'v'; 400]; 15];
         values[9] = forged_value(alignment);
-        let zeros = values[9].len() - 2_100;
-        values[9][zeros..].fill(b'x');
-        let (entries, ends) = write_log(&disk, 20_000, values);
-        zero(&disk, ends[8]..ends[8] + 1_200);
+        let zeros_start = values[9].len() - 2_100;
+        values[9][zeros_start..].fill(b'x');
+        let (entries, save_ends) = write_log(&disk, 20_000, values);
+        zero_range(&disk, save_ends[8]..save_ends[8] + 1_200);
 
-        assert_eq!(recovered_entries(&read(&disk, 12)), entries[12..]);
+        assert_eq!(recovered_entries(&read_continuation(&disk, 12)), entries[12..]);
     }
 }
 
 #[test]
-fn forged_records_at_the_end_of_an_older_segment_are_ignored() {
+fn continuation_ignores_forged_records_at_end_of_older_segment() {
     for alignment in 0..8 {
         let disk = SimDisk::new(1);
         let mut values = vec![vec![b'v'; 400]; 9];
         values.push(forged_value(alignment));
-        let (_, ends) = write_log(&disk, 6_000, values);
-        let path = dir().join(&disk.list(dir()).unwrap()[0]);
+        let (_, save_ends) = write_log(&disk, 6_000, values);
+
+        let path = wal_dir().join(&disk.list(wal_dir()).unwrap()[0]);
         let mut bytes = disk.contents(&path).unwrap();
-        bytes[ends[8]..][..1_200].fill(0);
+        bytes[save_ends[8]..][..1_200].fill(0);
         bytes.truncate(bytes.len() - 1_000);
         disk.install(&path, &bytes);
 
-        assert_eq!(recovered_entries(&read(&disk, 10)), []);
+        assert_eq!(recovered_entries(&read_continuation(&disk, 10)), []);
     }
 }
 
 #[test]
-fn replace_survives_a_power_cut_at_every_step() {
-    let damaged = SimDisk::new(1);
-    let (entries, ends) = write_log(&damaged, 6_000, vec![vec![b'v'; 200]; 60]);
-    zero(&damaged, ends[53]..ends[53] + 2 * SECTOR_BYTES);
-    let originals: Vec<_> = damaged.paths().iter().map(|path| damaged.contents(path)).collect();
+fn log_replacement_survives_power_cut_at_every_step() {
+    let damaged_disk = SimDisk::new(1);
+    let (entries, save_ends) = write_log(&damaged_disk, 6_000, vec![vec![b'v'; 200]; 60]);
+    zero_range(&damaged_disk, save_ends[53]..save_ends[53] + 2 * SECTOR_BYTES);
+    let original_files: Vec<_> =
+        damaged_disk.paths().iter().map(|path| damaged_disk.contents(path)).collect();
+
     let recover = |disk: &SimDisk| {
-        let log = read(disk, 50);
+        let log = read_continuation(disk, 50);
         assert!(log.loss().is_none() || log.is_loss_from_dropped_writes());
         let new_log = log.new_log(ConfState::default()).unwrap();
-        log.replace(disk, dir(), &new_log)
+        log.replace(disk, wal_dir(), &new_log)
     };
-    let complete = damaged.copy();
-    recover(&complete).unwrap();
+    let recovered_disk = damaged_disk.copy();
+    recover(&recovered_disk).unwrap();
 
-    for step in 1..=complete.steps() {
-        let interrupted = damaged.copy();
-        interrupted.cut_at(step);
-        recover(&interrupted).unwrap_err();
+    for step in 1..=recovered_disk.steps() {
+        let interrupted_disk = damaged_disk.copy();
+        interrupted_disk.cut_at(step);
+        recover(&interrupted_disk).unwrap_err();
         for unsynced in Unsynced::ALL {
-            let disk = interrupted.crash_with(unsynced, step);
-            if crate::valid_snapshots(&disk, dir()).is_err() {
+            let disk = interrupted_disk.crash_with(unsynced, step);
+            if crate::valid_snapshots(&disk, wal_dir()).is_err() {
                 recover(&disk).unwrap();
             }
 
-            let replay = crate::read(&disk, dir(), &mark(2, 50)).unwrap();
+            let replay = crate::read(&disk, wal_dir(), &snapshot_mark(2, 50)).unwrap();
             assert_eq!(replay.entries, entries[50..54], "step {step}");
             let files: Vec<_> = disk.paths().iter().map(|path| disk.contents(path)).collect();
-            assert!(originals.iter().all(|original| files.contains(original)), "step {step}");
+            assert!(original_files.iter().all(|original| files.contains(original)), "step {step}");
         }
     }
 }
 
 #[test]
-fn flipped_bit_in_the_head_of_the_only_segment_loses_nothing() {
-    let intact = SimDisk::new(1);
-    let (entries, _) = write_log(&intact, 6_000, vec![vec![b'v'; 200]; 5]);
-    for bit in 0..56 * 8 {
-        let disk = intact.copy();
-        disk.flip(last_segment(&disk), bit / 8, (bit % 8) as u8);
+fn continuation_recovers_all_entries_after_bit_flip_in_segment_head() {
+    let intact_disk = SimDisk::new(1);
+    let (entries, _) = write_log(&intact_disk, 6_000, vec![vec![b'v'; 200]; 5]);
 
-        let log = read(&disk, 3);
+    for bit in 0..56 * 8 {
+        let disk = intact_disk.copy();
+        disk.flip(last_segment_path(&disk), bit / 8, (bit % 8) as u8);
+
+        let log = read_continuation(&disk, 3);
         assert_eq!(log.check(), Ok(METADATA), "bit {bit}");
         assert_eq!(recovered_entries(&log), entries[3..], "bit {bit}");
     }
 }
 
 #[test]
-fn bad_sector_and_torn_tail_lose_no_synced_entry() {
+fn continuation_keeps_synced_entries_despite_bad_sector_and_torn_tail() {
     let disk = SimDisk::new(1);
-    let (entries, ends) = write_log(&disk, 40_000, vec![vec![b'v'; 900]; 20]);
-    zero(&disk, ends[3]..ends[3] + 2 * SECTOR_BYTES);
-    zero(&disk, ends[18] + 200..ends[19]);
+    let (entries, save_ends) = write_log(&disk, 40_000, vec![vec![b'v'; 900]; 20]);
+    zero_range(&disk, save_ends[3]..save_ends[3] + 2 * SECTOR_BYTES);
+    zero_range(&disk, save_ends[18] + 200..save_ends[19]);
 
-    let log = read(&disk, 10);
+    let log = read_continuation(&disk, 10);
     assert_eq!(recovered_entries(&log), entries[10..19]);
     assert_eq!(log.loss(), None);
 }
 
 #[test]
-fn corrupt_value_with_zero_bytes_is_not_a_dropped_write() {
+fn corrupt_value_with_zero_bytes_is_not_reported_as_dropped_write() {
     let disk = SimDisk::new(1);
-    let (_, ends) = write_log(&disk, 40_000, vec![b"v\0\0\0\0\0\0".repeat(300); 10]);
+    let (_, save_ends) = write_log(&disk, 40_000, vec![b"v\0\0\0\0\0\0".repeat(300); 10]);
     for offset in [100, 101] {
-        disk.flip(last_segment(&disk), ends[6] as u64 + offset, 1);
+        disk.flip(last_segment_path(&disk), save_ends[6] as u64 + offset, 1);
     }
 
-    let log = read(&disk, 5);
+    let log = read_continuation(&disk, 5);
     assert_eq!(log.loss().unwrap().last_known, Some(Index(10)));
     assert!(!log.is_loss_from_dropped_writes());
 }

@@ -1,5 +1,5 @@
-//! Power cuts before every disk operation. The log always opens, all acknowledged records are
-//! there, and no hard state is older than the last synced one.
+//! Simulates a power cut before every disk operation. The log must always open, contain all
+//! acknowledged records, and have a hard state at least as new as the last synced one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,105 +10,136 @@ use mainstay_raft::{Entry, HardState};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::Index;
 
-use super::support::{create, data, dir, entry, mark, open, shared, small_segments, state};
+use super::support::{
+    create_wal, entry, hard_state, open_wal, random_data, shared_disk, small_segments,
+    snapshot_mark, wal_dir,
+};
 use crate::{SnapshotMark, Wal, WalError, WalOptions, exists, valid_snapshots};
 
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, sync: true };
 
-/// Number of torn tails in all tests. Without any, the tests prove nothing.
-static TORN: AtomicU64 = AtomicU64::new(0);
-static TORN_BEFORE_VALID: AtomicU64 = AtomicU64::new(0);
+/// Number of torn tails across all tests, to verify that the simulated crashes produce some.
+static TORN_TAILS: AtomicU64 = AtomicU64::new(0);
+/// Number of torn tails in which valid records followed the torn one.
+static TORN_TAILS_WITH_VALID_RECORDS: AtomicU64 = AtomicU64::new(0);
 
 /// The acknowledged content of the log, and the save in progress.
 #[derive(Clone, Default)]
 struct ExpectedLog {
-    /// Whether creation returned.
-    created: bool,
+    /// Whether the log's creation has completed.
+    is_created: bool,
     /// All entries from index 1, including those covered by snapshots.
     entries: Vec<Entry>,
     /// The hard state of the last synced save.
-    written: HardState,
+    synced_state: HardState,
     /// The hard state of the last save.
-    newest: HardState,
+    newest_state: HardState,
     marks: Vec<SnapshotMark>,
-    saving: Vec<Entry>,
-    saving_mark: Option<SnapshotMark>,
+    pending_entries: Vec<Entry>,
+    pending_mark: Option<SnapshotMark>,
 }
 
 impl ExpectedLog {
-    /// Checks that the log on the disk contains everything acknowledged.
-    fn check(&self, disk: &SimDisk, again: u64) {
-        if !exists(disk, dir()).unwrap() {
-            assert!(!self.created, "the log is gone");
+    /// Checks that the log on disk contains everything acknowledged. If `second_cut_step` is
+    /// nonzero, the power fails again at that disk operation while the log is being opened.
+    fn check(&self, disk: &SimDisk, second_cut_step: u64) {
+        if !exists(disk, wal_dir()).unwrap() {
+            assert!(!self.is_created, "the log is gone");
             return;
         }
-        let marks = valid_snapshots(disk, dir()).unwrap_or_else(|error| panic!("{error}"));
-        let newest = marks.last().expect("at least where the log starts").clone();
-        if let Some(promised) = self.marks.last() {
-            let saving = self.saving_mark.as_ref();
-            assert!(&newest == promised || Some(&newest) == saving, "{newest:?} of {promised:?}");
+
+        let marks = valid_snapshots(disk, wal_dir()).unwrap_or_else(|error| panic!("{error}"));
+        let newest_mark = marks.last().expect("a log records its initial snapshot").clone();
+        if let Some(acknowledged_mark) = self.marks.last() {
+            let pending_mark = self.pending_mark.as_ref();
+            assert!(
+                &newest_mark == acknowledged_mark || Some(&newest_mark) == pending_mark,
+                "found {newest_mark:?}, expected {acknowledged_mark:?}"
+            );
         }
-        if again > 0 && self.check_power_cut_during_open(disk, &newest, again) {
-            return;
+        if second_cut_step > 0 {
+            let was_interrupted =
+                self.check_power_cut_during_open(disk, &newest_mark, second_cut_step);
+            if was_interrupted {
+                return;
+            }
         }
+
         let (mut wal, replay) =
-            open(disk, &newest, OPTIONS).unwrap_or_else(|error| panic!("{error}"));
-        if let Some(torn) = &replay.torn_tail {
-            TORN.fetch_add(1, Ordering::Relaxed);
-            TORN_BEFORE_VALID.fetch_add(u64::from(torn.following > 0), Ordering::Relaxed);
+            open_wal(disk, &newest_mark, OPTIONS).unwrap_or_else(|error| panic!("{error}"));
+        if let Some(torn_tail) = &replay.torn_tail {
+            TORN_TAILS.fetch_add(1, Ordering::Relaxed);
+            TORN_TAILS_WITH_VALID_RECORDS
+                .fetch_add(u64::from(torn_tail.following > 0), Ordering::Relaxed);
         }
         self.check_state(replay.hard_state);
-        self.check_entries(newest.index, &replay.entries);
+        self.check_entries(newest_mark.index, &replay.entries);
+
         // The recovered log accepts new records.
-        let next = replay.entries.last().map_or(newest.index, |entry| entry.index).next();
-        let after = entry(1000, next.0, vec![1; 100]);
-        wal.save(Some(&state(1000, 1, 0)), std::slice::from_ref(&after), true).unwrap();
+        let next_index =
+            replay.entries.last().map_or(newest_mark.index, |entry| entry.index).next();
+        let new_entry = entry(1000, next_index.0, vec![1; 100]);
+        wal.save(Some(&hard_state(1000, 1, 0)), std::slice::from_ref(&new_entry), true).unwrap();
         drop(wal);
-        let later = disk.crash_with(Unsynced::Lost, 0);
-        let (_, replay) = open(&later, &newest, OPTIONS).unwrap_or_else(|error| panic!("{error}"));
+
+        let crashed_disk = disk.crash_with(Unsynced::Lost, 0);
+        let (_, replay) = open_wal(&crashed_disk, &newest_mark, OPTIONS)
+            .unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(replay.torn_tail, None);
-        assert_eq!(replay.entries.last(), Some(&after));
+        assert_eq!(replay.entries.last(), Some(&new_entry));
     }
 
-    /// Cuts the power during the repair as well.
-    fn check_power_cut_during_open(&self, disk: &SimDisk, from: &SnapshotMark, step: u64) -> bool {
-        let during = disk.copy();
-        during.cut_at(step);
-        match open(&during, from, OPTIONS) {
+    /// Cuts the power at disk operation `step` of opening the log, and checks the result. Returns
+    /// `false` if the log was open before that step.
+    fn check_power_cut_during_open(&self, disk: &SimDisk, start: &SnapshotMark, step: u64) -> bool {
+        let interrupted_disk = disk.copy();
+        interrupted_disk.cut_at(step);
+        match open_wal(&interrupted_disk, start, OPTIONS) {
             Ok(_) => false,
             Err(WalError::Disk { .. }) => {
-                self.check(&during.crash(), 0);
+                self.check(&interrupted_disk.crash(), 0);
                 true
             }
             Err(error) => panic!("{error}"),
         }
     }
 
-    fn check_state(&self, found: HardState) {
-        let written = self.written;
-        let newest = self.newest;
-        let votes = [(written.term, written.vote), (newest.term, newest.vote)];
-        assert!(votes.contains(&(found.term, found.vote)), "{found:?}, {written:?} to {newest:?}");
-        assert!(written.commit <= found.commit && found.commit <= newest.commit);
+    fn check_state(&self, actual: HardState) {
+        let synced_state = self.synced_state;
+        let newest_state = self.newest_state;
+        let votes =
+            [(synced_state.term, synced_state.vote), (newest_state.term, newest_state.vote)];
+        assert!(
+            votes.contains(&(actual.term, actual.vote)),
+            "{actual:?}, {synced_state:?} to {newest_state:?}"
+        );
+        assert!(synced_state.commit <= actual.commit && actual.commit <= newest_state.commit);
     }
 
     /// Checks that the log contains the acknowledged entries, possibly changed by the first entries
     /// of the save in progress.
-    fn check_entries(&self, from: Index, found: &[Entry]) {
-        let mut wanted = self.entries.clone();
-        for saved in 0..=self.saving.len() {
-            if wanted[(from.0 as usize).min(wanted.len())..] == *found {
+    fn check_entries(&self, snapshot_index: Index, actual_entries: &[Entry]) {
+        let mut expected_entries = self.entries.clone();
+        for saved_count in 0..=self.pending_entries.len() {
+            if expected_entries[(snapshot_index.0 as usize).min(expected_entries.len())..]
+                == *actual_entries
+            {
                 return;
             }
-            if let Some(entry) = self.saving.get(saved) {
-                wanted.truncate(entry.index.0 as usize - 1);
-                wanted.push(entry.clone());
+            if let Some(entry) = self.pending_entries.get(saved_count) {
+                expected_entries.truncate(entry.index.0 as usize - 1);
+                expected_entries.push(entry.clone());
             }
         }
-        let last = |entries: &[Entry]| entries.last().map(|entry| (entry.term, entry.index));
-        let is = last(found);
-        let was = last(&self.entries);
-        panic!("{} entries to {is:?}, promised to {was:?}, from {from}", found.len());
+
+        let last_entry_id =
+            |entries: &[Entry]| entries.last().map(|entry| (entry.term, entry.index));
+        let actual_last = last_entry_id(actual_entries);
+        let expected_last = last_entry_id(&self.entries);
+        panic!(
+            "{} entries after {snapshot_index} end at {actual_last:?}, expected {expected_last:?}",
+            actual_entries.len()
+        );
     }
 }
 
@@ -119,35 +150,40 @@ struct CrashTest {
     expected_log: Arc<Mutex<ExpectedLog>>,
     term: u64,
     /// Number of disk operations before which a crash was simulated.
-    crashes: Arc<AtomicU64>,
+    crash_count: Arc<AtomicU64>,
 }
 
 impl CrashTest {
     fn new(seed: u64) -> CrashTest {
         let disk = SimDisk::new(seed);
         mainstay_env::Disk::create_dir_all(&disk, "/data/member".as_ref()).unwrap();
-        for above in ["/data", "/"] {
-            mainstay_env::Disk::sync_dir(&disk, above.as_ref()).unwrap();
+        for ancestor in ["/data", "/"] {
+            mainstay_env::Disk::sync_dir(&disk, ancestor.as_ref()).unwrap();
         }
-        let promise = Arc::new(Mutex::new(ExpectedLog::default()));
-        let crashes = Arc::default();
-        let mut run =
-            CrashTest { disk, rng: SimRng::new(seed), expected_log: promise, term: 1, crashes };
-        run.watch();
-        run
+
+        let mut crash_test = CrashTest {
+            disk,
+            rng: SimRng::new(seed),
+            expected_log: Arc::default(),
+            term: 1,
+            crash_count: Arc::default(),
+        };
+        crash_test.install_crash_checks();
+        crash_test
     }
 
-    fn watch(&mut self) {
-        let promise = Arc::clone(&self.expected_log);
-        let crashes = Arc::clone(&self.crashes);
-        let mut judge = self.rng.fork();
+    fn install_crash_checks(&mut self) {
+        let expected_log = Arc::clone(&self.expected_log);
+        let crash_count = Arc::clone(&self.crash_count);
+        let mut rng = self.rng.fork();
         self.disk.observe(move |disk, step| {
-            crashes.fetch_add(1, Ordering::Relaxed);
-            let promise = promise.lock().unwrap().clone();
+            crash_count.fetch_add(1, Ordering::Relaxed);
+            let expected = expected_log.lock().unwrap().clone();
             for _ in 0..2 {
-                let again = if judge.one_in(3) { 1 + judge.below(6) } else { 0 };
-                let crashed = disk.crash();
-                let check = std::panic::AssertUnwindSafe(|| promise.check(&crashed, again));
+                let second_cut_step = if rng.one_in(3) { 1 + rng.below(6) } else { 0 };
+                let crashed_disk = disk.crash();
+                let check =
+                    std::panic::AssertUnwindSafe(|| expected.check(&crashed_disk, second_cut_step));
                 if std::panic::catch_unwind(check).is_err() {
                     panic!("after a crash before step {step:?}");
                 }
@@ -155,40 +191,40 @@ impl CrashTest {
         });
     }
 
-    fn trace(&mut self, operations: u64) {
-        let mut wal = create(&self.disk, OPTIONS);
-        self.with(|promise| {
-            promise.created = true;
-            promise.marks = vec![SnapshotMark::default()];
+    fn run_operations(&mut self, operation_count: u64) {
+        let mut wal = create_wal(&self.disk, OPTIONS);
+        self.with_expected(|expected| {
+            expected.is_created = true;
+            expected.marks = vec![SnapshotMark::default()];
         });
-        for _ in 0..operations {
+
+        for _ in 0..operation_count {
             if self.rng.one_in(20) {
                 self.disk.cut_at(self.disk.steps() + 1 + self.rng.below(12));
             }
-            let done = match self.rng.below(20) {
-                0..12 => self.save(&mut wal),
-                12..15 => self.commit(&mut wal),
-                15 => self.vote(&mut wal),
-                16 => self.snapshot(&mut wal),
+
+            let result = match self.rng.below(20) {
+                0..12 => self.save_entries(&mut wal),
+                12..15 => self.advance_commit(&mut wal),
+                15 => self.save_vote(&mut wal),
+                16 => self.save_snapshot(&mut wal),
                 17 => wal.purge(2).map(|_| ()),
                 18 => wal.prepare_next(),
-                _ => match self.restart(wal) {
-                    Ok(opened) => {
-                        wal = opened;
-                        Ok(())
-                    }
-                    Err(_) => {
-                        wal = self.recover();
-                        Ok(())
-                    }
-                },
+                _ => {
+                    wal = match self.restart(wal) {
+                        Ok(reopened_wal) => reopened_wal,
+                        Err(_) => self.recover(),
+                    };
+                    Ok(())
+                }
             };
-            match done {
+
+            match result {
                 Err(_) if self.disk.is_cut() => {
                     drop(wal);
                     wal = self.recover();
                 }
-                done => done.unwrap(),
+                result => result.unwrap(),
             }
         }
     }
@@ -200,158 +236,174 @@ impl CrashTest {
             self.disk.revive();
         } else {
             self.disk = self.disk.crash();
-            self.watch();
+            self.install_crash_checks();
         }
-        let promise = self.with(|promise| promise.clone());
-        promise.check(&self.disk.copy(), 0);
-        let marks = valid_snapshots(&self.disk, dir()).unwrap();
-        let from = marks.last().unwrap();
-        let (wal, replay) = Wal::open_with(shared(&self.disk), dir(), from, OPTIONS).unwrap();
-        self.with(|promise| {
-            if promise.saving_mark.take().as_ref() == Some(from) {
-                promise.marks.push(from.clone());
+
+        let expected = self.with_expected(|expected| expected.clone());
+        expected.check(&self.disk.copy(), 0);
+        let marks = valid_snapshots(&self.disk, wal_dir()).unwrap();
+        let start = marks.last().unwrap();
+        let (wal, replay) =
+            Wal::open_with(shared_disk(&self.disk), wal_dir(), start, OPTIONS).unwrap();
+
+        self.with_expected(|expected| {
+            if expected.pending_mark.take().as_ref() == Some(start) {
+                expected.marks.push(start.clone());
             }
-            promise.saving.clear();
-            promise.entries.truncate(from.index.0 as usize);
-            promise.entries.extend(replay.entries);
-            (promise.written, promise.newest) = (replay.hard_state, replay.hard_state);
+            expected.pending_entries.clear();
+            expected.entries.truncate(start.index.0 as usize);
+            expected.entries.extend(replay.entries);
+            expected.synced_state = replay.hard_state;
+            expected.newest_state = replay.hard_state;
         });
         wal
     }
 
-    fn with<T>(&self, change: impl FnOnce(&mut ExpectedLog) -> T) -> T {
+    fn with_expected<T>(&self, change: impl FnOnce(&mut ExpectedLog) -> T) -> T {
         change(&mut self.expected_log.lock().unwrap())
     }
 
     /// Saves new entries, which sometimes replace uncommitted ones.
-    fn save(&mut self, wal: &mut Wal) -> Result<(), WalError> {
-        let before = self.with(|promise| promise.clone());
-        let mut last = before.entries.len() as u64;
-        let committed = before.newest.commit.0;
-        if self.rng.one_in(10) && last > committed {
+    fn save_entries(&mut self, wal: &mut Wal) -> Result<(), WalError> {
+        let old_log = self.with_expected(|expected| expected.clone());
+        let mut last_index = old_log.entries.len() as u64;
+        let commit_index = old_log.newest_state.commit.0;
+        if self.rng.one_in(10) && last_index > commit_index {
             self.term += 1;
-            last = committed + self.rng.below(last - committed);
+            last_index = commit_index + self.rng.below(last_index - commit_index);
         }
-        let largest = [50, 300, 9000][self.rng.below(3) as usize];
+
+        let max_data_len = [50, 300, 9000][self.rng.below(3) as usize];
         let count = 1 + self.rng.below(6);
-        let entries: Vec<Entry> = (last + 1..=last + count)
-            .map(|index| entry(self.term, index, data(&mut self.rng, largest)))
+        let entries: Vec<Entry> = (last_index + 1..=last_index + count)
+            .map(|index| entry(self.term, index, random_data(&mut self.rng, max_data_len)))
             .collect();
-        let now = HardState { term: mainstay_types::Term(self.term), ..before.newest };
-        let told = (now != before.newest || self.rng.one_in(2)).then_some(&now);
-        self.with(|promise| {
-            promise.newest = now;
-            promise.saving = entries.clone();
+
+        let new_state = HardState { term: mainstay_types::Term(self.term), ..old_log.newest_state };
+        let state_to_save =
+            (new_state != old_log.newest_state || self.rng.one_in(2)).then_some(&new_state);
+        self.with_expected(|expected| {
+            expected.newest_state = new_state;
+            expected.pending_entries = entries.clone();
         });
-        wal.save(told, &entries, true)?;
-        self.saved();
+        wal.save(state_to_save, &entries, true)?;
+        self.acknowledge_save();
         Ok(())
     }
 
-    /// Counts the returned save as acknowledged.
-    fn saved(&self) {
-        self.with(|promise| {
-            promise.written = promise.newest;
-            for entry in std::mem::take(&mut promise.saving) {
-                promise.entries.truncate(entry.index.0 as usize - 1);
-                promise.entries.push(entry);
+    /// Marks the pending entries and the newest hard state as durable.
+    fn acknowledge_save(&self) {
+        self.with_expected(|expected| {
+            expected.synced_state = expected.newest_state;
+            for entry in std::mem::take(&mut expected.pending_entries) {
+                expected.entries.truncate(entry.index.0 as usize - 1);
+                expected.entries.push(entry);
             }
         });
     }
 
-    fn commit(&mut self, wal: &mut Wal) -> Result<(), WalError> {
-        let before = self.with(|promise| promise.clone());
-        let room = before.entries.len() as u64 - before.newest.commit.0;
-        let commit = Index(before.newest.commit.0 + self.rng.below(room + 1));
-        let now = HardState { commit, ..before.newest };
-        self.with(|promise| promise.newest = now);
-        wal.save(Some(&now), &[], false)
+    fn advance_commit(&mut self, wal: &mut Wal) -> Result<(), WalError> {
+        let old_log = self.with_expected(|expected| expected.clone());
+        let uncommitted_count = old_log.entries.len() as u64 - old_log.newest_state.commit.0;
+        let commit = Index(old_log.newest_state.commit.0 + self.rng.below(uncommitted_count + 1));
+        let new_state = HardState { commit, ..old_log.newest_state };
+        self.with_expected(|expected| expected.newest_state = new_state);
+        wal.save(Some(&new_state), &[], false)
     }
 
-    fn vote(&mut self, wal: &mut Wal) -> Result<(), WalError> {
+    fn save_vote(&mut self, wal: &mut Wal) -> Result<(), WalError> {
         self.term += 1;
-        let now = self.with(|promise| {
-            let commit = promise.newest.commit.0;
-            promise.newest = state(self.term, 1 + self.term % 3, commit);
-            promise.newest
+        let new_state = self.with_expected(|expected| {
+            let commit = expected.newest_state.commit.0;
+            expected.newest_state = hard_state(self.term, 1 + self.term % 3, commit);
+            expected.newest_state
         });
-        wal.save(Some(&now), &[], false)?;
-        self.saved();
+        wal.save(Some(&new_state), &[], false)?;
+        self.acknowledge_save();
         Ok(())
     }
 
-    fn snapshot(&mut self, wal: &mut Wal) -> Result<(), WalError> {
-        let before = self.with(|promise| promise.clone());
-        let newest = before.marks.last().unwrap().index;
-        if before.newest.commit <= newest {
+    fn save_snapshot(&mut self, wal: &mut Wal) -> Result<(), WalError> {
+        let old_log = self.with_expected(|expected| expected.clone());
+        let previous_index = old_log.marks.last().unwrap().index;
+        if old_log.newest_state.commit <= previous_index {
             return Ok(());
         }
-        let index = newest.0 + 1 + self.rng.below(before.newest.commit.0 - newest.0);
-        let mark = mark(before.entries[index as usize - 1].term.0, index);
-        self.with(|promise| promise.saving_mark = Some(mark.clone()));
+
+        let index =
+            previous_index.0 + 1 + self.rng.below(old_log.newest_state.commit.0 - previous_index.0);
+        let mark = snapshot_mark(old_log.entries[index as usize - 1].term.0, index);
+        self.with_expected(|expected| expected.pending_mark = Some(mark.clone()));
         wal.save_snapshot(&mark)?;
-        self.with(|promise| promise.saving_mark = None);
-        self.saved();
-        self.with(|promise| promise.marks.push(mark.clone()));
+        self.with_expected(|expected| expected.pending_mark = None);
+        self.acknowledge_save();
+        self.with_expected(|expected| expected.marks.push(mark.clone()));
         wal.release_to(mark.index)
     }
 
     fn restart(&mut self, wal: Wal) -> Result<Wal, WalError> {
         wal.close()?;
-        self.saved();
-        let before = self.with(|promise| promise.clone());
-        let from = before.marks.last().unwrap();
-        let (wal, replay) = Wal::open_with(shared(&self.disk), dir(), from, OPTIONS)?;
-        assert_eq!(replay.hard_state, before.newest);
-        assert_eq!(replay.entries, before.entries[from.index.0 as usize..]);
+        self.acknowledge_save();
+
+        let old_log = self.with_expected(|expected| expected.clone());
+        let start = old_log.marks.last().unwrap();
+        let (wal, replay) = Wal::open_with(shared_disk(&self.disk), wal_dir(), start, OPTIONS)?;
+        assert_eq!(replay.hard_state, old_log.newest_state);
+        assert_eq!(replay.entries, old_log.entries[start.index.0 as usize..]);
         assert_eq!((replay.torn_tail, replay.completed_records), (None, 0));
         Ok(wal)
     }
 }
 
 #[test]
-fn a_long_trace_survives_a_cut_at_every_step() {
-    let mut run = CrashTest::new(11);
-    run.trace(gate_or_soak(150, 1000));
-    let crashes = run.crashes.load(Ordering::Relaxed);
-    assert!(crashes > gate_or_soak(300, 2000), "{crashes}");
-    for (counter, least) in
-        [(&TORN, gate_or_soak(15, 100)), (&TORN_BEFORE_VALID, gate_or_soak(1, 10))]
-    {
+fn wal_survives_power_cut_at_every_step_of_long_run() {
+    let mut crash_test = CrashTest::new(11);
+    crash_test.run_operations(gate_or_soak(150, 1000));
+
+    let crash_count = crash_test.crash_count.load(Ordering::Relaxed);
+    assert!(crash_count > gate_or_soak(300, 2000), "{crash_count}");
+    for (counter, min_count) in [
+        (&TORN_TAILS, gate_or_soak(15, 100)),
+        (&TORN_TAILS_WITH_VALID_RECORDS, gate_or_soak(1, 10)),
+    ] {
         let count = counter.load(Ordering::Relaxed);
-        assert!(count >= least, "{count} of {least}");
+        assert!(count >= min_count, "{count} torn tails, expected at least {min_count}");
     }
 }
 
 #[test]
-fn short_traces_of_many_seeds_survive_a_cut_at_every_step() {
+fn wal_survives_power_cut_at_every_step_with_many_seeds() {
     for seed in 100..gate_or_soak(110, 160) {
-        CrashTest::new(seed).trace(40);
+        CrashTest::new(seed).run_operations(40);
     }
 }
 
 /// Tests a new directory, and an existing one that contains an unrelated file.
 #[test]
-fn a_log_is_created_whole_or_not_at_all() {
-    for shared_directory in [false, true] {
+fn wal_creation_is_atomic_under_power_cut() {
+    for has_unrelated_file in [false, true] {
         for step in 1.. {
             let disk = SimDisk::new(step);
-            let notes = dir().join("notes.txt");
-            if shared_directory {
-                disk.install(&notes, b"mine");
+            let notes_path = wal_dir().join("notes.txt");
+            if has_unrelated_file {
+                disk.install(&notes_path, b"mine");
             }
+
             disk.cut_at(disk.steps() + step);
-            let made = Wal::create_with(shared(&disk), dir(), super::support::METADATA, OPTIONS);
+            let create_result =
+                Wal::create_with(shared_disk(&disk), wal_dir(), super::support::METADATA, OPTIONS);
+
             for seed in 0..40 {
-                let after = disk.crash_with(Unsynced::ALL[seed as usize % 4], seed);
-                match exists(&after, dir()).unwrap() {
-                    true => drop(open(&after, &SnapshotMark::default(), OPTIONS).unwrap()),
-                    false => drop(create(&after, small_segments(4096))),
+                let crashed_disk = disk.crash_with(Unsynced::ALL[seed as usize % 4], seed);
+                if exists(&crashed_disk, wal_dir()).unwrap() {
+                    drop(open_wal(&crashed_disk, &SnapshotMark::default(), OPTIONS).unwrap());
+                } else {
+                    drop(create_wal(&crashed_disk, small_segments(4096)));
                 }
-                let kept = after.contents(&notes);
-                assert_eq!(kept.as_deref(), shared_directory.then_some(b"mine".as_slice()));
+                let notes = crashed_disk.contents(&notes_path);
+                assert_eq!(notes.as_deref(), has_unrelated_file.then_some(b"mine".as_slice()));
             }
-            if made.is_ok() {
+            if create_result.is_ok() {
                 break;
             }
         }
@@ -361,42 +413,50 @@ fn a_log_is_created_whole_or_not_at_all() {
 /// Several saves wait for disk space, and the next save writes them all. A crash during that write
 /// leaves a torn tail, never apparent damage, and loses no earlier record.
 #[test]
-fn saves_that_waited_for_room_tear_like_others() {
+fn crash_while_flushing_queued_saves_leaves_torn_tail() {
     let disk = SimDisk::new(4);
-    let mut wal = create(&disk, small_segments(1 << 20));
-    ["/", "/data"].iter().for_each(|dir| disk.sync_dir(dir.as_ref()).unwrap());
+    let mut wal = create_wal(&disk, small_segments(1 << 20));
+    for ancestor in ["/", "/data"] {
+        disk.sync_dir(ancestor.as_ref()).unwrap();
+    }
     let mut rng = SimRng::new(5);
     let mut save = |wal: &mut Wal, index: u64| {
-        let entries = [entry(1, index, data(&mut rng, 700))];
-        wal.save(Some(&state(1, 1, index - 1)), &entries, true)
+        let entries = [entry(1, index, random_data(&mut rng, 700))];
+        wal.save(Some(&hard_state(1, 1, index - 1)), &entries, true)
     };
+
+    // Fill the disk, then queue several more saves.
     disk.set_capacity(Some(1 << 20));
-    let mut saved = 0;
-    while save(&mut wal, saved + 1).is_ok() {
-        saved += 1;
+    let mut saved_count = 0;
+    while save(&mut wal, saved_count + 1).is_ok() {
+        saved_count += 1;
     }
-    for waiting in 2..6 {
-        assert!(save(&mut wal, saved + waiting).unwrap_err().is_full());
+    for queue_position in 2..6 {
+        assert!(save(&mut wal, saved_count + queue_position).unwrap_err().is_full());
     }
-    wal.save_snapshot(&mark(1, saved)).unwrap_err();
+    wal.save_snapshot(&snapshot_mark(1, saved_count)).unwrap_err();
     disk.set_capacity(None);
-    let left = Arc::new(Mutex::new(Vec::new()));
-    let found = Arc::clone(&left);
+
+    // Simulate crashes at every step of the save that flushes the queue.
+    let crashed_disks = Arc::new(Mutex::new(Vec::new()));
+    let observer_disks = Arc::clone(&crashed_disks);
     disk.observe(move |disk, step| {
-        let ways = [Unsynced::Kept, Unsynced::Lost, Unsynced::Ordered].map(|way| (way, 1));
-        let scattered = (0..gate_or_soak(20, 60)).map(|seed| (Unsynced::Scattered, seed));
-        for (way, seed) in ways.into_iter().chain(scattered) {
-            let what = format!("step {}, {way:?}, seed {seed}", step.number);
-            found.lock().unwrap().push((what, disk.crash_with(way, seed)));
+        let fixed_cases =
+            [Unsynced::Kept, Unsynced::Lost, Unsynced::Ordered].map(|unsynced| (unsynced, 1));
+        let scattered_cases = (0..gate_or_soak(20, 60)).map(|seed| (Unsynced::Scattered, seed));
+        for (unsynced, seed) in fixed_cases.into_iter().chain(scattered_cases) {
+            let context = format!("step {}, {unsynced:?}, seed {seed}", step.number);
+            observer_disks.lock().unwrap().push((context, disk.crash_with(unsynced, seed)));
         }
     });
-    save(&mut wal, saved + 6).unwrap();
-    let mut torn = 0;
-    for (what, disk) in std::mem::take(&mut *left.lock().unwrap()) {
-        let (_, replay) = open(&disk, &SnapshotMark::default(), OPTIONS)
-            .unwrap_or_else(|error| panic!("{what}: {error}"));
-        torn += u64::from(replay.torn_tail.is_some());
-        assert!(replay.entries.len() as u64 >= saved, "{what}");
+    save(&mut wal, saved_count + 6).unwrap();
+
+    let mut torn_count = 0;
+    for (context, disk) in std::mem::take(&mut *crashed_disks.lock().unwrap()) {
+        let (_, replay) = open_wal(&disk, &SnapshotMark::default(), OPTIONS)
+            .unwrap_or_else(|error| panic!("{context}: {error}"));
+        torn_count += u64::from(replay.torn_tail.is_some());
+        assert!(replay.entries.len() as u64 >= saved_count, "{context}");
     }
-    assert!(torn > gate_or_soak(15, 50), "{torn} torn");
+    assert!(torn_count > gate_or_soak(15, 50), "{torn_count} torn");
 }

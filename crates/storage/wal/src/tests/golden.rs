@@ -1,9 +1,9 @@
-//! Compatibility with etcd 3.5.16: its files are read, and written again byte for byte. If the etcd
-//! binary is available, it also reads ours.
+//! Compatibility with etcd 3.5.16: its files are decoded and re-encoded byte for byte. If the
+//! upstream binary is available, it also reads a log written by Mainstay.
 //!
-//! `golden/3.5.16.wal` is a segment of etcd 3.5.16 without its unused end, after 14 puts, a delete
-//! and a lease. `records.txt` lists its records as another program read them: offset, crc, kind and
-//! fields.
+//! `golden/3.5.16.wal` is a segment written by etcd 3.5.16 after 14 puts, a delete and a lease
+//! grant, without its trailing zeros. `records.txt` lists the offset, checksum, kind and fields of
+//! each record, as decoded by an independent tool.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -14,30 +14,37 @@ use mainstay_proto::{Message, etcdserverpb};
 use mainstay_testing::{RealProgram, real_program};
 use mainstay_types::{Index, MemberId, Term};
 
-use super::support::{create, dir, open, small_segments};
-use crate::record::{Content, Encoder, Kind, LENGTH_BYTES, Length, Record};
+use super::support::{create_wal, open_wal, small_segments, wal_dir};
+use crate::record::{Content, Kind, LENGTH_BYTES, LengthField, Record, RecordEncoder};
 use crate::{SnapshotMark, Wal, WalOptions, read, snap, valid_snapshots};
 
-const SEGMENT: &[u8] = include_bytes!("golden/3.5.16.wal");
-const SNAP: &[u8] = include_bytes!("golden/3.5.16.snap");
-const RECORDS: &str = include_str!("golden/records.txt");
+const UPSTREAM_SEGMENT: &[u8] = include_bytes!("golden/3.5.16.wal");
+const UPSTREAM_SNAP: &[u8] = include_bytes!("golden/3.5.16.snap");
+const EXPECTED_RECORDS: &str = include_str!("golden/records.txt");
 
-/// Returns all records of a segment with their offsets and checksums.
-fn records(segment: &[u8]) -> Vec<(usize, u32, Content)> {
-    let mut at = 0;
+struct DecodedRecord {
+    offset: usize,
+    crc: u32,
+    content: Content,
+}
+
+fn decode_records(segment: &[u8]) -> Vec<DecodedRecord> {
+    let mut offset = 0;
     let mut records = Vec::new();
-    while let Some(field) = segment.get(at..at + LENGTH_BYTES)
-        && let Some(length) = Length::parse(field.try_into().unwrap())
+    while let Some(field) = segment.get(offset..offset + LENGTH_BYTES)
+        && let Some(length) = LengthField::parse(field.try_into().unwrap())
     {
-        let record = Record::parse(&segment[at + LENGTH_BYTES..]).unwrap();
-        assert_eq!(record.len as u64, length.record);
-        records.push((at, record.crc, Content::read(record.kind, record.data).unwrap()));
-        at += length.frame() as usize;
+        let record = Record::parse(&segment[offset + LENGTH_BYTES..]).unwrap();
+        assert_eq!(record.len as u64, length.record_len);
+        let content = Content::decode(record.kind, record.data).unwrap();
+        records.push(DecodedRecord { offset, crc: record.crc, content });
+        offset += length.frame_len() as usize;
     }
     records
 }
 
-fn describe(content: &Content) -> String {
+/// Formats a record's content as in `records.txt`.
+fn describe_record(content: &Content) -> String {
     match content {
         Content::Crc => "crc".into(),
         Content::Metadata(metadata) => format!("metadata {} {}", metadata.member, metadata.cluster),
@@ -48,124 +55,138 @@ fn describe(content: &Content) -> String {
             format!("entry {kind} {} {} {data}", entry.term, entry.index).trim().to_owned()
         }
         Content::Snapshot(mark) => {
-            let mut text = format!("snapshot {} {}", mark.index, mark.term);
+            let mut description = format!("snapshot {} {}", mark.index, mark.term);
             if let Some(conf_state) = &mark.conf_state {
                 let voters: Vec<String> =
                     conf_state.voters.iter().map(|id| id.to_string()).collect();
-                text += &format!(" voters {}", voters.join(" "));
+                description += &format!(" voters {}", voters.join(" "));
             }
-            text
+            description
         }
     }
 }
 
-/// Encodes records with our encoder.
-fn encode(records: &[(usize, u32, Content)]) -> Vec<u8> {
-    let mut encoder = Encoder::new(records[0].1);
-    for (_, _, content) in records {
-        match content {
-            Content::Crc => encoder.crc(),
-            Content::Metadata(metadata) => encoder.metadata(*metadata),
-            Content::State(state) => encoder.state(state),
-            Content::Entry(entry) => encoder.entry(entry),
-            Content::Snapshot(mark) => encoder.snapshot(mark),
+fn encode_records(records: &[DecodedRecord]) -> Vec<u8> {
+    let mut encoder = RecordEncoder::new(records[0].crc);
+    for record in records {
+        match &record.content {
+            Content::Crc => encoder.encode_crc(),
+            Content::Metadata(metadata) => encoder.encode_metadata(*metadata),
+            Content::State(state) => encoder.encode_state(state),
+            Content::Entry(entry) => encoder.encode_entry(entry),
+            Content::Snapshot(mark) => encoder.encode_snapshot(mark),
         }
     }
     encoder.buffer
 }
 
 #[test]
-fn every_record_of_etcd_is_read_and_written_the_same() {
-    let records = records(SEGMENT);
-    let read: Vec<String> = records
+fn upstream_segment_round_trips_byte_for_byte() {
+    let records = decode_records(UPSTREAM_SEGMENT);
+    let descriptions: Vec<String> = records
         .iter()
-        .map(|(at, crc, content)| format!("{at} {crc:08x} {}", describe(content)))
+        .map(|DecodedRecord { offset, crc, content }| {
+            format!("{offset} {crc:08x} {}", describe_record(content))
+        })
         .collect();
-    assert_eq!(read, RECORDS.lines().collect::<Vec<_>>());
-    assert!(encode(&records) == SEGMENT, "what we write differs from what etcd wrote");
+    assert_eq!(descriptions, EXPECTED_RECORDS.lines().collect::<Vec<_>>());
+    assert!(encode_records(&records) == UPSTREAM_SEGMENT, "the encoding differs from upstream's");
 }
 
 #[test]
-fn a_log_of_etcd_is_opened() {
+fn upstream_log_can_be_opened_and_appended_to() {
     let disk = SimDisk::new(1);
-    let path = dir().join("0000000000000000-0000000000000000.wal");
-    disk.install(&path, &[SEGMENT, &[0; 5000]].concat());
-    let marks = valid_snapshots(&disk, dir()).unwrap();
-    let marked: Vec<(u64, u64)> = marks.iter().map(|mark| (mark.term.0, mark.index.0)).collect();
-    assert_eq!(marked, [(0, 0), (2, 11)]);
-    let (mut wal, replay) = open(&disk, &marks[1], WalOptions::default()).unwrap();
+    let path = wal_dir().join("0000000000000000-0000000000000000.wal");
+    disk.install(&path, &[UPSTREAM_SEGMENT, &[0; 5000]].concat());
+
+    let marks = valid_snapshots(&disk, wal_dir()).unwrap();
+    let terms_and_indexes: Vec<(u64, u64)> =
+        marks.iter().map(|mark| (mark.term.0, mark.index.0)).collect();
+    assert_eq!(terms_and_indexes, [(0, 0), (2, 11)]);
+
+    let (mut wal, replay) = open_wal(&disk, &marks[1], WalOptions::default()).unwrap();
     assert_eq!(replay.entries.len(), 10);
     assert_eq!(replay.hard_state.commit, Index(21));
     assert_eq!(replay.metadata.member, MemberId(0x6678_8015_7b88_12c8));
+
     wal.save(None, &[super::support::entry(3, 22, "ours")], true).unwrap();
-    let replay = read(&disk, dir(), &SnapshotMark::default()).unwrap();
+    let replay = read(&disk, wal_dir(), &SnapshotMark::default()).unwrap();
     assert_eq!(replay.entries.len(), 22);
 }
 
 #[test]
-fn a_snap_of_etcd_is_read_and_written_the_same() {
+fn upstream_snap_file_round_trips_byte_for_byte() {
     let disk = SimDisk::new(1);
     let name = "0000000000000002-000000000000000b.snap";
     let path = Path::new("/snap").join(name);
-    disk.install(&path, SNAP);
+    disk.install(&path, UPSTREAM_SNAP);
+
     let names = snap::list(&disk, "/snap".as_ref()).unwrap();
     assert_eq!(names, [snap::SnapName { term: Term(2), index: Index(11) }]);
     let snapshot = snap::load(&disk, "/snap".as_ref(), names[0]).unwrap();
     assert_eq!((snapshot.index, snapshot.term), (Index(11), Term(2)));
     assert_eq!(snapshot.conf_state.voters, [MemberId(0x6678_8015_7b88_12c8)]);
     assert!(snapshot.data.starts_with(b"{\"Root\":{"), "the JSON of the v2 store");
+
     mainstay_env::Disk::create_dir_all(&disk, "/again".as_ref()).unwrap();
-    let saved = snap::save(&disk, "/again".as_ref(), &snapshot).unwrap();
-    assert_eq!(saved, Path::new("/again").join(name));
-    assert!(disk.contents(saved).unwrap() == SNAP, "what we write differs from what etcd wrote");
+    let saved_path = snap::save(&disk, "/again".as_ref(), &snapshot).unwrap();
+    assert_eq!(saved_path, Path::new("/again").join(name));
+    assert!(
+        disk.contents(saved_path).unwrap() == UPSTREAM_SNAP,
+        "the file differs from upstream's"
+    );
 }
 
-/// A member of etcd 3.5.16 with its own directory.
-struct Etcd {
+/// An etcd 3.5.16 process with a temporary data directory.
+struct UpstreamMember {
     binary: PathBuf,
-    data: PathBuf,
-    ports: (u16, u16),
-    running: Option<Child>,
+    data_dir: PathBuf,
+    client_port: u16,
+    peer_port: u16,
+    process: Option<Child>,
 }
 
-impl Etcd {
-    /// Returns `None`, with a visible message, if there is no etcd binary.
-    fn new(test: &str) -> Option<Etcd> {
+impl UpstreamMember {
+    /// Prints a notice and returns `None` if the upstream binary is not available.
+    fn new(test_name: &str) -> Option<UpstreamMember> {
         let binary = real_program(RealProgram::Etcd)?;
-        let data = mainstay_testing::temp_path(test);
-        let ports = mainstay_testing::free_ports();
-        Some(Etcd { binary, data, ports, running: None })
+        let data_dir = mainstay_testing::temp_path(test_name);
+        let (client_port, peer_port) = mainstay_testing::free_ports();
+        Some(UpstreamMember { binary, data_dir, client_port, peer_port, process: None })
     }
 
+    /// Starts the process and waits until it is healthy.
     fn start(&mut self) {
-        let (client, peer) = self.ports;
-        let [client, peer] = [client, peer].map(|port| format!("http://127.0.0.1:{port}"));
+        let client_url = format!("http://127.0.0.1:{}", self.client_port);
+        let peer_url = format!("http://127.0.0.1:{}", self.peer_port);
         let child = Command::new(&self.binary)
             .args(["--name", "golden", "--snapshot-count", "10", "--data-dir"])
-            .arg(&self.data)
-            .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-            .args(["--initial-cluster", &format!("golden={peer}")])
+            .arg(&self.data_dir)
+            .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
+            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
+            .args(["--initial-cluster", &format!("golden={peer_url}")])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            .spawn();
-        let child = self.running.insert(child.unwrap());
+            .spawn()
+            .unwrap();
         let pid = child.id();
+        self.process = Some(child);
+
         for attempt in 0.. {
-            let running = self.running.as_mut().unwrap().try_wait().unwrap();
-            assert!(running.is_none(), "etcd {pid} ended: {running:?}");
-            assert!(attempt < 200, "etcd does not get healthy");
-            // Each attempt waits for its own timeout.
-            if self.ctl(&["--command-timeout=1s", "endpoint", "health"]).is_some() {
+            let exit_status = self.process.as_mut().unwrap().try_wait().unwrap();
+            assert!(exit_status.is_none(), "etcd {pid} exited: {exit_status:?}");
+            assert!(attempt < 200, "etcd did not become healthy");
+            // No sleep is needed, because a failing attempt blocks until its timeout.
+            if self.run_etcdctl(&["--command-timeout=1s", "endpoint", "health"]).is_some() {
                 break;
             }
         }
     }
 
-    /// Runs etcdctl from the directory of the etcd binary.
-    fn ctl(&self, args: &[&str]) -> Option<String> {
+    /// Runs upstream's etcdctl against this member. Returns its output if it succeeds.
+    fn run_etcdctl(&self, args: &[&str]) -> Option<String> {
         let output = Command::new(self.binary.with_file_name("etcdctl"))
-            .arg(format!("--endpoints=http://127.0.0.1:{}", self.ports.0))
+            .arg(format!("--endpoints=http://127.0.0.1:{}", self.client_port))
             .args(args)
             .output()
             .unwrap();
@@ -173,52 +194,52 @@ impl Etcd {
     }
 
     fn kill(&mut self) {
-        if let Some(mut child) = self.running.take() {
+        if let Some(mut child) = self.process.take() {
             child.kill().unwrap();
             child.wait().unwrap();
         }
     }
 
-    /// Copies the log to a simulated disk, without the segments' unused ends.
-    fn log(&self) -> SimDisk {
+    /// Copies the log to a simulated disk, without the segments' trailing zeros.
+    fn copy_log(&self) -> SimDisk {
         let disk = SimDisk::new(1);
-        for file in std::fs::read_dir(self.data.join("member/wal")).unwrap() {
+        for file in std::fs::read_dir(self.data_dir.join("member/wal")).unwrap() {
             let file = file.unwrap();
             let mut bytes = std::fs::read(file.path()).unwrap();
             let end = crate::used_len(&bytes);
             bytes.truncate(end.next_multiple_of(8));
-            disk.install(dir().join(file.file_name()), &bytes);
+            disk.install(wal_dir().join(file.file_name()), &bytes);
         }
         disk
     }
 }
 
-impl Drop for Etcd {
+impl Drop for UpstreamMember {
     fn drop(&mut self) {
         self.kill();
-        let _ = std::fs::remove_dir_all(&self.data);
+        let _ = std::fs::remove_dir_all(&self.data_dir);
     }
 }
 
 /// Writes the content of a log into a new one with small segments.
-fn rewrite(from: &SimDisk) -> SimDisk {
-    let to = SimDisk::new(2);
+fn rewrite_log(source_disk: &SimDisk) -> SimDisk {
+    let target_disk = SimDisk::new(2);
     let mut wal = None;
-    for path in from.paths().iter().filter(|path| path.ends_with(".wal")) {
-        for (_, _, content) in records(&from.contents(path).unwrap()) {
-            write_again(&to, &mut wal, content);
+    for path in source_disk.paths().iter().filter(|path| path.ends_with(".wal")) {
+        for record in decode_records(&source_disk.contents(path).unwrap()) {
+            copy_record(&target_disk, &mut wal, record.content);
         }
     }
     wal.unwrap().close().unwrap();
-    to
+    target_disk
 }
 
-fn write_again(to: &SimDisk, wal: &mut Option<Wal>, content: Content) {
+fn copy_record(target_disk: &SimDisk, wal: &mut Option<Wal>, content: Content) {
     let options = small_segments(1000);
     match (content, wal) {
         (Content::Metadata(metadata), wal @ None) => {
-            let disk = super::support::shared(to);
-            *wal = Some(Wal::create_with(disk, dir(), metadata, options).unwrap());
+            let disk = super::support::shared_disk(target_disk);
+            *wal = Some(Wal::create_with(disk, wal_dir(), metadata, options).unwrap());
         }
         (Content::Entry(entry), Some(wal)) => wal.save(None, &[entry], true).unwrap(),
         (Content::State(state), Some(wal)) => wal.save(Some(&state), &[], false).unwrap(),
@@ -230,85 +251,110 @@ fn write_again(to: &SimDisk, wal: &mut Option<Wal>, content: Content) {
 }
 
 #[test]
-fn etcd_and_we_take_turns_on_a_directory() {
-    let Some(mut etcd) = Etcd::new("turns") else { return };
+fn upstream_restarts_from_log_rewritten_by_mainstay() {
+    let Some(mut etcd) = UpstreamMember::new("turns") else { return };
     etcd.start();
     for key in 0..25 {
-        etcd.ctl(&["put", &format!("key{key}"), &"v".repeat(key * 20)]).unwrap();
+        etcd.run_etcdctl(&["put", &format!("key{key}"), &"v".repeat(key * 20)]).unwrap();
     }
     etcd.kill();
-    let theirs = etcd.log();
-    for path in theirs.paths().iter().filter(|path| path.ends_with(".wal")) {
-        let bytes = theirs.contents(path).unwrap();
-        let mut ours = encode(&records(&bytes));
-        ours.resize(ours.len().max(bytes.len()), 0);
-        assert!(ours == bytes, "{path} is written differently");
-    }
-    let before = read(&theirs, dir(), &SnapshotMark::default()).unwrap();
-    let requests: Vec<_> = before.entries.iter().filter_map(|entry| put_of(&entry.data)).collect();
-    assert_eq!(requests.len(), 25);
-    assert_eq!(requests[3], "key3");
 
-    // etcd starts from our copy of the log, reads it and appends to it.
-    let ours = rewrite(&theirs);
-    assert!(ours.paths().len() > 2, "several segments");
-    let again = read(&ours, dir(), &SnapshotMark::default()).unwrap();
-    assert_eq!((&again.entries, again.hard_state), (&before.entries, before.hard_state));
-    let wal_dir = etcd.data.join("member/wal");
-    std::fs::remove_dir_all(&wal_dir).unwrap();
-    std::fs::create_dir(&wal_dir).unwrap();
-    for path in ours.paths() {
-        let name = Path::new(&path).file_name().unwrap().to_owned();
-        std::fs::write(wal_dir.join(name), ours.contents(&path).unwrap()).unwrap();
+    // Mainstay decodes upstream's log and encodes it identically.
+    let upstream_disk = etcd.copy_log();
+    for path in upstream_disk.paths().iter().filter(|path| path.ends_with(".wal")) {
+        let bytes = upstream_disk.contents(path).unwrap();
+        let mut encoded_bytes = encode_records(&decode_records(&bytes));
+        encoded_bytes.resize(encoded_bytes.len().max(bytes.len()), 0);
+        assert!(encoded_bytes == bytes, "{path} is written differently");
     }
+
+    let original_replay = read(&upstream_disk, wal_dir(), &SnapshotMark::default()).unwrap();
+    let put_keys: Vec<_> =
+        original_replay.entries.iter().filter_map(|entry| decode_put_key(&entry.data)).collect();
+    assert_eq!(put_keys.len(), 25);
+    assert_eq!(put_keys[3], "key3");
+
+    // Upstream starts from Mainstay's copy of the log, reads it and appends to it.
+    let mainstay_disk = rewrite_log(&upstream_disk);
+    assert!(mainstay_disk.paths().len() > 2, "several segments");
+    let rewritten_replay = read(&mainstay_disk, wal_dir(), &SnapshotMark::default()).unwrap();
+    assert_eq!(
+        (&rewritten_replay.entries, rewritten_replay.hard_state),
+        (&original_replay.entries, original_replay.hard_state)
+    );
+
+    let upstream_wal_dir = etcd.data_dir.join("member/wal");
+    std::fs::remove_dir_all(&upstream_wal_dir).unwrap();
+    std::fs::create_dir(&upstream_wal_dir).unwrap();
+    for path in mainstay_disk.paths() {
+        let name = Path::new(&path).file_name().unwrap().to_owned();
+        std::fs::write(upstream_wal_dir.join(name), mainstay_disk.contents(&path).unwrap())
+            .unwrap();
+    }
+
     etcd.start();
-    assert_eq!(etcd.ctl(&["get", "--print-value-only", "key24"]).unwrap().trim(), "v".repeat(480));
-    etcd.ctl(&["put", "after", "us"]).unwrap();
+    assert_eq!(
+        etcd.run_etcdctl(&["get", "--print-value-only", "key24"]).unwrap().trim(),
+        "v".repeat(480)
+    );
+    etcd.run_etcdctl(&["put", "after", "us"]).unwrap();
     etcd.kill();
-    // etcd may have purged the first of our many segments, so reading starts at the oldest snapshot
-    // that is still complete.
-    let log = etcd.log();
-    let marks = valid_snapshots(&log, dir()).unwrap();
-    let oldest = marks.iter().find_map(|from| Some((from, read(&log, dir(), from).ok()?)));
-    let (from, after) = oldest.unwrap();
-    assert!(from.index.0 < 28, "{from:?}");
-    assert!(after.entries.starts_with(&before.entries[from.index.0 as usize..]));
-    assert!(after.entries.iter().any(|entry| put_of(&entry.data).as_deref() == Some("after")));
+
+    // Upstream may have purged the oldest of the many small segments, so start at the oldest
+    // snapshot from which the log is still readable.
+    let final_disk = etcd.copy_log();
+    let marks = valid_snapshots(&final_disk, wal_dir()).unwrap();
+    let oldest_readable =
+        marks.iter().find_map(|mark| Some((mark, read(&final_disk, wal_dir(), mark).ok()?)));
+    let (mark, final_replay) = oldest_readable.unwrap();
+    assert!(mark.index.0 < 28, "{mark:?}");
+    assert!(final_replay.entries.starts_with(&original_replay.entries[mark.index.0 as usize..]));
+    assert!(
+        final_replay
+            .entries
+            .iter()
+            .any(|entry| decode_put_key(&entry.data).as_deref() == Some("after"))
+    );
 }
 
 /// Returns the key of a put request.
-fn put_of(data: &Bytes) -> Option<String> {
+fn decode_put_key(data: &Bytes) -> Option<String> {
     let request = etcdserverpb::InternalRaftRequest::decode(data.clone()).ok()?;
     Some(String::from_utf8_lossy(&request.put?.key).into_owned())
 }
 
 #[test]
-fn our_log_of_the_same_records_differs_only_in_hard_states() {
+fn new_log_starts_with_same_records_as_upstream() {
     let disk = SimDisk::new(1);
-    drop(create(&disk, WalOptions::default()));
-    let ours = disk.contents(disk.paths()[0].clone()).unwrap();
-    assert_eq!(ours[..16], SEGMENT[..16], "the crc record");
-    let first: Vec<String> = records(&ours).iter().map(|(_, _, record)| describe(record)).collect();
-    assert_eq!(first[0], "crc");
-    assert!(first[1].starts_with("metadata"));
-    assert_eq!(first[2..], ["snapshot 0 0"]);
+    drop(create_wal(&disk, WalOptions::default()));
+    let segment = disk.contents(disk.paths()[0].clone()).unwrap();
+    assert_eq!(segment[..16], UPSTREAM_SEGMENT[..16], "the crc record");
+    let descriptions: Vec<String> =
+        decode_records(&segment).iter().map(|record| describe_record(&record.content)).collect();
+    assert_eq!(descriptions[0], "crc");
+    assert!(descriptions[1].starts_with("metadata"));
+    assert_eq!(descriptions[2..], ["snapshot 0 0"]);
 }
 
-/// Since 3.7, Go omits the kind of an ordinary entry (bytes of a log of 3.7.3).
+/// Since 3.7, upstream omits the kind of a normal entry. These bytes come from a 3.7.3 log.
 #[test]
-fn entries_of_3_7_are_read() {
-    let read = |data: &[u8]| {
-        Content::read(Kind::Entry, data).map(|content| describe(&content)).unwrap_or_default()
+fn decode_accepts_etcd_3_7_entry_without_kind() {
+    let describe_entry = |data: &[u8]| {
+        Content::decode(Kind::Entry, data)
+            .map(|content| describe_record(&content))
+            .unwrap_or_default()
     };
-    assert_eq!(read(&[0x10, 2, 0x18, 6]), "entry 0 2 6");
-    assert_eq!(read(&[0x10, 2, 0x18, 7, 0x22, 1, 0x2a]), "entry 0 2 7 2a");
-    assert_eq!(read(&[0x08, 1, 0x10, 1, 0x18, 1, 0x22, 1, 0x10]), "entry 1 1 1 10");
+    assert_eq!(describe_entry(&[0x10, 2, 0x18, 6]), "entry 0 2 6");
+    assert_eq!(describe_entry(&[0x10, 2, 0x18, 7, 0x22, 1, 0x2a]), "entry 0 2 7 2a");
+    assert_eq!(describe_entry(&[0x08, 1, 0x10, 1, 0x18, 1, 0x22, 1, 0x10]), "entry 1 1 1 10");
+
     // No other field may be missing, and no other kind of record accepts these bytes.
-    for wrong in [&[0x10, 2][..], &[0x18, 6], &[0x08, 0, 0x18, 6], &[0x10, 0, 0x18, 6], &[]] {
-        assert_eq!(read(wrong), "", "{wrong:x?}");
+    for invalid_data in [&[0x10, 2][..], &[0x18, 6], &[0x08, 0, 0x18, 6], &[0x10, 0, 0x18, 6], &[]]
+    {
+        assert_eq!(describe_entry(invalid_data), "", "{invalid_data:x?}");
     }
     let entry = [0x10, 2, 0x18, 6];
     for kind in [Kind::Metadata, Kind::State, Kind::Snapshot] {
-        assert!(Content::read(kind, &entry).is_err(), "{kind:?}");
+        assert!(Content::decode(kind, &entry).is_err(), "{kind:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Random operations against a simple model: a list of entries and a hard state.
+//! Compares the log after random operations with a simple model: entries and a hard state.
 
 use mainstay_env_sim::SimDisk;
 use mainstay_raft::{Entry, EntryKind, HardState};
@@ -6,94 +6,128 @@ use mainstay_types::{Index, MemberId, Term};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::support::{create, mark, open, small_segments};
+use super::support::{create_wal, open_wal, small_segments, snapshot_mark};
 use crate::{SnapshotMark, Wal};
 
 #[derive(Clone, Debug)]
-enum Step {
-    /// Replaces this number of entries at the end by new ones.
-    Save(usize, Vec<(bool, Vec<u8>)>),
-    State(HardState),
-    Snapshot(prop::sample::Index),
-    Prepare,
+struct EntrySpec {
+    is_conf_change: bool,
+    data: Vec<u8>,
+}
+
+#[derive(Clone, Debug)]
+enum WalOperation {
+    /// Replaces the last `replaced_count` entries with new ones.
+    SaveEntries {
+        replaced_count: usize,
+        specs: Vec<EntrySpec>,
+    },
+    SaveState(HardState),
+    SaveSnapshot(prop::sample::Index),
+    PrepareSegment,
     Reopen,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn operations_strategy() -> impl Strategy<Value = Vec<WalOperation>> {
     let data = prop_oneof![vec(any::<u8>(), 0..40), vec(any::<u8>(), 0..3000)];
-    let state = (1..5_u64, any::<u64>(), any::<u64>());
-    let step = prop_oneof![
-        6 => (0..4_usize, vec((any::<bool>(), data), 0..6)).prop_map(|(back, new)| Step::Save(back, new)),
-        2 => state.prop_map(|(term, vote, commit)| {
-            Step::State(HardState { term: Term(term), vote: MemberId(vote), commit: Index(commit) })
-        }),
-        1 => any::<prop::sample::Index>().prop_map(Step::Snapshot),
-        1 => Just(Step::Prepare),
-        1 => Just(Step::Reopen),
-    ];
-    vec(step, 0..40)
-}
-
-fn entries(last: u64, term: u64, new: &[(bool, Vec<u8>)]) -> Vec<Entry> {
-    let made = new.iter().zip(last + 1..).map(|((change, data), index)| {
-        let change = *change && !data.is_empty();
-        let kind = if change { EntryKind::ConfChange } else { EntryKind::Normal };
-        Entry { term: Term(term), index: Index(index), kind, data: data.clone().into() }
+    let spec =
+        (any::<bool>(), data).prop_map(|(is_conf_change, data)| EntrySpec { is_conf_change, data });
+    let save_entries = (0..4_usize, vec(spec, 0..6))
+        .prop_map(|(replaced_count, specs)| WalOperation::SaveEntries { replaced_count, specs });
+    let state = (1..5_u64, any::<u64>(), any::<u64>()).prop_map(|(term, vote, commit)| HardState {
+        term: Term(term),
+        vote: MemberId(vote),
+        commit: Index(commit),
     });
-    made.collect()
+
+    let operation = prop_oneof![
+        6 => save_entries,
+        2 => state.prop_map(WalOperation::SaveState),
+        1 => any::<prop::sample::Index>().prop_map(WalOperation::SaveSnapshot),
+        1 => Just(WalOperation::PrepareSegment),
+        1 => Just(WalOperation::Reopen),
+    ];
+    vec(operation, 0..40)
 }
 
-fn run(steps: &[Step]) {
+fn build_entries(last_index: u64, term: u64, specs: &[EntrySpec]) -> Vec<Entry> {
+    specs
+        .iter()
+        .zip(last_index + 1..)
+        .map(|(spec, index)| {
+            // The log rejects a configuration change without data.
+            let is_conf_change = spec.is_conf_change && !spec.data.is_empty();
+            let kind = if is_conf_change { EntryKind::ConfChange } else { EntryKind::Normal };
+            Entry { term: Term(term), index: Index(index), kind, data: spec.data.clone().into() }
+        })
+        .collect()
+}
+
+fn check_against_model(operations: &[WalOperation]) {
     let disk = SimDisk::new(1);
     let options = small_segments(3000);
-    let mut wal: Wal = create(&disk, options);
-    let mut log = Vec::<Entry>::new();
-    let mut state = HardState::default();
-    let mut from = SnapshotMark::default();
-    for (term, step) in (1..).zip(steps) {
-        match step {
-            Step::Save(back, new) => {
-                let kept = log.len().saturating_sub(*back).max(from.index.0 as usize);
-                let new = entries(kept as u64, term, new);
-                if !new.is_empty() {
-                    log.truncate(kept);
-                    log.extend(new.iter().cloned());
+    let mut wal: Wal = create_wal(&disk, options);
+    let mut expected_entries = Vec::<Entry>::new();
+    let mut expected_state = HardState::default();
+    let mut snapshot = SnapshotMark::default();
+
+    for (term, operation) in (1..).zip(operations) {
+        match operation {
+            WalOperation::SaveEntries { replaced_count, specs } => {
+                let retained_count = expected_entries
+                    .len()
+                    .saturating_sub(*replaced_count)
+                    .max(snapshot.index.0 as usize);
+                let new_entries = build_entries(retained_count as u64, term, specs);
+                if !new_entries.is_empty() {
+                    expected_entries.truncate(retained_count);
+                    expected_entries.extend(new_entries.iter().cloned());
                 }
-                wal.save(None, &new, true).unwrap();
+                wal.save(None, &new_entries, true).unwrap();
             }
-            Step::State(new) => {
-                state = *new;
-                wal.save(Some(new), &[], false).unwrap();
+            WalOperation::SaveState(new_state) => {
+                expected_state = *new_state;
+                wal.save(Some(new_state), &[], false).unwrap();
             }
-            Step::Snapshot(index) if log.len() as u64 > from.index.0 => {
-                let after = from.index.0 as usize;
-                let at = after + 1 + index.index(log.len() - after);
-                from = mark(log[at - 1].term.0, at as u64);
-                wal.save_snapshot(&from).unwrap();
-                wal.release_to(from.index).unwrap();
+            WalOperation::SaveSnapshot(choice)
+                if expected_entries.len() as u64 > snapshot.index.0 =>
+            {
+                let previous_index = snapshot.index.0 as usize;
+                let new_index =
+                    previous_index + 1 + choice.index(expected_entries.len() - previous_index);
+                snapshot = snapshot_mark(expected_entries[new_index - 1].term.0, new_index as u64);
+                wal.save_snapshot(&snapshot).unwrap();
+                wal.release_to(snapshot.index).unwrap();
                 wal.purge(1).unwrap();
             }
-            Step::Snapshot(_) => {}
-            Step::Prepare => wal.prepare_next().unwrap(),
-            Step::Reopen => {
+            WalOperation::SaveSnapshot(_) => {}
+            WalOperation::PrepareSegment => wal.prepare_next().unwrap(),
+            WalOperation::Reopen => {
                 wal.close().unwrap();
-                let (opened, replay) = open(&disk, &from, options).unwrap();
-                assert_eq!(replay.entries, log[from.index.0 as usize..]);
-                assert_eq!(replay.hard_state, state);
+                let (reopened_wal, replay) = open_wal(&disk, &snapshot, options).unwrap();
+                assert_eq!(replay.entries, expected_entries[snapshot.index.0 as usize..]);
+                assert_eq!(replay.hard_state, expected_state);
                 assert_eq!((replay.torn_tail, replay.completed_records), (None, 0));
-                wal = opened;
+                wal = reopened_wal;
             }
         }
     }
+
     wal.close().unwrap();
-    let (_, replay) = open(&disk, &from, options).unwrap();
-    assert_eq!((&replay.entries[..], replay.hard_state), (&log[from.index.0 as usize..], state));
+    let (_, replay) = open_wal(&disk, &snapshot, options).unwrap();
+    assert_eq!(replay.entries, expected_entries[snapshot.index.0 as usize..]);
+    assert_eq!(replay.hard_state, expected_state);
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 300,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
     #[test]
-    fn the_log_is_what_was_saved(steps in steps()) {
-        run(&steps);
+    fn replay_matches_model_after_random_operations(operations in operations_strategy()) {
+        check_against_model(&operations);
     }
 }

@@ -1,5 +1,5 @@
-//! Salvage of damaged logs: entries reported as intact are those that were written, and all others
-//! are reported as lost.
+//! Tests that salvaging a damaged log returns only entries that were actually written, and reports
+//! all others as lost.
 
 use mainstay_env::Rng as _;
 use mainstay_env_sim::{SimDisk, SimRng};
@@ -7,334 +7,384 @@ use mainstay_raft::{Entry, HardState};
 use mainstay_types::Index;
 
 use super::support::*;
-use crate::record::{Encoder, FRAMING_BYTES_MAX, LENGTH_BYTES};
+use crate::record::{FRAMING_BYTES_MAX, LENGTH_BYTES, RecordEncoder};
 use crate::salvage::Salvage;
 use crate::zeros::used_len;
 use crate::{SnapshotMark, WalError};
 
 /// Writes a log of three terms, in which some entries replace others. Returns its final content.
-fn written(disk: &SimDisk, seed: u64) -> (Vec<Entry>, HardState) {
+fn write_random_log(disk: &SimDisk, seed: u64) -> (Vec<Entry>, HardState) {
     let mut rng = SimRng::new(seed);
-    let mut wal = create(disk, small_segments(6000));
+    let mut wal = create_wal(disk, small_segments(6000));
     let mut entries = Vec::<Entry>::new();
     let mut term = 1;
-    let mut last = state(term, 1, 0);
-    for save in 0..60 {
-        if save % 20 == 10 {
+    let mut last_state = hard_state(term, 1, 0);
+
+    for save_number in 0..60 {
+        if save_number % 20 == 10 {
             term += 1;
-            let keep = entries.len().saturating_sub(rng.below(3) as usize);
-            entries.truncate(keep);
+            let retained_count = entries.len().saturating_sub(rng.below(3) as usize);
+            entries.truncate(retained_count);
         }
-        let from = entries.len();
+
+        let batch_start = entries.len();
         for _ in 0..=rng.below(3) {
-            let payload = data(&mut rng, 200);
+            let payload = random_data(&mut rng, 200);
             entries.push(entry(term, entries.len() as u64 + 1, payload));
         }
         // Committed entries are never replaced.
         let commit = entries.len().saturating_sub(4) as u64;
-        last = state(term, 1 + term % 2, commit);
-        wal.save(Some(&last), &entries[from..], true).unwrap();
+        last_state = hard_state(term, 1 + term % 2, commit);
+        wal.save(Some(&last_state), &entries[batch_start..], true).unwrap();
     }
+
     wal.close().unwrap();
-    (entries, last)
+    (entries, last_state)
 }
 
 /// Checks the content read from a damaged log. Returns whether the log can be salvaged.
-fn is_true(disk: &SimDisk, entries: &[Entry], last: HardState, what: &str) -> bool {
-    match open(disk, &SnapshotMark::default(), small_segments(6000)) {
+fn check_salvage(disk: &SimDisk, entries: &[Entry], last_state: HardState, context: &str) -> bool {
+    match open_wal(disk, &SnapshotMark::default(), small_segments(6000)) {
         Ok((_, replay)) => {
             // The damage is harmless, or looks like a torn tail.
-            let same = replay.entries == entries[..replay.entries.len()];
-            assert!(same, "{what}: another log");
+            let is_prefix = replay.entries == entries[..replay.entries.len()];
+            assert!(is_prefix, "{context}: the entries differ from those written");
             return true;
         }
         Err(WalError::Corrupt { .. }) => {}
-        Err(other) => panic!("{what}: {other}"),
+        Err(error) => panic!("{context}: {error}"),
     }
-    let Ok(salvage) = Salvage::open(&shared(disk), dir(), last.commit) else { return false };
-    assert_eq!(salvage.hard_state(), last, "{what}");
-    assert!(!salvage.damage().is_empty(), "{what}");
-    let end = entries.last().expect("there are some").index;
-    assert!(salvage.last() >= end, "{what}: it ends at {}, not at {end}", salvage.last());
-    let lost_to = match salvage.entries().first() {
-        Some(first) => first.index.0 as usize - 1,
+
+    let Ok(salvage) = Salvage::open(&shared_disk(disk), wal_dir(), last_state.commit) else {
+        return false;
+    };
+    assert_eq!(salvage.hard_state(), last_state, "{context}");
+    assert!(!salvage.damage().is_empty(), "{context}");
+    let last_index = entries.last().expect("the log is not empty").index;
+    assert!(
+        salvage.last() >= last_index,
+        "{context}: the log ends at {}, expected {last_index}",
+        salvage.last()
+    );
+
+    let last_lost_index = match salvage.entries().first() {
+        Some(first_entry) => first_entry.index.0 as usize - 1,
         None => entries.len(),
     };
-    assert_eq!(salvage.entries(), &entries[lost_to..], "{what}");
-    assert!(salvage.min_index() >= Index(lost_to as u64), "{what}");
-    starts_anew(disk, salvage, entries, what);
+    assert_eq!(salvage.entries(), &entries[last_lost_index..], "{context}");
+    assert!(salvage.min_index() >= Index(last_lost_index as u64), "{context}");
+
+    check_restart(disk, salvage, entries, context);
     true
 }
 
-/// Starts a new log after a snapshot from another member, and checks that the intact entries follow
-/// it.
-fn starts_anew(disk: &SimDisk, salvage: Salvage, entries: &[Entry], what: &str) {
-    let at = salvage.min_index();
-    let term = entries.get(at.0 as usize - 1).map_or(3, |entry| entry.term.0);
-    let mark = mark(term, at.0);
-    let kept: Vec<Entry> =
-        salvage.entries().iter().filter(|entry| entry.index > at).cloned().collect();
-    let last = kept.last().map_or(at, |entry| entry.index);
-    let was = salvage.hard_state();
-    let now = HardState { commit: was.commit.clamp(at, last), ..was };
-    salvage.restart(&shared(disk), &mark, now, &kept).unwrap();
-    let marks = crate::valid_snapshots(disk, dir()).unwrap();
-    assert_eq!(marks.last(), Some(&mark), "{what}");
-    let (wal, replay) = open(disk, &mark, small_segments(6000)).unwrap();
-    assert_eq!((replay.hard_state, replay.entries), (now, kept), "{what}");
+/// Restarts the log from a peer's snapshot, and checks that the intact entries follow it.
+fn check_restart(disk: &SimDisk, salvage: Salvage, entries: &[Entry], context: &str) {
+    let snapshot_index = salvage.min_index();
+    let term = entries.get(snapshot_index.0 as usize - 1).map_or(3, |entry| entry.term.0);
+    let mark = snapshot_mark(term, snapshot_index.0);
+    let retained_entries: Vec<Entry> =
+        salvage.entries().iter().filter(|entry| entry.index > snapshot_index).cloned().collect();
+    let last_index = retained_entries.last().map_or(snapshot_index, |entry| entry.index);
+    let old_state = salvage.hard_state();
+    let new_state =
+        HardState { commit: old_state.commit.clamp(snapshot_index, last_index), ..old_state };
+    salvage.restart(&shared_disk(disk), &mark, new_state, &retained_entries).unwrap();
+
+    let marks = crate::valid_snapshots(disk, wal_dir()).unwrap();
+    assert_eq!(marks.last(), Some(&mark), "{context}");
+    let (wal, replay) = open_wal(disk, &mark, small_segments(6000)).unwrap();
+    assert_eq!((replay.hard_state, replay.entries), (new_state, retained_entries), "{context}");
     assert_eq!(wal.metadata(), METADATA);
-    let broken = disk.paths().iter().filter(|path| path.ends_with(".wal.broken")).count();
-    assert!(broken > 0, "{what}: the damaged segments are kept");
+    let broken_count = disk.paths().iter().filter(|path| path.ends_with(".wal.broken")).count();
+    assert!(broken_count > 0, "{context}: the damaged segments are kept");
 }
 
-fn segments(disk: &SimDisk) -> Vec<String> {
+fn segment_paths(disk: &SimDisk) -> Vec<String> {
     disk.paths().into_iter().filter(|path| path.ends_with(".wal")).collect()
 }
 
 #[test]
-fn a_flipped_bit_loses_one_entry_at_most() {
+fn salvage_recovers_from_almost_every_bit_flip() {
     let disk = SimDisk::new(1);
-    let (entries, last) = written(&disk, 1);
-    let mut salvaged = 0;
-    let mut refused = 0;
-    let paths = segments(&disk);
+    let (entries, last_state) = write_random_log(&disk, 1);
+    let mut salvaged_count = 0;
+    let mut rejected_count = 0;
+    let paths = segment_paths(&disk);
     assert!(paths.len() > 1);
+
     for path in &paths {
-        let len = disk.contents(path).expect("it is there").len() as u64;
+        let len = disk.contents(path).expect("the segment exists").len() as u64;
         for offset in (0..len).step_by(3) {
-            let damaged = disk.copy();
-            damaged.flip(path, offset, (offset % 8) as u8);
-            let what = format!("{path}, offset {offset}");
-            match is_true(&damaged, &entries, last, &what) {
-                true => salvaged += 1,
-                false => refused += 1,
+            let damaged_disk = disk.copy();
+            damaged_disk.flip(path, offset, (offset % 8) as u8);
+            let context = format!("{path}, offset {offset}");
+            if check_salvage(&damaged_disk, &entries, last_state, &context) {
+                salvaged_count += 1;
+            } else {
+                rejected_count += 1;
             }
         }
     }
-    eprintln!("{salvaged} salvaged or harmless, {refused} refused");
-    assert!(refused * 20 < salvaged, "{refused} refused, {salvaged} salvaged");
+
+    eprintln!("{salvaged_count} salvaged or harmless, {rejected_count} refused");
+    assert!(
+        rejected_count * 20 < salvaged_count,
+        "{rejected_count} refused, {salvaged_count} salvaged"
+    );
 }
 
 /// No later hard state replaces the last one, which contains this member's vote. The record's
 /// checksum identifies the flipped bit.
 #[test]
-fn a_flipped_bit_in_the_last_hard_state_is_turned_back() {
+fn salvage_corrects_bit_flip_in_last_hard_state() {
     let disk = SimDisk::new(5);
-    let (entries, last) = written(&disk, 5);
-    let path = last_segment(&disk);
-    let bytes = disk.contents(&path).expect("it is there");
-    let end = bytes.iter().rposition(|byte| *byte != 0).expect("records") as u64;
-    let mut refused = Vec::new();
-    for offset in end - 22..=end {
+    let (entries, last_state) = write_random_log(&disk, 5);
+    let path = last_segment_path(&disk);
+    let bytes = disk.contents(&path).expect("the segment exists");
+    let last_offset =
+        bytes.iter().rposition(|byte| *byte != 0).expect("the segment has records") as u64;
+
+    let mut rejected_flips = Vec::new();
+    for offset in last_offset - 22..=last_offset {
         for bit in 0..8 {
-            let damaged = disk.copy();
-            damaged.flip(&path, offset, bit);
-            let what = format!("offset {offset}, bit {bit}");
+            let damaged_disk = disk.copy();
+            damaged_disk.flip(&path, offset, bit);
+            let context = format!("offset {offset}, bit {bit}");
             if let Ok((_, replay)) =
-                open(&damaged.copy(), &SnapshotMark::default(), small_segments(6000))
+                open_wal(&damaged_disk.copy(), &SnapshotMark::default(), small_segments(6000))
             {
-                assert_eq!(replay.hard_state, last, "{what}: taken for a torn tail");
+                assert_eq!(replay.hard_state, last_state, "{context}: mistaken for a torn tail");
             }
-            if !is_true(&damaged, &entries, last, &what) {
-                refused.push((end - offset, bit));
+            if !check_salvage(&damaged_disk, &entries, last_state, &context) {
+                rejected_flips.push((last_offset - offset, bit));
             }
         }
     }
+
     // The checksum does not cover the kind, so the record may have been an entry. A length that
     // extends into the data may belong to a torn record.
-    assert!(refused.len() <= 3, "{refused:?}");
+    assert!(rejected_flips.len() <= 3, "{rejected_flips:?}");
 }
 
 /// Snapshots are recorded after the log has advanced, right after the head of a later segment. When
-/// the older segments are gone, such a record must not be taken for a gap.
+/// the older segments have been purged, such a record must not be mistaken for a gap.
 #[test]
-fn an_old_snapshot_at_the_begin_of_a_log_is_no_gap() {
+fn salvage_accepts_old_snapshot_record_at_start_of_log() {
     let disk = SimDisk::new(9);
-    let mut wal = create(&disk, small_segments(4000));
-    let mut noted = 0;
+    let mut wal = create_wal(&disk, small_segments(4000));
+    let mut snapshot_count = 0;
     for index in 1..=60 {
-        let count = segments(&disk).len();
+        let segment_count = segment_paths(&disk).len();
         let entries = [entry(1, index, vec![7; 300])];
-        wal.save(Some(&state(1, 1, index - 1)), &entries, true).unwrap();
-        if segments(&disk).len() > count && index > 15 {
-            wal.save_snapshot(&mark(1, index - 15)).unwrap();
-            noted += 1;
+        wal.save(Some(&hard_state(1, 1, index - 1)), &entries, true).unwrap();
+        if segment_paths(&disk).len() > segment_count && index > 15 {
+            wal.save_snapshot(&snapshot_mark(1, index - 15)).unwrap();
+            snapshot_count += 1;
         }
     }
+
     wal.release_to(Index(60)).unwrap();
     wal.purge(2).unwrap();
     wal.close().unwrap();
-    assert!(segments(&disk).len() == 2 && noted > 3);
-    let path = segments(&disk).pop().unwrap();
+    assert!(segment_paths(&disk).len() == 2 && snapshot_count > 3);
+
+    let path = segment_paths(&disk).pop().unwrap();
     for offset in 400..1200 {
-        let damaged = disk.copy();
-        damaged.flip(&path, offset, 2);
-        let salvage = Salvage::open(&shared(&damaged), dir(), Index(0)).unwrap();
+        let damaged_disk = disk.copy();
+        damaged_disk.flip(&path, offset, 2);
+        let salvage = Salvage::open(&shared_disk(&damaged_disk), wal_dir(), Index(0)).unwrap();
         assert_eq!((salvage.last(), salvage.marks().len()), (Index(60), 2), "offset {offset}");
     }
 }
 
 /// Fills a random sector or page with zeros or random bytes.
 #[test]
-fn a_lost_sector_is_gone_around_or_refused() {
+fn salvage_skips_or_rejects_overwritten_sector() {
     let mut rng = SimRng::new(3);
     let disk = SimDisk::new(2);
-    let (entries, last) = written(&disk, 2);
-    let mut salvaged = 0;
+    let (entries, last_state) = write_random_log(&disk, 2);
+    let mut salvaged_count = 0;
+
     for round in 0..400 {
-        let damaged = disk.copy();
-        let paths = segments(&damaged);
+        let damaged_disk = disk.copy();
+        let paths = segment_paths(&damaged_disk);
         let path = &paths[rng.below(paths.len() as u64) as usize];
-        let mut bytes = damaged.contents(path).expect("it is there");
-        let len = [64, 512, 4096][round % 3];
-        let at = rng.below(bytes.len() as u64) as usize / len * len;
-        let end = bytes.len().min(at + len);
-        let zeros = rng.one_in(2);
-        bytes[at..end].fill_with(|| if zeros { 0 } else { rng.next_u64() as u8 });
-        damaged.install(path, &bytes);
-        let what = format!("round {round}: {path}, {len} bytes at {at}");
-        salvaged += u32::from(is_true(&damaged, &entries, last, &what));
+        let mut bytes = damaged_disk.contents(path).expect("the segment exists");
+        let damage_len = [64, 512, 4096][round % 3];
+        let offset = rng.below(bytes.len() as u64) as usize / damage_len * damage_len;
+        let end = bytes.len().min(offset + damage_len);
+        let should_zero = rng.one_in(2);
+        bytes[offset..end].fill_with(|| if should_zero { 0 } else { rng.next_u64() as u8 });
+        damaged_disk.install(path, &bytes);
+
+        let context = format!("round {round}: {path}, {damage_len} bytes at {offset}");
+        salvaged_count += u32::from(check_salvage(&damaged_disk, &entries, last_state, &context));
     }
-    eprintln!("{salvaged} of 400 salvaged or harmless");
-    assert!(salvaged > 100, "{salvaged}");
+
+    eprintln!("{salvaged_count} of 400 salvaged or harmless");
+    assert!(salvaged_count > 100, "{salvaged_count}");
 }
 
-/// A value that contains a complete log is not taken for the log itself.
+/// Each value contains a complete segment, which must not be mistaken for the log itself.
 #[test]
-fn records_within_a_value_are_not_taken_for_the_log() {
-    let inner = SimDisk::new(3);
-    written(&inner, 4);
-    let path = segments(&inner)[0].clone();
-    let bait = inner.contents(&path).expect("it is there");
+fn salvage_ignores_records_embedded_in_value() {
+    let inner_disk = SimDisk::new(3);
+    write_random_log(&inner_disk, 4);
+    let path = segment_paths(&inner_disk)[0].clone();
+    let inner_segment = inner_disk.contents(&path).expect("the segment exists");
+
     let disk = SimDisk::new(4);
-    let mut wal = create(&disk, small_segments(1 << 20));
+    let mut wal = create_wal(&disk, small_segments(1 << 20));
     let mut entries = Vec::new();
     for index in 1..=8_u64 {
-        // The inner log lies at each offset modulo eight.
+        // Embed the inner segment at every alignment modulo eight.
         let mut value = vec![b'x'; index as usize];
-        value.extend_from_slice(&bait);
+        value.extend_from_slice(&inner_segment);
         entries.push(entry(1, index, value));
-        wal.save(Some(&state(1, 1, index)), &entries[index as usize - 1..], true).unwrap();
+        wal.save(Some(&hard_state(1, 1, index)), &entries[index as usize - 1..], true).unwrap();
     }
     wal.close().unwrap();
-    let last = state(1, 1, 8);
-    let path = last_segment(&disk);
-    let bytes = disk.contents(&path).expect("it is there");
-    let starts: Vec<usize> = (0..bytes.len())
-        .filter(|at| bytes[*at..].starts_with(b"xxx\x1a") || bytes[*at..].starts_with(&bait[..32]))
+
+    let last_state = hard_state(1, 1, 8);
+    let path = last_segment_path(&disk);
+    let bytes = disk.contents(&path).expect("the segment exists");
+    let inner_offsets: Vec<usize> = (0..bytes.len())
+        .filter(|offset| {
+            bytes[*offset..].starts_with(b"xxx\x1a")
+                || bytes[*offset..].starts_with(&inner_segment[..32])
+        })
         .collect();
-    assert!(starts.len() >= 8);
-    for at in starts {
-        // The frame of the record is damaged as well.
-        let damaged = disk.copy();
+    assert!(inner_offsets.len() >= 8);
+
+    for offset in inner_offsets {
+        // Destroy the framing of the enclosing record.
+        let damaged_disk = disk.copy();
         let mut bytes = bytes.clone();
-        bytes[at.saturating_sub(48)..at].fill(0xa5);
-        damaged.install(&path, &bytes);
-        is_true(&damaged, &entries, last, &format!("bait at {at}"));
+        bytes[offset.saturating_sub(48)..offset].fill(0xa5);
+        damaged_disk.install(&path, &bytes);
+        check_salvage(&damaged_disk, &entries, last_state, &format!("inner segment at {offset}"));
     }
 }
 
 #[test]
-fn the_middle_of_a_torn_value_is_not_taken_for_the_log() {
+fn salvage_ignores_forged_records_in_torn_value() {
     let disk = SimDisk::new(1);
-    let mut forged = Encoder::new(1);
+    let mut encoder = RecordEncoder::new(1);
     for index in 2..5 {
-        forged.state(&state(1, 1, index - 1));
-        forged.entry(&entry(1, index, b"forged".to_vec()));
+        encoder.encode_state(&hard_state(1, 1, index - 1));
+        encoder.encode_entry(&entry(1, index, b"forged".to_vec()));
     }
-    forged.state(&state(1, 1, 4));
+    encoder.encode_state(&hard_state(1, 1, 4));
+
+    // Find the padding that aligns the forged records like genuine frames.
     let (path, mut bytes, start) = (0..8)
         .find_map(|shift| {
             let disk = disk.copy();
-            let mut wal = create(&disk, small_segments(20_000));
-            wal.save(Some(&state(1, 1, 1)), &[entry(1, 1, b"true".to_vec())], true).unwrap();
-            let path = segments(&disk).remove(0);
+            let mut wal = create_wal(&disk, small_segments(20_000));
+            wal.save(Some(&hard_state(1, 1, 1)), &[entry(1, 1, b"true".to_vec())], true).unwrap();
+            let path = segment_paths(&disk).remove(0);
             let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
             let value =
-                [vec![b'x'; 2_000 + shift], forged.buffer.to_vec(), vec![0; 2_000]].concat();
+                [vec![b'x'; 2_000 + shift], encoder.buffer.to_vec(), vec![0; 2_000]].concat();
             wal.save(None, &[entry(1, 2, value)], true).unwrap();
             let bytes = disk.contents(&path).unwrap();
-            let at =
-                bytes.windows(forged.buffer.len()).position(|part| *part == forged.buffer[..])?;
-            at.is_multiple_of(8).then_some((path, bytes, start))
+            let offset =
+                bytes.windows(encoder.buffer.len()).position(|part| *part == encoder.buffer[..])?;
+            offset.is_multiple_of(8).then_some((path, bytes, start))
         })
         .expect("one shift aligns the records");
+
+    // Simulate a power cut that preserves only the middle of the value.
     bytes[start..1_024].fill(0);
     bytes[3_072..].fill(0);
-    drop(create(&disk, small_segments(20_000)));
+    drop(create_wal(&disk, small_segments(20_000)));
     disk.install(&path, &bytes);
-    assert!(Salvage::open(&shared(&disk), dir(), Index(1)).is_err_and(|error| error.is_corrupt()));
-    let salvage = Salvage::open_without_end(&shared(&disk), dir()).unwrap();
+
+    assert!(
+        Salvage::open(&shared_disk(&disk), wal_dir(), Index(1))
+            .is_err_and(|error| error.is_corrupt())
+    );
+    let salvage = Salvage::open_without_end(&shared_disk(&disk), wal_dir()).unwrap();
     assert_eq!((salvage.last(), salvage.hard_state().commit), (Index(1), Index(1)));
     drop(salvage);
-    // The same bytes behind a hole that the db proves to be synced are the log.
-    assert_eq!(Salvage::open(&shared(&disk), dir(), Index(2)).unwrap().last(), Index(4));
+
+    // The same records are trusted if the database proves that the hole was synced.
+    assert_eq!(Salvage::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap().last(), Index(4));
 }
 
-/// With a lower index, a repair would drop acknowledged entries. The record may also have been the
-/// next entry.
+/// With an older database, a repair would drop acknowledged entries. The damaged record could also
+/// have been the next entry, so at least that index is required.
 #[test]
-fn a_damaged_last_snapshot_record_needs_a_db_of_its_index() {
-    for (index, needed) in [(1, 2), (100, 100)] {
+fn salvage_min_index_covers_damaged_last_snapshot_record() {
+    for (index, expected_min_index) in [(1, 2), (100, 100)] {
         let disk = SimDisk::new(1);
-        let mut wal = create(&disk, small_segments(20_000));
-        wal.save(Some(&state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
-        let path = last_segment(&disk);
+        let mut wal = create_wal(&disk, small_segments(20_000));
+        wal.save(Some(&hard_state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
+        let path = last_segment_path(&disk);
         let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
-        wal.save_received(&mark(1, index), Some(state(2, 1, index))).unwrap();
+        wal.save_received(&snapshot_mark(1, index), Some(hard_state(2, 1, index))).unwrap();
         wal.close().unwrap();
+
         let mut bytes = disk.contents(&path).unwrap();
         bytes[start + FRAMING_BYTES_MAX] ^= 0x55;
         disk.install(&path, &bytes);
-        let salvage = Salvage::open(&shared(&disk), dir(), Index(0)).unwrap();
-        assert_eq!((salvage.damage().len(), salvage.min_index()), (1, Index(needed)));
+
+        let salvage = Salvage::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
+        assert_eq!((salvage.damage().len(), salvage.min_index()), (1, Index(expected_min_index)));
     }
 }
 
 #[test]
-fn a_damaged_last_entry_counts_whatever_kind_it_claims() {
+fn salvage_min_index_covers_damaged_last_entry_with_any_stored_kind() {
     for kind in [1, 2, 3, 5] {
         let disk = SimDisk::new(1);
-        let mut wal = create(&disk, small_segments(20_000));
-        wal.save(Some(&state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
-        let path = last_segment(&disk);
+        let mut wal = create_wal(&disk, small_segments(20_000));
+        wal.save(Some(&hard_state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
+        let path = last_segment_path(&disk);
         let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
-        wal.save(Some(&state(2, 1, 1)), &[entry(1, 2, vec![b'v'; 16])], true).unwrap();
+        wal.save(Some(&hard_state(2, 1, 1)), &[entry(1, 2, vec![b'v'; 16])], true).unwrap();
         wal.close().unwrap();
+
         let mut bytes = disk.contents(&path).unwrap();
         bytes[start + LENGTH_BYTES + 1] = kind;
-        // The first byte of the checksum.
+        // Damage the first byte of the checksum.
         bytes[start + LENGTH_BYTES + 3] ^= 0x15;
         disk.install(&path, &bytes);
-        let salvage = Salvage::open(&shared(&disk), dir(), Index(0)).unwrap();
+
+        let salvage = Salvage::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
         assert_eq!(salvage.min_index(), Index(2), "kind {kind}");
     }
 }
 
-/// Nobody may be able to write a further entry, so the second attempt must not ask for one.
+/// The cluster may be unable to commit another entry, so the second attempt must not require one.
 #[test]
-fn an_interrupted_restart_needs_no_newer_db() {
+fn salvage_min_index_is_unchanged_after_interrupted_restart() {
     let disk = SimDisk::new(1);
-    let mut wal = create(&disk, small_segments(20_000));
+    let mut wal = create_wal(&disk, small_segments(20_000));
     let entries = [entry(1, 1, b"value".to_vec()), entry(1, 2, vec![b'v'; 1_000])];
-    wal.save(Some(&state(1, 1, 2)), &entries, true).unwrap();
+    wal.save(Some(&hard_state(1, 1, 2)), &entries, true).unwrap();
     wal.close().unwrap();
-    let path = last_segment(&disk);
+
+    let path = last_segment_path(&disk);
     disk.flip(&path, 700, 0);
-    let damaged = disk.contents(&path).unwrap();
+    let damaged_bytes = disk.contents(&path).unwrap();
+
     for _ in 0..2 {
-        disk.install(&path, &damaged);
-        let salvage = Salvage::open(&shared(&disk), dir(), Index(2)).unwrap();
+        disk.install(&path, &damaged_bytes);
+        let salvage = Salvage::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap();
         assert_eq!(salvage.min_index(), Index(2));
-        salvage.restart(&shared(&disk), &mark(1, 2), state(1, 1, 2), &[]).unwrap();
+        salvage
+            .restart(&shared_disk(&disk), &snapshot_mark(1, 2), hard_state(1, 1, 2), &[])
+            .unwrap();
     }
 }
 
 #[test]
-fn damage_in_the_head_of_the_only_segment_is_named() {
+fn salvage_reports_damaged_head_of_only_segment_as_corrupt() {
     let disk = SimDisk::new(1);
-    create(&disk, small_segments(20_000)).close().unwrap();
-    disk.flip(last_segment(&disk), 38, 1);
-    let error = Salvage::open_without_end(&shared(&disk), dir()).err();
+    create_wal(&disk, small_segments(20_000)).close().unwrap();
+    disk.flip(last_segment_path(&disk), 38, 1);
+    let error = Salvage::open_without_end(&shared_disk(&disk), wal_dir()).err();
     assert!(matches!(error, Some(WalError::Corrupt { .. })), "{error:?}");
 }
