@@ -1,8 +1,8 @@
 //! Applies committed entries to the replicated state.
 //!
-//! Each turn applies the committed entries in order, appends their rows to the backend, publishes
-//! the view, and passes the events to the watchers. Only then the reply slots are filled. So a
-//! client that has its reply finds the change in every view loaded afterwards.
+//! Each turn applies committed entries in order, appends their rows to the backend, publishes the
+//! new view and queues the events for the watch thread. Replies are sent last, so a client that has
+//! received its reply sees the change in every view that it loads afterwards.
 
 mod changes;
 mod compaction;
@@ -39,25 +39,26 @@ use compaction::RunningCompaction;
 use handle::ApplyCommand;
 use membership::complete_membership;
 
-/// Most entries of a turn, so that the first reply of many does not wait for the last.
+/// Maximum number of entries per turn, so that early replies are not held up by a long batch.
 const APPLY_BATCH_ENTRIES_MAX: usize = 256;
-/// Time after which a turn takes no further entry, for the same reason.
+/// Time after which a turn stops applying entries and sends its replies.
 const APPLY_BATCH_TIME_MAX: Duration = Duration::from_millis(20);
-/// Time between two checks whether the committer has caught up.
-const DB_RETRY: Duration = Duration::from_millis(10);
+/// How often a blocked applier checks whether the committer has caught up.
+const COMMITTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The state machine, with the state of a running compaction.
+/// Owns the state machine, applies entries to it and publishes the results.
 pub(crate) struct Applier {
     shared: Arc<Shared>,
     pub(crate) machine: Machine,
-    applied: (Index, Term),
+    applied_index: Index,
+    applied_term: Term,
     /// When the next slice of a compaction is due.
-    slice_due: Option<Duration>,
+    next_slice_at: Option<Duration>,
     compaction: Option<RunningCompaction>,
-    /// Whether an entry could not be applied. No other entry may follow it.
-    failed: bool,
-    /// The compacted revision.
-    compacted: i64,
+    /// Whether an entry failed to apply. If so, no later entry may be applied.
+    has_failed: bool,
+    /// Revision of the most recently applied compaction.
+    compact_revision: i64,
 }
 
 /// Results of a turn, delivered once its view is published.
@@ -65,17 +66,17 @@ pub(crate) struct Applier {
 struct ApplyResults {
     replies: Vec<(u64, ProposalResult)>,
     events: Vec<Arc<EventBatch>>,
-    compacted: Option<i64>,
+    compact_revision: Option<i64>,
     has_granted_lease: bool,
 }
 
-/// The part of the apply thread. Ends when stopped, or when an entry cannot be applied.
+/// The part that runs on the apply thread. It exits when stopped or when an entry fails to apply.
 pub(crate) struct ApplyPart {
     pub(crate) shared: Arc<Shared>,
-    /// Behind a lock, so that the simulator can look at the state between two turns.
+    /// The lock lets the simulator inspect the state between turns.
     pub(crate) applier: Arc<Mutex<Applier>>,
     pub(crate) commands: Receiver<ApplyCommand>,
-    /// Entries of the current order that are not applied yet.
+    /// Remaining entries of the current [`ApplyCommand::Apply`].
     pub(crate) entries: std::vec::IntoIter<Entry>,
 }
 
@@ -83,14 +84,16 @@ impl Part for ApplyPart {
     fn turn(&mut self) -> NextTurn {
         let ApplyPart { shared, applier, commands, entries } = self;
         if waits_for_db(shared) {
-            // An older view would hold pages that the commit may need on a full disk.
+            // A stale view would pin pages that the commit may need if the disk is full.
             applier.lock().publish_view();
-            return NextTurn::At(shared.clock.now() + DB_RETRY);
+            return NextTurn::At(shared.clock.now() + COMMITTER_POLL_INTERVAL);
         }
-        match (entries.len() == 0).then(|| commands.try_recv()).flatten() {
-            Some(ApplyCommand::Apply(next)) => *entries = next.into_iter(),
+
+        let command = if entries.len() == 0 { commands.try_recv() } else { None };
+        match command {
+            Some(ApplyCommand::Apply(new_entries)) => *entries = new_entries.into_iter(),
             Some(ApplyCommand::InstallSnapshot(snapshot)) => {
-                applier.lock().install(&snapshot);
+                applier.lock().install_snapshot(&snapshot);
                 shared.consensus.run_pending();
             }
             Some(ApplyCommand::TakeSnapshot) => applier.lock().take_snapshot(),
@@ -99,18 +102,22 @@ impl Part for ApplyPart {
             None => {}
             Some(ApplyCommand::Stop) => return NextTurn::Never,
         }
+
         if entries.len() > 0 {
             let deadline = shared.clock.now() + APPLY_BATCH_TIME_MAX;
-            let applied = applier.lock().apply(entries.as_slice(), deadline);
-            entries.by_ref().take(applied).for_each(drop);
+            let applied_count = applier.lock().apply_batch(entries.as_slice(), deadline);
+            for _ in 0..applied_count {
+                entries.next();
+            }
             shared.consensus.run_pending();
         }
+
         let mut applier = applier.lock();
-        if applier.failed {
+        if applier.has_failed {
             return NextTurn::Never;
         }
         applier.compact_when_due();
-        if entries.len() > 0 { NextTurn::Now } else { NextTurn::OnInput(applier.slice_due) }
+        if entries.len() > 0 { NextTurn::Now } else { NextTurn::OnInput(applier.next_slice_at) }
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -122,47 +129,56 @@ impl Part for ApplyPart {
     }
 }
 
-/// Returns whether so many rows are not in the db file that the applier has to wait. Raft's backlog
-/// then fills up, which slows the writers. A full disk gets more, so that alarm and deletions pass.
+/// Returns whether the overlay is so large that the applier must wait for the committer.
+///
+/// Raft's backlog then fills up, which slows down the writers. The limit is higher on a full disk,
+/// so that the alarm and deletions can still be applied.
+// RENAME waits_for_db=must_wait_for_committer
 pub(crate) fn waits_for_db(shared: &Shared) -> bool {
-    let pending = shared.backend.pending_bytes();
+    let pending_bytes = shared.backend.pending_bytes();
     let limits = shared.options.limits;
-    pending >= limits.overlay
-        && (pending >= limits.overlay_on_full_disk() || !shared.space.is_db_full())
+    pending_bytes >= limits.overlay
+        && (pending_bytes >= limits.overlay_on_full_disk() || !shared.space.is_db_full())
         && !shared.apply.is_stopping()
         && !shared.hooks.skips(Step::WaitForDb)
 }
 
 impl Applier {
     pub(crate) fn new(shared: Arc<Shared>, machine: Machine) -> Applier {
-        let applied = machine.applied();
-        let compacted = machine.view().compact_revision();
+        let (applied_index, applied_term) = machine.applied();
+        let compact_revision = machine.view().compact_revision();
         let mut applier = Applier {
-            compacted,
+            compact_revision,
             shared,
             machine,
-            applied,
-            slice_due: None,
+            applied_index,
+            applied_term,
+            next_slice_at: None,
             compaction: None,
-            failed: false,
+            has_failed: false,
         };
         if applier.machine.is_compacting() {
             applier.begin_compaction(None);
         }
+
         let membership = applier.machine.membership();
-        let target = &membership.downgrade().target;
-        if applied.0 > Index(0) && membership.version().is_some_and(|it| it.to_string() == *target)
+        let downgrade_target = &membership.downgrade().target;
+        if applied_index > Index(0)
+            && membership.version().is_some_and(|version| version.to_string() == *downgrade_target)
         {
-            // A crash may have come between the commit of the lower version and its snapshot.
+            // The member may have crashed between committing the lower version and the snapshot.
             applier.snapshot_for_downgrade();
         }
-        applier.publish_checkpoint();
+
+        applier.publish_archive_checkpoint();
         applier.report_corrected_rows();
         applier
     }
 
-    /// Tells the committer of the rows that a start or a snapshot has corrected. The next entry
-    /// would do that too, but an idle cluster has none, and a full overlay lets none be applied.
+    /// Notifies the committer of rows corrected during startup or snapshot installation.
+    ///
+    /// Applying the next entry would also do that, but an idle cluster has no next entry, and none
+    /// can be applied while the overlay is full.
     fn report_corrected_rows(&self) {
         let Shared { backend, committer, hooks, .. } = &*self.shared;
         if backend.pending_ops() > 0 && !hooks.skips(Step::ReportCorrectedRows) {
@@ -170,79 +186,90 @@ impl Applier {
         }
     }
 
-    /// Applies the first entries, until `deadline` or a limit is reached. Publishes the results and
-    /// returns their number. An entry that cannot be applied stops the member, and no later entry
-    /// is applied.
-    fn apply(&mut self, entries: &[Entry], deadline: Duration) -> usize {
-        if self.failed {
+    /// Applies a prefix of `entries` until `deadline` or a limit is reached, and publishes the
+    /// results. Returns the number of entries applied.
+    ///
+    /// If an entry fails to apply, the member stops and no later entry is applied.
+    fn apply_batch(&mut self, entries: &[Entry], deadline: Duration) -> usize {
+        if self.has_failed {
             return 0;
         }
-        let mut turn = ApplyResults::default();
-        let mut count = 0;
+
+        let mut results = ApplyResults::default();
+        let mut applied_count = 0;
         for entry in entries.iter().take(APPLY_BATCH_ENTRIES_MAX) {
-            // A new lease counts down already, so its reply must not wait for a slow entry.
-            if turn.has_granted_lease && may_be_slow(entry) {
+            // A new lease is already counting down, so its reply must not wait for a slow entry.
+            if results.has_granted_lease && may_be_slow(entry) {
                 break;
             }
-            if let Err(reason) = self.apply_one(entry, &mut turn) {
+            if let Err(reason) = self.apply_entry(entry, &mut results) {
                 tracing::error!(%reason, "failed to apply");
                 self.shared.stop.fail(reason.to_string());
-                self.failed = true;
-                return count;
+                self.has_failed = true;
+                return applied_count;
             }
-            count += 1;
+
+            applied_count += 1;
             if self.shared.clock.now() >= deadline || waits_for_db(&self.shared) {
                 break;
             }
         }
-        mailbox::with_one_wakeup(|| self.publish(turn));
-        count
+
+        mailbox::with_one_wakeup(|| self.publish(results));
+        applied_count
     }
 
-    fn apply_one(&mut self, entry: &Entry, turn: &mut ApplyResults) -> Result<(), StopError> {
+    fn apply_entry(&mut self, entry: &Entry, results: &mut ApplyResults) -> Result<(), StopError> {
         match entry.kind {
             EntryKind::Normal => fail_point!("beforeApplyOneEntryNormal"),
             EntryKind::ConfChange | EntryKind::ConfChangeV2 => {
                 fail_point!("beforeApplyOneConfChange");
             }
         }
-        let begun = self.shared.clock.now();
-        self.shared.stats.apply_delays.begin(begun);
-        let waiters = &self.shared.pending_proposals;
-        let is_local = |id: u64| waiters.is_pending(id);
+
+        let start = self.shared.clock.now();
+        self.shared.stats.apply_delays.begin(start);
+        let pending_proposals = &self.shared.pending_proposals;
+        let is_local = |id: u64| pending_proposals.is_pending(id);
         let applied = self.machine.apply(entry, is_local)?;
-        self.applied = (entry.index, entry.term);
+        self.applied_index = entry.index;
+        self.applied_term = entry.term;
         self.shared.hooks.before_rows(&self.machine, entry, &applied);
         let Applied { request_id, batch, outcome, events, leases, op, counts, effects } = applied;
-        let took = self.shared.clock.now().saturating_sub(begun);
-        self.shared.stats.apply_delays.end(begun, took);
-        self.shared.stats.record_applied(op, &outcome, counts, &leases, took);
-        if took > self.shared.options.warning_apply {
-            self.warn_of_slow_entry(entry, outcome.as_ref().ok(), took);
+
+        let elapsed = self.shared.clock.now().saturating_sub(start);
+        self.shared.stats.apply_delays.end(start, elapsed);
+        self.shared.stats.record_applied(op, &outcome, counts, &leases, elapsed);
+        if elapsed > self.shared.options.warning_apply {
+            self.warn_of_slow_entry(entry, outcome.as_ref().ok(), elapsed);
         }
-        if let Some(running) = &mut self.compaction {
-            running.puts += counts.puts;
+        if let Some(compaction) = &mut self.compaction {
+            compaction.put_count += counts.puts;
         }
-        let compacts = effects.compaction.is_some();
-        if compacts {
+
+        let is_compaction = effects.compaction.is_some();
+        if is_compaction {
             fail_point!("compactBeforeCommitScheduledCompact");
         }
         if let Some(batch) = batch {
             self.shared.backend.append(batch);
         }
-        if compacts {
+        if is_compaction {
             fail_point!("compactAfterCommitScheduledCompact");
         }
         self.shared.hooks.after_rows(&self.machine);
+
         self.shared.leases.apply(&leases);
-        turn.has_granted_lease |= leases.iter().any(|it| matches!(it, LeaseChange::Granted(_)));
-        if let Some(batch) = event_batch(events) {
-            turn.events.push(Arc::new(batch));
+        results.has_granted_lease |=
+            leases.iter().any(|change| matches!(change, LeaseChange::Granted(_)));
+        if let Some(batch) = to_event_batch(events) {
+            results.events.push(Arc::new(batch));
         }
-        let answer = outcome.map_err(RequestError::from);
+
+        let result = outcome.map_err(RequestError::from);
         match effects.compaction {
-            Some(compaction) => self.compaction_applied(compaction, request_id, answer, turn),
-            None => turn.replies.push((request_id, answer)),
+            Some(compaction) => self.on_compaction_applied(compaction, request_id, result, results),
+            None => results.replies.push((request_id, result)),
         }
         self.apply_effects(effects);
         Ok(())
@@ -252,11 +279,11 @@ impl Applier {
     fn apply_effects(&mut self, effects: Effects) {
         let shared = &*self.shared;
         if effects.first_of_term {
-            // Leases start to count down on a new leader as it applies its first entry.
-            let extend = shared.options.election_timeout;
-            let term = self.applied.1;
-            shared.leases.promote(term, self.machine.leases().leases(), extend);
+            // On a new leader, leases start counting down with the first entry of its term.
+            let extension = shared.options.election_timeout;
+            shared.leases.promote(self.applied_term, self.machine.leases().leases(), extension);
         }
+
         if effects.snapshot_now {
             if self.machine.membership().version() < shared.membership.load().version() {
                 self.snapshot_for_downgrade();
@@ -265,24 +292,28 @@ impl Applier {
                 self.take_snapshot();
             }
         }
+
         if effects.membership_changed {
-            let before = shared.membership.swap(Arc::clone(self.machine.membership()));
+            let old_membership = shared.membership.swap(Arc::clone(self.machine.membership()));
             changes::log_version(
                 &shared.options.events,
-                before.version(),
+                old_membership.version(),
                 self.machine.membership().version(),
             );
         }
         if let Some(change) = effects.conf_change {
-            self.membership_changed(*change);
+            self.on_conf_change_applied(*change);
         }
+
         if effects.alarms_changed {
-            let before = shared.alarms.swap(Arc::clone(self.machine.alarms()));
-            changes::log_alarms(&shared.options.events, &before, self.machine.alarms());
-            // An alarm is a risk beside some versions of etcd.
+            let old_alarms = shared.alarms.swap(Arc::clone(self.machine.alarms()));
+            changes::log_alarms(&shared.options.events, &old_alarms, self.machine.alarms());
+            // Alarms are risky with peers of some etcd versions, so recheck the peers.
             shared.update_transport();
         }
-        // The db of a member with a full disk cannot shrink like those of the others.
+
+        // A member with a full disk cannot shrink its database as the others can, so it does not
+        // raise the alarm while the cluster is continuing without it.
         if effects.raise_nospace && shared.disk_state() != DiskState::NotNeeded {
             tracing::warn!("message exceeded backend quota; raising alarm");
             shared.propose_alarm(AlarmAction::Activate, shared.quota_alarm());
@@ -290,8 +321,9 @@ impl Applier {
         if let Some(change) = effects.tokens {
             shared.change_tokens(&change);
         }
+
         if effects.auth_changed {
-            // A new right must not open a view from before the grant, with keys deleted since.
+            // A new permission must not expose an older view, which may contain since-deleted keys.
             if !shared.hooks.skips(Step::PublishViewBeforeUsers) {
                 shared.view.store(self.machine.view());
             }
@@ -299,9 +331,10 @@ impl Applier {
         }
     }
 
-    fn membership_changed(&self, change: ConfEffect) {
+    fn on_conf_change_applied(&self, change: ConfEffect) {
         let shared = &*self.shared;
-        shared.report_event(MemberEvent::ConfChanged(self.applied.0, change.raft));
+        shared.report_event(MemberEvent::ConfChanged(self.applied_index, change.raft));
+
         match change.outcome {
             Ok(MemberChange::Removed(id)) => {
                 mainstay_events::emit!(
@@ -346,14 +379,15 @@ impl Applier {
                 return;
             }
         }
+
         shared.update_transport();
     }
 
-    /// Logs etcd's warning, with its fields.
-    fn warn_of_slow_entry(&self, entry: &Entry, reply: Option<&Reply>, took: Duration) {
+    /// Logs a slow entry with the same message and fields as upstream.
+    fn warn_of_slow_entry(&self, entry: &Entry, reply: Option<&Reply>, elapsed: Duration) {
         self.shared.stats.slow_apply.inc();
         tracing::warn!(
-            took = ?took,
+            took = ?elapsed,
             "expected-duration" = ?self.shared.options.warning_apply,
             prefix = "",
             request = loggable::entry(entry),
@@ -362,166 +396,182 @@ impl Applier {
         );
     }
 
-    /// Publishes the results of a turn in this order: view, leases, events, applied index, replies. A
-    /// client that has its reply may already rely on the others.
-    fn publish(&mut self, turn: ApplyResults) {
+    /// Publishes the results of a turn in this order: view, leases, events, applied index, replies.
+    /// Replies come last because a client that has received one may rely on everything else.
+    fn publish(&mut self, results: ApplyResults) {
         let shared = &*self.shared;
         shared.view.store(self.machine.view());
         let leases = self.machine.leases();
         if leases.changes() != shared.lease_table.load().changes() {
             shared.lease_table.store(Arc::new(leases.clone()));
         }
-        self.publish_checkpoint();
-        turn.events.into_iter().for_each(|batch| shared.watch.publish(batch));
-        if let Some(revision) = turn.compacted {
+        self.publish_archive_checkpoint();
+
+        for batch in results.events {
+            shared.watch.publish(batch);
+        }
+        if let Some(revision) = results.compact_revision {
             shared.watch.compacted(revision);
         }
-        shared.status.applied.store(self.applied.0.0, Ordering::Release);
-        shared.pending_proposals.complete_all(turn.replies);
+
+        shared.status.applied.store(self.applied_index.0, Ordering::Release);
+        shared.pending_proposals.complete_all(results.replies);
         shared.committer.report_pending(&shared.backend);
     }
 
-    /// Tells the archive what the published view has. Call before the applied index is published.
-    fn publish_checkpoint(&self) {
+    /// Reports the index and revision of the published view to the archive. Must be called before
+    /// the applied index is published.
+    fn publish_archive_checkpoint(&self) {
         if let Some(archive) = &self.shared.options.archive {
             let revision = self.shared.view.load().revision();
             archive.publish(self.machine.applied(), revision, self.shared.clock.wall());
         }
     }
 
-    /// Publishes the current state again, with its rows where they are in the file now.
+    /// Republishes the current state as a view of the latest database commit.
     fn publish_view(&self) {
-        if !self.failed {
+        if !self.has_failed {
             self.shared.view.store(self.machine.view());
         }
     }
 
-    /// Replaces the whole state by that of a snapshot, as a restart from its files would.
-    fn install(&mut self, snapshot: &Snapshot) {
+    /// Replaces the entire state with the leader's snapshot, as a restart from its files would.
+    fn install_snapshot(&mut self, snapshot: &Snapshot) {
         let shared = Arc::clone(&self.shared);
-        if snapshot.index <= self.applied.0 {
+        if snapshot.index <= self.applied_index {
             return;
         }
+
         tracing::info!(
-            "current-applied-index" = self.applied.0.0,
+            "current-applied-index" = self.applied_index.0,
             "incoming-leader-snapshot-index" = snapshot.index.0,
             "applying snapshot"
         );
-        let received = received_db_path(&shared.options.snap_path(), snapshot.index);
+
+        let db_path = received_db_path(&shared.options.snap_path(), snapshot.index);
         fail_point!("applyBeforeOpenSnapshot");
         shared.stats.snapshots_applying.inc();
-        let installed = self.machine.install(&received);
+        let install_result = self.machine.install(&db_path);
         shared.stats.snapshots_applying.dec();
         fail_point!("applyAfterOpenSnapshot");
-        if let Err(error) = installed {
-            let file = received.display();
+        if let Err(error) = install_result {
+            let file = db_path.display();
             let reason = format!("failed to install the leader's snapshot from {file}: {error}");
             tracing::error!("{reason}");
             shared.stop.fail(reason);
-            self.failed = true;
+            self.has_failed = true;
             return;
         }
+
         if let Err(error) = complete_membership(&mut self.machine, Some(snapshot), &[]) {
             shared.stop.fail(format!("failed to install the leader's snapshot: {error}"));
-            self.failed = true;
+            self.has_failed = true;
             return;
         }
-        self.applied = self.machine.applied();
-        if self.applied.0 != snapshot.index {
+
+        (self.applied_index, self.applied_term) = self.machine.applied();
+        if self.applied_index != snapshot.index {
             let reason = format!(
                 "the leader's snapshot has index {}, but its database has index {}",
-                snapshot.index, self.applied.0
+                snapshot.index, self.applied_index
             );
             shared.stop.fail(reason);
-            self.failed = true;
+            self.has_failed = true;
             return;
         }
-        self.publish_installed();
+
+        self.publish_installed_snapshot();
         self.report_corrected_rows();
         mainstay_events::emit!(
             self.shared.options.events,
             Snapshot,
             info,
-            "current-applied-index" = self.applied.0.0,
+            "current-applied-index" = self.applied_index.0,
             "incoming-leader-snapshot-index" = snapshot.index.0,
             "applied snapshot"
         );
     }
 
-    fn publish_installed(&mut self) {
+    fn publish_installed_snapshot(&mut self) {
         let shared = Arc::clone(&self.shared);
-        self.slice_due = None;
+        self.next_slice_at = None;
         shared.committer.set_compacting(false);
-        if let Some(running) = self.compaction.take() {
-            // The leader's file may lack the end of the compaction, so waiting clients have to
-            // retry.
-            let stopped = || Err(RequestError::Timeout);
-            shared
-                .pending_proposals
-                .complete_all(running.waiting.into_iter().map(|(id, _)| (id, stopped())).collect());
+        if let Some(compaction) = self.compaction.take() {
+            // The compaction may be unfinished in the leader's database, so clients must retry.
+            let timeouts = compaction
+                .deferred_replies
+                .into_iter()
+                .map(|(id, _)| (id, Err(RequestError::Timeout)))
+                .collect();
+            shared.pending_proposals.complete_all(timeouts);
         }
         if self.machine.is_compacting() {
             self.begin_compaction(None);
         }
+
         shared.membership.store(Arc::clone(self.machine.membership()));
         shared.alarms.store(Arc::clone(self.machine.alarms()));
         let view = self.machine.view();
         let revision = view.revision();
-        let compacted = view.compact_revision();
-        self.compacted = compacted;
+        let compact_revision = view.compact_revision();
+        self.compact_revision = compact_revision;
         shared.hashes.clear();
         shared.void_changed_tokens(self.machine.auth());
         shared.publish_auth_with_view(self.machine.auth(), view);
         shared.lease_table.store(Arc::new(self.machine.leases().clone()));
-        self.publish_checkpoint();
+        self.publish_archive_checkpoint();
+
         shared.watch.skip_to(revision);
-        if compacted > 0 {
-            shared.watch.compacted(compacted);
+        if compact_revision > 0 {
+            shared.watch.compacted(compact_revision);
         }
-        shared.status.applied.store(self.applied.0.0, Ordering::Release);
+
+        shared.status.applied.store(self.applied_index.0, Ordering::Release);
         shared.update_transport();
     }
 
-    /// Hands a checkpoint of the key index to its writer, which asks again if there is none now.
+    /// Hands a checkpoint of the key index to the index writer. Does nothing during a compaction;
+    /// the writer will ask again.
     fn take_index_checkpoint(&self) {
-        let waits = self.machine.is_compacting()
+        let must_postpone = self.machine.is_compacting()
             && !self.shared.hooks.skips(Step::CheckpointAfterCompaction);
-        if !waits && !self.failed {
+        if !must_postpone && !self.has_failed {
             *self.shared.index_checkpoint.lock() = Some(self.machine.index_checkpoint());
         }
     }
 
     /// Requests the snapshot that keeps an older etcd from replaying entries of a newer version.
-    /// Call before the lower cluster version is published.
+    /// Must be called before the lower cluster version is published.
     fn snapshot_for_downgrade(&self) {
-        self.shared.status.downgrade_index.store(self.applied.0.0, Ordering::Release);
+        self.shared.status.downgrade_index.store(self.applied_index.0, Ordering::Release);
         self.take_snapshot();
     }
 
-    /// Requests a `.snap` file, with the membership exactly at the applied index.
+    /// Requests a `.snap` file that records the membership as of the applied index.
     fn take_snapshot(&self) {
-        let (index, term) = self.applied;
         self.shared.committer.snapshot(SnapshotRequest {
-            index,
-            term,
+            index: self.applied_index,
+            term: self.applied_term,
             conf_state: self.machine.conf_state(),
             data: Bytes::from(self.machine.snapshot_v2_json()),
         });
     }
 }
 
-/// Returns whether an entry may be other than a put or the grant of a lease. The id comes first in
-/// an encoded `InternalRaftRequest`, and the request follows.
+/// Returns `false` only for puts and lease grants, which always apply quickly.
 fn may_be_slow(entry: &Entry) -> bool {
-    let mut rest = &entry.data[..];
-    let _id = (decode_key(&mut rest), decode_varint(&mut rest));
-    let quick = [RequestField::Put as u32, RequestField::LeaseGrant as u32];
+    // An encoded `InternalRaftRequest` starts with its id, which is followed by the request.
+    let mut data = &entry.data[..];
+    let _id_key = decode_key(&mut data);
+    let _id = decode_varint(&mut data);
+
+    let fast_fields = [RequestField::Put as u32, RequestField::LeaseGrant as u32];
     entry.kind != EntryKind::Normal
-        || !decode_key(&mut rest).is_ok_and(|(field, _)| quick.contains(&field))
+        || !decode_key(&mut data).is_ok_and(|(field, _)| fast_fields.contains(&field))
 }
 
 /// Converts the events of one entry for the watchers. Returns `None` when there are none.
-fn event_batch(events: Vec<mainstay_mvcc::Event>) -> Option<EventBatch> {
+fn to_event_batch(events: Vec<mainstay_mvcc::Event>) -> Option<EventBatch> {
     let revision = events.first()?.revision.main;
     let events = events.into_iter().map(|event| Event {
         kind: if event.deleted { EventKind::Delete } else { EventKind::Put },

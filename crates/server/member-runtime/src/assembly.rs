@@ -1,4 +1,4 @@
-//! Makes the parts of a booted member and connects them, without starting a thread.
+//! Creates and connects the parts of a booted member, without starting any threads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,7 +9,6 @@ use mainstay_apply::quota::Quota;
 use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
 use mainstay_lease::TimerOptions;
-use mainstay_mvcc::View;
 use mainstay_raft_node::MemberCore;
 use mainstay_types::Index;
 use mainstay_types::limits::PROPOSALS_WAITING_MAX;
@@ -46,15 +45,16 @@ use crate::threads::stop::StopSignal;
 use crate::watch::history::ViewHistory;
 use crate::watch::{self, WatchDeps};
 
-/// Everything outside a member.
+/// The external dependencies of a member, which the simulator replaces.
+// RENAME Environment=MemberEnvironment
 pub struct Environment {
-    /// The disk of the data directory.
+    /// The disk that holds the data directory.
     pub disk: Arc<dyn Disk>,
-    /// The clock of every part.
+    /// The clock that all parts use.
     pub clock: Arc<dyn Clock>,
     /// The network to other members.
     pub transport: Arc<dyn Transport>,
-    /// The simulator, or `()`.
+    /// The simulator's hooks, or `()` in production.
     pub hooks: Arc<dyn Hooks>,
     /// Seed for the jitter of progress notifications.
     pub seed: u64,
@@ -62,7 +62,7 @@ pub struct Environment {
 
 /// Name of a [`Part`]. ARCHITECTURE.md describes the thread of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each variant is the thread of that name")]
+#[expect(missing_docs, reason = "each variant is named after its thread")]
 pub enum PartName {
     Log,
     LogRead,
@@ -94,43 +94,60 @@ impl PartName {
 }
 
 /// All parts of a member, with their names.
+// RENAME Parts=MemberParts
 pub type Parts = Vec<(PartName, Box<dyn Part>)>;
 
-/// A member whose parts have not had a turn.
+/// A fully connected member whose parts have not run yet.
 pub(crate) struct Assembly {
     pub(crate) shared: Arc<Shared>,
     pub(crate) applier: Arc<Mutex<Applier>>,
     pub(crate) parts: Parts,
     /// Becomes true when the member can serve.
     pub(crate) ready: tokio::sync::watch::Receiver<bool>,
-    /// Queue without items. Background work ends when the sender is dropped.
-    pub(crate) running: (Sender<()>, Receiver<()>),
+    /// Never sends anything. Dropping it closes `shutdown`, which stops the background work.
+    pub(crate) shutdown_sender: Sender<()>,
+    pub(crate) shutdown: Receiver<()>,
 }
 
 impl Assembly {
+    #[expect(clippy::too_many_lines, reason = "initializes every field of `Shared`")]
     pub(crate) fn new(
         options: Options,
         env: Environment,
         booted: Booted,
-        pool: ReadPool,
+        read_pool: ReadPool,
     ) -> Assembly {
         let Environment { disk, clock, transport, hooks, seed } = env;
         let Booted { identity, wal, backend, machine, member, applied, is_new, .. } = booted;
         let stats = Arc::new(new_stats(&options));
         let stop = StopSignal::default();
         let space = new_space_monitor(&options, &disk);
+
         let (combiner, commands) = new_combiner();
         let (apply, apply_queue) = ApplyHandle::new();
         let (committer, commit_queue) = CommitterHandle::new(batch_limit(&options));
         let (hashes, hash_part) = CompactionHashes::new();
-        let (log_reads, wanted_reads) = bounded(1);
+        let (log_reads, log_read_queue) = bounded(1);
+
         let view = Arc::new(ArcSwap::new(machine.view()));
-        let watch_deps = watch_deps(&options, &view, (&clock, &stats, &hooks), seed);
+        let watch_deps = WatchDeps {
+            history: Arc::new(ViewHistory(Arc::clone(&view))),
+            clock: Arc::clone(&clock),
+            stats: Arc::clone(&stats),
+            progress_interval: options.watch_progress_interval,
+            seed,
+            hooks: Arc::clone(&hooks),
+            limits: options.limits,
+        };
         let (watch, watch_part, history_part) = watch::new(watch_deps);
-        let files = (space.clone(), options.snap_path(), options.max_wals);
-        let mut writer = LogWriter::new(wal, files, disk.clone(), &clock, &stats, hooks.clone());
+
+        let log_files = (space.clone(), options.snap_path(), options.max_wals);
+        let mut writer =
+            LogWriter::new(wal, log_files, disk.clone(), &clock, &stats, hooks.clone());
         writer.archive = options.archive.clone();
-        let (log, logger) = LogPart::new(writer, stop.clone(), combiner.clone(), transport.clone());
+        let (log, log_part) =
+            LogPart::new(writer, stop.clone(), combiner.clone(), transport.clone());
+
         let shared = Arc::new(Shared {
             identity,
             status: AtomicStatus::default(),
@@ -152,7 +169,7 @@ impl Assembly {
             committer,
             log_reads,
             leases: new_lease_timers(&options, &clock),
-            read_pool: pool,
+            read_pool,
             watch,
             stats,
             watched_threads: Arc::default(),
@@ -174,52 +191,58 @@ impl Assembly {
             options,
         });
         init_shared(&shared, applied, booted.needs_snapshot);
+
         let parts: Parts = vec![
-            (PartName::Log, Box::new(logger)),
-            (PartName::LogRead, Box::new(LogReader::new(Arc::downgrade(&shared), wanted_reads))),
+            (PartName::Log, Box::new(log_part)),
+            (PartName::LogRead, Box::new(LogReader::new(Arc::downgrade(&shared), log_read_queue))),
             (PartName::Committer, Box::new(new_committer(&shared).into_part(commit_queue))),
             (PartName::Watch, Box::new(watch_part)),
             (PartName::WatchRead, Box::new(history_part)),
             (PartName::CompactHash, Box::new(hash_part)),
         ];
-        Assembly::with_core(shared, parts, (machine, apply_queue), (member, commands))
+        Assembly::add_remaining_parts(shared, parts, machine, apply_queue, member, commands)
     }
 
-    /// Adds the applier and consensus, each with its state and its queue, and the background tasks.
-    fn with_core(
+    /// Completes the assembly with the apply, consensus, background and index parts.
+    fn add_remaining_parts(
         shared: Arc<Shared>,
         mut parts: Parts,
-        (machine, apply_queue): (Machine, Receiver<ApplyCommand>),
-        (member, commands): (MemberCore, Receiver<Command>),
+        machine: Machine,
+        apply_queue: Receiver<ApplyCommand>,
+        raft_node: MemberCore,
+        commands: Receiver<Command>,
     ) -> Assembly {
         let applier = Arc::new(Mutex::new(Applier::new(shared.clone(), machine)));
-        let apply = ApplyPart {
+        let apply_part = ApplyPart {
             shared: shared.clone(),
             applier: applier.clone(),
             commands: apply_queue,
             entries: Default::default(),
         };
-        parts.push((PartName::Apply, Box::new(apply)));
-        let consensus = Consensus::new(shared.clone(), member, commands.clone());
+        parts.push((PartName::Apply, Box::new(apply_part)));
+
+        let consensus = Consensus::new(shared.clone(), raft_node, commands.clone());
         let combiner = Arc::clone(&shared.consensus);
         combiner.install(Box::new(consensus));
         parts.push((PartName::Consensus, Box::new(ConsensusPart { combiner, commands })));
+
         let (ready_sender, ready) = tokio::sync::watch::channel(false);
-        let running = bounded(1);
-        let background = BackgroundTasks::new(shared.clone(), running.1.clone(), ready_sender);
-        parts.push((PartName::Background, Box::new(background)));
-        parts
-            .push((PartName::Index, Box::new(IndexWriter::new(shared.clone(), running.1.clone()))));
-        Assembly { shared, applier, parts, ready, running }
+        let (shutdown_sender, shutdown) = bounded(1);
+        let background_tasks = BackgroundTasks::new(shared.clone(), shutdown.clone(), ready_sender);
+        parts.push((PartName::Background, Box::new(background_tasks)));
+        let index_writer = IndexWriter::new(shared.clone(), shutdown.clone());
+        parts.push((PartName::Index, Box::new(index_writer)));
+
+        Assembly { shared, applier, parts, ready, shutdown_sender, shutdown }
     }
 }
 
 /// Initializes the shared state before the first thread reads it.
-fn init_shared(shared: &Arc<Shared>, applied: Index, needs_snapshot: bool) {
+fn init_shared(shared: &Arc<Shared>, applied_index: Index, needs_snapshot: bool) {
     if needs_snapshot {
         shared.apply.take_snapshot();
     }
-    shared.status.applied.store(applied.0, Ordering::Release);
+    shared.status.applied.store(applied_index.0, Ordering::Release);
     shared.publish_auth(&shared.auth.load_full());
     shared.update_transport();
     page_damage::register_handler(shared);
@@ -238,10 +261,10 @@ fn new_stats(options: &Options) -> Stats {
     }
 }
 
-/// Creates the monitor of free disk space, with the reserve file.
+/// Opens the reserve file and creates the disk space monitor.
 fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>) -> SpaceMonitor {
-    let bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
-    let reserve = reserve::Reserve::open(disk, &options.member_dir(), bytes);
+    let reserve_bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
+    let reserve = reserve::Reserve::open(disk, &options.member_dir(), reserve_bytes);
     let directory = options.snap_path();
     let log_directory = options.wal_dir.is_some().then(|| options.wal_path());
     SpaceMonitor::new(
@@ -250,48 +273,36 @@ fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>) -> SpaceMonitor {
     )
 }
 
-fn watch_deps(
-    options: &Options,
-    view: &Arc<ArcSwap<View>>,
-    (clock, stats, hooks): (&Arc<dyn Clock>, &Arc<Stats>, &Arc<dyn Hooks>),
-    seed: u64,
-) -> WatchDeps {
-    WatchDeps {
-        history: Arc::new(ViewHistory(Arc::clone(view))),
-        clock: Arc::clone(clock),
-        stats: Arc::clone(stats),
-        progress_interval: options.watch_progress_interval,
-        seed,
-        hooks: Arc::clone(hooks),
-        limits: options.limits,
-    }
-}
-
 fn new_lease_timers(options: &Options, clock: &Arc<dyn Clock>) -> LeaseTimers {
-    let retry = options.request_timeout();
-    let checkpoint_every = options.lease_checkpoint_every;
-    LeaseTimers::new(Arc::clone(clock), TimerOptions { retry, checkpoint_every })
+    let timer_options = TimerOptions {
+        retry: options.request_timeout(),
+        checkpoint_every: options.lease_checkpoint_every,
+    };
+    LeaseTimers::new(Arc::clone(clock), timer_options)
 }
 
-/// Returns the limit of a commit. A commit begins long before the applier has to wait for it.
+/// Returns the batch size that triggers a commit. It is well below the overlay limit, so a commit
+/// starts long before the applier would have to wait for it.
 fn batch_limit(options: &Options) -> BatchLimit {
     BatchLimit { ops: options.backend_batch_ops, bytes: options.limits.overlay / 4 }
 }
 
 fn new_committer(shared: &Arc<Shared>) -> Committer {
-    let notified = Arc::clone(shared);
+    let shared_for_events = Arc::clone(shared);
     let applier = shared.apply.clone();
     let hooks = shared.hooks.clone();
-    let alarmed = Arc::clone(shared);
+    let shared_for_alarms = Arc::clone(shared);
+
     Committer {
         awaits_disarm: Box::new(move || {
-            alarmed.options.quota_auto_disarm_percent > 0 && alarmed.has_quota_alarm()
+            shared_for_alarms.options.quota_auto_disarm_percent > 0
+                && shared_for_alarms.has_quota_alarm()
         }),
         publish_view: Arc::new(move || applier.publish_view(&*hooks)),
         online_defrag: OnlineDefrag::default(),
         quota: Quota::from_flag(shared.options.quota_bytes).limit(),
         disk: Arc::clone(&shared.disk),
-        notify: Arc::new(move |event| notified.report_event(event)),
+        notify: Arc::new(move |event| shared_for_events.report_event(event)),
         log: shared.log.clone(),
         hooks: Arc::clone(&shared.hooks),
         backend: shared.backend.clone(),

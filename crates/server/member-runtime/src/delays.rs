@@ -1,6 +1,7 @@
-//! The times in which a part was busy with one slow piece of work.
+//! Records the periods during which a part was busy with a single slow operation.
 //!
-//! A slow request is compared with them afterwards. So fast requests carry no timestamps.
+//! A slow request is matched against these periods afterwards to find its cause, so fast requests
+//! do not need to carry timestamps.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,44 +9,50 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Shorter work is no delay.
+/// Minimum duration for an operation to count as a delay.
 const DELAY_MIN: Duration = Duration::from_millis(10);
-/// Delays that are kept.
+/// Maximum number of past delays to remember.
 const DELAYS_MAX: usize = 1_024;
 
-/// The delays of one part, on the member's clock. No method waits for another thread.
+/// The recent delays of one part, measured on the member's clock. None of the methods block.
 #[derive(Debug, Default)]
+// RENAME Delays=DelayHistory
 pub struct Delays {
-    /// Start of the current work in microseconds, plus one; 0 without any.
-    since: AtomicU64,
-    ended: Mutex<VecDeque<(Duration, Duration)>>,
+    /// Start time of the current operation in microseconds plus one, or 0 when idle.
+    current_start: AtomicU64,
+    /// Start and end times of past delays, newest first.
+    past_delays: Mutex<VecDeque<(Duration, Duration)>>,
 }
 
 impl Delays {
     pub(crate) fn begin(&self, now: Duration) {
-        self.since.store(now.as_micros() as u64 + 1, Ordering::Relaxed);
+        self.current_start.store(now.as_micros() as u64 + 1, Ordering::Relaxed);
     }
 
-    pub(crate) fn end(&self, begun: Duration, took: Duration) {
-        self.since.store(0, Ordering::Relaxed);
-        if took >= DELAY_MIN
-            && let Some(mut ended) = self.ended.try_lock()
+    pub(crate) fn end(&self, start: Duration, elapsed: Duration) {
+        self.current_start.store(0, Ordering::Relaxed);
+        if elapsed >= DELAY_MIN
+            && let Some(mut past_delays) = self.past_delays.try_lock()
         {
-            ended.truncate(DELAYS_MAX - 1);
-            ended.push_front((begun, begun + took));
+            past_delays.truncate(DELAYS_MAX - 1);
+            past_delays.push_front((start, start + elapsed));
         }
     }
 
-    /// Returns how much of the time from `from` to `now` lies in delays.
-    pub(crate) fn since(&self, from: Duration, now: Duration) -> Duration {
-        let current = self.since.load(Ordering::Relaxed).checked_sub(1).map(Duration::from_micros);
-        let current = current.filter(|begun| *begun + DELAY_MIN <= now).map(|begun| (begun, now));
-        let ended = self.ended.try_lock();
-        let all = current
+    /// Returns how much of the period from `period_start` to `now` overlaps with delays.
+    pub(crate) fn total_since(&self, period_start: Duration, now: Duration) -> Duration {
+        let current_start =
+            self.current_start.load(Ordering::Relaxed).checked_sub(1).map(Duration::from_micros);
+        let current_delay =
+            current_start.filter(|start| *start + DELAY_MIN <= now).map(|start| (start, now));
+        let past_delays = self.past_delays.try_lock();
+
+        current_delay
             .iter()
-            .chain(ended.iter().flat_map(|it| it.iter()))
-            .take_while(|(_, end)| *end > from);
-        all.map(|(begun, end)| end.saturating_sub(from.max(*begun))).sum()
+            .chain(past_delays.iter().flat_map(|delays| delays.iter()))
+            .take_while(|(_, end)| *end > period_start)
+            .map(|(start, end)| end.saturating_sub(period_start.max(*start)))
+            .sum()
     }
 }
 
@@ -54,12 +61,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_overlap_with_slow_work_counts() {
+    fn total_delay_counts_only_overlap_with_slow_operations() {
         let delays = Delays::default();
         let ms = Duration::from_millis;
         delays.end(ms(0), ms(100));
         delays.end(ms(100), ms(9));
         delays.begin(ms(200));
-        assert_eq!([205, 230].map(|now| delays.since(ms(60), ms(now))), [ms(40), ms(70)]);
+
+        assert_eq!(delays.total_since(ms(60), ms(205)), ms(40));
+        assert_eq!(delays.total_since(ms(60), ms(230)), ms(70));
     }
 }

@@ -1,8 +1,8 @@
 //! Requests to a running member.
 //!
-//! A [`Handle`] is a reference-counted reference to the member's threads. Reads at the current view
-//! run on the caller's thread. Every other request is a message to the thread that owns the state,
-//! which replies through a channel.
+//! A [`Handle`] is a shared reference to the member. Reads of the current view run on the caller's
+//! thread. Other requests are queued for the part that owns the state, which replies through a
+//! channel.
 
 mod archive;
 mod auth;
@@ -36,66 +36,74 @@ use crate::threads::stop::StopReason;
 use crate::threads::watchdog::SAMPLE_INTERVAL;
 use crate::watch::{WatchClient, WatchStream, Watchers};
 
-/// The field of `InternalRaftRequest` that names the requesting user.
-const HEADER: u32 = 100;
+/// Field number of the `InternalRaftRequest` header, which identifies the user.
+const HEADER_FIELD: u32 = 100;
 
-/// Encodes an `InternalRaftRequest` with one field, in the name of `auth_info`. Written by hand,
-/// because the generated message has thirty fields that would be moved for every put.
+/// Encodes an `InternalRaftRequest` that contains `message`, on behalf of the user in `auth_info`.
+///
+/// This is written by hand because the generated struct has thirty fields, all of which would be
+/// moved for every put.
 fn encode_request<M: Message>(
     id: u64,
     auth_info: &AuthInfo,
     field: RequestField,
     message: &M,
 ) -> Bytes {
-    let length = message.encoded_len();
-    let mut out = BytesMut::with_capacity(length + 56 + auth_info.user.len());
-    prost::encoding::uint64::encode(1, &id, &mut out);
+    let message_len = message.encoded_len();
+    let mut buffer = BytesMut::with_capacity(message_len + 56 + auth_info.user.len());
+    prost::encoding::uint64::encode(1, &id, &mut buffer);
+    // Write the fields in ascending order, as the generated code does.
     let field = field as u32;
-    if field < HEADER {
-        prost::encoding::message::encode(field, message, &mut out);
+    if field < HEADER_FIELD {
+        prost::encoding::message::encode(field, message, &mut buffer);
     }
     if auth_info.revision != 0 {
         let username = auth_info.user.clone();
         let auth_revision = auth_info.revision;
         let header = pb::RequestHeader { id, username, auth_revision };
-        prost::encoding::message::encode(HEADER, &header, &mut out);
+        prost::encoding::message::encode(HEADER_FIELD, &header, &mut buffer);
     }
-    if field > HEADER {
-        prost::encoding::message::encode(field, message, &mut out);
+    if field > HEADER_FIELD {
+        prost::encoding::message::encode(field, message, &mut buffer);
     }
-    out.freeze()
+    buffer.freeze()
 }
 
-/// A proposal that is queued for raft.
+/// A proposal that is queued for Raft.
 struct QueuedProposal {
     id: u64,
-    answer: oneshot::Receiver<ProposalResult>,
-    /// Room in the window, which is free again when the caller has its response or gives up.
-    _room: OwnedSemaphorePermit,
+    reply_receiver: oneshot::Receiver<ProposalResult>,
+    /// Capacity in the proposal window, released when the caller gets its response or gives up.
+    _permit: OwnedSemaphorePermit,
 }
 
 /// A proposal that was just encoded.
 enum NewProposal {
     Queued(QueuedProposal),
-    /// The window has no room for the entry with this id.
-    Blocked(u64, Bytes),
+    /// The proposal window is full, so the proposal has not been queued yet.
+    Blocked {
+        id: u64,
+        data: Bytes,
+    },
 }
 
 /// Raft status of a member, as `Status` reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME RaftStatus=PublishedRaftStatus
 pub struct RaftStatus {
     /// Current term.
     pub term: Term,
     /// Known leader, or [`MemberId::NONE`].
     pub leader: MemberId,
-    /// Last committed entry.
+    /// Index of the last committed entry.
     pub committed: Index,
-    /// Last applied entry.
+    /// Index of the last applied entry.
     pub applied: Index,
 }
 
 /// Reference to a running member; cheap to clone.
 #[derive(Clone)]
+// RENAME Handle=MemberHandle
 pub struct Handle {
     pub(crate) shared: Arc<Shared>,
 }
@@ -112,34 +120,34 @@ impl Handle {
         self.shared.view.load_full()
     }
 
-    /// Term, leader, committed and applied index.
+    /// Returns the current term, leader, commit index and applied index.
     pub fn raft_status(&self) -> RaftStatus {
-        let atomics = &self.shared.status;
+        let status = &self.shared.status;
         RaftStatus {
-            term: Term(atomics.term.load(Ordering::Acquire)),
-            leader: MemberId(atomics.leader.load(Ordering::Acquire)),
-            committed: Index(atomics.committed.load(Ordering::Acquire)),
-            applied: Index(atomics.applied.load(Ordering::Acquire)),
+            term: Term(status.term.load(Ordering::Acquire)),
+            leader: MemberId(status.leader.load(Ordering::Acquire)),
+            committed: Index(status.committed.load(Ordering::Acquire)),
+            applied: Index(status.applied.load(Ordering::Acquire)),
         }
     }
 
-    /// Returns whether the disk is full, and what follows from that.
+    /// Returns whether the disk is full and, if so, whether the cluster still needs this member.
     pub fn disk_state(&self) -> DiskState {
         self.shared.disk_state()
     }
 
-    /// Returns the free bytes of the disk, half a second old at most, and the bytes that this
-    /// member holds in reserve.
+    /// Returns the free disk space and the size of this member's reserve, both in bytes. The free
+    /// space is at most half a second out of date.
     pub fn disk_space(&self) -> (u64, u64) {
         (self.shared.space.free(), self.shared.space.reserved_bytes())
     }
 
-    /// The store, for sizes, hashes and snapshots.
+    /// Returns the database backend, for reading sizes, hashes and snapshots.
     pub fn backend(&self) -> &Backend {
         &self.shared.backend
     }
 
-    /// Numbers for `/metrics`.
+    /// Returns the statistics exported at `/metrics`.
     pub fn stats(&self) -> &crate::stats::Stats {
         &self.shared.stats
     }
@@ -147,41 +155,49 @@ impl Handle {
     /// Returns once [`Handle::view`] reflects every write acknowledged anywhere in the cluster
     /// before this call.
     ///
+    /// If the leader changes, the request is retried with the new one. (Upstream fails with "leader
+    /// changed" instead, and its clients retry.)
+    ///
     /// # Errors
-    /// `TooManyRequests`, a timeout, or `Stopped`. After a change of leaders the next leader is
-    /// asked. (etcd answers "leader changed" instead, and its clients retry.)
+    /// Returns `TooManyRequests` if Raft's queue is full, a timeout error if the request timeout
+    /// expires, or `Stopped` if the member is stopping.
+    // RENAME linearizable=read_barrier
     pub async fn linearizable(&self) -> Result<(), RequestError> {
-        // The only member cannot be deposed, and publishes its view before any reply. So the
-        // current view is linearizable.
+        // A cluster's only member cannot be deposed, and it publishes its view before replying, so
+        // its current view is linearizable.
         if self.shared.status.only_member.load(Ordering::Acquire) {
-            // Health checks of clients and load balancers are such reads. A member whose log hangs
-            // must not look healthy.
+            // Clients and load balancers use such reads as health checks, and a member whose WAL is
+            // stuck must not look healthy.
             return if self.is_log_stuck() { self.log_synced().await } else { Ok(()) };
         }
-        let started = self.shared.clock.now();
+
+        let start = self.shared.clock.now();
         let permits = &self.shared.read_permits;
         let _permit = match permits.try_acquire() {
             Ok(permit) => permit,
-            // Boxed, because the future of every read would have this size.
+            // Boxed so that this rare path does not enlarge the future of every read.
             Err(_) => Box::pin(tokio::time::timeout(self.request_timeout(), permits.acquire()))
                 .await
-                .map_err(|_| self.timeout_since(started))?
+                .map_err(|_| self.classify_timeout(start))?
                 .expect("the semaphore is never closed"),
         };
-        let (slot, answer) = ReadReplySender::new();
-        self.send_batched(Command::Read { slot })?;
-        let answer = self.within_timeout(started, answer).await;
-        if answer == Err(RequestError::Timeout) {
+
+        let (reply_sender, reply_receiver) = ReadReplySender::new();
+        self.send_batched(Command::Read { reply_sender })?;
+        let result = self.recv_with_timeout(start, reply_receiver).await;
+        if result == Err(RequestError::Timeout) {
             self.shared.stats.slow_read_indexes.inc();
             self.warn_of_read_timeout();
         }
-        answer?
+        result?
     }
 
     /// Logs etcd's warning, at most once per second. Thousands of reads may time out together.
     fn warn_of_read_timeout(&self) {
-        let second = self.shared.clock.now().as_secs();
-        if self.shared.status.read_timeout_logged_at.swap(second, Ordering::Relaxed) != second {
+        let now_secs = self.shared.clock.now().as_secs();
+        let last_logged_secs =
+            self.shared.status.read_timeout_logged_at.swap(now_secs, Ordering::Relaxed);
+        if last_logged_secs != now_secs {
             tracing::warn!(
                 timeout = ?self.request_timeout(),
                 "timed out waiting for read index response (local node might have slow network)"
@@ -189,29 +205,32 @@ impl Handle {
         }
     }
 
-    /// Returns once the log has persisted everything that raft gave it before this call. Health
-    /// checks need this, because a lone voter reads without its log. A log that waits for disk
-    /// space has raised an alarm, and is not waited for.
+    /// Waits until the WAL has persisted everything that Raft submitted before this call.
+    ///
+    /// Health checks need this, because a lone voter serves reads without touching its WAL. Does
+    /// not wait if the WAL is out of disk space, which an alarm already reports.
     ///
     /// # Errors
-    /// `Timeout` when the log takes longer than the request timeout.
+    /// Returns `Timeout` if the WAL takes longer than the request timeout.
+    // RENAME log_synced=wait_for_log_sync
     pub async fn log_synced(&self) -> Result<(), RequestError> {
-        let synced = self.shared.log.progress().synced(|| self.shared.space.is_log_waiting());
-        let synced = tokio::time::timeout(self.request_timeout(), synced).await;
-        synced.map_err(|_| RequestError::Timeout)
+        let sync_future = self.shared.log.progress().synced(|| self.shared.space.is_log_waiting());
+        tokio::time::timeout(self.request_timeout(), sync_future)
+            .await
+            .map_err(|_| RequestError::Timeout)
     }
 
-    /// Returns whether a write of the log has hung for longer than a sync may take.
+    /// Returns whether a WAL write has been in progress for longer than a sync should take.
     fn is_log_stuck(&self) -> bool {
         let shared = &self.shared;
         shared.log.progress().is_stuck(|| shared.clock.now()) && !shared.space.is_log_waiting()
     }
 
-    /// Proposes a request without a user: the member's own, or a client's while authentication is
-    /// off.
+    /// Proposes a request without a user: either an internal request, or a client request while
+    /// authentication is disabled.
     ///
     /// # Errors
-    /// The errors of [`Handle::propose_as`].
+    /// Fails in the same cases as [`Handle::propose_as`].
     pub fn propose<M: Message>(
         &self,
         field: RequestField,
@@ -220,29 +239,32 @@ impl Handle {
         self.propose_as(&AuthInfo::default(), field, message)
     }
 
-    /// Proposes a request in the name of a user, and waits until it is applied here. Permissions
+    /// Proposes a request on behalf of a user, and waits until it is applied locally. Permissions
     /// are checked when the request is applied. The entry is encoded before this function returns,
     /// so that the future does not hold the request.
     ///
     /// # Errors
-    /// The error of the state machine, or why there is no reply.
+    /// Returns `Apply` if the state machine rejects the request, `TooLarge` if it exceeds
+    /// `--max-request-bytes`, and `TooManyRequests` if the member is overloaded. After a timeout
+    /// error or `Stopped`, the request may still take effect.
     pub fn propose_as<M: Message>(
         &self,
         auth_info: &AuthInfo,
         field: RequestField,
         message: &M,
     ) -> impl Future<Output = Result<Reply, RequestError>> + use<M> {
-        let this = self.clone();
-        let sent = self.start_proposal(auth_info, field, message);
+        let handle = self.clone();
+        let proposal = self.start_proposal(auth_info, field, message);
         async move {
-            let started = this.shared.clock.now();
-            let QueuedProposal { id, answer, _room } = this.until_queued(sent?).await?;
-            let guard = PendingGuard::new(&this.shared.pending_proposals, id);
-            let reply = this.within_timeout(started, answer).await;
+            let start = handle.shared.clock.now();
+            let QueuedProposal { id, reply_receiver, _permit } =
+                handle.wait_until_queued(proposal?).await?;
+            let guard = PendingGuard::new(&handle.shared.pending_proposals, id);
+            let reply = handle.recv_with_timeout(start, reply_receiver).await;
             match reply {
                 Ok(_) => guard.disarm(),
                 Err(_) => {
-                    this.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+                    handle.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
                 }
             }
             reply?
@@ -253,24 +275,27 @@ impl Handle {
     /// which may take longer than the request timeout.
     ///
     /// # Errors
-    /// The errors of [`Handle::propose`].
+    /// Fails in the same cases as [`Handle::propose_as`].
     pub async fn compact(
         &self,
         auth_info: &AuthInfo,
         request: &pb::CompactionRequest,
     ) -> Result<Reply, RequestError> {
         let proposal = self.start_proposal(auth_info, RequestField::Compaction, request)?;
-        let QueuedProposal { id, mut answer, _room } = self.until_queued(proposal).await?;
+        let QueuedProposal { id, mut reply_receiver, _permit } =
+            self.wait_until_queued(proposal).await?;
         let guard = PendingGuard::new(&self.shared.pending_proposals, id);
-        let started = self.shared.clock.now();
+
+        let start = self.shared.clock.now();
         let reply = loop {
-            match tokio::time::timeout(self.request_timeout(), &mut answer).await {
+            match tokio::time::timeout(self.request_timeout(), &mut reply_receiver).await {
                 Ok(Ok(reply)) => break Ok(reply),
                 Ok(Err(_)) => break Err(RequestError::Stopped),
-                Err(_) if request.physical && self.deletes_rows_of(request.revision) => {}
-                Err(_) => break Err(self.timeout_since(started)),
+                Err(_) if request.physical && self.is_compaction_in_progress(request.revision) => {}
+                Err(_) => break Err(self.classify_timeout(start)),
             }
         };
+
         match reply {
             Ok(_) => guard.disarm(),
             Err(_) => {
@@ -280,11 +305,13 @@ impl Handle {
         reply?
     }
 
-    /// Returns whether a compaction at `revision` or later is applied, but has not deleted all its
+    /// Returns whether a compaction at `revision` or later has been applied but is still deleting
     /// rows.
-    fn deletes_rows_of(&self, revision: i64) -> bool {
-        let finished = self.shared.backend.meta().ok().and_then(|meta| meta.finished_compaction);
-        self.view().compact_revision() >= revision && finished.is_none_or(|at| at < revision)
+    fn is_compaction_in_progress(&self, revision: i64) -> bool {
+        let finished_revision =
+            self.shared.backend.meta().ok().and_then(|meta| meta.finished_compaction);
+        self.view().compact_revision() >= revision
+            && finished_revision.is_none_or(|finished_revision| finished_revision < revision)
     }
 
     fn start_proposal<M: Message>(
@@ -298,57 +325,67 @@ impl Handle {
         if data.len() as u64 > self.shared.options.max_request_bytes {
             return Err(RequestError::TooLarge);
         }
+
         self.check_apply_backlog()?;
-        match self.shared.proposal_window.try_enter(data.len()) {
-            Some(room) => self.queue_proposal(id, data, room).map(NewProposal::Queued),
-            None => Ok(NewProposal::Blocked(id, data)),
+        match self.shared.proposal_window.try_acquire(data.len()) {
+            Some(permit) => self.queue_proposal(id, data, permit).map(NewProposal::Queued),
+            None => Ok(NewProposal::Blocked { id, data }),
         }
     }
 
-    /// Waits for room in the window if there was none, for the request timeout at most.
-    async fn until_queued(&self, proposal: NewProposal) -> Result<QueuedProposal, RequestError> {
+    /// Queues a blocked proposal once the window has capacity, waiting at most the request timeout.
+    async fn wait_until_queued(
+        &self,
+        proposal: NewProposal,
+    ) -> Result<QueuedProposal, RequestError> {
         let (id, data) = match proposal {
-            NewProposal::Queued(queued) => return Ok(queued),
-            NewProposal::Blocked(id, data) => (id, data),
+            NewProposal::Queued(proposal) => return Ok(proposal),
+            NewProposal::Blocked { id, data } => (id, data),
         };
-        let room = self.shared.proposal_window.enter(data.len());
-        // Boxed, because the future of every write would have this size.
-        let room = Box::pin(tokio::time::timeout(self.request_timeout(), room)).await;
-        let room = room.map_err(|_| RequestError::Timeout).inspect_err(|_| {
+
+        let permit_future = self.shared.proposal_window.acquire(data.len());
+        // Boxed so that this rare path does not enlarge the future of every write.
+        let result = Box::pin(tokio::time::timeout(self.request_timeout(), permit_future)).await;
+        let Ok(permit) = result else {
             self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
-        })?;
-        self.queue_proposal(id, data, room)
+            return Err(RequestError::Timeout);
+        };
+        self.queue_proposal(id, data, permit)
     }
 
     fn queue_proposal(
         &self,
         id: u64,
         data: Bytes,
-        room: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) -> Result<QueuedProposal, RequestError> {
-        // Beyond the window, the queue holds proposals of callers that gave up while raft stalled.
+        // The queue can outgrow the window: callers that give up while Raft is stalled release
+        // their permits, but their proposals stay queued.
         if self.shared.consensus.proposal_bytes() > 2 * self.shared.options.limits.proposals {
             Limit::Memory.refuse("");
             self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
             return Err(RequestError::TooManyRequests);
         }
-        let answer = self.shared.pending_proposals.register(id);
+
+        let reply_receiver = self.shared.pending_proposals.register(id);
         if let Err(error) = self.send_batched(Command::Propose { id, data }) {
             self.shared.pending_proposals.remove(id);
             return Err(error);
         }
-        Ok(QueuedProposal { id, answer, _room: room })
+        Ok(QueuedProposal { id, reply_receiver, _permit: permit })
     }
 
-    /// Batches the proposals of the calling thread's tasks, and the replies to them, so that many
-    /// cost one wake-up each way. Run it as one task of a single-threaded runtime for as long as
-    /// that serves. The future never resolves.
+    /// Runs the calling thread's mailbox task, which batches the requests of the thread's other
+    /// tasks and the replies to them. It runs Raft on this thread for each batch of requests.
+    ///
+    /// Spawn it once on each single-threaded runtime that serves clients. It never completes.
     pub async fn run_mailbox(&self) {
         mailbox::run_mailbox(|| self.shared.consensus.run_pending()).await;
     }
 
-    /// Shows the watchdog that the calling thread runs its tasks. Run it as one task of a
-    /// single-threaded runtime. The future never resolves.
+    /// Periodically signals to the watchdog that the calling thread is still running its tasks.
+    ///
+    /// Spawn it once on a single-threaded runtime. It never completes.
     pub async fn report_progress(&self) {
         let activity = self.shared.watched_threads.add_current(Arc::default());
         loop {
@@ -357,17 +394,18 @@ impl Handle {
         }
     }
 
-    /// Waits for the hash of the compaction at `revision`, if that is being computed.
+    /// Waits for the hash of the compaction at `revision`, if it is currently being computed.
+    // RENAME until_compaction_hashed=wait_for_compaction_hash
     pub async fn until_compaction_hashed(&self, revision: i64) {
-        self.shared.hashes.until_computed(revision).await;
+        self.shared.hashes.wait_until_computed(revision).await;
     }
 
     /// Returns the hash of the key space up to `revision`, where 0 means the newest. The hash of a
-    /// compacted revision was stored before its rows were deleted (etcd, `HashByRev`). Reads the
-    /// whole history, so call it on the read pool, after [`Handle::until_compaction_hashed`].
+    /// compacted revision was stored before its rows were deleted (upstream's `HashByRev`). Reads
+    /// the whole history, so call it on the read pool, after [`Handle::until_compaction_hashed`].
     ///
     /// # Errors
-    /// A compacted or future revision, or a disk that fails.
+    /// Fails if `revision` is compacted or in the future, or if reading from disk fails.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, MvccError> {
         match self.shared.hashes.get(revision) {
             Some(hash) => Ok(hash),
@@ -375,120 +413,138 @@ impl Handle {
         }
     }
 
-    /// Opens a watch stream. Without a client, its memory counts in a budget of the watch thread.
+    /// Opens a watch stream. If `client` is `None`, its memory is charged to an internal budget.
     pub fn watch_stream(&self, client: Option<WatchClient>) -> WatchStream {
         self.shared.watch.open_stream(client)
     }
 
-    /// Returns the `nth` part of all watchers, or `None` behind the last one.
+    /// Returns one page of the list of watchers, or `None` if `page` is past the end.
     ///
     /// # Errors
-    /// The watch thread is too busy, does not respond in time, or has stopped.
-    pub async fn watchers(&self, nth: usize) -> Result<Option<Watchers>, RequestError> {
-        let answer = self.shared.watch.report(nth).ok_or(RequestError::TooManyRequests)?;
-        self.within_timeout(self.shared.clock.now(), answer).await
+    /// Fails if the watch thread is overloaded, does not respond in time, or has stopped.
+    // RENAME watchers=list_watchers
+    pub async fn watchers(&self, page: usize) -> Result<Option<Watchers>, RequestError> {
+        let reply_receiver =
+            self.shared.watch.list_watchers(page).ok_or(RequestError::TooManyRequests)?;
+        self.recv_with_timeout(self.shared.clock.now(), reply_receiver).await
     }
 
-    /// Returns how much of the last `time` was spent in slow writes of the log, and in slow entries.
-    pub fn delays(&self, time: Duration) -> [Duration; 2] {
+    /// Returns how much of the last `period` was spent in slow WAL writes and in applying slow
+    /// entries, in that order.
+    // RENAME delays=recent_delays
+    pub fn delays(&self, period: Duration) -> [Duration; 2] {
         let stats = self.stats();
         let now = self.shared.clock.now();
-        [&stats.log_delays, &stats.apply_delays].map(|it| it.since(now.saturating_sub(time), now))
+        let period_start = now.saturating_sub(period);
+        [
+            stats.log_delays.total_since(period_start, now),
+            stats.apply_delays.total_since(period_start, now),
+        ]
     }
 
-    /// Runs `work` on the read pool: disk reads and long scans, away from the shards.
+    /// Runs `work` on the read pool, so that disk reads and long scans do not block a shard.
     ///
     /// # Errors
-    /// `Stopped` when the pool is gone.
+    /// Returns `Stopped` if the pool has shut down.
+    // RENAME on_read_pool=run_on_read_pool
     pub async fn on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        let (job, answer) = with_reply(work);
+        let (job, reply_receiver) = with_reply(work);
         self.shared.read_pool.run(job).await?;
-        answer.await.map_err(|_| RequestError::Stopped)
+        reply_receiver.await.map_err(|_| RequestError::Stopped)
     }
 
-    /// Runs short `work` on the read pool, before all that waits there.
+    /// Runs a short job on the read pool, ahead of all queued jobs.
     ///
     /// # Errors
-    /// The errors of [`Handle::on_read_pool`].
+    /// Returns `Stopped` if the pool has shut down.
+    // RENAME first_on_read_pool=run_first_on_read_pool
     pub async fn first_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        let (job, answer) = with_reply(work);
+        let (job, reply_receiver) = with_reply(work);
         self.shared.read_pool.run_first(job);
-        answer.await.map_err(|_| RequestError::Stopped)
+        reply_receiver.await.map_err(|_| RequestError::Stopped)
     }
 
-    /// Runs `work` on a thread of its own, for long work that must not delay reads.
+    /// Runs `work` on a separate thread. Use this for long jobs that must not delay reads.
     ///
     /// # Errors
-    /// The errors of [`Handle::on_read_pool`].
+    /// Returns `Stopped` if the pool has shut down.
+    // RENAME on_background_thread=run_on_background_thread
     pub async fn on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        let (job, answer) = with_reply(work);
+        let (job, reply_receiver) = with_reply(work);
         self.shared.read_pool.run_in_background(job).await?;
-        answer.await.map_err(|_| RequestError::Stopped)
+        reply_receiver.await.map_err(|_| RequestError::Stopped)
     }
 
-    /// Makes everything applied so far durable in the backend (as Snapshot, Hash and
-    /// physical compaction need).
+    /// Makes everything applied so far durable in the backend, as required by the Snapshot and Hash
+    /// RPCs and by physical compaction.
     ///
     /// # Errors
-    /// `Storage` when the commit failed, `Stopped`.
+    /// Returns `Storage` if the commit fails, or `Stopped` if the member is stopping.
     pub async fn commit_backend(&self) -> Result<(), RequestError> {
         self.shared.committer.commit_now().await
     }
 
-    /// Returns the free space of the db file to the file system, with that of all compactions that
-    /// were acknowledged before. Completes when that is done, or when the rest waits for a snapshot
-    /// that is still read. Other requests continue meanwhile.
+    /// Releases the database's free space to the file system, including the space freed by all
+    /// previously acknowledged compactions.
+    ///
+    /// Completes when that is done, or when the remaining space is pinned by a snapshot that is
+    /// still being read. Other requests are served in the meantime.
     ///
     /// # Errors
-    /// `Storage` when a page could not be read, or when the disk failed. After a disk failure the
-    /// member stops.
+    /// Returns `Storage` if a page cannot be read or the disk fails. A disk failure also stops the
+    /// member.
     pub async fn defragment(&self) -> Result<(), RequestError> {
-        // etcd defragments without a quorum too, and a full disk may need that to catch up.
-        // After the whole request timeout, etcdctl would have given up before the work begins.
+        // Like upstream, proceed even without a quorum: a member with a full disk may need to
+        // defragment before it can catch up. Wait only half the request timeout, or etcdctl would
+        // give up before the work starts.
         let timeout = self.request_timeout() / 2;
-        let is_current = self.raft_status().leader != MemberId::NONE
+        let is_up_to_date = self.raft_status().leader != MemberId::NONE
             && !self.shared.space.is_log_waiting()
             && matches!(tokio::time::timeout(timeout, self.linearizable()).await, Ok(Ok(())));
-        if !is_current {
+        if !is_up_to_date {
             tracing::warn!("defragmenting without the newest entries: a compaction may be missing");
         }
-        // A view that lived on would hold the very pages that are to be freed.
-        let compacted = self.view().compact_revision();
-        self.shared.committer.defragment(compacted).await
+
+        // Do not hold the view across the await: it would pin the pages that should be freed.
+        let compact_revision = self.view().compact_revision();
+        self.shared.committer.defragment(compact_revision).await
     }
 
     /// Returns how long a request may take before it fails with a timeout: 5 s + 2 election
-    /// timeouts (etcd, `ReqTimeout`).
+    /// timeouts (upstream's `ReqTimeout`).
     pub fn request_timeout(&self) -> Duration {
         self.shared.options.request_timeout()
     }
 
-    /// The options the member runs with.
+    /// Returns the options that the member was started with.
     pub fn options(&self) -> &crate::Options {
         &self.shared.options
     }
 
-    /// Resolves when the member stops by itself (a failed disk), with the reason.
+    /// Waits until the member stops on its own, such as after a disk failure, and returns the
+    /// reason.
     pub async fn stopped(&self) -> StopReason {
         self.shared.stop.wait().await
     }
 
-    /// Members, cluster version, downgrade job, as of the last applied entry.
+    /// Returns the members, cluster version and downgrade state as of the last applied entry.
     pub fn membership(&self) -> Arc<Membership> {
         self.shared.membership.load_full()
     }
 
-    /// Returns the storage version, which etcd 3.5 does not have. It follows the cluster version,
-    /// but falls only once the older etcd can start on this directory. Operators wait for that.
+    /// Returns the storage version, or `None` for version 3.5, which has no such concept.
+    ///
+    /// It follows the cluster version, except that a downgrade lowers it only once the older etcd
+    /// can start from this directory. Operators wait for that change.
     pub fn storage_version(&self) -> Option<Version> {
         let mut version = self.membership().version()?;
         let is_downgrading = self.shared.status.downgrade_index.load(Ordering::Acquire) != 0;
@@ -498,62 +554,76 @@ impl Handle {
         (version >= Version::major_minor(3, 6)).then_some(version)
     }
 
-    /// Raised alarms, as of the last applied entry.
+    /// Returns the active alarms as of the last applied entry.
     pub fn alarms(&self) -> Arc<Alarms> {
         self.shared.alarms.load_full()
     }
 
-    /// Proposals without a response yet.
+    /// Returns the number of proposals that are waiting for a response.
     pub fn proposals_pending(&self) -> usize {
         self.shared.pending_proposals.len()
     }
 
-    /// Changes of the leader seen since the start.
+    /// Returns the number of leader changes seen since startup.
     pub fn leader_changes(&self) -> u64 {
         self.shared.status.leader_changes.load(Ordering::Relaxed)
     }
 
-    /// Proposals that failed here since the start.
+    /// Returns the number of proposals that have failed on this member since startup.
     pub fn proposals_failed(&self) -> u64 {
         self.shared.status.proposals_failed.load(Ordering::Relaxed)
     }
 
     fn check_apply_backlog(&self) -> Result<(), RequestError> {
         let status = self.raft_status();
-        let behind = status.committed.0.saturating_sub(status.applied.0);
-        if behind > mainstay_types::limits::APPLY_BACKLOG_ENTRIES_MAX {
+        let unapplied_entries = status.committed.0.saturating_sub(status.applied.0);
+        if unapplied_entries > mainstay_types::limits::APPLY_BACKLOG_ENTRIES_MAX {
             return Err(RequestError::TooManyRequests);
         }
         Ok(())
     }
 
-    /// Queues a command. If the calling thread gathers, its gathering task wakes the consensus
-    /// thread.
+    /// Queues a command for Raft. It is then processed in one of three ways:
+    ///
+    /// 1. If it is a proposal and the leader is waiting for its next round, no thread is woken. The
+    ///    log thread runs Raft when the round is due.
+    /// 2. Otherwise, if the calling thread has a mailbox, its [`Handle::run_mailbox`] task is
+    ///    scheduled. That task runs Raft on this thread, once for all commands queued by then.
+    /// 3. Otherwise, the consensus thread is woken to run Raft.
+    ///
+    /// Any thread that runs Raft sooner also picks up the command; see `consensus::combiner`.
     fn send_batched(&self, command: Command) -> Result<(), RequestError> {
         let is_proposal = matches!(command, Command::Propose { .. });
-        let queued = self.shared.consensus.try_send_unannounced(command).map_err(to_request_error);
-        // Only the commands of callers that gave up while raft stalled can fill the queue.
-        if queued == Err(RequestError::TooManyRequests) {
+        let result =
+            self.shared.consensus.try_send_without_wakeup(command).map_err(to_request_error);
+        // The queue fills up only if Raft stalls and commands of cancelled callers accumulate.
+        if result == Err(RequestError::TooManyRequests) {
             Limit::Memory.refuse("");
         }
-        queued?;
-        // Loaded after queuing, while a round clears the flag before it empties the queue.
-        let has_timer = is_proposal && self.shared.status.awaits_round.load(Ordering::SeqCst);
-        if !has_timer && !mailbox::defer_wakeup() {
+        result?;
+
+        // The flag is loaded after queuing, and a new round clears it before draining the queue. So
+        // if the flag is still set, that round will see this proposal.
+        if is_proposal && self.shared.status.awaits_round.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+
+        let is_deferred = mailbox::defer_to_mailbox_task();
+        if !is_deferred {
             self.shared.consensus.wake_if_queued();
         }
         Ok(())
     }
 
-    async fn within_timeout<T>(
+    async fn recv_with_timeout<T>(
         &self,
-        started: Duration,
-        answer: oneshot::Receiver<T>,
+        start: Duration,
+        reply_receiver: oneshot::Receiver<T>,
     ) -> Result<T, RequestError> {
-        match tokio::time::timeout(self.request_timeout(), answer).await {
-            Ok(Ok(answer)) => Ok(answer),
+        match tokio::time::timeout(self.request_timeout(), reply_receiver).await {
+            Ok(Ok(reply)) => Ok(reply),
             Ok(Err(_)) => Err(RequestError::Stopped),
-            Err(_) => Err(self.timeout_since(started)),
+            Err(_) => Err(self.classify_timeout(start)),
         }
     }
 }
@@ -565,22 +635,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_what_the_generated_message_would_be() {
+    fn encode_request_matches_generated_protobuf_encoding() {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-        let whole =
+        let expected =
             pb::InternalRaftRequest { id: 1 << 60, put: Some(put.clone()), ..Default::default() };
         let anonymous = AuthInfo::default();
         let encoded = encode_request(1 << 60, &anonymous, RequestField::Put, &put);
-        assert_eq!(encoded, whole.encode_to_vec());
+        assert_eq!(encoded, expected.encode_to_vec());
+
         let alice = AuthInfo { user: "alice".into(), revision: 7 };
         let header = pb::RequestHeader { id: 9, username: alice.user.clone(), auth_revision: 7 };
-        let whole = pb::InternalRaftRequest { id: 9, header: Some(header), ..whole };
+        let expected = pb::InternalRaftRequest { id: 9, header: Some(header), ..expected };
         let encoded = encode_request(9, &alice, RequestField::Put, &put);
-        assert_eq!(encoded, whole.encode_to_vec());
+        assert_eq!(encoded, expected.encode_to_vec());
+
         let delete = pb::AuthUserDeleteRequest { name: "bob".into() };
-        let whole =
-            pb::InternalRaftRequest { put: None, auth_user_delete: Some(delete.clone()), ..whole };
+        let expected = pb::InternalRaftRequest {
+            put: None,
+            auth_user_delete: Some(delete.clone()),
+            ..expected
+        };
         let encoded = encode_request(9, &alice, RequestField::AuthUserDelete, &delete);
-        assert_eq!(encoded, whole.encode_to_vec());
+        assert_eq!(encoded, expected.encode_to_vec());
     }
 }

@@ -1,53 +1,66 @@
-//! Hooks through which the simulator observes a running member, and plants bugs in it.
+//! Hooks through which the simulator observes a running member and plants bugs in it.
 //!
-//! A real member runs with `()`, whose hooks do nothing.
+//! In production the hooks are `()`, which does nothing.
+//!
+//! A *planted bug* omits one [`Step`], to verify that the simulator detects the resulting failure.
+//! When reading the rest of this crate, treat every `has_planted_bug(..)` call as `false`: without
+//! the `simulation` feature it is a constant.
 
 use mainstay_apply::{Applied, Machine};
 use mainstay_raft::Entry;
 use mainstay_raft_node::{Effect, Input, MemberCore};
 use mainstay_watch::{HistoryError, HistorySlice};
 
-/// Callbacks of a running member. Each runs inside the turn of a part.
+/// Callbacks that a running member invokes, each during the turn of a part.
+// RENAME Hooks=RuntimeHooks
 pub trait Hooks: Send + Sync {
-    /// Receives an input before raft does, and returns the input that raft gets.
-    fn input(&self, _member: &mut MemberCore, input: Input) -> Option<Input> {
+    /// Intercepts an input to Raft. Returns the input to deliver, or `None` to drop it.
+    // RENAME input=intercept_input
+    fn input(&self, _raft_node: &mut MemberCore, input: Input) -> Option<Input> {
         Some(input)
     }
 
-    /// Receives effects before they are executed.
-    fn effects(&self, _member: &mut MemberCore, _effects: &mut Vec<Effect>) {}
+    /// Inspects or modifies Raft's effects before they are executed.
+    // RENAME effects=intercept_effects
+    fn effects(&self, _raft_node: &mut MemberCore, _effects: &mut Vec<Effect>) {}
 
-    /// Receives the result of an entry before its rows go to the backend.
+    /// Called with the result of an entry, before its rows are appended to the backend.
+    // RENAME before_rows=before_append_rows
     fn before_rows(&self, _machine: &Machine, _entry: &Entry, _applied: &Applied) {}
 
-    /// Receives the state after the rows of an entry went to the backend.
+    /// Called after the rows of an entry have been appended to the backend.
+    // RENAME after_rows=after_append_rows
     fn after_rows(&self, _machine: &Machine) {}
 
-    /// Receives old revisions before the watch hub does.
+    /// Inspects or modifies the result of a history read before the watch hub receives it.
+    // RENAME history=intercept_history
     fn history(&self, _result: &mut Result<HistorySlice, HistoryError>) {}
 
-    /// Returns the value to use in place of `usual`. Simulated members have little data and few
-    /// clients, and would never reach the usual values.
-    fn tune(&self, _setting: Setting, usual: u64) -> u64 {
-        usual
+    /// Returns the value to use instead of `default`. Simulated members have little data and few
+    /// clients, so they would never reach the default limits.
+    fn tune(&self, _setting: Setting, default: u64) -> u64 {
+        default
     }
 
-    /// Returns whether to leave a step out.
+    /// Returns whether to plant a bug by omitting the given step.
     #[cfg(feature = "simulation")]
+    // RENAME leaves_out=omits_step
     fn leaves_out(&self, _step: Step) -> bool {
         false
     }
 }
 
 impl dyn Hooks + '_ {
-    /// Returns whether to leave a step out.
+    /// Returns whether the simulator has planted the bug that omits `step`.
     #[cfg(feature = "simulation")]
+    // RENAME skips=has_planted_bug
     pub(crate) fn skips(&self, step: Step) -> bool {
         self.leaves_out(step)
     }
 
-    /// Returns false, so that the programs that ship contain no planted bug.
+    /// Always returns `false`, so that released binaries contain no planted bugs.
     #[cfg(not(feature = "simulation"))]
+    // RENAME skips=has_planted_bug
     pub(crate) fn skips(&self, _step: Step) -> bool {
         false
     }
@@ -55,89 +68,92 @@ impl dyn Hooks + '_ {
 
 impl Hooks for () {}
 
-/// A value that the simulator may change.
+/// A limit or interval that the simulator may override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Setting=Tunable
 pub enum Setting {
-    /// Microseconds between two rounds of a leader.
+    /// Microseconds between a leader's replication rounds.
     RoundIntervalMicros,
-    /// Most responses that wait for a watch stream.
+    /// Maximum number of responses queued for one watch stream.
     OutboxResponses,
-    /// Most bytes of events that wait for the watch thread. Read once, at the start.
+    /// Maximum bytes of events queued for the watch thread. Read once at startup.
     WatchQueueBytes,
-    /// Most bytes of large watch responses that are unread. Read once, at the start.
+    /// Maximum bytes of unread large watch responses. Read once at startup.
     WatchResponseBytes,
-    /// Most bytes of a watch response without a reservation. Read once, at the start.
+    /// Maximum size of a watch response that needs no reservation. Read once at startup.
     SmallWatchResponseBytes,
-    /// Most inputs of one turn of the watch thread.
+    /// Maximum number of inputs per turn of the watch thread.
     WatchInputs,
-    /// Most revisions of one read for watchers.
+    /// Maximum number of revisions per history read.
     HistoryRevisions,
-    /// Bytes that one commit moves while the db file shrinks.
+    /// Bytes moved per commit during defragmentation.
     DefragSliceBytes,
-    /// Least free bytes that a requested defragmentation leaves in the file.
+    /// Minimum free bytes that a requested defragmentation leaves in the file.
     DefragSlackBytes,
-    /// Least rows between two checkpoints of the key index.
+    /// Minimum number of rows between two checkpoints of the key index.
     CheckpointRows,
-    /// Revocations in a batch of expired leases.
+    /// Number of expired leases revoked per batch.
     Revocations,
-    /// Bytes of entries in one read of the log files for a follower.
+    /// Bytes of entries per WAL read for a follower.
     LogReadBytes,
 }
 
-/// A step that the simulator may leave out. Without any of them, a member is wrong.
+/// A step that is required for correctness. The simulator plants a bug by omitting one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Step=SafetyStep
 pub enum Step {
     /// Tell the log thread when the next round is due.
     HandOverRoundTimer,
-    /// Make a received snapshot count before writing the entries behind it.
+    /// Commit a received snapshot before writing the entries that follow it.
     CommitReceivedSnapshot,
-    /// Write the `.snap` file before the log's record of it.
+    /// Write the `.snap` file before recording it in the WAL.
     SaveSnapFile,
-    /// Commit the db before copying it for a follower.
+    /// Commit the database before copying it for a follower.
     CommitBeforeSnapshot,
-    /// Tell the watch hub of a compaction.
+    /// Notify the watch hub of a compaction.
     ReportCompaction,
-    /// Tell the watch hub that an outbox has refused a response.
+    /// Notify the watch hub that a full outbox has rejected a response.
     ReportFullOutbox,
-    /// Tell the watch hub that a stream which waited for memory may go on.
+    /// Notify the watch hub that a stream that was waiting for memory can resume.
     ResumeWaitingStream,
-    /// Read through raft while a lone voter has learners.
+    /// Read through Raft while a lone voter has learners.
     CountLearners,
     /// Confirm the leadership before renewing a lease.
     ConfirmLeader,
-    /// End the countdown of leases when the leader changes.
+    /// Reset the lease countdown when the leader changes.
     RestartCountdown,
     /// Renew a known lease without waiting for the applier.
     RenewBeforeApplied,
-    /// Wait for the applier before answering that a lease does not exist.
+    /// Wait for the applier before responding that a lease does not exist.
     CatchUpForUnknownLease,
-    /// Check the keys of a lease without waiting for the applier.
+    /// Check the permissions for a lease renewal without waiting for the applier.
+    // RENAME CheckRenewalAtOnce=CheckRenewalImmediately
     CheckRenewalAtOnce,
     /// Clear a checkpoint that is proposed but not applied, before renewing its lease.
     ClearProposedCheckpoint,
-    /// Wait for the committer while too many rows are not in the db file.
+    /// Wait for the committer while the overlay is full.
     WaitForDb,
     /// Drop the queued entries that a leader's snapshot covers.
     DropCoveredEntries,
-    /// Keep at most one order to publish the view in the applier's queue.
+    /// Keep at most one `PublishView` command in the applier's queue.
     MergePublishView,
-    /// Disarm the alarm for full disks once a quorum has room.
+    /// Disarm the full-disk alarm once a quorum has free space.
     DisarmFullDisk,
-    /// Keep a waiting progress request when its stream makes another one.
+    /// Keep a pending progress request when its stream sends another one.
     KeepOldestProgressRequest,
-    /// Take no checkpoint of the key index while a compaction runs.
+    /// Postpone index checkpoints while a compaction is running.
     CheckpointAfterCompaction,
     /// Extend a lease when its renewal arrives, before a quorum has confirmed the leader.
     RenewOnArrival,
-    /// Drop a proposal that waits in raft when its caller leaves.
+    /// Drop a proposal that is waiting in Raft when its caller gives up.
     DropAbandonedProposals,
-    /// Answer no heartbeat until the log has a received snapshot.
+    /// Withhold heartbeat responses until a received snapshot is in the WAL.
     WithholdHeartbeatResponses,
-    /// Record no own snapshot behind a newer one of the leader.
+    /// Do not record a local snapshot after a newer one from the leader.
     DropLateSnapshotRecord,
     /// Publish the view before a change of users or roles.
     PublishViewBeforeUsers,
-    /// Tell the committer of rows that no entry has written.
+    /// Notify the committer of rows corrected during startup or snapshot installation.
     ReportCorrectedRows,
     /// Sync the commit index when the writes pause.
     SyncCommitAfterPause,

@@ -1,4 +1,4 @@
-//! Error about a peer whose version is too old for this cluster.
+//! The error reported when a peer's version is too old for this cluster.
 
 use mainstay_types::{MemberId, ServerVersion, Version};
 

@@ -1,8 +1,15 @@
-//! Runs a member: boots it, starts its threads, executes its effects, stops it.
+//! Runs one member: boots it from its data directory, starts its threads, executes Raft's effects
+//! and shuts it down.
 //!
-//! Shards of the server call a [`Handle`]. ARCHITECTURE.md has the table of all threads. No
-//! thread waits for room in the queue of another one. The simulator runs the same parts
-//! without threads, see [`simulation`].
+//! This crate knows nothing about gRPC, sockets or flag parsing. Requests arrive through a
+//! [`Handle`], and messages to peers leave through a [`Transport`].
+//!
+//! The member consists of *parts*: state machines that work in bounded *turns*, each on its own
+//! thread (ARCHITECTURE.md lists them). No thread ever blocks on another thread's full queue. The
+//! simulator runs the same parts without threads; see [`simulation`].
+//!
+//! Start reading at [`Driver::start`]. To follow a put, read [`Handle::propose_as`] and then
+//! `consensus.rs`, `storage/log_thread.rs` and `apply.rs`. To follow a watch, read `watch.rs`.
 
 mod apply;
 mod archive;
@@ -60,33 +67,37 @@ pub use storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 pub use threads::stop::StopReason;
 pub use watch::{WatchClient, WatchCommand, WatchStream, Watchers};
 
-/// Fewest threads of the read pool, which has one for each processor.
+/// Minimum size of the read pool, which normally has one thread per CPU.
 const READ_THREADS_MIN: usize = 2;
-/// Most threads of the read pool.
+/// Maximum number of threads in the read pool.
 const READ_THREADS_MAX: usize = 8;
 
-fn read_threads() -> usize {
+fn read_thread_count() -> usize {
     let processors = std::thread::available_parallelism().map_or(1, |count| count.get());
     processors.clamp(READ_THREADS_MIN, READ_THREADS_MAX)
 }
 
-/// A running member.
+/// A running member, which owns the member's threads.
+// RENAME Driver=MemberRuntime
 pub struct Driver {
     handle: Handle,
     ready: tokio::sync::watch::Receiver<bool>,
-    background: Option<Sender<()>>,
-    parts: Vec<(PartName, JoinHandle<()>)>,
-    joins: Vec<JoinHandle<()>>,
-    /// Whether this start created the member.
+    /// Dropping this sender stops the background work.
+    shutdown_sender: Option<Sender<()>>,
+    part_threads: Vec<(PartName, JoinHandle<()>)>,
+    /// The other threads to join at shutdown: the read pool, the watchdog and the scrubber.
+    helper_threads: Vec<JoinHandle<()>>,
+    /// Whether the member was created during this startup.
     is_new: bool,
 }
 
 impl Driver {
     /// Boots the member in `options.data_dir` and starts its threads. Messages to other members go
-    /// through `transport`, which may be called at once.
+    /// through `transport`, which may be called before this function returns.
     ///
     /// # Errors
-    /// When the directory cannot be used. The error says why, and what to do.
+    /// Fails if the data directory is unusable or a thread cannot be spawned. The error describes
+    /// the cause and the remedy.
     pub fn start(
         options: Options,
         disk: Arc<dyn Disk>,
@@ -97,16 +108,18 @@ impl Driver {
         divergence_marker::check(&*disk, &options)?;
         let seed = rng.next_u64();
         let (booted, repairs) = boot_with_repair(&disk, &options, &*transport, seed, &mut ())?;
-        let threads = |source| BootError::Disk {
+
+        let to_boot_error = |source| BootError::Disk {
             doing: "start the threads of",
             path: options.data_dir.clone(),
             source,
         };
         let environment = Environment { disk, clock, transport, hooks: Arc::new(()), seed };
-        let driver = start_threads(options.clone(), environment, booted).map_err(threads)?;
-        driver.handle.stats().refetched_dbs.inc_by(repairs.dbs);
-        driver.handle.stats().restarted_logs.inc_by(repairs.logs);
-        Ok(driver)
+        let runtime = start_threads(options.clone(), environment, booted).map_err(to_boot_error)?;
+
+        runtime.handle.stats().refetched_dbs.inc_by(repairs.dbs);
+        runtime.handle.stats().restarted_logs.inc_by(repairs.logs);
+        Ok(runtime)
     }
 
     /// Returns a handle for requests to the member.
@@ -114,21 +127,22 @@ impl Driver {
         self.handle.clone()
     }
 
-    /// Returns whether this start created the member.
+    /// Returns whether the member was created during this startup, rather than restarted.
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
-    /// Resolves once the member has published itself and can serve. Returns `false` if the start
-    /// has failed instead, for which [`Handle::stopped`] gives the reason.
+    /// Waits until the member has published its attributes and can serve requests. Returns `false`
+    /// if startup failed; [`Handle::stopped`] then returns the reason.
     pub async fn ready(&mut self) -> bool {
         self.ready.wait_for(|ready| *ready).await.is_ok()
     }
 
-    /// Stops the threads in the order in which work flows through them. At the end, everything
-    /// applied is committed to the db, unless the disk is full. The log has those entries anyway.
+    /// Stops the threads in the order in which work flows through them. All applied entries are
+    /// committed to the database, unless the disk is full. They are in the WAL in either case.
     ///
-    /// A thread that waits for a peer or computes a hash may keep the files open for longer.
+    /// A thread that is waiting for a peer or computing a hash may keep files open after this
+    /// function returns.
     pub fn stop(mut self) {
         let shared = Arc::clone(&self.handle.shared);
         if matches!(shared.stop.reason(), Some(StopReason::Diverged { .. }))
@@ -138,26 +152,35 @@ impl Driver {
         }
 
         shared.log.stop_waiting_for_space();
-        self.background = None;
+        self.shutdown_sender = None;
+
+        // Each thread hands its remaining work to the next one before it exits.
         shared.consensus.stop();
-        // Each thread gives its last work to the next one before it ends.
         self.join_part(PartName::Consensus);
         shared.apply.stop();
         self.join_part(PartName::Apply);
         shared.committer.stop();
         self.join_part(PartName::Committer);
+
         shared.log.stop();
         shared.watch.stop();
         shared.read_pool.stop();
-        self.parts.into_iter().map(|(_, thread)| thread).chain(self.joins).for_each(join);
+        for (_, thread) in self.part_threads {
+            join_thread(thread);
+        }
+        for thread in self.helper_threads {
+            join_thread(thread);
+        }
     }
 
     fn join_part(&mut self, name: PartName) {
-        self.parts.extract_if(.., |(part, _)| *part == name).for_each(|(_, thread)| join(thread));
+        for (_, thread) in self.part_threads.extract_if(.., |(part_name, _)| *part_name == name) {
+            join_thread(thread);
+        }
     }
 }
 
-fn join(thread: JoinHandle<()>) {
+fn join_thread(thread: JoinHandle<()>) {
     if thread.join().is_err() {
         tracing::error!("a thread had panicked");
     }
@@ -165,90 +188,114 @@ fn join(thread: JoinHandle<()>) {
 
 fn start_threads(options: Options, env: Environment, booted: Booted) -> std::io::Result<Driver> {
     let is_new = booted.is_new;
-    let (pool, workers) = ReadPool::new(read_threads());
-    let mut joins = workers.start()?;
-    let Assembly { shared, parts, ready, running, .. } = Assembly::new(options, env, booted, pool);
-    let mut threads = Vec::new();
+    let (pool, workers) = ReadPool::new(read_thread_count());
+    let mut helper_threads = workers.start()?;
+    let Assembly { shared, parts, ready, shutdown_sender, shutdown, .. } =
+        Assembly::new(options, env, booted, pool);
+
+    let mut part_threads = Vec::new();
     for (name, part) in parts {
         let thread = spawn_part(name, part, &shared)?;
-        // Not joined at the end: the hash of a large store takes seconds, and the reader of the log
-        // ends with the last handle.
+        // Two threads are never joined: hashing a large store takes seconds, and the log reader
+        // exits only when the last handle is dropped.
         if !matches!(name, PartName::CompactHash | PartName::LogRead) {
-            threads.push((name, thread));
+            part_threads.push((name, thread));
         }
     }
-    joins.push(start_watchdog(&shared, &running.1, &ready)?);
-    start_monitors(&shared, &running.1, &mut joins)?;
-    let handle = Handle { shared };
-    let background = Some(running.0);
-    Ok(Driver { handle, ready, background, parts: threads, joins, is_new })
+
+    helper_threads.push(start_watchdog(&shared, &shutdown, &ready)?);
+    start_monitors(&shared, &shutdown, &mut helper_threads)?;
+
+    Ok(Driver {
+        handle: Handle { shared },
+        ready,
+        shutdown_sender: Some(shutdown_sender),
+        part_threads,
+        helper_threads,
+        is_new,
+    })
 }
 
-/// Starts the thread of a part.
+/// Spawns the thread that runs the turns of `part`.
 fn spawn_part(
     name: PartName,
     mut part: Box<dyn Part>,
     shared: &Shared,
 ) -> std::io::Result<JoinHandle<()>> {
     let clock = Arc::clone(&shared.clock);
-    let watched = Arc::clone(&shared.watched_threads);
+    let watched_threads = Arc::clone(&shared.watched_threads);
     spawn(name.thread_name(), move || {
-        let watch = || watched.add_current(part.inbox().wakeup_flag());
-        // One turn of these reads the whole store or index, and no request waits for it.
-        let activity = (!matches!(name, PartName::CompactHash | PartName::Index)).then(watch);
+        let activity = match name {
+            // The watchdog ignores these parts: one turn reads the whole store or index, and no
+            // request waits for it.
+            PartName::CompactHash | PartName::Index => None,
+            _ => Some(watched_threads.add_current(part.inbox().wakeup_flag())),
+        };
         part::run(&mut *part, &*clock, activity.as_deref());
     })
 }
 
-/// Starts the thread that publishes the stuck threads, until `running` closes.
+/// Starts the watchdog, which reports stuck threads until `shutdown` is closed.
 fn start_watchdog(
     shared: &Arc<Shared>,
-    running: &Receiver<()>,
+    shutdown: &Receiver<()>,
     ready: &tokio::sync::watch::Receiver<bool>,
 ) -> std::io::Result<JoinHandle<()>> {
     let shared = Arc::clone(shared);
-    let running = running.clone();
+    let shutdown = shutdown.clone();
     let ready = ready.clone();
-    let (reports, to_log) = std::sync::mpsc::sync_channel::<Report>(REPORTS_WAITING_MAX);
+
+    let (report_sender, report_receiver) =
+        std::sync::mpsc::sync_channel::<Report>(REPORTS_WAITING_MAX);
     let events = shared.options.events.clone();
-    // Not joined at the end: the logger may hang.
-    drop(spawn("watchdog-log", move || to_log.iter().for_each(|report| report.log(&events)))?);
+    // This thread is never joined, because the logger may hang.
+    drop(spawn("watchdog-log", move || {
+        for report in &report_receiver {
+            report.log(&events);
+        }
+    })?);
+
     spawn("watchdog", move || {
         let mut watchdog = Watchdog::default();
-        while running.recv_timeout(SAMPLE_INTERVAL) == Err(RecvError::Timeout) {
+        while shutdown.recv_timeout(SAMPLE_INTERVAL) == Err(RecvError::Timeout) {
             let mut threads = shared.watched_threads.all();
-            // During the start, the background thread may wait for the hashes of other members.
-            let background = PartName::Background.thread_name();
-            threads.retain(|thread| *ready.borrow() || thread.name != background);
-            let stuck = watchdog.sample(&threads, shared.clock.now());
-            shared.stats.stuck.store(Arc::new(stuck));
-            // A logger that hangs loses lines.
-            watchdog.reports.drain(..).for_each(|report| _ = reports.try_send(report));
+            // During startup, the background thread may be waiting for hashes from peers.
+            let background_name = PartName::Background.thread_name();
+            threads.retain(|thread| *ready.borrow() || thread.name != background_name);
+            let stuck_threads = watchdog.sample(&threads, shared.clock.now());
+            shared.stats.stuck.store(Arc::new(stuck_threads));
+
+            for report in watchdog.reports.drain(..) {
+                // If the logger hangs, reports are dropped so that the watchdog keeps running.
+                let _ = report_sender.try_send(report);
+            }
         }
     })
 }
 
-/// Starts the threads that check versions, pages and hashes, until `running` closes.
+/// Starts the threads that check versions, pages and hashes until `shutdown` is closed.
 fn start_monitors(
     shared: &Arc<Shared>,
-    running: &Receiver<()>,
-    joins: &mut Vec<JoinHandle<()>>,
+    shutdown: &Receiver<()>,
+    helper_threads: &mut Vec<JoinHandle<()>>,
 ) -> std::io::Result<()> {
-    let monitored = running.clone();
-    let until = running.clone();
-    let scrubbed = running.clone();
     let monitor = VersionMonitor { shared: Arc::clone(shared) };
-    // Not joined at the end: the thread may be waiting for another member's reply.
-    drop(spawn("version", move || monitor.run(&monitored))?);
+    let monitor_shutdown = shutdown.clone();
+    // This thread is never joined, because it may be waiting for a peer.
+    drop(spawn("version", move || monitor.run(&monitor_shutdown))?);
+
     let options = &shared.options;
     if !options.scrub_period.is_zero() && options.scrub_bytes_per_second > 0 {
         let scrub = Scrub { shared: Arc::clone(shared) };
-        joins.push(spawn("scrub", move || scrub.run(&scrubbed))?);
+        let shutdown = shutdown.clone();
+        helper_threads.push(spawn("scrub", move || scrub.run(&shutdown))?);
     }
+
     if options.corrupt_check_every.or(options.compact_hash_check_every).is_some() {
-        let corruption = CorruptionChecker::new(Arc::clone(shared));
-        // Not joined at the end: the thread may be waiting for another member's reply.
-        drop(spawn("corruption", move || corruption.run(&until))?);
+        let checker = CorruptionChecker::new(Arc::clone(shared));
+        let shutdown = shutdown.clone();
+        // This thread is never joined, because it may be waiting for a peer.
+        drop(spawn("corruption", move || checker.run(&shutdown))?);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Options of a member.
+//! The options that a member is started with.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -6,168 +6,174 @@ use std::time::Duration;
 use mainstay_membership::Member;
 use mainstay_types::{ClusterId, DataDir, MemberId, Version, limits};
 
-/// Everything that decides how a member boots and runs. The binary fills it from the flag table,
-/// which checks times and sizes.
+/// Controls how a member boots and runs. The binary fills this in from the command-line flags,
+/// after validating durations and sizes.
 #[derive(Clone, Debug)]
+// RENAME Options=RuntimeOptions
 pub struct Options {
     /// `--name`.
     pub name: String,
     /// `--data-dir`.
     pub data_dir: PathBuf,
-    /// `--wal-dir`, or `member/wal` of the data directory.
+    /// `--wal-dir`; `None` means `member/wal` in the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// How to create the member in a directory without a log; ignored when there is one.
+    /// How to create the member if the data directory has no WAL; ignored otherwise.
     pub bootstrap: Bootstrap,
-    /// `--force-new-cluster`: remove the other members of a directory's cluster.
+    /// `--force-new-cluster`: remove all other members from the stored membership.
     pub force_new_cluster: bool,
     /// `--advertise-client-urls`, sorted.
     pub client_urls: Vec<String>,
     /// `--initial-cluster-version`: the version of a new cluster.
     pub initial_cluster_version: Version,
-    /// `--hold-cluster-version`: only `etcdctl upgrade finalize` raises the version of a
-    /// cluster that has one.
+    /// `--hold-cluster-version`: once the cluster version is set, only `etcdctl upgrade finalize`
+    /// raises it.
     pub hold_cluster_version: bool,
     /// `--max-learners`.
     pub learners_max: usize,
-    /// `--heartbeat-interval`: one raft tick.
+    /// `--heartbeat-interval`: one Raft tick.
     pub tick: Duration,
     /// `--election-timeout`.
     pub election_timeout: Duration,
-    /// `--max-round-interval`: how long a leader may keep a proposal for its next round.
+    /// `--max-round-interval`: how long a leader may defer a proposal to its next round.
     pub round_interval_max: Duration,
     /// `--pre-vote`.
     pub pre_vote: bool,
-    /// `--initial-election-tick-advance`: the first election comes earlier once another member is
-    /// connected.
+    /// `--initial-election-tick-advance`: shorten the first election timeout once a peer connects.
     pub initial_election_tick_advance: bool,
-    /// `--snapshot-count`: applied entries between raft snapshots.
+    /// `--snapshot-count`: applied entries between Raft snapshots.
     pub snapshot_count: u64,
-    /// `--snapshot-catchup-entries`: entries kept behind a snapshot.
+    /// `--snapshot-catchup-entries`: entries before a snapshot that are kept for slow followers.
     pub snapshot_catchup_entries: u64,
     /// `--max-snapshots`; 0 keeps all.
     pub max_snapshots: usize,
     /// `--max-wals`; 0 keeps all.
     pub max_wals: usize,
-    /// `--quota-backend-bytes` as given: 0 is etcd's default, negative no quota.
+    /// `--quota-backend-bytes`: 0 selects etcd's default, and a negative value disables the quota.
     pub quota_bytes: i64,
     /// `--backend-batch-interval`.
     pub backend_batch_interval: Duration,
-    /// Time between two commits of a member with few but steady writes.
+    /// Interval between database commits under a light but steady write load.
     pub backend_batch_interval_max: Duration,
-    /// `--backend-batch-limit`: operations.
+    /// `--backend-batch-limit`: number of pending operations that triggers a commit.
     pub backend_batch_ops: usize,
     /// `--max-txn-ops`.
     pub max_txn_ops: usize,
     /// `--max-request-bytes`.
     pub max_request_bytes: u64,
-    /// `--compaction-batch-limit`: revisions deleted between two pauses. Both are split into
-    /// smaller parts.
+    /// `--compaction-batch-limit`: revisions deleted per `compaction_pause`. Both the batch and the
+    /// pause are split into smaller slices.
     pub compaction_batch: usize,
     /// `--compaction-sleep-interval`.
     pub compaction_pause: Duration,
-    /// `--auto-compaction-mode` and `-retention`; `None` is off.
+    /// `--auto-compaction-mode` and `--auto-compaction-retention`; `None` disables it.
     pub auto_compaction: Option<AutoCompaction>,
     /// `--corrupt-check-time`: how often a leader compares the hashes of all members.
     pub corrupt_check_every: Option<Duration>,
-    /// Gate `CompactHashCheck` and `--compact-hash-check-time`: how often a leader compares the
-    /// members' hashes of past compactions.
+    /// Feature gate `CompactHashCheck` and `--compact-hash-check-time`: how often a leader compares
+    /// the members' hashes of past compactions.
     pub compact_hash_check_every: Option<Duration>,
-    /// Gate `InitialCorruptCheck`: compare with the others before serving.
+    /// Feature gate `InitialCorruptCheck`: compare hashes with peers before serving.
     pub initial_corrupt_check: bool,
-    /// Whether leases count down only from `Handle::start_lease_countdown` on, and not as soon as
-    /// the member is ready.
+    /// Whether the lease countdown waits for `Handle::start_lease_countdown`, instead of starting
+    /// as soon as the member is ready.
     pub defers_lease_countdown: bool,
     /// `--downgrade-check-time`: how often a leader checks whether a downgrade is complete.
     pub downgrade_check_every: Option<Duration>,
-    /// Gate `LeaseCheckpoint` and `--lease-checkpoint-interval`: how often the remaining time of a
-    /// long lease is written to the log.
+    /// Feature gate `LeaseCheckpoint` and `--lease-checkpoint-interval`: how often the remaining
+    /// TTL of a long lease is written to the log.
     pub lease_checkpoint_every: Option<Duration>,
-    /// Gate `LeaseCheckpointPersist`: lease checkpoints are stored below cluster version 3.6, too.
+    /// Feature gate `LeaseCheckpointPersist`: store checkpoints even below cluster version 3.6.
     pub persist_lease_checkpoints: bool,
     /// `--unsafe-old-members-with-auth`: with authentication on, accept members that apply some
     /// entries differently from 3.7.1.
     pub old_members_with_auth: bool,
     /// `--auth-token simple` and `--auth-token-ttl`: lifetime of an unused simple token; `None`
-    /// when clients use another kind of tokens.
+    /// if simple tokens are not in use.
     pub simple_token_ttl: Option<Duration>,
-    /// `--quota-auto-disarm-percent`: this member clears its NOSPACE alarm once its db has at most
-    /// this percentage of the quota; 0 never.
+    /// `--quota-auto-disarm-percent`: this member clears its NOSPACE alarm once its database uses
+    /// at most this percentage of the quota; 0 disables this.
     pub quota_auto_disarm_percent: u64,
-    /// `--disk-reserve-megabytes`: MiB kept in reserve for a full disk; 0 none.
+    /// `--disk-reserve-megabytes`: MiB kept in reserve for a full disk; 0 disables the reserve.
     pub disk_reserve_mib: u64,
-    /// `--bootstrap-defrag-threshold-megabytes`: a start rewrites the db when that frees at least
-    /// this many MiB; 0 never.
+    /// `--bootstrap-defrag-threshold-megabytes`: defragment the database at startup if that frees
+    /// at least this many MiB; 0 disables this.
     pub bootstrap_defrag_threshold_mib: u64,
     /// `--watch-progress-notify-interval`.
     pub watch_progress_interval: Duration,
     /// `--warning-apply-duration`.
+    // RENAME warning_apply=warning_apply_duration
     pub warning_apply: Duration,
-    /// `--repair-from-peers`: a start that finds its db damaged, missing or behind its log fetches
-    /// that of another member. A running member gives its own db to others.
+    /// `--repair-from-peers`: at startup, fetch a peer's database if the local one is damaged,
+    /// missing or too old for the WAL. Also lets peers fetch this member's database.
     pub repair_from_peers: bool,
     /// Receives the member's events.
     pub events: mainstay_events::Events,
-    /// Set with `--archive-url`.
+    /// The link to the archive, if `--archive-url` is set.
     pub archive: Option<std::sync::Arc<crate::archive::ArchiveLink>>,
-    /// `--scrub-period`: how often every page of the db is checked; zero is never.
+    /// `--scrub-period`: how often every database page is verified; zero disables scrubbing.
     pub scrub_period: Duration,
     /// `--scrub-rate`: bytes checked per second.
     pub scrub_bytes_per_second: u64,
-    /// How long a repair keeps asking the other members.
+    /// How long a repair keeps trying to get a database from peers.
     pub repair_timeout: Duration,
-    /// The members of `--initial-cluster`. A repair asks them when the directory may not name all
-    /// members.
+    /// The members of `--initial-cluster`. A repair contacts them when the membership stored in the
+    /// data directory may be incomplete.
     pub initial_cluster: Vec<Member>,
     /// `--unsafe-no-fsync`.
     pub no_fsync: bool,
-    /// Limits of memory, see [`ByteLimits::for_memory`].
+    /// Memory limits of the internal queues; see [`ByteLimits::for_memory`].
     pub limits: ByteLimits,
 }
 
-/// Limits of the queues between a client and the db file, in bytes. `mainstay_types::limits`
+/// Limits of the queues between a client and the database file, in bytes. `mainstay_types::limits`
 /// describes each.
 #[derive(Clone, Copy, Debug)]
 pub struct ByteLimits {
-    /// [`limits::PROPOSAL_WINDOW_BYTES`].
+    /// Size of the proposal window; see [`limits::PROPOSAL_WINDOW_BYTES`].
     pub proposals: u64,
-    /// [`limits::RAFT_BACKLOG_BYTES_MAX`].
+    /// Limit on unapplied Raft entries; see [`limits::RAFT_BACKLOG_BYTES_MAX`].
     pub backlog: u64,
-    /// [`limits::CATCHUP_BYTES_MAX`].
+    /// Limit on entries kept for slow followers; see [`limits::CATCHUP_BYTES_MAX`].
     pub catchup: u64,
-    /// [`limits::OVERLAY_BYTES_MAX`].
+    /// Limit on rows not yet written to the database; see [`limits::OVERLAY_BYTES_MAX`].
     pub overlay: u64,
-    /// [`limits::SNAPSHOT_BYTES`].
+    /// Amount of applied entries that triggers a snapshot; see [`limits::SNAPSHOT_BYTES`].
     pub snapshot: u64,
-    /// [`limits::WATCH_QUEUE_BYTES_MAX`].
+    /// Limit on events queued for the watch thread; see [`limits::WATCH_QUEUE_BYTES_MAX`].
     pub watch_queue: u64,
-    /// [`limits::WATCH_OUTBOXES_BYTES_MAX`].
+    /// Limit on the responses in all outboxes; see [`limits::WATCH_OUTBOXES_BYTES_MAX`].
     pub watch_outboxes: u64,
-    /// Previous values of one revision that watchers can get: an eighth of the memory.
+    /// Limit on the `prev_kv` values that watchers can get for one revision: an eighth of the
+    /// memory.
     pub previous_values: u64,
 }
 
 impl ByteLimits {
-    /// Returns the limits for a member that may use `memory` bytes.
-    pub fn for_memory(memory: u64) -> ByteLimits {
-        let full = limits::MEMORY_FOR_FULL_LIMITS_BYTES;
-        let shrink =
-            |limit: u64| (limit * memory.min(full) / full).max(limits::SHRUNK_LIMIT_BYTES_MIN);
+    /// Returns the limits for a member that may use `memory_bytes` of memory.
+    pub fn for_memory(memory_bytes: u64) -> ByteLimits {
+        let full_scale_bytes = limits::MEMORY_FOR_FULL_LIMITS_BYTES;
+        let scale_down = |limit: u64| {
+            (limit * memory_bytes.min(full_scale_bytes) / full_scale_bytes)
+                .max(limits::SHRUNK_LIMIT_BYTES_MIN)
+        };
+
         ByteLimits {
-            proposals: shrink(limits::PROPOSAL_WINDOW_BYTES),
-            backlog: shrink(limits::RAFT_BACKLOG_BYTES_MAX),
-            catchup: shrink(limits::CATCHUP_BYTES_MAX),
-            overlay: shrink(limits::OVERLAY_BYTES_MAX),
-            snapshot: shrink(limits::SNAPSHOT_BYTES),
-            watch_queue: shrink(limits::WATCH_QUEUE_BYTES_MAX as u64),
-            watch_outboxes: shrink(limits::WATCH_OUTBOXES_BYTES_MAX as u64),
-            previous_values: memory / 8,
+            proposals: scale_down(limits::PROPOSAL_WINDOW_BYTES),
+            backlog: scale_down(limits::RAFT_BACKLOG_BYTES_MAX),
+            catchup: scale_down(limits::CATCHUP_BYTES_MAX),
+            overlay: scale_down(limits::OVERLAY_BYTES_MAX),
+            snapshot: scale_down(limits::SNAPSHOT_BYTES),
+            watch_queue: scale_down(limits::WATCH_QUEUE_BYTES_MAX as u64),
+            watch_outboxes: scale_down(limits::WATCH_OUTBOXES_BYTES_MAX as u64),
+            previous_values: memory_bytes / 8,
         }
     }
 
-    /// Returns the limit of the overlay while the cluster needs a member whose db cannot grow. The
-    /// overlay has to take every write ahead of the alarm, or no deletion is ever applied.
+    /// Returns the overlay limit for when the cluster needs a member whose database cannot grow.
+    /// The overlay must hold every write that precedes the alarm, or no deletion could ever be
+    /// applied.
     pub fn overlay_on_full_disk(&self) -> u64 {
-        // Two windows each in raft's queue and in the member's own, and four from followers.
+        // Eight windows: two in the command queue, two in the Raft node, and four from followers.
         2 * self.overlay + self.backlog + 8 * self.proposals
     }
 }
@@ -178,37 +184,39 @@ impl Default for ByteLimits {
     }
 }
 
-/// How to create a member in a directory without a log. Made from the flags, and from the responses
-/// of other members or a discovery service.
+/// How to create a member whose data directory has no WAL. Derived from the flags, and from the
+/// responses of peers or a discovery service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bootstrap {
-    /// An initial member of a new cluster. All initial members must be given one list.
+    /// An initial member of a new cluster. All initial members must be given the same list.
     New {
         /// The id of this member.
+        // RENAME me=local_id
         me: MemberId,
-        /// All of them, with ids, names and peer URLs.
+        /// All initial members, with their ids, names and peer URLs.
         members: Vec<Member>,
     },
     /// A member that was added to a running cluster.
     Join {
-        /// The cluster.
+        /// The id of the cluster to join.
         cluster: ClusterId,
         /// The id of this member.
+        // RENAME me=local_id
         me: MemberId,
-        /// The members as the cluster has them.
+        /// The current members, as reported by the cluster.
         members: Vec<Member>,
     },
 }
 
 impl Bootstrap {
-    /// Returns the settings for a new cluster of one.
+    /// Returns the settings for a new single-member cluster.
     pub fn single(name: &str, peer_urls: Vec<String>, token: &str) -> Bootstrap {
-        let me = mainstay_membership::member_id(&peer_urls, token, None);
-        let member = Member { id: me, name: name.to_owned(), peer_urls, ..Member::default() };
-        Bootstrap::New { me, members: vec![member] }
+        let local_id = mainstay_membership::member_id(&peer_urls, token, None);
+        let member = Member { id: local_id, name: name.to_owned(), peer_urls, ..Member::default() };
+        Bootstrap::New { me: local_id, members: vec![member] }
     }
 
-    /// Returns all given members.
+    /// Returns the members known at bootstrap, including this one.
     pub fn members(&self) -> &[Member] {
         match self {
             Bootstrap::New { members, .. } | Bootstrap::Join { members, .. } => members,
@@ -218,28 +226,29 @@ impl Bootstrap {
 
 /// Automatic compaction of old revisions (semantics 5.7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME AutoCompaction=CompactionRetention
 pub enum AutoCompaction {
-    /// Keep what changed within this time.
+    /// Keep the revisions written within this period.
     Periodic(Duration),
     /// Keep this many revisions.
     Revision(i64),
 }
 
 impl Options {
-    /// Returns the timeout of a request: 5 s and two election timeouts (etcd, `ReqTimeout`).
+    /// Returns the timeout of a request: 5 s and two election timeouts (upstream's `ReqTimeout`).
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout
     }
 
-    /// Returns the ticks of an election timeout (etcd divides and rounds down).
+    /// Returns the election timeout in ticks, rounded down as upstream does.
     pub fn election_ticks(&self) -> usize {
         (self.election_timeout.as_millis() / self.tick.as_millis().max(1)).max(1) as usize
     }
 
     /// Returns the smallest lease TTL in seconds: 1.5 election timeouts, rounded up.
     pub fn min_lease_ttl(&self) -> i64 {
-        let millis = self.election_timeout.as_millis() as i64 * 3 / 2;
-        (millis + 999) / 1000
+        let ttl_ms = self.election_timeout.as_millis() as i64 * 3 / 2;
+        (ttl_ms + 999) / 1000
     }
 
     /// Returns the paths in the data directory.
@@ -247,7 +256,7 @@ impl Options {
         DataDir::at(&self.data_dir, self.wal_dir.clone().unwrap_or_default())
     }
 
-    /// Returns `member/` of the data directory.
+    /// Returns the path of `member/` in the data directory.
     pub fn member_dir(&self) -> PathBuf {
         self.layout().member
     }
@@ -257,31 +266,30 @@ impl Options {
         self.layout().wal
     }
 
-    /// Returns the directory of the `.snap` files and the db.
+    /// Returns the directory of the `.snap` files and the database.
     pub fn snap_path(&self) -> PathBuf {
         self.layout().snap
     }
 
-    /// Returns the path of the db file.
+    /// Returns the path of the database file.
     pub fn db_path(&self) -> PathBuf {
         self.layout().db
     }
 
-    /// Returns the path of the file with the checksums of the db's pages.
+    /// Returns the path of the page checksum file.
     pub fn checksums_path(&self) -> PathBuf {
         self.layout().checksums()
     }
 
-    /// Returns the path of the checkpoint of the key index.
+    /// Returns the path of the index checkpoint.
     pub fn index_path(&self) -> PathBuf {
         self.layout().index_checkpoint()
     }
 }
 
 impl Default for Options {
-    /// etcd's defaults, with the data in `default.etcd`.
+    /// Returns etcd's defaults, with `default.etcd` as the data directory.
     fn default() -> Options {
-        use mainstay_types::limits as l;
         Options {
             name: "default".into(),
             data_dir: "default.etcd".into(),
@@ -295,23 +303,23 @@ impl Default for Options {
             client_urls: vec!["http://localhost:2379".into()],
             initial_cluster_version: Version::major_minor(3, 7),
             hold_cluster_version: true,
-            learners_max: l::LEARNERS_DEFAULT,
+            learners_max: limits::LEARNERS_DEFAULT,
             tick: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
             round_interval_max: Duration::from_millis(4),
             pre_vote: true,
             initial_election_tick_advance: true,
-            snapshot_count: l::SNAPSHOT_COUNT_DEFAULT,
-            snapshot_catchup_entries: l::SNAPSHOT_CATCHUP_ENTRIES_DEFAULT,
+            snapshot_count: limits::SNAPSHOT_COUNT_DEFAULT,
+            snapshot_catchup_entries: limits::SNAPSHOT_CATCHUP_ENTRIES_DEFAULT,
             max_snapshots: 5,
             max_wals: 5,
             quota_bytes: 0,
             backend_batch_interval: Duration::from_millis(100),
             backend_batch_interval_max: Duration::from_secs(3),
-            backend_batch_ops: l::BACKEND_BATCH_OPS_DEFAULT,
-            max_txn_ops: l::TXN_OPS_DEFAULT,
-            max_request_bytes: l::REQUEST_BYTES_DEFAULT,
-            compaction_batch: l::COMPACTION_BATCH_DEFAULT,
+            backend_batch_ops: limits::BACKEND_BATCH_OPS_DEFAULT,
+            max_txn_ops: limits::TXN_OPS_DEFAULT,
+            max_request_bytes: limits::REQUEST_BYTES_DEFAULT,
+            compaction_batch: limits::COMPACTION_BATCH_DEFAULT,
             compaction_pause: Duration::from_millis(10),
             auto_compaction: None,
             corrupt_check_every: None,
@@ -324,7 +332,7 @@ impl Default for Options {
             old_members_with_auth: false,
             simple_token_ttl: Some(Duration::from_secs(300)),
             quota_auto_disarm_percent: 0,
-            disk_reserve_mib: l::DISK_RESERVE_MIB_DEFAULT,
+            disk_reserve_mib: limits::DISK_RESERVE_MIB_DEFAULT,
             bootstrap_defrag_threshold_mib: 0,
             watch_progress_interval: Duration::from_secs(600),
             warning_apply: Duration::from_millis(100),

@@ -1,42 +1,47 @@
-//! Limits the bytes of a member's unanswered proposals (docs/design/back-pressure.md).
+//! Limits the total size of a member's pending proposals (docs/design/back-pressure.md).
 //!
-//! A client beyond the limit waits for its turn. So a follower forwards no more than its leader can
-//! keep, and a client that gives up while it waits leaves nothing behind.
+//! Proposals beyond the limit wait in line. As a result, a follower forwards no more than its
+//! leader can buffer, and a client that gives up while waiting leaves nothing in any queue.
 
 use std::sync::Arc;
 
 use mainstay_types::limits::{ITEM_OVERHEAD_BYTES, PROPOSALS_WAITING_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The window, with one permit for each byte.
+/// The limit on pending proposals, as a semaphore with one permit per byte.
 pub(crate) struct ProposalWindow {
     permits: Arc<Semaphore>,
-    size: u32,
+    capacity_bytes: u32,
 }
 
 impl ProposalWindow {
     pub(crate) fn new(bytes: u64) -> ProposalWindow {
-        let size = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let permits = Arc::new(Semaphore::new(size as usize));
-        ProposalWindow { permits, size }
+        let capacity_bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let permits = Arc::new(Semaphore::new(capacity_bytes as usize));
+        ProposalWindow { permits, capacity_bytes }
     }
 
-    /// Returns the room for a proposal of this length, if it is free and no other proposal waits.
-    pub(crate) fn try_enter(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    /// Reserves capacity for a proposal, if enough is free and no other proposal is waiting.
+    pub(crate) fn try_acquire(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.permits).try_acquire_many_owned(self.cost(bytes)).ok()
     }
 
-    /// Waits for the room, in the order of arrival. The waiting requests count in the memory budget.
-    pub(crate) async fn enter(&self, bytes: usize) -> OwnedSemaphorePermit {
-        let room = Arc::clone(&self.permits).acquire_many_owned(self.cost(bytes)).await;
-        room.expect("the semaphore is never closed")
+    /// Waits for capacity in order of arrival. Waiting requests count towards the memory budget.
+    pub(crate) async fn acquire(&self, bytes: usize) -> OwnedSemaphorePermit {
+        Arc::clone(&self.permits)
+            .acquire_many_owned(self.cost(bytes))
+            .await
+            .expect("the semaphore is never closed")
     }
 
-    /// A proposal that is larger than the window takes all of it. A small one takes so much that
-    /// the proposals in the window fill at most half of the queue of the consensus thread.
+    /// Returns the number of permits that a proposal needs.
+    ///
+    /// A proposal larger than the window takes all of it. Small proposals have a minimum cost, so
+    /// that a full window fills at most half of Raft's command queue.
     fn cost(&self, bytes: usize) -> u32 {
         let bytes = u32::try_from(bytes as u64 + ITEM_OVERHEAD_BYTES).unwrap_or(u32::MAX);
-        bytes.clamp(self.size / (PROPOSALS_WAITING_MAX as u32 / 2), self.size)
+        let min_cost = self.capacity_bytes / (PROPOSALS_WAITING_MAX as u32 / 2);
+        bytes.clamp(min_cost, self.capacity_bytes)
     }
 }
 
@@ -47,9 +52,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_writes_wait_before_the_queue_of_raft_is_full() {
+    fn proposal_window_limits_small_writes_to_half_of_raft_queue() {
         let window = ProposalWindow::new(PROPOSAL_WINDOW_BYTES);
-        let entered: Vec<_> = std::iter::from_fn(|| window.try_enter(20)).collect();
-        assert_eq!(entered.len(), PROPOSALS_WAITING_MAX / 2);
+        let permits: Vec<_> = std::iter::from_fn(|| window.try_acquire(20)).collect();
+        assert_eq!(permits.len(), PROPOSALS_WAITING_MAX / 2);
     }
 }

@@ -1,4 +1,4 @@
-//! Replies to requests: the slots in which callers wait, and batched wake-ups of their threads.
+//! Delivers replies to waiting callers, batching the wake-ups of their threads.
 
 pub(crate) mod mailbox;
 pub(crate) mod pending_proposals;

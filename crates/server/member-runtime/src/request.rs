@@ -1,4 +1,4 @@
-//! Values that requests and their responses are made of.
+//! Types used in requests to the member and in its responses.
 
 use mainstay_apply::{ApplyError, Reply};
 use mainstay_types::{ClusterId, MemberId};
@@ -8,36 +8,40 @@ use crate::threads::queue::TrySendError;
 
 /// Ids of a member and of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Identity=MemberIdentity
 pub struct Identity {
-    /// The cluster.
+    /// The id of the cluster that the member belongs to.
     pub cluster: ClusterId,
-    /// The member.
+    /// The member's own id.
     pub member: MemberId,
 }
 
-/// The role of a member whose disk may be full (docs/design/full-disk.md).
+/// Whether a member's disk is full, and how that affects the cluster (docs/design/full-disk.md).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskState {
     /// The disk is not full.
     #[default]
+    // RENAME HasRoom=HasFreeSpace
     HasRoom,
-    /// The disk is full, and the other members go on. This one is not ready.
+    /// The disk is full, but the cluster continues without this member, which reports not ready.
+    // RENAME NotNeeded=FullAndNotNeeded
     NotNeeded,
-    /// The disk is full, and the leader has found no quorum with room. Writes that need space are
-    /// refused.
+    /// The disk is full, and the members with free space do not form a quorum. Writes that need
+    /// space are rejected.
+    // RENAME Needed=FullAndNeeded
     Needed,
 }
 
-/// Why a request was not answered. The texts are etcd's; codes belong to the server.
+/// Why a request failed. The messages match upstream; the server assigns the status codes.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum RequestError {
-    /// The state machine refused it, on every member alike.
+    /// The state machine rejected the request, as it does on every member.
     #[error(transparent)]
     Apply(#[from] ApplyError),
     /// The entry would exceed `--max-request-bytes`.
     #[error("etcdserver: request is too large")]
     TooLarge,
-    /// Too much is committed and not yet applied, or too many proposals wait.
+    /// Too many committed entries are unapplied, or too many proposals are queued.
     #[error("etcdserver: too many requests")]
     TooManyRequests,
     /// There is no leader.
@@ -46,22 +50,22 @@ pub enum RequestError {
     /// No response within the request timeout; the request may still take effect.
     #[error("etcdserver: request timed out")]
     Timeout,
-    /// As `Timeout`; a leader had failed when the request came.
+    /// Like `Timeout`, but the leader failed around the time that the request arrived.
     #[error("etcdserver: request timed out, possibly due to previous leader failure")]
     TimeoutLeaderFailed,
-    /// As `Timeout`; the leader, or a quorum, was not connected all the while.
+    /// Like `Timeout`, but the leader or a quorum was disconnected during the request.
     #[error("etcdserver: request timed out, possibly due to connection lost")]
     TimeoutConnectionLost,
-    /// The new leader does not lead yet.
+    /// The target of a leadership transfer did not become the leader in time.
     #[error("etcdserver: request timed out, leader transfer took too long")]
     LeaderTransferTimeout,
-    /// The member stops.
+    /// The member is stopping or has stopped.
     #[error("etcdserver: server stopped")]
     Stopped,
     /// The lease does not exist or has expired.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
-    /// The disk failed under a read.
+    /// A storage operation failed while serving the request.
     #[error("etcdserver: storage failed: {0}")]
     Storage(String),
 }
@@ -69,7 +73,7 @@ pub enum RequestError {
 /// The response to one proposal.
 pub(crate) type ProposalResult = Result<Reply, RequestError>;
 
-/// Converts the error of a full or closed queue into that of a request.
+/// Converts a failure to queue a command into a request error.
 pub(crate) fn to_request_error(error: TrySendError) -> RequestError {
     match error {
         TrySendError::Full => RequestError::TooManyRequests,
@@ -80,7 +84,7 @@ pub(crate) fn to_request_error(error: TrySendError) -> RequestError {
 /// Which field of `InternalRaftRequest` holds a request (raft_internal.proto).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
-#[expect(missing_docs, reason = "each variant is the field of that name")]
+#[expect(missing_docs, reason = "each variant is named after its protobuf field")]
 pub enum RequestField {
     Put = 4,
     DeleteRange = 5,
@@ -111,19 +115,20 @@ pub enum RequestField {
     DowngradeInfoSet = 1302,
 }
 
-/// Returns the numbers of the fields of an encoded request, without decoding them.
+/// Returns the field numbers in an encoded request, without decoding the values.
+// RENAME fields_of=field_numbers
 pub(crate) fn fields_of(mut request: &[u8]) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
-        let (field, kind) = encoding::decode_key(&mut request).ok()?;
-        encoding::skip_field(kind, field, &mut request, DecodeContext::default()).ok()?;
+        let (field, wire_type) = encoding::decode_key(&mut request).ok()?;
+        encoding::skip_field(wire_type, field, &mut request, DecodeContext::default()).ok()?;
         Some(field)
     })
 }
 
-/// Times of a lease, in whole seconds as etcd answers them.
+/// The granted and remaining TTL of a lease, in whole seconds as upstream reports them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTimes {
-    /// The TTL it was granted with.
+    /// The TTL that the lease was granted with.
     pub granted: i64,
     /// Seconds until the lease expires.
     pub remaining: i64,

@@ -45,7 +45,7 @@ use crate::threads::stop::StopSignal;
 use crate::threads::watchdog::WatchedThreads;
 use crate::watch::WatchHandle;
 
-/// Shared by all threads of one member.
+/// The published state of a member, and the handles through which its threads reach each other.
 pub(crate) struct Shared {
     pub(crate) identity: Identity,
     pub(crate) options: Options,
@@ -57,11 +57,12 @@ pub(crate) struct Shared {
     pub(crate) membership: ArcSwap<Membership>,
     pub(crate) alarms: ArcSwap<Alarms>,
     pub(crate) auth: ArcSwap<Auth>,
-    /// Held while the users and the view of a snapshot are published.
+    /// Held while the auth state and the view of an installed snapshot are being published.
+    // RENAME installing=snapshot_install_lock
     pub(crate) installing: Mutex<()>,
-    /// The simple tokens that entries have made; `None` with another kind of tokens.
+    /// The simple tokens issued by applied entries; `None` if simple tokens are not in use.
     pub(crate) tokens: Option<SimpleTokens>,
-    /// Counts the changes of [`Shared::auth`], so that streams check their access again.
+    /// Counts changes to [`Shared::auth`], so that streams know when to recheck permissions.
     pub(crate) auth_changes: watch::Sender<u64>,
     pub(crate) backend: Backend,
     pub(crate) pending_proposals: PendingProposals,
@@ -72,7 +73,7 @@ pub(crate) struct Shared {
     pub(crate) log: LogHandle,
     pub(crate) apply: ApplyHandle,
     pub(crate) committer: CommitterHandle,
-    /// Reads of the log files, at most one for each follower.
+    /// Pending WAL reads, at most one per follower.
     pub(crate) log_reads: Sender<LogRead>,
     pub(crate) leases: LeaseTimers,
     pub(crate) read_pool: ReadPool,
@@ -81,12 +82,12 @@ pub(crate) struct Shared {
     pub(crate) watched_threads: Arc<WatchedThreads>,
     pub(crate) stop: StopSignal,
     pub(crate) space: SpaceMonitor,
-    /// A leader's finding at its last tick, see `MemberCore::needs_full_disk`.
+    /// The result of `MemberCore::needs_full_disk` at the last tick.
     pub(crate) needs_full_disk: Mutex<Option<bool>>,
     pub(crate) request_ids: RequestIds,
     pub(crate) events: EventQueue,
     pub(crate) hashes: CompactionHashes,
-    /// A checkpoint on its way from the applier to the thread that writes it.
+    /// An index checkpoint that the applier has taken and the index writer has not yet collected.
     pub(crate) index_checkpoint: Mutex<Option<IndexCheckpoint>>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) disk: Arc<dyn Disk>,
@@ -95,7 +96,7 @@ pub(crate) struct Shared {
     pub(crate) incompatible_peers: Mutex<BTreeMap<MemberId, IncompatiblePeer>>,
     /// Peers that this member would refuse if authentication were on.
     pub(crate) old_peers: Mutex<BTreeSet<MemberId>>,
-    /// Peers of whose version the log has warned.
+    /// Peers whose version has already been logged in a warning.
     pub(crate) warned_peers: Mutex<BTreeSet<MemberId>>,
     /// Initial members of a new cluster. The transport connects to them until the log has added
     /// them to the membership.
@@ -103,7 +104,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Reports an event to the consensus thread. Events do not get lost.
+    /// Reports an event to the consensus thread. Events are never dropped.
     pub(crate) fn report_event(&self, event: MemberEvent) {
         self.events.push(event);
         self.consensus.wake();
@@ -112,14 +113,16 @@ impl Shared {
     /// Gives the transport the list of members to connect to.
     pub(crate) fn update_transport(&self) {
         let membership = self.membership.load_full();
-        let unknown = |member: &&Member| {
+        let is_unknown = |member: &&Member| {
             membership.member(member.id).is_none() && !membership.is_removed(member.id)
         };
         let initial_members: Vec<Member> =
-            self.initial_members.iter().filter(unknown).cloned().collect();
+            self.initial_members.iter().filter(is_unknown).cloned().collect();
         if initial_members.is_empty() {
-            return self.transport.update_members(&membership);
+            self.transport.update_members(&membership);
+            return;
         }
+
         let members = membership.members().cloned().chain(initial_members);
         self.transport.update_members(&Arc::new(Membership::new(members)));
     }
@@ -129,7 +132,8 @@ impl Shared {
         self.request_ids.next()
     }
 
-    /// Whether this member leads, as far as it knows.
+    /// Returns whether this member currently believes that it is the leader.
+    // RENAME leads=is_leader
     pub(crate) fn leads(&self) -> bool {
         self.status.leader.load(Ordering::Acquire) == self.identity.member.0
     }
@@ -137,7 +141,7 @@ impl Shared {
     /// Blocks until this member has applied everything that is committed now.
     ///
     /// # Errors
-    /// `TooManyRequests` or `Stopped`.
+    /// Returns `TooManyRequests` if Raft's queue is full, or `Stopped` if the member is stopping.
     pub(crate) fn catch_up(&self) -> Result<(), RequestError> {
         self.begin_read()?.blocking_recv().unwrap_or(Err(RequestError::Stopped))
     }
@@ -146,11 +150,11 @@ impl Shared {
     /// is committed now.
     ///
     /// # Errors
-    /// `TooManyRequests` or `Stopped`.
+    /// Returns `TooManyRequests` if Raft's queue is full, or `Stopped` if the member is stopping.
     pub(crate) fn begin_read(&self) -> Result<PendingRead, RequestError> {
-        let (slot, answer) = ReadReplySender::new();
-        self.consensus.try_send(Command::Read { slot }).map_err(to_request_error)?;
-        Ok(answer)
+        let (reply_sender, reply_receiver) = ReadReplySender::new();
+        self.consensus.try_send(Command::Read { reply_sender }).map_err(to_request_error)?;
+        Ok(reply_receiver)
     }
 
     /// Proposes without waiting for the outcome. If the queue is full, the proposal is dropped.
@@ -161,15 +165,15 @@ impl Shared {
         let _ = self.consensus.try_send(Command::Propose { id: request.id, data });
     }
 
-    /// Publishes users and roles. If authentication was switched on or off, the transport checks
-    /// again which members it may talk to. Call before publishing a view with data that the change
-    /// was to hide.
+    /// Publishes users and roles. If authentication was switched on or off, the transport rechecks
+    /// which members it may talk to. Must be called before publishing a view that contains data
+    /// that the change is meant to hide.
     pub(crate) fn publish_auth(&self, auth: &Arc<Auth>) {
         self.auth.store(Arc::clone(auth));
-        let enabled = auth.is_enabled();
-        let switched = self.status.auth_enabled.swap(enabled, Ordering::AcqRel) != enabled;
+        let is_enabled = auth.is_enabled();
+        let was_enabled = self.status.auth_enabled.swap(is_enabled, Ordering::AcqRel);
         self.auth_changes.send_modify(|changes| *changes += 1);
-        if switched {
+        if was_enabled != is_enabled {
             self.update_transport();
         }
     }
@@ -177,19 +181,19 @@ impl Shared {
     /// Publishes the users and the view of a snapshot in one step. New users must not read the old
     /// view, and old users must not read the new one. The caller updates the transport.
     pub(crate) fn publish_auth_with_view(&self, auth: &Arc<Auth>, view: Arc<View>) {
-        let _installing = self.installing.lock();
-        // Before the view, from which a late watcher may read at once. Its stream then checks the
-        // rights again, and waits for the lock.
+        let _guard = self.installing.lock();
+        // Signal the change first, because an unsynced watcher may read the new view immediately.
+        // Its stream then rechecks its permissions, which waits for the lock.
         self.auth_changes.send_modify(|changes| *changes += 1);
         self.view.store(view);
         self.auth.store(Arc::clone(auth));
         self.status.auth_enabled.store(auth.is_enabled(), Ordering::Release);
     }
 
-    /// Waits for the end of [`Shared::publish_auth_with_view`]. A read is checked again after it
-    /// has loaded its view, and then sees the users that belong to the view.
+    /// Waits for a concurrent [`Shared::publish_auth_with_view`] to finish. A read rechecks its
+    /// permissions after loading its view, and so sees the users that belong to that view.
     pub(crate) fn wait_for_installed_auth(&self) {
-        // Orders the load of the view before that of the lock.
+        // Orders the caller's load of the view before the load of the lock state.
         fence(Ordering::Acquire);
         if self.installing.is_locked() {
             drop(self.installing.lock());
@@ -197,7 +201,8 @@ impl Shared {
         fence(Ordering::Acquire);
     }
 
-    /// Applies a change from the log to the simple tokens known here.
+    /// Applies a replicated change to this member's simple tokens.
+    // RENAME change_tokens=apply_token_change
     pub(crate) fn change_tokens(&self, change: &TokenChange) {
         let Some(tokens) = &self.tokens else { return };
         match change {
@@ -207,23 +212,25 @@ impl Shared {
         }
     }
 
-    /// Voids tokens when a snapshot brings users and roles, without the entries that changed them.
-    /// A user who was deleted or has another password loses all tokens.
+    /// Revokes the tokens of users that were deleted or whose password differs in `auth`. This is
+    /// needed after a snapshot, which skips the entries that would have revoked them.
+    // RENAME void_changed_tokens=revoke_stale_tokens
     pub(crate) fn void_changed_tokens(&self, auth: &Auth) {
         let Some(tokens) = &self.tokens else { return };
-        let before = self.auth.load();
+        let old_auth = self.auth.load();
         for user in tokens.users() {
-            if before.password_of(&user) != auth.password_of(&user) {
+            if old_auth.password_of(&user) != auth.password_of(&user) {
                 tokens.revoke_user(&user);
             }
         }
+
         if !auth.is_enabled() {
             tokens.revoke_all();
         }
     }
 
     /// Proposes like [`Shared::propose_unacknowledged`], but only if this member still leads in
-    /// `term` when the consensus thread takes the proposal. Proposals that only a leader may make
+    /// `term` when Raft processes the proposal. Proposals that only a leader may make
     /// are never forwarded.
     pub(crate) fn propose_as_leader(&self, term: Term, mut request: pb::InternalRaftRequest) {
         request.id = self.next_request_id();
@@ -237,7 +244,7 @@ impl Shared {
         });
     }
 
-    /// Returns the alarm that says that this member has exceeded its quota.
+    /// Returns the NOSPACE alarm that this member raises when it exceeds its quota.
     pub(crate) fn quota_alarm(&self) -> pb::AlarmMember {
         pb::AlarmMember { member_id: self.identity.member.0, alarm: pb::AlarmType::Nospace as i32 }
     }
@@ -256,12 +263,16 @@ impl Shared {
     }
 
     pub(crate) fn disk_state(&self) -> DiskState {
-        match self.space.is_full() {
-            false => DiskState::HasRoom,
-            // A leader may lack the room for its own alarm.
-            true if *self.needs_full_disk.lock() == Some(true) => DiskState::Needed,
-            true if self.alarms.load().has_full_disk() => DiskState::Needed,
-            true => DiskState::NotNeeded,
+        if !self.space.is_full() {
+            return DiskState::HasRoom;
+        }
+
+        // A leader may not have enough space to log its own alarm, so check its local state too.
+        let is_needed_as_leader = *self.needs_full_disk.lock() == Some(true);
+        if is_needed_as_leader || self.alarms.load().has_full_disk() {
+            DiskState::Needed
+        } else {
+            DiskState::NotNeeded
         }
     }
 }
@@ -274,50 +285,54 @@ pub(crate) struct AtomicStatus {
     pub(crate) committed: AtomicU64,
     /// Last applied index, stored after the view that contains the entry is published.
     pub(crate) applied: AtomicU64,
-    /// Whether this member leads without any other member, learners included. Its view is then
-    /// linearizable at once. Cleared before the first message to a new member leaves.
+    /// Whether this member is the leader and has no peers, not even learners. Its view is then
+    /// always linearizable. Cleared before the first message is sent to a new member.
+    // RENAME only_member=is_only_member
     pub(crate) only_member: AtomicBool,
     /// Whether this member leads as the only voter, so that no other member can depose it.
+    // RENAME lone_leader=is_lone_leader
     pub(crate) lone_leader: AtomicBool,
     pub(crate) leader_changes: AtomicU64,
     /// Whether this member leads and every other member supports lease checkpoints.
+    // RENAME checkpoints=can_checkpoint_leases
     pub(crate) checkpoints: AtomicBool,
     /// Whether authentication is on.
     pub(crate) auth_enabled: AtomicBool,
     /// When the leader was elected, in milliseconds of the member's clock.
     pub(crate) leader_since_ms: AtomicU64,
-    /// Whether this member waits for its next round. A timer then takes all queued proposals, so
-    /// that they need no wake-up.
+    /// Whether this leader is waiting for its next round. If so, proposals need no wake-up, because
+    /// the round timer will process them.
+    // RENAME awaits_round=is_waiting_for_round
     pub(crate) awaits_round: AtomicBool,
-    /// Bytes of peers' messages that wait for the consensus thread.
+    /// Total size of the peer messages queued for Raft.
     pub(crate) inbox_bytes: AtomicUsize,
     /// Index that a snapshot must reach before an etcd of the lowered cluster version can start on
     /// this directory, or 0. The applier sets the index, and consensus clears it.
     pub(crate) downgrade_index: AtomicU64,
     pub(crate) proposals_failed: AtomicU64,
-    /// Second of the member's clock in which the timeout of a read was last logged.
+    /// When a read timeout was last logged, in seconds on the member's clock.
     pub(crate) read_timeout_logged_at: AtomicU64,
 }
 
 /// Request ids (semantics 10.13): 2 bytes of the member id, 5 bytes of the start
 /// time in milliseconds, then a counter that overflows into the time.
 pub(crate) struct RequestIds {
-    next: AtomicU64,
+    last_id: AtomicU64,
 }
 
 impl RequestIds {
-    pub(crate) fn new(member: MemberId, wall: Duration) -> RequestIds {
-        let member = (member.0 & 0xffff) << 48;
-        let millis = (wall.as_millis() as u64) & ((1 << 40) - 1);
-        RequestIds { next: AtomicU64::new(member | (millis << 8)) }
+    pub(crate) fn new(member: MemberId, wall_time: Duration) -> RequestIds {
+        let member_prefix = (member.0 & 0xffff) << 48;
+        let timestamp_ms = (wall_time.as_millis() as u64) & ((1 << 40) - 1);
+        RequestIds { last_id: AtomicU64::new(member_prefix | (timestamp_ms << 8)) }
     }
 
-    /// Returns the id that was given out last.
+    /// Returns the most recently issued id.
     pub(crate) fn last(&self) -> u64 {
-        self.next.load(Ordering::Relaxed)
+        self.last_id.load(Ordering::Relaxed)
     }
 
     fn next(&self) -> u64 {
-        self.next.fetch_add(1, Ordering::Relaxed) + 1
+        self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 }

@@ -22,9 +22,9 @@ pub use crate::threads::queue::Inbox;
 use crate::threads::read_pool::ReadPool;
 use crate::threads::stop::StopReason;
 
-/// A member without threads. Dropping it and its parts is a crash of the process.
+/// A member without threads. Dropping it and its parts simulates a process crash.
 pub struct SimulatedMember {
-    /// Takes requests, as for a real member. The read pool refuses all work.
+    /// Accepts requests as in production, except that the read pool rejects all jobs.
     pub handle: Handle,
     applier: Arc<Mutex<Applier>>,
     ready: tokio::sync::watch::Receiver<bool>,
@@ -32,30 +32,37 @@ pub struct SimulatedMember {
 
 /// Effects of a full disk on a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME SpaceStatus=DiskSpaceStatus
 pub struct SpaceStatus {
-    /// Records of the log wait for space.
+    /// Whether WAL records are waiting for disk space.
+    // RENAME log_waits=is_log_waiting
     pub log_waits: bool,
-    /// The db could not grow.
+    /// Whether the database file failed to grow.
+    // RENAME db_full=is_db_full
     pub db_full: bool,
-    /// The reserve was given up.
+    /// Whether the disk reserve has been released.
+    // RENAME reserve_used_up=is_reserve_used_up
     pub reserve_used_up: bool,
 }
 
-/// Content of the queues outside raft.
+/// The sizes of the member's queues outside Raft.
 #[derive(Clone, Copy, Debug)]
+// RENAME Queues=QueueSizes
 pub struct Queues {
-    /// Bytes of the proposals that raft has not seen.
+    /// Bytes of queued proposals that Raft has not seen yet.
     pub proposal_bytes: u64,
-    /// Bytes that wait for the log thread.
+    /// Bytes queued for the log thread.
     pub log_bytes: u64,
-    /// Bytes of the events that wait for the watch thread.
+    /// Bytes of events queued for the watch thread.
     pub watch_bytes: u64,
-    /// Orders for the apply thread that have neither entries nor a snapshot.
+    /// Number of commands queued for the applier that carry neither entries nor a snapshot.
+    // RENAME other_apply_orders=apply_control_commands
     pub other_apply_orders: usize,
 }
 
 impl SimulatedMember {
-    /// Makes a member as [`Driver::start`](crate::Driver::start) does, and returns its parts.
+    /// Assembles a member as [`Driver::start`](crate::Driver::start) does, and returns
+    /// its parts for the caller to run.
     pub fn new(options: Options, env: Environment, booted: Booted) -> (SimulatedMember, Parts) {
         let (pool, _) = ReadPool::new(0);
         let Assembly { shared, applier, parts, ready, .. } =
@@ -63,7 +70,7 @@ impl SimulatedMember {
         (SimulatedMember { handle: Handle { shared }, applier, ready }, parts)
     }
 
-    /// Returns whether the start is complete, so that a server would begin to accept clients.
+    /// Returns whether startup is complete, at which point a server would accept clients.
     pub fn is_ready(&self) -> bool {
         *self.ready.borrow()
     }
@@ -73,36 +80,39 @@ impl SimulatedMember {
         self.handle.shared.consensus.run_pending();
     }
 
-    /// Keeps other threads from working on raft until the next turn of the consensus thread, as if
-    /// that thread held raft's lock.
+    /// Prevents other threads from running Raft until the consensus thread's next turn, as if that
+    /// thread were holding the Raft lock.
+    // RENAME hold_raft=hold_raft_lock
     pub fn hold_raft(&self) {
-        self.handle.shared.consensus.restrict_to_own_thread(true);
+        self.handle.shared.consensus.restrict_to_consensus_thread(true);
     }
 
-    /// Locks raft.
+    /// Locks the Raft node for inspection.
+    // RENAME core=raft_node
     pub fn core(&self) -> impl Deref<Target = MemberCore> {
         MappedMutexGuard::map(self.consensus(), |consensus| &mut consensus.member)
     }
 
-    /// Locks the replicated state.
+    /// Locks the state machine for inspection.
     pub fn machine(&self) -> impl Deref<Target = Machine> {
         MutexGuard::map(self.applier.lock(), |applier| &mut applier.machine)
     }
 
-    /// Returns the time of the round for which proposals wait, and the number of kept proposals.
+    /// Returns when the next round is due, if one is scheduled, and the number of deferred
+    /// proposals.
     pub fn next_round(&self) -> (Option<Duration>, usize) {
         let consensus = self.consensus();
-        (consensus.next_round, consensus.kept.len())
+        (consensus.next_round, consensus.deferred_proposals.len())
     }
 
-    /// Returns the content of the queues outside raft.
+    /// Returns the current sizes of the queues outside Raft.
     pub fn queues(&self) -> Queues {
         let shared = &self.handle.shared;
         Queues {
             proposal_bytes: shared.consensus.proposal_bytes(),
             log_bytes: shared.log.queued_bytes(),
             watch_bytes: shared.watch.queued_bytes() as u64,
-            other_apply_orders: shared.apply.other_orders(),
+            other_apply_orders: shared.apply.control_command_count(),
         }
     }
 
@@ -116,12 +126,12 @@ impl SimulatedMember {
         self.handle.shared.request_ids.last()
     }
 
-    /// Returns why the member has to stop, if it has to.
+    /// Returns the reason why the member must stop, if any.
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.handle.shared.stop.reason()
     }
 
-    /// Returns the effects of a full disk.
+    /// Returns how the member is currently affected by a full disk.
     pub fn space(&self) -> SpaceStatus {
         let space = &self.handle.shared.space;
         SpaceStatus {
@@ -132,14 +142,14 @@ impl SimulatedMember {
     }
 
     fn consensus(&self) -> MappedMutexGuard<'_, Consensus> {
-        MappedMutexGuard::map(self.handle.shared.consensus.lock(), |work| {
-            (work as &mut dyn Any).downcast_mut().expect("the assembly has installed consensus")
+        MappedMutexGuard::map(self.handle.shared.consensus.lock(), |state| {
+            (state as &mut dyn Any).downcast_mut().expect("the assembly has installed consensus")
         })
     }
 }
 
 impl Drop for SimulatedMember {
     fn drop(&mut self) {
-        self.handle.shared.consensus.end();
+        self.handle.shared.consensus.shut_down();
     }
 }

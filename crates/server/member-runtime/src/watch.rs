@@ -1,10 +1,12 @@
 //! Runs the watch hub, which passes events to the watch streams.
 //!
-//! The applier passes events for a few watchers through the hub itself. All other input reaches the
-//! watch thread through one queue, in order. Responses go to one bounded outbox per
-//! stream, which the stream's task empties. A second thread reads old revisions, so that a disk
-//! never delays new events. Publishing never waits: events that do not fit into the queue are read
-//! from history later. Queued commands and large responses count in the memory budget.
+//! Only the watch thread runs the hub. Events from the applier and commands from streams reach it
+//! in order through a single queue. It puts responses into one bounded outbox per stream, which the
+//! stream's task drains. A second thread reads old revisions for unsynced watchers, so that history
+//! reads never delay new events.
+//!
+//! Publishing never blocks the applier: events that do not fit in the queue are read from history
+//! later. Queued commands and large responses count towards the memory budget.
 
 pub(crate) mod history;
 mod outbox;
@@ -16,7 +18,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,28 +38,28 @@ use crate::replies::mailbox;
 use crate::stats::Stats;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
-use history::{HistorySource, PreviousBytes};
-use outbox::{Outbox, OutboxEnd};
+use history::{HistorySource, PrevValueLimiter};
+use outbox::{Outbox, OutboxSender};
 use response_memory::ResponseMemory;
 pub use response_memory::WatchClient;
 
-/// Command of a client to its watch stream.
+/// A command that a client sends on its watch stream.
 #[derive(Clone, Debug)]
 pub enum WatchCommand {
     /// Watch a range.
     Create(Create),
-    /// Answer a create request with a refusal for this reason.
+    /// Reject a create request with the given reason.
     Refuse(Cow<'static, str>),
     /// Stop the watcher with this id.
     Cancel(i64),
     /// Stop a watcher that has lost its permission, unless the client has stopped it already.
     Revoke {
-        /// The watcher's id, which the client may have given to another watcher by now.
+        /// The watcher's id, which the client may since have reused for another watcher.
         watch_id: i64,
         /// Number of watchers that the stream has created before this one.
         ordinal: u64,
     },
-    /// Report how far all watchers are.
+    /// Request a progress notification that covers all of the stream's watchers.
     Progress,
 }
 
@@ -85,86 +87,92 @@ pub(crate) struct WatchDeps {
     pub(crate) limits: ByteLimits,
 }
 
-enum Input {
+enum WatchInput {
     Batch(Arc<EventBatch>),
     /// Check for a compaction, and for revisions that were not queued. Queued at most once.
     Check,
-    Open(StreamId, OutboxEnd, Reservation),
+    Open(StreamId, OutboxSender, Reservation),
     Command(StreamId, WatchCommand, Reservation),
-    /// Queued at most once for each stream that the hub knows.
+    /// A full outbox has free space again. Queued at most once per open stream.
     Drained(StreamId),
     /// Queued once for each `Open`.
     Close(StreamId),
     History(ReadId, Result<HistorySlice, HistoryError>),
-    /// Report the watchers of [`REPORT_SLOTS`] slots, from this one on.
-    Report(usize, oneshot::Sender<Option<Watchers>>, Reservation),
+    /// List the watchers in [`WATCHERS_PER_PAGE`] slots of the hub, starting at the given slot.
+    ListWatchers(usize, oneshot::Sender<Option<Watchers>>, Reservation),
     Stop,
 }
 
-/// Some watchers, each with the name of its client.
+/// One page of the list of watchers, each with the name of its client.
+// RENAME Watchers=WatcherPage
 pub type Watchers = Vec<(Option<Arc<str>>, WatcherState)>;
 
-/// Watchers that the watch thread reports between two events.
-const REPORT_SLOTS: usize = 2_048;
+/// Maximum number of watchers listed per request, so that a long list does not delay events.
+const WATCHERS_PER_PAGE: usize = 2_048;
 
 /// Sends events and commands to the watch thread; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct WatchHandle {
-    front: Arc<HandleInner>,
+    inner: Arc<WatchHandleInner>,
 }
 
-struct HandleInner {
-    inputs: Sender<Input>,
-    next_stream: AtomicU64,
-    /// Limit for [`HubState::batch_bytes`].
+struct WatchHandleInner {
+    inputs: Sender<WatchInput>,
+    next_stream_id: AtomicU64,
+    /// Limit for [`SharedWatchState::batch_bytes`].
     batch_bytes_max: usize,
-    /// Limit for [`HubState::waiting_bytes`].
-    waiting_bytes_max: usize,
-    /// The client of streams without a connection.
-    own_client: WatchClient,
+    /// Limit for [`SharedWatchState::outbox_bytes`].
+    outbox_bytes_max: usize,
+    /// The client that is charged for streams without a connection.
+    internal_client: WatchClient,
     stats: Arc<Stats>,
-    state: Arc<HubState>,
-    /// Lets the simulator look at the hub. Ends with the watch thread, which closes every stream.
-    worker: Weak<Mutex<Worker>>,
+    state: Arc<SharedWatchState>,
+    /// Lets the simulator inspect the hub. The reference is weak so that the worker is dropped when
+    /// the watch thread exits, which closes every stream.
+    worker: Weak<Mutex<HubWorker>>,
     hooks: Arc<dyn Hooks>,
 }
 
-/// State shared by the publishers and the watch thread.
+/// Counters and flags shared by the applier, the streams and the watch thread.
 #[derive(Default)]
-struct HubState {
-    /// Number of open streams. Without any, batches are not even queued.
+struct SharedWatchState {
+    /// Number of open streams. While there are none, batches are not queued at all.
     streams: AtomicUsize,
     /// Bytes of the batches in the queue.
     batch_bytes: AtomicUsize,
-    /// Whether the queue has an [`Input::Check`].
+    /// Whether the queue contains a [`WatchInput::Check`].
     is_check_queued: AtomicBool,
-    /// The revision of a compaction that the hub does not know yet, or 0.
-    compacted: AtomicI64,
+    /// The revision of a compaction that the hub has not been notified of yet, or 0.
+    pending_compaction: AtomicI64,
     /// The newest revision whose batch was not queued.
     skipped_to: AtomicI64,
-    /// Bytes of responses that wait in all streams.
-    waiting_bytes: Arc<AtomicUsize>,
+    /// Total size of the undelivered responses of all streams.
+    outbox_bytes: Arc<AtomicUsize>,
 }
 
-/// Creates the two parts, which end when [`WatchHandle::stop`] is called.
+/// Creates the watch handle and the two parts, which run until [`WatchHandle::stop`] is called.
 pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
     let WatchDeps { history, clock, stats, progress_interval, seed, hooks, limits } = deps;
-    // The senders bound both queues: batches, commands and reads each have their limit.
+    // The senders keep both queues bounded: batches, commands and reads each have their own limit.
     let (inputs, input_queue) = bounded(usize::MAX);
     let (reads, read_queue) = bounded(usize::MAX);
-    let state = Arc::new(HubState::default());
+    let state = Arc::new(SharedWatchState::default());
+
     let revision = history.revision();
     let compact_revision = history.compact_revision();
-    let own_bytes = hooks.tune(Setting::WatchResponseBytes, 1 << 30) as usize;
-    let memory = Client::new(&Arc::new(Budget::sharing(own_bytes, own_bytes)), "");
-    let own_client = WatchClient { name: None, memory, needs_copies: false };
-    let small_bytes = hooks.tune(Setting::SmallWatchResponseBytes, SMALL_MESSAGE_BYTES_MAX as u64);
-    let previous_bytes = PreviousBytes::new(limits.previous_values as usize);
-    let worker = Arc::new(Mutex::new(Worker {
+    let internal_budget_bytes = hooks.tune(Setting::WatchResponseBytes, 1 << 30) as usize;
+    let memory =
+        Client::new(&Arc::new(Budget::sharing(internal_budget_bytes, internal_budget_bytes)), "");
+    let internal_client = WatchClient { name: None, memory, needs_copies: false };
+    let small_response_bytes =
+        hooks.tune(Setting::SmallWatchResponseBytes, SMALL_MESSAGE_BYTES_MAX as u64);
+    let prev_value_limiter = PrevValueLimiter::new(limits.previous_values as usize);
+
+    let worker = Arc::new(Mutex::new(HubWorker {
         hub: Hub::new(Config { revision, compact_revision, progress_interval, seed }),
         port: HubPort {
-            memory: ResponseMemory::new(small_bytes as usize),
-            previous_bytes,
+            memory: ResponseMemory::new(small_response_bytes as usize),
+            prev_value_limiter,
             outboxes: BTreeMap::new(),
             history: Arc::clone(&history),
             reads,
@@ -175,59 +183,70 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
         stats: Arc::clone(&stats),
         shared: Arc::clone(&state),
     }));
-    let next_stream = AtomicU64::new(0);
-    let weak = Arc::downgrade(&worker);
+
+    let next_stream_id = AtomicU64::new(0);
+    let weak_worker = Arc::downgrade(&worker);
     let batch_bytes_max = hooks.tune(Setting::WatchQueueBytes, limits.watch_queue) as usize;
-    let front = HandleInner {
+    let inner = WatchHandleInner {
         inputs,
-        next_stream,
+        next_stream_id,
         batch_bytes_max,
-        waiting_bytes_max: limits.watch_outboxes as usize,
-        own_client,
+        outbox_bytes_max: limits.watch_outboxes as usize,
+        internal_client,
         stats,
         state,
-        worker: weak,
+        worker: weak_worker,
         hooks,
     };
-    let handle = WatchHandle { front: Arc::new(front) };
-    let reader = HistoryPart { history, reads: read_queue, previous_bytes, hub: handle.clone() };
-    (handle, WatchPart { worker, inputs: input_queue }, reader)
+
+    let handle = WatchHandle { inner: Arc::new(inner) };
+    let history_part = HistoryPart {
+        history,
+        reads: read_queue,
+        prev_value_limiter,
+        watch_handle: handle.clone(),
+    };
+    (handle, WatchPart { worker, inputs: input_queue }, history_part)
 }
 
 impl WatchHandle {
     /// Queues the events of the next revision for the watch thread. Call it after publishing the
-    /// view that shows them. Never waits.
+    /// view that contains them. Never blocks.
     pub(crate) fn publish(&self, batch: Arc<EventBatch>) {
-        let shared = &self.front.state;
+        let shared = &self.inner.state;
         if shared.streams.load(Ordering::SeqCst) == 0 {
-            return self.skip_to(batch.revision);
+            self.skip_to(batch.revision);
+            return;
         }
+
         // Only the applier publishes, so the queue cannot grow between the check and the addition.
         let bytes = batch.bytes();
-        if self.queued_bytes() + bytes > self.front.batch_bytes_max {
-            return self.skip_to(batch.revision);
+        if self.queued_bytes() + bytes > self.inner.batch_bytes_max {
+            self.skip_to(batch.revision);
+            return;
         }
+
         shared.batch_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.send(Input::Batch(batch));
+        self.send(WatchInput::Batch(batch));
     }
 
-    /// Returns the bytes of events that wait for the watch thread. They never exceed
+    /// Returns the total size of the events queued for the watch thread, which never exceeds
     /// [`Setting::WatchQueueBytes`].
     pub(crate) fn queued_bytes(&self) -> usize {
-        self.front.state.batch_bytes.load(Ordering::Relaxed)
+        self.inner.state.batch_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the revision that the hub has reached, if no watcher lags behind it.
     pub(crate) fn synced_revision(&self) -> Option<i64> {
-        let worker = self.front.worker.upgrade()?;
+        let worker = self.inner.worker.upgrade()?;
         let hub = &worker.lock().hub;
         (hub.counts().slow_watchers == 0).then(|| hub.revision())
     }
 
-    /// Reports that revisions up to this one are in the published view but were not offered,
-    /// because a snapshot was installed or the queue is full. Watchers read them from history.
+    /// Reports that the published view has reached `revision` without its events being queued, as
+    /// happens after a snapshot or when the queue is full. Watchers read those events from history.
     pub(crate) fn skip_to(&self, revision: i64) {
-        let shared = &self.front.state;
+        let shared = &self.inner.state;
         shared.skipped_to.fetch_max(revision, Ordering::SeqCst);
         // The watch thread checks the value stored above after it has seen a new stream. So either
         // this load sees the stream, or the thread sees the value.
@@ -236,105 +255,108 @@ impl WatchHandle {
         }
     }
 
-    /// Reports that revisions below this one are gone from the published view.
+    /// Reports that the revisions below `revision` have been compacted in the published view.
+    // RENAME compacted=report_compaction
     pub(crate) fn compacted(&self, revision: i64) {
-        if !self.front.hooks.skips(Step::ReportCompaction) {
-            self.front.state.compacted.fetch_max(revision, Ordering::SeqCst);
+        if !self.inner.hooks.skips(Step::ReportCompaction) {
+            self.inner.state.pending_compaction.fetch_max(revision, Ordering::SeqCst);
             self.request_check();
         }
     }
 
     fn request_check(&self) {
-        if !self.front.state.is_check_queued.swap(true, Ordering::SeqCst) {
-            self.send(Input::Check);
+        if !self.inner.state.is_check_queued.swap(true, Ordering::SeqCst) {
+            self.send(WatchInput::Check);
         }
     }
 
     /// Opens a stream, preferably on the thread that will read from it. Dropping the stream closes
     /// it.
     pub(crate) fn open_stream(&self, client: Option<WatchClient>) -> WatchStream {
-        let id = StreamId(self.front.next_stream.fetch_add(1, Ordering::Relaxed));
-        let waiting = (Arc::clone(&self.front.state.waiting_bytes), self.front.waiting_bytes_max);
-        let most =
-            self.front.hooks.tune(Setting::OutboxResponses, WATCH_OUTBOX_RESPONSES_MAX as u64);
-        let client = client.unwrap_or_else(|| self.front.own_client.clone());
-        let queued = client.memory.count(Account::Calls, WATCHER_BYTES);
-        let outbox = Arc::new(Outbox::new(waiting, most as usize, mailbox::current(), client));
-        self.front.state.streams.fetch_add(1, Ordering::SeqCst);
-        // If the thread has ended, the outbox end is dropped with the message, which closes the
-        // stream.
-        self.send(Input::Open(id, OutboxEnd(Arc::clone(&outbox)), queued));
-        WatchStream { id, handle: self.clone(), outbox, taken: Default::default() }
+        let id = StreamId(self.inner.next_stream_id.fetch_add(1, Ordering::Relaxed));
+        let responses_max =
+            self.inner.hooks.tune(Setting::OutboxResponses, WATCH_OUTBOX_RESPONSES_MAX as u64);
+        let client = client.unwrap_or_else(|| self.inner.internal_client.clone());
+        let reservation = client.memory.count(Account::Calls, WATCHER_BYTES);
+        let outbox = Arc::new(Outbox::new(
+            Arc::clone(&self.inner.state.outbox_bytes),
+            self.inner.outbox_bytes_max,
+            responses_max as usize,
+            mailbox::current(),
+            client,
+        ));
+
+        self.inner.state.streams.fetch_add(1, Ordering::SeqCst);
+        // If the watch thread has exited, the `OutboxSender` is dropped, which closes the stream.
+        self.send(WatchInput::Open(id, OutboxSender(Arc::clone(&outbox)), reservation));
+        WatchStream { id, handle: self.clone(), outbox, buffered_responses: Default::default() }
     }
 
-    /// Asks for the `nth` part of all watchers, which is `None` behind the last. Returns `None` if
-    /// too many such requests are queued.
-    pub(crate) fn report(&self, nth: usize) -> Option<oneshot::Receiver<Option<Watchers>>> {
-        let memory = &self.front.own_client.memory;
-        let queued = memory.try_reserve(Account::Calls, REPORT_SLOTS * WATCHER_BYTES)?;
-        let (slot, answer) = oneshot::channel();
-        self.send(Input::Report(nth * REPORT_SLOTS, slot, queued));
-        Some(answer)
+    /// Requests one page of the list of watchers. The reply is `None` if `page` is past the end.
+    /// Returns `None` if too many such requests are already queued.
+    pub(crate) fn list_watchers(&self, page: usize) -> Option<oneshot::Receiver<Option<Watchers>>> {
+        let memory = &self.inner.internal_client.memory;
+        let reservation = memory.try_reserve(Account::Calls, WATCHERS_PER_PAGE * WATCHER_BYTES)?;
+        let (reply_sender, reply_receiver) = oneshot::channel();
+        self.send(WatchInput::ListWatchers(page * WATCHERS_PER_PAGE, reply_sender, reservation));
+        Some(reply_receiver)
     }
 
-    /// Ends the threads and every stream.
+    /// Stops both watch threads and closes every stream.
     pub(crate) fn stop(&self) {
-        self.send(Input::Stop);
+        self.send(WatchInput::Stop);
     }
 
-    fn send(&self, input: Input) {
-        // Fails only when the thread has ended, and then every stream is closed.
-        let _ = self.front.inputs.send(input);
+    fn send(&self, input: WatchInput) {
+        // This fails only if the watch thread has exited, which closes every stream.
+        let _ = self.inner.inputs.send(input);
     }
 }
 
-/// One watch stream, held by one task.
+/// The client-facing end of a watch stream, owned by a single task.
 pub struct WatchStream {
     id: StreamId,
     handle: WatchHandle,
     outbox: Arc<Outbox>,
-    /// Responses that were taken from the outbox in one go.
-    taken: std::collections::VecDeque<Response>,
+    /// Responses taken from the outbox but not yet returned to the caller.
+    buffered_responses: std::collections::VecDeque<Response>,
 }
 
 impl WatchStream {
-    /// Passes a command to the hub. Wait for [`WatchStream::poll_ready`] first, which bounds a
-    /// client that sends faster than it reads.
+    /// Passes a command to the hub. Wait for [`WatchStream::poll_ready`] first, to apply
+    /// backpressure to a client that sends faster than it reads.
     pub fn send(&self, command: WatchCommand) {
-        self.outbox.command_sent();
-        // A command outlasts a stream that is closed while the hub is busy.
+        self.outbox.record_command_sent();
+        // The command needs its own reservation, because it can outlive its stream in the queue.
         let reservation =
             self.outbox.client.memory.count(Account::Calls, WATCHER_BYTES + command.key_bytes());
-        self.handle.send(Input::Command(self.id, command, reservation));
+        self.handle.send(WatchInput::Command(self.id, command, reservation));
     }
 
-    /// Ready while the stream accepts another command.
+    /// Returns `Ready` if the stream can accept another command.
     pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.outbox.poll_ready(cx)
     }
 
-    /// Returns the next response, or `None` when the member stops. No response is lost when the
-    /// caller stops polling half-way.
+    /// Returns the next response, or `None` once the member has stopped. This is cancel safe: no
+    /// response is lost if the caller stops polling.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Response>> {
-        if self.taken.is_empty() {
-            match self.outbox.poll_take(cx, &mut self.taken) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(drained) => {
-                    self.count_taken();
-                    if drained {
-                        self.handle.send(Input::Drained(self.id));
-                    }
-                }
+        if self.buffered_responses.is_empty() {
+            let was_full = ready!(self.outbox.poll_take(cx, &mut self.buffered_responses));
+            self.record_delivered_events();
+            if was_full {
+                self.handle.send(WatchInput::Drained(self.id));
             }
         }
-        let response = self.taken.pop_front();
+
+        let response = self.buffered_responses.pop_front();
         self.outbox.release_bytes(response.iter());
         Poll::Ready(response)
     }
 
-    fn count_taken(&self) {
-        let events: u64 = self.taken.iter().map(events_of).sum();
-        let stats = &self.handle.front.stats;
+    fn record_delivered_events(&self) {
+        let events: u64 = self.buffered_responses.iter().map(event_count).sum();
+        let stats = &self.handle.inner.stats;
         stats.events.inc_by(events);
         stats.pending_events.dec_by(events as i64);
     }
@@ -342,17 +364,17 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        self.outbox.release_bytes(self.taken.iter());
-        self.handle.front.state.streams.fetch_sub(1, Ordering::SeqCst);
-        self.handle.send(Input::Close(self.id));
+        self.outbox.release_bytes(self.buffered_responses.iter());
+        self.handle.inner.state.streams.fetch_sub(1, Ordering::SeqCst);
+        self.handle.send(WatchInput::Close(self.id));
     }
 }
 
-/// I/O of the watch hub: the outboxes, the store and the metrics.
+/// Connects the watch hub to the outboxes, the store and the metrics.
 struct HubPort {
-    outboxes: BTreeMap<StreamId, OutboxEnd>,
+    outboxes: BTreeMap<StreamId, OutboxSender>,
     memory: ResponseMemory,
-    previous_bytes: PreviousBytes,
+    prev_value_limiter: PrevValueLimiter,
     history: Arc<dyn HistorySource>,
     reads: Sender<HistoryRead>,
     stats: Arc<Stats>,
@@ -360,9 +382,9 @@ struct HubPort {
 }
 
 impl HubPort {
-    /// Adjusts the number of events in outboxes. Events are added before they are queued, because
-    /// the task that takes them subtracts them.
-    fn adjust_pending(&self, events: u64, sign: i64) {
+    /// Adjusts the gauge of events in outboxes. Events must be added before they are queued,
+    /// because the stream's task may subtract them immediately afterwards.
+    fn adjust_pending_events(&self, events: u64, sign: i64) {
         if events > 0 {
             self.stats.pending_events.inc_by(sign * events as i64);
         }
@@ -371,75 +393,79 @@ impl HubPort {
     /// Closes a stream. Events that are left in the outbox no longer count as pending.
     fn close(&mut self, stream: StreamId) {
         self.memory.remove(stream);
-        if let Some(end) = self.outboxes.remove(&stream) {
-            self.adjust_pending(end.0.drain().iter().map(events_of).sum(), -1);
+        if let Some(outbox) = self.outboxes.remove(&stream) {
+            let dropped_events = outbox.drain().iter().map(event_count).sum();
+            self.adjust_pending_events(dropped_events, -1);
         }
     }
 }
 
-fn events_of(response: &Response) -> u64 {
+fn event_count(response: &Response) -> u64 {
     response.events().len() as u64
 }
 
 impl Port for HubPort {
     fn try_send(&mut self, stream: StreamId, mut response: Response) -> bool {
-        let Some(end) = self.outboxes.get(&stream) else { return true };
+        let Some(outbox) = self.outboxes.get(&stream) else { return true };
         if let Body::Events(events) = &mut response.body
-            && !self.memory.reserve((stream, response.watch_id), &end.0.client, events)
+            && !self.memory.reserve(stream, response.watch_id, &outbox.client, events)
         {
             return false;
         }
-        let events = events_of(&response);
-        self.adjust_pending(events, 1);
-        let taken = end.0.offer(response);
-        if !taken {
-            self.adjust_pending(events, -1);
+
+        let events = event_count(&response);
+        self.adjust_pending_events(events, 1);
+        let is_queued = outbox.try_push(response);
+        if !is_queued {
+            self.adjust_pending_events(events, -1);
         }
-        taken || self.hooks.skips(Step::ReportFullOutbox)
+        is_queued || self.hooks.skips(Step::ReportFullOutbox)
     }
 
     fn push(&mut self, stream: StreamId, response: Response) {
-        if let Some(end) = self.outboxes.get(&stream) {
-            self.adjust_pending(events_of(&response), 1);
-            end.0.push(response);
+        if let Some(outbox) = self.outboxes.get(&stream) {
+            self.adjust_pending_events(event_count(&response), 1);
+            outbox.push(response);
         }
     }
 
     fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PreviousError> {
-        Ok(self.previous_bytes.add(revision, self.history.previous(key, revision)?)?)
+        let value = self.history.previous(key, revision)?;
+        Ok(self.prev_value_limiter.add(revision, value)?)
     }
 
     fn read(&mut self, read: HistoryRead) {
-        // The reader thread ends only after this thread has dropped the sender.
+        // This cannot fail: the history thread exits only after this sender is dropped.
         let _ = self.reads.send(read);
     }
 }
 
-struct Worker {
+/// The hub, together with everything that the watch thread needs to run it.
+struct HubWorker {
     hub: Hub,
     port: HubPort,
     clock: Arc<dyn Clock>,
     stats: Arc<Stats>,
-    shared: Arc<HubState>,
+    shared: Arc<SharedWatchState>,
 }
 
-/// The part of the thread that reads old revisions.
+/// The part that reads old revisions for unsynced watchers, on its own thread.
 pub(crate) struct HistoryPart {
     history: Arc<dyn HistorySource>,
     reads: Receiver<HistoryRead>,
-    previous_bytes: PreviousBytes,
-    hub: WatchHandle,
+    prev_value_limiter: PrevValueLimiter,
+    watch_handle: WatchHandle,
 }
 
 impl Part for HistoryPart {
     fn turn(&mut self) -> NextTurn {
         if let Some(mut read) = self.reads.try_recv() {
-            let hooks = &self.hub.front.hooks;
+            let hooks = &self.watch_handle.inner.hooks;
             read.revisions_max =
                 hooks.tune(Setting::HistoryRevisions, read.revisions_max as u64) as usize;
-            let mut result = self.history.read(&read, self.previous_bytes);
+            let mut result = self.history.read(&read, self.prev_value_limiter);
             hooks.history(&mut result);
-            self.hub.send(Input::History(read.id, result));
+            self.watch_handle.send(WatchInput::History(read.id, result));
         }
         NextTurn::OnInput(None)
     }
@@ -449,38 +475,43 @@ impl Part for HistoryPart {
     }
 }
 
-/// The part of the watch thread.
+/// The part that runs the hub on the watch thread.
 pub(crate) struct WatchPart {
-    worker: Arc<Mutex<Worker>>,
-    inputs: Receiver<Input>,
+    worker: Arc<Mutex<HubWorker>>,
+    inputs: Receiver<WatchInput>,
 }
 
-/// Inputs that are handled before everything else is checked.
+/// Maximum number of inputs per turn, so that timers and unsynced watchers are not starved.
 const INPUTS_PER_TURN: u64 = 256;
 
 impl Part for WatchPart {
     fn turn(&mut self) -> NextTurn {
         let worker = &mut *self.worker.lock();
-        let most = worker.port.hooks.tune(Setting::WatchInputs, INPUTS_PER_TURN) as usize;
-        for input in std::iter::from_fn(|| self.inputs.try_recv()).take(most) {
-            if !worker.handle(input) {
+        let inputs_max = worker.port.hooks.tune(Setting::WatchInputs, INPUTS_PER_TURN) as usize;
+        for input in std::iter::from_fn(|| self.inputs.try_recv()).take(inputs_max) {
+            if !worker.handle_input(input) {
                 return NextTurn::Never;
             }
         }
-        let Worker { hub, port, shared, clock, .. } = worker;
-        // Queued batches come first, or they would be read from history. Commands may never end.
+
+        let HubWorker { hub, port, shared, clock, .. } = worker;
+        // Skip ahead only when no batches are queued, or their events would be read from history.
+        // Do not wait for an empty queue, because commands may keep arriving.
         if shared.batch_bytes.load(Ordering::Relaxed) == 0 {
             hub.skip_to(shared.skipped_to.load(Ordering::SeqCst), port);
         }
+
         let now = clock.now();
-        port.previous_bytes.reset();
-        for stream in port.memory.check(now) {
+        port.prev_value_limiter.reset();
+        for stream in port.memory.poll_grants(now) {
             if !port.hooks.skips(Step::ResumeWaitingStream) {
                 hub.outbox_drained(stream);
             }
         }
+
         hub.tick(now, port);
-        let next = if hub.work(port) {
+        let has_more_work = hub.work(port);
+        let next_turn = if has_more_work {
             NextTurn::Now
         } else {
             NextTurn::OnInput(
@@ -488,7 +519,7 @@ impl Part for WatchPart {
             )
         };
         worker.update_gauges();
-        next
+        next_turn
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -496,48 +527,54 @@ impl Part for WatchPart {
     }
 }
 
-impl Worker {
-    /// Handles one input. Returns `false` to end the thread.
-    fn handle(&mut self, input: Input) -> bool {
+impl HubWorker {
+    /// Handles one input. Returns `false` if the thread should exit.
+    fn handle_input(&mut self, input: WatchInput) -> bool {
         match input {
-            Input::Batch(batch) => {
+            WatchInput::Batch(batch) => {
                 self.shared.batch_bytes.fetch_sub(batch.bytes(), Ordering::Relaxed);
                 self.hub.publish(batch, &mut self.port);
             }
-            Input::Check => {
+            WatchInput::Check => {
                 // Cleared first, so that a later change queues another check.
                 self.shared.is_check_queued.store(false, Ordering::SeqCst);
-                let compacted = self.shared.compacted.swap(0, Ordering::SeqCst);
-                if compacted > 0 {
-                    self.hub.compacted(compacted, &mut self.port);
+                let compact_revision = self.shared.pending_compaction.swap(0, Ordering::SeqCst);
+                if compact_revision > 0 {
+                    self.hub.compacted(compact_revision, &mut self.port);
                 }
             }
-            Input::Open(stream, end, _reservation) => {
-                self.port.outboxes.insert(stream, end);
+            WatchInput::Open(stream, outbox, _reservation) => {
+                self.port.outboxes.insert(stream, outbox);
                 self.hub.open_stream(stream, self.clock.now());
             }
-            Input::Command(stream, command, _reservation) => self.command(stream, command),
-            Input::Drained(stream) => self.hub.outbox_drained(stream),
-            Input::Close(stream) => {
+            WatchInput::Command(stream, command, _reservation) => {
+                self.handle_command(stream, command)
+            }
+            WatchInput::Drained(stream) => self.hub.outbox_drained(stream),
+            WatchInput::Close(stream) => {
                 self.hub.close_stream(stream);
                 self.port.close(stream);
             }
-            Input::History(id, result) => self.hub.history_done(id, result, &mut self.port),
-            Input::Report(first, slot, _reservation) => {
-                let client = |stream| self.port.outboxes.get(&stream)?.0.client.name.clone();
-                let watchers = self.hub.watchers_in(first..first + REPORT_SLOTS);
-                // A cancelled caller has dropped its receiver.
-                let _ =
-                    slot.send(watchers.map(|all| all.map(|it| (client(it.stream), it)).collect()));
+            WatchInput::History(id, result) => self.hub.history_done(id, result, &mut self.port),
+            WatchInput::ListWatchers(first_slot, reply_sender, _reservation) => {
+                let client_name = |stream| self.port.outboxes.get(&stream)?.client.name.clone();
+                let with_client_name =
+                    |watcher: WatcherState| (client_name(watcher.stream), watcher);
+                let watchers = self.hub.watchers_in(first_slot..first_slot + WATCHERS_PER_PAGE);
+                let page = watchers.map(|watchers| watchers.map(with_client_name).collect());
+                // Sending fails only if the caller was cancelled.
+                let _ = reply_sender.send(page);
             }
-            Input::Stop => return false,
+            WatchInput::Stop => return false,
         }
         true
     }
 
-    fn command(&mut self, stream: StreamId, command: WatchCommand) {
-        // Revisions that clients may have read count as past, even if their batch is still queued.
+    fn handle_command(&mut self, stream: StreamId, command: WatchCommand) {
+        // Clients may already have read revisions whose batches are still queued, so the hub must
+        // treat those revisions as past.
         self.hub.observe_store(self.port.history.revision());
+
         match command {
             WatchCommand::Create(create) => self.hub.create(stream, create, &mut self.port),
             WatchCommand::Refuse(reason) => self.hub.refuse(stream, reason, &mut self.port),
@@ -552,16 +589,17 @@ impl Worker {
                 self.hub.progress_request(stream, &mut self.port);
             }
         }
-        if let Some(end) = self.port.outboxes.get(&stream) {
-            end.0.command_done();
+
+        if let Some(outbox) = self.port.outboxes.get(&stream) {
+            outbox.record_command_handled();
         }
     }
 
     fn update_gauges(&self) {
-        let numbers = self.hub.counts();
-        let gauge = |n| i64::try_from(n).unwrap_or(i64::MAX);
-        self.stats.watch_streams.set(gauge(numbers.streams));
-        self.stats.watchers.set(gauge(numbers.watchers));
-        self.stats.slow_watchers.set(gauge(numbers.slow_watchers));
+        let counts = self.hub.counts();
+        let to_gauge_value = |count| i64::try_from(count).unwrap_or(i64::MAX);
+        self.stats.watch_streams.set(to_gauge_value(counts.streams));
+        self.stats.watchers.set(to_gauge_value(counts.watchers));
+        self.stats.slow_watchers.set(to_gauge_value(counts.slow_watchers));
     }
 }

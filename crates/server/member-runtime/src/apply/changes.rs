@@ -1,4 +1,4 @@
-//! Logs changes of the replicated state, with the texts of etcd that alerts search for.
+//! Logs changes to the replicated state with upstream's messages, which alert rules match on.
 
 use mainstay_apply::Alarms;
 use mainstay_events::Events;
@@ -6,28 +6,38 @@ use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 use mainstay_types::{MemberId, Version};
 
 /// Logs the alarms that an entry has raised or disarmed.
-pub(super) fn log_alarms(events: &Events, before: &Alarms, after: &Alarms) {
-    let [before, after] = [before, after].map(|alarms| alarms.list(AlarmType::None as i32));
-    let log = |alarm: &AlarmMember, verb| {
+pub(super) fn log_alarms(events: &Events, old_alarms: &Alarms, new_alarms: &Alarms) {
+    let old_alarms = old_alarms.list(AlarmType::None as i32);
+    let new_alarms = new_alarms.list(AlarmType::None as i32);
+    let log_alarm = |alarm: &AlarmMember, verb| {
         let name = alarm.alarm().as_str_name();
-        let from = MemberId(alarm.member_id);
+        let member = MemberId(alarm.member_id);
         mainstay_events::emit!(
             events,
-            Alarm(from),
+            Alarm(member),
             warn,
             alarm = name,
-            from = %from,
+            from = %member,
             "alarm {verb}"
         );
     };
-    after.iter().filter(|alarm| !before.contains(alarm)).for_each(|alarm| log(alarm, "raised"));
-    before.iter().filter(|alarm| !after.contains(alarm)).for_each(|alarm| log(alarm, "disarmed"));
+
+    for alarm in new_alarms.iter().filter(|alarm| !old_alarms.contains(alarm)) {
+        log_alarm(alarm, "raised");
+    }
+    for alarm in old_alarms.iter().filter(|alarm| !new_alarms.contains(alarm)) {
+        log_alarm(alarm, "disarmed");
+    }
 }
 
-/// Logs a new version of the cluster.
-pub(super) fn log_version(events: &Events, before: Option<Version>, after: Option<Version>) {
-    let text = |version: Version| format!("{}.{}", version.major, version.minor);
-    match (before.map(text), after.map(text)) {
+/// Logs the cluster version if it was set or changed.
+pub(super) fn log_version(
+    events: &Events,
+    old_version: Option<Version>,
+    new_version: Option<Version>,
+) {
+    let format_version = |version: Version| format!("{}.{}", version.major, version.minor);
+    match (old_version.map(format_version), new_version.map(format_version)) {
         (None, Some(to)) => tracing::info!("cluster-version" = to, "set initial cluster version"),
         (Some(from), Some(to)) if from != to => mainstay_events::emit!(
             events,

@@ -1,4 +1,4 @@
-//! Deletes the rows of a compaction, in slices between which entries are applied.
+//! Deletes compacted rows in small slices, so that entries can be applied in between.
 
 use std::time::Duration;
 
@@ -10,132 +10,152 @@ use mainstay_mvcc::COMPACTION_SLICE_ROWS;
 use super::{Applier, ApplyResults};
 use crate::request::ProposalResult;
 
-/// Time for each deleted row, as a multiple of what its commit takes. The log has the disk alone
-/// for the rest of the time.
+/// Time allotted to each deleted row, as a multiple of the time needed to commit it. For the rest
+/// of that time, the WAL has the disk to itself.
 const COMMIT_TIME_FACTOR: u32 = 2;
-/// Most time for each deleted row, so that a compaction goes on soon after a commit that has hung.
+/// Maximum time allotted to each deleted row, so that compaction resumes soon after a slow commit.
 const ROW_TIME_MAX: Duration = Duration::from_micros(500);
-/// Rows that a compaction deletes at least for each row that clients write meanwhile. At a lower
-/// rate it would still run when the next one comes, and the db would grow for ever.
+/// Minimum number of rows to delete for each row that clients write during the compaction. At a
+/// lower rate, it would still be running when the next one starts, and the database would keep
+/// growing.
 const DELETIONS_PER_PUT: u64 = 2;
-/// Time between two checks whether a compaction is hashed.
+/// How often to check whether the compaction's hash has been computed.
 const HASH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A compaction whose rows are being deleted.
 pub(super) struct RunningCompaction {
-    begun: Duration,
-    /// Revision of the compaction that must be hashed before any row is deleted. The hash reads a
-    /// view that holds the freed pages, so the file would grow by everything written meanwhile.
-    /// Later compactions are not waited for, or deletion might never begin.
+    start_time: Duration,
+    /// Revision of the compaction that must be hashed before any row is deleted. Hashing reads a
+    /// view that pins the freed pages, so deleting concurrently would grow the file by everything
+    /// written in the meantime. Later compactions are not waited for, or deletion might never
+    /// start.
     hashing_revision: Option<i64>,
-    deleted: u64,
-    /// Keys that were put since the compaction began.
-    pub(super) puts: u64,
-    /// How long slices that deleted nothing have held the index.
+    deleted_rows: u64,
+    /// Number of puts since the compaction started.
+    pub(super) put_count: u64,
+    /// Total time spent in slices that only worked on the index and deleted no rows.
     index_time: Duration,
-    /// Clients that wait for the end (`physical`), with their replies.
-    pub(super) waiting: Vec<(u64, ProposalResult)>,
+    /// Replies to `physical` compaction requests, which are sent once all rows are deleted.
+    pub(super) deferred_replies: Vec<(u64, ProposalResult)>,
 }
 
 impl Applier {
-    /// Records a compaction that was just applied, and begins to delete its rows.
-    pub(super) fn compaction_applied(
+    /// Records a compaction that was just applied, and schedules the deletion of its rows.
+    pub(super) fn on_compaction_applied(
         &mut self,
         compaction: Compaction,
-        id: u64,
-        answer: ProposalResult,
-        turn: &mut ApplyResults,
+        request_id: u64,
+        result: ProposalResult,
+        results: &mut ApplyResults,
     ) {
-        turn.compacted = Some(compaction.revision);
-        // The rows of the compaction are not deleted yet.
-        let before = std::mem::replace(&mut self.compacted, compaction.revision);
-        self.shared.hashes.compute(self.machine.view(), before, compaction.revision);
+        results.compact_revision = Some(compaction.revision);
+
+        // The current view still contains the compacted rows, which the hash covers.
+        let previous_revision = std::mem::replace(&mut self.compact_revision, compaction.revision);
+        self.shared.hashes.compute(self.machine.view(), previous_revision, compaction.revision);
         self.begin_compaction(Some(compaction.revision));
+
         match &mut self.compaction {
-            Some(running) if compaction.physical => running.waiting.push((id, answer)),
-            _ => turn.replies.push((id, answer)),
+            Some(progress) if compaction.physical => {
+                progress.deferred_replies.push((request_id, result))
+            }
+            _ => results.replies.push((request_id, result)),
         }
     }
 
-    /// Starts to delete the rows of a compaction. `hashed` is its revision if it was applied just
-    /// now.
-    pub(super) fn begin_compaction(&mut self, hashed: Option<i64>) {
+    /// Schedules the first slice of a compaction. `hashing_revision` is its revision if it was just
+    /// applied, or `None` if it is being resumed.
+    pub(super) fn begin_compaction(&mut self, hashing_revision: Option<i64>) {
         let now = self.shared.clock.now();
         self.shared.committer.set_compacting(true);
-        self.slice_due = Some(now);
+        self.next_slice_at = Some(now);
         self.compaction.get_or_insert(RunningCompaction {
-            begun: now,
-            hashing_revision: hashed,
-            deleted: 0,
-            puts: 0,
+            start_time: now,
+            hashing_revision,
+            deleted_rows: 0,
+            put_count: 0,
             index_time: Duration::ZERO,
-            waiting: Vec::new(),
+            deferred_replies: Vec::new(),
         });
     }
 
-    /// Runs one slice of a compaction when it is due. Entries are applied between two slices.
+    /// Runs the next slice of the current compaction if it is due.
     pub(super) fn compact_when_due(&mut self) {
         let now = self.shared.clock.now();
-        if self.slice_due.is_none_or(|due| due > now) {
+        if self.next_slice_at.is_none_or(|deadline| deadline > now) {
             return;
         }
-        let hashed = self.compaction.as_ref().and_then(|running| running.hashing_revision);
-        if hashed.is_some_and(|revision| self.shared.hashes.is_computing(revision)) {
-            self.slice_due = Some(now + HASH_CHECK_INTERVAL);
+
+        let hashing_revision =
+            self.compaction.as_ref().and_then(|progress| progress.hashing_revision);
+        if hashing_revision.is_some_and(|revision| self.shared.hashes.is_computing(revision)) {
+            self.next_slice_at = Some(now + HASH_CHECK_INTERVAL);
             return;
         }
+
         fail_point!("compactAfterAcquiredBatchTxLock");
         let limit = self.shared.options.compaction_batch;
         let Some((batch, slice)) = self.machine.compaction_slice(limit) else {
-            self.slice_due = None;
+            self.next_slice_at = None;
             self.shared.committer.set_compacting(false);
             return;
         };
         self.append_slice(batch, slice.finished);
-        let took = self.shared.clock.now().saturating_sub(now);
-        if let Some(running) = &mut self.compaction {
-            running.deleted += slice.deleted as u64;
+
+        let elapsed = self.shared.clock.now().saturating_sub(now);
+        if let Some(progress) = &mut self.compaction {
+            progress.deleted_rows += slice.deleted as u64;
             if slice.deleted == 0 && !slice.finished {
-                running.index_time += took;
+                progress.index_time += elapsed;
             } else {
-                self.shared.stats.compaction_pause_ms.observe_value(millis(took));
+                self.shared.stats.compaction_pause_ms.observe_value(to_millis(elapsed));
             }
         }
+
         if slice.finished {
-            self.end_compaction(slice.revision);
+            self.finish_compaction(slice.revision);
         } else if slice.deleted == 0 || self.is_compaction_urgent() {
-            // Entries still get half of the time.
-            self.slice_due = Some(now + 2 * took);
+            // Run as fast as possible while leaving half of the time for applying entries.
+            self.next_slice_at = Some(now + 2 * elapsed);
         } else {
-            self.slice_due = Some(now + self.slice_interval(slice.deleted));
+            self.next_slice_at = Some(now + self.slice_interval(slice.deleted));
         }
     }
 
-    /// Returns whether the compaction falls behind the writes, or a client with a timeout waits.
+    /// Returns whether the compaction is falling behind the writes, or is holding up a
+    /// defragmentation request that could time out.
     fn is_compaction_urgent(&self) -> bool {
-        let lags = |running: &RunningCompaction| running.deleted < DELETIONS_PER_PUT * running.puts;
-        self.compaction.as_ref().is_some_and(lags) || self.shared.committer.has_waiting_defrag()
+        let is_lagging = |progress: &RunningCompaction| {
+            progress.deleted_rows < DELETIONS_PER_PUT * progress.put_count
+        };
+        self.compaction.as_ref().is_some_and(is_lagging)
+            || self.shared.committer.has_waiting_defrag()
     }
 
     /// Returns the time from the start of a slice to the start of the next: its share of
-    /// `--compaction-sleep-interval`, but at least the time for its deleted rows.
-    fn slice_interval(&self, deleted: usize) -> Duration {
+    /// `--compaction-sleep-interval`, but at least the time allotted to its deleted rows.
+    fn slice_interval(&self, deleted_rows: usize) -> Duration {
         let options = &self.shared.options;
-        let slices = options.compaction_batch.div_ceil(COMPACTION_SLICE_ROWS).max(1);
-        let share = options.compaction_pause / u32::try_from(slices).unwrap_or(u32::MAX);
-        let row_time = (COMMIT_TIME_FACTOR * self.shared.committer.time_per_op()).min(ROW_TIME_MAX);
-        share.max(row_time * deleted as u32)
+        let slices_per_batch = options.compaction_batch.div_ceil(COMPACTION_SLICE_ROWS).max(1);
+        let pause_per_slice =
+            options.compaction_pause / u32::try_from(slices_per_batch).unwrap_or(u32::MAX);
+        let time_per_row =
+            (COMMIT_TIME_FACTOR * self.shared.committer.time_per_op()).min(ROW_TIME_MAX);
+        pause_per_slice.max(time_per_row * deleted_rows as u32)
     }
 
     fn append_slice(&self, batch: Batch, is_last: bool) {
+        // No `else` here: with failpoints disabled, clippy would see two identical branches.
         if is_last {
             fail_point!("compactBeforeSetFinishedCompact");
         }
         if !is_last {
             fail_point!("compactBeforeCommitBatch");
         }
+
         self.shared.backend.append(batch);
         self.shared.committer.report_pending(&self.shared.backend);
+
         if is_last {
             fail_point!("compactAfterSetFinishedCompact");
         }
@@ -144,38 +164,41 @@ impl Applier {
         }
     }
 
-    fn end_compaction(&mut self, revision: i64) {
-        self.slice_due = None;
+    fn finish_compaction(&mut self, revision: i64) {
+        self.next_slice_at = None;
         self.shared.committer.set_compacting(false);
         // New views no longer hold the compacted rows.
         self.shared.view.store(self.machine.view());
-        let Some(running) = self.compaction.take() else { return };
-        let took = self.shared.clock.now().saturating_sub(running.begun);
+
+        let Some(progress) = self.compaction.take() else { return };
+        let elapsed = self.shared.clock.now().saturating_sub(progress.start_time);
         let stats = &self.shared.stats;
-        stats.compaction_keys.inc_by(running.deleted);
-        stats.compaction_total_ms.observe_value(millis(took));
-        stats.index_compaction_pause_ms.observe_value(millis(running.index_time));
-        let wall = self.shared.clock.wall().as_secs();
-        stats.compaction_last.set(i64::try_from(wall).unwrap_or(i64::MAX));
-        let size = self.shared.backend.size();
-        let in_use = self.shared.backend.size_in_use();
+        stats.compaction_keys.inc_by(progress.deleted_rows);
+        stats.compaction_total_ms.observe_value(to_millis(elapsed));
+        stats.index_compaction_pause_ms.observe_value(to_millis(progress.index_time));
+        let unix_seconds = self.shared.clock.wall().as_secs();
+        stats.compaction_last.set(i64::try_from(unix_seconds).unwrap_or(i64::MAX));
+
+        let db_size = self.shared.backend.size();
+        let db_size_in_use = self.shared.backend.size_in_use();
         mainstay_events::emit!(
             self.shared.options.events,
             Compaction,
             info,
             "compact-revision" = revision,
-            took = ?took,
-            "number-of-keys-compacted" = running.deleted,
-            "current-db-size-bytes" = size,
-            "current-db-size" = mainstay_types::format_bytes(size),
-            "current-db-size-in-use-bytes" = in_use,
-            "current-db-size-in-use" = mainstay_types::format_bytes(in_use),
+            took = ?elapsed,
+            "number-of-keys-compacted" = progress.deleted_rows,
+            "current-db-size-bytes" = db_size,
+            "current-db-size" = mainstay_types::format_bytes(db_size),
+            "current-db-size-in-use-bytes" = db_size_in_use,
+            "current-db-size-in-use" = mainstay_types::format_bytes(db_size_in_use),
             "finished scheduled compaction"
         );
-        self.shared.pending_proposals.complete_all(running.waiting);
+
+        self.shared.pending_proposals.complete_all(progress.deferred_replies);
     }
 }
 
-fn millis(took: Duration) -> f64 {
-    took.as_secs_f64() * 1e3
+fn to_millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
 }

@@ -1,7 +1,7 @@
-//! Hashes of the last compactions (etcd, `hashStorage`), which members compare after the rows are
-//! deleted (semantics 13.3).
+//! Hashes of the most recent compactions (upstream's `hashStorage`), which members compare after
+//! the rows have been deleted (semantics 13.3).
 //!
-//! A compaction is hashed in the background, from the view of the moment when it was applied.
+//! Each hash is computed in the background, from the view in which the compaction was applied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,43 +13,48 @@ use tokio::sync::Notify;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 
-/// Most hashes that are kept (etcd, `hashStorageMaxSize`).
+/// Maximum number of stored hashes (upstream's `hashStorageMaxSize`).
 const HASHES_MAX: usize = 10;
-/// Most compactions that wait for their hash, each with a pinned view. Further compactions get
-/// no hash.
+/// Maximum number of compactions waiting to be hashed, each of which pins a view. Compactions
+/// beyond this limit are not hashed.
 const COMPUTATIONS_MAX: usize = HASHES_MAX;
 
 #[derive(Clone, Copy)]
 enum HashState {
-    /// Being computed.
     Computing,
     Hash(HashKv),
 }
 
-/// Hashes by the revision of the compaction.
+/// The stored hashes, keyed by compaction revision.
 pub(crate) struct CompactionHashes {
-    inner: Arc<Inner>,
+    inner: Arc<SharedHashTable>,
     jobs: Sender<HashJob>,
 }
 
-/// Arguments of [`CompactionHashes::compute`], with the store of that time.
+/// The arguments of [`CompactionHashes::compute`], and the store generation they belong to.
 struct HashJob {
-    store: u64,
+    generation: u64,
     view: Arc<View>,
-    before: i64,
+    previous_revision: i64,
     revision: i64,
 }
 
-/// The part of the thread that computes the hashes.
+/// The part that computes compaction hashes on its own thread.
 pub(crate) struct HashPart {
-    inner: Arc<Inner>,
+    inner: Arc<SharedHashTable>,
     jobs: Receiver<HashJob>,
 }
 
 impl Part for HashPart {
     fn turn(&mut self) -> NextTurn {
-        if let Some(HashJob { store, view, before, revision }) = self.jobs.try_recv() {
-            self.inner.finish(store, revision, view.hash_compaction(before, revision));
+        if let Some(HashJob { generation, view, previous_revision, revision }) =
+            self.jobs.try_recv()
+        {
+            self.inner.finish_job(
+                generation,
+                revision,
+                view.hash_compaction(previous_revision, revision),
+            );
         }
         NextTurn::OnInput(None)
     }
@@ -60,145 +65,148 @@ impl Part for HashPart {
 }
 
 #[derive(Default)]
-struct Inner {
-    table: Mutex<Table>,
-    done: Notify,
+struct SharedHashTable {
+    table: Mutex<HashTable>,
+    table_changed: Notify,
 }
 
 #[derive(Default)]
-struct Table {
-    known: BTreeMap<i64, HashState>,
+struct HashTable {
+    by_revision: BTreeMap<i64, HashState>,
     /// Number of computations under way.
-    running: usize,
-    /// How often another member's store has replaced this one. Hashes of earlier stores are dropped.
-    store: u64,
+    pending_jobs: usize,
+    /// Incremented whenever a snapshot replaces the store. Hashes of older generations are dropped.
+    generation: u64,
 }
 
 impl CompactionHashes {
-    /// Creates an empty table, with the part that fills it.
+    /// Creates an empty table and the part that fills it.
     pub(crate) fn new() -> (CompactionHashes, HashPart) {
-        let inner = Arc::<Inner>::default();
+        let inner = Arc::<SharedHashTable>::default();
         let (sender, jobs) = bounded(COMPUTATIONS_MAX);
         (CompactionHashes { inner: Arc::clone(&inner), jobs: sender }, HashPart { inner, jobs })
     }
 
-    /// Hashes the compaction at `revision` in the background. `view` shows the compaction, and
-    /// `before` is the revision that was compacted until then.
-    pub(crate) fn compute(&self, view: Arc<View>, before: i64, revision: i64) {
-        let store = {
+    /// Hashes the compaction at `revision` in the background. `view` must include that compaction,
+    /// and `previous_revision` is the revision of the one before it.
+    pub(crate) fn compute(&self, view: Arc<View>, previous_revision: i64, revision: i64) {
+        let generation = {
             let mut table = self.inner.table.lock();
-            if table.running >= COMPUTATIONS_MAX {
+            if table.pending_jobs >= COMPUTATIONS_MAX {
                 tracing::info!(
                     revision,
                     "compactions are too frequent; the hash of this one is not stored"
                 );
                 return;
             }
-            table.running += 1;
-            table.known.insert(revision, HashState::Computing);
+
+            table.pending_jobs += 1;
+            table.by_revision.insert(revision, HashState::Computing);
             // The oldest hash is removed now, not after the new one is computed. A request that
             // comes after the compaction must not find the old hash.
             table.evict_oldest();
-            table.store
+            table.generation
         };
-        if self.jobs.try_send(HashJob { store, view, before, revision }).is_err() {
-            self.inner.end(store, revision, None);
+
+        if self.jobs.try_send(HashJob { generation, view, previous_revision, revision }).is_err() {
+            self.inner.store_result(generation, revision, None);
         }
     }
 
-    /// Returns whether the compaction at `revision` is still being hashed, with a view that holds
-    /// every page of that time.
+    /// Returns whether the compaction at `revision` is still being hashed. While it is, the job's
+    /// view keeps its pages pinned.
     pub(crate) fn is_computing(&self, revision: i64) -> bool {
-        matches!(self.inner.table.lock().known.get(&revision), Some(HashState::Computing))
+        matches!(self.inner.table.lock().by_revision.get(&revision), Some(HashState::Computing))
     }
 
-    /// Removes all hashes, also those being computed, because another member's store has replaced
-    /// this one.
+    /// Discards all hashes, including those in progress, after a snapshot has replaced the store.
     pub(crate) fn clear(&self) {
         let mut table = self.inner.table.lock();
-        table.store += 1;
-        table.known.clear();
+        table.generation += 1;
+        table.by_revision.clear();
         drop(table);
-        self.inner.done.notify_waiters();
+        self.inner.table_changed.notify_waiters();
     }
 
-    /// Waits until the compaction at `revision` is not being hashed.
-    pub(crate) async fn until_computed(&self, revision: i64) {
+    /// Waits until the compaction at `revision` is no longer being hashed.
+    pub(crate) async fn wait_until_computed(&self, revision: i64) {
         loop {
-            let done = self.inner.done.notified();
+            let table_changed = self.inner.table_changed.notified();
             if !self.is_computing(revision) {
                 return;
             }
-            done.await;
+            table_changed.await;
         }
     }
 
-    /// Returns the hash of the compaction at exactly `revision`, if it is finished.
+    /// Returns the hash of the compaction at exactly `revision`, if it has been computed.
     pub(crate) fn get(&self, revision: i64) -> Option<HashKv> {
-        match self.inner.table.lock().known.get(&revision)? {
+        match self.inner.table.lock().by_revision.get(&revision)? {
             HashState::Hash(hash) => Some(*hash),
             HashState::Computing => None,
         }
     }
 
-    /// Returns all finished hashes, the oldest first.
+    /// Returns all computed hashes, oldest first.
+    // RENAME all=computed_hashes
     pub(crate) fn all(&self) -> Vec<HashKv> {
         let table = self.inner.table.lock();
-        let hash = |known: &HashState| match known {
+        let computed_hash = |state: &HashState| match state {
             HashState::Hash(hash) => Some(*hash),
             HashState::Computing => None,
         };
-        table.known.values().filter_map(hash).collect()
+        table.by_revision.values().filter_map(computed_hash).collect()
     }
 }
 
-impl Inner {
-    fn finish(&self, store: u64, revision: i64, result: Result<HashKv, MvccError>) {
-        match result {
-            Ok(hash) if self.end(store, revision, Some(hash)) => {
-                tracing::info!(
-                    hash = hash.hash,
-                    revision,
-                    "compact-revision" = hash.compact_revision,
-                    "storing new hash"
-                );
-            }
-            Ok(_) => {
-                tracing::info!(
-                    revision,
-                    "dropped the hash of a compaction: the store was replaced"
-                );
-            }
+impl SharedHashTable {
+    fn finish_job(&self, generation: u64, revision: i64, result: Result<HashKv, MvccError>) {
+        let hash = match result {
+            Ok(hash) => hash,
             Err(error) => {
                 tracing::warn!(%error, revision, "failed to hash a compaction");
-                self.end(store, revision, None);
+                self.store_result(generation, revision, None);
+                return;
             }
+        };
+
+        let is_stored = self.store_result(generation, revision, Some(hash));
+        if is_stored {
+            tracing::info!(
+                hash = hash.hash,
+                revision,
+                "compact-revision" = hash.compact_revision,
+                "storing new hash"
+            );
+        } else {
+            tracing::info!(revision, "dropped the hash of a compaction: the store was replaced");
         }
     }
 
-    /// Ends a computation. Returns `false` if another store has replaced `store`: then the hash is
-    /// dropped.
-    fn end(&self, store: u64, revision: i64, hash: Option<HashKv>) -> bool {
+    /// Records the result of a job and wakes the waiters. Drops the hash and returns `false` if the
+    /// store has been replaced since `generation`.
+    fn store_result(&self, generation: u64, revision: i64, hash: Option<HashKv>) -> bool {
         let mut table = self.table.lock();
-        table.running -= 1;
-        let is_current = table.store == store;
+        table.pending_jobs -= 1;
+        let is_current = table.generation == generation;
         if is_current {
             match hash {
-                Some(hash) => table.known.insert(revision, HashState::Hash(hash)),
-                None => table.known.remove(&revision),
+                Some(hash) => table.by_revision.insert(revision, HashState::Hash(hash)),
+                None => table.by_revision.remove(&revision),
             };
             table.evict_oldest();
         }
         drop(table);
-        self.done.notify_waiters();
+
+        self.table_changed.notify_waiters();
         is_current
     }
 }
 
-impl Table {
+impl HashTable {
     fn evict_oldest(&mut self) {
-        while self.known.len() > HASHES_MAX {
-            self.known.pop_first();
+        while self.by_revision.len() > HASHES_MAX {
+            self.by_revision.pop_first();
         }
     }
 }
@@ -209,38 +217,42 @@ mod tests {
 
     const HASH: HashKv = HashKv { hash: 7, revision: 5, compact_revision: 4 };
 
-    /// Begins to hash the compaction at revision 5, without a thread.
-    fn begin(hashes: &CompactionHashes) -> u64 {
+    /// Marks revision 5 as being hashed without queuing a job, and returns the store generation.
+    fn start_fake_job(hashes: &CompactionHashes) -> u64 {
         let mut table = hashes.inner.table.lock();
-        table.running += 1;
-        table.known.insert(5, HashState::Computing);
-        table.store
+        table.pending_jobs += 1;
+        table.by_revision.insert(5, HashState::Computing);
+        table.generation
     }
 
-    /// Otherwise each repeated request would take a thread of the read pool.
+    /// If the wait blocked, each retried request would occupy a thread of the read pool.
     #[test]
-    fn a_request_waits_for_a_hash_without_a_thread() {
+    fn waiting_for_compaction_hash_does_not_block_thread() {
         let (hashes, _) = CompactionHashes::new();
-        let store = begin(&hashes);
+        let generation = start_fake_job(&hashes);
         assert_eq!(hashes.get(5), None);
-        let mut waiting = std::pin::pin!(hashes.until_computed(5));
+
+        let mut wait_future = std::pin::pin!(hashes.wait_until_computed(5));
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-        assert!(waiting.as_mut().poll(&mut context).is_pending());
-        hashes.inner.finish(store, 5, Ok(HASH));
-        assert!(waiting.poll(&mut context).is_ready());
+        assert!(wait_future.as_mut().poll(&mut context).is_pending());
+
+        hashes.inner.finish_job(generation, 5, Ok(HASH));
+        assert!(wait_future.poll(&mut context).is_ready());
     }
 
     #[test]
-    fn a_hash_of_a_replaced_store_is_dropped() {
+    fn compaction_hash_of_replaced_store_is_dropped() {
         let (hashes, _) = CompactionHashes::new();
-        let before = begin(&hashes);
+        let old_generation = start_fake_job(&hashes);
         hashes.clear();
         assert_eq!(hashes.get(5), None);
-        // The same compaction, in the store that has taken its place.
-        let after = begin(&hashes);
-        hashes.inner.finish(before, 5, Ok(HashKv { hash: 8, ..HASH }));
+
+        // Hash the same compaction again in the new store.
+        let new_generation = start_fake_job(&hashes);
+        hashes.inner.finish_job(old_generation, 5, Ok(HashKv { hash: 8, ..HASH }));
         assert!(hashes.is_computing(5));
-        hashes.inner.finish(after, 5, Ok(HASH));
+
+        hashes.inner.finish_job(new_generation, 5, Ok(HASH));
         assert_eq!(hashes.get(5), Some(HASH));
     }
 }

@@ -1,7 +1,8 @@
-//! Orders for the apply thread.
+//! Commands for the apply thread.
 //!
-//! A sender never waits, because it may hold raft's lock or be the apply thread itself. The queued
-//! entries are those of raft's backlog, and at most one order of each other kind is queued.
+//! Sending never blocks, because the sender may hold the Raft lock or be the apply thread itself.
+//! The queue is still bounded: its entries count towards Raft's backlog, and it holds at most one
+//! command of each other kind.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,15 +13,15 @@ use mainstay_types::Index;
 use crate::hooks::{Hooks, Step};
 use crate::threads::queue::{Receiver, Sender, bounded};
 
-/// Order for the apply thread.
+/// A command for the apply thread.
 pub(crate) enum ApplyCommand {
     Apply(Vec<Entry>),
     TakeSnapshot,
     /// Take a checkpoint of the key index.
     TakeIndexCheckpoint,
-    /// Install a leader's snapshot, which is on the disk.
+    /// Install a snapshot from the leader whose database is already on disk.
     InstallSnapshot(Snapshot),
-    /// Publish the view again, because its rows may be in the file by now.
+    /// Republish the view, because its rows may have been committed to the file since.
     PublishView,
     Stop,
 }
@@ -29,70 +30,77 @@ pub(crate) enum ApplyCommand {
 #[derive(Clone)]
 pub(crate) struct ApplyHandle {
     commands: Sender<ApplyCommand>,
-    stopping: Arc<AtomicBool>,
+    is_stopping: Arc<AtomicBool>,
 }
 
 impl ApplyHandle {
     pub(crate) fn new() -> (ApplyHandle, Receiver<ApplyCommand>) {
         let (commands, queue) = bounded(usize::MAX);
-        (ApplyHandle { commands, stopping: Arc::default() }, queue)
+        (ApplyHandle { commands, is_stopping: Arc::default() }, queue)
     }
 
-    /// Returns the number of queued orders that have neither entries nor a snapshot.
-    pub(crate) fn other_orders(&self) -> usize {
+    /// Returns the number of queued commands that carry neither entries nor a snapshot.
+    pub(crate) fn control_command_count(&self) -> usize {
         use ApplyCommand::{Apply, InstallSnapshot};
-        self.commands.count(|queued| !matches!(queued, Apply(_) | InstallSnapshot(_)))
+        self.commands.count(|command| !matches!(command, Apply(_) | InstallSnapshot(_)))
     }
 
     pub(crate) fn apply(&self, entries: Vec<Entry>) {
         self.commands.force_send(ApplyCommand::Apply(entries));
     }
 
-    /// Queues a snapshot in place of the entries and snapshots that it covers, and returns the
-    /// indexes of those snapshots. Raft's backlog no longer counts the entries, so they would pile up
-    /// behind an applier that is stuck.
-    pub(crate) fn install(&self, snapshot: Snapshot, hooks: &dyn Hooks) -> Vec<Index> {
+    /// Queues a snapshot, replacing the queued entries and snapshots that it covers. Returns the
+    /// indexes of the replaced snapshots.
+    ///
+    /// The covered entries no longer count towards Raft's backlog, so they would otherwise
+    /// accumulate without limit while the applier is stuck.
+    pub(crate) fn install_snapshot(&self, snapshot: Snapshot, hooks: &dyn Hooks) -> Vec<Index> {
         use ApplyCommand::{Apply, InstallSnapshot};
-        let drops = !hooks.skips(Step::DropCoveredEntries);
-        let is_covered =
-            |queued: &ApplyCommand| drops && matches!(queued, Apply(_) | InstallSnapshot(_));
-        let covered = self.commands.send_replacing(InstallSnapshot(snapshot), is_covered);
-        let index_of = |command| match command {
+
+        let should_drop_covered = !hooks.skips(Step::DropCoveredEntries);
+        let is_covered = |command: &ApplyCommand| {
+            should_drop_covered && matches!(command, Apply(_) | InstallSnapshot(_))
+        };
+        let replaced_commands = self.commands.send_replacing(InstallSnapshot(snapshot), is_covered);
+
+        let snapshot_index = |command| match command {
             InstallSnapshot(snapshot) => Some(snapshot.index),
             _ => None,
         };
-        covered.into_iter().filter_map(index_of).collect()
+        replaced_commands.into_iter().filter_map(snapshot_index).collect()
     }
 
     pub(crate) fn take_snapshot(&self) {
-        self.send_once(ApplyCommand::TakeSnapshot);
+        self.send_deduplicated(ApplyCommand::TakeSnapshot);
     }
 
-    /// Publishes a view of the newest commit, because older views hold pages of the file.
+    /// Requests a view of the latest commit, because older views pin pages of the file.
     pub(crate) fn publish_view(&self, hooks: &dyn Hooks) {
         if hooks.skips(Step::MergePublishView) {
-            return self.commands.force_send(ApplyCommand::PublishView);
+            self.commands.force_send(ApplyCommand::PublishView);
+        } else {
+            self.send_deduplicated(ApplyCommand::PublishView);
         }
-        self.send_once(ApplyCommand::PublishView);
     }
 
     pub(crate) fn take_index_checkpoint(&self) {
-        self.send_once(ApplyCommand::TakeIndexCheckpoint);
+        self.send_deduplicated(ApplyCommand::TakeIndexCheckpoint);
     }
 
-    /// Queues a command, in place of one of the same kind.
-    fn send_once(&self, command: ApplyCommand) {
+    /// Queues a command, replacing any queued command of the same kind.
+    fn send_deduplicated(&self, command: ApplyCommand) {
         let kind = std::mem::discriminant(&command);
         self.commands.send_replacing(command, |queued| std::mem::discriminant(queued) == kind);
     }
 
-    /// Ends the thread after all queued commands, which no longer wait for the db.
+    /// Stops the thread after the queued commands, which then run without waiting for the
+    /// committer.
     pub(crate) fn stop(&self) {
-        self.stopping.store(true, Ordering::Release);
+        self.is_stopping.store(true, Ordering::Release);
         self.commands.force_send(ApplyCommand::Stop);
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Acquire)
+        self.is_stopping.load(Ordering::Acquire)
     }
 }

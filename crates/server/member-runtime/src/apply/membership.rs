@@ -1,4 +1,4 @@
-//! Completes the replicated membership where etcd 3.5 or a restore has left it behind.
+//! Repairs membership rows that etcd 3.5 or a restore has left stale or incomplete.
 
 use mainstay_apply::Machine;
 use mainstay_membership::{Membership, V2Snapshot};
@@ -7,8 +7,8 @@ use mainstay_types::MemberId;
 
 use crate::startup::error::BootError;
 
-/// Corrects the rows of members and the row `confState`. A repair needs a db in which the two
-/// agree. `entries` are the entries after `snapshot`.
+/// Corrects the member rows and the `confState` row, which must agree for the database to be usable
+/// in a repair. `entries` are the log entries after `snapshot`.
 pub(crate) fn complete_membership(
     machine: &mut Machine,
     snapshot: Option<&Snapshot>,
@@ -29,29 +29,31 @@ fn adopt_v2_store(
     entries: &[Entry],
 ) -> Result<(), BootError> {
     let members = match snapshot {
-        // Without a v2 store the members at the beginning of `entries` are unknown, and the rows of
-        // the db are used.
+        // Without a v2 store, the membership at the start of `entries` is unknown, so the rows in
+        // the database are used as they are.
         Some(snapshot) if snapshot.data.is_empty() => return Ok(()),
         Some(snapshot) => {
-            let mut v2 = V2Snapshot::parse(&snapshot.data).map_err(|error| {
-                let text = format!("the v2 store of the snapshot cannot be read: {error}");
-                BootError::Directory(text)
+            let mut v2_store = V2Snapshot::parse(&snapshot.data).map_err(|error| {
+                let message = format!("the v2 store of the snapshot cannot be read: {error}");
+                BootError::Directory(message)
             })?;
-            if v2.has_v2_keys {
+            if v2_store.has_v2_keys {
                 tracing::warn!(
                     "the data directory holds keys of etcd's v2 API, which are not served; copy \
                      them with the etcd that wrote them (docs/v2.md, etcdutl check v2store)"
                 );
             }
-            // After `member update`, only raft's configuration in etcd 3.5 knows a learner as one.
-            v2.membership.mark_learners(&snapshot.conf_state.learners);
-            v2.membership
+
+            // After `member update`, etcd 3.5 records learners only in the Raft configuration.
+            v2_store.membership.mark_learners(&snapshot.conf_state.learners);
+            v2_store.membership
         }
         None => Membership::default(),
     };
-    let wrong = machine.adopt_v2_membership(members, entries)?;
+
+    let stale_members = machine.adopt_v2_membership(members, entries)?;
     if let Some(batch) = machine.take_repair_batch() {
-        let ids: Vec<String> = wrong.iter().map(MemberId::to_string).collect();
+        let ids: Vec<String> = stale_members.iter().map(MemberId::to_string).collect();
         tracing::info!(members = ids.join(", "), "repaired stale member rows left by etcd 3.5");
         machine.backend().append(batch);
     }

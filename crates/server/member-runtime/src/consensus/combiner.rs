@@ -1,10 +1,19 @@
-//! Combining lock around raft (flat combining: Hendler, Incze, Shavit, Tzafrir, 2010).
+//! The combining lock around Raft (flat combining: Hendler, Incze, Shavit, Tzafrir, 2010).
 //!
-//! A thread with new input takes the lock if it is free, and processes the whole queue. If the lock
-//! is taken, the thread sets a flag, and the holder checks the queue again before it leaves. To
-//! wake a sleeping thread costs more than most of this work: a small put in a cluster took three
-//! wake-ups on every member. The consensus thread keeps the ticks, and the work that other
-//! threads leave to it, see [`Combiner::run_pending`].
+//! Raft does not run on one fixed thread. A thread with new input takes the lock if it is free and
+//! processes the whole queue. Otherwise it sets a flag, which makes the lock holder check the queue
+//! again. This avoids wake-ups, which cost more than most of the work itself: a small put would
+//! otherwise need three of them on every member.
+//!
+//! These threads run Raft by calling [`Combiner::run_pending`]:
+//!
+//! - A shard, after its tasks have queued proposals or reads (`Handle::run_mailbox`).
+//! - The peer transport, after it has queued incoming messages (`Handle::process_enqueued`).
+//! - The log thread, after it has persisted a batch, and when the next replication round is due.
+//! - The apply thread, after it has applied entries or installed a snapshot.
+//!
+//! The consensus thread ([`ConsensusPart`]) wakes up for ticks, for commands sent with a wake-up,
+//! and for the work that `run_pending` leaves to it.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -16,80 +25,84 @@ use crate::consensus::command::{Command, Flow};
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, TrySendError};
 
-/// Passes over the queue before the rest is left to the consensus thread, because the caller has
-/// work of its own.
+/// Maximum number of passes over the queue in [`Combiner::run_pending`]. The rest is left to the
+/// consensus thread, because the caller has its own work to do.
 const PASSES_MAX: usize = 4;
 
-/// State behind a [`Combiner`], which works on the queued commands.
-pub(crate) trait Work: Any + Send {
-    /// Processes all queued commands, and everything that is due.
+/// The state that a [`Combiner`] protects, which processes the queued commands.
+pub(crate) trait CombinerState: Any + Send {
+    /// Processes the queued commands and any expired timers.
     fn run_turn(&mut self) -> Flow;
 
     /// Returns when the consensus thread needs its next turn.
     fn next_turn(&self) -> NextTurn;
 
-    /// Returns whether the log keeps up, so that every thread may run a turn.
+    /// Returns whether the log thread is keeping up, in which case any thread may run a turn.
     fn has_capacity(&self) -> bool;
 
-    /// Completes what earlier turns have begun, on its own thread, after a turn has returned
-    /// [`Flow::Stop`].
+    /// Finishes the work that earlier turns started. Called on the consensus thread after a turn
+    /// has returned [`Flow::Stop`].
     fn drain_before_stop(&mut self);
 
-    /// Refuses everything that still waits. Called last, without the lock.
-    fn end(&mut self);
+    /// Fails all requests that are still waiting. Called last, without holding the lock.
+    fn shut_down(&mut self);
 }
 
-/// Lock around raft's state, with the queue of commands.
+/// The lock around Raft's state, together with its command queue.
 pub(crate) struct Combiner {
     commands: Sender<Command>,
     proposal_bytes: AtomicU64,
-    state: Mutex<Option<Box<dyn Work>>>,
+    state: Mutex<Option<Box<dyn CombinerState>>>,
     /// Whether input has arrived that the lock holder may have missed.
     pass_requested: AtomicBool,
     /// Whether only the consensus thread may take the lock.
-    own_thread_only: AtomicBool,
+    consensus_thread_only: AtomicBool,
 }
 
 impl Combiner {
-    /// Creates a lock without state. No thread can work on raft before [`Combiner::install`].
+    /// Creates a lock without state. No thread can run Raft before [`Combiner::install`].
     pub(crate) fn new(commands: Sender<Command>) -> Combiner {
         Combiner {
             commands,
             proposal_bytes: AtomicU64::new(0),
             state: Mutex::new(None),
             pass_requested: AtomicBool::new(false),
-            own_thread_only: AtomicBool::new(true),
+            consensus_thread_only: AtomicBool::new(true),
         }
     }
 
-    /// Puts raft's state behind the lock.
-    pub(crate) fn install(&self, work: Box<dyn Work>) {
-        *self.state.lock() = Some(work);
+    /// Sets the state that the lock protects.
+    pub(crate) fn install(&self, state: Box<dyn CombinerState>) {
+        *self.state.lock() = Some(state);
     }
 
     /// Queues a command, and wakes the consensus thread.
     pub(crate) fn try_send(&self, command: Command) -> Result<(), TrySendError> {
-        self.try_send_unannounced(command).inspect(|()| self.wake_if_queued())
+        self.try_send_without_wakeup(command)?;
+        self.wake_if_queued();
+        Ok(())
     }
 
-    /// Queues a command without a wake-up. The caller announces it or works on it.
-    pub(crate) fn try_send_unannounced(&self, command: Command) -> Result<(), TrySendError> {
+    /// Queues a command without a wake-up. The caller must ensure that some thread processes it.
+    pub(crate) fn try_send_without_wakeup(&self, command: Command) -> Result<(), TrySendError> {
         let bytes = command.proposal_bytes();
         self.proposal_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.commands.try_send_unannounced(command).inspect_err(|_| self.count_taken(bytes))
+        self.commands
+            .try_send_unannounced(command)
+            .inspect_err(|_| self.release_proposal_bytes(bytes))
     }
 
-    /// Returns the bytes of the queued proposals that raft has not seen.
+    /// Returns the total size of the queued proposals that Raft has not seen yet.
     pub(crate) fn proposal_bytes(&self) -> u64 {
         self.proposal_bytes.load(Ordering::Relaxed)
     }
 
-    /// Subtracts the bytes of a proposal that raft sees now.
-    pub(crate) fn count_taken(&self, bytes: u64) {
+    /// Subtracts the size of a proposal that is no longer waiting for Raft.
+    pub(crate) fn release_proposal_bytes(&self, bytes: u64) {
         self.proposal_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Ends the consensus thread after all queued commands.
+    /// Stops the consensus thread once the queued commands have been processed.
     pub(crate) fn stop(&self) {
         self.commands.force_send(Command::Stop);
     }
@@ -102,76 +115,83 @@ impl Combiner {
     /// Wakes the consensus thread to process the progress of other threads.
     pub(crate) fn wake(&self) {
         if self.commands.try_send(Command::Wake).is_err() {
-            // The queue is full of commands without a wake-up, so the thread may still sleep.
+            // The queue may be full of commands sent without a wake-up, with the thread asleep.
             self.commands.wake_if_queued();
         }
     }
 
     /// Sets whether only the consensus thread may take the lock. A stopping member accepts no more
     /// work.
-    pub(crate) fn restrict_to_own_thread(&self, reserved: bool) {
-        self.own_thread_only.store(reserved, Ordering::Release);
+    pub(crate) fn restrict_to_consensus_thread(&self, is_restricted: bool) {
+        self.consensus_thread_only.store(is_restricted, Ordering::Release);
     }
 
     /// Makes the lock holder check the queue again.
     pub(crate) fn request_pass(&self) {
         self.pass_requested.store(true, Ordering::SeqCst);
-        // `try_lock` may read the lock without a memory barrier. The fence puts the flag before
-        // that read, so that a holder that unlocks cannot miss the flag.
+        // `try_lock` may read the lock without a memory barrier. The fence orders the store before
+        // that read, so a holder that is releasing the lock cannot miss the flag.
         fence(Ordering::SeqCst);
     }
 
-    /// Returns whether the flag is set. Call after the lock was released.
+    /// Returns whether another pass was requested. Must be called after releasing the lock.
     fn is_pass_requested(&self) -> bool {
         fence(Ordering::SeqCst);
         self.pass_requested.load(Ordering::SeqCst)
     }
 
-    /// Processes the queue on the caller's thread if that is allowed. Otherwise the lock holder or
-    /// the consensus thread does.
+    /// Processes the queue on the calling thread, without ever waiting for the lock.
+    ///
+    /// If the lock is taken, its holder does the work instead. The consensus thread takes over if
+    /// the member is starting or stopping, if the log thread lags, or after [`PASSES_MAX`] passes.
     pub(crate) fn run_pending(&self) {
-        if self.own_thread_only.load(Ordering::Acquire) {
-            return self.wake();
+        if self.consensus_thread_only.load(Ordering::Acquire) {
+            self.wake();
+            return;
         }
+
         self.request_pass();
         for _ in 0..PASSES_MAX {
             // If the lock is taken, its holder sees the flag.
             let Some(mut guard) = self.state.try_lock() else { return };
-            let Some(work) = guard.as_mut() else { return };
-            if !work.has_capacity() {
+            let Some(state) = guard.as_mut() else { return };
+            if !state.has_capacity() {
                 break;
             }
+
             self.pass_requested.swap(false, Ordering::SeqCst);
-            if work.run_turn() == Flow::Stop {
-                // The consensus thread finishes the stop.
-                self.restrict_to_own_thread(true);
+            if state.run_turn() == Flow::Stop {
+                // The consensus thread completes the shutdown.
+                self.restrict_to_consensus_thread(true);
                 break;
             }
+
             drop(guard);
             if !self.is_pass_requested() {
                 return;
             }
         }
+
         self.wake();
     }
 
-    /// Locks the state. Panics after [`Combiner::end`].
-    pub(crate) fn lock(&self) -> MappedMutexGuard<'_, dyn Work> {
+    /// Locks the state. Panics if called after [`Combiner::shut_down`].
+    pub(crate) fn lock(&self) -> MappedMutexGuard<'_, dyn CombinerState> {
         MutexGuard::map(self.state.lock(), |state| {
-            &mut **state.as_mut().expect("the state is there until its thread ends")
+            &mut **state.as_mut().expect("the state exists until the consensus thread exits")
         })
     }
 
-    /// Removes the state, which holds a reference to this lock and would never be freed.
-    pub(crate) fn end(&self) {
-        let ended = self.state.lock().take();
-        if let Some(mut ended) = ended {
-            ended.end();
+    /// Shuts down and drops the state, which breaks its reference cycle with this lock.
+    pub(crate) fn shut_down(&self) {
+        let state = self.state.lock().take();
+        if let Some(mut state) = state {
+            state.shut_down();
         }
     }
 }
 
-/// The part of the consensus thread: ticks, and the turns that other threads leave to it.
+/// The part that runs on the consensus thread. It handles ticks and work left by other threads.
 pub(crate) struct ConsensusPart {
     pub(crate) combiner: Arc<Combiner>,
     pub(crate) commands: Receiver<Command>,
@@ -181,16 +201,18 @@ impl Part for ConsensusPart {
     fn turn(&mut self) -> NextTurn {
         let combiner = &self.combiner;
         combiner.pass_requested.swap(false, Ordering::SeqCst);
-        let mut work = combiner.lock();
-        if work.run_turn() == Flow::Stop {
-            work.drain_before_stop();
-            drop(work);
-            combiner.end();
+
+        let mut state = combiner.lock();
+        if state.run_turn() == Flow::Stop {
+            state.drain_before_stop();
+            drop(state);
+            combiner.shut_down();
             return NextTurn::Never;
         }
-        let next = work.next_turn();
-        drop(work);
-        if combiner.is_pass_requested() { NextTurn::Now } else { next }
+
+        let next_turn = state.next_turn();
+        drop(state);
+        if combiner.is_pass_requested() { NextTurn::Now } else { next_turn }
     }
 
     fn inbox(&self) -> &dyn Inbox {

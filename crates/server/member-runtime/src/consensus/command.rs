@@ -1,4 +1,4 @@
-//! Commands for the consensus thread, and what a turn of it needs to know.
+//! The commands in the combiner's queue, and their reply channels.
 
 use std::sync::Arc;
 
@@ -10,29 +10,29 @@ use tokio::sync::oneshot;
 use crate::replies::mailbox::{self, Mailbox, QueuedReply, ReplyBatch};
 use crate::request::RequestError;
 
-/// Command for the consensus thread.
+/// A command for Raft, processed by whichever thread holds the combiner.
 pub(crate) enum Command {
-    /// Append an encoded InternalRaftRequest. The reply slot is in the waiters' table.
+    /// Append an encoded `InternalRaftRequest`. The reply goes through `PendingProposals`.
     Propose { id: u64, data: Bytes },
-    /// As `Propose`, but only while this member leads in `term`. `on_commit` gets a reply when the
-    /// entry is committed, however far the applier lags, or `NoLeader`.
+    /// Like `Propose`, but only if this member is the leader in `term`. `on_commit` is notified as
+    /// soon as the entry is committed, however far the applier lags, or receives `NoLeader`.
     ProposeAsLeader { id: u64, term: Term, data: Bytes, on_commit: Option<ReadReplySender> },
-    /// Append a change of the configuration. The reply slot is in the waiters' table.
+    /// Append a configuration change. The reply goes through `PendingProposals`.
     ProposeChange { id: u64, change: ConfChange },
-    /// Reply when this member's view reflects every write acknowledged before.
-    Read { slot: ReadReplySender },
-    /// A message from another member, and the bytes counted for it in the inbox.
+    /// Reply once this member's view includes every previously acknowledged write.
+    Read { reply_sender: ReadReplySender },
+    /// A message from a peer, with the size that was added to `inbox_bytes` for it.
     Peer { message: Message, bytes: usize },
-    /// Proposals forwarded to a leader that were never sent.
+    /// Proposals that were to be forwarded to the leader but could not be sent.
     ReturnUnsent(Message),
-    /// A message to this member was lost, or its connection.
+    /// A message or the connection to the given peer was lost.
     Unreachable(MemberId),
-    /// The host of this member refuses connections: the member's process has ended.
+    /// The given peer's host refuses connections, so its process has exited.
     PeerExited(MemberId),
-    /// Transfer leadership to this member.
+    /// Transfer leadership to the given member.
     TransferLeader(MemberId),
-    /// Reply with the leader's progress table of all members.
-    Peers { slot: oneshot::Sender<Vec<PeerStatus>> },
+    /// Reply with the leader's replication progress for each member.
+    Peers { reply_sender: oneshot::Sender<Vec<PeerStatus>> },
     /// Process the progress of the log thread, the apply thread, or another thread.
     Wake,
     /// Stop the consensus thread.
@@ -40,7 +40,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns the bytes of a proposal's data, and 0 for other commands.
+    /// Returns the size of a proposal's data, or 0 for other commands.
     pub(super) fn proposal_bytes(&self) -> u64 {
         match self {
             Command::Propose { data, .. } | Command::ProposeAsLeader { data, .. } => {
@@ -65,7 +65,7 @@ impl Command {
 /// Receives the reply of a [`ReadReplySender`].
 pub(crate) type PendingRead = oneshot::Receiver<Result<(), RequestError>>;
 
-/// Reply channel of a linearizable read or a wait for a commit, with the mailbox of the reading thread.
+/// The reply channel for a linearizable read or a wait for a commit, with the caller's mailbox.
 pub(crate) struct ReadReplySender {
     sender: oneshot::Sender<Result<(), RequestError>>,
     mailbox: Option<Arc<Mailbox>>,
@@ -74,10 +74,10 @@ pub(crate) struct ReadReplySender {
 }
 
 impl ReadReplySender {
-    /// Creates a slot whose reply goes through the calling thread's mailbox, if the thread has one.
+    /// Creates a channel whose reply goes through the calling thread's mailbox, if it has one.
     pub(crate) fn new() -> (ReadReplySender, PendingRead) {
-        let (sender, answer) = oneshot::channel();
-        (ReadReplySender { sender, mailbox: mailbox::current(), needs_view: true }, answer)
+        let (sender, receiver) = oneshot::channel();
+        (ReadReplySender { sender, mailbox: mailbox::current(), needs_view: true }, receiver)
     }
 
     /// Returns whether the reader has given up.
@@ -86,14 +86,14 @@ impl ReadReplySender {
     }
 }
 
-/// Sends one result to many readers. A thread that gathers replies wakes once.
+/// Sends the same result to many readers, waking each thread that has a mailbox only once.
 pub(super) fn reply_all(
-    slots: impl Iterator<Item = ReadReplySender>,
-    answer: &Result<(), RequestError>,
+    reply_senders: impl Iterator<Item = ReadReplySender>,
+    result: &Result<(), RequestError>,
 ) {
     let mut batch = ReplyBatch::default();
-    for ReadReplySender { sender, mailbox, .. } in slots {
-        batch.add(mailbox, QueuedReply::Read(sender, answer.clone()));
+    for ReadReplySender { sender, mailbox, .. } in reply_senders {
+        batch.add(mailbox, QueuedReply::Read(sender, result.clone()));
     }
 }
 

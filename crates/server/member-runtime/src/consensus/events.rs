@@ -1,9 +1,9 @@
 //! Events that the member's own threads report to the consensus thread.
 //!
-//! Unlike commands of clients and peers, events must neither get lost nor wait. A thread that
-//! waited here while the consensus thread waits for it would deadlock. So events have a list
-//! without a bound. At most one is pending for each applied configuration change, each snapshot,
-//! and each follower that needs a snapshot or entries of the log files.
+//! Unlike commands from clients and peers, events must never be dropped or block their sender: a
+//! thread that blocked here while the consensus thread was waiting for it would deadlock. The queue
+//! therefore has no limit. It holds at most one event for each applied configuration change, each
+//! snapshot, and each follower that needs a snapshot or entries from the WAL.
 
 use std::sync::Arc;
 
@@ -19,35 +19,29 @@ pub(crate) enum MemberEvent {
     ConfChanged(Index, ConfChange),
     /// State up to `index` is in the backend and in a `.snap` file.
     SnapshotTaken {
-        /// The last index it covers.
+        /// The last index that the snapshot covers.
         index: Index,
     },
-    /// A snapshot for a follower, with the file that belongs to it.
+    /// A snapshot is ready to be sent to the follower `to`.
     SnapshotReady {
-        /// The follower.
         to: MemberId,
-        /// The state.
         snapshot: Snapshot,
-        /// The db of the same moment.
+        /// A copy of the database as of the snapshot.
         db: Arc<dyn DbCopy>,
     },
-    /// A snapshot has reached a follower, or has not.
+    /// A snapshot transfer to the follower `to` has finished.
     SnapshotSent {
-        /// The follower.
         to: MemberId,
-        /// Whether it arrived.
+        /// Whether the follower received the snapshot.
         ok: bool,
     },
-    /// Entries of the log files for a follower, or none if the files lack them.
+    /// Entries read from the WAL for a follower; empty if the WAL does not contain them.
     LogRead(LogRead, Vec<Entry>),
-    /// A snapshot could not be made.
-    SnapshotFailed {
-        /// The follower.
-        to: MemberId,
-    },
+    /// A snapshot for the follower `to` could not be created.
+    SnapshotFailed { to: MemberId },
 }
 
-/// List of events. A thread that adds one wakes the consensus thread afterwards.
+/// The pending events. A thread that adds one must wake the consensus thread afterwards.
 #[derive(Default)]
 pub(crate) struct EventQueue(Mutex<Vec<MemberEvent>>);
 

@@ -1,4 +1,4 @@
-//! The part of consensus that deals with other members: messages, snapshots, new leaders.
+//! Handles peer messages, snapshot transfers and leader changes.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,49 +14,53 @@ use crate::hooks::Step;
 use crate::storage::snapshot_receiver::{may_be_in_log, received_db_path};
 use crate::threads::stop::StopReason;
 
-/// Least time between two warnings of late heartbeats. An overloaded machine has ten late
-/// heartbeats each second.
+/// Minimum time between warnings about late heartbeats. An overloaded machine would otherwise log
+/// ten per second.
 const LATE_HEARTBEAT_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Consensus {
     pub(super) fn receive_message(&mut self, message: Message, bytes: usize) {
         self.shared.status.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        if std::mem::take(&mut self.advance_due) {
+        if std::mem::take(&mut self.should_advance_ticks) {
             self.advance_ticks();
         }
+
         match message.snapshot.as_ref().filter(|_| message.kind == MessageKind::Snap) {
             Some(snapshot) => self.receive_snapshot(snapshot.index, message),
-            None => self.step(message),
+            None => self.feed_peer_message(message),
         }
     }
 
-    /// Stops the member because its log does not fit the leader's.
-    pub(super) fn stop_for(&self, reason: StopReason) {
+    /// Stops the member because its log is inconsistent with the leader's.
+    pub(super) fn stop_member(&self, reason: StopReason) {
         tracing::error!("{reason}");
         self.shared.stop.set(reason);
     }
 
-    /// Gives raft a snapshot, and removes its db if raft has no use for it. That file could take
-    /// the room of the next one, and a member that waits for a snapshot removes no files otherwise.
+    /// Passes a snapshot to Raft, and deletes its database file if Raft ignores it.
+    ///
+    /// The file could otherwise use up the space needed for the next snapshot, and nothing else
+    /// deletes files while the member is waiting for one.
     fn receive_snapshot(&mut self, index: Index, message: Message) {
-        let directory = self.shared.options.snap_path();
-        let path = received_db_path(&directory, index);
-        // An earlier message for the same index may have been refused since this one was queued.
-        if !self.shared.disk.metadata(&path).is_ok_and(|found| found.is_some()) {
+        let snap_dir = self.shared.options.snap_path();
+        let db_path = received_db_path(&snap_dir, index);
+        // The file is gone if an earlier message for this index was rejected in the meantime.
+        if !self.shared.disk.metadata(&db_path).is_ok_and(|metadata| metadata.is_some()) {
             return;
         }
-        self.step(message);
+
+        self.feed_peer_message(message);
         let disk = &*self.shared.disk;
-        if self.member.status().commit < index && !may_be_in_log(disk, &directory, index) {
-            // If the file stays, a later snapshot or a start removes it.
-            let _ = disk.remove_in_background(&path);
+        if self.member.status().commit < index && !may_be_in_log(disk, &snap_dir, index) {
+            // If this fails, the file is removed after a later snapshot or at startup.
+            let _ = disk.remove_in_background(&db_path);
         }
     }
 
-    fn step(&mut self, mut message: Message) {
-        let brings_state = matches!(message.kind, MessageKind::App | MessageKind::Snap);
-        if brings_state && self.shared.old_peers.lock().contains(&message.from) {
-            // The message may have passed the fence just before it closed.
+    fn feed_peer_message(&mut self, mut message: Message) {
+        let carries_state = matches!(message.kind, MessageKind::App | MessageKind::Snap);
+        if carries_state && self.shared.old_peers.lock().contains(&message.from) {
+            // The message may have passed the version check just before auth was enabled.
             if self.shared.status.auth_enabled.load(Ordering::Acquire) {
                 return;
             }
@@ -65,14 +69,15 @@ impl Consensus {
         self.feed(Input::Peer(message));
     }
 
-    /// Fast-forwards the first election timeout once a peer is connected (etcd,
-    /// `--initial-election-tick-advance`). Two ticks stay, in which an existing leader would send a
-    /// heartbeat.
+    /// Fast-forwards the first election timeout once a peer is connected (upstream's
+    /// `--initial-election-tick-advance`). Two ticks remain, which gives an existing leader time to
+    /// send a heartbeat.
     fn advance_ticks(&mut self) {
         let status = self.member.status();
         if status.leader.is_some() || status.role == Role::Leader {
             return;
         }
+
         let ticks = self.shared.options.election_ticks().saturating_sub(2);
         tracing::info!(
             "forward-ticks" = ticks,
@@ -83,7 +88,7 @@ impl Consensus {
         }
     }
 
-    /// Feeds the events of this member's other threads to raft.
+    /// Feeds the events of this member's other threads to Raft.
     pub(super) fn drain_events(&mut self) {
         for event in self.shared.events.drain() {
             match event {
@@ -91,9 +96,14 @@ impl Consensus {
                     self.feed(Input::ConfChangeApplied { index, change });
                 }
                 MemberEvent::SnapshotTaken { index } => {
-                    let clear = |needed| (needed <= index.0).then_some(0);
-                    let needed = &self.shared.status.downgrade_index;
-                    let _ = needed.fetch_update(Ordering::AcqRel, Ordering::Acquire, clear);
+                    let clear_if_covered =
+                        |required_index| (required_index <= index.0).then_some(0);
+                    let downgrade_index = &self.shared.status.downgrade_index;
+                    let _ = downgrade_index.fetch_update(
+                        Ordering::AcqRel,
+                        Ordering::Acquire,
+                        clear_if_covered,
+                    );
                     self.feed(Input::SnapshotTaken { index });
                 }
                 MemberEvent::SnapshotReady { to, snapshot, db } => {
@@ -114,11 +124,12 @@ impl Consensus {
         if self.pending_install.is_some()
             && !self.shared.hooks.skips(Step::WithholdHeartbeatResponses)
         {
-            // As in etcd, a follower is silent until its log has the snapshot. The leader would
-            // repeat an append at each response, and at last send further snapshots.
+            // Like upstream, stay silent until the snapshot is in the WAL. Each response would make
+            // the leader repeat an append, and eventually send another snapshot.
             messages.retain(|message| message.kind != MessageKind::HeartbeatResp);
         }
-        let messages = self.send_snapshots_apart(messages);
+
+        let messages = self.extract_and_send_snapshots(messages);
         if !messages.is_empty() {
             self.shared.transport.send(messages);
         }
@@ -126,11 +137,14 @@ impl Consensus {
 
     /// Sends snapshots through [`Transport::send_snapshot`](crate::Transport::send_snapshot), and
     /// returns all other messages.
-    pub(super) fn send_snapshots_apart(&mut self, mut messages: Vec<Message>) -> Vec<Message> {
+    pub(super) fn extract_and_send_snapshots(
+        &mut self,
+        mut messages: Vec<Message>,
+    ) -> Vec<Message> {
         if messages.iter().any(|message| message.kind == MessageKind::Snap) {
-            let (snapshots, others) =
+            let (snapshots, other_messages) =
                 messages.into_iter().partition(|message| message.kind == MessageKind::Snap);
-            messages = others;
+            messages = other_messages;
             self.send_snapshots(snapshots);
         }
         messages
@@ -138,45 +152,49 @@ impl Consensus {
 
     fn send_snapshots(&mut self, messages: Vec<Message>) {
         for message in messages {
-            let to = message.to;
-            match self.outgoing_snapshots.remove(&to) {
+            let follower = message.to;
+            match self.outgoing_snapshots.remove(&follower) {
                 Some(db) => self.shared.transport.send_snapshot(message, db),
-                None => self.feed(Input::SnapshotSent { to, ok: false }),
+                None => self.feed(Input::SnapshotSent { to: follower, ok: false }),
             }
         }
     }
 
-    /// Drops snapshots that raft no longer wanted when they were ready, and reports them as failed.
-    pub(super) fn drop_unwanted_snapshots(&mut self) {
+    /// Drops prepared snapshots that Raft no longer needs, and reports them as failed.
+    pub(super) fn drop_unsent_snapshots(&mut self) {
         while let Some((to, _)) = self.outgoing_snapshots.pop_first() {
             self.feed(Input::SnapshotSent { to, ok: false });
         }
     }
 
-    /// Installs a leader's snapshot once the log has persisted it, and before raft returns later
+    /// Installs a leader's snapshot once the log has persisted it, and before Raft returns later
     /// entries.
-    pub(super) fn install_when_durable(&mut self, mark: Mark) {
-        if self.pending_install.as_ref().is_some_and(|(wanted, _)| *wanted <= mark)
+    pub(super) fn install_when_durable(&mut self, persisted_write: Mark) {
+        if self
+            .pending_install
+            .as_ref()
+            .is_some_and(|(snapshot_write, _)| *snapshot_write <= persisted_write)
             && let Some((_, snapshot)) = self.pending_install.take()
         {
             fail_point!("raftBeforeApplySnap");
-            for replaced in self.shared.apply.install(*snapshot, &*self.shared.hooks) {
-                // Such files would fill the disk while the applier is stuck. If one stays, a later
-                // snapshot or a start removes it.
-                let path = received_db_path(&self.shared.options.snap_path(), replaced);
+            for replaced_index in self.shared.apply.install_snapshot(*snapshot, &*self.shared.hooks)
+            {
+                // Replaced snapshots would fill the disk while the applier is stuck. If this fails,
+                // the file is removed after a later snapshot or at startup.
+                let path = received_db_path(&self.shared.options.snap_path(), replaced_index);
                 let _ = self.shared.disk.remove_in_background(&path);
             }
             fail_point!("raftAfterApplySnap");
         }
     }
 
-    pub(super) fn log_handover(&self, to: MemberId) {
+    pub(super) fn log_handover(&self, transferee: MemberId) {
         let status = self.member.status();
         mainstay_events::emit!(
             self.shared.options.events,
-            Handover(to),
+            Handover(transferee),
             warn,
-            "transferee-member-id" = %to,
+            "transferee-member-id" = %transferee,
             "last-index" = status.last.0,
             "synced-index" = status.durable.0,
             "applied-index" = status.applied.0,
@@ -184,80 +202,90 @@ impl Consensus {
         );
     }
 
-    /// Logs a new role or term, in the words of etcd's raft.
+    /// Logs a change of role or term, with the same messages as upstream's Raft.
     pub(super) fn log_role(&mut self, role: Role, term: Term) {
-        let before = self.last_logged_role.replace((role, term));
-        if before == Some((role, term)) {
+        let previous_state = self.last_logged_role.replace((role, term));
+        if previous_state == Some((role, term)) {
             return;
         }
-        let me = self.shared.identity.member;
-        let name = match role {
+
+        let local_id = self.shared.identity.member;
+        let role_name = match role {
             Role::Follower => "follower",
             Role::PreCandidate => "pre-candidate",
             Role::Candidate => "candidate",
             Role::Leader => "leader",
         };
-        if let Some((Role::Follower, earlier)) = before
+
+        if let Some((Role::Follower, previous_term)) = previous_state
             && role != Role::Follower
         {
-            tracing::info!("{me} is starting a new election at term {earlier}");
+            tracing::info!("{local_id} is starting a new election at term {previous_term}");
         }
-        // Within its term, a leader gives up only without a quorum, or after its own removal.
-        if before == Some((Role::Leader, term))
-            && self.shared.membership.load().voters().contains(&me)
+        // A leader steps down within its term only if it lost the quorum or was removed.
+        if previous_state == Some((Role::Leader, term))
+            && self.shared.membership.load().voters().contains(&local_id)
         {
             mainstay_events::emit!(
                 self.shared.options.events,
                 Peer,
                 warn,
-                "{me} stepped down to follower since quorum is not active"
+                "{local_id} stepped down to follower since quorum is not active"
             );
         }
-        tracing::info!("{me} became {name} at term {term}");
+        tracing::info!("{local_id} became {role_name} at term {term}");
     }
 
-    pub(super) fn leader_changed(&mut self, role: Role, leader: MemberId, term: Term) {
+    pub(super) fn on_leader_changed(&mut self, role: Role, leader: MemberId, term: Term) {
         self.log_role(role, term);
-        let (before, before_term) = std::mem::replace(&mut self.last_logged_leader, (leader, term));
-        let me = self.shared.identity.member;
-        let atomics = &self.shared.status;
+        let (old_leader, old_term) =
+            std::mem::replace(&mut self.last_logged_leader, (leader, term));
+        let local_id = self.shared.identity.member;
+        let shared_status = &self.shared.status;
         self.shared.stats.round_interval_micros.set(0);
+
         if leader == MemberId::NONE {
-            tracing::info!("raft.node: {me} lost leader {before} at term {term}");
-        } else if before == MemberId::NONE {
-            tracing::info!("raft.node: {me} elected leader {leader} at term {term}");
+            tracing::info!("raft.node: {local_id} lost leader {old_leader} at term {term}");
+        } else if old_leader == MemberId::NONE {
+            tracing::info!("raft.node: {local_id} elected leader {leader} at term {term}");
         } else {
             tracing::info!(
-                "raft.node: {me} changed leader from {before} to {leader} at term {term} (was {before_term})"
+                "raft.node: {local_id} changed leader from {old_leader} to {leader} at term {term} (was {old_term})"
             );
         }
+
         if !self.shared.hooks.skips(Step::RestartCountdown) {
             self.shared.leases.lead((role == Role::Leader).then_some(term));
         }
         if leader != MemberId::NONE {
-            let now = u64::try_from(self.shared.clock.now().as_millis()).unwrap_or(u64::MAX);
-            atomics.leader_since_ms.store(now, Ordering::Release);
-            atomics.leader_changes.fetch_add(1, Ordering::Relaxed);
+            let now_ms = u64::try_from(self.shared.clock.now().as_millis()).unwrap_or(u64::MAX);
+            shared_status.leader_since_ms.store(now_ms, Ordering::Release);
+            shared_status.leader_changes.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Counts and logs heartbeats that leave more than one interval late, once for each follower.
-    /// The metric and the text are etcd's, which blames the disk for every cause.
+    /// Counts and logs heartbeats that are sent more than one interval late, once per follower. The
+    /// metric and the message match upstream, which blames the disk whatever the cause.
     pub(super) fn count_late_heartbeats(&mut self, now: Duration) {
         let interval = self.shared.options.tick;
-        let exceeded = now.saturating_sub(self.next_tick).saturating_sub(interval);
-        if exceeded.is_zero() || !self.shared.leads() {
+        let excess_delay = now.saturating_sub(self.next_tick).saturating_sub(interval);
+        if excess_delay.is_zero() || !self.shared.leads() {
             return;
         }
-        let me = self.shared.identity.member;
+
+        let local_id = self.shared.identity.member;
         let peers = self.member.peers();
         let followers: Vec<MemberId> =
-            peers.iter().map(|peer| peer.id).filter(|id| *id != me).collect();
+            peers.iter().map(|peer| peer.id).filter(|id| *id != local_id).collect();
         self.shared.stats.heartbeat_failures.inc_by(followers.len() as u64);
-        if self.warned_late.is_some_and(|warned| now < warned + LATE_HEARTBEAT_WARN_INTERVAL) {
+
+        if self
+            .last_heartbeat_warning
+            .is_some_and(|warned_at| now < warned_at + LATE_HEARTBEAT_WARN_INTERVAL)
+        {
             return;
         }
-        self.warned_late = Some(now);
+        self.last_heartbeat_warning = Some(now);
         for follower in followers {
             mainstay_events::emit!(
                 self.shared.options.events,
@@ -266,7 +294,7 @@ impl Consensus {
                 to = %follower,
                 "heartbeat-interval" = ?interval,
                 "expected-duration" = ?(2 * interval),
-                "exceeded-duration" = ?exceeded,
+                "exceeded-duration" = ?excess_delay,
                 path = %self.shared.options.wal_path().display(),
                 "leader failed to send out heartbeat on time; took too long, leader is overloaded \
                  likely from slow disk"

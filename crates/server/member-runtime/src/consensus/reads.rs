@@ -1,5 +1,4 @@
-//! The part of consensus that deals with linearizable reads (docs/design/reads.md), and with
-//! callers that wait for a commit.
+//! Tracks linearizable reads (docs/design/reads.md) and callers that are waiting for a commit.
 
 use std::time::Duration;
 
@@ -12,10 +11,17 @@ use crate::consensus::command::{ReadReplySender, reply_all};
 use crate::request::RequestError;
 
 /// Time without a confirmation after which waiting reads are logged (etcd's `readIndexRetryTime`).
-const SLOW_READ: Duration = Duration::from_millis(500);
+const SLOW_READ_THRESHOLD: Duration = Duration::from_millis(500);
+
+/// A caller waiting for the entry with this index and term to be committed.
+pub(super) struct CommitWaiter {
+    index: Index,
+    term: Term,
+    reply_sender: ReadReplySender,
+}
 
 impl Consensus {
-    /// Asks raft to confirm the leader, once for all reads of this turn.
+    /// Asks Raft to confirm the leader, once for all reads of this turn.
     pub(super) fn request_read_index(&mut self) {
         if !self.new_reads.is_empty() {
             self.read_ctx += 1;
@@ -24,65 +30,79 @@ impl Consensus {
         }
     }
 
-    /// Confirms the reads of `ctx` and of all earlier contexts, because raft confirms in order.
-    pub(super) fn read_confirmed(&mut self, ctx: u64, index: Index) {
+    /// Confirms the reads of `ctx` and of all earlier contexts, because Raft confirms in order.
+    pub(super) fn on_read_confirmed(&mut self, ctx: u64, index: Index) {
         self.reads_waiting_since = None;
-        let later = self.unconfirmed_reads.split_off(&(ctx + 1));
-        for (_, mut slots) in std::mem::replace(&mut self.unconfirmed_reads, later) {
-            reply_all(slots.extract_if(.., |slot| !slot.needs_view), &Ok(()));
-            self.unapplied_reads.entry(index).or_default().extend(slots);
+        let later_reads = self.unconfirmed_reads.split_off(&(ctx + 1));
+        let confirmed_reads = std::mem::replace(&mut self.unconfirmed_reads, later_reads);
+
+        for mut reads in confirmed_reads.into_values() {
+            reply_all(reads.extract_if(.., |read| !read.needs_view), &Ok(()));
+            self.unapplied_reads.entry(index).or_default().extend(reads);
         }
         self.complete_reads();
     }
 
+    /// Replies to the confirmed reads whose read index has been applied.
     pub(super) fn complete_reads(&mut self) {
         if self.unapplied_reads.is_empty() {
             return;
         }
-        let later = self.unapplied_reads.split_off(&self.applied.next());
-        let ready = std::mem::replace(&mut self.unapplied_reads, later);
-        reply_all(ready.into_values().flatten(), &Ok(()));
+
+        let later_reads = self.unapplied_reads.split_off(&self.applied.next());
+        let ready_reads = std::mem::replace(&mut self.unapplied_reads, later_reads);
+        reply_all(ready_reads.into_values().flatten(), &Ok(()));
     }
 
-    /// Waits for the commit of a leader's proposal, if raft has appended it at `index`.
-    pub(super) fn await_commit(&mut self, index: Index, term: Term, slot: ReadReplySender) {
+    /// Arranges a reply for when the entry at `index` is committed. Replies `NoLeader` immediately
+    /// if Raft did not append an entry there in `term`.
+    pub(super) fn register_commit_waiter(
+        &mut self,
+        index: Index,
+        term: Term,
+        reply_sender: ReadReplySender,
+    ) {
         if self.member.entry_term(index) == Some(term) {
-            self.uncommitted.push((index, term, slot));
+            self.commit_waiters.push(CommitWaiter { index, term, reply_sender });
         } else {
-            reply_all(std::iter::once(slot), &Err(RequestError::NoLeader));
+            reply_all(std::iter::once(reply_sender), &Err(RequestError::NoLeader));
         }
     }
 
     pub(super) fn complete_commit_waits(&mut self) {
-        if self.uncommitted.is_empty() {
+        if self.commit_waiters.is_empty() {
             return;
         }
+
         let status = self.member.status();
         let is_deposed = |term| status.role != Role::Leader || status.term != term;
-        let failed = self.uncommitted.extract_if(.., |(_, term, _)| is_deposed(*term));
-        reply_all(failed.map(|(.., slot)| slot), &Err(RequestError::NoLeader));
-        let committed = self.uncommitted.extract_if(.., |(index, ..)| *index <= status.commit);
-        reply_all(committed.map(|(.., slot)| slot), &Ok(()));
+        let failed_waiters = self.commit_waiters.extract_if(.., |waiter| is_deposed(waiter.term));
+        reply_all(failed_waiters.map(|waiter| waiter.reply_sender), &Err(RequestError::NoLeader));
+
+        let ready_waiters =
+            self.commit_waiters.extract_if(.., |waiter| waiter.index <= status.commit);
+        reply_all(ready_waiters.map(|waiter| waiter.reply_sender), &Ok(()));
     }
 
-    pub(super) fn refuse_all_reads(&mut self, error: &RequestError) {
-        let asking = std::mem::take(&mut self.unconfirmed_reads).into_values();
-        let waiting = std::mem::take(&mut self.unapplied_reads).into_values();
-        reply_all(asking.chain(waiting).flatten(), &Err(error.clone()));
+    pub(super) fn fail_all_reads(&mut self, error: &RequestError) {
+        let unconfirmed_reads = std::mem::take(&mut self.unconfirmed_reads).into_values();
+        let unapplied_reads = std::mem::take(&mut self.unapplied_reads).into_values();
+        reply_all(unconfirmed_reads.chain(unapplied_reads).flatten(), &Err(error.clone()));
     }
 
-    /// Warns in etcd's words while the leader confirms no read. The member repeats the request.
+    /// Logs upstream's warning while reads remain unconfirmed. The Raft node does the retrying.
     pub(super) fn warn_of_slow_reads(&mut self, now: Duration) {
-        let Some(&oldest) = self.unconfirmed_reads.keys().next() else {
+        let Some(&oldest_ctx) = self.unconfirmed_reads.keys().next() else {
             self.reads_waiting_since = None;
             return;
         };
-        let since = self.reads_waiting_since.get_or_insert(now);
-        if now >= *since + SLOW_READ {
-            *since = now;
+
+        let wait_start = self.reads_waiting_since.get_or_insert(now);
+        if now >= *wait_start + SLOW_READ_THRESHOLD {
+            *wait_start = now;
             tracing::warn!(
-                "sent-request-id" = oldest,
-                "retry-timeout" = ?SLOW_READ,
+                "sent-request-id" = oldest_ctx,
+                "retry-timeout" = ?SLOW_READ_THRESHOLD,
                 "waiting for ReadIndex response took too long, retrying"
             );
         }
@@ -90,11 +110,11 @@ impl Consensus {
 
     /// Drops reads whose callers gave up. Without a leader no reply would ever remove them.
     pub(super) fn drop_cancelled_reads(&mut self) {
-        let waits = |slots: &mut Vec<ReadReplySender>| {
-            slots.retain(|slot| !slot.is_closed());
-            !slots.is_empty()
+        let retain_active = |reads: &mut Vec<ReadReplySender>| {
+            reads.retain(|read| !read.is_closed());
+            !reads.is_empty()
         };
-        self.unconfirmed_reads.retain(|_, slots| waits(slots));
-        self.unapplied_reads.retain(|_, slots| waits(slots));
+        self.unconfirmed_reads.retain(|_, reads| retain_active(reads));
+        self.unapplied_reads.retain(|_, reads| retain_active(reads));
     }
 }

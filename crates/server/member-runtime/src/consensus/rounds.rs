@@ -1,9 +1,9 @@
-//! Chooses the interval between the rounds of a leader (docs/design/rounds.md).
+//! Chooses the interval between a leader's replication rounds (docs/design/rounds.md).
 //!
 //! A round replicates new entries: one message to each follower, and one sync on each member. Most
 //! of its cost does not depend on the number of entries, so writes that share a round are cheaper.
-//! Clients that wait for each response send less when answers come later. The pacer notices that,
-//! and stops using an interval.
+//! However, clients that wait for each response write less often when responses are delayed. The
+//! pacer detects that drop in throughput and stops pacing.
 
 #[cfg(test)]
 mod tests;
@@ -12,49 +12,50 @@ use std::time::Duration;
 
 use mainstay_types::Index;
 
-/// Time over which the rate of entries is measured, without an interval.
-const WINDOW: Duration = Duration::from_millis(100);
-/// Most windows between two attempts, while clients wait for their responses.
+/// How long the rate of entries is measured without pacing.
+const MEASUREMENT_WINDOW: Duration = Duration::from_millis(100);
+/// Maximum number of measurement windows between two failed attempts at pacing.
 const BACKOFF_WINDOWS_MAX: u32 = 40;
-/// Time with an interval, after which the rate is measured again.
-const PACING_TIME: Duration = Duration::from_secs(5);
-/// An attempt that lasted so long has ended because the load changed, and causes no backoff.
-const SUCCESS_TIME: Duration = Duration::from_millis(500);
-/// The interval, in durations of a round. On average, a write waits half of it.
-const INTERVAL_ROUND_TIMES: u32 = 6;
-/// Fewest entries in an interval that are worth the wait.
-const SHARED_ENTRIES_MIN: f64 = 1.5;
-/// Share of the measured rate that must still arrive with an interval.
-const RATE_SHARE_MIN: f64 = 0.9;
-/// Missing entries that are put down to chance, beside those of [`GAP_INTERVALS_MAX`] intervals.
+/// How long pacing lasts before the rate is measured again.
+const PACING_TIME_MAX: Duration = Duration::from_secs(5);
+/// If pacing lasted this long, it stopped because the load changed, so no backoff is needed.
+const SUCCESSFUL_PACING_TIME: Duration = Duration::from_millis(500);
+/// The interval as a multiple of a round's duration. On average, a write waits half an interval.
+const ROUND_TIMES_PER_INTERVAL: u32 = 6;
+/// Minimum expected number of entries per interval for pacing to be worthwhile.
+const ENTRIES_PER_INTERVAL_MIN: f64 = 1.5;
+/// Fraction of the measured rate that must be sustained while pacing.
+const RATE_FRACTION_MIN: f64 = 0.9;
+/// Shortfall of entries tolerated as noise, on top of [`GAP_INTERVALS_MAX`] intervals' worth.
 const DEFICIT_MAX: f64 = 24.0;
 /// Deficit at the start of an attempt, so that a harmful interval ends sooner (Lucas and Crosier,
 /// "Fast initial response for CUSUM quality-control schemes", 1982).
 const INITIAL_DEFICIT: f64 = 18.0;
-/// Longest gap between two rounds that counts in full. A longer one is a pause of the machine.
+/// Longest gap between rounds that counts in full, in intervals. Longer gaps are machine stalls.
 const GAP_INTERVALS_MAX: u32 = 3;
 
-/// Decides when a leader may begin its next round. Takes the time as an argument.
+/// Decides when a leader may start its next round. The caller supplies the current time.
 pub(super) struct RoundPacer {
     /// `--max-round-interval`.
     interval_max: Duration,
     /// Moving average of the time from the start of a round to its commit.
     round_time: Duration,
-    /// Last index and start of the round that is being timed.
-    timed: Option<(Index, Duration)>,
-    phase: Phase,
-    phase_began: Duration,
-    last_round: Duration,
-    /// Windows without an interval after the next attempt that fails.
+    /// Last index and start time of the round that is being timed.
+    timed_round: Option<(Index, Duration)>,
+    phase: PacerPhase,
+    phase_start: Duration,
+    last_round_start: Duration,
+    /// Number of measurement windows to wait after the next failed attempt at pacing.
     backoff_windows: u32,
     next_attempt: Duration,
 }
 
-enum Phase {
-    /// Every round begins at once.
+enum PacerPhase {
+    /// Rounds start immediately, and their entries are counted.
     Measuring { entries: f64 },
-    /// Rounds keep `interval`. `rate` entries a second came without it, and `deficit` of them are
-    /// missing now: a cumulative sum (Page, "Continuous inspection schemes", 1954).
+    /// Rounds are at least `interval` apart. `rate` is the number of entries per second measured
+    /// without pacing, and `deficit` is the cumulative shortfall against that rate (CUSUM: Page,
+    /// "Continuous inspection schemes", 1954).
     Pacing { interval: Duration, rate: f64, deficit: f64 },
 }
 
@@ -63,76 +64,87 @@ impl RoundPacer {
         RoundPacer {
             interval_max,
             round_time: Duration::ZERO,
-            timed: None,
-            phase: Phase::Measuring { entries: 0.0 },
-            phase_began: Duration::ZERO,
-            last_round: Duration::ZERO,
+            timed_round: None,
+            phase: PacerPhase::Measuring { entries: 0.0 },
+            phase_start: Duration::ZERO,
+            last_round_start: Duration::ZERO,
             backoff_windows: 1,
             next_attempt: Duration::ZERO,
         }
     }
 
-    /// Records a round of `count` entries up to `last`. Returns the time until the next round may
-    /// begin.
-    pub(super) fn round_began(&mut self, now: Duration, count: usize, last: Index) -> Duration {
-        self.timed.get_or_insert((last, now));
-        let gap = now.saturating_sub(std::mem::replace(&mut self.last_round, now));
-        let lasted = now.saturating_sub(self.phase_began);
+    /// Records the start of a round of `entry_count` entries up to `last_index`. Returns the time
+    /// until the next round may start.
+    pub(super) fn record_round(
+        &mut self,
+        now: Duration,
+        entry_count: usize,
+        last_index: Index,
+    ) -> Duration {
+        self.timed_round.get_or_insert((last_index, now));
+        let gap = now.saturating_sub(self.last_round_start);
+        self.last_round_start = now;
+        let phase_duration = now.saturating_sub(self.phase_start);
+
         match &mut self.phase {
-            _ if gap >= WINDOW => {
-                // After a pause, other clients may be writing.
-                (self.backoff_windows, self.next_attempt) = (1, now);
-                self.measure(now);
+            _ if gap >= MEASUREMENT_WINDOW => {
+                // The workload may be different after a pause, so reset the backoff.
+                self.backoff_windows = 1;
+                self.next_attempt = now;
+                self.start_measuring(now);
             }
-            Phase::Measuring { entries } => {
-                *entries += count as f64;
-                if lasted >= WINDOW {
-                    let rate = *entries / lasted.as_secs_f64();
-                    self.end_window(now, rate);
+            PacerPhase::Measuring { entries } => {
+                *entries += entry_count as f64;
+                if phase_duration >= MEASUREMENT_WINDOW {
+                    let rate = *entries / phase_duration.as_secs_f64();
+                    self.finish_measuring(now, rate);
                 }
             }
-            Phase::Pacing { interval, rate, deficit } => {
+            PacerPhase::Pacing { interval, rate, deficit } => {
                 let gap_max = *interval * GAP_INTERVALS_MAX;
-                let expected = RATE_SHARE_MIN * *rate * gap.min(gap_max).as_secs_f64();
-                *deficit = (*deficit + expected - count as f64).max(0.0);
-                if *deficit > DEFICIT_MAX + *rate * gap_max.as_secs_f64() || lasted >= PACING_TIME {
-                    self.end_pacing(now, lasted);
+                let expected_entries = RATE_FRACTION_MIN * *rate * gap.min(gap_max).as_secs_f64();
+                *deficit = (*deficit + expected_entries - entry_count as f64).max(0.0);
+                let deficit_limit = DEFICIT_MAX + *rate * gap_max.as_secs_f64();
+                if *deficit > deficit_limit || phase_duration >= PACING_TIME_MAX {
+                    self.stop_pacing(now, phase_duration);
                 }
             }
         }
+
         match self.phase {
-            Phase::Measuring { .. } => Duration::ZERO,
-            Phase::Pacing { interval, .. } => interval,
+            PacerPhase::Measuring { .. } => Duration::ZERO,
+            PacerPhase::Pacing { interval, .. } => interval,
         }
     }
 
     /// Records that the entries up to `index` are committed.
-    pub(super) fn committed(&mut self, now: Duration, index: Index) {
-        if let Some((_, began)) = self.timed.take_if(|(last, _)| *last <= index) {
-            let took = now.saturating_sub(began).min(self.interval_max);
-            self.round_time = (self.round_time * 15 + took) / 16;
+    pub(super) fn record_commit(&mut self, now: Duration, index: Index) {
+        if let Some((_, start)) = self.timed_round.take_if(|(last_index, _)| *last_index <= index) {
+            let elapsed = now.saturating_sub(start).min(self.interval_max);
+            self.round_time = (self.round_time * 15 + elapsed) / 16;
         }
     }
 
-    fn end_window(&mut self, now: Duration, rate: f64) {
-        self.measure(now);
-        let interval = (self.round_time * INTERVAL_ROUND_TIMES).min(self.interval_max);
-        if now >= self.next_attempt && rate * interval.as_secs_f64() >= SHARED_ENTRIES_MIN {
-            self.phase = Phase::Pacing { interval, rate, deficit: INITIAL_DEFICIT };
+    fn finish_measuring(&mut self, now: Duration, rate: f64) {
+        self.start_measuring(now);
+        let interval = (self.round_time * ROUND_TIMES_PER_INTERVAL).min(self.interval_max);
+        if now >= self.next_attempt && rate * interval.as_secs_f64() >= ENTRIES_PER_INTERVAL_MIN {
+            self.phase = PacerPhase::Pacing { interval, rate, deficit: INITIAL_DEFICIT };
         }
     }
 
-    fn end_pacing(&mut self, now: Duration, lasted: Duration) {
-        self.measure(now);
-        if lasted >= SUCCESS_TIME {
+    fn stop_pacing(&mut self, now: Duration, phase_duration: Duration) {
+        self.start_measuring(now);
+        if phase_duration >= SUCCESSFUL_PACING_TIME {
             self.backoff_windows = 1;
         } else {
-            self.next_attempt = now + WINDOW * self.backoff_windows;
+            self.next_attempt = now + MEASUREMENT_WINDOW * self.backoff_windows;
             self.backoff_windows = (self.backoff_windows * 6).min(BACKOFF_WINDOWS_MAX);
         }
     }
 
-    fn measure(&mut self, now: Duration) {
-        (self.phase, self.phase_began) = (Phase::Measuring { entries: 0.0 }, now);
+    fn start_measuring(&mut self, now: Duration) {
+        self.phase = PacerPhase::Measuring { entries: 0.0 };
+        self.phase_start = now;
     }
 }

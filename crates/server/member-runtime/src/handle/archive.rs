@@ -1,4 +1,4 @@
-//! The member as its archive uses it.
+//! Gives the archive access to the member's log and database.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::peers::transport::DbCopy;
 use crate::shared::Shared;
 
 impl Handle {
-    /// Returns the member as its archive uses it, or `None` without `Options::archive`.
+    /// Returns the archive's data source and settings, or `None` if `Options::archive` is not set.
     pub fn for_archive(
         &self,
         interval: Duration,
@@ -27,73 +27,83 @@ impl Handle {
     ) -> Option<(Arc<dyn Member>, Settings)> {
         let shared = Arc::clone(&self.shared);
         let link = Arc::clone(shared.options.archive.as_ref()?);
-        let machine = crate::startup::boot::apply_options(&shared.options);
-        let settings = Settings { cluster: shared.identity.cluster, machine, interval, retention };
-        let log = Mutex::new(TailReader::new(&shared.options.wal_path()));
-        Some((Arc::new(ArchivedMember { shared, link, log }), settings))
+        let apply_options = crate::startup::boot::apply_options(&shared.options);
+        let settings = Settings {
+            cluster: shared.identity.cluster,
+            machine: apply_options,
+            interval,
+            retention,
+        };
+        let wal_reader = Mutex::new(TailReader::new(&shared.options.wal_path()));
+        Some((Arc::new(ArchivedMember { shared, link, wal_reader }), settings))
     }
 }
 
 struct ArchivedMember {
     shared: Arc<Shared>,
     link: Arc<ArchiveLink>,
-    log: Mutex<TailReader>,
+    wal_reader: Mutex<TailReader>,
 }
 
-fn unavailable(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> MemberError {
-    MemberError::Unavailable(why.into())
+fn unavailable_error(reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> MemberError {
+    MemberError::Unavailable(reason.into())
 }
 
 impl Member for ArchivedMember {
     fn applied(&self) -> Checkpoint {
-        // In this order, the checkpoint has everything that the confirmation has waited for.
+        // Load the confirmation first, so that the checkpoint includes everything it covers.
         let complete_until = self.link.confirmed.load(Ordering::SeqCst);
-        Checkpoint { complete_until, ..self.link.applied.load().0 }
+        let (checkpoint, _) = **self.link.applied.load();
+        Checkpoint { complete_until, ..checkpoint }
     }
 
     fn take_checkpoints(&self) -> Vec<Checkpoint> {
-        self.link.earlier.1.lock().try_iter().take(ARCHIVE_CHECKPOINTS_MAX).collect()
+        let (_, receiver) = &self.link.earlier;
+        receiver.lock().try_iter().take(ARCHIVE_CHECKPOINTS_MAX).collect()
     }
 
-    fn entries(&self, from: Index, to: Index, bytes: usize) -> Result<Vec<Entry>, MemberError> {
-        let (applied, term) = **self.link.applied.load();
-        let applied = (Index(applied.index), term);
-        Ok(self.log.lock().read(&*self.shared.disk, (from, to), applied, bytes)?)
+    fn entries(&self, from: Index, to: Index, max_bytes: usize) -> Result<Vec<Entry>, MemberError> {
+        let (checkpoint, term) = **self.link.applied.load();
+        let last_applied = (Index(checkpoint.index), term);
+        Ok(self.wal_reader.lock().read(&*self.shared.disk, (from, to), last_applied, max_bytes)?)
     }
 
     fn catch_up(&self) -> Result<(), MemberError> {
-        self.shared.catch_up().map_err(unavailable)
+        self.shared.catch_up().map_err(unavailable_error)
     }
 
     fn database(&self) -> Result<Database, MemberError> {
         if self.shared.alarms.load().has(AlarmType::Corrupt) {
-            return Err(unavailable("no base is created during a CORRUPT alarm"));
+            return Err(unavailable_error("no base is created during a CORRUPT alarm"));
         }
-        let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(unavailable)?;
-        let export = runtime.block_on(self.shared.committer.export_db()).map_err(unavailable)?;
+
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().build().map_err(unavailable_error)?;
+        let export =
+            runtime.block_on(self.shared.committer.export_db()).map_err(unavailable_error)?;
         let index = export.index;
         let len = export.copy.len();
-        Ok(Database { index, len, bytes: Box::new(DbReader { copy: export.copy, at: 0 }) })
+        Ok(Database { index, len, bytes: Box::new(DbReader { copy: export.copy, offset: 0 }) })
     }
 
     fn rank(&self) -> (u32, u32) {
         let membership = self.shared.membership.load();
-        let me = self.shared.identity.member;
-        let lower = membership.members().filter(|member| member.id < me).count();
-        (lower as u32, membership.members().count() as u32)
+        let local_id = self.shared.identity.member;
+        let lower_id_count = membership.members().filter(|member| member.id < local_id).count();
+        (lower_id_count as u32, membership.members().count() as u32)
     }
 }
 
 struct DbReader {
     copy: Arc<dyn DbCopy>,
-    at: u64,
+    offset: u64,
 }
 
 impl Read for DbReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = (self.copy.len() - self.at).min(buffer.len() as u64) as usize;
-        self.copy.read_at(self.at, &mut buffer[..count])?;
-        self.at += count as u64;
-        Ok(count)
+        let read_len = (self.copy.len() - self.offset).min(buffer.len() as u64) as usize;
+        self.copy.read_at(self.offset, &mut buffer[..read_len])?;
+        self.offset += read_len as u64;
+        Ok(read_len)
     }
 }

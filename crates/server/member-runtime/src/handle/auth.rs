@@ -9,13 +9,13 @@ use tokio::sync::watch;
 use super::Handle;
 
 impl Handle {
-    /// Returns whether authentication is on, so that clients have to authenticate.
+    /// Returns whether clients are required to authenticate.
     pub fn auth_enabled(&self) -> bool {
         self.shared.wait_for_installed_auth();
         self.shared.status.auth_enabled.load(Ordering::Acquire)
     }
 
-    /// Returns users, roles, and whether authentication is on, as of the last applied entry.
+    /// Returns the users, roles and authentication status as of the last applied entry.
     pub fn auth(&self) -> Arc<Auth> {
         self.shared.wait_for_installed_auth();
         self.shared.auth.load_full()
@@ -27,14 +27,14 @@ impl Handle {
         self.shared.auth_changes.subscribe()
     }
 
-    /// Returns the user of a simple token, and restarts the token's lifetime. Returns `None` for an
-    /// unknown token, and when clients use another kind of tokens.
+    /// Returns the user that a simple token belongs to, and resets the token's TTL. Returns `None`
+    /// if the token is unknown or simple tokens are not in use.
     pub fn user_of_token(&self, token: &str) -> Option<Arc<str>> {
         let shared = &self.shared;
         shared.tokens.as_ref()?.user_of(token, shared.clock.now())
     }
 
-    /// Returns whether clients use simple tokens, which log entries create.
+    /// Returns whether clients use simple tokens, which are issued through the Raft log.
     pub fn has_simple_tokens(&self) -> bool {
         self.shared.tokens.is_some()
     }

@@ -1,4 +1,4 @@
-//! Requests that come from other members, and changes of the membership.
+//! Requests from peers, membership changes and leadership transfers.
 
 use std::io;
 use std::sync::Arc;
@@ -22,42 +22,48 @@ use crate::replies::pending_proposals::PendingGuard;
 use crate::request::{RequestError, to_request_error};
 use crate::storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 
-/// Bytes counted in the inbox for a message without its entries.
+/// Size charged to the inbox for each message, in addition to its payload.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 
 impl Handle {
-    /// Accepts a message from another member. Never blocks: a message that does not fit is dropped,
-    /// as if the network had lost it. A snapshot is accepted only when its db is on the disk, see
+    /// Accepts a message from a peer without blocking. If the inbox is full, the message is dropped
+    /// as if the network had lost it. A snapshot is accepted only once its database is on disk; see
     /// [`Handle::snapshot_receiver`].
     ///
     /// # Errors
-    /// `TooManyRequests` when the message was dropped, `Stopped`, or `Storage` for a snapshot
-    /// without its db.
+    /// Returns `TooManyRequests` if the message was dropped, `Stopped` if the member is stopping,
+    /// or `Storage` if a snapshot's database is missing.
     pub fn receive(&self, message: Message) -> Result<(), RequestError> {
-        self.enqueue_message(message).inspect(|()| self.shared.consensus.wake_if_queued())
+        self.enqueue_message(message)?;
+        self.shared.consensus.wake_if_queued();
+        Ok(())
     }
 
     /// Accepts a message like [`Handle::receive`], but leaves it queued until
     /// [`Handle::process_enqueued`].
     ///
     /// # Errors
-    /// The errors of [`Handle::receive`].
+    /// Fails in the same cases as [`Handle::receive`].
     pub fn enqueue_message(&self, message: Message) -> Result<(), RequestError> {
         if message.kind == MessageKind::Snap {
             self.check_snapshot_db(&message)?;
         }
-        let of_entries: usize = message.entries.iter().map(|entry| entry.data.len() + 64).sum();
-        let of_snapshot = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.len());
-        let bytes = MESSAGE_OVERHEAD_BYTES + of_entries + of_snapshot + message.context.len();
-        let inbox = &self.shared.status.inbox_bytes;
-        if inbox.fetch_add(bytes, Ordering::Relaxed) > PEER_INBOX_BYTES_MAX {
-            inbox.fetch_sub(bytes, Ordering::Relaxed);
+
+        let entry_bytes: usize = message.entries.iter().map(|entry| entry.data.len() + 64).sum();
+        let snapshot_bytes = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.len());
+        let bytes = MESSAGE_OVERHEAD_BYTES + entry_bytes + snapshot_bytes + message.context.len();
+        let inbox_bytes = &self.shared.status.inbox_bytes;
+        if inbox_bytes.fetch_add(bytes, Ordering::Relaxed) > PEER_INBOX_BYTES_MAX {
+            inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(RequestError::TooManyRequests);
         }
-        let sent = self.shared.consensus.try_send_unannounced(Command::Peer { message, bytes });
-        sent.map_err(to_request_error).inspect_err(|_| {
-            inbox.fetch_sub(bytes, Ordering::Relaxed);
-        })
+
+        let result =
+            self.shared.consensus.try_send_without_wakeup(Command::Peer { message, bytes });
+        if result.is_err() {
+            inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        }
+        result.map_err(to_request_error)
     }
 
     /// Processes the messages queued by [`Handle::enqueue_message`], on the calling thread if
@@ -78,62 +84,69 @@ impl Handle {
         }
     }
 
-    /// Creates the file for the db of a snapshot that arrives with `message`. Once the file is
-    /// finished, [`Handle::receive`] accepts the message.
+    /// Creates the file that receives the database of the snapshot in `message`. Once the file is
+    /// complete, [`Handle::receive`] accepts the message.
     ///
     /// # Errors
-    /// When the file cannot be created.
+    /// Fails if the file cannot be created.
     pub fn snapshot_receiver(&self, message: &Message) -> io::Result<SnapshotReceiver> {
         static SERIAL: AtomicU64 = AtomicU64::new(0);
         let index = message.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.index);
         let disk = Arc::clone(&self.shared.disk);
         let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
-        let db = SnapshotReceiver::create(disk, self.shared.options.snap_path(), index, serial)?;
-        let db = db.expecting(index);
-        Ok(db.timed(Arc::clone(&self.shared.clock), Arc::clone(&self.shared.stats)))
+
+        let receiver =
+            SnapshotReceiver::create(disk, self.shared.options.snap_path(), index, serial)?
+                .expecting(index)
+                .timed(Arc::clone(&self.shared.clock), Arc::clone(&self.shared.stats));
+        Ok(receiver)
     }
 
-    /// Returns the db for a member of the cluster that has lost its own. The db contains everything
-    /// applied so far.
+    /// Returns a copy of the database, including everything applied so far, for a peer that has
+    /// lost its own.
     ///
     /// # Errors
-    /// `Storage` when the db cannot be read or is damaged, `TooManyRequests`, `Stopped`.
+    /// Returns `Storage` if the database is unreadable or damaged, or `--repair-from-peers` is off.
+    /// Returns `TooManyRequests` or `Stopped` if the member is overloaded or stopping.
     pub async fn export_db(&self) -> Result<DbExport, RequestError> {
         if !self.options().repair_from_peers {
-            let why = "this member does not send its database to peers (--repair-from-peers=false)";
-            return Err(RequestError::Storage(why.to_owned()));
+            let reason =
+                "this member does not send its database to peers (--repair-from-peers=false)";
+            return Err(RequestError::Storage(reason.to_owned()));
         }
-        let me = self.shared.identity.member.0;
-        let corrupt = self.alarms().list(AlarmType::Corrupt as i32);
-        if corrupt.iter().any(|alarm| alarm.member_id == me) {
+
+        let local_id = self.shared.identity.member.0;
+        let corrupt_alarms = self.alarms().list(AlarmType::Corrupt as i32);
+        if corrupt_alarms.iter().any(|alarm| alarm.member_id == local_id) {
             return Err(RequestError::Storage("an alarm says that this db is corrupt".to_owned()));
         }
+
         self.shared.committer.export_db().await
     }
 
-    /// Returns proposals to raft that the transport could not send to the leader. Raft sends them
-    /// to the next leader, or to the current one a little later.
+    /// Hands proposals that the transport could not send to the leader back to Raft, which sends
+    /// them to the next leader or retries the current one a little later.
     pub fn return_unsent(&self, message: Message) {
         // If the queue is full, the proposals are lost as if the network had dropped them.
         let _ = self.send(Command::ReturnUnsent(message));
     }
 
-    /// Reports that a message to `peer` was lost, or the connection to it.
+    /// Reports that a message or the connection to `peer` was lost.
     pub fn unreachable(&self, peer: MemberId) {
-        // If the queue is full, the next loss is reported again.
+        // If the queue is full, the report is dropped; the next loss triggers another one.
         let _ = self.send(Command::Unreachable(peer));
     }
 
-    /// Reports that the process of `peer` has ended: its host refuses connections, and its streams
-    /// have closed. If `peer` led, another member soon does.
+    /// Reports that the process of `peer` has exited: its host refuses connections and its streams
+    /// have closed. If it was the leader, a new one is elected early.
     pub fn peer_exited(&self, peer: MemberId) {
         // If the queue is full, the election timeout detects the loss as well.
         let _ = self.send(Command::PeerExited(peer));
     }
 
-    /// Reports whether a snapshot has arrived at `to`.
+    /// Reports whether a snapshot was delivered to the follower `to`.
     pub fn snapshot_sent(&self, to: MemberId, ok: bool) {
-        // A lost report would keep raft from ever sending to this member again.
+        // A lost report would keep Raft from ever sending to this member again.
         self.shared.report_event(MemberEvent::SnapshotSent { to, ok });
     }
 
@@ -143,7 +156,7 @@ impl Handle {
         version_fence::version_refusal(&self.shared, member, version)
     }
 
-    /// Returns what this member tells other Mainstay members about itself.
+    /// Returns the features that this member advertises to other Mainstay members.
     pub fn features(&self) -> PeerFeatures {
         PeerFeatures { lease_checkpoints: self.options().lease_checkpoint_every.is_some() }
     }
@@ -163,33 +176,38 @@ impl Handle {
         &self.shared.transport
     }
 
-    /// Whether this member leads, as far as it knows.
+    /// Returns whether this member currently believes that it is the leader.
+    // RENAME leads=is_leader
     pub fn leads(&self) -> bool {
         self.shared.leads()
     }
 
-    /// Proposes a change of the membership, waits until it is applied here, and returns the new
+    /// Proposes a membership change, waits until it is applied locally, and returns the new
     /// list of members. The caller checks whether the change is allowed.
     ///
     /// # Errors
-    /// The error of the state machine, or why there is no reply.
+    /// Returns `Apply` if the state machine rejects the change. Also fails if the request times
+    /// out, or if the member is overloaded or stopping.
     pub async fn change_membership(&self, change: &Change) -> Result<Vec<Member>, RequestError> {
-        let started = self.shared.clock.now();
-        let mut learns = false;
+        let start = self.shared.clock.now();
+        let mut is_learner = false;
         match change {
-            // Whether the new member supports lease checkpoints is unknown.
+            // The new member may not support lease checkpoints.
             Change::Add(_) => self.clear_checkpoints().await?,
-            Change::UpdatePeerUrls(of, _) => {
+            Change::UpdatePeerUrls(member_id, _) => {
                 self.linearizable().await?;
-                learns = self.membership().member(*of).is_some_and(|member| member.is_learner);
+                is_learner =
+                    self.membership().member(*member_id).is_some_and(|member| member.is_learner);
             }
             Change::Promote(_) | Change::Remove(_) => {}
         }
+
         let id = self.shared.next_request_id();
-        let answer = self.shared.pending_proposals.register(id);
+        let reply_receiver = self.shared.pending_proposals.register(id);
         let guard = PendingGuard::new(&self.shared.pending_proposals, id);
-        self.send(Command::ProposeChange { id, change: to_conf_change(change, id, learns) })?;
-        match self.within_timeout(started, answer).await?? {
+        self.send(Command::ProposeChange { id, change: to_conf_change(change, id, is_learner) })?;
+
+        match self.recv_with_timeout(start, reply_receiver).await?? {
             Reply::Members(members) => {
                 guard.disarm();
                 Ok(members)
@@ -198,115 +216,131 @@ impl Handle {
         }
     }
 
-    /// Returns the leader's progress table of all members. On other members the table is empty.
+    /// Returns the replication progress of each member. The list is empty unless this is the
+    /// leader.
     ///
     /// # Errors
-    /// `TooManyRequests` or `Stopped`.
+    /// Returns `TooManyRequests` if Raft's queue is full, or `Stopped` if the member is stopping.
     pub async fn progress(&self) -> Result<Vec<PeerStatus>, RequestError> {
-        let (slot, answer) = oneshot::channel();
-        self.send(Command::Peers { slot })?;
-        answer.await.map_err(|_| RequestError::Stopped)
+        let (reply_sender, reply_receiver) = oneshot::channel();
+        self.send(Command::Peers { reply_sender })?;
+        reply_receiver.await.map_err(|_| RequestError::Stopped)
     }
 
-    /// Transfers leadership to `to` and waits until that member leads.
+    /// Transfers leadership to `transferee` and waits until it has become the leader.
     ///
     /// # Errors
-    /// `LeaderTransferTimeout` when `to` does not lead within the request timeout.
-    pub async fn move_leader(&self, to: MemberId) -> Result<(), RequestError> {
-        let me = self.shared.identity.member;
+    /// Returns `LeaderTransferTimeout` if that does not happen within the request timeout.
+    pub async fn move_leader(&self, transferee: MemberId) -> Result<(), RequestError> {
+        let local_id = self.shared.identity.member;
         mainstay_events::emit!(
             self.shared.options.events,
-            Handover(to),
+            Handover(transferee),
             info,
-            "local-member-id" = %me,
-            "transferee-member-id" = %to,
+            "local-member-id" = %local_id,
+            "transferee-member-id" = %transferee,
             "leadership transfer starting"
         );
+
         if !self.shared.status.checkpoints.load(Ordering::Acquire)
             && let Err(error) = self.clear_checkpoints().await
         {
             tracing::warn!(%error, "cannot clear lease checkpoints for the next leader");
         }
-        self.send(Command::TransferLeader(to))?;
-        let moved = async {
-            while self.raft_status().leader != to {
+
+        self.send(Command::TransferLeader(transferee))?;
+        let leader_change = async {
+            while self.raft_status().leader != transferee {
                 tokio::time::sleep(self.shared.options.tick / 10).await;
             }
         };
-        let moved = tokio::time::timeout(self.request_timeout(), moved).await;
-        moved.map_err(|_| RequestError::LeaderTransferTimeout)?;
+        tokio::time::timeout(self.request_timeout(), leader_change)
+            .await
+            .map_err(|_| RequestError::LeaderTransferTimeout)?;
+
         tracing::info!(
-            "local-member-id" = %me,
-            "transferee-member-id" = %to,
+            "local-member-id" = %local_id,
+            "transferee-member-id" = %transferee,
             "leadership transfer finished"
         );
         Ok(())
     }
 
-    /// Transfers leadership to the voter that was connected longest, before a planned stop. Does
-    /// nothing when this member does not lead, or when no other voter is connected.
+    /// Transfers leadership to the longest-connected voter, in preparation for a planned shutdown.
+    /// Does nothing if this member is not the leader or no other voter is connected.
     ///
     /// # Errors
-    /// The errors of [`Handle::move_leader`].
+    /// Fails in the same cases as [`Handle::move_leader`].
     pub async fn transfer_leadership(&self) -> Result<(), RequestError> {
         if !self.leads() {
             return Ok(());
         }
-        let me = self.shared.identity.member;
+
+        let local_id = self.shared.identity.member;
         let transport = &self.shared.transport;
         let voters = self.membership().voters();
-        let others = voters.into_iter().filter(|id| *id != me);
-        let connected =
-            others.filter_map(|id| transport.connected_for(id).map(|since| (since, id)));
-        match connected.max() {
-            Some((_, to)) => self.move_leader(to).await,
+        let other_voters = voters.into_iter().filter(|id| *id != local_id);
+        let candidates = other_voters.filter_map(|id| {
+            transport.connected_for(id).map(|connected_time| (connected_time, id))
+        });
+        match candidates.max() {
+            Some((_, transferee)) => self.move_leader(transferee).await,
             None => Ok(()),
         }
     }
 
-    /// Lets leases count down. Call once the member is ready and takes renewals.
+    /// Starts the lease countdown. Call this once the member is ready and accepts renewals.
     pub fn start_lease_countdown(&self) {
         self.shared.leases.set_starting(false);
     }
 
-    /// Keeps this member from revoking expired leases. Call before it stops taking renewals. The
-    /// next leader begins the countdown anew.
+    /// Stops this member from revoking expired leases. Call this before it stops accepting
+    /// renewals. The next leader restarts the countdown.
     pub fn stop_lease_expiry(&self) {
         self.shared.leases.stop_expiry();
     }
 
-    /// Members, this one included, that have been reachable for at least `least`.
-    pub fn connected(&self, least: Duration) -> Vec<MemberId> {
-        let me = self.shared.identity.member;
+    /// Returns this member and the peers that have been connected for at least `min_duration`.
+    // RENAME connected=connected_members
+    pub fn connected(&self, min_duration: Duration) -> Vec<MemberId> {
+        let local_id = self.shared.identity.member;
         let transport = &self.shared.transport;
-        let there = |id: &MemberId| {
-            *id == me || transport.connected_for(*id).is_some_and(|since| since >= least)
+        let is_connected = |id: &MemberId| {
+            *id == local_id
+                || transport
+                    .connected_for(*id)
+                    .is_some_and(|connected_time| connected_time >= min_duration)
         };
-        self.membership().members().map(|member| member.id).filter(there).collect()
+        self.membership().members().map(|member| member.id).filter(is_connected).collect()
     }
 
-    /// Returns the one of etcd's timeout errors that applies (semantics 10.5). Either the leader
-    /// had failed around the start of the request, or the members that would have answered were not
-    /// connected.
-    pub(super) fn timeout_since(&self, started: Duration) -> RequestError {
+    /// Chooses the timeout error for a request that began at `start` (semantics 10.5). The error
+    /// indicates whether the leader failed around that time, or the members needed for a response
+    /// were disconnected.
+    pub(super) fn classify_timeout(&self, start: Duration) -> RequestError {
         let shared = &self.shared;
-        let elected = Duration::from_millis(shared.status.leader_since_ms.load(Ordering::Acquire));
-        let lost = elected.saturating_sub(2 * shared.options.election_timeout);
-        if started > lost && started < elected {
+        let elected_at =
+            Duration::from_millis(shared.status.leader_since_ms.load(Ordering::Acquire));
+        let leader_lost_at = elected_at.saturating_sub(2 * shared.options.election_timeout);
+        if start > leader_lost_at && start < elected_at {
             return RequestError::TimeoutLeaderFailed;
         }
-        let waited = shared.clock.now().saturating_sub(started);
+
+        let elapsed = shared.clock.now().saturating_sub(start);
         let leader = self.raft_status().leader;
-        let connected = if leader == MemberId::NONE {
+        let was_connected = if leader == MemberId::NONE {
             true
         } else if leader == shared.identity.member {
             let voters = self.membership().voters();
-            let there = self.connected(waited);
-            voters.iter().filter(|id| there.contains(id)).count() > voters.len() / 2
+            let connected_members = self.connected(elapsed);
+            voters.iter().filter(|id| connected_members.contains(id)).count() > voters.len() / 2
         } else {
-            shared.transport.connected_for(leader).is_some_and(|since| since >= waited)
+            shared
+                .transport
+                .connected_for(leader)
+                .is_some_and(|connected_time| connected_time >= elapsed)
         };
-        if connected { RequestError::Timeout } else { RequestError::TimeoutConnectionLost }
+        if was_connected { RequestError::Timeout } else { RequestError::TimeoutConnectionLost }
     }
 
     fn send(&self, command: Command) -> Result<(), RequestError> {
@@ -314,21 +348,32 @@ impl Handle {
     }
 }
 
-/// Converts a change for raft, with the context that the log will carry. `learns` is true for a
-/// learner whose URLs change. A 3.5 member reads from the context whether the member still is a
-/// learner, which its own proposals never say.
-fn to_conf_change(change: &Change, id: u64, learns: bool) -> ConfChange {
-    let mut encoded = change.encode(id);
-    if let (Change::UpdatePeerUrls(of, urls), true) = (change, learns) {
-        let same =
-            Member { id: *of, peer_urls: urls.clone(), is_learner: true, ..Member::default() };
-        encoded.context = Some(same.to_json().into());
+/// Converts a membership change into a Raft configuration change, including its context.
+///
+/// `is_learner` is true when the peer URLs of a learner are updated. A 3.5 member reads from the
+/// context whether the member is still a learner, although its own proposals never record that.
+fn to_conf_change(change: &Change, id: u64, is_learner: bool) -> ConfChange {
+    let mut encoded_change = change.encode(id);
+    if is_learner && let Change::UpdatePeerUrls(member_id, urls) = change {
+        let learner = Member {
+            id: *member_id,
+            peer_urls: urls.clone(),
+            is_learner: true,
+            ..Member::default()
+        };
+        encoded_change.context = Some(learner.to_json().into());
     }
+
     let kind = match change {
         Change::Add(member) if member.is_learner => ConfChangeKind::AddLearnerNode,
         Change::Add(_) | Change::Promote(_) => ConfChangeKind::AddNode,
         Change::Remove(_) => ConfChangeKind::RemoveNode,
         Change::UpdatePeerUrls(..) => ConfChangeKind::UpdateNode,
     };
-    ConfChange { id, kind, node: change.member(), context: encoded.context.unwrap_or_default() }
+    ConfChange {
+        id,
+        kind,
+        node: change.member(),
+        context: encoded_change.context.unwrap_or_default(),
+    }
 }

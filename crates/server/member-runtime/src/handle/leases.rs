@@ -17,8 +17,8 @@ use crate::request::{LeaseTimes, RequestError, RequestField};
 use crate::shared::Shared;
 
 impl Handle {
-    /// Returns a lease id that is unique in the cluster: a request id without its sign (semantics
-    /// 7.1).
+    /// Returns a lease id that is unique in the cluster: a request id with its sign bit cleared
+    /// (semantics 7.1).
     pub fn next_lease_id(&self) -> LeaseId {
         LeaseId((self.shared.next_request_id() & (i64::MAX as u64)) as i64)
     }
@@ -28,29 +28,31 @@ impl Handle {
         self.shared.lease_table.load_full()
     }
 
-    /// Returns whether a user may write all keys that this member knows to be attached to a lease,
-    /// or `None` if it does not know the lease. Waits for nothing, as in etcd, because the leader's
-    /// countdown does not wait either.
+    /// Returns whether `user` may write all keys attached to `lease`, or `None` if this member does
+    /// not know the lease. Like upstream, this uses local state without waiting for the applier,
+    /// because the leader's countdown keeps running.
     pub fn may_renew(&self, user: &AuthInfo, lease: LeaseId) -> Option<bool> {
         let leases = self.lease_table();
-        let may_write = || self.auth().check_write_all(user, |from| leases.key_from(lease, from));
-        let at_once = !self.shared.hooks.skips(Step::CheckRenewalAtOnce);
-        leases.contains(lease).then(|| may_write().is_ok() && at_once)
+        let check_write_access =
+            || self.auth().check_write_all(user, |start_key| leases.key_from(lease, start_key));
+        let has_planted_bug = self.shared.hooks.skips(Step::CheckRenewalAtOnce);
+        leases.contains(lease).then(|| check_write_access().is_ok() && !has_planted_bug)
     }
 
-    /// Extends a lease; returns its TTL in seconds. Waits for the applier only if the lease is
+    /// Renews a lease and returns its TTL in seconds. Waits for the applier only if the lease is
     /// unknown.
     ///
     /// # Errors
-    /// `LeaseNotFound` when there is no such lease or it has expired. `NoLeader` when this member
-    /// counts no leases down.
+    /// Returns `LeaseNotFound` if the lease does not exist or has expired, and `NoLeader` if this
+    /// member is not running the lease countdown.
     pub async fn lease_renew(&self, lease: LeaseId) -> Result<i64, RequestError> {
         let Shared { leases: timers, hooks, .. } = &*self.shared;
         let mut has_caught_up = hooks.skips(Step::CatchUpForUnknownLease);
         if hooks.skips(Step::RenewBeforeApplied) {
             Box::pin(self.linearizable()).await?;
         }
-        // The rare futures are boxed, because the future of every renewal would have their size.
+
+        // Futures on rare paths are boxed so that they do not enlarge the future of every renewal.
         loop {
             if !self.shared.leads() {
                 return Err(RequestError::NoLeader);
@@ -62,20 +64,22 @@ impl Handle {
                 }
                 Box::pin(self.confirm_leader()).await?;
             }
+
             let (renewal, term) = timers.renew(lease).ok_or(RequestError::NoLeader)?;
             match renewal {
                 Renewal::Renewed(ttl) => return Ok(ttl),
-                Renewal::ClearCheckpoint(proposed) => {
-                    return Box::pin(self.clear_checkpoint(lease, term, proposed)).await;
+                Renewal::ClearCheckpoint(proposed_checkpoints) => {
+                    return Box::pin(self.clear_checkpoint(lease, term, proposed_checkpoints))
+                        .await;
                 }
                 Renewal::Missing if has_caught_up => return Err(RequestError::LeaseNotFound),
-                // Another member may have answered the grant already (semantics 7.7).
+                // Another member may already have acknowledged the grant (semantics 7.7).
                 Renewal::Missing => {
                     Box::pin(self.linearizable()).await?;
                     has_caught_up = true;
                 }
                 Renewal::Expired => {
-                    // etcd answers once the revocation has been applied.
+                    // Upstream responds only after the revocation has been applied.
                     Box::pin(self.wait_until_revoked(lease)).await;
                     return Err(RequestError::LeaseNotFound);
                 }
@@ -89,21 +93,23 @@ impl Handle {
         self.shared.leases.times(lease)
     }
 
-    /// Returns the leases known here, which is not linearizable. A leader returns them in the order
-    /// in which they expire. On other members leases do not expire.
+    /// Returns the ids of all locally known leases. The result is not linearizable. The leader
+    /// sorts them by expiry; other members, on which leases do not expire, sort them by id.
     ///
     /// # Errors
-    /// `Stopped` when the member stops.
+    /// Returns `Stopped` if the member is stopping.
     pub async fn leases(&self) -> Result<Vec<LeaseId>, RequestError> {
         let shared = Arc::clone(&self.shared);
         self.on_read_pool(move || {
-            let by_id = || shared.lease_table.load_full().leases().map(|lease| lease.id).collect();
-            shared.leases.by_expiry().unwrap_or_else(by_id)
+            let list_by_id =
+                || shared.lease_table.load_full().leases().map(|lease| lease.id).collect();
+            shared.leases.by_expiry().unwrap_or_else(list_by_id)
         })
         .await
     }
 
-    /// Returns whether a successor might end a lease before a renewal that is made now.
+    /// Returns whether a new leader might exist that would expire a lease too early if it were
+    /// renewed here now.
     ///
     /// A new leader adds an election timeout to every lease. So a renewal is safe for that long
     /// after a quorum has confirmed this leader. Half of the time is a margin for inexact clocks.
@@ -114,17 +120,18 @@ impl Handle {
             && !shared.hooks.skips(Step::ConfirmLeader)
     }
 
-    /// Waits until a quorum has confirmed the leader. If that is another member, this one has ended
-    /// its countdown by then.
+    /// Waits until a quorum has confirmed the leader. If the leader is another member, this member
+    /// will have stopped its lease countdown by then.
     async fn confirm_leader(&self) -> Result<(), RequestError> {
-        let started = self.shared.clock.now();
-        let wall = self.shared.clock.wall();
-        let (mut slot, answer) = ReadReplySender::new();
+        let start = self.shared.clock.now();
+        let wall_time = self.shared.clock.wall();
+        let (mut reply_sender, reply_receiver) = ReadReplySender::new();
         // Leases must stay alive while the applier lags.
-        slot.needs_view = false;
-        self.send_batched(Command::Read { slot })?;
-        self.within_timeout(started, answer).await??;
-        self.shared.leases.confirmed(started, wall);
+        reply_sender.needs_view = false;
+        self.send_batched(Command::Read { reply_sender })?;
+        self.recv_with_timeout(start, reply_receiver).await??;
+
+        self.shared.leases.confirmed(start, wall_time);
         Ok(())
     }
 
@@ -135,38 +142,45 @@ impl Handle {
         }
     }
 
-    /// Clears the checkpoint of a lease that was just extended in `term`, and returns its TTL once
-    /// the entry is committed. Later checkpoints contain the extension. `proposed` is the number of
-    /// [`Renewal::ClearCheckpoint`].
+    /// Clears the checkpoint of a lease that was just renewed in `term`, and returns its TTL once
+    /// the entry is committed. Later checkpoints include the renewal. `proposed_checkpoints` is the
+    /// value from [`Renewal::ClearCheckpoint`].
     async fn clear_checkpoint(
         &self,
         lease: LeaseId,
         term: Term,
-        proposed: u32,
+        proposed_checkpoints: u32,
     ) -> Result<i64, RequestError> {
         let Shared { leases: timers, hooks, clock, .. } = &*self.shared;
-        let is_applied = || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining > 0);
-        if !hooks.skips(Step::ClearProposedCheckpoint) || is_applied() {
+        let is_checkpoint_applied =
+            || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining > 0);
+        if !hooks.skips(Step::ClearProposedCheckpoint) || is_checkpoint_applied() {
             let id = self.shared.next_request_id();
             let field = RequestField::LeaseCheckpoint;
             let data = encode_request(id, &AuthInfo::default(), field, &clear_request(&[lease]));
-            let (slot, committed) = ReadReplySender::new();
-            self.send_batched(Command::ProposeAsLeader { id, term, data, on_commit: Some(slot) })?;
-            self.within_timeout(clock.now(), committed).await??;
+            let (reply_sender, commit_receiver) = ReadReplySender::new();
+            self.send_batched(Command::ProposeAsLeader {
+                id,
+                term,
+                data,
+                on_commit: Some(reply_sender),
+            })?;
+            self.recv_with_timeout(clock.now(), commit_receiver).await??;
         }
-        let granted = timers.with_timer(|timer, now, leads_in| {
-            // The timer of a later term has neither the extension nor these checkpoints.
-            let (granted, _) = timer.time_to_live(now, lease).filter(|_| leads_in == term)?;
-            timer.cleared(lease, proposed);
-            Some(granted)
+
+        let granted_ttl = timers.with_timer(|timer, now, timer_term| {
+            // A later term's timer knows neither this renewal nor these checkpoints.
+            let (granted_ttl, _) = timer.time_to_live(now, lease).filter(|_| timer_term == term)?;
+            timer.cleared(lease, proposed_checkpoints);
+            Some(granted_ttl)
         });
-        granted.flatten().ok_or(RequestError::NoLeader)
+        granted_ttl.flatten().ok_or(RequestError::NoLeader)
     }
 
-    /// Clears all checkpoints. Called before a member may lead that does not support them.
+    /// Clears all lease checkpoints, before a member that does not support them can become leader.
     pub(crate) async fn clear_checkpoints(&self) -> Result<(), RequestError> {
-        let marked: Vec<LeaseId> = self.lease_table().checkpointed().collect();
-        for ids in marked.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
+        let checkpointed_leases: Vec<LeaseId> = self.lease_table().checkpointed().collect();
+        for ids in checkpointed_leases.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
             self.propose(RequestField::LeaseCheckpoint, &clear_request(ids)).await?;
         }
         Ok(())

@@ -1,12 +1,13 @@
 //! Batched wake-ups between the tasks of one thread and the member's threads.
 //!
-//! To wake a sleeping thread costs a system call on one side and a context switch on the other.
-//! With a thousand puts in flight, wake-ups were a third of the cost of each put. A thread that
-//! runs [`Handle::run_mailbox`](crate::Handle::run_mailbox) announces the proposals of all its
-//! tasks at once, and receives the replies of a whole apply turn with one wake-up.
+//! Waking a sleeping thread costs a system call on one side and a context switch on the other. With
+//! a thousand puts in flight, unbatched wake-ups were a third of the cost of each put. A thread
+//! that runs a *mailbox task* ([`Handle::run_mailbox`](crate::Handle::run_mailbox)) passes the
+//! proposals of all its tasks to Raft together, and receives the replies of an apply turn with one
+//! wake-up.
 //!
-//! Tasks of watch streams are woken here too, a few in each turn. One write may concern ten
-//! thousand of them, and the next reply must not wait for all.
+//! The mailbox task also wakes the tasks of watch streams, a batch at a time. One write may affect
+//! ten thousand of them, and the next reply must not have to wait for them all.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -24,8 +25,8 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::request::{ProposalResult, RequestError};
 
-/// Duration of the timer of [`keep_early_timer`]. Shorter than the usual timeouts of requests.
-const EARLY_TIMER: Duration = Duration::from_secs(1);
+/// Period of the timer in [`rearm_early_timer`]. It is shorter than typical request timeouts.
+const EARLY_TIMER_DURATION: Duration = Duration::from_secs(1);
 
 /// A reply and its channel. If the caller has given up, the reply is dropped.
 pub(crate) enum QueuedReply {
@@ -38,8 +39,8 @@ pub(crate) enum QueuedReply {
 impl QueuedReply {
     fn send(self) {
         match self {
-            QueuedReply::Proposal(slot, answer) => drop(slot.send(answer)),
-            QueuedReply::Read(slot, answer) => drop(slot.send(answer)),
+            QueuedReply::Proposal(sender, result) => drop(sender.send(result)),
+            QueuedReply::Read(sender, result) => drop(sender.send(result)),
         }
     }
 }
@@ -48,15 +49,22 @@ impl QueuedReply {
 /// for each thread.
 #[derive(Default)]
 pub(crate) struct ReplyBatch {
-    /// One group for each shard of the server at most.
+    /// Holds at most one group per server shard.
     by_mailbox: Vec<(Arc<Mailbox>, Vec<QueuedReply>)>,
 }
 
 impl ReplyBatch {
-    /// Adds a reply. Without a mailbox the reply is sent at once.
+    /// Adds a reply to the batch, or sends it immediately if there is no mailbox.
     pub(crate) fn add(&mut self, mailbox: Option<Arc<Mailbox>>, reply: QueuedReply) {
-        let Some(mailbox) = mailbox else { return reply.send() };
-        match self.by_mailbox.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &mailbox)) {
+        let Some(mailbox) = mailbox else {
+            reply.send();
+            return;
+        };
+        match self
+            .by_mailbox
+            .iter_mut()
+            .find(|(group_mailbox, _)| Arc::ptr_eq(group_mailbox, &mailbox))
+        {
             Some((_, replies)) => replies.push(reply),
             None => self.by_mailbox.push((mailbox, vec![reply])),
         }
@@ -71,35 +79,38 @@ impl Drop for ReplyBatch {
     }
 }
 
-/// Replies on their way to the tasks of one thread. Their number is bounded, because a thread's
-/// pending proposals and reads are.
+/// Replies waiting to be delivered to the tasks of one thread. Their number is bounded by the
+/// thread's pending proposals and reads.
 #[derive(Default)]
 pub(crate) struct Mailbox {
-    state: Mutex<State>,
+    state: Mutex<MailboxState>,
 }
 
 #[derive(Default)]
-struct State {
+struct MailboxState {
     replies: Vec<QueuedReply>,
     /// Wakers of watch-stream tasks that have something to send, about one for each stream.
     stream_wakers: VecDeque<Waker>,
     delivery_waker: Option<Waker>,
-    closed: bool,
+    is_closed: bool,
 }
 
 impl Mailbox {
     /// Queues replies, and wakes the thread once for all of them.
     pub(crate) fn deliver(&self, replies: Vec<QueuedReply>) {
         let mut state = self.state.lock();
-        if state.closed {
+        if state.is_closed {
             drop(state);
-            return send_all(replies);
+            send_all(replies);
+            return;
         }
+
         if state.replies.is_empty() {
             state.replies = replies;
         } else {
             state.replies.extend(replies);
         }
+
         let delivery_waker = state.delivery_waker.take();
         drop(state);
         if let Some(delivery_waker) = delivery_waker {
@@ -107,14 +118,16 @@ impl Mailbox {
         }
     }
 
-    /// Queues the waker of a watch-stream task for one of the next turns.
-    pub(crate) fn queue_waker(&self, sleeper: Waker) {
+    /// Queues the waker of a watch stream's task, for the mailbox task to wake in a later batch.
+    pub(crate) fn queue_waker(&self, stream_waker: Waker) {
         let mut state = self.state.lock();
-        if state.closed {
+        if state.is_closed {
             drop(state);
-            return sleeper.wake();
+            stream_waker.wake();
+            return;
         }
-        state.stream_wakers.push_back(sleeper);
+
+        state.stream_wakers.push_back(stream_waker);
         let delivery_waker = state.delivery_waker.take();
         drop(state);
         if let Some(delivery_waker) = delivery_waker {
@@ -122,131 +135,152 @@ impl Mailbox {
         }
     }
 
-    /// Returns the queued replies and the wakers of this turn. Unless the wakers fill a batch, the
-    /// next delivery wakes `cx`.
-    fn collect(&self, cx: &Context<'_>) -> (Vec<QueuedReply>, Vec<Waker>) {
+    /// Takes all queued replies and one batch of stream wakers. Registers `cx` for the next
+    /// delivery unless the batch is full, in which case the caller must reschedule itself.
+    fn take_batch(&self, cx: &Context<'_>) -> (Vec<QueuedReply>, Vec<Waker>) {
         let mut state = self.state.lock();
         if state.stream_wakers.len() < WATCH_WAKES_PER_BATCH {
             state.delivery_waker = Some(cx.waker().clone());
         }
-        let count = state.stream_wakers.len().min(WATCH_WAKES_PER_BATCH);
-        let sleepers = state.stream_wakers.drain(..count).collect();
-        (std::mem::take(&mut state.replies), sleepers)
+
+        let batch_len = state.stream_wakers.len().min(WATCH_WAKES_PER_BATCH);
+        let stream_wakers = state.stream_wakers.drain(..batch_len).collect();
+        (std::mem::take(&mut state.replies), stream_wakers)
     }
 
     fn close(&self) {
         let mut state = self.state.lock();
-        state.closed = true;
+        state.is_closed = true;
         let replies = std::mem::take(&mut state.replies);
-        let sleepers = std::mem::take(&mut state.stream_wakers);
+        let stream_wakers = std::mem::take(&mut state.stream_wakers);
         drop(state);
+
         send_all(replies);
-        sleepers.into_iter().for_each(Waker::wake);
+        wake_all(stream_wakers);
     }
 }
 
 fn send_all(replies: Vec<QueuedReply>) {
-    replies.into_iter().for_each(QueuedReply::send);
+    for reply in replies {
+        reply.send();
+    }
 }
 
-/// Thread-local state of a thread that gathers.
+fn wake_all(wakers: impl IntoIterator<Item = Waker>) {
+    for waker in wakers {
+        waker.wake();
+    }
+}
+
+/// Thread-local state of a thread that runs a mailbox task.
 struct ThreadMailbox {
     mailbox: Arc<Mailbox>,
-    /// Waker of the gathering task.
-    task: Option<Waker>,
-    /// Whether a command was queued without waking its receiver.
-    wakeup_deferred: bool,
+    /// Wakes the mailbox task.
+    task_waker: Option<Waker>,
+    /// Whether commands were queued that the mailbox task must process.
+    has_queued_commands: bool,
 }
 
 thread_local! {
     static THREAD_MAILBOX: RefCell<Option<ThreadMailbox>> = const { RefCell::new(None) };
     /// Wakers of the mailboxes that were filled inside [`with_one_wakeup`].
-    static HELD_WAKERS: RefCell<Option<Vec<Waker>>> = const { RefCell::new(None) };
+    static DEFERRED_WAKERS: RefCell<Option<Vec<Waker>>> = const { RefCell::new(None) };
 }
 
-/// Runs `deliver`, and wakes the threads whose mailboxes it has filled only afterwards. A shard
-/// would otherwise wake up for the first event, and again for the replies.
+/// Runs `deliver`, and only afterwards wakes the threads whose mailboxes it filled. Each thread
+/// therefore wakes once, however many deliveries it receives.
 pub(crate) fn with_one_wakeup(deliver: impl FnOnce()) {
-    let outer = HELD_WAKERS.replace(Some(Vec::new()));
+    let outer_wakers = DEFERRED_WAKERS.replace(Some(Vec::new()));
     deliver();
-    HELD_WAKERS.replace(outer).into_iter().flatten().for_each(Waker::wake);
+    let deferred_wakers = DEFERRED_WAKERS.replace(outer_wakers);
+    wake_all(deferred_wakers.unwrap_or_default());
 }
 
 fn wake_thread(waker: Waker) {
-    HELD_WAKERS.with_borrow_mut(|held| match held {
-        Some(held) => held.push(waker),
+    DEFERRED_WAKERS.with_borrow_mut(|deferred_wakers| match deferred_wakers {
+        Some(deferred_wakers) => deferred_wakers.push(waker),
         None => waker.wake(),
     });
 }
 
-/// Returns the mailbox of the calling thread, if it gathers.
+/// Returns the calling thread's mailbox, if it has one.
 pub(crate) fn current() -> Option<Arc<Mailbox>> {
-    THREAD_MAILBOX.with_borrow(|here| here.as_ref().map(|here| Arc::clone(&here.mailbox)))
+    THREAD_MAILBOX.with_borrow(|thread_mailbox| {
+        thread_mailbox.as_ref().map(|thread_mailbox| Arc::clone(&thread_mailbox.mailbox))
+    })
 }
 
-/// Leaves the wake-up for a queued command to the gathering task. Returns false if the thread has
-/// none: then the caller must announce the command.
-pub(crate) fn defer_wakeup() -> bool {
-    THREAD_MAILBOX.with_borrow_mut(|here| {
-        let Some(ThreadMailbox { task: Some(task), wakeup_deferred: is_deferred, .. }) = here
+/// Schedules this thread's mailbox task to process a command that was just queued. Returns `false`
+/// if the thread has no mailbox task, in which case the caller must wake the consensus thread.
+pub(crate) fn defer_to_mailbox_task() -> bool {
+    THREAD_MAILBOX.with_borrow_mut(|thread_mailbox| {
+        let Some(ThreadMailbox { task_waker: Some(task_waker), has_queued_commands, .. }) =
+            thread_mailbox
         else {
             return false;
         };
-        if !std::mem::replace(is_deferred, true) {
-            task.wake_by_ref();
+        if !*has_queued_commands {
+            *has_queued_commands = true;
+            task_waker.wake_by_ref();
         }
         true
     })
 }
 
-/// Guard that closes the thread's mailbox when the gathering task ends.
+/// Closes the thread's mailbox when the mailbox task is dropped.
 struct MailboxGuard;
 
 impl MailboxGuard {
     fn install(mailbox: &Arc<Mailbox>) -> MailboxGuard {
-        let here =
-            ThreadMailbox { mailbox: Arc::clone(mailbox), task: None, wakeup_deferred: false };
-        let before = THREAD_MAILBOX.replace(Some(here));
-        assert!(before.is_none(), "a thread gathers once");
+        let thread_mailbox = ThreadMailbox {
+            mailbox: Arc::clone(mailbox),
+            task_waker: None,
+            has_queued_commands: false,
+        };
+        let previous_mailbox = THREAD_MAILBOX.replace(Some(thread_mailbox));
+        assert!(previous_mailbox.is_none(), "a thread may run only one mailbox task");
         MailboxGuard
     }
 }
 
 impl Drop for MailboxGuard {
     fn drop(&mut self) {
-        if let Some(here) = THREAD_MAILBOX.take() {
-            here.mailbox.close();
+        if let Some(thread_mailbox) = THREAD_MAILBOX.take() {
+            thread_mailbox.mailbox.close();
         }
     }
 }
 
-/// Delivers replies to the calling thread's tasks until dropped. `announce` wakes the receiver of
-/// the commands that they have queued.
-pub(crate) async fn run_mailbox(announce: impl Fn()) {
+/// Runs the mailbox task, which delivers replies to this thread's tasks until it is dropped. Calls
+/// `process_commands` once for each batch of commands that those tasks have queued.
+pub(crate) async fn run_mailbox(process_commands: impl Fn()) {
     let mailbox = Arc::<Mailbox>::default();
-    // Dropped before `announce`. The next tick processes commands that were not announced.
+    // The guard is dropped before `process_commands`. The next tick handles leftover commands.
     let _guard = MailboxGuard::install(&mailbox);
     let mut early_timer = pin!(sleep(Duration::ZERO));
+
     poll_fn(|cx| {
-        let is_deferred = THREAD_MAILBOX.with_borrow_mut(|here| {
-            let here = here.as_mut().expect("this thread has a mailbox");
-            if here.task.as_ref().is_none_or(|task| !task.will_wake(cx.waker())) {
-                here.task = Some(cx.waker().clone());
+        let has_queued_commands = THREAD_MAILBOX.with_borrow_mut(|thread_mailbox| {
+            let thread_mailbox = thread_mailbox.as_mut().expect("this thread has a mailbox");
+            if thread_mailbox.task_waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
+                thread_mailbox.task_waker = Some(cx.waker().clone());
             }
-            std::mem::take(&mut here.wakeup_deferred)
+            std::mem::take(&mut thread_mailbox.has_queued_commands)
         });
-        if is_deferred {
-            announce();
+        if has_queued_commands {
+            process_commands();
         }
-        let (replies, sleepers) = mailbox.collect(cx);
+
+        let (replies, stream_wakers) = mailbox.take_batch(cx);
         if !replies.is_empty() {
-            keep_early_timer(early_timer.as_mut(), cx);
+            rearm_early_timer(early_timer.as_mut(), cx);
         }
         send_all(replies);
-        let is_full_batch = sleepers.len() == WATCH_WAKES_PER_BATCH;
-        sleepers.into_iter().for_each(Waker::wake);
+
+        let is_full_batch = stream_wakers.len() == WATCH_WAKES_PER_BATCH;
+        wake_all(stream_wakers);
         if is_full_batch {
-            // Continues after the woken tasks and new requests have run.
+            // Take the next batch after the woken tasks and any new requests have run.
             wake_after_io(cx);
         }
         Poll::<()>::Pending
@@ -254,13 +288,13 @@ pub(crate) async fn run_mailbox(announce: impl Fn()) {
     .await;
 }
 
-/// Restarts `timer` if it has expired, so that the timeout of a request is not the thread's first.
+/// Restarts `timer` if it has expired, so that a request timeout is never the earliest timer.
 ///
-/// tokio interrupts its own wait for sockets whenever a new timer is the earliest one. A lone
-/// request would pay a write to an eventfd and a further `epoll_wait` for its timeout.
-fn keep_early_timer(mut timer: Pin<&mut Sleep>, cx: &mut Context<'_>) {
+/// Tokio interrupts its own wait for sockets whenever a new timer is the earliest one. An isolated
+/// request would then pay for an eventfd write and an extra `epoll_wait` just to set its timeout.
+fn rearm_early_timer(mut timer: Pin<&mut Sleep>, cx: &mut Context<'_>) {
     while timer.as_mut().poll(cx).is_ready() {
-        timer.as_mut().reset(Instant::now() + EARLY_TIMER);
+        timer.as_mut().reset(Instant::now() + EARLY_TIMER_DURATION);
     }
 }
 
@@ -273,69 +307,83 @@ mod tests {
     use crate::request::RequestError;
 
     #[tokio::test(flavor = "current_thread")]
-    async fn many_sends_are_announced_once_and_answers_arrive_together() {
+    async fn mailbox_task_batches_commands_and_delivers_replies() {
         tokio::task::LocalSet::new()
             .run_until(async {
-                assert!(!defer_wakeup() && current().is_none(), "nobody gathers yet");
-                let announced = Rc::new(Cell::new(0));
-                let count = Rc::clone(&announced);
+                assert!(!defer_to_mailbox_task() && current().is_none(), "no mailbox task yet");
+
+                // Two queued commands are processed as one batch.
+                let batch_count = Rc::new(Cell::new(0));
+                let counter = Rc::clone(&batch_count);
                 let task =
-                    tokio::task::spawn_local(run_mailbox(move || count.set(count.get() + 1)));
+                    tokio::task::spawn_local(run_mailbox(move || counter.set(counter.get() + 1)));
                 tokio::task::yield_now().await;
-                assert!(defer_wakeup() && defer_wakeup());
+                assert!(defer_to_mailbox_task() && defer_to_mailbox_task());
                 tokio::task::yield_now().await;
-                assert_eq!(announced.get(), 1);
+                assert_eq!(batch_count.get(), 1);
 
-                let (first, one) = oneshot::channel();
-                let (second, two) = oneshot::channel();
-                let (third, three) = oneshot::channel();
+                // Replies from another thread arrive through the mailbox.
+                let (proposal_sender, proposal_receiver) = oneshot::channel();
+                let (read_sender, read_receiver) = oneshot::channel();
+                let (direct_sender, direct_receiver) = oneshot::channel();
                 let mut batch = ReplyBatch::default();
-                let mailbox = current().expect("this thread gathers");
-                let there = || Some(Arc::clone(&mailbox));
-                batch.add(there(), QueuedReply::Proposal(first, Err(RequestError::TooLarge)));
-                batch.add(there(), QueuedReply::Read(second, Err(RequestError::NoLeader)));
-                batch.add(None, QueuedReply::Read(third, Ok(())));
-                assert_eq!(three.await, Ok(Ok(())), "nobody gathers there");
-                std::thread::spawn(move || drop(batch)).join().expect("delivered");
-                assert_eq!(one.await, Ok(Err(RequestError::TooLarge)));
-                assert_eq!(two.await, Ok(Err(RequestError::NoLeader)));
+                let mailbox = current().expect("this thread has a mailbox");
+                let via_mailbox = || Some(Arc::clone(&mailbox));
+                batch.add(
+                    via_mailbox(),
+                    QueuedReply::Proposal(proposal_sender, Err(RequestError::TooLarge)),
+                );
+                batch.add(
+                    via_mailbox(),
+                    QueuedReply::Read(read_sender, Err(RequestError::NoLeader)),
+                );
+                batch.add(None, QueuedReply::Read(direct_sender, Ok(())));
+                assert_eq!(direct_receiver.await, Ok(Ok(())), "sent immediately without a mailbox");
+                std::thread::spawn(move || drop(batch)).join().expect("delivery does not panic");
+                assert_eq!(proposal_receiver.await, Ok(Err(RequestError::TooLarge)));
+                assert_eq!(read_receiver.await, Ok(Err(RequestError::NoLeader)));
 
+                // A closed mailbox sends replies directly.
                 task.abort();
                 tokio::task::yield_now().await;
-                assert!(!defer_wakeup());
-                let (late, four) = oneshot::channel();
-                mailbox.deliver(vec![QueuedReply::Proposal(late, Err(RequestError::Stopped))]);
-                assert_eq!(four.await, Ok(Err(RequestError::Stopped)));
+                assert!(!defer_to_mailbox_task());
+                let (late_sender, late_receiver) = oneshot::channel();
+                mailbox
+                    .deliver(vec![QueuedReply::Proposal(late_sender, Err(RequestError::Stopped))]);
+                assert_eq!(late_receiver.await, Ok(Err(RequestError::Stopped)));
             })
             .await;
     }
+
     #[tokio::test(flavor = "current_thread")]
-    async fn an_answer_does_not_stand_behind_all_watchers() {
+    async fn mailbox_delivers_reply_before_waking_all_watch_streams() {
         tokio::task::LocalSet::new()
             .run_until(async {
                 tokio::task::spawn_local(run_mailbox(|| ()));
                 tokio::task::yield_now().await;
-                let mailbox = current().expect("this thread gathers");
-                let sent = Rc::new(Cell::new(0));
-                let watchers = 10 * WATCH_WAKES_PER_BATCH;
-                for _ in 0..watchers {
-                    let sent = Rc::clone(&sent);
+                let mailbox = current().expect("this thread has a mailbox");
+
+                let woken_count = Rc::new(Cell::new(0));
+                let stream_count = 10 * WATCH_WAKES_PER_BATCH;
+                for _ in 0..stream_count {
+                    let woken_count = Rc::clone(&woken_count);
                     let mailbox = Arc::clone(&mailbox);
-                    let mut asleep = false;
+                    let mut was_polled = false;
                     tokio::task::spawn_local(poll_fn(move |cx| {
-                        if std::mem::replace(&mut asleep, true) {
-                            sent.set(sent.get() + 1);
+                        if std::mem::replace(&mut was_polled, true) {
+                            woken_count.set(woken_count.get() + 1);
                             return Poll::Ready(());
                         }
                         mailbox.queue_waker(cx.waker().clone());
                         Poll::Pending
                     }));
                 }
-                let (slot, answer) = oneshot::channel();
-                mailbox.deliver(vec![QueuedReply::Read(slot, Ok(()))]);
-                assert_eq!(answer.await, Ok(Ok(())));
-                assert!(sent.get() <= 2 * WATCH_WAKES_PER_BATCH, "{}", sent.get());
-                while sent.get() < watchers {
+
+                let (sender, receiver) = oneshot::channel();
+                mailbox.deliver(vec![QueuedReply::Read(sender, Ok(()))]);
+                assert_eq!(receiver.await, Ok(Ok(())));
+                assert!(woken_count.get() <= 2 * WATCH_WAKES_PER_BATCH, "{}", woken_count.get());
+                while woken_count.get() < stream_count {
                     tokio::task::yield_now().await;
                 }
             })

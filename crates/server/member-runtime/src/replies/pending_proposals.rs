@@ -1,8 +1,8 @@
-//! Reply slots of pending proposals, by request id.
+//! The reply channels of pending proposals, keyed by request id.
 //!
-//! A slot is registered before its proposal is sent, and filled by the apply thread. The number of
-//! slots is bounded by the queue of proposals plus the apply backlog. A caller that gives up
-//! removes its slot.
+//! A channel is registered before its proposal is queued, and the apply thread sends the result.
+//! The number of channels is bounded by the proposal queue plus the apply backlog. A caller that
+//! gives up removes its channel.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use crate::replies::mailbox::{self, Mailbox, QueuedReply, ReplyBatch};
 use crate::request::ProposalResult;
 
-/// Number of locks over which slots are spread, so that shards and the apply thread seldom contend.
+/// Number of separately locked maps, so that server threads and the applier rarely contend.
 const SHARDS: usize = 16;
 
 /// Reply channel of a proposal, with the mailbox of the proposing thread.
@@ -22,7 +22,7 @@ struct PendingReply {
     mailbox: Option<Arc<Mailbox>>,
 }
 
-/// The table of slots.
+/// The proposals whose callers are waiting for a result on this member.
 pub(crate) struct PendingProposals {
     shards: [Mutex<HashMap<u64, PendingReply>>; SHARDS],
 }
@@ -32,40 +32,40 @@ impl PendingProposals {
         PendingProposals { shards: std::array::from_fn(|_| Mutex::new(HashMap::new())) }
     }
 
-    /// Registers a slot for `id`, which must not have one.
+    /// Returns the receiver for the result of proposal `id`. Panics if `id` is already registered.
     pub(crate) fn register(&self, id: u64) -> oneshot::Receiver<ProposalResult> {
-        let (sender, answer) = oneshot::channel();
-        let slot = PendingReply { sender, mailbox: mailbox::current() };
-        let old = self.shard(id).lock().insert(id, slot);
-        assert!(old.is_none(), "request id {id:x} was given out twice");
-        answer
+        let (sender, receiver) = oneshot::channel();
+        let pending_reply = PendingReply { sender, mailbox: mailbox::current() };
+        let previous_reply = self.shard(id).lock().insert(id, pending_reply);
+        assert!(previous_reply.is_none(), "request id {id:x} was given out twice");
+        receiver
     }
 
-    /// Fills the slot of `id`, if this member has one.
-    pub(crate) fn complete(&self, id: u64, answer: ProposalResult) {
-        self.complete_all(vec![(id, answer)]);
+    /// Sends the result of proposal `id`, if its caller is waiting on this member.
+    pub(crate) fn complete(&self, id: u64, result: ProposalResult) {
+        self.complete_all(vec![(id, result)]);
     }
 
-    /// Fills many slots. A thread that gathers replies wakes once.
-    pub(crate) fn complete_all(&self, answers: Vec<(u64, ProposalResult)>) {
+    /// Sends many results, waking each thread that has a mailbox only once.
+    pub(crate) fn complete_all(&self, results: Vec<(u64, ProposalResult)>) {
         let mut batch = ReplyBatch::default();
-        for (id, answer) in answers {
-            let Some(slot) = self.shard(id).lock().remove(&id) else { continue };
-            batch.add(slot.mailbox, QueuedReply::Proposal(slot.sender, answer));
+        for (id, result) in results {
+            let Some(pending_reply) = self.shard(id).lock().remove(&id) else { continue };
+            batch.add(pending_reply.mailbox, QueuedReply::Proposal(pending_reply.sender, result));
         }
     }
 
-    /// Returns whether a caller on this member waits for `id`, so that this member proposed it.
+    /// Returns whether `id` was proposed on this member and its caller is still waiting.
     pub(crate) fn is_pending(&self, id: u64) -> bool {
         self.shard(id).lock().contains_key(&id)
     }
 
-    /// Removes the slot of `id`, whose caller has given up.
+    /// Unregisters a proposal whose caller has given up.
     pub(crate) fn remove(&self, id: u64) {
         self.shard(id).lock().remove(&id);
     }
 
-    /// Proposals without a response yet.
+    /// Returns the number of proposals that are waiting for a response.
     pub(crate) fn len(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
     }
@@ -75,15 +75,15 @@ impl PendingProposals {
     }
 }
 
-/// Guard that removes a proposal's slot if the caller gives up before the reply.
+/// Unregisters a proposal if its caller gives up before the reply arrives.
 pub(crate) struct PendingGuard<'a> {
-    waiters: &'a PendingProposals,
+    proposals: &'a PendingProposals,
     id: Option<u64>,
 }
 
 impl<'a> PendingGuard<'a> {
-    pub(crate) fn new(waiters: &'a PendingProposals, id: u64) -> PendingGuard<'a> {
-        PendingGuard { waiters, id: Some(id) }
+    pub(crate) fn new(proposals: &'a PendingProposals, id: u64) -> PendingGuard<'a> {
+        PendingGuard { proposals, id: Some(id) }
     }
 
     /// Disarms the guard: the reply has arrived.
@@ -95,7 +95,7 @@ impl<'a> PendingGuard<'a> {
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            self.waiters.remove(id);
+            self.proposals.remove(id);
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Outbox of a watch stream: filled by the watch thread, emptied by the stream's task.
 //!
-//! One lock protects a queue and the task's waker. The task takes all queued responses at once, so
-//! that a burst costs one wake-up.
+//! A single lock protects the queue and the task's waker. The task takes all queued responses
+//! together, so a burst costs only one wake-up.
 
 use std::collections::VecDeque;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
@@ -16,64 +17,73 @@ use super::response_memory::WatchClient;
 use crate::replies::mailbox::Mailbox;
 
 pub(super) struct Outbox {
-    /// Most queued responses, beside two for each watcher.
+    /// Maximum number of queued responses, in addition to two per watcher.
     responses_max: usize,
-    state: Mutex<State>,
-    /// Bytes that wait for all streams, including responses that the tasks have taken.
-    all_bytes: Arc<AtomicUsize>,
-    all_bytes_max: usize,
-    /// Mailbox of the thread that the task runs on, if that thread gathers.
+    state: Mutex<OutboxState>,
+    /// Size of the undelivered responses of all streams, including those buffered by their tasks.
+    total_bytes: Arc<AtomicUsize>,
+    total_bytes_max: usize,
+    /// The mailbox of the thread that runs the stream's task, if it has one.
     mailbox: Option<Arc<Mailbox>>,
     pub(super) client: WatchClient,
 }
 
 #[derive(Default)]
-struct State {
+struct OutboxState {
     queue: VecDeque<Response>,
     bytes: usize,
-    /// Number of watchers that were created. Each may have two responses waiting beyond the bound,
-    /// so that one event for all of them fits.
-    watchers: usize,
-    /// Whether a response was refused. Then the hub must be notified when there is space.
-    refused: bool,
-    /// Number of commands that the hub has not handled.
-    commands: usize,
-    closed: bool,
+    /// Number of watchers on the stream. Each raises the response limit by two, so that an event
+    /// that matches all of them still fits.
+    watcher_count: usize,
+    /// Whether a response was rejected. If so, the hub must be notified once there is space.
+    has_rejected_response: bool,
+    /// Number of commands that the hub has not handled yet.
+    pending_commands: usize,
+    is_closed: bool,
     waker: Option<Waker>,
 }
 
 impl Outbox {
     pub(super) fn new(
-        (all_bytes, all_bytes_max): (Arc<AtomicUsize>, usize),
+        total_bytes: Arc<AtomicUsize>,
+        total_bytes_max: usize,
         responses_max: usize,
         mailbox: Option<Arc<Mailbox>>,
         client: WatchClient,
     ) -> Outbox {
-        Outbox { responses_max, state: Mutex::default(), all_bytes, all_bytes_max, mailbox, client }
+        Outbox {
+            responses_max,
+            state: Mutex::default(),
+            total_bytes,
+            total_bytes_max,
+            mailbox,
+            client,
+        }
     }
 
-    /// Returns whether to refuse responses. An empty outbox always accepts one, because the hub is
+    /// Returns whether to reject responses. An empty outbox always accepts one, because the hub is
     /// notified of free space only after a response was taken out.
-    fn is_full(&self, state: &State) -> bool {
-        state.queue.len() >= self.responses_max + 2 * state.watchers
+    fn is_full(&self, state: &OutboxState) -> bool {
+        state.queue.len() >= self.responses_max + 2 * state.watcher_count
             || state.bytes >= WATCH_OUTBOX_BYTES_MAX
-            || !state.queue.is_empty()
-                && self.all_bytes.load(Ordering::Relaxed) >= self.all_bytes_max
+            || (!state.queue.is_empty()
+                && self.total_bytes.load(Ordering::Relaxed) >= self.total_bytes_max)
     }
 
-    fn put(&self, mut state: MutexGuard<'_, State>, response: Response) {
+    fn enqueue_and_wake(&self, mut state: MutexGuard<'_, OutboxState>, response: Response) {
         let cost = response.cost();
         state.bytes += cost;
-        self.all_bytes.fetch_add(cost, Ordering::Relaxed);
+        self.total_bytes.fetch_add(cost, Ordering::Relaxed);
         state.queue.push_back(response);
+
         let waker = state.waker.take();
         drop(state);
         self.wake(waker);
     }
 
-    /// Subtracts the bytes of responses that have left for the client, or never will.
+    /// Subtracts the size of delivered or discarded responses from the total of all streams.
     pub(super) fn release_bytes<'r>(&self, responses: impl Iterator<Item = &'r Response>) {
-        self.all_bytes.fetch_sub(responses.map(Response::cost).sum(), Ordering::Relaxed);
+        self.total_bytes.fetch_sub(responses.map(Response::cost).sum(), Ordering::Relaxed);
     }
 
     fn wake(&self, waker: Option<Waker>) {
@@ -85,13 +95,13 @@ impl Outbox {
     }
 
     /// Queues a response unless the outbox is full. Returns whether it was queued.
-    pub(super) fn offer(&self, response: Response) -> bool {
+    pub(super) fn try_push(&self, response: Response) -> bool {
         let mut state = self.state.lock();
         if self.is_full(&state) {
-            state.refused = true;
+            state.has_rejected_response = true;
             return false;
         }
-        self.put(state, response);
+        self.enqueue_and_wake(state, response);
         true
     }
 
@@ -99,53 +109,54 @@ impl Outbox {
     pub(super) fn push(&self, response: Response) {
         let mut state = self.state.lock();
         match response.body {
-            Body::Created => state.watchers += 1,
-            Body::Canceled => state.watchers = state.watchers.saturating_sub(1),
+            Body::Created => state.watcher_count += 1,
+            Body::Canceled => state.watcher_count = state.watcher_count.saturating_sub(1),
             _ => {}
         }
-        self.put(state, response);
+        self.enqueue_and_wake(state, response);
     }
 
-    /// Moves all queued responses into `into`, which must be empty. If `into` stays empty, the
-    /// outbox is closed. Returns whether the hub must be notified of free space.
+    /// Moves all queued responses into `buffer`, which must be empty. If it stays empty, the outbox
+    /// is closed. Returns whether the hub must be notified of free space.
     pub(super) fn poll_take(
         &self,
         cx: &mut Context<'_>,
-        into: &mut VecDeque<Response>,
+        buffer: &mut VecDeque<Response>,
     ) -> Poll<bool> {
         let mut state = self.state.lock();
-        if state.queue.is_empty() && !state.closed {
+        if state.queue.is_empty() && !state.is_closed {
             state.store_waker(cx);
             return Poll::Pending;
         }
-        std::mem::swap(&mut state.queue, into);
+
+        std::mem::swap(&mut state.queue, buffer);
         state.bytes = 0;
-        Poll::Ready(std::mem::take(&mut state.refused))
+        Poll::Ready(std::mem::take(&mut state.has_rejected_response))
     }
 
-    /// Removes all queued responses, after the stream's task has gone.
+    /// Removes all queued responses after the stream has been dropped.
     pub(super) fn drain(&self) -> VecDeque<Response> {
         std::mem::take(&mut self.state.lock().queue)
     }
 
-    pub(super) fn command_sent(&self) {
-        self.state.lock().commands += 1;
+    pub(super) fn record_command_sent(&self) {
+        self.state.lock().pending_commands += 1;
     }
 
-    pub(super) fn command_done(&self) {
+    pub(super) fn record_command_handled(&self) {
         let mut state = self.state.lock();
-        let was_full = state.commands >= WATCH_COMMANDS_WAITING_MAX;
-        state.commands -= 1;
+        let was_full = state.pending_commands >= WATCH_COMMANDS_WAITING_MAX;
+        state.pending_commands -= 1;
         let waker = if was_full { state.waker.take() } else { None };
         drop(state);
         self.wake(waker);
     }
 
-    /// Ready while another command may be sent, and when the outbox is closed.
+    /// Returns `Ready` if another command may be sent or the outbox is closed.
     pub(super) fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
-        let full = state.commands >= WATCH_COMMANDS_WAITING_MAX || self.is_full(&state);
-        if full && !state.closed {
+        let is_full = state.pending_commands >= WATCH_COMMANDS_WAITING_MAX || self.is_full(&state);
+        if is_full && !state.is_closed {
             state.store_waker(cx);
             return Poll::Pending;
         }
@@ -154,14 +165,14 @@ impl Outbox {
 
     fn close(&self) {
         let mut state = self.state.lock();
-        state.closed = true;
+        state.is_closed = true;
         let waker = state.waker.take();
         drop(state);
         self.wake(waker);
     }
 }
 
-impl State {
+impl OutboxState {
     fn store_waker(&mut self, cx: &mut Context<'_>) {
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             self.waker = Some(cx.waker().clone());
@@ -171,15 +182,23 @@ impl State {
 
 impl Drop for Outbox {
     fn drop(&mut self) {
-        self.all_bytes.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
+        self.total_bytes.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
     }
 }
 
-/// The watch thread's end of an outbox. Dropping it closes the outbox, so that the task always
-/// learns of the end.
-pub(super) struct OutboxEnd(pub(super) Arc<Outbox>);
+/// The watch thread's end of an outbox. Dropping it closes the outbox, so the stream's task always
+/// notices when the watch thread exits.
+pub(super) struct OutboxSender(pub(super) Arc<Outbox>);
 
-impl Drop for OutboxEnd {
+impl Deref for OutboxSender {
+    type Target = Outbox;
+
+    fn deref(&self) -> &Outbox {
+        &self.0
+    }
+}
+
+impl Drop for OutboxSender {
     fn drop(&mut self) {
         self.0.close();
     }

@@ -1,7 +1,8 @@
-//! Reserves the memory of watch responses, from the outbox until the client has read them.
+//! Reserves memory for watch responses, from when they are queued until the client has read them.
 //!
-//! Without room, the hub treats the outbox as full, and the stream waits in the queue of the budget.
-//! Its watchers read the events from history once it has its grant. See `docs/design/watches.md`.
+//! If the budget is exhausted, the hub treats the outbox as full, and the stream waits in the
+//! budget's queue. Once it is granted memory, its watchers read the missed events from history. See
+//! `docs/design/watches.md`.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -17,42 +18,52 @@ use mainstay_watch::{Events, ReservedEvents, StreamId};
 
 /// Interval at which waiting streams are checked for their grants.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// Time after which an unused grant is returned. Its watcher may have been cancelled.
-const GRANT_TIME: Duration = Duration::from_secs(2);
-/// Memory of events together with their copy in JSON, as a multiple of their size.
+/// Time after which an unused grant is released, since its watcher may have been cancelled.
+const GRANT_LIFETIME: Duration = Duration::from_secs(2);
+/// Memory needed for events plus their JSON copy, as a multiple of the events' size.
 const COPY_FACTOR: usize = 3;
 
 /// The client of a watch stream.
 #[derive(Clone, Debug)]
 pub struct WatchClient {
-    /// The name for reports.
+    /// The name shown when watchers are listed.
     pub name: Option<Arc<str>>,
-    /// The holder of its memory.
+    /// The budget that the stream's memory is charged to.
     pub memory: Client,
-    /// Whether the client gets a copy of the events, such as one in JSON.
+    /// Whether the client needs its own copy of the events, for example in JSON.
     pub needs_copies: bool,
 }
 
-/// The streams that wait for memory or have just got it. Belongs to the hub's worker.
+/// Tracks the streams that are waiting for memory or have just been granted some.
 #[derive(Default)]
 pub(super) struct ResponseMemory {
     /// Size of the largest response that needs no reservation.
     small_bytes_max: usize,
-    /// The watcher whose response did not fit, for each stream.
-    waiting: BTreeMap<StreamId, (i64, Wait)>,
-    granted: BTreeMap<StreamId, (i64, Reservation, Duration)>,
-    /// Events of this turn that streams may share, by their address.
-    shared: BTreeMap<usize, Weak<Reserved>>,
+    /// For each waiting stream, the id of the watcher whose response did not fit, and its request.
+    waiting_streams: BTreeMap<StreamId, (i64, Wait)>,
+    grants: BTreeMap<StreamId, MemoryGrant>,
+    /// Events reserved in this turn, by address, so that streams can share one reservation.
+    shared_events: BTreeMap<usize, Weak<EventsWithReservation>>,
     next_check: Duration,
 }
 
-/// Events and their memory. Each stream wraps them with an empty reservation, until its client has read them.
-#[derive(Debug)]
-struct Reserved(Events, #[expect(dead_code, reason = "dropped with the events")] Reservation);
+/// Memory set aside for the next response of a watcher that had to wait.
+struct MemoryGrant {
+    watch_id: i64,
+    reservation: Reservation,
+    expires_at: Duration,
+}
 
-impl ReservedEvents for Reserved {
+/// Events together with a reservation that is released when they are dropped.
+#[derive(Debug)]
+struct EventsWithReservation {
+    events: Events,
+    _reservation: Reservation,
+}
+
+impl ReservedEvents for EventsWithReservation {
     fn as_slice(&self) -> &[Bytes] {
-        self.0.as_slice()
+        self.events.as_slice()
     }
 }
 
@@ -61,82 +72,117 @@ impl ResponseMemory {
         ResponseMemory { small_bytes_max, ..ResponseMemory::default() }
     }
 
-    /// Adds a reservation to the `events` of a watcher, unless they are small. Returns `false` if
-    /// the stream has to wait until [`ResponseMemory::check`] names it.
+    /// Attaches a reservation to a watcher's `events`, unless they are small. Returns `false` if
+    /// the stream must wait until [`ResponseMemory::poll_grants`] returns it.
     pub(super) fn reserve(
         &mut self,
-        (stream, watcher): (StreamId, i64),
+        stream: StreamId,
+        watch_id: i64,
         client: &WatchClient,
         events: &mut Events,
     ) -> bool {
         let bytes = events.bytes() + events.as_slice().len() * ITEM_OVERHEAD_BYTES as usize;
-        let has_turn = self.granted.contains_key(&stream);
-        let grant = self.granted.extract_if(stream..=stream, |_, it| it.0 == watcher).next();
+        let stream_has_grant = self.grants.contains_key(&stream);
+        let watcher_grant =
+            self.grants.extract_if(stream..=stream, |_, grant| grant.watch_id == watch_id).next();
         if bytes <= self.small_bytes_max {
             return true;
         }
+
         let memory = &client.memory;
-        let copies = if client.needs_copies { COPY_FACTOR } else { 1 };
+        let size_factor = if client.needs_copies { COPY_FACTOR } else { 1 };
         let address = match events.as_slice() {
             [event] => event.as_ptr().addr(),
             list => list.as_ptr().addr(),
         };
-        let first = self.shared.get(&address).filter(|_| copies == 1).and_then(Weak::upgrade);
-        // The events exist already, and a revision cannot be split.
-        let bytes = bytes.saturating_mul(copies).min(memory.budget().largest(Responses));
-        let shared = first.or_else(|| {
-            let mut reservation = match grant {
-                Some((_, (_, mut grant, _))) => grant.try_resize(bytes).then_some(grant),
-                // Otherwise a busy watcher would starve the one of its stream that has the grant.
-                None if has_turn => memory.try_reserve_first(Responses, bytes),
+        let mut reserved_events = if client.needs_copies {
+            None
+        } else {
+            self.shared_events.get(&address).and_then(Weak::upgrade)
+        };
+        // Cap the reservation instead of failing: the events are already in memory, and a revision
+        // cannot be split.
+        let bytes = bytes.saturating_mul(size_factor).min(memory.budget().largest(Responses));
+
+        if reserved_events.is_none() {
+            let reservation = match watcher_grant {
+                Some((_, MemoryGrant { mut reservation, .. })) => {
+                    reservation.try_resize(bytes).then_some(reservation)
+                }
+                // Skip the queue, or a busy watcher would starve the one that has the stream's
+                // grant.
+                None if stream_has_grant => memory.try_reserve_first(Responses, bytes),
                 None => memory.try_reserve(Responses, bytes),
-            }?;
-            reservation.share();
-            let shared = Arc::new(Reserved(events.clone(), reservation));
-            self.shared.insert(address, Arc::downgrade(&shared));
-            Some(shared)
-        });
-        let Some(shared) = shared else {
-            self.granted.remove(&stream);
-            self.waiting
+            };
+            if let Some(mut reservation) = reservation {
+                reservation.share();
+                let new_events = Arc::new(EventsWithReservation {
+                    events: events.clone(),
+                    _reservation: reservation,
+                });
+                self.shared_events.insert(address, Arc::downgrade(&new_events));
+                reserved_events = Some(new_events);
+            }
+        } else {
+            // The events are already paid for, so release the grant.
+            drop(watcher_grant);
+        }
+
+        let Some(reserved_events) = reserved_events else {
+            self.grants.remove(&stream);
+            self.waiting_streams
                 .entry(stream)
-                .or_insert_with(|| (watcher, memory.reserve(Responses, bytes)));
+                .or_insert_with(|| (watch_id, memory.reserve(Responses, bytes)));
             return false;
         };
-        let unread = memory.count(Responses, 0);
-        unread.set_awaited(true);
-        *events = Events::Reserved(Arc::new(Reserved(Events::Reserved(shared), unread)));
+
+        // Each stream adds an empty reservation, which marks its client as having unread data.
+        let unread_marker = memory.count(Responses, 0);
+        unread_marker.set_awaited(true);
+        *events = Events::Reserved(Arc::new(EventsWithReservation {
+            events: Events::Reserved(reserved_events),
+            _reservation: unread_marker,
+        }));
         true
     }
 
-    /// Forgets a closed stream.
+    /// Drops the pending request and the grant of a closed stream.
     pub(super) fn remove(&mut self, stream: StreamId) {
-        self.waiting.remove(&stream);
-        self.granted.remove(&stream);
+        self.waiting_streams.remove(&stream);
+        self.grants.remove(&stream);
     }
 
-    /// Returns when [`ResponseMemory::check`] is due, or `None` while no stream waits.
+    /// Returns when [`ResponseMemory::poll_grants`] is next due, or `None` if it has nothing to do.
     pub(super) fn next_deadline(&self) -> Option<Duration> {
-        (!self.waiting.is_empty() || !self.granted.is_empty()).then_some(self.next_check)
+        (!self.waiting_streams.is_empty() || !self.grants.is_empty()).then_some(self.next_check)
     }
 
-    /// Returns the streams whose wait has ended. Called in each turn of the hub.
-    pub(super) fn check(&mut self, now: Duration) -> Vec<StreamId> {
-        self.shared.clear();
-        let mut resumed = Vec::new();
+    /// Expires unused grants, and returns the streams that can resume. Called in every hub turn.
+    pub(super) fn poll_grants(&mut self, now: Duration) -> Vec<StreamId> {
+        self.shared_events.clear();
+        let mut resumed_streams = Vec::new();
         if now < self.next_check {
-            return resumed;
+            return resumed_streams;
         }
+
         self.next_check = now + CHECK_INTERVAL;
-        self.granted.retain(|_, (_, _, end)| now < *end);
+        self.grants.retain(|_, grant| now < grant.expires_at);
+
         let mut cx = Context::from_waker(Waker::noop());
-        self.waiting.retain(|stream, (watcher, wait)| {
-            let Poll::Ready(grant) = Pin::new(wait).poll(&mut cx) else { return true };
-            self.granted.extend(grant.map(|grant| (*stream, (*watcher, grant, now + GRANT_TIME))));
-            resumed.push(*stream);
+        self.waiting_streams.retain(|stream, (watch_id, wait)| {
+            let Poll::Ready(result) = Pin::new(wait).poll(&mut cx) else { return true };
+            if let Ok(reservation) = result {
+                let grant = MemoryGrant {
+                    watch_id: *watch_id,
+                    reservation,
+                    expires_at: now + GRANT_LIFETIME,
+                };
+                self.grants.insert(*stream, grant);
+            }
+            resumed_streams.push(*stream);
             false
         });
-        resumed
+        resumed_streams
     }
 }
 
@@ -148,58 +194,80 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Returns a client with room for three [`large`] responses.
-    fn client(needs_copies: bool) -> WatchClient {
+    /// Returns a client whose budget fits three responses of [`large_events`].
+    fn new_client(needs_copies: bool) -> WatchClient {
         let memory = Client::new(&Arc::new(Budget::sharing(16 * MIB, 8 * MIB)), "");
         WatchClient { name: None, memory, needs_copies }
     }
 
-    fn large() -> Events {
+    fn large_events() -> Events {
         Events::One(vec![0; MIB].into())
     }
 
+    /// Reserves each response on a separate stream, and returns which reservations succeeded.
+    fn reserve_each(
+        memory: &mut ResponseMemory,
+        client: &WatchClient,
+        responses: &mut [Events],
+    ) -> Vec<bool> {
+        let mut results = Vec::new();
+        for (id, events) in (0..).zip(responses) {
+            results.push(memory.reserve(StreamId(id), 0, client, events));
+        }
+        results
+    }
+
     #[test]
-    fn shared_events_count_once_and_copies_each_time() {
-        for (needs_copies, fitting) in [(false, 99), (true, 1)] {
+    fn watch_events_are_charged_once_if_shared_and_per_stream_if_copied() {
+        for (needs_copies, expected_count) in [(false, 99), (true, 1)] {
             let mut memory = ResponseMemory::new(0);
-            let client = client(needs_copies);
-            let mut all = vec![large(); 99];
-            let reserved =
-                (0..).zip(&mut all).map(|(n, it)| memory.reserve((StreamId(n), 0), &client, it));
-            assert_eq!(reserved.filter(|fits| *fits).count(), fitting);
-            all.drain(..1);
+            let client = new_client(needs_copies);
+            let mut responses = vec![large_events(); 99];
+            let results = reserve_each(&mut memory, &client, &mut responses);
+            assert_eq!(results.into_iter().filter(|fits| *fits).count(), expected_count);
+
+            responses.drain(..1);
             assert!(client.memory.held(Responses) > MIB);
-            drop((all, memory));
+
+            drop(responses);
+            drop(memory);
             assert_eq!(client.memory.held(Responses), 0);
         }
     }
 
     #[test]
-    fn a_client_that_has_read_shared_events_is_not_awaited_for_another() {
+    fn shared_watch_events_await_only_clients_that_have_not_read_them() {
         let mut memory = ResponseMemory::new(0);
-        let fast = client(false);
-        let slow = WatchClient { memory: Client::new(fast.memory.budget(), ""), ..fast.clone() };
-        let mut read = large();
-        let mut unread = read.clone();
-        assert!(memory.reserve((StreamId(1), 0), &fast, &mut read));
-        assert!(memory.reserve((StreamId(2), 0), &slow, &mut unread));
-        drop(read);
-        assert!(!fast.memory.is_awaited() && slow.memory.is_awaited());
+        let fast_client = new_client(false);
+        let slow_client = WatchClient {
+            memory: Client::new(fast_client.memory.budget(), ""),
+            ..fast_client.clone()
+        };
+        let mut read_events = large_events();
+        let mut unread_events = read_events.clone();
+        assert!(memory.reserve(StreamId(1), 0, &fast_client, &mut read_events));
+        assert!(memory.reserve(StreamId(2), 0, &slow_client, &mut unread_events));
+
+        drop(read_events);
+        assert!(!fast_client.memory.is_awaited() && slow_client.memory.is_awaited());
     }
 
     #[test]
-    fn a_waiting_watcher_gets_its_grant_and_an_unused_one_expires() {
+    fn waiting_watcher_is_granted_memory_and_unused_grant_expires() {
         let mut memory = ResponseMemory::new(0);
-        let client = client(false);
-        let mut all = [(); 5].map(|()| large());
-        let fits = (0..).zip(&mut all).map(|(n, it)| memory.reserve((StreamId(n), 0), &client, it));
-        assert_eq!(fits.collect::<Vec<_>>(), [true, true, true, false, false]);
-        assert_eq!(memory.check(Duration::ZERO), []);
-        all[0] = large();
-        assert_eq!(memory.check(CHECK_INTERVAL), [StreamId(3)]);
-        assert_eq!(memory.check(CHECK_INTERVAL + GRANT_TIME), [StreamId(4)]);
-        assert!(memory.reserve((StreamId(4), 7), &client, &mut all[3]), "another of its watchers");
-        assert!(memory.reserve((StreamId(4), 0), &client, &mut all[4]));
+        let client = new_client(false);
+        let mut responses = [(); 5].map(|()| large_events());
+        let results = reserve_each(&mut memory, &client, &mut responses);
+        assert_eq!(results, [true, true, true, false, false]);
+        assert_eq!(memory.poll_grants(Duration::ZERO), []);
+        // Dropping one response frees memory for stream 3, whose grant then expires unused.
+        responses[0] = large_events();
+        assert_eq!(memory.poll_grants(CHECK_INTERVAL), [StreamId(3)]);
+        assert_eq!(memory.poll_grants(CHECK_INTERVAL + GRANT_LIFETIME), [StreamId(4)]);
+
+        // Another watcher on stream 4 can reserve too, without using up the grant.
+        assert!(memory.reserve(StreamId(4), 7, &client, &mut responses[3]));
+        assert!(memory.reserve(StreamId(4), 0, &client, &mut responses[4]));
         assert_eq!(memory.next_deadline(), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Watch streams over real threads: every event arrives exactly once, at any pace of the reader.
+//! Tests that watch streams receive every event exactly once, however fast or slowly they are read.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -18,13 +18,13 @@ use parking_lot::Mutex;
 use super::*;
 use crate::threads::part;
 
-/// A store of one key per revision: `k0` to `k9` in turn.
+/// A store in which each revision writes one key, cycling through `k0` to `k9`.
 #[derive(Default)]
-struct Store {
+struct FakeStore {
     batches: Mutex<Vec<Arc<EventBatch>>>,
 }
 
-impl Store {
+impl FakeStore {
     fn write(&self) -> Arc<EventBatch> {
         self.write_value(Bytes::new())
     }
@@ -41,6 +41,7 @@ impl Store {
             ..Default::default()
         };
         let kv = Bytes::from(kv.encode_to_vec());
+
         let events = vec![Event { kind: EventKind::Put, key, kv, prev: None }];
         let batch = Arc::new(EventBatch { revision, events });
         batches.push(batch.clone());
@@ -48,27 +49,31 @@ impl Store {
     }
 }
 
-impl HistorySource for Store {
+impl HistorySource for FakeStore {
     fn revision(&self) -> i64 {
         self.batches.lock().len() as i64 + 1
     }
+
     fn compact_revision(&self) -> i64 {
         -1
     }
+
     fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
         let batches = self.batches.lock();
-        let mut known = batches.iter().rev().filter(|batch| batch.revision <= revision);
-        let found = known.find(|batch| batch.events[0].key == key);
-        Ok(found.map(|batch| batch.events[0].kv.clone()))
+        let mut earlier_batches = batches.iter().rev().filter(|batch| batch.revision <= revision);
+        let latest_write = earlier_batches.find(|batch| batch.events[0].key == key);
+        Ok(latest_write.map(|batch| batch.events[0].kv.clone()))
     }
-    fn read(&self, read: &HistoryRead, _: PreviousBytes) -> Result<HistorySlice, HistoryError> {
+
+    fn read(&self, read: &HistoryRead, _: PrevValueLimiter) -> Result<HistorySlice, HistoryError> {
         let batches = self.batches.lock();
         let at_revision = batches.len() as i64 + 1;
-        let wanted = |batch: &&Arc<EventBatch>| {
+        let is_requested = |batch: &&Arc<EventBatch>| {
             batch.revision >= read.from && read.range.contains(&batch.events[0].key)
         };
         let mut batches: Vec<_> =
-            batches.iter().filter(wanted).take(read.revisions_max + 1).cloned().collect();
+            batches.iter().filter(is_requested).take(read.revisions_max + 1).cloned().collect();
+
         let mut next_revision = at_revision + 1;
         if batches.len() > read.revisions_max {
             next_revision = batches.pop().unwrap().revision;
@@ -88,39 +93,61 @@ impl Clock for FrozenClock {
     }
 }
 
-struct Unpark(std::thread::Thread);
+struct UnparkWaker(std::thread::Thread);
 
-impl Wake for Unpark {
+impl Wake for UnparkWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
 }
 
-fn wait<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+fn block_on_poll<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
+    let waker = Waker::from(Arc::new(UnparkWaker(std::thread::current())));
     let mut cx = Context::from_waker(&waker);
     loop {
         match poll(&mut cx) {
-            Poll::Ready(done) => return done,
+            Poll::Ready(value) => return value,
             Poll::Pending => std::thread::park(),
         }
     }
 }
 
-fn next(stream: &mut WatchStream) -> Option<Response> {
-    wait(|cx| stream.poll_next(cx))
+fn next_response(stream: &mut WatchStream) -> Option<Response> {
+    block_on_poll(|cx| stream.poll_next(cx))
 }
 
 /// Spins until a condition holds.
-fn wait_until(mut true_at_last: impl FnMut() -> bool) {
-    while !true_at_last() {
+fn wait_until(mut condition: impl FnMut() -> bool) {
+    while !condition() {
         std::thread::yield_now();
     }
 }
 
-/// Creates the parts, which stall until the test gives them a turn.
-fn stalled_parts() -> (Arc<Store>, Arc<Stats>, WatchHandle, WatchPart, HistoryPart) {
-    let store = Arc::new(Store::default());
+/// A watch handle on a fake store.
+struct WatchFixture {
+    store: Arc<FakeStore>,
+    stats: Arc<Stats>,
+    handle: WatchHandle,
+}
+
+/// The two watch parts, which do nothing until the test runs a turn or spawns their threads.
+struct WatchParts {
+    watch: WatchPart,
+    history: HistoryPart,
+}
+
+impl WatchParts {
+    fn spawn_threads(self) -> [JoinHandle<()>; 2] {
+        [spawn_part(Box::new(self.watch)), spawn_part(Box::new(self.history))]
+    }
+}
+
+fn spawn_part(mut part: Box<dyn Part>) -> JoinHandle<()> {
+    std::thread::spawn(move || part::run(&mut *part, &FrozenClock, None))
+}
+
+fn set_up_without_threads() -> (WatchFixture, WatchParts) {
+    let store = Arc::new(FakeStore::default());
     let stats = Arc::new(Stats::default());
     let deps = WatchDeps {
         history: store.clone(),
@@ -131,22 +158,18 @@ fn stalled_parts() -> (Arc<Store>, Arc<Stats>, WatchHandle, WatchPart, HistoryPa
         hooks: Arc::new(()),
         limits: ByteLimits::default(),
     };
-    let (handle, hub, reader) = new(deps);
-    (store, stats, handle, hub, reader)
+
+    let (handle, watch, history) = new(deps);
+    (WatchFixture { store, stats, handle }, WatchParts { watch, history })
 }
 
-fn spawn(mut part: Box<dyn Part>) -> JoinHandle<()> {
-    std::thread::spawn(move || part::run(&mut *part, &FrozenClock, None))
+fn set_up_with_threads() -> WatchFixture {
+    let (fixture, parts) = set_up_without_threads();
+    parts.spawn_threads();
+    fixture
 }
 
-fn start_threads() -> (Arc<Store>, Arc<Stats>, WatchHandle, Vec<JoinHandle<()>>) {
-    let (store, stats, handle, hub, reader) = stalled_parts();
-    let parts: [Box<dyn Part>; 2] = [Box::new(hub), Box::new(reader)];
-    let joins = parts.map(spawn).into();
-    (store, stats, handle, joins)
-}
-
-fn create(key: &'static str, end: &'static str, start_revision: i64) -> WatchCommand {
+fn create_command(key: &'static str, end: &'static str, start_revision: i64) -> WatchCommand {
     WatchCommand::Create(Create {
         range: KeyRange::from_wire(key.into(), end.into()),
         start_revision,
@@ -158,259 +181,292 @@ fn create(key: &'static str, end: &'static str, start_revision: i64) -> WatchCom
     })
 }
 
-/// Reads until revision `last` was seen. Returns the mod revisions of all events on the way.
-fn revisions(stream: &mut WatchStream, last: i64) -> Vec<i64> {
-    let mut seen = Vec::new();
-    while seen.last().is_none_or(|seen| *seen < last) {
-        let response = next(stream).expect("the member lives");
+/// Reads events up to `last_revision`, and returns the mod revision of each.
+fn read_revisions_until(stream: &mut WatchStream, last_revision: i64) -> Vec<i64> {
+    let mut revisions = Vec::new();
+    while revisions.last().is_none_or(|revision| *revision < last_revision) {
+        let response = next_response(stream).expect("the stream is still open");
         response.messages(Header::default(), usize::MAX, |message| {
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
             let message = pb::WatchResponse::decode(bytes.as_slice()).unwrap();
             let kvs = message.events.into_iter().map(|event| event.kv.unwrap());
-            seen.extend(kvs.map(|kv| kv.mod_revision));
+            revisions.extend(kvs.map(|kv| kv.mod_revision));
         });
     }
-    seen
+    revisions
 }
 
 #[test]
-fn a_slow_stream_gets_everything() {
-    let (store, stats, handle, joins) = start_threads();
+fn slow_watch_stream_receives_all_events() {
+    let (WatchFixture { store, stats, handle }, parts) = set_up_without_threads();
+    let threads = parts.spawn_threads();
     let mut stream = handle.open_stream(None);
-    stream.send(create("k", "l", 0));
-    assert_eq!(next(&mut stream).unwrap().body, Body::Created);
+    stream.send(create_command("k", "l", 0));
+    assert_eq!(next_response(&mut stream).unwrap().body, Body::Created);
+
     for _ in 0..5_000 {
         handle.publish(store.write());
     }
     wait_until(|| stats.slow_watchers.get() == 1);
-    assert!(stats.pending_events.get() > 0, "they lie in the outbox");
-    assert_eq!(revisions(&mut stream, 5_001), (2..=5_001).collect::<Vec<_>>());
+    assert!(stats.pending_events.get() > 0, "events are waiting in the outbox");
+
+    assert_eq!(read_revisions_until(&mut stream, 5_001), (2..=5_001).collect::<Vec<_>>());
     assert_eq!(stats.events.get(), 5_000);
     assert_eq!(stats.pending_events.get(), 0);
+
     handle.stop();
-    assert_eq!(next(&mut stream), None);
-    joins.into_iter().for_each(|join| join.join().unwrap());
-    assert_eq!(next(&mut handle.open_stream(None)), None, "opened after the end");
+    assert_eq!(next_response(&mut stream), None);
+    for thread in threads {
+        thread.join().unwrap();
+    }
+    assert_eq!(next_response(&mut handle.open_stream(None)), None, "opened after shutdown");
 }
 
 #[test]
 fn events_published_without_streams_are_read_from_history() {
-    let (store, stats, handle, _) = start_threads();
+    let WatchFixture { store, stats, handle } = set_up_with_threads();
     for _ in 0..3_000 {
         handle.publish(store.write());
     }
+
     let mut stream = handle.open_stream(None);
-    stream.send(create("k3", "", 1_500));
+    stream.send(create_command("k3", "", 1_500));
     stream.send(WatchCommand::Progress);
-    let seen = revisions(&mut stream, 2_993);
-    assert_eq!(seen, (1_503..3_000).step_by(10).collect::<Vec<_>>());
-    let late = store.write();
+    let revisions = read_revisions_until(&mut stream, 2_993);
+    assert_eq!(revisions, (1_503..3_000).step_by(10).collect::<Vec<_>>());
+
+    let late_batch = store.write();
     wait_until(|| stats.slow_watchers.get() == 0);
-    handle.publish(late);
+    handle.publish(late_batch);
     stream.send(WatchCommand::Progress);
-    let mut progress = next(&mut stream).unwrap();
-    if (progress.revision, &progress.body) == (3_001, &Body::Progress) {
+    let mut progress = next_response(&mut stream).unwrap();
+    if progress.revision == 3_001 && progress.body == Body::Progress {
         // The watcher had caught up before the first request, which therefore got a response too.
-        progress = next(&mut stream).unwrap();
+        progress = next_response(&mut stream).unwrap();
     }
     assert_eq!((progress.watch_id, progress.revision, progress.body), (-1, 3_002, Body::Progress));
+
     handle.publish(store.write());
     drop(stream);
     wait_until(|| stats.watch_streams.get() == 0);
-    assert_eq!((stats.watchers.get(), stats.pending_events.get()), (0, 0));
+    assert_eq!(stats.watchers.get(), 0);
+    assert_eq!(stats.pending_events.get(), 0);
 }
 
 #[test]
-fn revisions_already_read_are_not_sent_and_skipped_ones_are() {
-    let (store, _, handle, _) = start_threads();
+fn watch_omits_revisions_before_creation_and_delivers_skipped_revisions() {
+    let WatchFixture { store, handle, .. } = set_up_with_threads();
     let mut stream = handle.open_stream(None);
-    let shown = store.write();
-    stream.send(create("k", "l", 0));
-    let created = next(&mut stream).unwrap();
-    assert_eq!((created.revision, created.body), (2, Body::Created));
-    handle.publish(shown);
+    let visible_batch = store.write();
+    stream.send(create_command("k", "l", 0));
+    let response = next_response(&mut stream).unwrap();
+    assert_eq!((response.revision, response.body), (2, Body::Created));
+
+    handle.publish(visible_batch);
     handle.publish(store.write());
-    assert_eq!(revisions(&mut stream, 3), [3], "2 was there before the watcher");
+    assert_eq!(read_revisions_until(&mut stream, 3), [3], "revision 2 predates the watcher");
+
     for _ in 4..=9 {
         store.write();
     }
     handle.skip_to(9);
-    assert_eq!(revisions(&mut stream, 9), (4..=9).collect::<Vec<_>>());
+    assert_eq!(read_revisions_until(&mut stream, 9), (4..=9).collect::<Vec<_>>());
 }
 
 #[test]
-fn readers_of_any_pace_beside_a_writer() {
-    const LAST: i64 = 20_001;
-    let (store, _, handle, _) = start_threads();
+fn fast_and_slow_watchers_receive_all_events_during_concurrent_writes() {
+    const LAST_REVISION: i64 = 20_001;
+    let WatchFixture { store, handle, .. } = set_up_with_threads();
+
     std::thread::scope(|scope| {
-        for n in 0..4 {
+        for reader_index in 0..4 {
             let mut stream = handle.open_stream(None);
             let store = &store;
             scope.spawn(move || {
-                let start = if n == 0 { 1 } else { store.revision() + 1 };
-                stream.send(create("k", "l", start));
-                let step = [1, 1_000, 3_000, 7_000][n];
-                let mut from = start.max(2);
-                while from <= LAST {
-                    let until_there = (from + step).min(LAST);
-                    wait_until(|| store.revision() >= until_there);
-                    let seen = revisions(&mut stream, until_there);
-                    let last = *seen.last().unwrap();
-                    assert_eq!(seen, (from..=last).collect::<Vec<_>>());
-                    from = last + 1;
+                let start_revision = if reader_index == 0 { 1 } else { store.revision() + 1 };
+                stream.send(create_command("k", "l", start_revision));
+
+                let revisions_per_read = [1, 1_000, 3_000, 7_000][reader_index];
+                let mut next_revision = start_revision.max(2);
+                while next_revision <= LAST_REVISION {
+                    let target_revision = (next_revision + revisions_per_read).min(LAST_REVISION);
+                    wait_until(|| store.revision() >= target_revision);
+                    let revisions = read_revisions_until(&mut stream, target_revision);
+                    let last_revision = *revisions.last().unwrap();
+                    assert_eq!(revisions, (next_revision..=last_revision).collect::<Vec<_>>());
+                    next_revision = last_revision + 1;
                 }
             });
         }
-        while store.revision() < LAST {
+
+        while store.revision() < LAST_REVISION {
             handle.publish(store.write());
         }
     });
 }
 
 #[test]
-fn a_thousand_streams_get_an_event_each() {
-    let (store, _, handle, _) = start_threads();
+fn event_is_delivered_to_each_of_1000_watch_streams() {
+    let WatchFixture { store, handle, .. } = set_up_with_threads();
     let mut streams: Vec<WatchStream> = (0..1_000).map(|_| handle.open_stream(None)).collect();
     for stream in &mut streams {
-        stream.send(create("k", "l", 0));
-        assert_eq!(next(stream).unwrap().body, Body::Created);
+        stream.send(create_command("k", "l", 0));
+        assert_eq!(next_response(stream).unwrap().body, Body::Created);
     }
+
     handle.publish(store.write());
     for stream in &mut streams {
-        assert_eq!(revisions(stream, 2), [2]);
+        assert_eq!(read_revisions_until(stream, 2), [2]);
     }
 }
 
 #[test]
-fn an_outbox_is_bounded_both_ways() {
+fn outbox_limits_queued_responses_and_pending_commands() {
     let client = WatchClient { name: None, memory: Client::default(), needs_copies: false };
-    let outbox =
-        Outbox::new((Arc::default(), usize::MAX), WATCH_OUTBOX_RESPONSES_MAX, None, client);
+    let outbox = Outbox::new(Arc::default(), usize::MAX, WATCH_OUTBOX_RESPONSES_MAX, None, client);
     let mut cx = Context::from_waker(Waker::noop());
-    let response = || Response::refused(1, "no");
+    let new_response = || Response::refused(1, "no");
+
     for _ in 0..WATCH_OUTBOX_RESPONSES_MAX {
         assert!(outbox.poll_ready(&mut cx).is_ready());
-        assert!(outbox.offer(response()));
+        assert!(outbox.try_push(new_response()));
     }
-    assert!(!outbox.offer(response()), "full");
-    assert!(outbox.poll_ready(&mut cx).is_pending(), "who does not read may not ask");
-    let mut taken = Default::default();
-    assert_eq!(outbox.poll_take(&mut cx, &mut taken), Poll::Ready(true));
-    assert_eq!(taken.len(), WATCH_OUTBOX_RESPONSES_MAX);
+    assert!(!outbox.try_push(new_response()), "the outbox is full");
+    assert!(outbox.poll_ready(&mut cx).is_pending(), "a full outbox blocks new commands");
+
+    let mut responses = Default::default();
+    assert_eq!(outbox.poll_take(&mut cx, &mut responses), Poll::Ready(true));
+    assert_eq!(responses.len(), WATCH_OUTBOX_RESPONSES_MAX);
+
     for _ in 0..WATCH_COMMANDS_WAITING_MAX {
         assert!(outbox.poll_ready(&mut cx).is_ready());
-        outbox.command_sent();
+        outbox.record_command_sent();
     }
     assert!(outbox.poll_ready(&mut cx).is_pending());
-    outbox.command_done();
+    outbox.record_command_handled();
     assert!(outbox.poll_ready(&mut cx).is_ready());
-    taken.clear();
-    assert_eq!(outbox.poll_take(&mut cx, &mut taken), Poll::Pending);
-    drop(OutboxEnd(Arc::new(outbox)));
+
+    responses.clear();
+    assert_eq!(outbox.poll_take(&mut cx, &mut responses), Poll::Pending);
+    drop(OutboxSender(Arc::new(outbox)));
 }
 
 #[test]
-fn all_outboxes_share_a_bound_and_lose_nothing() {
-    let (store, stats, handle, _) = start_threads();
-    let waiting = Arc::clone(&handle.front.state.waiting_bytes);
+fn outboxes_share_byte_limit_without_losing_events() {
+    let WatchFixture { store, stats, handle } = set_up_with_threads();
+    let outbox_bytes = Arc::clone(&handle.inner.state.outbox_bytes);
     let mut streams = [handle.open_stream(None), handle.open_stream(None)];
     for stream in &mut streams {
-        stream.send(create("k", "l", 0));
-        assert_eq!(next(stream).unwrap().body, Body::Created);
+        stream.send(create_command("k", "l", 0));
+        assert_eq!(next_response(stream).unwrap().body, Body::Created);
     }
-    assert_eq!(waiting.load(Ordering::Relaxed), 0, "what was passed on waits no more");
-    // Other streams use up the whole bound.
-    waiting.fetch_add(WATCH_OUTBOXES_BYTES_MAX, Ordering::Relaxed);
+    assert_eq!(outbox_bytes.load(Ordering::Relaxed), 0, "delivered responses are not counted");
+
+    // Pretend that other streams have used up the shared limit.
+    outbox_bytes.fetch_add(WATCH_OUTBOXES_BYTES_MAX, Ordering::Relaxed);
     for _ in 0..100 {
         handle.publish(store.write());
     }
     wait_until(|| stats.slow_watchers.get() == 2);
-    assert_eq!(stats.pending_events.get(), 2, "one each");
+    assert_eq!(stats.pending_events.get(), 2, "each outbox accepts one event");
     for stream in &mut streams {
-        assert_eq!(revisions(stream, 101), (2..=101).collect::<Vec<_>>());
+        assert_eq!(read_revisions_until(stream, 101), (2..=101).collect::<Vec<_>>());
     }
+
     handle.publish(store.write());
     wait_until(|| stats.pending_events.get() == 2);
     drop(streams);
     wait_until(|| stats.watch_streams.get() == 0);
-    assert_eq!(waiting.load(Ordering::Relaxed), WATCH_OUTBOXES_BYTES_MAX);
+    assert_eq!(outbox_bytes.load(Ordering::Relaxed), WATCH_OUTBOXES_BYTES_MAX);
 }
 
-fn queued_inputs(hub: &WatchPart) -> usize {
-    std::iter::from_fn(|| hub.inputs.try_recv()).count()
+fn drain_and_count_inputs(watch_part: &WatchPart) -> usize {
+    std::iter::from_fn(|| watch_part.inputs.try_recv()).count()
 }
 
 #[test]
-fn a_stalled_hub_queues_limited_bytes_and_loses_no_event() {
-    let (store, _, handle, mut hub, reader) = stalled_parts();
+fn stalled_watch_hub_limits_queued_bytes_without_losing_events() {
+    let (WatchFixture { store, handle, .. }, mut parts) = set_up_without_threads();
     let mut stream = handle.open_stream(None);
-    stream.send(create("k", "l", 0));
-    hub.turn();
+    stream.send(create_command("k", "l", 0));
+    parts.watch.turn();
+
     let value = Bytes::from(vec![0; 1 << 20]);
     for _ in 0..(WATCH_QUEUE_BYTES_MAX >> 20) + 3 {
         handle.publish(store.write_value(value.clone()));
         assert!(handle.queued_bytes() <= WATCH_QUEUE_BYTES_MAX);
     }
-    let parts: [Box<dyn Part>; 2] = [Box::new(hub), Box::new(reader)];
-    let _joins = parts.map(spawn);
-    let last = store.revision();
-    assert_eq!(revisions(&mut stream, last), (2..=last).collect::<Vec<_>>());
+
+    let _threads = parts.spawn_threads();
+    let last_revision = store.revision();
+    assert_eq!(
+        read_revisions_until(&mut stream, last_revision),
+        (2..=last_revision).collect::<Vec<_>>()
+    );
     assert_eq!(handle.queued_bytes(), 0);
     handle.stop();
 }
 
 #[test]
-fn gaps_and_compactions_take_one_place_in_the_queue() {
-    let (_, _, handle, mut hub, _reader) = stalled_parts();
+fn skipped_revisions_and_compactions_coalesce_into_one_watch_input() {
+    let (WatchFixture { handle, .. }, mut parts) = set_up_without_threads();
     let _stream = handle.open_stream(None);
-    hub.turn();
+    parts.watch.turn();
+
     for revision in 2..100 {
         handle.skip_to(revision);
         handle.compacted(revision);
     }
-    assert_eq!(queued_inputs(&hub), 1);
+    assert_eq!(drain_and_count_inputs(&parts.watch), 1);
 }
 
 #[test]
-fn commands_do_not_keep_the_hub_from_skipped_revisions() {
-    let (store, _, handle, mut hub, _reader) = stalled_parts();
+fn watch_hub_advances_to_skipped_revision_despite_queued_commands() {
+    let (WatchFixture { store, handle, .. }, mut parts) = set_up_without_threads();
     let stream = handle.open_stream(None);
     handle.skip_to(store.write().revision);
-    (0..2 * INPUTS_PER_TURN).for_each(|_| stream.send(WatchCommand::Progress));
-    hub.turn();
-    assert_eq!(hub.worker.lock().hub.revision(), 2);
+    for _ in 0..2 * INPUTS_PER_TURN {
+        stream.send(WatchCommand::Progress);
+    }
+
+    parts.watch.turn();
+    assert_eq!(parts.watch.worker.lock().hub.revision(), 2);
 }
 
 #[test]
-fn commands_of_closed_streams_count_until_the_hub_has_taken_them() {
-    let (_, _, handle, mut hub, _reader) = stalled_parts();
+fn command_of_closed_watch_stream_holds_memory_until_handled() {
+    let (WatchFixture { handle, .. }, mut parts) = set_up_without_threads();
     let key: &'static str = "k".repeat(1 << 20).leak();
-    handle.open_stream(None).send(create(key, "", 0));
-    let held = || handle.front.own_client.memory.held(Account::Calls);
-    assert!(held() > key.len());
-    hub.turn();
-    assert_eq!(held(), 0);
+    handle.open_stream(None).send(create_command(key, "", 0));
+    let reserved_bytes = || handle.inner.internal_client.memory.held(Account::Calls);
+    assert!(reserved_bytes() > key.len());
+
+    parts.watch.turn();
+    assert_eq!(reserved_bytes(), 0);
 }
 
 #[test]
-fn previous_values_count_for_the_size_of_a_history_read() {
-    let (store, _, handle, mut hub, reader) = stalled_parts();
+fn previous_values_count_towards_history_read_byte_limit() {
+    let (WatchFixture { store, handle, .. }, mut parts) = set_up_without_threads();
     handle.skip_to(store.write().revision);
     let stream = handle.open_stream(None);
-    stream.send(create("k3", "", 1));
-    hub.turn();
-    let read = reader.reads.try_recv().expect("the watcher needs history");
-    let deletion = |revision| mainstay_mvcc::PastEvent {
+    stream.send(create_command("k3", "", 1));
+    parts.watch.turn();
+    let read = parts.history.reads.try_recv().expect("the watcher needs history");
+
+    let delete_event = |revision| mainstay_mvcc::PastEvent {
         deleted: true,
         revision: mainstay_types::Revision::new(revision, 0),
         key: "k3".into(),
         kv: Bytes::new(),
     };
-    let large = Bytes::from(vec![0; read.bytes_max / 2]);
-    let events = [2, 3, 3, 5, 6].map(deletion).into();
-    let (batches, cut) =
-        history::batches_of(events, &read, |_, _| Ok(Some(large.clone()))).unwrap();
-    let sizes: Vec<_> = batches.iter().map(|batch| batch.events.len()).collect();
-    assert_eq!((sizes, cut), (vec![1, 2], Some(5)), "a revision is never split");
+    let large_value = Bytes::from(vec![0; read.bytes_max / 2]);
+    let events = [2, 3, 3, 5, 6].map(delete_event).into();
+    let (batches, first_omitted_revision) =
+        history::group_into_batches(events, &read, |_, _| Ok(Some(large_value.clone()))).unwrap();
+
+    let batch_sizes: Vec<_> = batches.iter().map(|batch| batch.events.len()).collect();
+    assert_eq!(batch_sizes, [1, 2], "a revision is never split");
+    assert_eq!(first_omitted_revision, Some(5));
 }

@@ -1,4 +1,4 @@
-//! The pacer with modelled clients, in simulated time.
+//! Tests the round pacer against modeled clients in simulated time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,76 +10,100 @@ use super::*;
 
 const MS: Duration = Duration::from_millis(1);
 const INTERVAL_MAX: Duration = Duration::from_millis(4);
-const RUN: Duration = Duration::from_secs(30);
+const RUN_DURATION: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-struct Outcome {
+struct RunStats {
     writes: usize,
     rounds: usize,
     longest_wait: Duration,
 }
 
-/// Runs a leader whose rounds take a millisecond. With `think`, each response causes the next write
-/// after about that time.
-fn run(interval_max: Duration, arrivals: Vec<Duration>, think: Option<Duration>) -> Outcome {
+/// Simulates a leader whose rounds take one millisecond. If `think_time` is set, each response
+/// triggers another write after roughly that delay.
+fn simulate_leader(
+    interval_max: Duration,
+    arrivals: Vec<Duration>,
+    think_time: Option<Duration>,
+) -> RunStats {
     let mut rng = SimRng::new(1);
     let mut arrivals: BinaryHeap<_> = arrivals.into_iter().map(Reverse).collect();
     let mut pacer = RoundPacer::new(interval_max);
-    let mut outcome = Outcome::default();
-    let mut due = Duration::ZERO;
-    while let Some(&Reverse(first)) = arrivals.peek().filter(|first| first.0 < RUN) {
-        let now = first.max(due);
-        let mut count = 0;
-        while arrivals.peek().is_some_and(|next| next.0 <= now) {
+    let mut stats = RunStats::default();
+    let mut next_round = Duration::ZERO;
+
+    while let Some(&Reverse(first_arrival)) =
+        arrivals.peek().filter(|first_arrival| first_arrival.0 < RUN_DURATION)
+    {
+        let now = first_arrival.max(next_round);
+        let mut write_count = 0;
+        while arrivals.peek().is_some_and(|arrival| arrival.0 <= now) {
             arrivals.pop();
-            count += 1;
+            write_count += 1;
             let jitter = Duration::from_micros(rng.below(200));
-            arrivals.extend(think.map(|think| Reverse(now + MS + think + jitter)));
+            if let Some(think_time) = think_time {
+                arrivals.push(Reverse(now + MS + think_time + jitter));
+            }
         }
-        outcome.writes += count;
-        outcome.rounds += 1;
-        outcome.longest_wait = outcome.longest_wait.max(now - first);
-        let last = Index(outcome.writes as u64);
-        due = now + pacer.round_began(now, count, last);
-        pacer.committed(now + MS, last);
+
+        stats.writes += write_count;
+        stats.rounds += 1;
+        stats.longest_wait = stats.longest_wait.max(now - first_arrival);
+
+        let last_index = Index(stats.writes as u64);
+        next_round = now + pacer.record_round(now, write_count, last_index);
+        pacer.record_commit(now + MS, last_index);
     }
-    outcome
+    stats
 }
 
-/// Returns independent arrivals, `rate` a second on average.
-fn at_random(rate: u64) -> Vec<Duration> {
+/// Returns independent arrival times that average `rate` per second.
+fn random_arrivals(rate: u64) -> Vec<Duration> {
     let mut rng = SimRng::new(rate);
-    let micros = RUN.as_secs() * 1_000_000;
-    (0..rate * RUN.as_secs()).map(|_| Duration::from_micros(rng.below(micros))).collect()
+    let duration_micros = RUN_DURATION.as_secs() * 1_000_000;
+    (0..rate * RUN_DURATION.as_secs())
+        .map(|_| Duration::from_micros(rng.below(duration_micros)))
+        .collect()
 }
 
 #[test]
-fn independent_writes_share_rounds() {
+fn pacer_batches_independent_writes_into_shared_rounds() {
     for rate in [1_000, 5_000] {
-        let outcome = run(INTERVAL_MAX, at_random(rate), None);
-        assert!(outcome.writes > 3 * outcome.rounds, "{rate}: {outcome:?}");
-        assert!(outcome.longest_wait <= INTERVAL_MAX, "{rate}: {outcome:?}");
+        let stats = simulate_leader(INTERVAL_MAX, random_arrivals(rate), None);
+        assert!(stats.writes > 3 * stats.rounds, "{rate}: {stats:?}");
+        assert!(stats.longest_wait <= INTERVAL_MAX, "{rate}: {stats:?}");
     }
 }
 
 #[test]
-fn rare_writes_never_wait() {
-    assert_eq!(run(INTERVAL_MAX, at_random(100), None).longest_wait, Duration::ZERO);
+fn pacer_does_not_delay_infrequent_writes() {
+    assert_eq!(
+        simulate_leader(INTERVAL_MAX, random_arrivals(100), None).longest_wait,
+        Duration::ZERO
+    );
 }
 
 #[test]
-fn no_write_waits_with_an_interval_of_zero() {
-    assert_eq!(run(Duration::ZERO, at_random(5_000), None).longest_wait, Duration::ZERO);
+fn zero_max_round_interval_disables_pacing() {
+    assert_eq!(
+        simulate_leader(Duration::ZERO, random_arrivals(5_000), None).longest_wait,
+        Duration::ZERO
+    );
 }
 
 #[test]
-fn clients_that_wait_for_answers_keep_their_speed() {
+fn pacer_preserves_throughput_of_closed_loop_clients() {
     for clients in [1, 2, 8, 64] {
-        for think in [Duration::ZERO, MS, 4 * MS] {
-            let writes = |max| run(max, vec![MS; clients], Some(think)).writes;
-            let paced = writes(INTERVAL_MAX);
-            let free = writes(Duration::ZERO);
-            assert!(paced * 100 >= free * 97, "{clients} clients, {think:?}: {paced} of {free}");
+        for think_time in [Duration::ZERO, MS, 4 * MS] {
+            let count_writes = |interval_max| {
+                simulate_leader(interval_max, vec![MS; clients], Some(think_time)).writes
+            };
+            let paced_writes = count_writes(INTERVAL_MAX);
+            let unpaced_writes = count_writes(Duration::ZERO);
+            assert!(
+                paced_writes * 100 >= unpaced_writes * 97,
+                "{clients} clients, {think_time:?}: {paced_writes} of {unpaced_writes}"
+            );
         }
     }
 }
