@@ -1,4 +1,4 @@
-//! The start of a member: reads its directory, and repairs what is damaged.
+//! Member startup: loads the data directory and repairs damaged files.
 
 pub(crate) mod boot;
 pub mod damage_marker;

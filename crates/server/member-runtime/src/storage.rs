@@ -1,4 +1,4 @@
-//! The member's files: the log, the db, and the disk that both share.
+//! Storage of a running member: the log, the database, and the disk space that they share.
 
 pub(crate) mod committer;
 pub(crate) mod committer_handle;

@@ -1,7 +1,7 @@
 //! Boots a member from its data directory.
 //!
-//! Identity, membership and everything acknowledged come from the log. If the directory has a log,
-//! the start flags only describe how to run (as in etcd).
+//! The member's identity, the membership and all acknowledged writes come from the log. As in
+//! etcd, the bootstrap flags are ignored once the directory has a log.
 
 #[cfg(test)]
 mod tests;
@@ -25,13 +25,13 @@ use mainstay_wal::{Metadata, Replay, Wal, WalOptions, snap};
 use crate::apply::membership::complete_membership;
 use crate::request::Identity;
 use crate::startup::error::{BootError, disk_error, is_damage};
-use crate::startup::log::{OpenedLog, suspected_loss, warn_of_loss};
+use crate::startup::log::{OpenedLog, detect_possible_loss, warn_about_lost_entries};
 use crate::startup::log_trimmer::{LogTrimmer, is_v2_request};
 use crate::startup::{force_new_cluster, lost_log_marker};
 use crate::storage::snapshot_receiver::{list_received_dbs, may_be_in_log, received_db_path};
 use crate::{Bootstrap, Options};
 
-fn is_full(error: &BackendError) -> bool {
+fn is_disk_full(error: &BackendError) -> bool {
     use mainstay_bolt::Error;
     match error {
         BackendError::Bolt(Error::Full { .. }) => true,
@@ -42,114 +42,142 @@ fn is_full(error: &BackendError) -> bool {
     }
 }
 
-/// A member that was read from its directory or just created, before its threads run.
+/// A member that has been loaded from disk or newly created, but whose threads are not running.
+// RENAME Booted=BootedMember
 pub struct Booted {
-    /// Ids of the member and its cluster.
+    /// IDs of the member and its cluster.
     pub identity: Identity,
     /// The log, open for writing.
     pub wal: Wal,
-    /// The db, which `machine` uses as well.
+    /// The database, shared with `machine`.
     pub backend: Backend,
     /// The replicated state.
     pub machine: Machine,
-    /// The member state machine, with raft.
+    /// The Raft node, initialized from the log.
+    // RENAME member=raft_node
     pub member: MemberCore,
-    /// Last entry applied to `machine`.
+    /// Index of the last entry applied to `machine`.
+    // RENAME applied=applied_index
     pub applied: Index,
-    /// Whether this start created the member.
+    /// Whether the member was created during this startup.
     pub is_new: bool,
-    /// Whether the member stopped between an upgrade from etcd 3.5 and the snapshot that follows it.
+    /// Whether the member stopped after an upgrade from etcd 3.5, but before taking the snapshot
+    /// that must follow the upgrade.
     pub needs_snapshot: bool,
 }
 
-/// Hooks that change and observe a start without threads. A member in service uses `()`, which
-/// changes nothing. The simulator has its own.
+/// Hooks that let tests and the simulator adjust and observe [`boot`].
+///
+/// Production members use `()`, which changes nothing.
 pub trait BootHooks {
-    /// Changes how the log is written.
+    /// Adjusts the options with which the WAL is opened or created.
+    // RENAME wal_options=adjust_wal_options
     fn wal_options(&mut self, _options: &mut WalOptions) {}
-    /// Changes how raft behaves.
+
+    /// Adjusts the configuration of the Raft node.
+    // RENAME member_config=adjust_member_config
     fn member_config(&mut self, _config: &mut MemberConfig) {}
-    /// Returns how many unused bytes make a start rewrite the db before it serves; 0 means never.
-    fn defrag_threshold(&mut self, bytes: u64) -> u64 {
-        bytes
+
+    /// Returns the number of unused bytes at which the database is defragmented during startup.
+    /// 0 disables this defragmentation.
+    fn defrag_threshold(&mut self, configured_bytes: u64) -> u64 {
+        configured_bytes
     }
-    /// Receives the log behind the snapshot at `_from`, before it is used. `_damaged` is the number
-    /// of `.snap` files that were set aside.
-    fn log_read(&mut self, _from: Index, _damaged: usize, _replay: &mut Replay) {}
-    /// Receives the state that a checkpoint of the key index has given.
+
+    /// Called with the log that follows the snapshot at `_snapshot_index`, before the log is used.
+    /// `_broken_snap_count` is the number of damaged `.snap` files that were renamed.
+    // RENAME log_read=on_log_read
+    fn log_read(
+        &mut self,
+        _snapshot_index: Index,
+        _broken_snap_count: usize,
+        _replay: &mut Replay,
+    ) {
+    }
+
+    /// Called with the state machine if it was loaded from an index checkpoint.
+    // RENAME resumed=on_checkpoint_loaded
     fn resumed(&mut self, _machine: &Machine) {}
 }
 
 impl BootHooks for () {}
 
-/// Boots from `options.data_dir`, which is created if it is missing. [`crate::Driver::start`] calls
-/// this function before it starts threads. `seed` is for the db's lineage, and for raft's election
-/// timeouts and the contexts of its read rounds.
+/// Boots a member from `options.data_dir`, creating the directory if it is missing.
+///
+/// [`crate::Driver::start`] boots the member before it spawns any threads. `seed` determines the
+/// database's lineage, Raft's election timeouts and the contexts of read index requests.
 ///
 /// # Errors
-/// When the directory cannot be used. The error says why, and what to do.
+/// Fails if the directory cannot be accessed, or if its files are damaged or inconsistent.
 pub fn boot(
     disk: &Arc<dyn Disk>,
     options: &Options,
     seed: u64,
-    tuning: &mut dyn BootHooks,
+    hooks: &mut dyn BootHooks,
 ) -> Result<Booted, BootError> {
     let wal_path = options.wal_path();
     let is_new = !mainstay_wal::exists(&**disk, &wal_path)?;
-    make_directories(&**disk, options, is_new)?;
-    let start = Start { disk, options, seed, hooks: tuning };
+    prepare_directories(&**disk, options, is_new)?;
+
+    let startup = Startup { disk, options, seed, hooks };
     if !is_new {
-        return start.open();
+        return startup.open();
     }
     refuse_without_log(disk, options)?;
-    start.create()
+    startup.create()
 }
 
-/// Arguments that every step of a start needs.
-struct Start<'a> {
+/// The arguments of [`boot`], which all startup steps share.
+struct Startup<'a> {
     disk: &'a Arc<dyn Disk>,
     options: &'a Options,
     seed: u64,
     hooks: &'a mut dyn BootHooks,
 }
 
-fn make_directories(disk: &dyn Disk, options: &Options, is_new: bool) -> Result<(), BootError> {
+/// Creates the member's directories durably, and removes leftover temporary files.
+fn prepare_directories(disk: &dyn Disk, options: &Options, is_new: bool) -> Result<(), BootError> {
     let data_dir = &options.data_dir;
-    let mut above = Vec::new();
+    let mut parent_dirs = Vec::new();
     if is_new {
         for dir in [Some(data_dir), options.wal_dir.as_ref()].into_iter().flatten() {
-            above.extend(parent_dirs(disk, dir)?);
+            parent_dirs.extend(list_parent_dirs(disk, dir)?);
         }
     }
-    if let Some(found) = disk.metadata(data_dir).map_err(disk_error("look at", data_dir))?
-        && found.is_dir
-        && found.mode & 0o777 != 0o700
+
+    if let Some(metadata) = disk.metadata(data_dir).map_err(disk_error("look at", data_dir))?
+        && metadata.is_dir
+        && metadata.mode & 0o777 != 0o700
     {
         tracing::warn!(
             dir = %data_dir.display(),
-            mode = %format!("{:o}", found.mode & 0o777),
+            mode = %format!("{:o}", metadata.mode & 0o777),
             "data directory has different file permission than the recommended 0700"
         );
     }
+
     let snap_dir = options.snap_path();
     disk.create_dir_all(&snap_dir).map_err(disk_error("create", &snap_dir))?;
     if let Some(wal_dir) = options.wal_dir.as_ref().filter(|_| is_new) {
         disk.create_dir_all(wal_dir).map_err(disk_error("create", wal_dir))?;
     }
-    for ParentDir { dir, must_sync: needed } in &above {
+
+    for ParentDir { dir, must_sync } in &parent_dirs {
         match disk.sync_dir(dir) {
-            // The directory existed before this start, which is not responsible for its durability.
-            Err(error) if !needed => {
+            // This startup created nothing in the directory, so the sync is only a precaution.
+            Err(error) if !must_sync => {
                 tracing::warn!(dir = %dir.display(), %error, "cannot sync a directory above the data or log directory");
             }
-            done => done.map_err(disk_error("sync", dir))?,
+            result => result.map_err(disk_error("sync", dir))?,
         }
     }
-    // A killed process may not have synced the name of the db.
+
+    // A killed process may not have synced the database's directory entry.
     for dir in [data_dir.as_path(), &options.member_dir(), &snap_dir] {
         disk.sync_dir(dir).map_err(disk_error("sync", dir))?;
     }
-    // Temporary files of an interrupted defragmentation or snapshot transfer.
+
+    // Remove the temporary files of an interrupted defragmentation or snapshot transfer.
     for name in disk.list(&snap_dir).map_err(disk_error("list", &snap_dir))? {
         if name.starts_with("tmp") || name.starts_with("db.tmp") {
             let path = snap_dir.join(&name);
@@ -159,72 +187,79 @@ fn make_directories(disk: &dyn Disk, options: &Options, is_new: bool) -> Result<
     Ok(())
 }
 
-/// A directory above the data or log directory.
+/// An ancestor of the data directory or the WAL directory.
 struct ParentDir {
     dir: PathBuf,
-    /// Whether the next directory on the way to the directory is missing.
+    /// Whether a subdirectory is about to be created in `dir`, which makes a failed sync fatal.
     must_sync: bool,
 }
 
-/// Returns the directories above a new directory, the highest first. All must be synced, or a power
-/// cut may take away the name of a directory with acknowledged writes. Existing directories are
-/// included, because a start that was killed may have made them.
-fn parent_dirs(disk: &dyn Disk, new: &Path) -> Result<Vec<ParentDir>, BootError> {
+/// Returns the ancestors of `new_dir`, outermost first.
+///
+/// All of them must be synced, or a power cut could unlink a directory that holds acknowledged
+/// writes. That includes existing ones, which a killed process may have created without syncing.
+fn list_parent_dirs(disk: &dyn Disk, new_dir: &Path) -> Result<Vec<ParentDir>, BootError> {
     let mut directories = Vec::new();
-    let mut below = new;
-    for dir in new.ancestors().skip(1) {
-        let needed = disk.metadata(below).map_err(disk_error("look at", below))?.is_none();
-        let here = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-        directories.push(ParentDir { dir: here.to_owned(), must_sync: needed });
-        below = here;
+    let mut child = new_dir;
+    for dir in new_dir.ancestors().skip(1) {
+        let must_sync = disk.metadata(child).map_err(disk_error("look at", child))?.is_none();
+        let parent = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+        directories.push(ParentDir { dir: parent.to_owned(), must_sync });
+        child = parent;
     }
+
     directories.reverse();
     Ok(directories)
 }
 
-/// Refuses a directory that has no log but is not new: a db with applied entries and `.snap` files
-/// belong to a log. Without the log the member would start with old data and a new identity, and
-/// vote.
+/// Checks that a data directory without a log contains no data either.
+///
+/// A database with applied entries, or a `.snap` file, shows that there once was a log. Without
+/// that log, the member would start and vote with old data under a new identity.
 ///
 /// # Errors
-/// The directory has data but no log (with advice), or the error of the disk. Nothing is changed.
+/// Returns [`BootError::Directory`], with advice for the operator, if the directory contains data.
+/// Also fails on an I/O error. The directory is left unchanged.
+// RENAME refuse_without_log=ensure_no_data_without_log
 pub fn refuse_without_log(disk: &Arc<dyn Disk>, options: &Options) -> Result<(), BootError> {
-    let path = options.db_path();
-    let directory = options.snap_path();
-    let found = disk.metadata(&path).map_err(disk_error("look at", &path))?;
-    if found.is_some_and(|found| found.len > 0) {
-        let file = OpenOptions { no_sync: options.no_fsync, ..OpenOptions::default() };
-        let backend = Backend::open(Arc::clone(disk), &path, file, &mut |_, _, _| {});
-        let holds = match backend.and_then(|backend| backend.meta()) {
-            // A first start was cut short before it had created the log.
+    let db_path = options.db_path();
+    let snap_dir = options.snap_path();
+
+    let metadata = disk.metadata(&db_path).map_err(disk_error("look at", &db_path))?;
+    if metadata.is_some_and(|metadata| metadata.len > 0) {
+        let db_options = OpenOptions { no_sync: options.no_fsync, ..OpenOptions::default() };
+        let backend = Backend::open(Arc::clone(disk), &db_path, db_options, &mut |_, _, _| {});
+        let description = match backend.and_then(|backend| backend.meta()) {
+            // The first startup was interrupted before it created the log.
             Ok(meta) if meta.applied.0 == 0 => None,
             Ok(meta) => Some(format!("holds everything up to log entry {}", meta.applied)),
             Err(error) if is_damage(&error) => Some(format!("is damaged ({error})")),
             Err(error) => return Err(error.into()),
         };
-        if let Some(holds) = holds {
-            return Err(missing_log_error(options, &path, &holds));
+        if let Some(description) = description {
+            return Err(missing_log_error(options, &db_path, &description));
         }
     }
-    if disk.metadata(&directory).map_err(disk_error("look at", &directory))?.is_none() {
+
+    if disk.metadata(&snap_dir).map_err(disk_error("look at", &snap_dir))?.is_none() {
         return Ok(());
     }
-    match snap::list(&**disk, &directory)?.last() {
+    match snap::list(&**disk, &snap_dir)?.last() {
         Some(name) => {
-            let holds = format!("covers the log up to entry {}", name.index);
-            Err(missing_log_error(options, &directory.join(name.to_string()), &holds))
+            let description = format!("covers the log up to entry {}", name.index);
+            Err(missing_log_error(options, &snap_dir.join(name.to_string()), &description))
         }
         None => Ok(()),
     }
 }
 
-fn missing_log_error(options: &Options, file: &Path, holds: &str) -> BootError {
+fn missing_log_error(options: &Options, file: &Path, description: &str) -> BootError {
     let db = options.db_path();
     let db = db.display();
     BootError::Directory(format!(
-        "{} {holds}, but {} has no log: the log was removed or --wal-dir points elsewhere. Set \
-         the correct --wal-dir; or, if other members accept writes without this one, remove this \
-         member, move its directory aside and add it again; or, if this is the last copy, run \
+        "{} {description}, but {} has no log: the log was removed or --wal-dir points elsewhere. \
+         Set the correct --wal-dir; or, if other members accept writes without this one, remove \
+         this member, move its directory aside and add it again; or, if this is the last copy, run \
          `etcdutl snapshot restore {db} --skip-hash-check --data-dir NEW` with this member's name \
          and URLs (it would otherwise start as a new member with old data)",
         file.display(),
@@ -232,60 +267,63 @@ fn missing_log_error(options: &Options, file: &Path, holds: &str) -> BootError {
     ))
 }
 
-/// Rewrites the db before the member serves, if that frees at least `threshold` bytes.
-fn defragment(options: &Options, backend: &Backend, threshold: u64) -> Result<(), BootError> {
-    if threshold == 0 {
+/// Defragments the database during startup if that frees at least `threshold_bytes`.
+fn defragment(options: &Options, backend: &Backend, threshold_bytes: u64) -> Result<(), BootError> {
+    if threshold_bytes == 0 {
         return Ok(());
     }
+
     let size = backend.size();
-    let in_use = backend.size_in_use();
-    if size.saturating_sub(in_use) < threshold {
+    let size_in_use = backend.size_in_use();
+    if size.saturating_sub(size_in_use) < threshold_bytes {
         tracing::info!(
             "current-db-size-bytes" = size,
             "current-db-size" = format_bytes(size),
-            "current-db-size-in-use-bytes" = in_use,
-            "current-db-size-in-use" = format_bytes(in_use),
-            "bootstrap-defrag-threshold-bytes" = threshold,
-            "bootstrap-defrag-threshold" = format_bytes(threshold),
+            "current-db-size-in-use-bytes" = size_in_use,
+            "current-db-size-in-use" = format_bytes(size_in_use),
+            "bootstrap-defrag-threshold-bytes" = threshold_bytes,
+            "bootstrap-defrag-threshold" = format_bytes(threshold_bytes),
             "Skipping defragmentation"
         );
         return Ok(());
     }
+
     tracing::info!(
         path = %options.db_path().display(),
         "current-db-size-bytes" = size,
         "current-db-size" = format_bytes(size),
-        "current-db-size-in-use-bytes" = in_use,
-        "current-db-size-in-use" = format_bytes(in_use),
+        "current-db-size-in-use-bytes" = size_in_use,
+        "current-db-size-in-use" = format_bytes(size_in_use),
         "defragmenting"
     );
     match backend.defragment() {
-        // The rewrite needs space for a second file. The member runs as well with the first one.
-        Err(error) if is_full(&error) => {
+        // Defragmenting needs space for a second file, but the member works fine without it.
+        Err(error) if is_disk_full(&error) => {
             tracing::warn!(%error, "not enough disk space to defragment the database; the file is unchanged");
             return Ok(());
         }
-        done => done?,
+        result => result?,
     }
-    let after = backend.size();
-    let in_use_after = backend.size_in_use();
+
+    let new_size = backend.size();
+    let new_size_in_use = backend.size_in_use();
     mainstay_events::emit!(
         options.events,
         Defragmentation,
         info,
         path = %options.db_path().display(),
-        "current-db-size-bytes-diff" = after as i64 - size as i64,
-        "current-db-size-bytes" = after,
-        "current-db-size" = format_bytes(after),
-        "current-db-size-in-use-bytes-diff" = in_use_after as i64 - in_use as i64,
-        "current-db-size-in-use-bytes" = in_use_after,
-        "current-db-size-in-use" = format_bytes(in_use_after),
+        "current-db-size-bytes-diff" = new_size as i64 - size as i64,
+        "current-db-size-bytes" = new_size,
+        "current-db-size" = format_bytes(new_size),
+        "current-db-size-in-use-bytes-diff" = new_size_in_use as i64 - size_in_use as i64,
+        "current-db-size-in-use-bytes" = new_size_in_use,
+        "current-db-size-in-use" = format_bytes(new_size_in_use),
         "finished defragmenting directory"
     );
     Ok(())
 }
 
-fn own_db_options(
+fn checksummed_db_options(
     options: &Options,
     Identity { cluster, member }: Identity,
     seed: u64,
@@ -294,30 +332,32 @@ fn own_db_options(
     OpenOptions { no_sync: options.no_fsync, checksums: Some(checksums) }
 }
 
-/// Opens the member's own db from the checkpoint of its key index, if there is one that fits.
+/// Loads the state machine from the index checkpoint. Returns `None` if there is no usable one.
 fn resume_machine(
     disk: &Arc<dyn Disk>,
     options: &Options,
     identity: Identity,
     seed: u64,
 ) -> Result<Option<Machine>, BootError> {
-    let db = options.db_path();
+    let db_path = options.db_path();
     let path = options.index_path();
     let Ok(Some(_)) = disk.metadata(&path) else { return Ok(None) };
-    let file = own_db_options(options, identity, seed);
-    match Machine::resume(Arc::clone(disk), (&db, &path), file, apply_options(options)) {
+
+    let db_options = checksummed_db_options(options, identity, seed);
+    match Machine::resume(Arc::clone(disk), (&db_path, &path), db_options, apply_options(options)) {
         Ok(machine) => {
             tracing::info!(path = %path.display(), "loaded the key index checkpoint");
             Ok(Some(machine))
         }
-        // A second sync would succeed without writing what the first one has lost.
+        // Do not retry: a second sync would succeed without writing what the first one lost.
         Err(CheckpointError::Load(LoadError::Backend(error))) if is_failed_sync(&error) => {
             Err(error.into())
         }
-        Err(why) => {
-            tracing::info!(path = %path.display(), %why, "ignoring the key index checkpoint; reading the whole database");
-            // A db that was put back could reach the checkpoint's index with another history.
-            let directory = path.parent().expect("it lies in the member's directory");
+        Err(reason) => {
+            tracing::info!(path = %path.display(), why = %reason, "ignoring the key index checkpoint; reading the whole database");
+            // Remove the checkpoint, because a database that was replaced by an older copy could
+            // later reach the checkpoint's index with a different history.
+            let directory = path.parent().expect("the checkpoint is inside the member directory");
             if let Err(error) = disk.remove_file(&path).and_then(|()| disk.sync_dir(directory)) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove the key index checkpoint");
             }
@@ -330,23 +370,23 @@ fn is_failed_sync(error: &BackendError) -> bool {
     matches!(error, BackendError::Bolt(mainstay_bolt::Error::Disk { doing, .. }) if doing == "sync")
 }
 
-/// Opens the member's own db, and compares every page with its checksum.
+/// Opens the member's own database and verifies the checksum of every page.
 pub(crate) fn open_machine(
     disk: &Arc<dyn Disk>,
     options: &Options,
     identity: Identity,
     seed: u64,
 ) -> Result<Machine, BootError> {
-    let file = own_db_options(options, identity, seed);
+    let db_options = checksummed_db_options(options, identity, seed);
     let machine =
-        Machine::open(Arc::clone(disk), &options.db_path(), file, apply_options(options))?;
+        Machine::open(Arc::clone(disk), &options.db_path(), db_options, apply_options(options))?;
     log_checksum_state(&machine.backend().checksum_state(), options);
     Ok(machine)
 }
 
-/// Logs what became of the checksums of the db's pages, unless they were as expected.
-fn log_checksum_state(found: &ChecksumState, options: &Options) {
-    match found {
+/// Logs a message if the database was opened without verifying its page checksums.
+fn log_checksum_state(state: &ChecksumState, options: &Options) {
+    match state {
         ChecksumState::Disabled | ChecksumState::Valid => {}
         ChecksumState::Missing => {
             tracing::info!(
@@ -367,59 +407,66 @@ fn log_checksum_state(found: &ChecksumState, options: &Options) {
     }
 }
 
+/// Opens the database at `db_path`, which has no page checksums.
 pub(crate) fn open_machine_at(
     disk: &Arc<dyn Disk>,
     options: &Options,
-    db: &Path,
+    db_path: &Path,
 ) -> Result<Machine, BootError> {
-    let file = OpenOptions { no_sync: options.no_fsync, ..OpenOptions::default() };
-    Ok(Machine::open(Arc::clone(disk), db, file, apply_options(options))?)
+    let db_options = OpenOptions { no_sync: options.no_fsync, ..OpenOptions::default() };
+    Ok(Machine::open(Arc::clone(disk), db_path, db_options, apply_options(options))?)
 }
 
-impl Start<'_> {
+impl Startup<'_> {
     fn wal_options(&mut self) -> WalOptions {
         let mut options = WalOptions { sync: !self.options.no_fsync, ..WalOptions::default() };
         self.hooks.wal_options(&mut options);
         options
     }
 
-    fn member_config(&mut self, me: MemberId) -> MemberConfig {
+    fn member_config(&mut self, member_id: MemberId) -> MemberConfig {
         let options = self.options;
         let election_ticks = u32::try_from(options.election_ticks()).unwrap_or(u32::MAX);
-        let mut config = MemberConfig::new(me);
+        let mut config = MemberConfig::new(member_id);
         config.raft.election_tick = election_ticks.max(2);
-        let ticks = |time: Duration| time.div_duration_f64(options.tick).round().max(1.0) as u64;
-        config.proposal_timeout_ticks = ticks(options.request_timeout());
-        // The defaults are for ticks of 100 ms.
-        for default in [&mut config.read_retry_ticks, &mut config.compaction_hold_ticks] {
-            *default = ticks(Duration::from_millis(100 * *default));
+
+        let to_ticks =
+            |duration: Duration| duration.div_duration_f64(options.tick).round().max(1.0) as u64;
+        config.proposal_timeout_ticks = to_ticks(options.request_timeout());
+        // The defaults assume 100 ms ticks, so scale them to the configured tick.
+        for default_ticks in [&mut config.read_retry_ticks, &mut config.compaction_hold_ticks] {
+            *default_ticks = to_ticks(Duration::from_millis(100 * *default_ticks));
         }
+
         config.raft.pre_vote = options.pre_vote;
         config.raft.seed = self.seed;
         config.read_epoch = self.seed << 32;
+
         config.snapshot_count = options.snapshot_count;
         config.snapshot_bytes = options.limits.snapshot;
         config.catchup_entries = options.snapshot_catchup_entries;
         config.catchup_bytes = options.limits.catchup;
         config.proposals_waiting_bytes = 2 * options.limits.proposals;
         config.raft.max_unapplied_bytes = options.limits.backlog;
-        // A follower with the same memory would drop what exceeds its backlog.
+        // A follower with the same memory limit would drop entries that exceed its backlog.
         config.raft.max_inflight_bytes =
             options.limits.backlog.max(config.raft.max_size_per_message);
+
         self.hooks.member_config(&mut config);
         config
     }
 
-    /// Creates a new member.
+    /// Creates the database and the log of a new member.
     fn create(mut self) -> Result<Booted, BootError> {
         let options = self.options;
-        let (me, cluster) = match &options.bootstrap {
-            Bootstrap::New { me, members } => {
-                (*me, membership::cluster_id(members.iter().map(|m| m.id)))
+        let (member_id, cluster) = match &options.bootstrap {
+            Bootstrap::New { me: member_id, members } => {
+                (*member_id, membership::cluster_id(members.iter().map(|member| member.id)))
             }
-            Bootstrap::Join { me, cluster, .. } => (*me, *cluster),
+            Bootstrap::Join { me: member_id, cluster, .. } => (*member_id, *cluster),
         };
-        let identity = Identity { cluster, member: me };
+        let identity = Identity { cluster, member: member_id };
+
         let machine = open_machine(self.disk, options, identity, self.seed)?;
         let backend = machine.backend().clone();
         defragment(
@@ -427,76 +474,91 @@ impl Start<'_> {
             &backend,
             options.bootstrap_defrag_threshold_mib.saturating_mul(1 << 20),
         )?;
+
         let wal_path = options.wal_path();
-        let metadata = Metadata { member: me, cluster };
-        let file = self.wal_options();
-        let wal = Wal::create_with(Arc::clone(self.disk), &wal_path, metadata, file)?;
-        let config = self.member_config(me);
-        let member = match &options.bootstrap {
+        let metadata = Metadata { member: member_id, cluster };
+        let wal_options = self.wal_options();
+        let wal = Wal::create_with(Arc::clone(self.disk), &wal_path, metadata, wal_options)?;
+
+        let config = self.member_config(member_id);
+        let raft_node = match &options.bootstrap {
             Bootstrap::New { members, .. } => {
                 MemberCore::bootstrap(config, bootstrap_peers(members))?
             }
             // A joining member learns everything from the leader.
-            Bootstrap::Join { .. } => {
-                let none = HardState::default();
-                let no_members = ConfState::default();
-                MemberCore::new(config, none, no_members, LogStart::default())?
-            }
+            Bootstrap::Join { .. } => MemberCore::new(
+                config,
+                HardState::default(),
+                ConfState::default(),
+                LogStart::default(),
+            )?,
         };
+
         Ok(Booted {
             identity,
             wal,
             backend,
             machine,
-            member,
+            member: raft_node,
             applied: Index(0),
             is_new: true,
             needs_snapshot: false,
         })
     }
 
-    /// Starts a member from a directory that has a log.
+    /// Loads an existing member from a directory that has a log.
+    #[expect(clippy::too_many_lines, reason = "the order of the startup steps matters")]
     fn open(mut self) -> Result<Booted, BootError> {
         let disk = self.disk;
         let options = self.options;
-        let db = options.db_path();
-        if disk.metadata(&db).map_err(disk_error("look at", &db))?.is_none() {
-            return Err(BootError::DbMissing(db));
+        let db_path = options.db_path();
+        if disk.metadata(&db_path).map_err(disk_error("look at", &db_path))?.is_none() {
+            return Err(BootError::DbMissing(db_path));
         }
+
         let mut trimmer = LogTrimmer::new(&**disk, options);
         let OpenedLog { snapshot, mut wal, mut replay, .. } = self.read_log(&mut trimmer)?;
         let identity =
             Identity { cluster: replay.metadata.cluster, member: replay.metadata.member };
-        let mut machine = resume_machine(disk, options, identity, self.seed)?
-            .inspect(|machine| self.hooks.resumed(machine))
-            .map_or_else(|| open_machine(disk, options, identity, self.seed), Ok)?;
-        finish_install(disk, options, snapshot.as_ref(), &mut machine)?;
+
+        let mut machine = match resume_machine(disk, options, identity, self.seed)? {
+            Some(machine) => {
+                self.hooks.resumed(&machine);
+                machine
+            }
+            None => open_machine(disk, options, identity, self.seed)?,
+        };
+        finish_snapshot_install(disk, options, snapshot.as_ref(), &mut machine)?;
         complete_membership(&mut machine, snapshot.as_ref(), &replay.entries)?;
         let backend = machine.backend().clone();
-        let applied = check_applied_index(machine.applied(), snapshot.as_ref(), &replay, &db)?;
-        if applied < trimmer.trimmed {
-            let text = format!("{} was replaced during startup: restart the member", db.display());
-            return Err(BootError::Directory(text));
+
+        let applied_index =
+            check_applied_index(machine.applied(), snapshot.as_ref(), &replay, &db_path)?;
+        if applied_index < trimmer.last_trimmed_index {
+            let message =
+                format!("{} was replaced during startup: restart the member", db_path.display());
+            return Err(BootError::Directory(message));
         }
         if machine.membership().members().len() == 1
-            && let Some(loss) = suspected_loss(&**disk, options, &wal, &replay)?
+            && let Some(loss) = detect_possible_loss(&**disk, options, &wal, &replay)?
         {
-            warn_of_loss(options, loss);
+            warn_about_lost_entries(options, loss);
         }
+
         correct_term(&mut machine, snapshot.as_ref(), &replay);
-        remove_unused_received(&**disk, &options.snap_path(), applied)?;
-        // The db is rewritten only after these checks. A db whose newest meta page is damaged opens
-        // with an older state, and the newer data can be saved only while the file is not
-        // rewritten.
-        let unused = options.bootstrap_defrag_threshold_mib.saturating_mul(1 << 20);
-        defragment(options, &backend, self.hooks.defrag_threshold(unused))?;
+        remove_unused_received_dbs(&**disk, &options.snap_path(), applied_index)?;
+
+        // Defragment only after the checks above. A database whose newest meta page is damaged
+        // opens at an older state, and rewriting the file would make the newer data unrecoverable.
+        let threshold_bytes = options.bootstrap_defrag_threshold_mib.saturating_mul(1 << 20);
+        defragment(options, &backend, self.hooks.defrag_threshold(threshold_bytes))?;
 
         let conf_state = initial_conf_state(&machine, snapshot.as_ref());
         let (snapshot_index, snapshot_term) =
-            snapshot.as_ref().map(|s| (s.index, s.term)).unwrap_or_default();
-        // The log is not synced for a commit index alone, so the index may be too old. Every
-        // applied entry was committed.
-        let commit = replay.hard_state.commit.max(applied);
+            snapshot.as_ref().map(|snapshot| (snapshot.index, snapshot.term)).unwrap_or_default();
+        // The log is not synced for a new commit index alone, so the stored one may be stale. Every
+        // applied entry is known to be committed.
+        let commit = replay.hard_state.commit.max(applied_index);
         let mut hard_state = HardState { commit, ..replay.hard_state };
         if options.force_new_cluster {
             snap::remove_after(&**disk, &options.snap_path(), snapshot_index)?;
@@ -508,62 +570,78 @@ impl Start<'_> {
             hard_state = force_new_cluster::rewrite_log(
                 &mut log,
                 identity.member,
-                (&machine, &conf_state),
+                &machine,
+                &conf_state,
                 hard_state,
             )?;
         }
-        let last = replay.entries.last().map_or(snapshot_term, |entry| entry.term);
-        let log = (&mut wal, &mut hard_state);
-        let forgotten = lost_log_marker::load(disk, options, identity, last, log)?;
+
+        let last_entry_term = replay.entries.last().map_or(snapshot_term, |entry| entry.term);
+        let lost_promises_until = lost_log_marker::load(
+            disk,
+            options,
+            identity,
+            last_entry_term,
+            &mut wal,
+            &mut hard_state,
+        )?;
+
         let mut config = self.member_config(identity.member);
-        config.raft.lost_promises_until = forgotten;
-        config.raft.applied = applied;
+        config.raft.lost_promises_until = lost_promises_until;
+        config.raft.applied = applied_index;
         let needs_snapshot = lacks_upgrade_snapshot(&machine, &replay.entries);
         config.last_snapshot = snapshot_index;
         let log =
             trimmer.compact(LogStart { snapshot_index, snapshot_term, entries: replay.entries });
-        let member = restart_member(options, identity, config, (hard_state, conf_state, log))?;
+        let raft_node = restart_raft_node(options, identity, config, hard_state, conf_state, log)?;
+
         Ok(Booted {
             identity,
             wal,
             backend,
             machine,
-            member,
-            applied,
+            member: raft_node,
+            applied: applied_index,
             is_new: false,
             needs_snapshot,
         })
     }
 
     fn read_log(&mut self, trimmer: &mut LogTrimmer) -> Result<OpenedLog, BootError> {
-        let file = self.wal_options();
-        let mut log =
-            OpenedLog::open(self.disk, self.options, file, &mut |entry| trimmer.trim(entry))?;
-        for one in &log.broken {
+        let wal_options = self.wal_options();
+        let mut log = OpenedLog::open(self.disk, self.options, wal_options, &mut |entry| {
+            trimmer.trim(entry)
+        })?;
+
+        for snap_file in &log.broken_snap_files {
             mainstay_events::emit!(
                 self.options.events,
                 Damage,
                 warn,
-                path = %one.path.display(),
-                why = %one.why,
+                path = %snap_file.path.display(),
+                why = %snap_file.why,
                 "renamed a damaged snapshot file"
             );
         }
-        if let Some(torn) = &log.replay.torn_tail {
-            tracing::warn!(tail = ?torn, "the last write to the log is incomplete; it was never acknowledged, unless the disk has dropped synced data");
+        if let Some(torn_tail) = &log.replay.torn_tail {
+            tracing::warn!(tail = ?torn_tail, "the last write to the log is incomplete; it was never acknowledged, unless the disk has dropped synced data");
         }
-        let from = log.snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
-        self.hooks.log_read(from, log.broken.len(), &mut log.replay);
+
+        let snapshot_index =
+            log.snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
+        self.hooks.log_read(snapshot_index, log.broken_snap_files.len(), &mut log.replay);
         Ok(log)
     }
 }
 
-/// Creates the member state machine from the stored state of raft.
-fn restart_member(
+/// Creates the Raft node from its persisted state.
+fn restart_raft_node(
     options: &Options,
     identity: Identity,
     config: MemberConfig,
-    (hard_state, conf_state, log): (HardState, ConfState, LogStart),
+    hard_state: HardState,
+    conf_state: ConfState,
+    log: LogStart,
 ) -> Result<MemberCore, BootError> {
     if log.snapshot_index == Index(0) && log.entries.is_empty() && hard_state.is_empty() {
         if let Some(peers) = interrupted_bootstrap_peers(options, identity) {
@@ -576,33 +654,35 @@ fn restart_member(
              again"
         );
     }
+
     Ok(MemberCore::new(config, hard_state, conf_state, log)?)
 }
 
-/// Returns the initial members in the form of etcd's first entries: sorted by id, with names, but
-/// without client URLs, which are published later.
+/// Returns the initial members as etcd writes them into the first log entries: sorted by ID, with
+/// names but without client URLs, which are published later.
 fn bootstrap_peers(members: &[membership::Member]) -> Vec<InitialVoter> {
     let mut members: Vec<&membership::Member> = members.iter().collect();
     members.sort_by_key(|member| member.id);
-    let peer = |member: &membership::Member| {
-        let bare = membership::Member { client_urls: Vec::new(), ..member.clone() };
-        InitialVoter { id: member.id, context: Bytes::from(bare.to_json()) }
+
+    let to_voter = |member: &membership::Member| {
+        let unpublished_member = membership::Member { client_urls: Vec::new(), ..member.clone() };
+        InitialVoter { id: member.id, context: Bytes::from(unpublished_member.to_json()) }
     };
-    members.into_iter().map(peer).collect()
+    members.into_iter().map(to_voter).collect()
 }
 
-/// Returns the first entries of a new cluster whose first start was cut short between creating the
-/// log and writing to it. Returns `None` unless the flags still describe exactly that cluster.
+/// Returns the initial voters for a member whose first startup was interrupted between creating the
+/// log and writing to it. Returns `None` unless the flags still describe the same cluster.
 fn interrupted_bootstrap_peers(options: &Options, identity: Identity) -> Option<Vec<InitialVoter>> {
-    let Bootstrap::New { me, members } = &options.bootstrap else { return None };
+    let Bootstrap::New { me: member_id, members } = &options.bootstrap else { return None };
     let cluster = membership::cluster_id(members.iter().map(|member| member.id));
-    let same = Identity { cluster, member: *me } == identity;
-    same.then(|| bootstrap_peers(members))
+    let is_same_identity = Identity { cluster, member: *member_id } == identity;
+    is_same_identity.then(|| bootstrap_peers(members))
 }
 
-/// Installs a leader's snapshot after a crash between the log's record of it and the renaming of
-/// its db.
-fn finish_install(
+/// Finishes installing a leader's snapshot if the member crashed after recording it in the log,
+/// but before moving the received database into place.
+fn finish_snapshot_install(
     disk: &Arc<dyn Disk>,
     options: &Options,
     snapshot: Option<&Snapshot>,
@@ -611,13 +691,15 @@ fn finish_install(
     let Some(snapshot) = snapshot.filter(|snapshot| machine.applied().0 < snapshot.index) else {
         return Ok(());
     };
-    let received = received_db_path(&options.snap_path(), snapshot.index);
-    let found = disk.metadata(&received).map_err(disk_error("look at", &received))?;
-    if found.is_none() {
-        // [`check_applied_index`] reports how db and log contradict each other.
+
+    let received_path = received_db_path(&options.snap_path(), snapshot.index);
+    let metadata = disk.metadata(&received_path).map_err(disk_error("look at", &received_path))?;
+    if metadata.is_none() {
+        // `check_applied_index` will report that the database is older than the log.
         return Ok(());
     }
-    machine.install(&received)?;
+
+    machine.install(&received_path)?;
     tracing::info!(
         snapshot.index = snapshot.index.0,
         "finished installing a snapshot from the leader"
@@ -625,27 +707,30 @@ fn finish_install(
     Ok(())
 }
 
-/// Removes received dbs that no start can need, because they take the space of the next one.
-fn remove_unused_received(
+/// Removes received databases that can no longer be installed, to free space for the next one.
+fn remove_unused_received_dbs(
     disk: &dyn Disk,
-    directory: &Path,
-    applied: Index,
+    snap_dir: &Path,
+    applied_index: Index,
 ) -> Result<(), BootError> {
-    for index in list_received_dbs(disk, directory).map_err(disk_error("list", directory))? {
-        if index <= applied || !may_be_in_log(disk, directory, index) {
-            let path = received_db_path(directory, index);
+    for index in list_received_dbs(disk, snap_dir).map_err(disk_error("list", snap_dir))? {
+        if index <= applied_index || !may_be_in_log(disk, snap_dir, index) {
+            let path = received_db_path(snap_dir, index);
             disk.remove_file(&path).map_err(disk_error("remove", &path))?;
         }
     }
     Ok(())
 }
 
-/// Gives the db the term of its last entry from the log. etcd 3.4 leaves that term missing or
-/// outdated, and a member that got such a db would start its log with a wrong term.
+/// Copies the term of the last applied entry from the log into the database.
+///
+/// etcd 3.4 leaves that term missing or outdated, and a member that received such a database would
+/// start its log with the wrong term.
 fn correct_term(machine: &mut Machine, snapshot: Option<&Snapshot>, log: &Replay) {
-    let entries = log.entries.iter().map(|it| (it.index, it.term));
-    let mut known = entries.chain(snapshot.map(|it| (it.index, it.term)));
-    if let Some((_, term)) = known.find(|(index, _)| *index == machine.applied().0)
+    let entry_terms = log.entries.iter().map(|entry| (entry.index, entry.term));
+    let mut known_terms =
+        entry_terms.chain(snapshot.map(|snapshot| (snapshot.index, snapshot.term)));
+    if let Some((_, term)) = known_terms.find(|(index, _)| *index == machine.applied().0)
         && let Some(batch) = machine.correct_term(term)
     {
         machine.backend().append(batch);
@@ -655,7 +740,7 @@ fn correct_term(machine: &mut Machine, snapshot: Option<&Snapshot>, log: &Replay
 /// Returns the voters and learners with which Raft restarts.
 fn initial_conf_state(machine: &Machine, snapshot: Option<&Snapshot>) -> ConfState {
     match snapshot {
-        // A db that is older than its own configuration has no members yet.
+        // The database predates the first configuration change, so it has no members yet.
         Some(snapshot) if machine.conf_state() == ConfState::default() => {
             snapshot.conf_state.clone()
         }
@@ -663,42 +748,58 @@ fn initial_conf_state(machine: &Machine, snapshot: Option<&Snapshot>) -> ConfSta
     }
 }
 
-/// Returns whether the cluster has left version 3.5, but v2 requests follow the newest snapshot.
+/// Returns whether the cluster was upgraded from 3.5, but v2 requests follow the newest snapshot.
 fn lacks_upgrade_snapshot(machine: &Machine, entries: &[Entry]) -> bool {
-    let (applied, _) = machine.applied();
+    let (applied_index, _) = machine.applied();
     machine.storage_version().is_some()
-        && entries.iter().any(|entry| entry.index <= applied && is_v2_request(entry))
+        && entries.iter().any(|entry| entry.index <= applied_index && is_v2_request(entry))
 }
 
-/// Returns the applied index, which must lie in the log.
+/// Checks that the log covers the database's applied index, and returns that index.
 fn check_applied_index(
-    (applied, term): (Index, Term),
+    (applied_index, applied_term): (Index, Term),
     snapshot: Option<&Snapshot>,
     Replay { entries, hard_state, .. }: &Replay,
-    db: &Path,
+    db_path: &Path,
 ) -> Result<Index, BootError> {
-    let snapshot_index = snapshot.map(|s| s.index).unwrap_or_default();
-    let last = match mainstay_wal::has_replaced_entry(entries, hard_state.commit, (applied, term)) {
-        true => hard_state.commit,
-        false => entries.last().map_or(snapshot_index, |entry| entry.index),
+    let snapshot_index = snapshot.map(|snapshot| snapshot.index).unwrap_or_default();
+    // If the database contradicts the uncommitted entries, only the committed ones count.
+    let last_index = if mainstay_wal::has_replaced_entry(
+        entries,
+        hard_state.commit,
+        (applied_index, applied_term),
+    ) {
+        hard_state.commit
+    } else {
+        entries.last().map_or(snapshot_index, |entry| entry.index)
     };
-    if applied > last {
-        return Err(BootError::LogCut { db: db.to_owned(), applied, last });
+
+    if applied_index > last_index {
+        return Err(BootError::LogTruncated {
+            db_path: db_path.to_owned(),
+            applied_index,
+            last_index,
+        });
     }
-    if applied < snapshot_index {
-        let db = db.to_owned();
-        return Err(BootError::DbBehind { db, applied, snapshot: snapshot_index });
+    if applied_index < snapshot_index {
+        return Err(BootError::DbOutdated {
+            db_path: db_path.to_owned(),
+            applied_index,
+            snapshot_index,
+        });
     }
-    Ok(applied)
+    Ok(applied_index)
 }
 
+/// Derives the state machine's options from the member's.
+// RENAME apply_options=state_machine_options
 pub(crate) fn apply_options(options: &Options) -> mainstay_apply::Options {
     mainstay_apply::Options {
         lease_ttl_min: options.min_lease_ttl(),
         learners_max: options.learners_max,
         quota: mainstay_apply::quota::Quota::from_flag(options.quota_bytes),
         persist_checkpoints: options.persist_lease_checkpoints,
-        // The server authenticates clients while authentication is on.
+        // The server authenticates clients, so a database with authentication enabled is allowed.
         allow_auth: true,
     }
 }

@@ -1,12 +1,12 @@
-//! Damage marker: a file that makes the next start repair the db.
+//! Damage marker: a file that makes the next startup repair the database.
 //!
-//! A running member may find damage that a start would not notice, such as a page with a wrong
-//! checksum. The member then writes the marker and stops. The next start fetches the db from
-//! another member, and removes the marker once the new db is in place.
+//! A running member may find damage that startup would not notice, such as a page with a wrong
+//! checksum. The member then writes the marker and stops. The next startup fetches the database
+//! from another member, and removes the marker once the new database is in place.
 //!
-//! The marker is one line of text in `member/mainstay/damaged`: format, CRC-32C of the rest, and a
-//! JSON object. The object names cluster and member, so that a marker is ignored in a directory
-//! that now belongs to another member.
+//! The marker is one line of text in `member/mainstay/damaged`: a format name, the CRC-32C of the
+//! JSON, and a JSON object. The object contains the cluster and member IDs, so that the marker can
+//! be ignored if the directory now belongs to another member.
 
 use std::io;
 use std::num::ParseIntError;
@@ -16,37 +16,39 @@ use mainstay_env::{Disk, OpenMode};
 use mainstay_types::{ClusterId, DataDir, MemberId};
 use serde::{Deserialize, Serialize};
 
-/// First word of the line: the format and its version.
+/// Name and version of the file format, written as the first word of the marker.
 const FORMAT: &str = "mainstay-damage-1";
-/// Most bytes of a marker. A larger file is not one.
+/// Maximum size of a marker file. A larger file is rejected without being read.
 const MARKER_BYTES_MAX: u64 = 64 << 10;
-/// Most characters of a description that are kept.
+/// Maximum length of the stored description. A longer one is truncated.
 const DESCRIPTION_CHARS_MAX: usize = 1024;
 
-/// Description of the damage that was found.
+/// The location and description of damage, as recorded in a damage marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Damage=RecordedDamage
 pub struct Damage {
     /// The cluster that the directory belongs to.
     pub cluster: ClusterId,
     /// The member that the directory belongs to.
     pub member: MemberId,
-    /// The damaged file, as a path of this machine.
+    /// Local path of the damaged file.
     pub file: String,
     /// Offset in the file, in bytes.
     pub offset: u64,
-    /// The expected and the found content, in words.
+    /// Human-readable description of the expected and the actual content.
+    // RENAME what=description
     pub what: String,
 }
 
-/// Reason why the file of a marker cannot be read.
+/// Reason why a marker file cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MarkerError {
     #[error("the file is not a marker")]
-    NoMarker,
+    NotAMarker,
     #[error("the file does not begin with {0}")]
     Format(String),
-    #[error("the crc is {is:08x}, not {stored}")]
-    Crc { is: u32, stored: String },
+    #[error("the crc is {computed:08x}, not {stored}")]
+    Crc { computed: u32, stored: String },
     #[error(transparent)]
     Utf8(#[from] std::str::Utf8Error),
     #[error(transparent)]
@@ -57,12 +59,13 @@ pub(crate) enum MarkerError {
 
 /// Result of reading a damage marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Marker=DamageMarker
 pub enum Marker {
     /// There is no marker.
     None,
     /// The marker describes this damage.
     Damage(Damage),
-    /// There is a marker, but it cannot be read. Some file is damaged.
+    /// A marker exists but cannot be parsed, for the given reason. It still indicates damage.
     Unreadable(String),
 }
 
@@ -75,25 +78,28 @@ struct MarkerJson {
     what: String,
 }
 
-/// Returns the path of the marker, given `member/` of the data directory.
+/// Returns the path of the damage marker inside `member_dir`, the data directory's `member/`.
 pub fn marker_path(member_dir: &Path) -> PathBuf {
     DataDir::from_member_dir(member_dir).damage_marker()
 }
 
-/// Writes the marker at `path`, in the place of any other. The marker is durable when this function
-/// returns. On a full disk it is an empty file, which needs no block.
+/// Durably writes a damage marker to `path`, replacing any existing one.
+///
+/// If the write fails, for example on a full disk, an empty file serves as the marker, because it
+/// needs no data block.
 ///
 /// # Errors
-/// The error of the disk.
+/// Fails if the empty file cannot be created or synced either.
 pub fn write_marker(disk: &dyn Disk, path: &Path, damage: &Damage) -> io::Result<()> {
-    let line = MarkerJson {
+    let marker = MarkerJson {
         cluster: damage.cluster.to_string(),
         member: damage.member.to_string(),
         file: damage.file.clone(),
         offset: damage.offset,
         what: damage.what.chars().take(DESCRIPTION_CHARS_MAX).collect(),
     };
-    write_json_line(disk, path, FORMAT, &serde_json::to_string(&line)?).or_else(|_| {
+
+    write_json_line(disk, path, FORMAT, &serde_json::to_string(&marker)?).or_else(|_| {
         if disk.metadata(path)?.is_none() {
             disk.open(path, OpenMode::CreateNew)?.sync()?;
         }
@@ -101,8 +107,7 @@ pub fn write_marker(disk: &dyn Disk, path: &Path, damage: &Damage) -> io::Result
     })
 }
 
-/// Writes one line of text at `path`, in the place of any other file: `format`, the CRC-32C of the
-/// rest, and `json`. The file is durable when this function returns.
+/// Durably replaces the file at `path` with one line: `format`, the CRC-32C of `json`, and `json`.
 pub(crate) fn write_json_line(
     disk: &dyn Disk,
     path: &Path,
@@ -111,18 +116,20 @@ pub(crate) fn write_json_line(
 ) -> io::Result<()> {
     let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     disk.create_dir_all(directory)?;
-    let text = format!("{format} {:08x} {json}\n", crc32c::crc32c(json.as_bytes()));
-    let temporary = path.with_extension("tmp");
-    if disk.metadata(&temporary)?.is_some() {
-        disk.remove_file(&temporary)?;
+
+    let line = format!("{format} {:08x} {json}\n", crc32c::crc32c(json.as_bytes()));
+    let temp_path = path.with_extension("tmp");
+    if disk.metadata(&temp_path)?.is_some() {
+        disk.remove_file(&temp_path)?;
     }
-    let file = disk.open(&temporary, OpenMode::CreateNew)?;
-    file.write_at(0, text.as_bytes())?;
+    let file = disk.open(&temp_path, OpenMode::CreateNew)?;
+    file.write_at(0, line.as_bytes())?;
     file.sync()?;
-    disk.rename(&temporary, path)?;
+
+    disk.rename(&temp_path, path)?;
     disk.sync_dir(directory)?;
     match directory.parent() {
-        Some(above) => disk.sync_dir(above),
+        Some(parent) => disk.sync_dir(parent),
         None => Ok(()),
     }
 }
@@ -130,71 +137,76 @@ pub(crate) fn write_json_line(
 /// Reads the marker at `path`.
 ///
 /// # Errors
-/// The error of the disk.
+/// Fails on an I/O error. A malformed marker is returned as [`Marker::Unreadable`] instead.
 pub fn read_marker(disk: &dyn Disk, path: &Path) -> io::Result<Marker> {
     Ok(match read_json_line(disk, path, FORMAT)? {
         None => Marker::None,
         Some(json) => match json.and_then(|json| parse_damage(&json)) {
             Ok(damage) => Marker::Damage(damage),
-            Err(why) => Marker::Unreadable(why.to_string()),
+            Err(error) => Marker::Unreadable(error.to_string()),
         },
     })
 }
 
-/// Returns the JSON that [`write_json_line`] has written, or why it cannot be read. Returns `None`
-/// without a file.
+/// Reads the JSON from a file written by [`write_json_line`].
+///
+/// Returns `None` if the file does not exist, and the inner error if it is malformed.
 pub(crate) fn read_json_line(
     disk: &dyn Disk,
     path: &Path,
     format: &str,
 ) -> io::Result<Option<Result<String, MarkerError>>> {
-    let Some(found) = disk.metadata(path)? else { return Ok(None) };
-    if found.is_dir || found.len > MARKER_BYTES_MAX {
-        return Ok(Some(Err(MarkerError::NoMarker)));
+    let Some(metadata) = disk.metadata(path)? else { return Ok(None) };
+    if metadata.is_dir || metadata.len > MARKER_BYTES_MAX {
+        return Ok(Some(Err(MarkerError::NotAMarker)));
     }
-    let mut bytes = vec![0; usize::try_from(found.len).unwrap_or_default()];
+
+    let mut bytes = vec![0; usize::try_from(metadata.len).unwrap_or_default()];
     disk.open(path, OpenMode::Read)?.read_exact_at(0, &mut bytes)?;
     Ok(Some(parse_line(&bytes, format)))
 }
 
-fn parse_line(bytes: &[u8], expected: &str) -> Result<String, MarkerError> {
+fn parse_line(bytes: &[u8], expected_format: &str) -> Result<String, MarkerError> {
     let text = std::str::from_utf8(bytes)?;
-    let mut words = text.trim_end_matches('\n').splitn(3, ' ');
-    let format = words.next();
-    let sum = words.next();
-    let json = words.next().unwrap_or_default();
-    if format != Some(expected) {
-        return Err(MarkerError::Format(expected.to_owned()));
+    let mut fields = text.trim_end_matches('\n').splitn(3, ' ');
+    let format = fields.next();
+    let crc_hex = fields.next();
+    let json = fields.next().unwrap_or_default();
+    if format != Some(expected_format) {
+        return Err(MarkerError::Format(expected_format.to_owned()));
     }
-    let stored = sum.and_then(|sum| u32::from_str_radix(sum, 16).ok());
-    let is = crc32c::crc32c(json.as_bytes());
-    if stored != Some(is) {
-        return Err(MarkerError::Crc { is, stored: sum.unwrap_or_default().to_owned() });
+
+    let stored_crc = crc_hex.and_then(|crc_hex| u32::from_str_radix(crc_hex, 16).ok());
+    let computed_crc = crc32c::crc32c(json.as_bytes());
+    if stored_crc != Some(computed_crc) {
+        return Err(MarkerError::Crc {
+            computed: computed_crc,
+            stored: crc_hex.unwrap_or_default().to_owned(),
+        });
     }
     Ok(json.to_owned())
 }
 
 fn parse_damage(json: &str) -> Result<Damage, MarkerError> {
-    let line: MarkerJson = serde_json::from_str(json)?;
+    let marker: MarkerJson = serde_json::from_str(json)?;
     Ok(Damage {
-        cluster: ClusterId(parse_id(&line.cluster)?),
-        member: MemberId(parse_id(&line.member)?),
-        file: line.file,
-        offset: line.offset,
-        what: line.what,
+        cluster: ClusterId(parse_id(&marker.cluster)?),
+        member: MemberId(parse_id(&marker.member)?),
+        file: marker.file,
+        offset: marker.offset,
+        what: marker.what,
     })
 }
 
-/// Parses an id in hex.
+/// Parses a hexadecimal member or cluster ID.
 pub(crate) fn parse_id(text: &str) -> Result<u64, ParseIntError> {
     u64::from_str_radix(text, 16)
 }
 
-/// Removes the marker at `path`, if there is one. The removal is durable when this function
-/// returns.
+/// Durably removes the marker at `path`, if it exists.
 ///
 /// # Errors
-/// The error of the disk.
+/// Fails on an I/O error.
 pub fn clear_marker(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if disk.metadata(path)?.is_none() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Divergence marker: keeps a member from starting after a leader contradicted its committed entries.
+//! Divergence marker: blocks startup after a leader has contradicted committed entries.
 //!
 //! Without it, a service manager would restart the member until the others had compacted the
 //! evidence, and their snapshot would overwrite the only copy of acknowledged writes.
@@ -14,26 +14,26 @@ use crate::Options;
 use crate::startup::damage_marker::clear_marker;
 use crate::startup::error::{BootError, disk_error};
 
-fn path(options: &Options) -> PathBuf {
+fn marker_path(options: &Options) -> PathBuf {
     options.layout().divergence_marker()
 }
 
 /// Creates the marker durably.
 pub(crate) fn write(disk: &dyn Disk, options: &Options) -> Result<(), BootError> {
-    let path = path(options);
-    let create = || {
+    let path = marker_path(options);
+    let create_marker = || {
         let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
         disk.create_dir_all(directory)?;
         disk.open(&path, OpenMode::CreateNew)?.sync()?;
         disk.sync_dir(directory)?;
         disk.sync_dir(&options.member_dir())
     };
-    create().map_err(disk_error("write the marker at", &path))
+    create_marker().map_err(disk_error("write the marker at", &path))
 }
 
-/// Fails if there is a marker, unless the member is about to leave its cluster.
+/// Fails if the marker exists. With `--force-new-cluster`, removes the marker instead.
 pub(crate) fn check(disk: &dyn Disk, options: &Options) -> Result<(), BootError> {
-    let path = path(options);
+    let path = marker_path(options);
     if disk.metadata(&path).map_err(disk_error("look at", &path))?.is_none() {
         return Ok(());
     }

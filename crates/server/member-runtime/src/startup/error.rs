@@ -1,4 +1,4 @@
-//! Why a member does not start.
+//! Startup errors, and their classification for repair.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,67 +12,70 @@ use mainstay_wal::WalError;
 
 use crate::threads::stop::DIVERGENCE_ADVICE;
 
-/// Why a member does not start. A failed start changes nothing, except that it repairs a torn tail
-/// and cleans up after an interrupted start.
+/// Reason why a member cannot start.
+///
+/// A failed startup changes no files, except that it repairs a torn tail of the log and cleans up
+/// after an interrupted startup.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
-    /// An error of the file system.
+    /// A file system operation failed.
     #[error("failed to {doing} {path}: {source}")]
     Disk {
-        /// The attempted action.
+        /// The operation that failed, as a verb such as "sync".
+        // RENAME doing=operation
         doing: &'static str,
-        /// The file or directory.
+        /// The file or directory that was accessed.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// An error in the log or in a `.snap` file.
     #[error(transparent)]
     Wal(#[from] WalError),
-    /// An error of the db.
+    /// The database cannot be opened, read or written.
     #[error(transparent)]
     Backend(#[from] BackendError),
-    /// An error in the state that the db holds.
+    /// The state machine cannot be loaded from the database.
     #[error(transparent)]
     State(#[from] LoadError),
-    /// An error in an entry of the log.
+    /// A log entry cannot be applied.
     #[error(transparent)]
     Entry(#[from] StopError),
-    /// The log contradicts itself.
+    /// The persisted Raft state is inconsistent.
     #[error(transparent)]
     Raft(#[from] StartError),
-    /// The db file is missing.
+    /// The database file is missing.
     #[error("database file ({}) of the backend is missing", .0.display())]
     DbMissing(PathBuf),
-    /// The db is older than its log.
+    /// The database is older than the snapshot at which the log begins.
     #[error(
-        "{} holds everything up to log entry {applied}, but the log begins after the snapshot at \
-         {snapshot}: the database is older than its log",
-        db.display()
+        "{} holds everything up to log entry {applied_index}, but the log begins after the \
+         snapshot at {snapshot_index}: the database is older than its log",
+        db_path.display()
     )]
-    DbBehind {
-        /// The file.
-        db: PathBuf,
-        /// The last entry in it.
-        applied: Index,
-        /// The snapshot from which the log continues.
-        snapshot: Index,
+    DbOutdated {
+        /// Path of the database file.
+        db_path: PathBuf,
+        /// Index of the last entry applied to the database.
+        applied_index: Index,
+        /// Index of the snapshot from which the log continues.
+        snapshot_index: Index,
     },
-    /// The log is shorter than its db.
+    /// The log ends before the database's applied index.
     #[error(
-        "{} holds everything up to log entry {applied}, but the log ends at {last}: the log was \
-         truncated or belongs to another member",
-        db.display()
+        "{} holds everything up to log entry {applied_index}, but the log ends at {last_index}: \
+         the log was truncated or belongs to another member",
+        db_path.display()
     )]
-    LogCut {
-        /// The file.
-        db: PathBuf,
-        /// The last entry in it.
-        applied: Index,
-        /// The last entry of the log, without those that the db contradicts.
-        last: Index,
+    LogTruncated {
+        /// Path of the database file.
+        db_path: PathBuf,
+        /// Index of the last entry applied to the database.
+        applied_index: Index,
+        /// Index of the last log entry, ignoring entries that the database contradicts.
+        last_index: Index,
     },
-    /// An earlier run has left the divergence marker at this path.
+    /// An earlier run left the divergence marker at this path.
     #[error(
         "{} records that a leader contradicted entries which this member had committed. \
          {DIVERGENCE_ADVICE}",
@@ -82,24 +85,25 @@ pub enum BootError {
     /// A repair failed after an I/O error, which does not prove that the data is damaged.
     #[error(transparent)]
     Unreadable(Box<BootError>),
-    /// The parts of the directory contradict each other, or this member cannot use them.
+    /// The files in the data directory are inconsistent, or this member cannot use them.
     #[error("{0}")]
     Directory(String),
-    /// Something is damaged or missing, and was not fetched from another member.
-    #[error("{found}; the database is not fetched from another member: {why}. {advice}")]
+    /// A file is damaged or missing, and could not be repaired from another member.
+    #[error("{damage}; the database is not fetched from another member: {reason}. {advice}")]
     NotRepaired {
-        /// The damaged or missing file.
-        found: String,
-        /// Why nothing was fetched.
-        why: String,
+        /// Description of the damaged or missing file.
+        damage: String,
+        /// Why no database was fetched.
+        reason: String,
         /// Advice for the operator.
         advice: String,
     },
 }
 
 impl BootError {
-    /// Returns whether the files were read, and found damaged or incomplete. An I/O error, a
-    /// missing permission, a lock or a newer format says nothing about the data.
+    /// Returns whether the files were read and found to be damaged or incomplete.
+    ///
+    /// An I/O error, a missing permission, a lock or a newer format proves nothing about the data.
     pub fn proves_damage(&self) -> bool {
         match self {
             BootError::Backend(error)
@@ -126,7 +130,7 @@ impl BootError {
             BootError::Wal(error) => {
                 error.is_corrupt() || matches!(error, WalError::BeginsLate { .. })
             }
-            BootError::LogCut { .. } => true,
+            BootError::LogTruncated { .. } => true,
             _ => false,
         }
     }
@@ -136,16 +140,16 @@ impl BootError {
         matches!(self, BootError::Wal(WalError::Missing { .. } | WalError::SnapshotMissing { .. }))
     }
 
-    /// Returns whether the db is damaged, too old or missing.
+    /// Returns whether the database is damaged, too old or missing.
     pub(crate) fn is_db_damage(&self) -> bool {
         match self {
-            BootError::DbMissing(_) | BootError::DbBehind { .. } => true,
+            BootError::DbMissing(_) | BootError::DbOutdated { .. } => true,
             BootError::Backend(error) => is_damage(error),
             BootError::State(LoadError::Backend(error)) => is_damage(error),
             BootError::State(LoadError::TooNew { .. } | LoadError::AuthEnabled) => false,
             BootError::State(_) => true,
             BootError::Disk { .. }
-            | BootError::LogCut { .. }
+            | BootError::LogTruncated { .. }
             | BootError::Wal(_)
             | BootError::Entry(_)
             | BootError::Raft(_)
@@ -157,7 +161,7 @@ impl BootError {
     }
 }
 
-/// Returns whether the db is damaged, and not just unreachable or full.
+/// Returns whether `error` means that the database is damaged, rather than inaccessible or full.
 pub(super) fn is_damage(error: &BackendError) -> bool {
     use mainstay_bolt::Error;
     match error {
@@ -168,10 +172,10 @@ pub(super) fn is_damage(error: &BackendError) -> bool {
     }
 }
 
-/// Converts an error of the file system, with the attempted action and its path.
+/// Returns a function for `map_err` that adds the operation and the path to an I/O error.
 pub(crate) fn disk_error<'a>(
-    doing: &'static str,
+    operation: &'static str,
     path: &'a Path,
 ) -> impl FnOnce(io::Error) -> BootError + 'a {
-    move |source| BootError::Disk { doing, path: path.to_owned(), source }
+    move |source| BootError::Disk { doing: operation, path: path.to_owned(), source }
 }

@@ -1,9 +1,9 @@
-//! `--force-new-cluster`: turns the directory of a member whose peers are lost into a cluster of
-//! one (etcd, `CreateConfigChangeEnts`).
+//! `--force-new-cluster`: turns a member whose peers are lost into a single-member cluster (etcd,
+//! `CreateConfigChangeEnts`).
 //!
 //! Uncommitted entries are dropped. Changes that remove every other member are appended as
-//! committed entries of the newest term, as if the cluster had agreed on them. A log
-//! without its committed end is refused, because the changes would follow a gap.
+//! committed entries of the newest term, as if the cluster had agreed on them. A log that is
+//! missing committed entries is rejected, because the changes would follow a gap.
 
 use std::collections::BTreeSet;
 
@@ -18,73 +18,86 @@ use mainstay_wal::Wal;
 
 use crate::startup::error::BootError;
 
-/// The log, as this start has read it.
+/// The open WAL and the entries that were read from it at startup.
 pub(super) struct LoadedLog<'a> {
     pub(super) wal: &'a mut Wal,
     pub(super) entries: &'a mut Vec<Entry>,
     pub(super) snapshot_index: Index,
 }
 
-/// Rewrites the end of the log, and returns the new hard state.
+/// Rewrites the end of the log to make `local_id` the only member. Returns the new hard state.
 pub(super) fn rewrite_log(
     log: &mut LoadedLog<'_>,
-    me: MemberId,
-    (machine, conf_state): (&Machine, &ConfState),
-    state: HardState,
+    local_id: MemberId,
+    machine: &Machine,
+    conf_state: &ConfState,
+    hard_state: HardState,
 ) -> Result<HardState, BootError> {
-    let last = log.entries.last().map_or(log.snapshot_index, |entry| entry.index);
-    if state.commit > last {
-        return Err(StartError::CommitBeyondLog { commit: state.commit, last }.into());
+    let last_index = log.entries.last().map_or(log.snapshot_index, |entry| entry.index);
+    if hard_state.commit > last_index {
+        return Err(
+            StartError::CommitBeyondLog { commit: hard_state.commit, last: last_index }.into()
+        );
     }
-    let before = log.entries.len();
-    log.entries.retain(|entry| entry.index <= state.commit);
-    if log.entries.len() < before {
+
+    let original_len = log.entries.len();
+    log.entries.retain(|entry| entry.index <= hard_state.commit);
+    if log.entries.len() < original_len {
         tracing::info!(
-            "number-of-discarded-wal-entries" = before - log.entries.len(),
-            "commit-index-from-wal" = state.commit.0,
+            "number-of-discarded-wal-entries" = original_len - log.entries.len(),
+            "commit-index-from-wal" = hard_state.commit.0,
             "discarding uncommitted WAL entries"
         );
     }
-    let last = log.entries.last().map_or(log.snapshot_index, |entry| entry.index);
-    let after = machine.membership_after(log.entries)?;
-    // A db that is older than its own configuration has no members yet.
-    let before = conf_state.voters.iter().chain(&conf_state.learners).copied();
-    let mut members: BTreeSet<MemberId> = before.filter(|id| !after.is_removed(*id)).collect();
-    members.extend(after.members().map(|member| member.id));
-    let mut added = Vec::new();
-    let mut append = |kind, node, context: Vec<u8>| {
-        let index = Index(last.0 + 1 + added.len() as u64);
+
+    let last_index = log.entries.last().map_or(log.snapshot_index, |entry| entry.index);
+    let membership = machine.membership_after(log.entries)?;
+    // A database that predates the first configuration change has no members, so also use the IDs
+    // in `conf_state`.
+    let initial_ids = conf_state.voters.iter().chain(&conf_state.learners).copied();
+    let mut member_ids: BTreeSet<MemberId> =
+        initial_ids.filter(|id| !membership.is_removed(*id)).collect();
+    member_ids.extend(membership.members().map(|member| member.id));
+
+    let mut new_entries = Vec::new();
+    let mut append_conf_change = |kind, node, context: Vec<u8>| {
+        let index = Index(last_index.0 + 1 + new_entries.len() as u64);
         let change = ConfChange { id: 0, kind, node, context: Bytes::from(context) };
-        added.push(Entry {
-            term: state.term,
+        new_entries.push(Entry {
+            term: hard_state.term,
             index,
             kind: EntryKind::ConfChange,
             data: change.encode(),
         });
     };
-    if !members.contains(&me) {
-        // As in etcd. The entry comes first, because the last voter cannot be removed.
+
+    if !member_ids.contains(&local_id) {
+        // The URLs are etcd's defaults. Add this member first: the last voter cannot be removed.
         let member = Member {
-            id: me,
+            id: local_id,
             peer_urls: vec!["http://localhost:2380".to_owned(), "http://localhost:7001".to_owned()],
             ..Member::default()
         };
-        append(ConfChangeKind::AddNode, me, member.to_json());
-    } else if after.member(me).map_or(conf_state.learners.contains(&me), |it| it.is_learner) {
-        let promotion = Change::Promote(me).encode(0).context.unwrap_or_default();
-        append(ConfChangeKind::AddNode, me, promotion.to_vec());
+        append_conf_change(ConfChangeKind::AddNode, local_id, member.to_json());
+    } else if membership
+        .member(local_id)
+        .map_or(conf_state.learners.contains(&local_id), |member| member.is_learner)
+    {
+        let promotion = Change::Promote(local_id).encode(0).context.unwrap_or_default();
+        append_conf_change(ConfChangeKind::AddNode, local_id, promotion.to_vec());
     }
-    for &other in members.iter().filter(|id| **id != me) {
-        append(ConfChangeKind::RemoveNode, other, Vec::new());
+    for &peer_id in member_ids.iter().filter(|id| **id != local_id) {
+        append_conf_change(ConfChangeKind::RemoveNode, peer_id, Vec::new());
     }
-    let commit = Index(last.0 + added.len() as u64);
-    let state = HardState { commit, ..state };
+
+    let commit = Index(last_index.0 + new_entries.len() as u64);
+    let hard_state = HardState { commit, ..hard_state };
     tracing::warn!(
-        "removed-members" = added.len(),
+        "removed-members" = new_entries.len(),
         "commit-index" = commit.0,
         "forcing restart member: the other members are removed from the membership"
     );
-    log.wal.save(Some(&state), &added, true)?;
-    log.entries.extend(added);
-    Ok(state)
+    log.wal.save(Some(&hard_state), &new_entries, true)?;
+    log.entries.extend(new_entries);
+    Ok(hard_state)
 }

@@ -1,8 +1,9 @@
 //! Opens the log of a member, and finds the snapshot from which it continues.
 //!
-//! The newest `.snap` file that the log has a record of is preferred: up to 3.5 only its v2 store
-//! has the right members. etcd 3.7 needs no such file, and 3.8 writes none. A log that does not
-//! continue from a file is read from its own newest snapshot record. The db has the state of it.
+//! The newest `.snap` file that is recorded in the log is preferred, because up to etcd 3.5 only
+//! its v2 store has the correct membership. etcd 3.7 needs no such file, and 3.8 writes none. If
+//! the log does not continue from a file, it is read from its newest snapshot record, and the
+//! database provides the state.
 
 use std::sync::Arc;
 
@@ -19,72 +20,81 @@ use crate::Options;
 
 /// A log that is open for writing, with its contents.
 pub(crate) struct OpenedLog {
-    /// Snapshot from which the log continues. Without data if its `.snap` file is missing.
+    /// Snapshot from which the log continues. Its data is empty if the `.snap` file is missing.
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) wal: Wal,
     pub(crate) replay: Replay,
     /// Damaged `.snap` files, which were renamed.
-    pub(crate) broken: Vec<Broken>,
+    pub(crate) broken_snap_files: Vec<Broken>,
 }
 
 impl OpenedLog {
-    /// Opens the log of a member's directory. For `trim` see [`Wal::open_trimming`].
+    /// Opens the member's log. See [`Wal::open_trimming`] for `trim`.
     ///
     /// # Errors
-    /// The log is damaged, or continues from no known snapshot.
+    /// Fails if the log is damaged or does not continue from any known snapshot.
     pub(crate) fn open(
         disk: &Arc<dyn Disk>,
         options: &Options,
-        file: WalOptions,
+        wal_options: WalOptions,
         trim: &mut dyn FnMut(&mut Entry),
     ) -> Result<OpenedLog, WalError> {
-        let path = options.wal_path();
-        let marks = mainstay_wal::valid_snapshots(&**disk, &path)?;
-        let (mut snapshot, broken) = snap::load_newest(&**disk, &options.snap_path(), &marks)?;
-        // The entries before the snapshot of a restore cannot recreate its data, so a db that lacks
-        // the data must not pass for one that merely lags.
-        let applied = applied_in_db(&**disk, options).0;
-        let restored = marks.iter().find(|mark| mark.may_be_from_restore() && mark.index > applied);
-        snapshot = snapshot.or_else(|| restored.map(of_record));
+        let wal_dir = options.wal_path();
+        let marks = mainstay_wal::valid_snapshots(&**disk, &wal_dir)?;
+        let (mut snapshot, broken_snap_files) =
+            snap::load_newest(&**disk, &options.snap_path(), &marks)?;
 
-        let from = snapshot.as_ref().map(mark_of).unwrap_or_default();
-        let opened = Wal::open_trimming(Arc::clone(disk), &path, &from, file, trim);
-        let newest = marks.last().filter(|mark| mark.index > from.index);
-        let (wal, replay) = match (opened, newest) {
-            (Err(WalError::BeginsLate { .. } | WalError::Replaced { .. }), Some(newest)) => {
+        // Replaying the log cannot recreate restored data. Starting at the restore's snapshot keeps
+        // a database that lacks this data from being mistaken for one that merely lags.
+        let (applied_index, _) = read_applied_position(&**disk, options);
+        let restore_mark =
+            marks.iter().find(|mark| mark.may_be_from_restore() && mark.index > applied_index);
+        snapshot = snapshot.or_else(|| restore_mark.map(snapshot_from_mark));
+
+        let start_mark = snapshot.as_ref().map(to_snapshot_mark).unwrap_or_default();
+        let result = Wal::open_trimming(Arc::clone(disk), &wal_dir, &start_mark, wal_options, trim);
+        let newest_mark = marks.last().filter(|mark| mark.index > start_mark.index);
+        let (wal, replay) = match (result, newest_mark) {
+            (Err(WalError::BeginsLate { .. } | WalError::Replaced { .. }), Some(newest_mark)) => {
                 tracing::info!(
-                    "snapshot-index" = newest.index.0,
-                    "snapshot-term" = newest.term.0,
+                    "snapshot-index" = newest_mark.index.0,
+                    "snapshot-term" = newest_mark.term.0,
                     "no .snap file of the newest snapshot in the log: starting from its record"
                 );
-                snapshot = Some(of_record(newest));
-                Wal::open_trimming(Arc::clone(disk), &path, newest, file, trim)?
+                snapshot = Some(snapshot_from_mark(newest_mark));
+                Wal::open_trimming(Arc::clone(disk), &wal_dir, newest_mark, wal_options, trim)?
             }
-            (opened, _) => opened?,
+            (result, _) => result?,
         };
-        Ok(OpenedLog { snapshot, wal, replay, broken })
+
+        Ok(OpenedLog { snapshot, wal, replay, broken_snap_files })
     }
 }
 
-/// Returns what a log that opens without an error may have lost of its end.
-pub(crate) fn suspected_loss(
+/// Returns the entries that may be missing from the end of a log that opened without an error.
+pub(crate) fn detect_possible_loss(
     disk: &dyn Disk,
     options: &Options,
     wal: &Wal,
     replay: &Replay,
 ) -> Result<Option<Loss>, WalError> {
-    let first = wal.last_index().next();
+    let next_index = wal.last_index().next();
     let snapshots = snap::list(disk, &options.snap_path())?;
-    let last_known = snapshots.iter().map(|name| name.index).filter(|index| *index >= first).max();
+    let last_known_index =
+        snapshots.iter().map(|name| name.index).filter(|index| *index >= next_index).max();
     let is_truncated =
-        replay.torn_tail.as_ref().is_some_and(|torn| torn.reaches_end_of_file(wal.spare_bytes()));
+        replay.torn_tail.as_ref().is_some_and(|tail| tail.reaches_end_of_file(wal.spare_bytes()));
 
-    let is_suspect = last_known.is_some() || is_truncated || wal.may_lack_end();
-    Ok(is_suspect.then_some(Loss { first, last_known, is_end_unknown: true }))
+    let is_suspect = last_known_index.is_some() || is_truncated || wal.may_lack_end();
+    Ok(is_suspect.then_some(Loss {
+        first: next_index,
+        last_known: last_known_index,
+        is_end_unknown: true,
+    }))
 }
 
-/// Logs that a member without peers starts without some entries.
-pub(crate) fn warn_of_loss(options: &Options, loss: Loss) {
+/// Warns that a member without peers is starting although log entries may be lost.
+pub(crate) fn warn_about_lost_entries(options: &Options, loss: Loss) {
     mainstay_events::emit!(
         options.events,
         Damage,
@@ -97,19 +107,21 @@ pub(crate) fn warn_of_loss(options: &Options, loss: Loss) {
     );
 }
 
-/// Returns the applied index and its term before the db is opened, or 0 for what cannot be read.
-/// Checksums are ignored, so that other damage on the page cannot hide a lost end of the log.
-pub(crate) fn applied_in_db(disk: &dyn Disk, options: &Options) -> (Index, Term) {
+/// Reads the applied index and term from the database file, without opening the backend.
+///
+/// A value that cannot be read is returned as 0. Checksums are ignored, so that unrelated damage on
+/// the page cannot hide that the end of the log is lost.
+pub(crate) fn read_applied_position(disk: &dyn Disk, options: &Options) -> (Index, Term) {
     let reader = mainstay_bolt::Reader::open(disk, &options.db_path()).ok();
-    let number = |key| {
+    let read_u64 = |key| {
         let row = reader.as_ref()?.get(Bucket::Meta.name(), key).ok()??;
         Some(u64::from_be_bytes(*row.first_chunk()?))
     };
-    (Index(number(meta::CONSISTENT_INDEX).unwrap_or(0)), Term(number(meta::TERM).unwrap_or(0)))
+    (Index(read_u64(meta::CONSISTENT_INDEX).unwrap_or(0)), Term(read_u64(meta::TERM).unwrap_or(0)))
 }
 
-/// Returns the record of a snapshot in the log.
-pub(crate) fn mark_of(snapshot: &Snapshot) -> SnapshotMark {
+/// Returns the WAL record that identifies `snapshot`.
+pub(crate) fn to_snapshot_mark(snapshot: &Snapshot) -> SnapshotMark {
     SnapshotMark {
         index: snapshot.index,
         term: snapshot.term,
@@ -117,8 +129,8 @@ pub(crate) fn mark_of(snapshot: &Snapshot) -> SnapshotMark {
     }
 }
 
-/// Returns the snapshot of a record, without data.
-fn of_record(mark: &SnapshotMark) -> Snapshot {
+/// Converts a WAL snapshot record into a snapshot without data.
+fn snapshot_from_mark(mark: &SnapshotMark) -> Snapshot {
     Snapshot {
         index: mark.index,
         term: mark.term,

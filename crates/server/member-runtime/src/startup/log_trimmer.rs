@@ -1,7 +1,7 @@
-//! Keeps the log that a start reads within the member's memory.
+//! Limits the memory used by the log entries that are read at startup.
 //!
-//! Snapshots normally bound that log. But a disk may have had no room for them, the memory limit may
-//! have been lowered, or an upstream member has written the directory. Entries that the db contains
+//! Snapshots normally keep the log short. But the disk may have been too full for them, the memory
+//! limit may have been lowered, or upstream etcd may have written the directory. Applied entries
 //! are needed only by slow followers, so their data can be dropped.
 
 use bytes::Bytes;
@@ -11,57 +11,63 @@ use mainstay_types::Index;
 
 use crate::Options;
 use crate::request::{RequestField, fields_of};
-use crate::startup::log::applied_in_db;
+use crate::startup::log::read_applied_position;
 
-/// Field that only the requests of etcd's v2 store have at this level: their method.
-const V2_METHOD: u32 = 2;
+/// Protobuf field number of a v2 request's method. No v3 request has this top-level field.
+const V2_METHOD_FIELD: u32 = 2;
 
 /// Drops the data of applied entries, once the entries read so far exceed a budget.
 pub(super) struct LogTrimmer {
-    /// The applied index that the db had before the log was opened.
-    applied: Index,
-    /// Bytes that may still be kept.
-    budget: u64,
-    /// The last entry whose data was dropped, or 0.
-    pub(super) trimmed: Index,
+    /// The applied index that the database had before the log was opened.
+    applied_index: Index,
+    /// Bytes of entry data that can still be read before trimming begins.
+    remaining_bytes: u64,
+    /// Index of the last entry whose data was dropped, or 0.
+    pub(super) last_trimmed_index: Index,
 }
 
 impl LogTrimmer {
     pub(super) fn new(disk: &dyn Disk, options: &Options) -> LogTrimmer {
-        // Nothing is dropped without this index. Opening the db reports its errors later.
-        let (applied, _) = applied_in_db(disk, options);
-        LogTrimmer { applied, budget: 2 * options.limits.snapshot, trimmed: Index(0) }
-    }
-
-    pub(super) fn trim(&mut self, entry: &mut Entry) {
-        self.budget = self.budget.saturating_sub(entry.data.len() as u64);
-        if self.budget == 0 && entry.index <= self.applied && writes_keys(entry) {
-            entry.data = Bytes::new();
-            self.trimmed = self.trimmed.max(entry.index);
+        // An unreadable index is 0, so nothing is trimmed. Opening the database reports the error.
+        let (applied_index, _) = read_applied_position(disk, options);
+        LogTrimmer {
+            applied_index,
+            remaining_bytes: 2 * options.limits.snapshot,
+            last_trimmed_index: Index(0),
         }
     }
 
-    /// Returns the part of the log behind the last entry without its data.
+    pub(super) fn trim(&mut self, entry: &mut Entry) {
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(entry.data.len() as u64);
+        if self.remaining_bytes == 0 && entry.index <= self.applied_index && writes_keys(entry) {
+            entry.data = Bytes::new();
+            self.last_trimmed_index = self.last_trimmed_index.max(entry.index);
+        }
+    }
+
+    /// Removes all entries up to and including the last trimmed one from `log`.
     pub(super) fn compact(&self, mut log: LogStart) -> LogStart {
-        let count = log.entries.partition_point(|entry| entry.index <= self.trimmed);
-        if let Some(last) = log.entries.drain(..count).next_back() {
-            (log.snapshot_index, log.snapshot_term) = (last.index, last.term);
+        let trimmed_count =
+            log.entries.partition_point(|entry| entry.index <= self.last_trimmed_index);
+        if let Some(last_entry) = log.entries.drain(..trimmed_count).next_back() {
+            log.snapshot_index = last_entry.index;
+            log.snapshot_term = last_entry.term;
         }
         log
     }
 }
 
 /// Returns whether an entry is a put, a deletion or a transaction. Other entries keep their data,
-/// because a start reads the members from them.
+/// because startup reads the membership from them.
 fn writes_keys(entry: &Entry) -> bool {
-    let writes =
-        [RequestField::Put, RequestField::DeleteRange, RequestField::Txn].map(|f| f as u32);
+    let write_fields =
+        [RequestField::Put, RequestField::DeleteRange, RequestField::Txn].map(|field| field as u32);
     entry.kind == EntryKind::Normal
-        && fields_of(&entry.data).any(|field| writes.contains(&field))
+        && fields_of(&entry.data).any(|field| write_fields.contains(&field))
         && !is_v2_request(entry)
 }
 
 /// Returns whether an entry is a request to the v2 store, which etcd 3.5 logs at every startup.
 pub(super) fn is_v2_request(entry: &Entry) -> bool {
-    entry.kind == EntryKind::Normal && fields_of(&entry.data).any(|field| field == V2_METHOD)
+    entry.kind == EntryKind::Normal && fields_of(&entry.data).any(|field| field == V2_METHOD_FIELD)
 }

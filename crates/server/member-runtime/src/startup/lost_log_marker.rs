@@ -1,11 +1,11 @@
-//! Lost-log marker: records up to which term a member may have made promises that were lost with
-//! the end of its log.
+//! Lost-log marker: records the last term in which a member may have made promises (votes and
+//! acknowledgments of entries) that were lost with the end of its log.
 //!
-//! The marker is durable before such a log starts anew. From then on the member takes no part in
-//! elections ([`mainstay_raft::Config::lost_promises_until`]), until its log ends with an entry of
-//! a later term. The first start that finds such an entry removes the marker.
+//! The marker is made durable before such a log is restarted. From then on, the member takes no
+//! part in elections ([`mainstay_raft::Config::lost_promises_until`]) until its log ends with an
+//! entry of a later term. The first startup that finds such an entry removes the marker.
 //!
-//! The marker is one line of text in `member/mainstay/forgotten`, see
+//! The marker is one line of text in `member/mainstay/forgotten`, with the layout described in
 //! [`crate::startup::damage_marker`].
 
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use crate::startup::damage_marker::{clear_marker, read_json_line, write_json_lin
 use crate::startup::error::{BootError, disk_error};
 use crate::{Identity, Options};
 
-/// First word of the line: the format and its version.
+/// Name and version of the file format, written as the first word of the marker.
 const FORMAT: &str = "mainstay-forgotten-1";
 
 #[derive(Serialize, Deserialize)]
@@ -31,7 +31,7 @@ struct MarkerJson {
     term: u64,
 }
 
-fn path(options: &Options) -> PathBuf {
+fn marker_path(options: &Options) -> PathBuf {
     options.layout().lost_log_marker()
 }
 
@@ -42,14 +42,14 @@ pub(crate) fn write(
     owner: Identity,
     term: Term,
 ) -> Result<(), BootError> {
-    write_lost_log_marker(&**disk, &path(options), owner, term)
+    write_lost_log_marker(&**disk, &marker_path(options), owner, term)
 }
 
-/// Writes the marker at `path` that keeps the member `owner` from voting until it has an entry of a
-/// later term than `term`.
+/// Writes a marker to `path` that keeps the member `owner` from voting until its log has an entry
+/// from a term after `term`.
 ///
 /// # Errors
-/// The error of the disk.
+/// Returns [`BootError::Disk`] on an I/O error.
 pub fn write_lost_log_marker(
     disk: &dyn Disk,
     path: &Path,
@@ -59,12 +59,13 @@ pub fn write_lost_log_marker(
     let cluster = owner.cluster.to_string();
     let member = owner.member.to_string();
 
-    // The log may have lost the term that an earlier marker recorded.
+    // Never lower the term of an existing marker, because the log may have lost that term too.
     let line =
         read_json_line(disk, path, FORMAT).map_err(disk_error("read the marker at", path))?;
-    let earlier = line.and_then(|json| serde_json::from_str::<MarkerJson>(&json.ok()?).ok());
-    let earlier = earlier.filter(|marker| marker.cluster == cluster && marker.member == member);
-    let term = earlier.map_or(term, |marker| term.max(Term(marker.term)));
+    let existing_marker = line
+        .and_then(|json| serde_json::from_str::<MarkerJson>(&json.ok()?).ok())
+        .filter(|marker| marker.cluster == cluster && marker.member == member);
+    let term = existing_marker.map_or(term, |marker| term.max(Term(marker.term)));
 
     serde_json::to_string(&MarkerJson { cluster, member, term: term.0 })
         .map_err(Into::into)
@@ -72,39 +73,43 @@ pub fn write_lost_log_marker(
         .map_err(disk_error("write the marker at", path))
 }
 
-/// Reads the marker, and returns the last term with lost promises, or 0. `last` is the term of the
-/// log's last entry. The hard state moves past the lost terms, so that a leader of one of them
-/// steps down. Such a leader may count on entries that are lost here, and would never send them
-/// again.
+/// Returns the last term in which promises may have been lost, or 0. Removes an obsolete marker.
+///
+/// Also advances `hard_state` past that term, so that any leader of an affected term steps down.
+/// Such a leader may believe that this member has the lost entries, and would never resend them.
 pub(crate) fn load(
     disk: &Arc<dyn Disk>,
     options: &Options,
     owner: Identity,
-    last: Term,
-    (wal, state): (&mut Wal, &mut HardState),
+    last_entry_term: Term,
+    wal: &mut Wal,
+    hard_state: &mut HardState,
 ) -> Result<Term, BootError> {
-    let path = path(options);
-    let found =
+    let path = marker_path(options);
+    let line =
         read_json_line(&**disk, &path, FORMAT).map_err(disk_error("read the marker at", &path))?;
-    let Some(found) = found else { return Ok(Term(0)) };
-    let found = found.and_then(|json| Ok(serde_json::from_str::<MarkerJson>(&json)?));
-    let MarkerJson { cluster, member, term } = found.map_err(|why| {
+    let Some(line) = line else { return Ok(Term(0)) };
+    let marker = line.and_then(|json| Ok(serde_json::from_str::<MarkerJson>(&json)?));
+    let MarkerJson { cluster, member, term } = marker.map_err(|error| {
         let path = path.display();
         BootError::Directory(format!(
             "{path} says that this member has lost the end of its log, and cannot be read \
-             ({why}): if the other members accept writes without it, remove it from the cluster, \
+             ({error}): if the other members accept writes without it, remove it from the cluster, \
              move its directory aside, and add it again. If they are lost, use `etcdutl recover`"
         ))
     })?;
     let term = Term(term);
-    let is_of_another = (cluster, member) != (owner.cluster.to_string(), owner.member.to_string());
-    if is_of_another || last > term || options.force_new_cluster {
+
+    let has_other_owner =
+        cluster != owner.cluster.to_string() || member != owner.member.to_string();
+    if has_other_owner || last_entry_term > term || options.force_new_cluster {
         clear_marker(&**disk, &path).map_err(disk_error("remove", &path))?;
         return Ok(Term(0));
     }
-    if state.term <= term {
-        *state = HardState { term: Term(term.0 + 1), vote: owner.member, ..*state };
-        wal.save(Some(state), &[], true)?;
+
+    if hard_state.term <= term {
+        *hard_state = HardState { term: Term(term.0 + 1), vote: owner.member, ..*hard_state };
+        wal.save(Some(hard_state), &[], true)?;
     }
     tracing::warn!(
         term = term.0,

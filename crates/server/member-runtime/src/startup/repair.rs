@@ -1,34 +1,36 @@
-//! Repair from peers: a start that finds its db damaged, missing or behind its log fetches the db
-//! of another member.
+//! Repair from peers: if the database is damaged, missing or older than the log at startup, the
+//! member fetches another member's database.
 //!
-//! **Why that is safe.** A member's promises are in its log: acknowledged entries, the term and the
-//! vote. While the log is undamaged, no promise is lost with the db, which only holds the result of
-//! committed entries. Any other member's db is such a result, up to the last entry that the other
-//! member has applied. Applied entries are committed and stay so, whichever member leads, and with
-//! or without a quorum. Such a db can replace ours if it reaches at least to the beginning of our
-//! log. Until the repair is done, the member takes no part in anything, as if it were down.
+//! **Why this is safe.** Everything a member has promised to its peers is in its log: the
+//! acknowledged entries, the term and the vote. As long as the log is intact, losing the database
+//! breaks no promise, because the database only holds the result of applying committed entries. The
+//! same is true of every other member's database, and committed entries stay committed regardless
+//! of who leads or whether there is a quorum. Any of these databases can therefore replace the
+//! local one if it reaches at least the beginning of the local log. During the repair, the member
+//! appears to be down.
 //!
-//! **How the db is installed.** The db arrives in a file of its own, and every page and row is
-//! checked, as in a restore. If the log contains the last entry of the db, the db takes its place,
-//! and the entries after it are applied again. If not, because the others have gone on, the db is
-//! handled like a leader's snapshot:
+//! **How the database is installed.** It is downloaded to a temporary file, and every page and row
+//! is verified, as in a restore. If the log contains the database's last applied entry, the file is
+//! moved into place and the later entries are applied again. Otherwise the cluster has moved on,
+//! and the database is handled like a leader's snapshot:
 //!
-//! 1. The file gets the name of a received db.
-//! 2. A `.snap` file is written with the db's members.
-//! 3. The log records the snapshot, with a hard state that claims nothing beyond it.
-//! 4. The db takes its place.
+//! 1. The file is renamed to the path of a received database.
+//! 2. A `.snap` file is written with the database's membership.
+//! 3. The log records the snapshot, with a hard state that commits nothing beyond it.
+//! 4. The file is moved into place.
 //!
-//! A crash between any two steps leaves a directory that the next start repairs, with the received
-//! db if that is complete.
+//! After a crash between any two steps, the next startup repeats the repair. It reuses the received
+//! database if that is complete.
 //!
-//! **A damaged log** that can be read again after the damage (see `wal::salvage`) has lost a few
-//! entries and nothing else. A db that contains them makes up for them, and the log starts anew
-//! after it. The member's own db is used if it has got that far. If the end of the log is lost,
-//! perhaps with the vote, the log starts anew only after all others have said what this member may
-//! have promised (`promised_term`). Otherwise the member might break a promise.
+//! **A damaged log** that is readable again after the damage (see `wal::salvage`) has lost only a
+//! few entries. A database that has applied them makes up for the loss, and the log is restarted
+//! from that database. The member's own database is used if it is recent enough. If the end of the
+//! log is lost, perhaps including a vote, the log is restarted only after all other members have
+//! reported their terms (`promised_term`). Otherwise the member might break a promise.
 //!
-//! The last damaged file is kept as `db.broken`. No db is fetched with `--repair-from-peers=false`
-//! or `--force-new-cluster`. A member without peers recovers from its own files (`single_member`).
+//! The most recently replaced database is kept as `db.broken`. Nothing is fetched with
+//! `--repair-from-peers=false` or `--force-new-cluster`. A member without peers recovers from its
+//! own files (`single_member`).
 
 mod promised_term;
 mod replacement_db;
@@ -50,20 +52,20 @@ use crate::startup::error::{BootError, disk_error};
 use crate::storage::snapshot_receiver::received_db_path;
 use crate::{Identity, Options};
 use replacement_db::VerifiedDb;
-use surviving_log::{LogFit, SurvivingLog};
+use surviving_log::{LogAction, SurvivingLog};
 
-/// Most repairs in one start. More than one file can be damaged, and a crash between two steps
-/// leaves another repair to do.
+/// Maximum number of repairs per startup. Several may be needed, because more than one file can be
+/// damaged, and an interrupted repair has to be repeated.
 const REPAIRS_MAX: u64 = 3;
-/// Name under which a db arrives. A start removes files with this prefix.
-const FETCHED_DB: &str = "tmp.fetched.db";
+/// Temporary file name for a database download. Startup removes all files that begin with `tmp`.
+const FETCHED_DB_FILE_NAME: &str = "tmp.fetched.db";
 
-/// Number of repairs that a start has made.
+/// Number of repairs made during one startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounts {
-    /// Dbs that were fetched from other members.
+    /// Databases that were fetched from other members.
     pub dbs: u64,
-    /// Damaged logs that were started anew.
+    /// Damaged logs that were restarted from a database.
     pub logs: u64,
 }
 
@@ -78,21 +80,22 @@ struct Repair<'a> {
 /// Boots like [`boot`], and repairs a damaged directory with the help of other members.
 ///
 /// # Errors
-/// The errors of [`boot`], and [`BootError::NotRepaired`] when no other member helps or may be
-/// asked.
+/// Fails like [`boot`]. Returns [`BootError::NotRepaired`] if no member provides a usable database,
+/// or if fetching one is not allowed.
 pub fn boot_with_repair(
     disk: &Arc<dyn Disk>,
     options: &Options,
     transport: &dyn Transport,
     seed: u64,
-    tuning: &mut dyn BootHooks,
+    hooks: &mut dyn BootHooks,
 ) -> Result<(Booted, RepairCounts), BootError> {
     let repair = Repair { seed, disk, options, transport };
     let mut repairs = RepairCounts::default();
+
     loop {
-        let (why, error) = match repair.recorded_damage()? {
-            Some(why) => (why, None),
-            None => match boot(repair.disk, repair.options, seed, tuning) {
+        let (damage, error) = match repair.read_recorded_damage()? {
+            Some(damage) => (damage, None),
+            None => match boot(repair.disk, repair.options, seed, hooks) {
                 Ok(booted) => return Ok((booted, repairs)),
                 Err(error)
                     if error.is_db_damage() || error.is_log_damage() || error.is_log_gap() =>
@@ -102,113 +105,121 @@ pub fn boot_with_repair(
                 Err(error) => return Err(error),
             },
         };
+
         if repairs.dbs + repairs.logs >= REPAIRS_MAX {
             return Err(BootError::Directory(format!(
-                "{why}, and it keeps recurring: check the disk"
+                "{damage}, and it keeps recurring: check the disk"
             )));
         }
         mainstay_events::emit!(
             options.events,
             Damage,
             warn,
-            error = %why,
+            error = %damage,
             "found damage at startup"
         );
 
-        // A damage marker rules out the member's own db, even if it opens.
-        if error.is_some() && repair.recover_single_member(&why)? {
+        // A damage marker rules out the member's own database, even if it opens.
+        if error.is_some() && repair.recover_single_member(&damage)? {
             repairs.logs += 1;
             continue;
         }
-        let is_proven = error.as_ref().is_none_or(BootError::proves_damage);
-        let is_cut = matches!(error, Some(BootError::LogCut { .. }));
+
+        let is_damage_proven = error.as_ref().is_none_or(BootError::proves_damage);
+        let is_log_truncated = matches!(error, Some(BootError::LogTruncated { .. }));
         if let Some(error) = error.filter(BootError::is_log_gap) {
             return Err(error);
         }
-        repair.repair(why, is_cut, &mut repairs).map_err(|error| {
-            if is_proven { error } else { BootError::Unreadable(Box::new(error)) }
+        repair.repair(damage, is_log_truncated, &mut repairs).map_err(|error| {
+            if is_damage_proven { error } else { BootError::Unreadable(Box::new(error)) }
         })?;
     }
 }
 
 impl Repair<'_> {
-    fn marker(&self) -> PathBuf {
+    fn damage_marker_path(&self) -> PathBuf {
         marker_path(&self.options.member_dir())
     }
 
-    /// Returns the damage that an earlier run of this member has recorded.
-    fn recorded_damage(&self) -> Result<Option<String>, BootError> {
-        let path = self.marker();
-        let wal = self.options.wal_path();
-        let found =
+    /// Returns a description of the damage that an earlier run recorded in the damage marker.
+    fn read_recorded_damage(&self) -> Result<Option<String>, BootError> {
+        let path = self.damage_marker_path();
+        let wal_dir = self.options.wal_path();
+        let marker =
             read_marker(&**self.disk, &path).map_err(disk_error("read the marker at", &path))?;
-        // Without a log the directory belongs to no member, and the error of the start is clearer.
-        if found == Marker::None || !mainstay_wal::exists(&**self.disk, &wal)? {
+        // A directory without a log belongs to no member, and `boot` reports that more clearly.
+        if marker == Marker::None || !mainstay_wal::exists(&**self.disk, &wal_dir)? {
             return Ok(None);
         }
-        let damage = match found {
+
+        let damage = match marker {
             Marker::None => return Ok(None),
-            Marker::Unreadable(why) => {
+            Marker::Unreadable(reason) => {
                 let path = path.display();
-                return Ok(Some(format!("{path} says that something is damaged ({why})")));
+                return Ok(Some(format!("{path} says that something is damaged ({reason})")));
             }
             Marker::Damage(damage) => damage,
         };
-        let is = surviving_log::owner(self.disk, self.options)?;
-        if is.is_some_and(|is| is != (Identity { cluster: damage.cluster, member: damage.member }))
-        {
+
+        let log_owner = surviving_log::read_owner(self.disk, self.options)?;
+        let marker_owner = Identity { cluster: damage.cluster, member: damage.member };
+        if log_owner.is_some_and(|owner| owner != marker_owner) {
             tracing::info!(path = %path.display(), "removed a marker about another member's damage");
             clear_marker(&**self.disk, &path).map_err(disk_error("remove", &path))?;
             return Ok(None);
         }
-        let Damage { file, offset, what, .. } = damage;
+
+        let Damage { file, offset, what: description, .. } = damage;
         let path = path.display();
         Ok(Some(format!(
-            "{file} is damaged at offset {offset}: {what} (found by an earlier run and recorded \
-             in {path}; `etcdutl repair` removes that marker)"
+            "{file} is damaged at offset {offset}: {description} (found by an earlier run and \
+             recorded in {path}; `etcdutl repair` removes that marker)"
         )))
     }
 
-    /// Finds a db that can replace the damaged one, puts it in place, and starts a damaged log
-    /// anew.
+    /// Finds a usable database, moves it into place, and restarts the log if that is damaged.
     fn repair(
         &self,
-        why: String,
-        is_cut: bool,
+        damage: String,
+        is_log_truncated: bool,
         repairs: &mut RepairCounts,
     ) -> Result<(), BootError> {
-        let mut surviving = SurvivingLog::open(self, is_cut)?;
-        if surviving.lacks_end() {
-            self.learn_promised_term(&surviving, &why)?;
+        let mut log = SurvivingLog::open(self, is_log_truncated)?;
+        if log.has_lost_end() {
+            self.record_promised_term(&log, &damage)?;
         }
-        let is_log = surviving.is_damaged();
-        let found = self.find_db(&surviving, &why)?;
-        let index = found.index.0;
-        let term = found.term.0;
-        self.install(&mut surviving, &found)?;
-        if is_log {
+
+        let is_log_damaged = log.is_damaged();
+        let db = self.find_db(&log, &damage)?;
+        let index = db.index.0;
+        let term = db.term.0;
+        self.install(&mut log, &db)?;
+
+        if is_log_damaged {
             repairs.logs += 1;
-            let kept = self.options.wal_path().join("*.wal.broken");
-            let what = match surviving.lacks_end() {
-                true => "the damaged log was restarted; the leader sends the lost entries",
-                false => "the damaged log was restarted; no entry was lost",
+            let broken_segments = self.options.wal_path().join("*.wal.broken");
+            let message = if log.has_lost_end() {
+                "the damaged log was restarted; the leader sends the lost entries"
+            } else {
+                "the damaged log was restarted; no entry was lost"
             };
-            let kept = kept.display();
             mainstay_events::emit!(
                 self.options.events,
                 Damage,
                 warn,
                 "snapshot-index" = index,
                 "snapshot-term" = term,
-                kept = %kept,
-                "{what}"
+                kept = %broken_segments.display(),
+                "{message}"
             );
         }
-        if found.is_own(self) {
+
+        if db.is_own(self) {
             return Ok(());
         }
-        let marker = self.marker();
-        clear_marker(&**self.disk, &marker).map_err(disk_error("remove", &marker))?;
+
+        let marker_path = self.damage_marker_path();
+        clear_marker(&**self.disk, &marker_path).map_err(disk_error("remove", &marker_path))?;
         repairs.dbs += 1;
         mainstay_events::emit!(
             self.options.events,
@@ -216,60 +227,68 @@ impl Repair<'_> {
             warn,
             "applied-index" = index,
             "applied-term" = term,
-            from = %found.from,
+            from = %db.source,
             kept = %self.broken_db_path().display(),
             "replaced the damaged database with another member's"
         );
         Ok(())
     }
 
-    /// Returns the path at which the damaged db is kept.
+    /// Returns the path at which the damaged database is kept.
     fn broken_db_path(&self) -> PathBuf {
         self.options.snap_path().join("db.broken")
     }
 
-    fn install(&self, surviving: &mut SurvivingLog, found: &VerifiedDb) -> Result<(), BootError> {
-        let fit = surviving.fit(found.index, found.term).map_err(|why| {
-            self.not_repaired(why.to_string(), "the database does not match the log of this member")
+    /// Makes `db` the member's database, and restarts the log from it if necessary.
+    fn install(&self, log: &mut SurvivingLog, db: &VerifiedDb) -> Result<(), BootError> {
+        let action = log.action_for_db(db.index, db.term).map_err(|mismatch| {
+            self.not_repaired(
+                mismatch.to_string(),
+                "the database does not match the log of this member",
+            )
         })?;
-        match fit {
-            LogFit::Continues => self.replace_db(&found.path),
-            LogFit::StartsAnew if found.is_own(self) => {
-                surviving.restart_from(self, &found.snapshot)
-            }
-            LogFit::StartsAnew => {
-                let received = received_db_path(&self.options.snap_path(), found.index);
-                if found.path != received {
-                    self.rename(&found.path, &received)?;
+
+        match action {
+            LogAction::Keep => self.replace_db(&db.path),
+            LogAction::Restart if db.is_own(self) => log.restart_from(self, &db.snapshot),
+            LogAction::Restart => {
+                let received_path = received_db_path(&self.options.snap_path(), db.index);
+                if db.path != received_path {
+                    self.rename(&db.path, &received_path)?;
                 }
-                surviving.restart_from(self, &found.snapshot)?;
-                self.replace_db(&received)
+                log.restart_from(self, &db.snapshot)?;
+                self.replace_db(&received_path)
             }
         }
     }
 
-    /// Keeps the old db under another name, and gives its name to the new one.
-    fn replace_db(&self, new: &Path) -> Result<(), BootError> {
-        let db = self.options.db_path();
-        let broken = self.broken_db_path();
-        if self.exists(&db)? {
-            self.rename(&db, &broken)?;
+    /// Renames the current database to `db.broken`, and moves `new_path` into its place.
+    fn replace_db(&self, new_path: &Path) -> Result<(), BootError> {
+        let db_path = self.options.db_path();
+        let broken_path = self.broken_db_path();
+        if self.exists(&db_path)? {
+            self.rename(&db_path, &broken_path)?;
         }
-        // The checksums belong to the old db. Without them it would pass for intact, so they go last.
-        let checksums = self.options.checksums_path();
-        if self.exists(&checksums)? {
-            self.disk.remove_file(&checksums).map_err(disk_error("remove", &checksums))?;
-            let directory = checksums.parent().expect("they lie in the member's directory");
+
+        // Remove the checksums only now. Without them, the damaged database would look intact.
+        let checksums_path = self.options.checksums_path();
+        if self.exists(&checksums_path)? {
+            self.disk
+                .remove_file(&checksums_path)
+                .map_err(disk_error("remove", &checksums_path))?;
+            let directory =
+                checksums_path.parent().expect("the file is inside the member directory");
             self.disk.sync_dir(directory).map_err(disk_error("sync", directory))?;
         }
-        self.rename(new, &db)
+
+        self.rename(new_path, &db_path)
     }
 
     fn exists(&self, path: &Path) -> Result<bool, BootError> {
         Ok(self.disk.metadata(path).map_err(disk_error("look at", path))?.is_some())
     }
 
-    /// Renames a file in the directory of the db.
+    /// Durably renames a file within the snapshot directory.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), BootError> {
         let directory = self.options.snap_path();
         self.disk.rename(from, to).map_err(disk_error("rename", from))?;
@@ -277,7 +296,7 @@ impl Repair<'_> {
     }
 
     /// Returns the error for damage that is not repaired, with advice for the operator.
-    fn not_repaired(&self, found: impl Into<String>, why: impl Into<String>) -> BootError {
+    fn not_repaired(&self, damage: impl Into<String>, reason: impl Into<String>) -> BootError {
         let dir = self.options.data_dir.display();
         let wal_dir = self.options.wal_dir.as_ref();
         let wal_flag =
@@ -290,11 +309,11 @@ impl Repair<'_> {
              --initial-cluster-state=existing",
             self.options.name
         );
-        BootError::NotRepaired { found: found.into(), why: why.into(), advice }
+        BootError::NotRepaired { damage: damage.into(), reason: reason.into(), advice }
     }
 }
 
-/// Returns the lowest index that a db must contain.
-fn min_index(base: Index) -> Index {
-    base.max(Index(1))
+/// Returns the minimum applied index of a replacement database, which must never be empty.
+fn min_replacement_index(required_index: Index) -> Index {
+    required_index.max(Index(1))
 }

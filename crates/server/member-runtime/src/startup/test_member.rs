@@ -1,6 +1,6 @@
-//! A lone voter without threads, which makes the directories for the tests of a start.
+//! A single-voter member without threads, which produces data directories for the startup tests.
 //!
-//! With threads, a late committer would leave other snapshots and segments in each run.
+//! With threads, the committer's timing would leave different snapshots and segments in each run.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use super::boot::{BootHooks, boot};
 use crate::simulation::{Environment, NextTurn, Parts, SimulatedMember};
 use crate::{Handle, NoPeers, Options, RequestField};
 
-/// Time that passes in one round of turns.
-const ROUND: Duration = Duration::from_millis(1);
-/// Most rounds of one wait.
+/// Simulated time that passes in each round, in which every part gets to run.
+const ROUND_DURATION: Duration = Duration::from_millis(1);
+/// Maximum number of rounds to wait for a condition.
 const ROUNDS_MAX: usize = 10_000;
 
-/// Uses segments so small that old ones are removed.
+/// Hooks that make WAL segments so small that a few writes cause old ones to be purged.
 pub(crate) struct SmallSegments;
 
 impl BootHooks for SmallSegments {
@@ -38,66 +38,71 @@ pub(super) struct TestMember {
 }
 
 impl TestMember {
-    /// Starts a member on `disk`, and runs it until it leads.
+    /// Starts a member on `disk` and runs it until it is the leader.
     pub(super) fn start(disk: &SimDisk, options: &Options) -> TestMember {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-        let booted = boot(&disk, options, 1, &mut SmallSegments).expect("starts");
+        let booted = boot(&disk, options, 1, &mut SmallSegments).expect("the member boots");
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let transport = Arc::new(NoPeers);
         let hooks = Arc::new(());
         let env = Environment { disk, clock: clock.clone(), transport, hooks, seed: 1 };
         let (member, parts) = SimulatedMember::new(options.clone(), env, booted);
-        let mut started = TestMember { member, parts, clock };
-        started.run_until(|member| member.member.handle.leads());
-        started.settle();
-        started
+
+        let mut test_member = TestMember { member, parts, clock };
+        test_member.run_until(|member| member.member.handle.leads());
+        test_member.run_until_idle();
+        test_member
     }
 
     pub(super) fn handle(&self) -> Handle {
         self.member.handle.clone()
     }
 
-    /// Puts 300 bytes under the key with this number.
+    /// Puts a 300-byte value under the key `k{number}`.
     pub(super) fn put(&mut self, number: usize) {
         let key = format!("k{number}").into();
         let value = vec![b'v'; 300].into();
-        let put = pb::PutRequest { key, value, ..Default::default() };
-        self.block_on(self.handle().propose(RequestField::Put, &put)).expect("put");
+        let request = pb::PutRequest { key, value, ..Default::default() };
+        self.block_on(self.handle().propose(RequestField::Put, &request))
+            .expect("the put succeeds");
     }
 
-    /// Runs the member until `request` is answered.
+    /// Runs the member until `request` completes.
     pub(super) fn block_on<T>(&mut self, request: impl Future<Output = T>) -> T {
-        // Requests need a runtime for their timeouts. This one never runs, so no timeout ends.
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        let runtime = runtime.expect("a runtime");
-        let _entered = runtime.enter();
+        // Requests need a Tokio runtime for their timeouts. It is never driven, so none expires.
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .expect("the runtime is created");
+        let _runtime_guard = runtime.enter();
+
         let mut request = pin!(request);
-        let mut answer = None;
+        let mut response = None;
         self.run_until(|_| {
-            if let Poll::Ready(reply) =
+            if let Poll::Ready(output) =
                 request.as_mut().poll(&mut Context::from_waker(Waker::noop()))
             {
-                answer = Some(reply);
+                response = Some(output);
             }
-            answer.is_some()
+            response.is_some()
         });
-        answer.expect("the wait has ended")
+        response.expect("the request has completed")
     }
 
     /// Finishes all queued work, and stops as [`Driver::stop`](crate::Driver::stop) does.
     pub(super) fn stop(mut self) {
-        self.settle();
+        self.run_until_idle();
         let shared = self.handle().shared;
         shared.consensus.stop();
-        self.settle();
+        self.run_until_idle();
         shared.committer.stop();
-        self.settle();
+        self.run_until_idle();
         shared.log.stop();
-        self.settle();
+        self.run_until_idle();
     }
 
-    fn settle(&mut self) {
-        self.round();
+    fn run_until_idle(&mut self) {
+        self.run_round();
         self.run_until(|member| member.parts.iter().all(|(_, part)| part.inbox().is_empty()));
     }
 
@@ -106,20 +111,20 @@ impl TestMember {
             if is_done(self) {
                 return;
             }
-            self.round();
+            self.run_round();
         }
         panic!("the member hangs: {:?}", self.member.stop_reason());
     }
 
-    /// Gives each part its turns until the part waits.
-    fn round(&mut self) {
-        self.clock.advance(ROUND);
+    /// Advances the clock, runs each part until it has to wait, and drops the parts that exit.
+    fn run_round(&mut self) {
+        self.clock.advance(ROUND_DURATION);
         self.parts.retain_mut(|(_, part)| {
             loop {
                 match part.turn() {
                     NextTurn::Now => {}
                     NextTurn::OnInput(_) if !part.inbox().is_empty() => {}
-                    next => return next != NextTurn::Never,
+                    next_turn => return next_turn != NextTurn::Never,
                 }
             }
         });

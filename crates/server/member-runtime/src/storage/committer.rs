@@ -1,10 +1,10 @@
-//! Committer thread: writes applied changes to the db file, asynchronously.
+//! Committer thread: writes applied changes to the database file in the background.
 //!
-//! The log is the only synchronous write of a request. The committer commits pending rows after
-//! `--backend-batch-interval`, or sooner when `--backend-batch-limit` operations or many bytes
-//! are pending, or later after many [small commits](small_commits). The thread also takes the
-//! snapshots that let log segments be removed, shrinks the db file, and reads what a slow follower
-//! needs: the db, or entries of the log files.
+//! A request only waits for the log. The committer commits pending rows after
+//! `--backend-batch-interval`: sooner if `--backend-batch-limit` operations or many bytes are
+//! pending, and later after many [small commits](small_commits). The thread also takes the
+//! snapshots that allow log segments to be purged, shrinks the database file, and pins the database
+//! so that it can be copied to another member or to the archive.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -40,14 +40,15 @@ pub(crate) use online_defrag::OnlineDefrag;
 use online_defrag::StepOutcome;
 pub(crate) use small_commits::SmallCommits;
 
-/// Reports an event to the consensus thread.
+/// Callback that reports an event to the consensus thread.
+// RENAME Notify=MemberEventCallback
 pub(crate) type Notify = Arc<dyn Fn(MemberEvent) + Send + Sync>;
 
-/// Time between two attempts to write to a full disk.
-const RETRY: Duration = Duration::from_secs(1);
-/// Time between two attempts to store the page checksums. A failed one takes the last blocks of a full
-/// disk for a moment.
-const CHECKSUMS_RETRY: Duration = Duration::from_secs(2);
+/// Delay before a write to a full disk is retried.
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before storing the page checksums is retried. Each failed attempt briefly uses up the last
+/// blocks of a full disk.
+const CHECKSUMS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// State of the committer thread.
 pub(crate) struct Committer {
@@ -55,6 +56,7 @@ pub(crate) struct Committer {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) snap_dir: PathBuf,
     pub(crate) max_snapshots: usize,
+    /// Normal delay between applying a row and committing it (`--backend-batch-interval`).
     pub(crate) interval: Duration,
     pub(crate) small_commits: SmallCommits,
     pub(crate) limit: BatchLimit,
@@ -67,44 +69,45 @@ pub(crate) struct Committer {
     pub(crate) space: SpaceMonitor,
     /// Time of the next attempt to store the page checksums, after a failure.
     pub(crate) checksums_due: Option<Duration>,
-    /// Requested snapshot that is not on the disk yet.
+    /// A requested snapshot that has not been saved yet.
     pub(crate) requested_snapshot: Option<SnapshotRequest>,
-    /// Publishes the newest view again, so that older views hold no page of the file.
+    /// Republishes the newest view, which releases the pages pinned by the previous one.
     pub(crate) publish_view: Arc<dyn Fn() + Send + Sync>,
     pub(crate) online_defrag: OnlineDefrag,
     /// The quota in bytes; `None` means no quota.
     pub(crate) quota: Option<u64>,
-    /// Returns whether a NOSPACE alarm waits for the db to shrink (`--quota-auto-disarm-percent`).
+    /// Returns whether shrinking could disarm a NOSPACE alarm (`--quota-auto-disarm-percent`).
     pub(crate) awaits_disarm: Box<dyn Fn() -> bool + Send>,
 }
 
-/// The part of the committer thread.
+/// The [`Part`] that runs on the committer thread.
 pub(crate) struct CommitPart {
     committer: Committer,
     commands: CommitQueue,
-    /// When pending rows are committed.
-    due: Option<Duration>,
+    /// When the pending rows should be committed, if there are any.
+    commit_due: Option<Duration>,
 }
 
 impl Part for CommitPart {
     fn turn(&mut self) -> NextTurn {
-        let CommitPart { committer, commands, due } = self;
+        let CommitPart { committer, commands, commit_due } = self;
         let outcome = match commands.try_recv() {
             Some(CommitCommand::Stop) => {
-                committer.end(commands);
+                committer.shut_down(commands);
                 return NextTurn::Never;
             }
-            command => committer.execute(command, commands, due),
+            command => committer.execute(command, commands, commit_due),
         };
+
         match outcome {
             // Pending rows keep their due time.
             StepOutcome::NothingCommitted => {}
             StepOutcome::Committed(Ok(())) => {
                 committer.schedule_defrag();
                 committer.space.set_db_full(false);
-                *due = None;
+                *commit_due = None;
             }
-            StepOutcome::Committed(Err(Failure::DiskFull(error))) => {
+            StepOutcome::Committed(Err(CommitterError::DiskFull(error))) => {
                 if committer.space.set_db_full(true) {
                     mainstay_events::emit!(
                         committer.stats.cluster_events,
@@ -114,20 +117,24 @@ impl Part for CommitPart {
                         "no space on the disk; the uncommitted rows are safe in the log"
                     );
                 }
-                // If the reserve file was given up, the commit is retried at once.
-                let rest = !committer.space.release_reserve(DiskUser::Db);
-                *due = Some(committer.clock.now() + if rest { RETRY } else { Duration::ZERO });
+
+                // Retry immediately if releasing the reserve freed some space.
+                let has_freed_space = committer.space.release_reserve(DiskUser::Db);
+                let delay = if has_freed_space { Duration::ZERO } else { FULL_DISK_RETRY_INTERVAL };
+                *commit_due = Some(committer.clock.now() + delay);
             }
-            StepOutcome::Committed(Err(Failure::Fatal { what, error })) => {
-                tracing::error!(%error, "{what}");
-                committer.stop.fail(format!("{what}: {error}"));
+            StepOutcome::Committed(Err(CommitterError::Fatal { message, error })) => {
+                tracing::error!(%error, "{message}");
+                committer.stop.fail(format!("{message}: {error}"));
                 return NextTurn::Never;
             }
         }
-        committer.keep_checksums();
-        let defrag = earliest(committer.defrag_due(), committer.online_defrag.check_at);
-        let chores = earliest(committer.checksums_due, defrag);
-        NextTurn::OnInput(earliest(*due, chores))
+
+        committer.retry_failed_checksums();
+        let defrag_due =
+            earliest(committer.defrag_due(), committer.online_defrag.next_client_check);
+        let maintenance_due = earliest(committer.checksums_due, defrag_due);
+        NextTurn::OnInput(earliest(*commit_due, maintenance_due))
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -136,219 +143,257 @@ impl Part for CommitPart {
 }
 
 impl Committer {
-    /// Returns the part that runs this committer.
+    /// Wraps this committer in a [`Part`] that executes `commands`.
     pub(crate) fn into_part(mut self, commands: CommitQueue) -> CommitPart {
         self.schedule_defrag();
-        CommitPart { committer: self, commands, due: None }
+        CommitPart { committer: self, commands, commit_due: None }
     }
 
-    /// Executes a command, or without one the work that is due.
+    /// Executes `command`, or any work that is due if there is no command.
     fn execute(
         &mut self,
         command: Option<CommitCommand>,
         commands: &CommitQueue,
-        due: &mut Option<Duration>,
+        commit_due: &mut Option<Duration>,
     ) -> StepOutcome {
         let now = self.clock.now();
         let result = match command {
             Some(CommitCommand::RowsPending) => {
-                due.get_or_insert(now + self.interval);
-                // A commit may have taken the rows since. The applier must report the next ones,
-                // because it waits for their commit.
-                commands.flags.notified_full.store(false, Ordering::SeqCst);
+                commit_due.get_or_insert(now + self.interval);
+                // The reported rows may already be committed. Clear the flag so that the applier
+                // reports the next ones, because it may be waiting for their commit.
+                commands.flags.is_limit_reported.store(false, Ordering::SeqCst);
                 if !self.limit.is_reached(&self.backend, &commands.flags) || self.space.is_db_full()
                 {
                     return StepOutcome::NothingCommitted;
                 }
                 self.commit(commands)
             }
-            Some(CommitCommand::Commit(slot)) => reply(slot, self.commit(commands)),
-            Some(CommitCommand::Defragment(compacted, slot)) => {
-                self.online_defrag.queue(compacted, slot, now);
+            Some(CommitCommand::Commit(reply_sender)) => {
+                send_reply(reply_sender, self.commit(commands))
+            }
+            Some(CommitCommand::Defragment(compact_revision, reply_sender)) => {
+                self.online_defrag.queue(compact_revision, reply_sender, now);
                 return StepOutcome::NothingCommitted;
             }
-            Some(CommitCommand::Snapshot(state)) => {
-                self.requested_snapshot = Some(state);
+            Some(CommitCommand::Snapshot(request)) => {
+                self.requested_snapshot = Some(request);
                 Ok(())
             }
-            Some(CommitCommand::SnapshotFor(to)) => self.snapshot_for(commands, to),
-            Some(CommitCommand::ExportDb(slot)) => self.export_db(commands, slot),
-            None if self.online_defrag.check_at.is_some_and(|due| due <= now) => {
+            Some(CommitCommand::SnapshotFor(follower)) => {
+                self.prepare_follower_snapshot(commands, follower)
+            }
+            Some(CommitCommand::ExportDb(reply_sender)) => self.export_db(commands, reply_sender),
+            None if self.online_defrag.next_client_check.is_some_and(|due| due <= now) => {
                 match self.begin_requested_defrag(commands) {
                     Ok(()) => return StepOutcome::NothingCommitted,
-                    failed => failed,
+                    Err(error) => Err(error),
                 }
             }
-            None if self.is_defrag_due(commands) => match self.defrag_step(commands) {
-                StepOutcome::Committed(done) => done,
-                nothing => return nothing,
+            None if self.is_defrag_due(commands) => match self.run_defrag_step(commands) {
+                StepOutcome::Committed(result) => result,
+                StepOutcome::NothingCommitted => return StepOutcome::NothingCommitted,
             },
-            None if due.is_some_and(|due| due <= now) => {
-                if self.postpones_commit(now) {
-                    *due = Some(now + self.interval);
+            None if commit_due.is_some_and(|due| due <= now) => {
+                if self.should_postpone_commit(now) {
+                    *commit_due = Some(now + self.interval);
                     return StepOutcome::NothingCommitted;
                 }
                 self.commit(commands)
             }
             Some(CommitCommand::Stop) | None => return StepOutcome::NothingCommitted,
         };
-        // A snapshot that found the disk full follows the next commit.
-        StepOutcome::Committed(result.and_then(|()| self.snapshot(commands)))
+
+        // This also retries a snapshot that failed earlier on a full disk.
+        StepOutcome::Committed(result.and_then(|()| self.save_requested_snapshot(commands)))
     }
 
-    /// Returns whether the commit that is due has to wait, because it is small.
-    fn postpones_commit(&mut self, now: Duration) -> bool {
-        !self.space.is_db_full() && !self.small_commits.allow(now, self.backend.pending_bytes())
+    /// Returns whether the rate limit on small commits delays this one. If not, uses up a token.
+    fn should_postpone_commit(&mut self, now: Duration) -> bool {
+        if self.space.is_db_full() {
+            return false;
+        }
+        !self.small_commits.try_acquire(now, self.backend.pending_bytes())
     }
 
-    /// Reports a failure to store the page checksums, and tries again when that is due. A start
-    /// without them takes a damaged page for intact.
-    fn keep_checksums(&mut self) {
+    /// Logs a failure to store the page checksums, and retries when that is due. Without them, the
+    /// next startup could mistake a damaged page for an intact one.
+    fn retry_failed_checksums(&mut self) {
         let now = self.clock.now();
-        if let Some(why) = self.backend.take_checksum_error() {
-            tracing::warn!(why, "failed to save the database page checksums");
-            self.checksums_due = Some(now + CHECKSUMS_RETRY);
+        if let Some(reason) = self.backend.take_checksum_error() {
+            tracing::warn!(why = reason, "failed to save the database page checksums");
+            self.checksums_due = Some(now + CHECKSUMS_RETRY_INTERVAL);
         } else if self.checksums_due.is_some_and(|due| due <= now) {
-            self.checksums_due = (!self.backend.retry_checksums()).then_some(now + CHECKSUMS_RETRY);
+            let is_stored = self.backend.retry_checksums();
+            self.checksums_due =
+                if is_stored { None } else { Some(now + CHECKSUMS_RETRY_INTERVAL) };
         }
     }
 
-    fn end(&mut self, commands: &CommitQueue) {
+    fn shut_down(&mut self, commands: &CommitQueue) {
         self.stop_defrag();
-        if let Err(failure) = self.commit(commands) {
-            let error = failure.to_string();
+        if let Err(error) = self.commit(commands) {
+            let error = error.to_string();
             tracing::error!(%error, "failed to commit at shutdown; all entries are safe in the log");
         }
         self.backend.retry_checksums();
     }
 
-    fn commit(&self, commands: &CommitQueue) -> Result<(), Failure> {
-        self.commit_moving(commands, 0).map(drop)
+    fn commit(&self, commands: &CommitQueue) -> Result<(), CommitterError> {
+        self.commit_and_move_pages(commands, 0).map(drop)
     }
 
-    /// Commits pending rows, and moves `bytes` of pages if the file is being shrunk. Returns the
-    /// number of committed operations.
-    fn commit_moving(&self, commands: &CommitQueue, bytes: u64) -> Result<usize, Failure> {
-        // Cleared before the check, so that rows appended later notify the committer again.
-        commands.flags.notified.store(false, Ordering::Release);
-        commands.flags.notified_full.store(false, Ordering::Release);
-        if self.backend.pending_ops() == 0 && bytes == 0 {
+    /// Commits pending rows, and moves `move_bytes` of pages if the file is being shrunk. Returns
+    /// the number of committed operations.
+    fn commit_and_move_pages(
+        &self,
+        commands: &CommitQueue,
+        move_bytes: u64,
+    ) -> Result<usize, CommitterError> {
+        // Clear the flags first, so that rows appended after the check notify the committer again.
+        commands.flags.is_pending_reported.store(false, Ordering::Release);
+        commands.flags.is_limit_reported.store(false, Ordering::Release);
+        if self.backend.pending_ops() == 0 && move_bytes == 0 {
             return Ok(0);
         }
-        let before = self.clock.now();
-        let done = self.backend.commit_moving(bytes).map_err(Failure::of_commit)?;
-        let took = self.clock.now().saturating_sub(before);
-        self.stats.backend_commit.observe(took);
+
+        let start = self.clock.now();
+        let summary =
+            self.backend.commit_moving(move_bytes).map_err(CommitterError::from_backend)?;
+        let elapsed = self.clock.now().saturating_sub(start);
+        self.stats.backend_commit.observe(elapsed);
+
         if commands.is_compacting() {
-            commands.report_commit(done.ops, took);
-            // The published view holds the freed pages. Without other traffic no new view replaces
-            // it, and the file would grow by everything that a compaction rewrites.
+            commands.report_commit(summary.ops, elapsed);
+            // The published view pins the freed pages. Without other traffic, no new view would
+            // replace it, and the file would grow by everything that the compaction rewrites.
             (self.publish_view)();
         }
-        Ok(done.ops)
+        Ok(summary.ops)
     }
 
-    /// Takes the requested snapshot, if there is one. The order matters (disk.md 3): first the db,
-    /// then `.snap`, then the log record that makes the snapshot count, then the removal of
-    /// obsolete files.
-    fn snapshot(&mut self, commands: &CommitQueue) -> Result<(), Failure> {
+    /// Saves the requested snapshot, if there is one.
+    ///
+    /// The order matters (disk.md 3): commit the database, write the `.snap` file, write the log
+    /// record that makes the snapshot valid, and only then remove obsolete files.
+    fn save_requested_snapshot(&mut self, commands: &CommitQueue) -> Result<(), CommitterError> {
         let Some(SnapshotRequest { index, term, conf_state, data }) =
             self.requested_snapshot.clone()
         else {
             return Ok(());
         };
+
         self.commit(commands)?;
-        let before = self.clock.now();
+        let start = self.clock.now();
         let mark = SnapshotMark { index, term, conf_state: Some(conf_state.clone()) };
         let snapshot = Snapshot { data, index, term, conf_state };
         if !self.hooks.skips(Step::SaveSnapFile) {
-            snap::save(&*self.disk, &self.snap_dir, &snapshot).map_err(Failure::of_snapshot)?;
+            snap::save(&*self.disk, &self.snap_dir, &snapshot).map_err(CommitterError::from_wal)?;
         }
-        // Writing takes little time compared with the sync, so both metrics get the whole time.
-        let took = self.clock.now().saturating_sub(before);
-        self.stats.snap_save.observe(took);
-        self.stats.snap_fsync.observe(took);
+
+        // The sync dominates the duration, so both metrics record the total.
+        let elapsed = self.clock.now().saturating_sub(start);
+        self.stats.snap_save.observe(elapsed);
+        self.stats.snap_fsync.observe(elapsed);
         tracing::info!(
             "snapshot-index" = index.0,
             "snapshot-term" = term.0,
             "saved snapshot to disk"
         );
-        let purged = snap::purge_received(&*self.disk, &self.snap_dir, index);
-        purged.map_err(Failure::of_snapshot)?;
-        // Only now, because raft requests no other snapshot until this one is reported.
+
+        snap::purge_received(&*self.disk, &self.snap_dir, index)
+            .map_err(CommitterError::from_wal)?;
+
+        // Keep the request until nothing can fail, because Raft does not request another snapshot
+        // before this one is reported.
         self.requested_snapshot = None;
         let notify = Arc::clone(&self.notify);
         let disk = Arc::clone(&self.disk);
-        let dir = self.snap_dir.clone();
-        let keep = self.max_snapshots;
-        let recorded = move || {
-            // Removed only after the log has the record, because until then only the older
-            // snapshots count.
-            if keep > 0
-                && let Err(error) = snap::purge(&*disk, &dir, index, keep)
+        let snap_dir = self.snap_dir.clone();
+        let max_snapshots = self.max_snapshots;
+        let on_recorded = move || {
+            // Older snapshots are the only valid ones until the log has recorded the new one.
+            if max_snapshots > 0
+                && let Err(error) = snap::purge(&*disk, &snap_dir, index, max_snapshots)
             {
                 tracing::warn!(%error, "failed to remove old snapshots; will retry after the next snapshot");
             }
             notify(MemberEvent::SnapshotTaken { index });
         };
-        self.log.snapshot(mark, Box::new(recorded));
+        self.log.snapshot(mark, Box::new(on_recorded));
         Ok(())
     }
 
-    /// Commits and pins the db for a member that has lost its own. If the db cannot be read, only
-    /// this request fails.
-    fn export_db(&self, commands: &CommitQueue, slot: ExportSender) -> Result<(), Failure> {
-        let committed = self.commit(commands);
-        let made = match &committed {
-            Ok(()) => mainstay_apply::committed_state(&self.backend).map_err(|e| e.to_string()),
-            Err(failure) => Err(failure.to_string()),
+    /// Commits and pins the database so that it can be copied. A read error fails only this
+    /// request.
+    fn export_db(
+        &self,
+        commands: &CommitQueue,
+        reply_sender: ExportSender,
+    ) -> Result<(), CommitterError> {
+        let commit_result = self.commit(commands);
+        let pinned_state = match &commit_result {
+            Ok(()) => {
+                mainstay_apply::committed_state(&self.backend).map_err(|error| error.to_string())
+            }
+            Err(error) => Err(error.to_string()),
         };
-        let offer = made.map(|CommittedState { snapshot, reader }| DbExport {
+
+        let export = pinned_state.map(|CommittedState { snapshot, reader }| DbExport {
             index: snapshot.index,
             term: snapshot.term,
             copy: Arc::new(PinnedDb(reader.file_image())),
         });
-        // A cancelled caller has dropped its receiver.
-        let _ = slot.send(offer.map_err(RequestError::Storage));
-        committed
+
+        // Sending fails only if the caller has been cancelled.
+        let _ = reply_sender.send(export.map_err(RequestError::Storage));
+        commit_result
     }
 
-    /// Commits and pins the db for a follower. If the db cannot be read, only this snapshot fails,
-    /// and raft retries it.
-    fn snapshot_for(&self, commands: &CommitQueue, to: MemberId) -> Result<(), Failure> {
-        let skips = self.hooks.skips(Step::CommitBeforeSnapshot);
-        let committed = if skips { Ok(()) } else { self.commit(commands) };
-        let made = match &committed {
-            Ok(()) => mainstay_apply::committed_state(&self.backend).map_err(|e| e.to_string()),
-            Err(failure) => Err(failure.to_string()),
+    /// Commits and pins the database for a follower. A read error fails only this snapshot, which
+    /// Raft will request again.
+    fn prepare_follower_snapshot(
+        &self,
+        commands: &CommitQueue,
+        follower: MemberId,
+    ) -> Result<(), CommitterError> {
+        let skips_commit = self.hooks.skips(Step::CommitBeforeSnapshot);
+        let commit_result = if skips_commit { Ok(()) } else { self.commit(commands) };
+        let pinned_state = match &commit_result {
+            Ok(()) => {
+                mainstay_apply::committed_state(&self.backend).map_err(|error| error.to_string())
+            }
+            Err(error) => Err(error.to_string()),
         };
-        (self.notify)(match made {
+
+        let event = match pinned_state {
             Ok(CommittedState { snapshot, reader }) => {
                 mainstay_events::emit!(
                     self.stats.cluster_events,
-                    Snapshot(to),
+                    Snapshot(follower),
                     info,
                     "snapshot-index" = snapshot.index.0,
-                    "remote-peer-id" = %to,
+                    "remote-peer-id" = %follower,
                     bytes = reader.size(),
                     "sending merged snapshot"
                 );
                 MemberEvent::SnapshotReady {
-                    to,
+                    to: follower,
                     snapshot,
                     db: Arc::new(PinnedDb(reader.file_image())),
                 }
             }
             Err(error) => {
-                tracing::warn!("remote-peer-id" = %to, %error, "failed to create a snapshot");
-                MemberEvent::SnapshotFailed { to }
+                tracing::warn!("remote-peer-id" = %follower, %error, "failed to create a snapshot");
+                MemberEvent::SnapshotFailed { to: follower }
             }
-        });
-        committed
+        };
+        (self.notify)(event);
+        commit_result
     }
 }
 
-/// A db file, pinned by a read transaction.
+/// A database file, pinned by a read transaction.
 struct PinnedDb(mainstay_bolt::FileImage);
 
 impl DbCopy for PinnedDb {
@@ -356,9 +401,9 @@ impl DbCopy for PinnedDb {
         self.0.len()
     }
 
-    fn read_at(&self, at: u64, out: &mut [u8]) -> std::io::Result<()> {
-        let read = self.0.read_at(at, out).map_err(std::io::Error::other)?;
-        if read < out.len() {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
+        let bytes_read = self.0.read_at(offset, buf).map_err(std::io::Error::other)?;
+        if bytes_read < buf.len() {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
         Ok(())
@@ -367,40 +412,46 @@ impl DbCopy for PinnedDb {
 
 /// Why a commit or a snapshot failed.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum CommitterError {
     /// The disk is full. Nothing was written, and the committer may retry.
     #[error("{0}")]
     DiskFull(String),
-    /// The member must stop, and logs etcd's line `what`.
-    #[error("{what}: {error}")]
-    Fatal { what: &'static str, error: String },
+    /// The member must stop. `message` is the text that etcd logs for the same failure.
+    #[error("{message}: {error}")]
+    Fatal { message: &'static str, error: String },
 }
 
-impl Failure {
-    fn of_commit(error: BackendError) -> Failure {
+impl CommitterError {
+    fn from_backend(error: BackendError) -> CommitterError {
         match error {
-            BackendError::Bolt(full @ mainstay_bolt::Error::Full { .. }) => {
-                Failure::DiskFull(full.to_string())
+            BackendError::Bolt(error @ mainstay_bolt::Error::Full { .. }) => {
+                CommitterError::DiskFull(error.to_string())
             }
-            error => Failure::Fatal { what: "failed to commit tx", error: error.to_string() },
+            error => {
+                CommitterError::Fatal { message: "failed to commit tx", error: error.to_string() }
+            }
         }
     }
 
-    fn of_snapshot(error: WalError) -> Failure {
+    fn from_wal(error: WalError) -> CommitterError {
         if error.may_retry() {
-            return Failure::DiskFull(error.to_string());
+            return CommitterError::DiskFull(error.to_string());
         }
-        Failure::Fatal { what: "failed to save snapshot", error: error.to_string() }
+        CommitterError::Fatal { message: "failed to save snapshot", error: error.to_string() }
     }
 }
 
-/// Sends a client the result, and returns it to the caller.
-fn reply(slot: ReplySender, result: Result<(), Failure>) -> Result<(), Failure> {
-    let outcome = match &result {
+/// Sends `result` to the client, and also returns it.
+fn send_reply(
+    reply_sender: ReplySender,
+    result: Result<(), CommitterError>,
+) -> Result<(), CommitterError> {
+    let response = match &result {
         Ok(()) => Ok(()),
-        Err(failure) => Err(RequestError::Storage(failure.to_string())),
+        Err(error) => Err(RequestError::Storage(error.to_string())),
     };
-    // The client may have gone.
-    let _ = slot.send(outcome);
+
+    // The client may have disconnected.
+    let _ = reply_sender.send(response);
     result
 }

@@ -1,4 +1,4 @@
-//! Orders for the committer.
+//! The committer's command queue, and the handle through which other threads send commands.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -17,46 +17,48 @@ use crate::threads::queue::{Receiver, Sender, TrySendError, bounded};
 pub(super) type ReplySender = oneshot::Sender<Result<(), RequestError>>;
 pub(super) type ExportSender = oneshot::Sender<Result<DbExport, RequestError>>;
 
-/// Most queued commands of clients; more are refused. The member's own threads queue at most one
-/// command of each kind, and two for each follower.
+/// Maximum number of queued client commands. The member's own threads are exempt, because they
+/// queue at most one command of each kind, and one snapshot per follower.
 const CLIENT_COMMANDS_MAX: usize = 512;
 
-/// Most operations of a commit during a compaction. Each may rewrite a page, and a sync of the log
-/// waits for all of them.
+/// Number of pending operations that triggers a commit during a compaction. Each may rewrite a
+/// page, and a concurrent sync of the log has to wait for all of those writes.
 const COMPACTING_OPS_MAX: usize = 1_000;
 
-/// Amount of pending rows at which a commit does not wait for its interval.
+/// Amount of pending data that triggers a commit before the batch interval expires.
 #[derive(Clone, Copy)]
 pub(crate) struct BatchLimit {
-    /// `--backend-batch-limit`.
+    /// Number of pending operations (`--backend-batch-limit`).
     pub(crate) ops: usize,
     pub(crate) bytes: u64,
 }
 
 impl BatchLimit {
     pub(super) fn is_reached(self, backend: &Backend, flags: &CommitFlags) -> bool {
-        let is_compacting = flags.compacting.load(Ordering::Acquire);
-        let ops = if is_compacting { self.ops.min(COMPACTING_OPS_MAX) } else { self.ops };
-        backend.pending_bytes() >= self.bytes || backend.pending_ops() >= ops
+        let is_compacting = flags.is_compacting.load(Ordering::Acquire);
+        let max_ops = if is_compacting { self.ops.min(COMPACTING_OPS_MAX) } else { self.ops };
+        backend.pending_bytes() >= self.bytes || backend.pending_ops() >= max_ops
     }
 }
 
-/// Order for the committer.
+/// A command for the committer thread.
 pub(super) enum CommitCommand {
-    /// Rows are pending for the first time since the last commit, or more of them than the limit.
+    /// The first rows since the last commit are pending, or the batch limit has been reached.
     RowsPending,
+    /// Commit the pending rows immediately.
     Commit(ReplySender),
-    /// Defragment once the rows of the compaction at this revision are deleted.
+    /// Defragment once the compaction at this revision has finished.
     Defragment(i64, ReplySender),
+    /// Save a local snapshot, so that old log segments can be purged.
     Snapshot(SnapshotRequest),
-    /// Make a snapshot for this follower.
+    /// Prepare a snapshot to send to this follower.
     SnapshotFor(MemberId),
-    /// Give the db to a member that has lost its own.
+    /// Commit and pin the database so that it can be copied.
     ExportDb(ExportSender),
     Stop,
 }
 
-/// Membership of the replicated state at an index, as a `.snap` file holds it.
+/// The contents of a `.snap` file to save: the membership as of `index`.
 #[derive(Clone)]
 pub(crate) struct SnapshotRequest {
     pub(crate) index: Index,
@@ -69,17 +71,18 @@ pub(crate) struct SnapshotRequest {
 /// State that the committer shares with the threads that send it commands.
 #[derive(Default)]
 pub(super) struct CommitFlags {
-    pub(super) notified: AtomicBool,
-    /// Whether the committer was notified that the limit is reached. One order is enough, however
-    /// long the committer is busy.
-    pub(super) notified_full: AtomicBool,
-    /// Number of queued commands of clients.
-    client_commands: AtomicUsize,
-    compacting: AtomicBool,
+    /// Whether the committer has been notified of pending rows since the last commit.
+    pub(super) is_pending_reported: AtomicBool,
+    /// Whether the committer has been notified that the batch limit is reached. One notification is
+    /// enough, no matter how long the committer stays busy.
+    pub(super) is_limit_reported: AtomicBool,
+    /// Number of client commands in the queue.
+    client_command_count: AtomicUsize,
+    is_compacting: AtomicBool,
     /// See [`CommitterHandle::time_per_op`].
     nanos_per_op: AtomicU64,
-    /// Whether a requested defragmentation waits for its turn.
-    pub(super) defrag_waits: AtomicBool,
+    /// Whether a requested defragmentation is waiting to start.
+    pub(super) has_waiting_defrag: AtomicBool,
 }
 
 /// Sends commands to the committer.
@@ -94,36 +97,37 @@ impl CommitterHandle {
     pub(crate) fn new(limit: BatchLimit) -> (CommitterHandle, CommitQueue) {
         let (commands, queue) = bounded(usize::MAX);
         let flags = Arc::<CommitFlags>::default();
-        (
-            CommitterHandle { commands, flags: Arc::clone(&flags), limit },
-            CommitQueue { queue, flags },
-        )
+        let handle = CommitterHandle { commands, flags: Arc::clone(&flags), limit };
+        (handle, CommitQueue { queue, flags })
     }
 
-    /// Sets whether a compaction is deleting rows. Meanwhile the file is not shrunk in the
-    /// background.
-    pub(crate) fn set_compacting(&self, is: bool) {
-        self.flags.compacting.store(is, Ordering::Release);
+    /// Sets whether a compaction is deleting rows, which pauses background defragmentation.
+    pub(crate) fn set_compacting(&self, is_compacting: bool) {
+        self.flags.is_compacting.store(is_compacting, Ordering::Release);
     }
 
-    /// Returns the time that recent commits during a compaction took for each operation.
+    /// Returns the average commit time per operation, measured during compactions.
     pub(crate) fn time_per_op(&self) -> Duration {
         Duration::from_nanos(self.flags.nanos_per_op.load(Ordering::Relaxed))
     }
 
-    /// Returns whether a client's defragmentation waits, for a compaction or for another client's.
+    /// Returns whether a requested defragmentation is waiting for a compaction or another request.
     pub(crate) fn has_waiting_defrag(&self) -> bool {
-        self.flags.defrag_waits.load(Ordering::Acquire)
+        self.flags.has_waiting_defrag.load(Ordering::Acquire)
     }
 
     /// Reports that rows are pending. Called by the applier after each turn; never blocks.
     pub(crate) fn report_pending(&self, backend: &Backend) {
-        let first = !self.flags.notified.swap(true, Ordering::AcqRel);
-        let full = self.limit.is_reached(backend, &self.flags)
-            && !self.flags.notified_full.swap(true, Ordering::AcqRel);
-        if first || full {
-            let is_same = |queued: &CommitCommand| matches!(queued, CommitCommand::RowsPending);
-            self.commands.send_replacing(CommitCommand::RowsPending, is_same);
+        let mut needs_wakeup = !self.flags.is_pending_reported.swap(true, Ordering::AcqRel);
+        if self.limit.is_reached(backend, &self.flags) {
+            let was_limit_reported = self.flags.is_limit_reported.swap(true, Ordering::AcqRel);
+            needs_wakeup |= !was_limit_reported;
+        }
+
+        if needs_wakeup {
+            let is_duplicate =
+                |command: &CommitCommand| matches!(command, CommitCommand::RowsPending);
+            self.commands.send_replacing(CommitCommand::RowsPending, is_duplicate);
         }
     }
 
@@ -131,49 +135,53 @@ impl CommitterHandle {
         self.request(CommitCommand::Commit).await
     }
 
-    pub(crate) async fn defragment(&self, compacted: i64) -> Result<(), RequestError> {
-        self.request(|slot| CommitCommand::Defragment(compacted, slot)).await
+    pub(crate) async fn defragment(&self, compact_revision: i64) -> Result<(), RequestError> {
+        self.request(|reply_sender| CommitCommand::Defragment(compact_revision, reply_sender)).await
     }
 
-    /// Queues a snapshot, in place of an older one that still waits.
-    pub(crate) fn snapshot(&self, state: SnapshotRequest) {
-        let is_older = |queued: &CommitCommand| matches!(queued, CommitCommand::Snapshot(_));
-        self.commands.send_replacing(CommitCommand::Snapshot(state), is_older);
+    /// Queues a local snapshot, replacing any older one that is still queued.
+    // RENAME snapshot=request_snapshot
+    pub(crate) fn snapshot(&self, request: SnapshotRequest) {
+        let is_older = |command: &CommitCommand| matches!(command, CommitCommand::Snapshot(_));
+        self.commands.send_replacing(CommitCommand::Snapshot(request), is_older);
     }
 
-    /// Makes a snapshot for a follower. An event tells raft when it is ready, or that it failed.
-    pub(crate) fn snapshot_for(&self, to: MemberId) {
-        let is_same =
-            |queued: &CommitCommand| matches!(queued, CommitCommand::SnapshotFor(id) if *id == to);
-        self.commands.send_replacing(CommitCommand::SnapshotFor(to), is_same);
+    /// Requests a snapshot for a follower. An event notifies Raft of success or failure.
+    // RENAME snapshot_for=request_follower_snapshot
+    pub(crate) fn snapshot_for(&self, follower: MemberId) {
+        let is_duplicate =
+            |command: &_| matches!(command, CommitCommand::SnapshotFor(id) if *id == follower);
+        self.commands.send_replacing(CommitCommand::SnapshotFor(follower), is_duplicate);
     }
 
-    /// Ends the thread after a last commit.
+    /// Stops the thread after a final commit.
     pub(crate) fn stop(&self) {
         self.commands.force_send(CommitCommand::Stop);
     }
 
-    /// Commits pending rows, and returns the db pinned at that commit.
+    /// Commits pending rows, and returns the database pinned at that commit.
     pub(crate) async fn export_db(&self) -> Result<DbExport, RequestError> {
         self.request(CommitCommand::ExportDb).await
     }
 
+    /// Queues a client command and waits for its reply.
     async fn request<T>(
         &self,
-        command: impl FnOnce(oneshot::Sender<Result<T, RequestError>>) -> CommitCommand,
+        make_command: impl FnOnce(oneshot::Sender<Result<T, RequestError>>) -> CommitCommand,
     ) -> Result<T, RequestError> {
-        let (slot, answer) = oneshot::channel();
-        let asked =
-            if self.flags.client_commands.fetch_add(1, Ordering::AcqRel) < CLIENT_COMMANDS_MAX {
-                self.commands.try_send(command(slot))
-            } else {
-                Err(TrySendError::Full)
-            };
-        asked.map_err(|error| {
-            self.flags.client_commands.fetch_sub(1, Ordering::AcqRel);
-            to_request_error(error)
-        })?;
-        answer.await.map_err(|_| RequestError::Stopped)?
+        let (reply_sender, reply_receiver) = oneshot::channel();
+        let queued_count = self.flags.client_command_count.fetch_add(1, Ordering::AcqRel);
+        let send_result = if queued_count < CLIENT_COMMANDS_MAX {
+            self.commands.try_send(make_command(reply_sender))
+        } else {
+            Err(TrySendError::Full)
+        };
+        if let Err(error) = send_result {
+            self.flags.client_command_count.fetch_sub(1, Ordering::AcqRel);
+            return Err(to_request_error(error));
+        }
+
+        reply_receiver.await.map_err(|_| RequestError::Stopped)?
     }
 }
 
@@ -189,20 +197,22 @@ impl CommitQueue {
         use CommitCommand::{Commit, Defragment, ExportDb};
         let command = self.queue.try_recv()?;
         if matches!(command, Commit(_) | Defragment(..) | ExportDb(_)) {
-            self.flags.client_commands.fetch_sub(1, Ordering::AcqRel);
+            self.flags.client_command_count.fetch_sub(1, Ordering::AcqRel);
         }
         Some(command)
     }
 
     /// Adds a commit to the moving average of [`CommitterHandle::time_per_op`].
-    pub(super) fn report_commit(&self, ops: usize, took: Duration) {
-        let nanos =
-            u64::try_from(took.as_nanos()).unwrap_or(u64::MAX) / ops.max(COMPACTING_OPS_MAX) as u64;
-        let average = &self.flags.nanos_per_op;
-        average.store(average.load(Ordering::Relaxed) / 4 * 3 + nanos / 4, Ordering::Relaxed);
+    pub(super) fn report_commit(&self, ops: usize, elapsed: Duration) {
+        let total_nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        let nanos_per_op = total_nanos / ops.max(COMPACTING_OPS_MAX) as u64;
+
+        let old_average = self.flags.nanos_per_op.load(Ordering::Relaxed);
+        let new_average = old_average / 4 * 3 + nanos_per_op / 4;
+        self.flags.nanos_per_op.store(new_average, Ordering::Relaxed);
     }
 
     pub(super) fn is_compacting(&self) -> bool {
-        self.flags.compacting.load(Ordering::Acquire)
+        self.flags.is_compacting.load(Ordering::Acquire)
     }
 }

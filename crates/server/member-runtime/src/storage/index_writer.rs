@@ -1,7 +1,7 @@
-//! Writes checkpoints of the key index, so that a start need not read the whole db
+//! Writes checkpoints of the key index, so that startup need not read the whole database
 //! (docs/design/index-checkpoint.md).
 //!
-//! No request waits for this thread. If it stalls or fails, a start only takes longer.
+//! No request waits for this thread. If it stalls or fails, the next startup is merely slower.
 
 use std::io;
 use std::path::Path;
@@ -17,48 +17,48 @@ use crate::shared::Shared;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
 
-/// Time between two checks whether a checkpoint is due.
+/// How often to check whether a checkpoint is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The same while a checkpoint waits for the applier or for a commit.
+/// Polling interval while a checkpoint is waiting for the applier or for a commit.
 const PENDING_INTERVAL: Duration = Duration::from_millis(250);
-/// Least time from a checkpoint to one that follows a compaction, and from a failure to the next
-/// attempt.
-const PAUSE: Duration = Duration::from_secs(30);
-/// Rows behind the checkpoint at which the next one is due. A start reads them in 0.2 s.
+/// Minimum delay before a failed write is retried, or before a checkpoint is replaced because of a
+/// compaction.
+const COOLDOWN: Duration = Duration::from_secs(30);
+/// Minimum number of new rows that triggers a checkpoint. Startup reads this many in 0.2 s.
 const ROWS_MIN: u64 = 200_000;
-/// A larger index waits for this part of its rows, so that checkpoints cost each write the same.
+/// A large index also waits for 1/16 of its rows to be new, so the cost per write stays constant.
 const ROWS_DIVISOR: u64 = 16;
-/// Bytes that a start reads in the time that it needs for one row.
+/// Number of bytes that take as long to read at startup as one additional row.
 const BYTES_PER_ROW: u64 = 2 << 10;
-/// Free space that a checkpoint leaves on the disk, as a multiple of the reserve.
-const FREE_RESERVES: u64 = 4;
+/// Free disk space that a checkpoint must leave, as a multiple of the reserve size.
+const FREE_SPACE_RESERVE_FACTOR: u64 = 4;
 
-/// The part of the thread `index`.
+/// The [`Part`] that runs on the `index` thread.
 pub(crate) struct IndexWriter {
     shared: Arc<Shared>,
     /// Closes when the member stops.
     stop: Receiver<()>,
-    /// A checkpoint whose changes are not all committed.
-    pending: Option<IndexCheckpoint>,
-    written: Option<Written>,
+    /// A checkpoint that includes changes not yet committed to the database.
+    pending_checkpoint: Option<IndexCheckpoint>,
+    last_checkpoint: Option<WrittenCheckpoint>,
     /// Whether a checkpoint or a temporary file may exist.
     may_have_files: bool,
     paused_until: Duration,
 }
 
-/// The newest checkpoint in the file.
+/// Summary of the checkpoint that was last written to disk.
 #[derive(Clone, Copy)]
-struct Written {
+struct WrittenCheckpoint {
     /// See [`weighted_rows`].
     rows: u64,
-    compacted: i64,
+    compact_revision: i64,
     lineage: mainstay_bolt::Lineage,
 }
 
 impl Part for IndexWriter {
     fn turn(&mut self) -> NextTurn {
-        let taken = self.shared.index_checkpoint.lock().take();
-        let is_pending = match self.pending.take().or(taken) {
+        let new_checkpoint = self.shared.index_checkpoint.lock().take();
+        let is_pending = match self.pending_checkpoint.take().or(new_checkpoint) {
             Some(checkpoint) => self.write_when_committed(checkpoint),
             None if self.is_due() => {
                 self.shared.apply.take_index_checkpoint();
@@ -69,8 +69,9 @@ impl Part for IndexWriter {
                 false
             }
         };
-        let pause = if is_pending { PENDING_INTERVAL } else { CHECK_INTERVAL };
-        NextTurn::OnInput(Some(self.shared.clock.now() + pause))
+
+        let interval = if is_pending { PENDING_INTERVAL } else { CHECK_INTERVAL };
+        NextTurn::OnInput(Some(self.shared.clock.now() + interval))
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -83,8 +84,8 @@ impl IndexWriter {
         IndexWriter {
             shared,
             stop,
-            pending: None,
-            written: None,
+            pending_checkpoint: None,
+            last_checkpoint: None,
             may_have_files: true,
             paused_until: Duration::ZERO,
         }
@@ -93,108 +94,126 @@ impl IndexWriter {
     fn is_due(&self) -> bool {
         let shared = &self.shared;
         let view = shared.view.load();
-        let state = (view.compact_revision(), shared.backend.lineage());
-        // After a compaction the file may still be valid, but the next one would pass it.
-        let covered = match self.written.filter(|it| (it.compacted, it.lineage) == state) {
-            Some(written) => written.rows,
+        let compact_revision = view.compact_revision();
+        let lineage = shared.backend.lineage();
+
+        // A checkpoint may survive one compaction, but the next would invalidate it.
+        let current_checkpoint = self.last_checkpoint.filter(|checkpoint| {
+            checkpoint.compact_revision == compact_revision && checkpoint.lineage == lineage
+        });
+        let covered_rows = match current_checkpoint {
+            Some(checkpoint) => checkpoint.rows,
             None if shared.clock.now() < self.paused_until => return false,
             None => 0,
         };
+
         let index = view.key_index();
-        weighted_rows(index).saturating_sub(covered)
-            >= self.rows_min().max(index.changes() / ROWS_DIVISOR)
+        let new_rows = weighted_rows(index).saturating_sub(covered_rows);
+        new_rows >= self.rows_min().max(index.changes() / ROWS_DIVISOR)
     }
 
     fn rows_min(&self) -> u64 {
         self.shared.hooks.tune(Setting::CheckpointRows, ROWS_MIN)
     }
 
-    /// Removes the checkpoint of a db that has become small. It has the names of deleted keys.
+    /// Removes the checkpoint once the database is too small to need one, because it still contains
+    /// the names of deleted keys.
     fn remove_if_unneeded(&mut self) {
         if self.may_have_files
             && weighted_rows(self.shared.view.load().key_index()) < self.rows_min()
         {
             let path = self.shared.options.index_path();
-            let removed =
-                self.remove(&path.with_extension("tmp")).and_then(|()| self.remove(&path));
-            (self.may_have_files, self.written) = (removed.is_err(), None);
+            let result = self
+                .remove_if_exists(&path.with_extension("tmp"))
+                .and_then(|()| self.remove_if_exists(&path));
+            self.may_have_files = result.is_err();
+            self.last_checkpoint = None;
         }
     }
 
-    /// Returns whether the checkpoint still waits. Until the db has its changes, the old file is
-    /// the only one that a start can use.
+    /// Writes `checkpoint` if all of its changes are committed, and returns whether it has to keep
+    /// waiting. Until they are committed, startup can only use the previous file.
     fn write_when_committed(&mut self, checkpoint: IndexCheckpoint) -> bool {
         let lineage = self.shared.backend.lineage();
         match checkpoint.check(&self.shared.backend) {
             Ok(()) => {}
             Err(CheckpointError::Ahead) => {
-                self.pending = Some(checkpoint);
+                self.pending_checkpoint = Some(checkpoint);
                 return true;
             }
             Err(_) => return false,
         }
+
         let path = self.shared.options.index_path();
-        let begun = self.shared.clock.now();
-        let temporary = path.with_extension("tmp");
+        let start = self.shared.clock.now();
+        let temp_path = path.with_extension("tmp");
         self.may_have_files = true;
-        self.written = match self.write(&checkpoint, &temporary, &path) {
+        self.last_checkpoint = match self.write_checkpoint(&checkpoint, &temp_path, &path) {
             Ok(bytes) => {
-                let took = self.shared.clock.now().saturating_sub(begun);
-                tracing::info!(bytes, took = ?took, "wrote a key index checkpoint");
+                let elapsed = self.shared.clock.now().saturating_sub(start);
+                tracing::info!(bytes, took = ?elapsed, "wrote a key index checkpoint");
                 let rows = weighted_rows(checkpoint.index());
-                let compacted = checkpoint.compact_revision();
-                Some(Written { rows, compacted, lineage })
+                let compact_revision = checkpoint.compact_revision();
+                Some(WrittenCheckpoint { rows, compact_revision, lineage })
             }
             Err(error) => {
                 if !self.shared.apply.is_stopping() {
                     let path = path.display();
                     tracing::warn!(%path, %error, "failed to write a key index checkpoint; the next startup will take longer");
                 }
-                // The next attempt removes the file too.
-                let _ = self.remove(&temporary);
+                // If this fails, the next attempt removes the file.
+                let _ = self.remove_if_exists(&temp_path);
                 None
             }
         };
-        self.paused_until = self.shared.clock.now() + PAUSE;
+
+        self.paused_until = self.shared.clock.now() + COOLDOWN;
         false
     }
 
-    /// Replaces the file at `path`, and returns its length.
-    fn write(
+    /// Writes `checkpoint` to `temp_path`, renames it to `path`, and returns its size in bytes.
+    fn write_checkpoint(
         &self,
         checkpoint: &IndexCheckpoint,
-        temporary: &Path,
+        temp_path: &Path,
         path: &Path,
     ) -> io::Result<u64> {
         let Shared { disk, options, apply, .. } = &*self.shared;
-        self.remove(temporary)?;
-        let file = disk.open(temporary, OpenMode::CreateNew)?;
-        let mut length = 0;
-        let free_min = options.disk_reserve_mib.saturating_mul(FREE_RESERVES << 20);
+        self.remove_if_exists(temp_path)?;
+        let file = disk.open(temp_path, OpenMode::CreateNew)?;
+
+        let mut file_len = 0;
+        let min_free_bytes =
+            options.disk_reserve_mib.saturating_mul(FREE_SPACE_RESERVE_FACTOR << 20);
         checkpoint.encode(&mut |block| {
             if apply.is_stopping() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            if disk.fs_stats(temporary)?.free < free_min.saturating_add(block.len() as u64) {
+            if disk.fs_stats(temp_path)?.free < min_free_bytes.saturating_add(block.len() as u64) {
                 return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is almost full"));
             }
-            file.write_at(length, block)?;
-            length += block.len() as u64;
-            // A sync of the log then waits for one block at most.
+
+            file.write_at(file_len, block)?;
+            file_len += block.len() as u64;
+            // Sync every block, so that a sync of the log never waits for more than one.
             if options.no_fsync { Ok(()) } else { file.sync() }
         })?;
-        self.remove(path)?;
-        disk.rename(temporary, path)?;
-        Ok(length)
+
+        self.remove_if_exists(path)?;
+        disk.rename(temp_path, path)?;
+        Ok(file_len)
     }
 
-    fn remove(&self, path: &Path) -> io::Result<()> {
+    fn remove_if_exists(&self, path: &Path) -> io::Result<()> {
         let disk = &self.shared.disk;
-        disk.metadata(path)?.map_or(Ok(()), |_| disk.remove_in_background(path))
+        if disk.metadata(path)?.is_some() {
+            disk.remove_in_background(path)?;
+        }
+        Ok(())
     }
 }
 
-/// Returns the number of rows, of which a large one counts as several.
+/// Estimates the cost of loading the index, in rows. A large row counts as several.
 fn weighted_rows(index: &KeyIndex) -> u64 {
     index.changes() + index.stored_bytes() / BYTES_PER_ROW
 }

@@ -1,4 +1,4 @@
-//! Reads entries from the log files, for followers that need older ones than raft keeps in memory.
+//! Reads entries from the WAL for followers that need older ones than Raft keeps in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -13,45 +13,47 @@ use crate::shared::Shared;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
 
-/// Bytes of entries in one read, which become one message.
-const READ_BYTES: u64 = 1 << 20;
+/// Size limit for the entries of one read, which are sent as one message.
+const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// The part that reads. It waits neither for the syncs of the log nor for those of the db.
+/// The [`Part`] that runs on the `log-read` thread, so that reads never wait for a sync.
 pub(crate) struct LogReader {
-    /// Weak, because the part ends when the sender of `reads` is dropped.
+    /// Weak, because `Shared` owns the sender of `reads`, and dropping that stops this part.
     shared: Weak<Shared>,
     reads: Receiver<LogRead>,
-    /// The position of each follower in the files.
-    positions: BTreeMap<MemberId, TailReader>,
+    /// One reader per follower, which remembers that follower's position in the WAL.
+    readers: BTreeMap<MemberId, TailReader>,
 }
 
 impl LogReader {
     pub(crate) fn new(shared: Weak<Shared>, reads: Receiver<LogRead>) -> LogReader {
-        LogReader { shared, reads, positions: BTreeMap::new() }
+        LogReader { shared, reads, readers: BTreeMap::new() }
     }
 
-    fn read(&mut self, shared: &Shared, read: LogRead) {
-        let LogRead { to, from, last } = read;
-        let at_start = || TailReader::new(&shared.options.wal_path());
-        let reader = self.positions.entry(to).or_insert_with(at_start);
-        let bytes = shared.hooks.tune(Setting::LogReadBytes, READ_BYTES) as usize;
-        let entries =
-            reader.read(&*shared.disk, (from, last.0), last, bytes).unwrap_or_else(|error| {
+    fn read_entries(&mut self, shared: &Shared, request: LogRead) {
+        let LogRead { to: follower, from: first_index, last: last_entry } = request;
+        let new_reader = || TailReader::new(&shared.options.wal_path());
+        let reader = self.readers.entry(follower).or_insert_with(new_reader);
+        let max_bytes = shared.hooks.tune(Setting::LogReadBytes, READ_BYTES_MAX) as usize;
+
+        let entries = reader
+            .read(&*shared.disk, (first_index, last_entry.0), last_entry, max_bytes)
+            .unwrap_or_else(|error| {
                 tracing::warn!(
-                    "remote-peer-id" = %to,
+                    "remote-peer-id" = %follower,
                     %error,
                     "the log files lack entries for a slow follower, which will receive a snapshot"
                 );
                 Vec::new()
             });
-        shared.report_event(MemberEvent::LogRead(read, entries));
+        shared.report_event(MemberEvent::LogRead(request, entries));
     }
 }
 
 impl Part for LogReader {
     fn turn(&mut self) -> NextTurn {
-        if let (Some(read), Some(shared)) = (self.reads.try_recv(), self.shared.upgrade()) {
-            self.read(&shared, read);
+        if let (Some(request), Some(shared)) = (self.reads.try_recv(), self.shared.upgrade()) {
+            self.read_entries(&shared, request);
         }
         NextTurn::OnInput(None)
     }

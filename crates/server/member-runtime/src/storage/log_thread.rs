@@ -1,5 +1,6 @@
-//! Log writer: the only synchronous write of a request. All pending entries become one write and
-//! one fdatasync.
+//! Log thread: writes the WAL, the only disk write that a request waits for.
+//!
+//! All pending entries are merged into one write and one `fdatasync`.
 
 pub(crate) mod progress;
 #[cfg(test)]
@@ -25,14 +26,14 @@ use progress::SyncProgress;
 use writer::PersistBatch;
 pub(crate) use writer::{LogWriter, Persist, warn_of_slow_sync};
 
-/// Most queued persists. Raft pauses at a full queue, because it cannot continue without its log.
+/// Maximum number of queued writes. Raft pauses while the queue is full.
 const QUEUE_MAX: usize = 4096;
-/// Time between two attempts to write a record on a full disk.
-const RECORD_RETRY: Duration = Duration::from_millis(100);
+/// Delay before a write to a full disk is retried.
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 enum LogCommand {
     Persist { persist: Persist, next_round: Option<Duration> },
-    Snapshot { mark: SnapshotMark, done: Box<dyn FnOnce() + Send> },
+    Snapshot { mark: SnapshotMark, on_recorded: Box<dyn FnOnce() + Send> },
     SyncCommitIndex,
     Stop,
 }
@@ -46,95 +47,106 @@ pub(crate) struct LogHandle {
 
 /// State that the log thread shares with its handles.
 struct SharedLog {
-    /// Persists that are queued but not yet written.
-    queued: AtomicUsize,
+    /// Number of writes that are queued but not yet durable.
+    queued_count: AtomicUsize,
     queued_bytes: AtomicU64,
     progress: Arc<SyncProgress>,
-    kept_from: Arc<AtomicU64>,
-    persisted: Mutex<Option<Mark>>,
+    /// Index of the oldest entry that a follower needs, or `u64::MAX`.
+    oldest_needed_index: Arc<AtomicU64>,
+    /// Identifies the newest durable write, until Raft takes it.
+    persisted_mark: Mutex<Option<Mark>>,
     /// Whether the member is stopping, so that writes no longer wait for disk space.
-    stopping: AtomicBool,
+    is_stopping: AtomicBool,
 }
 
 impl LogHandle {
-    /// Queues a persist. The log thread runs a turn of raft at `next_round`: that thread is awake
-    /// for each round anyway, so its timer costs no further wake-up.
+    /// Queues a write, and asks the log thread to run Raft at `next_round`.
+    ///
+    /// That thread wakes up for every replication round anyway, so its timer costs nothing extra.
     pub(crate) fn persist(&self, persist: Persist, next_round: Option<Duration>) {
-        self.log.queued.fetch_add(1, Ordering::AcqRel);
-        self.log.queued_bytes.fetch_add(persist.bytes(), Ordering::Relaxed);
-        self.log.progress.count_submitted();
+        self.log.queued_count.fetch_add(1, Ordering::AcqRel);
+        self.log.queued_bytes.fetch_add(persist.max_encoded_len(), Ordering::Relaxed);
+        self.log.progress.record_submitted();
         self.commands.force_send(LogCommand::Persist { persist, next_round });
     }
 
-    /// Returns how many persists are queued but not yet written.
+    /// Returns the number of writes that are queued but not yet durable.
+    // RENAME queued=queued_count
     pub(crate) fn queued(&self) -> usize {
-        self.log.queued.load(Ordering::Acquire)
+        self.log.queued_count.load(Ordering::Acquire)
     }
 
-    /// Returns the bytes of these persists.
+    /// Returns an upper bound on the total size of the queued writes.
     pub(crate) fn queued_bytes(&self) -> u64 {
         self.log.queued_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns whether too many persists are queued, or more than `bytes_max`.
+    /// Returns whether the queue holds too many writes, or more than `bytes_max` bytes.
     pub(crate) fn is_full(&self, bytes_max: u64) -> bool {
         (self.queued() >= QUEUE_MAX || self.queued_bytes() > bytes_max) && !self.has_ended()
     }
 
-    /// Returns whether the log thread has ended.
+    /// Returns whether the log thread has exited.
+    // RENAME has_ended=has_exited
     pub(crate) fn has_ended(&self) -> bool {
         self.commands.is_closed()
     }
 
-    /// Returns how far the log is behind the writes that it was given.
+    /// Returns the tracker of pending and slow writes.
     pub(crate) fn progress(&self) -> &SyncProgress {
         &self.log.progress
     }
 
-    /// Writes a snapshot record, removes the segments that the snapshot covers, then calls `done`.
-    pub(crate) fn snapshot(&self, mark: SnapshotMark, done: Box<dyn FnOnce() + Send>) {
-        // Only applied entries lead to a snapshot, so few records wait for a log that hangs.
-        self.commands.force_send(LogCommand::Snapshot { mark, done });
+    /// Queues a snapshot record. The thread writes it, purges the segments that the snapshot
+    /// covers, and then calls `on_recorded`.
+    // RENAME snapshot=record_snapshot
+    pub(crate) fn snapshot(&self, mark: SnapshotMark, on_recorded: Box<dyn FnOnce() + Send>) {
+        // Snapshots require newly applied entries, so they cannot pile up while the log hangs.
+        self.commands.force_send(LogCommand::Snapshot { mark, on_recorded });
     }
 
-    /// Keeps the segments from the entry at `index` on, while the disk has room for them.
+    /// Keeps the segments with entries from `index` on, as long as the disk has enough space.
+    // RENAME keep_from=retain_entries_from
     pub(crate) fn keep_from(&self, index: Option<Index>) {
-        self.log.kept_from.store(index.map_or(u64::MAX, |index| index.0), Ordering::Relaxed);
+        self.log
+            .oldest_needed_index
+            .store(index.map_or(u64::MAX, |index| index.0), Ordering::Relaxed);
     }
 
     /// Syncs a commit index that would otherwise wait for the next entry.
     pub(crate) fn sync_commit_index(&self) {
-        // A full queue holds entries, which take the commit index with them.
+        // If the queue is full, the queued entries will sync the commit index anyway.
         let _ = self.commands.try_send(LogCommand::SyncCommitIndex);
     }
 
-    /// Returns the newest durable mark of the queued persists, if there is one since the last call.
+    /// Returns the ID of the newest write that became durable since the last call, if any.
     pub(crate) fn take_persisted(&self) -> Option<Mark> {
-        self.log.persisted.lock().take()
+        self.log.persisted_mark.lock().take()
     }
 
-    /// Gives up all writes that find no disk space from now on, because the member is stopping.
-    /// None of them was acknowledged.
+    /// Abandons writes that fail on a full disk from now on, because the member is stopping.
+    /// None of them has been acknowledged.
     pub(crate) fn stop_waiting_for_space(&self) {
-        self.log.stopping.store(true, Ordering::Release);
+        self.log.is_stopping.store(true, Ordering::Release);
     }
 
-    /// Ends the thread after all queued commands.
+    /// Stops the thread once it has executed all queued commands.
     pub(crate) fn stop(&self) {
         self.commands.force_send(LogCommand::Stop);
     }
 }
 
-fn millis(time: Duration) -> u64 {
+fn to_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn save_failed(error: &WalError) -> String {
+/// Logs a fatal WAL error, and returns the reason for stopping the member.
+fn report_save_failure(error: &WalError) -> String {
     tracing::error!(error = %error, "failed to save Raft hard state and entries");
     format!("failed to save Raft hard state and entries: {error}")
 }
 
-/// The part of the log thread.
+/// The [`Part`] that runs on the log thread.
 pub(crate) struct LogPart {
     writer: LogWriter,
     stop: StopSignal,
@@ -142,17 +154,18 @@ pub(crate) struct LogPart {
     log: Arc<SharedLog>,
     commands: Receiver<LogCommand>,
     consensus: Arc<Combiner>,
-    /// The next write. A batch outlasts its turn only while the disk is full.
+    /// The next write. It is kept across turns only while the disk is full.
     batch: Option<PersistBatch>,
     /// Called when the snapshot record of the batch is durable.
     on_recorded: Option<Box<dyn FnOnce() + Send>>,
-    /// Command that was taken from the queue, but has to follow the batch.
-    postponed: Option<LogCommand>,
+    /// A dequeued command that cannot join the batch, and must run after it.
+    postponed_command: Option<LogCommand>,
+    /// When to run Raft for the next replication round.
     next_round: Option<Duration>,
 }
 
 impl LogPart {
-    /// Creates the part, with its handle.
+    /// Creates the log thread's state and a handle to it.
     pub(crate) fn new(
         writer: LogWriter,
         stop: StopSignal,
@@ -162,12 +175,13 @@ impl LogPart {
         let (sender, commands) = bounded(QUEUE_MAX);
         let log = Arc::new(SharedLog {
             progress: Arc::clone(&writer.progress),
-            kept_from: Arc::clone(&writer.kept_from),
-            queued: AtomicUsize::new(0),
+            oldest_needed_index: Arc::clone(&writer.oldest_needed_index),
+            queued_count: AtomicUsize::new(0),
             queued_bytes: AtomicU64::new(0),
-            persisted: Mutex::new(None),
-            stopping: AtomicBool::new(false),
+            persisted_mark: Mutex::new(None),
+            is_stopping: AtomicBool::new(false),
         });
+
         let handle = LogHandle { commands: sender, log: Arc::clone(&log) };
         let part = LogPart {
             writer,
@@ -178,7 +192,7 @@ impl LogPart {
             consensus,
             batch: None,
             on_recorded: None,
-            postponed: None,
+            postponed_command: None,
             next_round: None,
         };
         (handle, part)
@@ -188,25 +202,28 @@ impl LogPart {
         if self.next_round.take_if(|due| *due <= self.writer.clock.now()).is_some() {
             self.consensus.run_pending();
         }
+
         if self.batch.is_none() {
             self.fill_batch();
         }
         self.write_batch()?;
-        match self.postponed {
-            Some(LogCommand::Stop) => self.writer.end().map(|()| NextTurn::Never),
+
+        match self.postponed_command {
+            Some(LogCommand::Stop) => self.writer.sync_at_shutdown().map(|()| NextTurn::Never),
             None if self.commands.is_empty() => {
                 // The next segment is prepared while the thread is idle.
-                self.writer.prepare_next();
+                self.writer.prepare_next_segment();
                 Ok(NextTurn::OnInput(earliest(self.next_round, self.writer.segment_due())))
             }
             _ => Ok(NextTurn::Now),
         }
     }
 
-    /// Merges queued commands into one write. A leader's snapshot begins a write, and the record of
-    /// an own snapshot is written alone.
+    /// Merges queued commands into one batch. A leader's snapshot must come first in its batch, and
+    /// the record of a local snapshot gets a batch of its own.
     fn fill_batch(&mut self) {
-        while let Some(command) = self.postponed.take().or_else(|| self.commands.try_recv()) {
+        while let Some(command) = self.postponed_command.take().or_else(|| self.commands.try_recv())
+        {
             match command {
                 LogCommand::Persist { persist, next_round }
                     if persist.snapshot.is_none() || self.batch.is_none() =>
@@ -214,29 +231,30 @@ impl LogPart {
                     self.batch.get_or_insert_default().add(persist);
                     self.next_round = next_round.or(self.next_round);
                 }
-                LogCommand::Snapshot { mark, done } if self.batch.is_none() => {
-                    self.batch.get_or_insert_default().record = Some(mark);
-                    self.on_recorded = Some(done);
+                LogCommand::Snapshot { mark, on_recorded } if self.batch.is_none() => {
+                    self.batch.get_or_insert_default().own_snapshot = Some(mark);
+                    self.on_recorded = Some(on_recorded);
                     return;
                 }
                 LogCommand::SyncCommitIndex => self.batch.get_or_insert_default().must_sync = true,
-                later => {
-                    self.postponed = Some(later);
+                command => {
+                    self.postponed_command = Some(command);
                     return;
                 }
             }
         }
     }
 
-    /// Makes the batch durable. Only then its messages leave, and raft learns of its mark.
+    /// Makes the batch durable, and only then sends its messages and notifies Raft.
     fn write_batch(&mut self) -> Result<(), WalError> {
         let log = &*self.log;
         if let Some(batch) = &mut self.batch {
             self.writer.save(batch)?;
         }
-        if let Some(done) = self.on_recorded.take() {
-            done();
+        if let Some(on_recorded) = self.on_recorded.take() {
+            on_recorded();
         }
+
         let Some(PersistBatch { then_send, mark: Some(mark), count, bytes, .. }) =
             self.batch.take()
         else {
@@ -246,10 +264,11 @@ impl LogPart {
             fail_point!("raftBeforeFollowerSend");
             self.transport.send(then_send);
         }
-        *log.persisted.lock() = Some(mark);
-        log.queued.fetch_sub(count, Ordering::AcqRel);
+
+        *log.persisted_mark.lock() = Some(mark);
+        log.queued_count.fetch_sub(count, Ordering::AcqRel);
         log.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        log.progress.complete(count);
+        log.progress.record_durable(count);
         self.consensus.run_pending();
         Ok(())
     }
@@ -258,17 +277,17 @@ impl LogPart {
 impl Part for LogPart {
     fn turn(&mut self) -> NextTurn {
         match self.try_turn() {
-            Ok(next) => next,
+            Ok(next_turn) => next_turn,
             Err(error) if !error.may_retry() => {
-                self.stop.fail(save_failed(&error));
+                self.stop.fail(report_save_failure(&error));
                 NextTurn::Never
             }
-            Err(error) if self.log.stopping.load(Ordering::Acquire) => {
+            Err(error) if self.log.is_stopping.load(Ordering::Acquire) => {
                 tracing::warn!(%error, "the member is stopping without disk space for its pending entries; none of \
                      them was acknowledged");
                 NextTurn::Never
             }
-            Err(_) => NextTurn::At(self.writer.clock.now() + RECORD_RETRY),
+            Err(_) => NextTurn::At(self.writer.clock.now() + FULL_DISK_RETRY_INTERVAL),
         }
     }
 

@@ -1,16 +1,16 @@
-//! Reacts to damaged db pages that a running member finds.
+//! Handles damaged database pages that a running member finds.
 //!
-//! A read of a damaged page fails, and none of the page's content is used. Beyond that:
+//! Reading a damaged page fails, and none of its content is used. In addition:
 //!
-//! - With other voters, the member writes a damage marker and stops. The others continue, and the
-//!   next start fetches the db from one of them. With a damaged db, a member could not lead, apply
-//!   or give snapshots for long.
-//! - Alone, or with `--repair-from-peers=false`, the member continues with all undamaged pages. No
-//!   alarm is raised: etcd's CORRUPT refuses every read and write in the cluster, and so would take
-//!   the readable data from the clients as well.
+//! - If there are other voters, the member writes a damage marker and stops. The others continue,
+//!   and the next startup fetches the database from one of them. A member with a damaged database
+//!   could not lead, apply entries or send snapshots for long.
+//! - If it is the only voter, or with `--repair-from-peers=false`, the member keeps serving the
+//!   intact pages. It raises no alarm, because etcd's CORRUPT alarm rejects every read and write in
+//!   the cluster, which would make the readable data unavailable too.
 //!
-//! A page that the disk cannot read gets no marker. All members may share a device that fails for a
-//! moment, and none would be left to give its db. The next start reads every page instead.
+//! No marker is written for an I/O error. All members may share a device that fails briefly, and
+//! none would be left to act as a donor. The next startup reads every page instead.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -24,21 +24,26 @@ use parking_lot::Mutex;
 use crate::shared::Shared;
 use crate::startup::damage_marker::{Damage, marker_path, write_marker};
 
-/// Most damaged pages that are logged one by one.
+/// Maximum number of distinct damaged pages that are reported.
 const LOGGED_PAGES_MAX: usize = 1024;
 
 /// Registers the handler for damaged pages.
 pub(crate) fn register_handler(shared: &Arc<Shared>) {
-    let weak = Arc::downgrade(shared);
-    let met = Mutex::new(BTreeSet::new());
+    let weak_shared = Arc::downgrade(shared);
+    let reported_pages = Mutex::new(BTreeSet::new());
     shared.backend.on_damage(Arc::new(move |error| {
-        let Some(shared) = weak.upgrade() else { return };
+        let Some(shared) = weak_shared.upgrade() else { return };
         if let Error::Damaged { path, page, offset, expected } = error {
-            let mut met = met.lock();
-            if met.len() < LOGGED_PAGES_MAX && met.insert(*page) {
+            let mut reported_pages = reported_pages.lock();
+            if reported_pages.len() >= LOGGED_PAGES_MAX {
+                return;
+            }
+
+            let is_new = reported_pages.insert(*page);
+            if is_new {
                 shared.stats.damaged_pages.inc();
-                drop(met);
-                report_damage(&shared, path, (*page, *offset), expected);
+                drop(reported_pages);
+                report_damage(&shared, path, *page, *offset, expected);
             }
         } else {
             report_bad_sector(&shared, error);
@@ -47,33 +52,37 @@ pub(crate) fn register_handler(shared: &Arc<Shared>) {
 }
 
 fn can_repair(shared: &Shared) -> bool {
-    let others = shared.membership.load().voters().iter().any(|id| *id != shared.identity.member);
-    others && shared.options.repair_from_peers
+    let has_other_voters =
+        shared.membership.load().voters().iter().any(|id| *id != shared.identity.member);
+    has_other_voters && shared.options.repair_from_peers
 }
 
 fn report_bad_sector(shared: &Shared, error: &Error) {
     if !can_repair(shared) || shared.stop.reason().is_some() {
         return;
     }
-    // A start from the checkpoint would not read the page, and so not repair it.
-    let checkpoint = shared.options.index_path();
-    match shared.disk.remove_file(&checkpoint) {
+
+    // Remove the index checkpoint, or the next startup would neither read nor repair the page.
+    let checkpoint_path = shared.options.index_path();
+    match shared.disk.remove_file(&checkpoint_path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            tracing::error!(path = %checkpoint.display(), %error, "failed to remove the key index checkpoint");
+            tracing::error!(path = %checkpoint_path.display(), %error, "failed to remove the key index checkpoint");
         }
         _ => {}
     }
-    // Nor would a start that finds the page in the system's cache, which the scrub bypasses.
+
+    // Evict the file from the OS cache, which the scrub bypasses but startup does not.
     if let Ok(db) = shared.disk.open(&shared.options.db_path(), OpenMode::Read) {
         db.drop_cache(0, 0);
     }
+
     shared.stop.fail(format!(
         "{error}. The next start reads every page, and fetches the database from another member if \
          that fails too"
     ));
 }
 
-fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what: &str) {
+fn report_damage(shared: &Shared, path: &Path, page: u64, offset: u64, description: &str) {
     mainstay_events::emit!(
         shared.options.events,
         Damage,
@@ -81,9 +90,10 @@ fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what:
         path = %path.display(),
         page = page,
         offset = offset,
-        what = what,
+        what = description,
         "found a damaged database page; its contents are not served"
     );
+
     if !can_repair(shared) {
         tracing::warn!(
             "intact pages are still served; try `etcdctl snapshot save` now, while the system's \
@@ -91,20 +101,22 @@ fn report_damage(shared: &Shared, path: &Path, (page, offset): (u64, u64), what:
         );
         return;
     }
+
     let damage = Damage {
         cluster: shared.identity.cluster,
         member: shared.identity.member,
         file: path.display().to_string(),
         offset,
-        what: what.to_owned(),
+        what: description.to_owned(),
     };
     let marker = marker_path(&shared.options.member_dir());
     if let Err(error) = write_marker(&*shared.disk, &marker, &damage) {
         tracing::error!(path = %marker.display(), %error, "failed to write a marker for the next start");
     }
+
     shared.stop.fail(format!(
-        "{} is damaged: page {page} at offset {offset}: {what}. The next start fetches the database \
-         from another member",
+        "{} is damaged: page {page} at offset {offset}: {description}. The next start fetches \
+         the database from another member",
         path.display()
     ));
 }

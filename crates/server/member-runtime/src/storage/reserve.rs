@@ -1,8 +1,8 @@
 //! Reserved disk space: a file whose blocks are returned to the file system when the member's own
-//! writes find no space.
+//! writes fail on a full disk.
 //!
-//! The content of `member/mainstay/reserve` has no meaning. An empty file means that the reserve is
-//! used up, so a restart does not forget that. A member whose disk never had room has no file.
+//! The content of `member/mainstay/reserve` is irrelevant. An empty file means that the reserve is
+//! used up, so that state survives a restart. If the disk never had enough space, there is no file.
 
 #[cfg(test)]
 mod tests;
@@ -17,21 +17,21 @@ use mainstay_types::DataDir;
 use mainstay_types::limits::{DISK_FULL_BYTES, RESERVE_DISK_DIVISOR};
 use parking_lot::Mutex;
 
-/// A member's reserve.
+/// A preallocated file that can be truncated to free space on a full disk.
 pub(crate) struct Reserve {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     /// `--disk-reserve-megabytes` in bytes; 0 means no reserve.
     configured_bytes: u64,
     file: Mutex<Option<Box<dyn File>>>,
-    /// Length of the file. Written under the lock of `file`, like `is_used_up`.
+    /// Length of the file in bytes. Like `is_used_up`, it is only updated while `file` is locked.
     len: AtomicU64,
     is_used_up: AtomicBool,
 }
 
 impl Reserve {
-    /// Opens the reserve of the member with this `member/` directory, and fills it if there is
-    /// space. Errors are only logged, because a member starts without a reserve, too.
+    /// Opens the reserve in `member_dir`, and fills it if there is enough space. Errors are only
+    /// logged, because a member can run without a reserve.
     pub(crate) fn open(disk: &Arc<dyn Disk>, member_dir: &Path, configured_bytes: u64) -> Reserve {
         let reserve = Reserve {
             disk: Arc::clone(disk),
@@ -41,6 +41,7 @@ impl Reserve {
             len: AtomicU64::new(0),
             is_used_up: AtomicBool::new(false),
         };
+
         if let Err(error) = reserve.load(member_dir) {
             let path = reserve.path.display();
             tracing::warn!(%path, %error, "cannot reserve space for when the disk is full");
@@ -49,15 +50,16 @@ impl Reserve {
     }
 
     fn load(&self, member_dir: &Path) -> io::Result<()> {
-        let exists = self.disk.metadata(&self.path)?.is_some();
+        let file_exists = self.disk.metadata(&self.path)?.is_some();
         let fs_stats = self.disk.fs_stats(member_dir)?;
-        if self.size(fs_stats) == 0 {
-            return if exists { self.disk.remove_file(&self.path) } else { Ok(()) };
+        if self.target_size(fs_stats) == 0 {
+            return if file_exists { self.disk.remove_file(&self.path) } else { Ok(()) };
         }
-        if exists {
+
+        if file_exists {
             let file = self.disk.open(&self.path, OpenMode::ReadWrite)?;
-            // The flag or the file system may have become smaller.
-            let len = file.len()?.min(self.size(fs_stats));
+            // The configured size or the file system may have shrunk since the last run.
+            let len = file.len()?.min(self.target_size(fs_stats));
             file.set_len(len)?;
             self.record_len(len);
             *self.file.lock() = Some(file);
@@ -65,7 +67,6 @@ impl Reserve {
         self.fill(fs_stats)
     }
 
-    /// Returns the path of the file.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -75,65 +76,84 @@ impl Reserve {
         self.len.load(Ordering::Acquire)
     }
 
-    /// Returns whether the reserve was released, and is not filled again.
+    /// Returns whether the reserve has been released and not yet refilled.
     pub(crate) fn is_used_up(&self) -> bool {
         self.is_used_up.load(Ordering::Acquire)
     }
 
-    /// Returns the blocks to the file system. The result is the number of freed bytes.
+    /// Returns the reserve's blocks to the file system, and reports how many bytes were freed.
     pub(crate) fn release(&self) -> u64 {
         let file = self.file.lock();
-        let freed = self.reserved_bytes();
-        let Some(file) = file.as_ref().filter(|_| freed > 0) else { return 0 };
+        let freed_bytes = self.reserved_bytes();
+        let Some(file) = file.as_ref().filter(|_| freed_bytes > 0) else { return 0 };
+
         // The sync makes the file system free the blocks now.
         if let Err(error) = file.set_len(0).and_then(|()| file.sync()) {
             tracing::warn!(path = %self.path.display(), %error, "failed to release the disk reserve");
             return 0;
         }
         self.record_len(0);
-        freed
+        freed_bytes
     }
 
-    /// Returns the free bytes that [`Reserve::fill`] needs. A used-up reserve keeps the disk full,
-    /// so it needs little more than its size. Any other must not make a disk tight.
+    /// Returns the free space that [`Reserve::fill`] requires.
+    ///
+    /// The disk counts as full while the reserve is used up, so refilling requires only a small
+    /// margin. Creating or growing it requires a large one, so that it does not cause a shortage.
     pub(crate) fn needed_bytes(&self, fs_stats: FsStats) -> u64 {
-        let size = self.size(fs_stats);
-        if self.is_used_up() { size + size.min(DISK_FULL_BYTES) } else { 3 * size }
+        let target_size = self.target_size(fs_stats);
+        if self.is_used_up() {
+            target_size + target_size.min(DISK_FULL_BYTES)
+        } else {
+            3 * target_size
+        }
     }
 
     /// Fills the reserve, unless it is filled already.
     ///
     /// # Errors
-    /// `StorageFull` without the [needed bytes](Reserve::needed_bytes), or the error of the disk.
+    /// Returns `StorageFull` if less than [`Reserve::needed_bytes`] is free. Also fails on an I/O
+    /// error.
     pub(crate) fn fill(&self, fs_stats: FsStats) -> io::Result<()> {
-        let mut slot = self.file.lock();
-        let held = self.reserved_bytes();
-        let size = self.size(fs_stats);
-        let needed = self.needed_bytes(fs_stats);
-        if held >= size {
+        let mut file_slot = self.file.lock();
+        let reserved_bytes = self.reserved_bytes();
+        let target_size = self.target_size(fs_stats);
+        let needed_bytes = self.needed_bytes(fs_stats);
+        if reserved_bytes >= target_size {
             return Ok(());
         }
-        if !self.is_used_up() && fs_stats.free < needed {
+        if !self.is_used_up() && fs_stats.free < needed_bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let file = match &mut *slot {
+
+        let file = match &mut *file_slot {
             Some(file) => file,
-            none => none.insert(self.create()?),
+            empty_slot => empty_slot.insert(self.create_file()?),
         };
-        // Only an allocation proves that there is room: statistics know no quota and no root.
-        let proof = if self.is_used_up() { needed } else { size };
-        let filled =
-            file.allocate(proof).and_then(|()| file.set_len(size)).and_then(|()| file.sync());
-        match &filled {
-            Ok(()) => self.record_len(size),
-            // Best effort: the next attempt uses the blocks that stay.
-            Err(_) if held > 0 || self.is_used_up() => drop(file.set_len(held)),
-            Err(_) => drop((slot.take(), self.disk.remove_file(&self.path))),
+
+        // Only an allocation proves that there is space, because the statistics ignore quotas and
+        // the blocks reserved for root.
+        let allocation_bytes = if self.is_used_up() { needed_bytes } else { target_size };
+        let result = file
+            .allocate(allocation_bytes)
+            .and_then(|()| file.set_len(target_size))
+            .and_then(|()| file.sync());
+        match &result {
+            Ok(()) => self.record_len(target_size),
+            // Cleanup is best effort, because the next attempt reuses any leftover blocks.
+            Err(_) if reserved_bytes > 0 || self.is_used_up() => {
+                let _ = file.set_len(reserved_bytes);
+            }
+            // Leave no empty file, which would be mistaken for a used-up reserve.
+            Err(_) => {
+                let _ = self.disk.remove_file(&self.path);
+                *file_slot = None;
+            }
         }
-        filled
+        result
     }
 
-    fn create(&self) -> io::Result<Box<dyn File>> {
+    fn create_file(&self) -> io::Result<Box<dyn File>> {
         let directory = self.path.parent().ok_or(io::ErrorKind::InvalidInput)?;
         self.disk.create_dir_all(directory)?;
         let file = self.disk.open(&self.path, OpenMode::CreateNew)?;
@@ -141,9 +161,10 @@ impl Reserve {
         Ok(file)
     }
 
-    /// Returns the size of the reserve: as configured, but only a share of a small file system.
-    /// In memory it would count against the limit of the container, so there is none.
-    fn size(&self, fs_stats: FsStats) -> u64 {
+    /// Returns the configured size in bytes, capped at a fraction of the file system.
+    ///
+    /// An in-memory file system gets no reserve, which would count against the container's memory.
+    fn target_size(&self, fs_stats: FsStats) -> u64 {
         if fs_stats.is_in_memory {
             return 0;
         }

@@ -1,8 +1,8 @@
-//! Scrub thread: checks every page of the db periodically, so that damage is found while other
-//! members can still repair it.
+//! Scrub thread: checks every page of the database periodically, so that damage is found while
+//! other members can still repair it.
 //!
-//! A pass reads the file in slices and pauses after each, as the configured rate demands. Damage is
-//! handled like damage that any other read finds.
+//! A pass reads the file in slices, and pauses after each one to keep to the configured rate.
+//! Damage is handled in the same way as when any other read finds it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,77 +13,87 @@ use mainstay_backend::bolt::Error;
 use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
 
-/// Bytes that are checked between two pauses.
+/// Number of bytes verified between pauses.
 const SLICE_BYTES: u64 = 1 << 20;
-/// Time from the start of the member to the first pass.
+/// Delay between startup and the first pass.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
 
-/// State of the thread.
+/// Periodically verifies the checksums of all database pages.
+// RENAME Scrub=Scrubber
 pub(crate) struct Scrub {
     pub(crate) shared: Arc<Shared>,
 }
 
 impl Scrub {
-    /// Runs until the channel closes.
+    /// Runs scrub passes until the `stop` channel closes.
     pub(crate) fn run(self, stop: &Receiver<()>) {
         let period = self.shared.options.scrub_period;
-        let mut rest = FIRST_PASS_DELAY.min(period);
-        while let Err(RecvError::Timeout) = stop.recv_timeout(rest) {
-            let begun = self.shared.clock.now();
-            if !self.pass(stop) {
+        let mut delay = FIRST_PASS_DELAY.min(period);
+        while let Err(RecvError::Timeout) = stop.recv_timeout(delay) {
+            let start = self.shared.clock.now();
+            if !self.run_pass(stop) {
                 return;
             }
-            let took = self.shared.clock.now().saturating_sub(begun);
-            rest = period.saturating_sub(took).max(Duration::from_secs(1));
+            let elapsed = self.shared.clock.now().saturating_sub(start);
+            delay = period.saturating_sub(elapsed).max(Duration::from_secs(1));
         }
     }
 
-    /// Checks the whole file once. Returns `false` when the member stops.
-    fn pass(&self, stop: &Receiver<()>) -> bool {
+    /// Verifies the whole file once. Returns `false` if the member is stopping.
+    fn run_pass(&self, stop: &Receiver<()>) -> bool {
         let shared = &self.shared;
         let page_bytes = shared.backend.page_bytes();
-        let slice = (SLICE_BYTES / page_bytes).max(1);
-        let rate = shared.options.scrub_bytes_per_second.max(1);
-        let mut at = 0;
-        let mut pages = 0;
-        let mut damaged = 0;
-        let begun = shared.clock.now();
+        let slice_pages = (SLICE_BYTES / page_bytes).max(1);
+        let bytes_per_second = shared.options.scrub_bytes_per_second.max(1);
+
+        let mut next_page = 0;
+        let mut page_count = 0;
+        let mut damaged_count = 0;
+        let start = shared.clock.now();
         loop {
-            let scrubbed = match shared.backend.scrub(at, slice) {
-                Ok(done) => {
-                    pages += done.pages;
-                    shared.stats.scrubbed_pages.inc_by(done.pages);
-                    let Some(next) = done.next else { break };
-                    at = next;
-                    done.pages
+            let pages_read = match shared.backend.scrub(next_page, slice_pages) {
+                Ok(progress) => {
+                    page_count += progress.pages;
+                    shared.stats.scrubbed_pages.inc_by(progress.pages);
+                    let Some(resume_page) = progress.next else { break };
+                    next_page = resume_page;
+                    progress.pages
                 }
                 Err(BackendError::Bolt(Error::Damaged { page, .. })) => {
-                    // The read has reported the damage already.
-                    damaged += 1;
-                    at = page + 1;
-                    slice
+                    // The backend has already passed this page to the damage handler.
+                    damaged_count += 1;
+                    next_page = page + 1;
+                    slice_pages
                 }
                 Err(BackendError::Bolt(error)) if error.is_bad_sector() => {
                     tracing::warn!(%error, "failed to verify some pages of the database");
-                    damaged += 1;
-                    at += slice;
-                    slice
+                    damaged_count += 1;
+                    next_page += slice_pages;
+                    slice_pages
                 }
                 Err(error) => {
                     tracing::warn!(%error, "failed to verify the pages of the database");
                     return true;
                 }
             };
-            let pause = Duration::from_secs_f64((scrubbed * page_bytes) as f64 / rate as f64);
+
+            let pause =
+                Duration::from_secs_f64((pages_read * page_bytes) as f64 / bytes_per_second as f64);
             if !matches!(stop.recv_timeout(pause), Err(RecvError::Timeout)) {
                 return false;
             }
         }
+
         shared.stats.scrub_passes.inc();
-        let wall = shared.clock.wall().as_secs();
-        shared.stats.scrub_ended.set(i64::try_from(wall).unwrap_or(i64::MAX));
-        let took = shared.clock.now().saturating_sub(begun);
-        tracing::info!(pages, damaged, took = ?took, "verified every page of the database");
+        let unix_secs = shared.clock.wall().as_secs();
+        shared.stats.scrub_ended.set(i64::try_from(unix_secs).unwrap_or(i64::MAX));
+        let elapsed = shared.clock.now().saturating_sub(start);
+        tracing::info!(
+            pages = page_count,
+            damaged = damaged_count,
+            took = ?elapsed,
+            "verified every page of the database"
+        );
         true
     }
 }

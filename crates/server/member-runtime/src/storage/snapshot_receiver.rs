@@ -1,6 +1,6 @@
-//! Receives the db file of a leader's snapshot.
+//! Receives the database file of a leader's snapshot.
 //!
-//! The file is synced and has its final name before raft sees the snapshot's message (disk.md 3;
+//! The file is synced and renamed to its final path before Raft sees the snapshot (disk.md 3;
 //! etcd, `snap.SaveDBFrom`).
 
 #[cfg(test)]
@@ -18,37 +18,43 @@ use mainstay_wal::snap;
 
 use crate::stats::Stats;
 
-/// Bytes between two syncs. The system would write gigabytes at once, and stall each log on the disk.
-const SYNC_BYTES: u64 = 4 << 20;
+/// Bytes written between syncs. Otherwise the OS would flush gigabytes in one burst, stalling every
+/// WAL on the disk.
+const SYNC_INTERVAL_BYTES: u64 = 4 << 20;
 
-/// Returns the path at which the db of the snapshot at `index` waits to be installed.
+/// Returns the path where the database of the snapshot at `index` is kept until it is installed.
 pub fn received_db_path(snap_dir: &Path, index: Index) -> PathBuf {
     DataDir::from_snap_dir(snap_dir).received_db(index)
 }
 
-/// Returns the indexes of all dbs that wait to be installed.
+/// Returns the snapshot indexes of all received databases in `snap_dir`.
 pub(crate) fn list_received_dbs(disk: &dyn Disk, snap_dir: &Path) -> io::Result<Vec<Index>> {
     Ok(disk.list(snap_dir)?.iter().filter_map(|name| DataDir::received_db_index(name)).collect())
 }
 
-/// Returns whether the log may have a record of the snapshot at `index`, whose db must then stay.
+/// Returns whether the log may have a record of the snapshot at `index`. If so, the snapshot's
+/// database must be kept.
 ///
-/// A crash can leave the record without its hard state. Raft then knows nothing of the snapshot, but
-/// a later start continues from it once `index` is committed. Each record has a `.snap` file.
+/// A crash can leave the record without its hard state. Raft is then unaware of the snapshot, but a
+/// later startup continues from it once `index` is committed. Every record has a `.snap` file.
 pub(crate) fn may_be_in_log(disk: &dyn Disk, snap_dir: &Path, index: Index) -> bool {
-    !snap::list(disk, snap_dir).is_ok_and(|snaps| snaps.iter().all(|name| name.index != index))
+    match snap::list(disk, snap_dir) {
+        Ok(names) => names.iter().any(|name| name.index == index),
+        Err(_) => true,
+    }
 }
 
-/// File that is being received. If dropped before [`SnapshotReceiver::finish`], the file is
-/// removed.
+/// Writes the database of an incoming snapshot to a temporary file.
+///
+/// The file is removed if the receiver is dropped before [`SnapshotReceiver::finish`] succeeds.
 pub struct SnapshotReceiver {
     disk: Arc<dyn Disk>,
     snap_dir: PathBuf,
-    temporary: PathBuf,
-    target: PathBuf,
+    temp_path: PathBuf,
+    target_path: PathBuf,
     file: Option<Box<dyn File>>,
-    written: u64,
-    /// The raft index that the db must contain. `None` skips the check.
+    bytes_written: u64,
+    /// The applied index that the database must have. `None` skips verification.
     expected_index: Option<Index>,
     timer: Option<TransferTimer>,
 }
@@ -57,104 +63,113 @@ pub struct SnapshotReceiver {
 struct TransferTimer {
     clock: Arc<dyn Clock>,
     stats: Arc<Stats>,
-    begun: Duration,
+    start: Duration,
 }
 
 impl SnapshotReceiver {
-    /// Creates the file. `serial` distinguishes transfers of one snapshot that run at the same
-    /// time.
+    /// Creates the temporary file. `serial` distinguishes concurrent transfers of one snapshot.
     ///
     /// # Errors
-    /// When the disk fails, or when a transfer with this index and serial is running.
+    /// Fails on an I/O error, or if a transfer with the same index and serial is in progress.
     pub fn create(
         disk: Arc<dyn Disk>,
         snap_dir: PathBuf,
         index: Index,
         serial: u64,
     ) -> io::Result<SnapshotReceiver> {
-        // A start removes all files with this prefix.
-        let temporary = snap_dir.join(format!("tmp.{:016x}.{serial}", index.0));
-        let target = received_db_path(&snap_dir, index);
-        let file = disk.open(&temporary, OpenMode::CreateNew)?;
-        let file = Some(file);
-        let expected_index = None;
-        let timer = None;
+        // Startup removes all files whose names begin with `tmp`.
+        let temp_path = snap_dir.join(format!("tmp.{:016x}.{serial}", index.0));
+        let target_path = received_db_path(&snap_dir, index);
+        let file = disk.open(&temp_path, OpenMode::CreateNew)?;
         Ok(SnapshotReceiver {
             disk,
             snap_dir,
-            temporary,
-            target,
-            file,
-            written: 0,
-            expected_index,
-            timer,
+            temp_path,
+            target_path,
+            file: Some(file),
+            bytes_written: 0,
+            expected_index: None,
+            timer: None,
         })
     }
 
-    /// Makes [`SnapshotReceiver::finish`] check every page and row before the file gets its name.
-    /// An unreadable db would stop the member when it is installed.
-    pub(crate) fn expecting(mut self, of: Index) -> SnapshotReceiver {
-        self.expected_index = Some(of);
+    /// Makes [`SnapshotReceiver::finish`] verify the applied index and every page and row.
+    /// Installing an unreadable database would stop the member.
+    // RENAME expecting=with_expected_index
+    pub(crate) fn expecting(mut self, expected_index: Index) -> SnapshotReceiver {
+        self.expected_index = Some(expected_index);
         self
     }
 
-    /// Starts to measure how long the transfer takes.
+    /// Starts timing the transfer, for the metrics in `stats`.
+    // RENAME timed=with_metrics
     pub(crate) fn timed(mut self, clock: Arc<dyn Clock>, stats: Arc<Stats>) -> SnapshotReceiver {
-        let begun = clock.now();
-        self.timer = Some(TransferTimer { clock, stats, begun });
+        let start = clock.now();
+        self.timer = Some(TransferTimer { clock, stats, start });
         self
     }
 
-    /// Appends bytes. Blocks while the disk writes.
+    /// Appends `bytes` to the file. Blocks on disk I/O.
     ///
     /// # Errors
-    /// When the disk fails or is full. The log has the reserve until the file is removed.
+    /// Fails on an I/O error or a full disk. In the latter case, the log can use the disk reserve
+    /// until the file is removed.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        file.write_at(self.written, bytes)?;
-        let synced = self.written / SYNC_BYTES;
-        self.written += bytes.len() as u64;
-        if self.written / SYNC_BYTES > synced { file.sync() } else { Ok(()) }
+        file.write_at(self.bytes_written, bytes)?;
+
+        let previous_interval = self.bytes_written / SYNC_INTERVAL_BYTES;
+        self.bytes_written += bytes.len() as u64;
+        if self.bytes_written / SYNC_INTERVAL_BYTES > previous_interval {
+            file.sync()?;
+        }
+        Ok(())
     }
 
-    /// Checks that the file is an undamaged db, and contains exactly the expected index.
-    fn verify(&self, of: Index) -> io::Result<()> {
-        let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
-        mainstay_snapshot_file::verify(&*self.disk, &self.temporary)
-            .map_err(|e| wrong(e.to_string()))?;
-        let to_error = |e: mainstay_bolt::Error| wrong(e.to_string());
-        let reader = mainstay_bolt::Reader::open(&*self.disk, &self.temporary).map_err(to_error)?;
+    /// Checks that the file is an intact database whose applied index is `expected_index`.
+    fn verify(&self, expected_index: Index) -> io::Result<()> {
+        let invalid_data = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
+        mainstay_snapshot_file::verify(&*self.disk, &self.temp_path)
+            .map_err(|error| invalid_data(error.to_string()))?;
+
+        let to_error = |error: mainstay_bolt::Error| invalid_data(error.to_string());
+        let reader = mainstay_bolt::Reader::open(&*self.disk, &self.temp_path).map_err(to_error)?;
         let row = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX).map_err(to_error)?;
-        let found = row.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
-        if found != Some(of.0) {
-            let found = found.unwrap_or_default();
-            return Err(wrong(format!(
-                "the database ends with entry {found}, but its message names entry {of}"
+        let applied_index = row.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
+        if applied_index != Some(expected_index.0) {
+            let applied_index = applied_index.unwrap_or_default();
+            return Err(invalid_data(format!(
+                "the database ends with entry {applied_index}, but its message names entry \
+                 {expected_index}"
             )));
         }
         Ok(())
     }
 
-    /// Syncs the file and gives it its final name. Blocks while the disk works.
+    /// Syncs the file and renames it to its [`received_db_path`]. Blocks on disk I/O.
     ///
     /// # Errors
-    /// When the disk fails, or when the file is not the expected db. The file is removed then.
+    /// Fails on an I/O error, or if the file is not the expected database. The temporary file is
+    /// removed in both cases.
     pub fn finish(mut self) -> io::Result<()> {
-        let counting = self.timer.take();
-        let before = counting.as_ref().map(|counting| counting.clock.now());
+        let timer = self.timer.take();
+        let sync_start = timer.as_ref().map(|timer| timer.clock.now());
         if let Some(file) = &self.file {
             file.sync()?;
         }
-        if let Some((TransferTimer { clock, stats, begun }, before)) = counting.as_ref().zip(before)
+        if let Some((TransferTimer { clock, stats, start }, sync_start)) =
+            timer.as_ref().zip(sync_start)
         {
             let now = clock.now();
-            stats.snap_db_fsync.observe(now.saturating_sub(before));
-            stats.snap_db_save.observe(now.saturating_sub(*begun));
+            stats.snap_db_fsync.observe(now.saturating_sub(sync_start));
+            stats.snap_db_save.observe(now.saturating_sub(*start));
         }
-        if let Some(of) = self.expected_index {
-            self.verify(of)?;
+
+        if let Some(expected_index) = self.expected_index {
+            self.verify(expected_index)?;
         }
-        self.disk.rename(&self.temporary, &self.target)?;
+
+        self.disk.rename(&self.temp_path, &self.target_path)?;
         self.file = None;
         self.disk.sync_dir(&self.snap_dir)
     }
@@ -163,8 +178,8 @@ impl SnapshotReceiver {
 impl Drop for SnapshotReceiver {
     fn drop(&mut self) {
         if self.file.take().is_some() {
-            // If the file stays, the next start removes it.
-            let _ = self.disk.remove_file(&self.temporary);
+            // If this fails, the next startup removes the file.
+            let _ = self.disk.remove_file(&self.temp_path);
         }
     }
 }

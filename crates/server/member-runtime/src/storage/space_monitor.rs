@@ -1,9 +1,10 @@
-//! Tells whether the disk is full, as the writers and periodic checks find it.
+//! Tracks whether the disk is full, based on failed writes and periodic checks.
 //!
-//! A disk is full once an allocation has failed, and until the same test passes. The statistics of
-//! the file system only say when to try: they count neither a quota nor the blocks kept for root.
-//! A writer that finds no space reports it here, gives up the [reserve](crate::storage::reserve),
-//! and tries again. The `background` thread [draws the consequences](crate::leader::full_disk).
+//! A disk counts as full from a failed allocation until a test allocation succeeds. File system
+//! statistics only suggest when to test, because they ignore quotas and the blocks reserved for
+//! root. A writer that runs out of space reports it here, releases the
+//! [reserve](crate::storage::reserve), and retries. The `background` thread
+//! [reacts to a full disk](crate::leader::full_disk).
 
 #[cfg(test)]
 mod tests;
@@ -20,14 +21,15 @@ use parking_lot::Mutex;
 
 use crate::storage::reserve::Reserve;
 
-/// File whose allocation tests whether a directory has room.
+/// Name of the temporary file that is allocated to test for free space.
 const PROBE_FILE: &str = "tmp.room";
-/// Checks after which an allocation is tried although the statistics show no room for it. A failed
-/// allocation takes the last blocks for a moment, so it must be rare.
-const DISTRUST_EVERY: u64 = 10;
+/// Once in this many checks, an allocation is tried even if the statistics show too little space.
+/// This must be rare, because a failed allocation briefly uses up the last blocks.
+const CHECKS_PER_FORCED_PROBE: u64 = 10;
 
-/// State shared by the writers and the `background` thread. The default has no disk to check, and
-/// only stores what writers report.
+/// Disk space state shared by the log thread, the committer and the `background` thread.
+///
+/// The default value has no disk to check, and only stores what the writers report.
 #[derive(Clone, Default)]
 pub(crate) struct SpaceMonitor(Arc<SpaceState>);
 
@@ -35,22 +37,23 @@ pub(crate) struct SpaceMonitor(Arc<SpaceState>);
 struct SpaceState {
     dirs: Option<MemberDirs>,
     events: Events,
-    db_full: AtomicBool,
-    log_waits: AtomicBool,
+    is_db_full: AtomicBool,
+    is_log_waiting: AtomicBool,
     /// Size of the allocation that must succeed before the disk stops counting as full, or 0.
     needed_bytes: AtomicU64,
     /// Free bytes at the last check.
-    free: AtomicU64,
-    checks: AtomicU64,
+    free_bytes: AtomicU64,
+    check_count: AtomicU64,
     /// Held while the probe file exists.
-    probing: Mutex<()>,
+    probe_lock: Mutex<()>,
 }
 
-/// The directories of the member's files, with their disk.
+/// The member's directories to monitor, with their disk and reserve.
 pub(crate) struct MemberDirs {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) reserve: Reserve,
-    /// The directory of the db, on the reserve's file system.
+    /// The directory of the database, on the reserve's file system.
+    // RENAME directory=db_directory
     pub(crate) directory: PathBuf,
     /// The directory of the log, if it may be on another file system.
     pub(crate) log_directory: Option<PathBuf>,
@@ -64,163 +67,182 @@ pub(crate) enum DiskUser {
 }
 
 impl SpaceMonitor {
-    /// Creates the state for a member that has just started, and checks the disk.
+    /// Creates the monitor at startup and runs the first check.
     pub(crate) fn new(dirs: MemberDirs, events: Events) -> SpaceMonitor {
         for directory in dirs.directories() {
             // The file exists only after a crash during a probe.
             let _ = dirs.disk.remove_file(&directory.join(PROBE_FILE));
         }
+
         let state = SpaceState { dirs: Some(dirs), events, ..SpaceState::default() };
         let space = SpaceMonitor(Arc::new(state));
         space.refresh();
         space
     }
 
-    /// Records whether the last commit found no space. Returns whether the value has changed.
-    pub(crate) fn set_db_full(&self, full: bool) -> bool {
-        self.set_writer(&self.0.db_full, full)
+    /// Records whether the last commit ran out of space. Returns whether the value changed.
+    pub(crate) fn set_db_full(&self, is_full: bool) -> bool {
+        self.set_blocked_flag(&self.0.is_db_full, is_full)
     }
 
-    /// Returns whether the last commit found no space.
+    /// Returns whether the last commit ran out of space.
     pub(crate) fn is_db_full(&self) -> bool {
-        self.0.db_full.load(Ordering::Acquire)
+        self.0.is_db_full.load(Ordering::Acquire)
     }
 
-    /// Records whether records of the log wait for space. Returns whether the value has changed.
-    pub(crate) fn set_log_waiting(&self, waits: bool) -> bool {
-        self.set_writer(&self.0.log_waits, waits)
+    /// Records whether log writes are waiting for space. Returns whether the value changed.
+    pub(crate) fn set_log_waiting(&self, is_waiting: bool) -> bool {
+        self.set_blocked_flag(&self.0.is_log_waiting, is_waiting)
     }
 
-    /// Returns whether records of the log wait for space.
+    /// Returns whether log writes are waiting for space.
     pub(crate) fn is_log_waiting(&self) -> bool {
-        self.0.log_waits.load(Ordering::Acquire)
+        self.0.is_log_waiting.load(Ordering::Acquire)
     }
 
-    fn set_writer(&self, flag: &AtomicBool, waits: bool) -> bool {
-        if waits {
+    fn set_blocked_flag(&self, flag: &AtomicBool, is_blocked: bool) -> bool {
+        if is_blocked {
             self.0.needed_bytes.fetch_max(DISK_FULL_BYTES, Ordering::AcqRel);
         }
-        // Called for every write, and a load is cheaper than a swap.
-        flag.load(Ordering::Acquire) != waits && flag.swap(waits, Ordering::AcqRel) != waits
+
+        // This runs for every write, so avoid the more expensive swap if nothing changes.
+        if flag.load(Ordering::Acquire) == is_blocked {
+            return false;
+        }
+        flag.swap(is_blocked, Ordering::AcqRel) != is_blocked
     }
 
-    /// Returns whether the reserve is used up.
+    /// Returns whether the reserve has been released and not yet refilled.
     pub(crate) fn is_reserve_used_up(&self) -> bool {
         self.0.dirs.as_ref().is_some_and(|dirs| dirs.reserve.is_used_up())
     }
 
-    /// Returns whether a new segment of the log would take the space of a reserve that is used up.
-    pub(crate) fn is_log_short(&self) -> bool {
+    /// Returns whether a new log segment would consume the space freed by releasing the reserve.
+    pub(crate) fn is_log_space_short(&self) -> bool {
         let shares_disk = |dirs: &MemberDirs| {
-            let Some(log) = &dirs.log_directory else { return true };
-            // Device numbers differ between subvolumes that share their space.
-            let [db, log] = [&dirs.directory, log].map(|it| dirs.disk.fs_stats(it).ok());
-            db.zip(log).is_none_or(|(db, log)| {
-                db.total == log.total && db.free.abs_diff(log.free) < DISK_HEADROOM_BYTES
+            let Some(log_directory) = &dirs.log_directory else { return true };
+
+            // Compare sizes, because subvolumes that share space have different device numbers.
+            let db_stats = dirs.disk.fs_stats(&dirs.directory).ok();
+            let log_stats = dirs.disk.fs_stats(log_directory).ok();
+            db_stats.zip(log_stats).is_none_or(|(db_stats, log_stats)| {
+                db_stats.total == log_stats.total
+                    && db_stats.free.abs_diff(log_stats.free) < DISK_HEADROOM_BYTES
             })
         };
         self.is_reserve_used_up() && self.0.dirs.iter().all(shares_disk)
     }
 
-    /// Returns whether the disk of the db or that of the log is full.
+    /// Returns whether the database's disk or the log's disk is full.
     pub(crate) fn is_full(&self) -> bool {
-        self.needed_bytes() > 0 || self.is_reserve_used_up() || self.writer_waits()
+        self.needed_bytes() > 0 || self.is_reserve_used_up() || self.is_writer_blocked()
     }
 
     fn needed_bytes(&self) -> u64 {
         self.0.needed_bytes.load(Ordering::Acquire)
     }
 
-    fn writer_waits(&self) -> bool {
+    fn is_writer_blocked(&self) -> bool {
         self.is_db_full() || self.is_log_waiting()
     }
 
     /// Returns how many bytes were free at the last check.
+    // RENAME free=free_bytes
     pub(crate) fn free(&self) -> u64 {
-        self.0.free.load(Ordering::Relaxed)
+        self.0.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns how many bytes are in reserve.
+    /// Returns the current size of the reserve in bytes.
     pub(crate) fn reserved_bytes(&self) -> u64 {
         self.0.dirs.as_ref().map_or(0, |dirs| dirs.reserve.reserved_bytes())
     }
 
-    /// Gives up the reserve for a writer that found the disk full. Returns whether any space was
-    /// freed.
-    pub(crate) fn release_reserve(&self, writing: DiskUser) -> bool {
+    /// Releases the reserve for a writer that ran out of space. Returns whether any was freed.
+    pub(crate) fn release_reserve(&self, user: DiskUser) -> bool {
         let Some(dirs) = &self.0.dirs else { return false };
-        if writing == DiskUser::Log && dirs.log_directory.is_some() {
+        if user == DiskUser::Log && dirs.log_directory.is_some() {
             return false;
         }
-        let freed = dirs.reserve.release();
-        if freed > 0 {
+
+        let freed_bytes = dirs.reserve.release();
+        if freed_bytes > 0 {
             mainstay_events::emit!(
                 self.0.events,
                 Disk,
                 warn,
                 path = %dirs.reserve.path().display(),
-                "freed-bytes" = freed,
+                "freed-bytes" = freed_bytes,
                 "the disk is full: released the reserve"
             );
         }
-        freed > 0
+        freed_bytes > 0
     }
 
-    /// Checks the room of a log whose last segment will soon end. Without a reserve, the disk has
-    /// to count as full while the alarm and deletions still fit into that segment.
-    pub(crate) fn check_room_of_log(&self) {
+    /// Checks that the log can grow, when its last segment is almost full.
+    ///
+    /// Without a reserve, the disk must count as full while that segment still has space for the
+    /// NOSPACE alarm and for deletions.
+    pub(crate) fn check_log_headroom(&self) {
         let Some(dirs) = &self.0.dirs else { return };
-        // A used-up reserve keeps the disk full by itself.
+        // With a used-up reserve, the disk already counts as full.
         let has_reserve = dirs.log_directory.is_none()
             && (dirs.reserve.reserved_bytes() > 0 || dirs.reserve.is_used_up());
         if !has_reserve && self.needed_bytes() < DISK_HEADROOM_BYTES {
-            self.check_room(dirs, dirs.log_or_db_directory(), DISK_HEADROOM_BYTES);
+            self.mark_full_if_probe_fails(dirs, dirs.log_or_db_directory(), DISK_HEADROOM_BYTES);
         }
     }
 
-    /// Checks whether the disk has become full or has room again, and fills the reserve.
+    /// Checks whether the disk has become full or has space again, and refills the reserve.
     pub(crate) fn refresh(&self) {
         let Some(dirs) = &self.0.dirs else { return };
-        let distrusts =
-            self.0.checks.fetch_add(1, Ordering::Relaxed).is_multiple_of(DISTRUST_EVERY);
+        let check_number = self.0.check_count.fetch_add(1, Ordering::Relaxed);
+        let is_forced_probe = check_number.is_multiple_of(CHECKS_PER_FORCED_PROBE);
         let fs_stats = dirs.fs_stats(&dirs.directory);
-        self.0.free.store(fs_stats.free, Ordering::Relaxed);
-        if self.writer_waits() {
+        self.0.free_bytes.store(fs_stats.free, Ordering::Relaxed);
+        if self.is_writer_blocked() {
             return;
         }
-        let free = |directory: &Path| dirs.fs_stats(directory).free;
-        let needed = self.needed_bytes();
-        if needed > 0 {
-            let has_room = |directory: &Path| {
-                let bytes =
-                    if directory == dirs.log_or_db_directory() { needed } else { DISK_FULL_BYTES };
-                (distrusts || free(directory) >= bytes) && !self.lacks_room(dirs, directory, bytes)
+
+        let read_free_bytes = |directory: &Path| dirs.fs_stats(directory).free;
+        let needed_bytes = self.needed_bytes();
+        if needed_bytes > 0 {
+            let has_space = |directory: &Path| {
+                let bytes = if directory == dirs.log_or_db_directory() {
+                    needed_bytes
+                } else {
+                    DISK_FULL_BYTES
+                };
+                (is_forced_probe || read_free_bytes(directory) >= bytes)
+                    && !self.probe_fails(dirs, directory, bytes)
             };
-            if !dirs.directories().all(has_room) {
+            if !dirs.directories().all(has_space) {
                 return;
             }
-            // A larger need that the log has reported meanwhile remains.
+
+            // Keep any larger requirement that the log thread has reported in the meantime.
             let _ = self.0.needed_bytes.compare_exchange(
-                needed,
+                needed_bytes,
                 0,
                 Ordering::AcqRel,
                 Ordering::Acquire,
             );
         } else {
-            for directory in
-                dirs.directories().filter(|directory| free(directory) < DISK_FULL_BYTES)
-            {
-                self.check_room(dirs, directory, DISK_FULL_BYTES);
+            for directory in dirs.directories() {
+                if read_free_bytes(directory) < DISK_FULL_BYTES {
+                    self.mark_full_if_probe_fails(dirs, directory, DISK_FULL_BYTES);
+                }
             }
         }
+
         let was_used_up = dirs.reserve.is_used_up();
-        let is_due =
-            distrusts || was_used_up && fs_stats.free >= dirs.reserve.needed_bytes(fs_stats);
-        if is_due
-            && dirs.reserve.fill(fs_stats).is_ok()
-            && was_used_up
-            && !self.is_reserve_used_up()
-        {
+        let should_fill = is_forced_probe
+            || (was_used_up && fs_stats.free >= dirs.reserve.needed_bytes(fs_stats));
+        if !should_fill {
+            return;
+        }
+
+        let fill_result = dirs.reserve.fill(fs_stats);
+        if fill_result.is_ok() && was_used_up && !self.is_reserve_used_up() {
             mainstay_events::emit!(
                 self.0.events,
                 Disk,
@@ -232,8 +254,8 @@ impl SpaceMonitor {
         }
     }
 
-    fn check_room(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) {
-        if self.lacks_room(dirs, directory, bytes) {
+    fn mark_full_if_probe_fails(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) {
+        if self.probe_fails(dirs, directory, bytes) {
             self.0.needed_bytes.fetch_max(bytes, Ordering::AcqRel);
             mainstay_events::emit!(
                 self.0.events,
@@ -246,15 +268,17 @@ impl SpaceMonitor {
         }
     }
 
-    /// Returns whether a file of `bytes` does not fit into `directory`. Other errors, such as a
-    /// lack of file descriptors, say nothing about the disk.
-    fn lacks_room(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) -> bool {
-        let (_probing, path) = (self.0.probing.lock(), directory.join(PROBE_FILE));
-        let probe = dirs.disk.open(&path, OpenMode::CreateNew);
-        let allocated = probe.and_then(|file| file.allocate(bytes));
-        // The file may not exist. If it stays, the next probe or start removes it.
+    /// Tries to allocate `bytes` in `directory`, and returns whether that fails for lack of space.
+    /// Other errors, such as running out of file descriptors, are ignored.
+    fn probe_fails(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) -> bool {
+        let _probe_guard = self.0.probe_lock.lock();
+        let path = directory.join(PROBE_FILE);
+        let result =
+            dirs.disk.open(&path, OpenMode::CreateNew).and_then(|file| file.allocate(bytes));
+
+        // The file may not exist. If removing it fails, the next probe or startup tries again.
         let _ = dirs.disk.remove_file(&path);
-        allocated.is_err_and(|error| {
+        result.is_err_and(|error| {
             matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
         })
     }
@@ -272,7 +296,7 @@ impl MemberDirs {
             .map(PathBuf::as_path)
     }
 
-    /// Returns the statistics of a file system. One without any is probed at each check.
+    /// Returns the file system statistics, or zeros if unavailable, so that every check probes.
     fn fs_stats(&self, directory: &Path) -> FsStats {
         self.disk.fs_stats(directory).unwrap_or_default()
     }

@@ -1,5 +1,5 @@
-//! Power cuts at every step of a start and of writes: the next start must know everything
-//! acknowledged.
+//! Startup tests. Many cut the power at every disk operation, and check that no acknowledged write
+//! is lost.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,349 +35,433 @@ fn options(data_dir: &str) -> Options {
     }
 }
 
-fn start(disk: &SimDisk, options: &Options) -> Booted {
+fn boot_member(disk: &SimDisk, options: &Options) -> Booted {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    boot(&disk, options, 1, &mut SmallSegments).expect("starts")
+    boot(&disk, options, 1, &mut SmallSegments).expect("the member boots")
 }
 
-/// The possible disks after a power cut before some step.
+/// The states in which a power cut just before one disk operation can leave the disk.
 struct CrashStates {
+    /// Description of the disk operation, for failure messages.
     step: String,
-    /// Last entry that was applied and acknowledged before the step.
-    acknowledged: u64,
+    /// Index of the last entry that was applied and acknowledged before the operation.
+    acknowledged_index: u64,
+    /// One disk for each mode in [`Unsynced::ALL`].
     disks: Vec<SimDisk>,
 }
 
-/// Puts `times` values into a lone member on `disk`, with a power cut before every step.
-fn cut_at_every_step(disk: &SimDisk, options: &Options, times: usize) -> Vec<CrashStates> {
-    let acknowledged = Arc::new(AtomicU64::new(0));
-    let left = Arc::new(Mutex::new(Vec::new()));
-    let known = Arc::clone(&acknowledged);
-    let found = Arc::clone(&left);
+/// Runs `put_count` puts on a single member, and returns the crash states of every disk operation.
+fn collect_crash_states(disk: &SimDisk, options: &Options, put_count: usize) -> Vec<CrashStates> {
+    let acknowledged_index = Arc::new(AtomicU64::new(0));
+    let crash_states = Arc::new(Mutex::new(Vec::new()));
+    let observer_index = Arc::clone(&acknowledged_index);
+    let observer_states = Arc::clone(&crash_states);
     disk.observe(move |disk, step| {
-        let acknowledged = known.load(Ordering::Acquire);
-        let crash = |way| disk.crash_with(way, step.number);
+        let acknowledged_index = observer_index.load(Ordering::Acquire);
+        let crash = |crash_mode| disk.crash_with(crash_mode, step.number);
         let disks = Unsynced::ALL.into_iter().map(crash).collect();
         let step = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
-        found.lock().expect("no panic holds it").push(CrashStates { step, acknowledged, disks });
+        observer_states.lock().expect("the lock is not poisoned").push(CrashStates {
+            step,
+            acknowledged_index,
+            disks,
+        });
     });
+
     let mut member = TestMember::start(disk, options);
-    for number in 0..times {
+    for number in 0..put_count {
         member.put(number);
-        acknowledged.store(member.handle().raft_status().applied.0, Ordering::Release);
+        acknowledged_index.store(member.handle().raft_status().applied.0, Ordering::Release);
     }
     member.stop();
-    std::mem::take(&mut left.lock().expect("no panic holds it"))
+
+    std::mem::take(&mut crash_states.lock().expect("the lock is not poisoned"))
 }
 
-/// With one `.snap` file kept, the previous one must stay until the log has recorded the new one
-/// (09a7417). Until then only the previous file counts.
+/// With `--max-snapshots=1`, the previous `.snap` file must stay until the log has recorded the new
+/// one, because only a recorded snapshot is valid (fixed in 09a7417).
 #[test]
-fn a_power_cut_at_any_step_leaves_a_member_that_starts() {
+fn boot_keeps_acknowledged_writes_after_power_cut_at_any_step() {
     let disk = SimDisk::new(1);
     let options = options("/m");
-    let left = cut_at_every_step(&disk, &options, 60);
-    let first = disk.list(&options.wal_path()).expect("a log")[0].clone();
-    assert!(!first.ends_with("-0000000000000000.wal"), "old segments are given up: {first}");
-    assert!(left.len() > 150, "{} steps", left.len());
-    for CrashStates { step, acknowledged, disks } in &left {
-        for (way, disk) in Unsynced::ALL.iter().zip(disks) {
+    let crash_states = collect_crash_states(&disk, &options, 60);
+    let first_segment = disk.list(&options.wal_path()).expect("the WAL is accessible")[0].clone();
+    assert!(
+        !first_segment.ends_with("-0000000000000000.wal"),
+        "old segments must be purged: {first_segment}"
+    );
+    assert!(crash_states.len() > 150, "{} steps", crash_states.len());
+
+    for CrashStates { step, acknowledged_index, disks } in &crash_states {
+        for (crash_mode, disk) in Unsynced::ALL.iter().zip(disks) {
             let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-            let booted = boot(&disk, &options, 1, &mut SmallSegments);
-            let booted = booted.unwrap_or_else(|why| panic!("cut at {step}, {way:?}: {why}"));
-            let last = booted.member.status().last.0;
-            let lost = format!("cut at {step}, {way:?}: {acknowledged} was acknowledged");
-            assert!(last >= *acknowledged, "{lost}, the log ends at {last}");
+            let booted = boot(&disk, &options, 1, &mut SmallSegments)
+                .unwrap_or_else(|error| panic!("cut at {step}, {crash_mode:?}: {error}"));
+            let last_index = booted.member.status().last.0;
+            let context =
+                format!("cut at {step}, {crash_mode:?}: {acknowledged_index} was acknowledged");
+            assert!(last_index >= *acknowledged_index, "{context}, the log ends at {last_index}");
         }
     }
 }
 
 /// etcd 3.7 starts without `.snap` files, and 3.8 writes none.
 #[test]
-fn a_member_without_snap_files_starts_from_the_record_in_its_log() {
+fn boot_without_snap_files_uses_wal_snapshot_record() {
     let disk = SimDisk::new(1);
     let options = options("/m");
-    cut_at_every_step(&disk, &options, 60);
+    collect_crash_states(&disk, &options, 60);
     let disk = disk.crash_with(Unsynced::Lost, 1);
-    let before = start(&disk.crash_with(Unsynced::Lost, 1), &options);
-    let files = snap::list(&disk, &options.snap_path()).expect("a directory");
-    assert!(!files.is_empty(), "there is a snapshot");
-    for name in &files {
-        disk.remove_file(&options.snap_path().join(name.to_string())).expect("removes it");
+    let original = boot_member(&disk.crash_with(Unsynced::Lost, 1), &options);
+
+    let snap_files = snap::list(&disk, &options.snap_path()).expect("the directory exists");
+    assert!(!snap_files.is_empty(), "there is a snapshot");
+    for name in &snap_files {
+        disk.remove_file(&options.snap_path().join(name.to_string())).expect("the file is removed");
     }
-    let after = start(&disk, &options);
-    assert_eq!(after.identity, before.identity);
-    assert_eq!(after.applied, before.applied);
-    assert_eq!(after.machine.conf_state(), before.machine.conf_state());
-    let is = after.member.status();
-    let was = before.member.status();
-    assert_eq!((is.last, is.term, is.commit), (was.last, was.term, was.commit));
+
+    let rebooted = boot_member(&disk, &options);
+    assert_eq!(rebooted.identity, original.identity);
+    assert_eq!(rebooted.applied, original.applied);
+    assert_eq!(rebooted.machine.conf_state(), original.machine.conf_state());
+    let status = rebooted.member.status();
+    let expected = original.member.status();
+    assert_eq!(
+        (status.last, status.term, status.commit),
+        (expected.last, expected.term, expected.commit)
+    );
 }
 
-/// A leader's snapshot covered entries that the log of this member never had. A late committer of
-/// an earlier version has recorded an older snapshot after it.
+/// The leader's snapshot covers entries that this member's log never had. After it, the log records
+/// an older local snapshot, as a slow committer could do in earlier versions.
 #[test]
-fn a_received_snapshot_without_its_file_is_started_from() {
+fn open_log_uses_received_snapshot_record_without_snap_file() {
     let disk = SimDisk::new(1);
     let options = options("/m");
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let metadata = Metadata { member: MemberId(1), cluster: ClusterId(2) };
-    let mut wal = Wal::create(Arc::clone(&shared), &options.wal_path(), metadata).expect("a log");
+    let mut wal = Wal::create(Arc::clone(&shared_disk), &options.wal_path(), metadata)
+        .expect("the WAL is accessible");
     let entry = |index| Entry { index: Index(index), term: Term(1), ..Entry::default() };
-    let state = |commit| HardState { term: Term(1), commit: Index(commit), ..HardState::default() };
-    wal.save(Some(&state(2)), &[entry(1), entry(2)], true).expect("saves");
-    let voters = ConfState { voters: vec![MemberId(1)], ..ConfState::default() };
-    let mark = SnapshotMark { index: Index(9), term: Term(1), conf_state: Some(voters.clone()) };
-    wal.save_received(&mark, Some(state(9))).expect("saves");
-    wal.save(Some(&state(10)), &[entry(10)], true).expect("saves");
-    wal.save_snapshot(&SnapshotMark { index: Index(2), ..mark }).expect("saves");
+    let hard_state =
+        |commit| HardState { term: Term(1), commit: Index(commit), ..HardState::default() };
+    wal.save(Some(&hard_state(2)), &[entry(1), entry(2)], true).expect("the save succeeds");
+
+    let conf_state = ConfState { voters: vec![MemberId(1)], ..ConfState::default() };
+    let mark =
+        SnapshotMark { index: Index(9), term: Term(1), conf_state: Some(conf_state.clone()) };
+    wal.save_received(&mark, Some(hard_state(9))).expect("the save succeeds");
+    wal.save(Some(&hard_state(10)), &[entry(10)], true).expect("the save succeeds");
+    wal.save_snapshot(&SnapshotMark { index: Index(2), ..mark }).expect("the save succeeds");
     drop(wal);
-    disk.create_dir_all(&options.snap_path()).expect("makes it");
-    let log =
-        OpenedLog::open(&shared, &options, WalOptions::default(), &mut |_| {}).expect("opens");
-    let snapshot = log.snapshot.expect("the one of the record");
-    assert_eq!((snapshot.index, snapshot.term, snapshot.conf_state), (Index(9), Term(1), voters));
+    disk.create_dir_all(&options.snap_path()).expect("the directory is created");
+
+    let log = OpenedLog::open(&shared_disk, &options, WalOptions::default(), &mut |_| {})
+        .expect("opening succeeds");
+
+    let snapshot = log.snapshot.expect("the WAL record provides a snapshot");
+    assert_eq!(
+        (snapshot.index, snapshot.term, snapshot.conf_state),
+        (Index(9), Term(1), conf_state)
+    );
     assert_eq!(log.replay.entries, [entry(10)]);
 }
 
 fn empty_machine() -> Machine {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    boot(&disk, &options("/m"), 1, &mut SmallSegments).expect("starts").machine
+    boot(&disk, &options("/m"), 1, &mut SmallSegments).expect("the member boots").machine
 }
 
 #[test]
-fn a_forced_new_cluster_follows_what_the_changes_in_the_log_really_do() {
-    let voter = MemberId(1);
-    let me = MemberId(2);
-    let add = |id: MemberId, is_learner| {
+fn force_new_cluster_respects_rejected_and_unapplied_conf_changes() {
+    let voter_id = MemberId(1);
+    let local_id = MemberId(2);
+    let add_member = |id: MemberId, is_learner| {
         let peer_urls = vec![format!("http://{id}:2380")];
         Change::Add(Member { id, peer_urls, is_learner, ..Member::default() })
     };
-    let entry = |(index, change): (u64, Change)| {
+    let to_entry = |(index, change): (u64, Change)| {
         let data = change.encode(0).encode_to_vec().into();
         Entry { index: Index(index), term: Term(1), kind: EntryKind::ConfChange, data }
     };
-    // The removal is refused, and the db does not know the learner yet.
-    let changes = [add(voter, false), Change::Remove(voter), add(me, true)];
-    let mut entries: Vec<Entry> = (1..).zip(changes).map(entry).collect();
-    let metadata = Metadata { member: me, cluster: ClusterId(2) };
-    let wal = Wal::create(Arc::new(SimDisk::new(1)), &options("/m").wal_path(), metadata);
-    let mut wal = wal.expect("a log");
+
+    // Removing the last voter is rejected, and the learner is not in the database yet.
+    let changes =
+        [add_member(voter_id, false), Change::Remove(voter_id), add_member(local_id, true)];
+    let mut entries: Vec<Entry> = (1..).zip(changes).map(to_entry).collect();
+    let metadata = Metadata { member: local_id, cluster: ClusterId(2) };
+    let mut wal = Wal::create(Arc::new(SimDisk::new(1)), &options("/m").wal_path(), metadata)
+        .expect("the WAL is created");
     let machine = empty_machine();
-    let state = HardState { term: Term(1), commit: Index(3), ..HardState::default() };
-    wal.save(Some(&state), &entries, true).expect("saves");
+    let hard_state = HardState { term: Term(1), commit: Index(3), ..HardState::default() };
+    wal.save(Some(&hard_state), &entries, true).expect("the save succeeds");
+
     let mut log = LoadedLog { wal: &mut wal, entries: &mut entries, snapshot_index: Index(0) };
-    rewrite_log(&mut log, me, (&machine, &ConfState::default()), state).expect("rewritten");
-    let after = machine.membership_after(&entries).expect("changes");
-    assert_eq!((after.voters(), after.learners()), (vec![me], vec![]));
+    rewrite_log(&mut log, local_id, &machine, &ConfState::default(), hard_state)
+        .expect("the log is rewritten");
+
+    let membership = machine.membership_after(&entries).expect("the changes are valid");
+    assert_eq!((membership.voters(), membership.learners()), (vec![local_id], vec![]));
 }
 
 #[test]
-fn a_log_without_its_committed_end_is_not_forced_into_a_new_cluster() {
+fn force_new_cluster_rejects_log_missing_committed_entries() {
     let disk = SimDisk::new(1);
     let path = options("/m").wal_path();
     let metadata = Metadata { member: MemberId(1), cluster: ClusterId(2) };
-    let mut wal = Wal::create(Arc::new(disk.clone()), &path, metadata).expect("a log");
+    let mut wal =
+        Wal::create(Arc::new(disk.clone()), &path, metadata).expect("the WAL is accessible");
     let mut entries = vec![Entry { index: Index(1), term: Term(1), ..Entry::default() }];
-    let state = HardState { term: Term(1), commit: Index(2), ..HardState::default() };
+    let hard_state = HardState { term: Term(1), commit: Index(2), ..HardState::default() };
     let mut log = LoadedLog { wal: &mut wal, entries: &mut entries, snapshot_index: Index(0) };
-    let before = disk.steps();
-    let refused =
-        rewrite_log(&mut log, MemberId(1), (&empty_machine(), &ConfState::default()), state);
-    let refused = refused.expect_err("entry 2 is missing").to_string();
-    assert!(refused.contains("entries up to 2 are committed"), "{refused}");
-    assert_eq!(disk.steps(), before, "nothing is written");
+    let steps_before = disk.steps();
+
+    let error =
+        rewrite_log(&mut log, MemberId(1), &empty_machine(), &ConfState::default(), hard_state)
+            .expect_err("entry 2 is missing")
+            .to_string();
+
+    assert!(error.contains("entries up to 2 are committed"), "{error}");
+    assert_eq!(disk.steps(), steps_before, "nothing is written");
 }
 
-/// A log that ends before its db gets no changes of members behind a gap (as etcd from 3.6.17 and
-/// 3.7.4 on).
+/// The membership changes would be appended after a gap in the log. etcd also refuses this since
+/// 3.6.17 and 3.7.4.
 #[test]
-fn a_db_ahead_of_its_log_is_not_forced_into_a_new_cluster() {
+fn force_new_cluster_rejects_db_ahead_of_log() {
     let disk = SimDisk::new(1);
     let options = options("/m");
-    let left = cut_at_every_step(&disk, &options, 12);
+    let crash_states = collect_crash_states(&disk, &options, 12);
     let disk = disk.crash_with(Unsynced::Lost, 1);
-    let old = left.iter().find(|left| left.acknowledged == 6).expect("a step between two puts");
-    let wal = options.wal_path();
-    let files = |disk: &SimDisk| {
-        let names = disk.list(&wal).expect("a log").into_iter();
-        names.map(|name| (name.clone(), disk.contents(wal.join(name)))).collect::<Vec<_>>()
+
+    // Roll the log back to an earlier state, but keep the database.
+    let early_state = crash_states
+        .iter()
+        .find(|state| state.acknowledged_index == 6)
+        .expect("there is a step between two puts");
+    let wal_dir = options.wal_path();
+    let read_wal_files = |disk: &SimDisk| {
+        let names = disk.list(&wal_dir).expect("the WAL is accessible").into_iter();
+        names.map(|name| (name.clone(), disk.contents(wal_dir.join(name)))).collect::<Vec<_>>()
     };
-    for (name, _) in files(&disk) {
-        disk.remove_file(&wal.join(name)).expect("removes it");
+    for (name, _) in read_wal_files(&disk) {
+        disk.remove_file(&wal_dir.join(name)).expect("the file is removed");
     }
-    for (name, bytes) in files(&old.disks[0]) {
-        disk.install(wal.join(name), &bytes.expect("a file"));
+    for (name, bytes) in read_wal_files(&early_state.disks[0]) {
+        disk.install(wal_dir.join(name), &bytes.expect("the file exists"));
     }
-    let before = files(&disk);
-    let forced = Options { force_new_cluster: true, ..options.clone() };
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let refused =
-        boot(&shared, &forced, 1, &mut SmallSegments).err().expect("the log is too short");
-    assert!(matches!(refused, BootError::LogCut { .. }), "{refused}");
-    assert!(files(&disk) == before, "the log was written to");
+    let files_before = read_wal_files(&disk);
+
+    let forced_options = Options { force_new_cluster: true, ..options.clone() };
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let error = boot(&shared_disk, &forced_options, 1, &mut SmallSegments)
+        .err()
+        .expect("the log is too short");
+
+    assert!(matches!(error, BootError::LogTruncated { .. }), "{error}");
+    assert!(read_wal_files(&disk) == files_before, "the log was written to");
 }
 
 /// `--wal-dir` may be a mount point with other files in it.
 #[test]
-fn a_log_in_a_directory_that_is_there_survives_a_power_cut_at_any_step() {
+fn boot_with_nonempty_wal_dir_survives_power_cut_at_any_step() {
     let disk = SimDisk::new(1);
     let options = options("/m");
-    let notes = Path::new("/log/notes.txt");
+    let unrelated_file = Path::new("/log/notes.txt");
     let options = Options { wal_dir: Some("/log".into()), ..options };
-    disk.create_dir_all(Path::new("/log/lost+found")).expect("makes it");
-    disk.install(notes, b"mine");
-    for CrashStates { step, acknowledged, disks } in cut_at_every_step(&disk, &options, 10) {
-        for (way, disk) in Unsynced::ALL.iter().zip(disks) {
-            assert_eq!(disk.contents(notes).as_deref(), Some(b"mine".as_slice()), "{step}");
-            let shared: Arc<dyn Disk> = Arc::new(disk);
-            let booted = boot(&shared, &options, 1, &mut SmallSegments);
-            let booted = booted.unwrap_or_else(|why| panic!("cut at {step}, {way:?}: {why}"));
-            assert!(booted.member.status().last.0 >= acknowledged, "cut at {step}, {way:?}");
+    disk.create_dir_all(Path::new("/log/lost+found")).expect("the directory is created");
+    disk.install(unrelated_file, b"mine");
+
+    for CrashStates { step, acknowledged_index, disks } in collect_crash_states(&disk, &options, 10)
+    {
+        for (crash_mode, disk) in Unsynced::ALL.iter().zip(disks) {
+            assert_eq!(
+                disk.contents(unrelated_file).as_deref(),
+                Some(b"mine".as_slice()),
+                "{step}"
+            );
+            let shared_disk: Arc<dyn Disk> = Arc::new(disk);
+            let booted = boot(&shared_disk, &options, 1, &mut SmallSegments)
+                .unwrap_or_else(|error| panic!("cut at {step}, {crash_mode:?}: {error}"));
+            assert!(
+                booted.member.status().last.0 >= acknowledged_index,
+                "cut at {step}, {crash_mode:?}"
+            );
         }
     }
 }
 
-/// Rewrites the db whenever that frees anything.
+/// Hooks that defragment the database at startup whenever that frees any space.
 struct AlwaysDefragment;
 
 impl BootHooks for AlwaysDefragment {
     fn wal_options(&mut self, options: &mut WalOptions) {
         SmallSegments.wal_options(options);
     }
+
     fn defrag_threshold(&mut self, _: u64) -> u64 {
         1
     }
 }
 
-/// A db may open with a state older than its log, for example when its newest meta page is damaged.
-/// If a start rewrote such a db before refusing it, the newer data would be lost for good (sim seed
-/// 11).
+/// A database may open at a state older than its log, for example when its newest meta page is
+/// damaged. Defragmenting it would destroy the newer data for good (simulator seed 11).
 #[test]
-fn a_start_that_refuses_a_db_has_not_rewritten_it() {
+fn boot_rejects_outdated_db_without_defragmenting_it() {
     let disk = SimDisk::new(1);
     let options = options("/m");
-    let left = cut_at_every_step(&disk, &options, 60);
-    let early = left.iter().find(|left| left.acknowledged > 12).expect("there are many");
-    let old = early.disks[0].contents(options.db_path()).expect("a db");
-    disk.install(options.db_path(), &old);
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let refused = boot(&shared, &options, 1, &mut AlwaysDefragment).err().expect("it is too old");
-    assert!(matches!(refused, BootError::DbBehind { .. }), "{refused}");
-    assert!(disk.contents(options.db_path()) == Some(old), "the db was written anew");
+    let crash_states = collect_crash_states(&disk, &options, 60);
+    let early_state = crash_states
+        .iter()
+        .find(|state| state.acknowledged_index > 12)
+        .expect("more than 12 entries were acknowledged");
+    let old_db = early_state.disks[0].contents(options.db_path()).expect("the database exists");
+    disk.install(options.db_path(), &old_db);
+
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let error = boot(&shared_disk, &options, 1, &mut AlwaysDefragment)
+        .err()
+        .expect("the database is too old");
+
+    assert!(matches!(error, BootError::DbOutdated { .. }), "{error}");
+    assert!(disk.contents(options.db_path()) == Some(old_db), "the database was rewritten");
 }
 
 #[test]
-fn a_full_disk_has_no_room_to_defragment_and_the_member_starts() {
+fn boot_skips_defragmentation_on_full_disk() {
     let disk = SimDisk::new(1);
     let options = options("/m");
-    cut_at_every_step(&disk, &options, 60);
+    collect_crash_states(&disk, &options, 60);
     disk.set_capacity(Some(disk.used()));
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    boot(&shared, &options, 1, &mut AlwaysDefragment).expect("starts");
-    let left = disk.list(&options.snap_path()).expect("a directory");
-    assert!(!left.iter().any(|name| name.starts_with("db.tmp")), "{left:?}");
+
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    boot(&shared_disk, &options, 1, &mut AlwaysDefragment).expect("the member boots");
+
+    let file_names = disk.list(&options.snap_path()).expect("the directory exists");
+    assert!(!file_names.iter().any(|name| name.starts_with("db.tmp")), "{file_names:?}");
 }
 
-/// Such a db would take the space of the next snapshot, without which the member may never catch
-/// up.
+/// An unused database could occupy the space needed for the next snapshot, and the member would
+/// never catch up.
 #[test]
-fn a_start_removes_received_dbs_that_the_log_cannot_need() {
+fn boot_removes_unused_received_dbs() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     TestMember::start(&disk, &options).stop();
-    let directory = options.snap_path();
-    let applied = start(&disk, &options).applied;
-    let paths = [applied, Index(500), Index(600)].map(|index| received_db_path(&directory, index));
-    paths.iter().for_each(|path| disk.install(path, b"a db"));
-    // The log may have a record of this snapshot, which counts once its index is committed.
-    let recorded = Snapshot { index: Index(600), term: Term(2), ..Snapshot::default() };
-    snap::save(&disk, &directory, &recorded).expect("saves");
-    start(&disk, &options);
+    let snap_dir = options.snap_path();
+    let applied_index = boot_member(&disk, &options).applied;
+    let paths =
+        [applied_index, Index(500), Index(600)].map(|index| received_db_path(&snap_dir, index));
+    for path in &paths {
+        disk.install(path, b"a db");
+    }
+
+    // The log may have a record of this snapshot, which becomes valid once its index is committed.
+    let snapshot = Snapshot { index: Index(600), term: Term(2), ..Snapshot::default() };
+    snap::save(&disk, &snap_dir, &snapshot).expect("the save succeeds");
+    boot_member(&disk, &options);
     assert_eq!(paths.each_ref().map(|path| disk.contents(path).is_some()), [false, false, true]);
-    // A forced new cluster reaches that index with another history.
-    start(&disk, &Options { force_new_cluster: true, ..options });
+
+    // A forced new cluster will reach that index with a different history.
+    boot_member(&disk, &Options { force_new_cluster: true, ..options });
     assert!(disk.contents(&paths[2]).is_none());
     assert!(
-        snap::list(&disk, &directory).expect("a directory").iter().all(|name| name.index.0 != 600)
+        snap::list(&disk, &snap_dir)
+            .expect("the directory exists")
+            .iter()
+            .all(|name| name.index.0 != 600)
     );
 }
 
-/// The data directory and all above it that a start has made have durable names.
+/// Startup syncs the directory entries of the data directory and of all ancestors that it creates.
 #[test]
-fn a_new_directory_does_not_vanish() {
-    let beside = [None, Some("/log/of/m"), Some("log")];
-    for (data_dir, wal_dir) in ["/m", "/var/lib/etcd/m", "m"].into_iter().zip(beside) {
+fn new_data_dir_survives_power_cut() {
+    let wal_dirs = [None, Some("/log/of/m"), Some("log")];
+    for (data_dir, wal_dir) in ["/m", "/var/lib/etcd/m", "m"].into_iter().zip(wal_dirs) {
         let options = Options { wal_dir: wal_dir.map(Into::into), ..options(data_dir) };
         let disk = SimDisk::new(1);
-        let identity = start(&disk, &options).identity;
-        let left = disk.crash_with(Unsynced::Lost, 1);
-        assert!(mainstay_wal::exists(&left, &options.wal_path()).expect("readable"), "{data_dir}");
-        assert_eq!(start(&left, &options).identity, identity);
-        // Here a start was killed after making the directory, and before making a log.
+        let identity = boot_member(&disk, &options).identity;
+        let crashed_disk = disk.crash_with(Unsynced::Lost, 1);
+        assert!(
+            mainstay_wal::exists(&crashed_disk, &options.wal_path()).expect("the read succeeds"),
+            "{data_dir}"
+        );
+        assert_eq!(boot_member(&crashed_disk, &options).identity, identity);
+
+        // An earlier process was killed after creating the directory, but before creating the log.
         let disk = SimDisk::new(1);
-        disk.create_dir_all(Path::new(data_dir)).expect("makes it");
-        start(&disk, &options);
-        let left = disk.crash_with(Unsynced::Lost, 1);
-        assert!(mainstay_wal::exists(&left, &options.wal_path()).expect("readable"), "{data_dir}");
+        disk.create_dir_all(Path::new(data_dir)).expect("the directory is created");
+        boot_member(&disk, &options);
+        let crashed_disk = disk.crash_with(Unsynced::Lost, 1);
+        assert!(
+            mainstay_wal::exists(&crashed_disk, &options.wal_path()).expect("the read succeeds"),
+            "{data_dir}"
+        );
     }
 }
 
-/// A killed start leaves names that are only in the cache of the system. The next start relies on
-/// them.
+/// A killed process leaves directory entries that exist only in the OS cache. The next startup
+/// relies on them, so it must sync them.
 #[test]
-fn a_killed_first_start_and_a_later_power_cut_leave_a_member_that_starts() {
-    let whole = SimDisk::new(1);
+fn boot_succeeds_after_killed_first_boot_and_later_power_cut() {
+    let reference_disk = SimDisk::new(1);
     let options = options("/m");
-    start(&whole, &options);
-    for step in 1..=whole.steps() {
+    boot_member(&reference_disk, &options);
+
+    for step in 1..=reference_disk.steps() {
         let disk = SimDisk::new(1);
         disk.cut_at(step);
         drop(boot(&(Arc::new(disk.clone()) as Arc<dyn Disk>), &options, 1, &mut SmallSegments));
         disk.revive();
-        start(&disk, &options);
-        let left: Arc<dyn Disk> = Arc::new(disk.crash_with(Unsynced::Lost, 1));
-        if let Err(why) = boot(&left, &options, 1, &mut SmallSegments) {
-            panic!("killed at step {step}: {why}");
+        boot_member(&disk, &options);
+
+        let crashed_disk: Arc<dyn Disk> = Arc::new(disk.crash_with(Unsynced::Lost, 1));
+        if let Err(error) = boot(&crashed_disk, &options, 1, &mut SmallSegments) {
+            panic!("killed at step {step}: {error}");
         }
     }
 }
 
-/// A late watcher reads from the newest view, so its stream must know of new users before.
+/// An unsynced watcher reads from the newest view, so its stream must learn of auth changes first.
 #[test]
-fn streams_are_told_of_the_users_of_a_snapshot_before_its_view_is_published() {
+fn snapshot_install_notifies_auth_change_before_publishing_view() {
     let mut member = TestMember::start(&SimDisk::new(1), &options("/m"));
     let shared = Arc::clone(&member.handle().shared);
     let other_view = shared.view.load_full();
     member.put(1);
-    let changes = shared.auth_changes.subscribe();
+    let auth_changes = shared.auth_changes.subscribe();
+
     std::thread::scope(|scope| {
-        // The borrow stalls the publisher at its notification.
-        let _stall = changes.borrow();
+        // Holding the borrow blocks the publisher when it sends its notification.
+        let _read_guard = auth_changes.borrow();
         scope.spawn(|| shared.publish_auth_with_view(&shared.auth.load(), Arc::clone(&other_view)));
         let is_published = || Arc::ptr_eq(&shared.view.load(), &other_view);
-        mainstay_testing::until("the stall", || shared.installing.is_locked() || is_published());
+        mainstay_testing::until("the publisher to block", || {
+            shared.installing.is_locked() || is_published()
+        });
         assert!(!is_published());
     });
 }
 
 #[test]
-fn a_start_from_a_checkpoint_does_not_repeat_a_failed_sync() {
+fn resume_from_checkpoint_does_not_retry_failed_sync() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     TestMember::start(&disk, &options).stop();
-    let Booted { machine, identity, .. } = start(&disk.copy(), &options);
-    let mut bytes = Vec::new();
-    let mut append = |block: &[u8]| std::io::Write::write_all(&mut bytes, block);
-    machine.index_checkpoint().encode(&mut append).expect("in memory");
-    disk.install(options.index_path(), &bytes);
+    let Booted { machine, identity, .. } = boot_member(&disk.copy(), &options);
+
+    let mut checkpoint = Vec::new();
+    let mut append = |block: &[u8]| std::io::Write::write_all(&mut checkpoint, block);
+    machine.index_checkpoint().encode(&mut append).expect("encoding into memory succeeds");
+    disk.install(options.index_path(), &checkpoint);
+
     disk.fail(mainstay_env_sim::FailingCall::Sync, 1);
-    let resumed = super::resume_machine(&(Arc::new(disk) as _), &options, identity, 1);
-    assert!(resumed.is_err_and(|error| error.to_string().contains("sync")));
+    let result = super::resume_machine(&(Arc::new(disk) as _), &options, identity, 1);
+    assert!(result.is_err_and(|error| error.to_string().contains("sync")));
 }
 
 #[test]
-fn a_learner_that_etcd_3_5_has_updated_gets_no_vote() {
+fn complete_membership_keeps_learner_updated_by_etcd_3_5_non_voting() {
     let voter = MemberId(1);
     let learner = MemberId(2);
     let members = [voter, learner].map(|id| Member { id, ..Member::default() });
@@ -390,7 +474,9 @@ fn a_learner_that_etcd_3_5_has_updated_gets_no_vote() {
         },
         ..Snapshot::default()
     };
+
     let mut machine = empty_machine();
-    super::complete_membership(&mut machine, Some(&snapshot), &[]).expect("completed");
+    super::complete_membership(&mut machine, Some(&snapshot), &[])
+        .expect("the membership is completed");
     assert_eq!(machine.conf_state(), snapshot.conf_state);
 }

@@ -1,10 +1,10 @@
-//! Damage markers survive power cuts, and flipped bits are noticed.
+//! Tests of the damage marker under power cuts, bit flips and a full disk.
 
 use mainstay_env_sim::{SimDisk, Unsynced};
 
 use super::*;
 
-fn damage() -> Damage {
+fn sample_damage() -> Damage {
     Damage {
         cluster: ClusterId(0xc0ff_ee00),
         member: MemberId(u64::MAX),
@@ -15,44 +15,51 @@ fn damage() -> Damage {
 }
 
 #[test]
-fn a_note_comes_back() {
+fn damage_marker_write_and_clear_survive_power_cut() {
     let disk = SimDisk::new(1);
     let path = marker_path(Path::new("/m/member"));
-    disk.create_dir_all(Path::new("/m/member")).expect("a directory");
-    assert_eq!(read_marker(&disk, &path).expect("reads"), Marker::None);
-    clear_marker(&disk, &path).expect("nothing to clear");
-    write_marker(&disk, &path, &damage()).expect("writes");
-    let second = Damage { offset: 4096, ..damage() };
-    write_marker(&disk, &path, &second).expect("writes again");
-    disk.sync_dir(Path::new("/")).expect("syncs");
-    disk.sync_dir(Path::new("/m")).expect("syncs");
+    disk.create_dir_all(Path::new("/m/member")).expect("the directory exists");
+    assert_eq!(read_marker(&disk, &path).expect("the read succeeds"), Marker::None);
+    clear_marker(&disk, &path).expect("a missing marker is not an error");
+
+    write_marker(&disk, &path, &sample_damage()).expect("the write succeeds");
+    let second_damage = Damage { offset: 4096, ..sample_damage() };
+    write_marker(&disk, &path, &second_damage).expect("the marker is replaced");
+    disk.sync_dir(Path::new("/")).expect("the sync succeeds");
+    disk.sync_dir(Path::new("/m")).expect("the sync succeeds");
     let disk = disk.crash_with(Unsynced::Lost, 1);
-    assert_eq!(read_marker(&disk, &path).expect("reads"), Marker::Damage(second));
-    clear_marker(&disk, &path).expect("clears");
+    assert_eq!(
+        read_marker(&disk, &path).expect("the read succeeds"),
+        Marker::Damage(second_damage)
+    );
+
+    clear_marker(&disk, &path).expect("the marker is removed");
     let disk = disk.crash_with(Unsynced::Lost, 1);
-    assert_eq!(read_marker(&disk, &path).expect("reads"), Marker::None);
+    assert_eq!(read_marker(&disk, &path).expect("the read succeeds"), Marker::None);
 }
 
 #[test]
-fn a_flipped_note_is_one_that_cannot_be_read() {
+fn damage_marker_with_flipped_bit_is_unreadable() {
     let disk = SimDisk::new(1);
     let path = marker_path(Path::new("/m/member"));
-    write_marker(&disk, &path, &damage()).expect("writes");
-    let len = disk.contents(&path).expect("there").len() as u64;
-    for offset in 0..len - 1 {
-        let flipped = disk.copy();
-        flipped.flip(&path, offset, 2);
-        let found = read_marker(&flipped, &path).expect("reads");
-        assert!(matches!(found, Marker::Unreadable(_)), "offset {offset}: {found:?}");
+    write_marker(&disk, &path, &sample_damage()).expect("the write succeeds");
+    let marker_len = disk.contents(&path).expect("the file exists").len() as u64;
+
+    for offset in 0..marker_len - 1 {
+        let corrupted_disk = disk.copy();
+        corrupted_disk.flip(&path, offset, 2);
+        let marker = read_marker(&corrupted_disk, &path).expect("the read succeeds");
+        assert!(matches!(marker, Marker::Unreadable(_)), "offset {offset}: {marker:?}");
     }
 }
 
 #[test]
-fn a_full_disk_takes_a_marker() {
+fn write_marker_on_full_disk_leaves_unreadable_marker() {
     let disk = SimDisk::new(1);
     let path = marker_path(Path::new("/m/member"));
-    disk.create_dir_all(Path::new("/m/member/mainstay")).expect("a directory");
+    disk.create_dir_all(Path::new("/m/member/mainstay")).expect("the directory exists");
     disk.set_capacity(Some(0));
-    write_marker(&disk, &path, &damage()).expect("written");
+
+    write_marker(&disk, &path, &sample_damage()).expect("the write succeeds");
     assert!(matches!(read_marker(&disk, &path), Ok(Marker::Unreadable(_))));
 }

@@ -1,18 +1,18 @@
-//! Learns what a member may have promised whose log has lost its end. Acknowledged entries may be
-//! gone, and the last vote.
+//! Determines the last term in which a member that lost the end of its log may have made promises.
+//! The lost part may have contained acknowledged entries and the latest vote.
 //!
-//! The member asks **all** other members for their terms. The highest of them, F, is the last term
-//! in which it can have made a promise that still counts. Only another member can rely on a
-//! promise, and that member has had the term itself: as the leader whose entries were acknowledged,
-//! or as the candidate that got the vote. A member that does not answer may be such a candidate, so
-//! the repair needs every response. Each member answers after a read that a quorum has confirmed,
-//! so its list of members is complete.
+//! The member asks **all** other members for their terms. The highest one, F, is the last term in
+//! which it can have made a promise that still matters. Only another member can rely on a promise,
+//! and that member has reached the promise's term itself: as the leader whose entries were
+//! acknowledged, or as the candidate that received the vote. A member that does not respond may be
+//! such a candidate, so the repair needs every response. Each member responds after a linearizable
+//! read, so its member list is complete.
 //!
-//! F is written to the disk (`forgotten`), and then the log starts anew after a db: the member's
-//! own, or another's. The term becomes F + 1, so that a leader that may rely on lost entries steps
-//! down. The others elect a leader without this member, and that election is the price. Until this
-//! member has an entry of a term after F, it gives no votes.
-//! [`mainstay_raft::Raft::has_lost_promises`] explains why that is enough.
+//! F is stored in the lost-log marker, and then the log is restarted from a local or fetched
+//! database. The term becomes F + 1, so that a leader that may rely on lost entries steps down.
+//! This costs one election, which the other members hold without this one. It does not vote until
+//! it has an entry from a term after F. [`mainstay_raft::Raft::has_lost_promises`] explains why
+//! that is sufficient.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -28,106 +28,124 @@ use crate::startup::error::BootError;
 use crate::startup::lost_log_marker;
 
 /// Members and their peer URLs.
-type Urls = BTreeMap<MemberId, Vec<String>>;
+type UrlsByMember = BTreeMap<MemberId, Vec<String>>;
 
-/// Most rounds in a row in which the responses may name members that were not asked.
+/// Maximum number of consecutive query rounds in which the responses may reveal new members.
 const DISCOVERY_ROUNDS_MAX: usize = 8;
 
 impl Repair<'_> {
-    /// Learns up to which term this member may have made promises, and records that for all later
-    /// starts.
-    pub(super) fn learn_promised_term(
+    /// Determines the last term in which this member may have made promises, and stores it in the
+    /// lost-log marker.
+    pub(super) fn record_promised_term(
         &self,
-        surviving: &SurvivingLog,
-        why: &str,
+        log: &SurvivingLog,
+        damage: &str,
     ) -> Result<(), BootError> {
-        let mut others: Urls = surviving.other_members(self).into_iter().collect();
-        self.check_may_fetch(others.is_empty(), why)?;
+        let mut peers: UrlsByMember = log.other_members(self).into_iter().collect();
+        self.check_may_fetch(peers.is_empty(), damage)?;
+
         let deadline = Instant::now() + self.options.repair_timeout;
-        let mut last_logged = String::new();
+        let mut last_logged_reason = String::new();
         let term = loop {
-            let no = match self.highest_term(surviving, &mut others) {
+            let reason = match self.query_highest_term(log, &mut peers) {
                 Ok(term) => break term,
-                Err(FetchError::Never(no)) => {
-                    return Err(self.not_repaired(why, unsafe_without_replies(&no)));
+                Err(FetchError::Never(reason)) => {
+                    return Err(self.not_repaired(damage, format_missing_terms_reason(&reason)));
                 }
-                Err(no) => no.to_string(),
+                Err(error) => error.to_string(),
             };
+
             if Instant::now() >= deadline {
-                return Err(self.not_repaired(why, unsafe_without_replies(&no)));
+                return Err(self.not_repaired(damage, format_missing_terms_reason(&reason)));
             }
-            if no != last_logged {
-                tracing::warn!(reason = %no, "not all members have reported their term; asking again");
-                last_logged = no;
+            if reason != last_logged_reason {
+                tracing::warn!(reason = %reason, "not all members have reported their term; asking again");
+                last_logged_reason = reason;
             }
             std::thread::sleep(RETRY_INTERVAL.min(self.options.repair_timeout));
         };
-        // The terms that are left in the log count as well.
-        let term = term.max(surviving.term());
-        lost_log_marker::write(self.disk, self.options, surviving.identity, term)
+
+        // The readable part of the log may contain an even higher term.
+        let term = term.max(log.term());
+        lost_log_marker::write(self.disk, self.options, log.identity, term)
     }
 
-    /// Returns the highest term of all other members, of which `others` are known.
-    fn highest_term(
+    /// Returns the highest term of all other members, updating `peers` as more are discovered.
+    fn query_highest_term(
         &self,
-        surviving: &SurvivingLog,
-        others: &mut Urls,
+        log: &SurvivingLog,
+        peers: &mut UrlsByMember,
     ) -> Result<Term, FetchError> {
         for _ in 0..DISCOVERY_ROUNDS_MAX {
-            if let Some(term) = self.highest_term_of(surviving, others)? {
+            if let Some(term) = self.query_terms_once(log, peers)? {
                 return Ok(term);
             }
         }
         Err(FetchError::NotYet("the other members keep reporting additional members".to_owned()))
     }
 
-    /// Returns the highest term of `others`. If the responses name members that were not asked, or
-    /// new URLs of a silent one, replaces `others` by the named members and returns `None`.
-    fn highest_term_of(
+    /// Queries `peers` and returns their highest term.
+    ///
+    /// If the responses reveal new members, or new URLs for an unreachable one, replaces `peers`
+    /// with the reported members and returns `None`.
+    fn query_terms_once(
         &self,
-        surviving: &SurvivingLog,
-        others: &mut Urls,
+        log: &SurvivingLog,
+        peers: &mut UrlsByMember,
     ) -> Result<Option<Term>, FetchError> {
-        let me = surviving.identity.member;
-        let asked: Vec<_> = others.iter().map(|(id, urls)| (*id, urls.clone())).collect();
-        let ask = TermQuery { identity: surviving.identity, others: asked };
-        let mut named = Urls::new();
-        let mut highest = Term(0);
-        let mut refused = BTreeMap::new();
-        for (id, answer) in self.transport.query_terms(&ask) {
-            match answer {
+        let local_id = log.identity.member;
+        let recipients: Vec<_> = peers.iter().map(|(id, urls)| (*id, urls.clone())).collect();
+        let query = TermQuery { identity: log.identity, others: recipients };
+
+        let mut reported_peers = UrlsByMember::new();
+        let mut highest_term = Term(0);
+        let mut errors = BTreeMap::new();
+        for (id, response) in self.transport.query_terms(&query) {
+            match response {
                 Ok(TermReport { term, members }) => {
-                    if !members.iter().any(|member| member.id == me) {
-                        let no = format!("member {me} is no longer in the cluster");
-                        return Err(FetchError::Never(no));
+                    if !members.iter().any(|member| member.id == local_id) {
+                        let reason = format!("member {local_id} is no longer in the cluster");
+                        return Err(FetchError::Never(reason));
                     }
-                    highest = highest.max(term);
-                    named.extend(urls(members.iter(), me));
+                    highest_term = highest_term.max(term);
+                    reported_peers.extend(collect_peer_urls(members.iter(), local_id));
                 }
-                Err(no) => drop(refused.insert(id, no)),
+                Err(error) => {
+                    errors.insert(id, error);
+                }
             }
         }
-        let has_moved = |id| refused.contains_key(id) && named.get(id) != others.get(id);
-        if named.keys().any(|id| !others.contains_key(id) || has_moved(id)) {
-            *others = named;
+
+        let has_moved = |id| errors.contains_key(id) && reported_peers.get(id) != peers.get(id);
+        if reported_peers.keys().any(|id| !peers.contains_key(id) || has_moved(id)) {
+            *peers = reported_peers;
             return Ok(None);
         }
-        // A member that is no longer named has left the cluster. Promises to it do not count, so
+
+        // A member that no response lists has left the cluster. Promises to it no longer matter, so
         // its response is not needed.
-        refused.retain(|id, _| named.is_empty() || named.contains_key(id));
-        let never = |no: &FetchError| matches!(no, FetchError::Never(_));
-        refused.into_values().max_by_key(never).map_or(Ok(Some(highest)), Err)
+        errors.retain(|id, _| reported_peers.is_empty() || reported_peers.contains_key(id));
+
+        // Prefer a permanent error, which stops the retries.
+        let is_permanent = |error: &FetchError| matches!(error, FetchError::Never(_));
+        match errors.into_values().max_by_key(is_permanent) {
+            Some(error) => Err(error),
+            None => Ok(Some(highest_term)),
+        }
     }
 }
 
-fn urls<'a>(members: impl Iterator<Item = &'a Member>, me: MemberId) -> Urls {
-    let others = members.filter(|member| member.id != me);
-    others.map(|member| (member.id, member.peer_urls.clone())).collect()
+fn collect_peer_urls<'a>(
+    members: impl Iterator<Item = &'a Member>,
+    local_id: MemberId,
+) -> UrlsByMember {
+    let peers = members.filter(|member| member.id != local_id);
+    peers.map(|member| (member.id, member.peer_urls.clone())).collect()
 }
 
-fn unsafe_without_replies(no: &str) -> String {
+fn format_missing_terms_reason(reason: &str) -> String {
     format!(
         "entries that this member acknowledged, or its vote, may be in the unreadable part of \
-         the log, so all other members must report their term first: {no}"
+         the log, so all other members must report their term first: {reason}"
     )
 }

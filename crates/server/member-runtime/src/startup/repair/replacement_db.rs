@@ -1,30 +1,29 @@
-//! Finds a db for the repair: the member's own, one that has arrived before, or another member's.
+//! Finds a database for the repair: the member's own, an earlier download, or a donor's.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use std::{fmt, io};
 
 use mainstay_apply::{LoadError, Machine};
-use mainstay_env::{File, OpenMode};
+use mainstay_env::OpenMode;
 use mainstay_membership::Member;
 use mainstay_raft::Snapshot;
 use mainstay_types::{Index, MemberId, Term};
 
-use super::surviving_log::{Misfit, SurvivingLog};
-use super::{FETCHED_DB, Repair, min_index};
+use super::surviving_log::{LogMismatch, SurvivingLog};
+use super::{FETCHED_DB_FILE_NAME, Repair, min_replacement_index};
 use crate::peers::transport::{DbRequest, FetchError, FetchedDb};
 use crate::startup::boot::{open_machine, open_machine_at};
 use crate::startup::error::{BootError, disk_error};
 use crate::storage::snapshot_receiver::{list_received_dbs, received_db_path};
 
-/// Time between two queries to the other members.
+/// Delay before the other members are queried again.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-const FORCED: &str = "--force-new-cluster was given";
+const FORCE_NEW_CLUSTER_REASON: &str = "--force-new-cluster was given";
 
-/// Reason why a db is of no use to this member.
+/// Reason why this member cannot use a database.
 #[derive(Debug, thiserror::Error)]
 enum VerifyError {
     #[error(transparent)]
@@ -39,47 +38,53 @@ enum VerifyError {
     OutdatedMembers,
 }
 
-/// Reason why the db of another member is refused.
+/// Reason why a donor's database is rejected.
 #[derive(Debug, thiserror::Error)]
 enum FetchedDbError {
-    #[error("the database from member {from} is invalid: {why}")]
-    Invalid { from: MemberId, why: Box<VerifyError> },
+    #[error("the database from member {donor} is invalid: {reason}")]
+    Invalid { donor: MemberId, reason: Box<VerifyError> },
     #[error(
-        "member {from} announced a database up to entry {} of term {}, and sent one up to {index} \
-         of term {term}",
-        announced.0,
-        announced.1
+        "member {donor} announced a database up to entry {announced_index} of term \
+         {announced_term}, and sent one up to {index} of term {term}"
     )]
-    NotAsAnnounced { from: MemberId, announced: (Index, Term), index: Index, term: Term },
-    #[error("the database from member {from} does not match the log of this member: {why}")]
-    Misfit { from: MemberId, why: Misfit },
+    NotAsAnnounced {
+        donor: MemberId,
+        announced_index: Index,
+        announced_term: Term,
+        index: Index,
+        term: Term,
+    },
+    #[error("the database from member {donor} does not match the log of this member: {reason}")]
+    LogMismatch { donor: MemberId, reason: LogMismatch },
 }
 
-/// A db of which every page and row was checked.
+/// A database whose pages and rows have all been verified.
 pub(super) struct VerifiedDb {
     pub(super) path: PathBuf,
-    pub(super) from: DbSource,
+    pub(super) source: DbSource,
+    /// Index of the last applied entry.
     pub(super) index: Index,
+    /// Term of the last applied entry.
     pub(super) term: Term,
-    /// Content of a `.snap` file for this db.
+    /// Content of a `.snap` file for this database.
     pub(super) snapshot: Snapshot,
 }
 
 impl VerifiedDb {
-    /// Returns whether the db is the member's own, at its normal path.
+    /// Returns whether the database is the member's own, at its normal path.
     pub(super) fn is_own(&self, repair: &Repair<'_>) -> bool {
         self.path == repair.options.db_path()
     }
 }
 
-/// Origin of a db.
+/// Origin of a database.
 pub(super) enum DbSource {
-    /// The db is this member's own, at its normal path.
+    /// The database is this member's own, at its normal path.
     Own,
-    /// The db was fetched from this member.
+    /// The database was fetched from the given donor.
     Member(MemberId),
-    /// The db had arrived before this start.
-    EarlierStart,
+    /// The database was received before this startup.
+    EarlierDownload,
 }
 
 impl fmt::Display for DbSource {
@@ -87,40 +92,42 @@ impl fmt::Display for DbSource {
         match self {
             DbSource::Own => f.write_str("this member"),
             DbSource::Member(member) => write!(f, "member {member}"),
-            DbSource::EarlierStart => f.write_str("an earlier download"),
+            DbSource::EarlierDownload => f.write_str("an earlier download"),
         }
     }
 }
 
 impl Repair<'_> {
-    /// Finds a db for the repair. `why` is the damage, for error messages.
+    /// Finds a database that matches `log`. `damage` is only used in error messages.
     pub(super) fn find_db(
         &self,
-        surviving: &SurvivingLog,
-        why: &str,
+        log: &SurvivingLog,
+        damage: &str,
     ) -> Result<VerifiedDb, BootError> {
         if self.options.force_new_cluster {
-            return Err(self.not_repaired(why, FORCED));
+            return Err(self.not_repaired(damage, FORCE_NEW_CLUSTER_REASON));
         }
-        if surviving.is_damaged()
+
+        if log.is_damaged()
             && self.options.repair_from_peers
-            && !self.exists(&self.marker())?
-            && let Some(found) = self.own_db(surviving)
+            && !self.exists(&self.damage_marker_path())?
+            && let Some(db) = self.find_own_db(log)
         {
-            return Ok(found);
+            return Ok(db);
         }
-        if let Some(found) = self.earlier_db(surviving)? {
-            return Ok(found);
+        if let Some(db) = self.find_downloaded_db(log)? {
+            return Ok(db);
         }
-        let others = surviving.other_members(self);
-        self.check_may_fetch(others.is_empty(), why)?;
-        self.fetch_until_usable(surviving, why, others)
+
+        let peers = log.other_members(self);
+        self.check_may_fetch(peers.is_empty(), damage)?;
+        self.fetch_until_usable(log, damage, peers)
     }
 
-    /// Fails when there are no other members, or when they must not be asked.
-    pub(super) fn check_may_fetch(&self, is_alone: bool, why: &str) -> Result<(), BootError> {
-        let no = if self.options.force_new_cluster {
-            FORCED
+    /// Fails if there are no other members, or if the flags forbid repairing from them.
+    pub(super) fn check_may_fetch(&self, is_alone: bool, damage: &str) -> Result<(), BootError> {
+        let reason = if self.options.force_new_cluster {
+            FORCE_NEW_CLUSTER_REASON
         } else if is_alone {
             "this is the only member of its cluster"
         } else if !self.options.repair_from_peers {
@@ -128,60 +135,61 @@ impl Repair<'_> {
         } else {
             return Ok(());
         };
-        Err(self.not_repaired(why, no))
+        Err(self.not_repaired(damage, reason))
     }
 
-    /// Asks the other members until one of them has sent a usable db.
+    /// Retries until a peer sends a usable database or the repair timeout expires.
     fn fetch_until_usable(
         &self,
-        surviving: &SurvivingLog,
-        why: &str,
-        others: Vec<(MemberId, Vec<String>)>,
+        log: &SurvivingLog,
+        damage: &str,
+        peers: Vec<(MemberId, Vec<String>)>,
     ) -> Result<VerifiedDb, BootError> {
-        let least = min_index(surviving.min_index());
-        let mut ask = DbRequest {
-            identity: surviving.identity,
-            others,
-            min_index: least,
+        let mut request = DbRequest {
+            identity: log.identity,
+            others: peers,
+            min_index: min_replacement_index(log.min_index()),
             unusable: Vec::new(),
         };
         let deadline = Instant::now() + self.options.repair_timeout;
-        let mut last_logged = String::new();
+        let mut last_logged_reason = String::new();
+
         loop {
-            let path = self.options.snap_path().join(FETCHED_DB);
-            let no = match self.try_fetch(&ask, &path)? {
-                Ok(fetched) => match self.check_fetched(surviving, path, fetched) {
-                    Ok(found) => return Ok(found),
-                    Err(no) => {
-                        ask.unusable.push(fetched.from);
-                        no.to_string()
+            let path = self.options.snap_path().join(FETCHED_DB_FILE_NAME);
+            let reason = match self.try_fetch(&request, &path)? {
+                Ok(download) => match self.verify_fetched_db(log, path, download) {
+                    Ok(db) => return Ok(db),
+                    Err(error) => {
+                        request.unusable.push(download.from);
+                        error.to_string()
                     }
                 },
                 Err(FetchError::Sink(source)) => {
                     return Err(BootError::Disk { doing: "write", path, source });
                 }
-                Err(FetchError::Never(no)) => return Err(self.not_repaired(why, no)),
-                Err(FetchError::NotYet(no)) => no,
-                Err(FetchError::Broken { from, why }) => {
-                    ask.unusable.push(from);
-                    format!("member {from}: {why}")
+                Err(FetchError::Never(reason)) => return Err(self.not_repaired(damage, reason)),
+                Err(FetchError::NotYet(reason)) => reason,
+                Err(FetchError::Broken { from: donor, why: reason }) => {
+                    request.unusable.push(donor);
+                    format!("member {donor}: {reason}")
                 }
             };
+
             if Instant::now() >= deadline {
-                return Err(self.not_repaired(why, no));
+                return Err(self.not_repaired(damage, reason));
             }
-            if no != last_logged {
-                tracing::warn!(reason = %no, "no member has provided its database yet; retrying");
-                last_logged = no;
+            if reason != last_logged_reason {
+                tracing::warn!(reason = %reason, "no member has provided its database yet; retrying");
+                last_logged_reason = reason;
             }
             std::thread::sleep(RETRY_INTERVAL.min(self.options.repair_timeout));
         }
     }
 
-    /// Tries once to fetch a db. An incomplete file is removed.
+    /// Makes one attempt to download a database to `path`, and removes the file if that fails.
     fn try_fetch(
         &self,
-        ask: &DbRequest,
+        request: &DbRequest,
         path: &Path,
     ) -> Result<Result<FetchedDb, FetchError>, BootError> {
         let disk = &**self.disk;
@@ -189,153 +197,156 @@ impl Repair<'_> {
             disk.remove_file(path).map_err(disk_error("remove", path))?;
         }
         let file = disk.open(path, OpenMode::CreateNew).map_err(disk_error("create", path))?;
-        let arriving = FetchedFile { file, at: RefCell::new(0) };
-        let outcome = self.transport.fetch_db(ask, &mut |bytes| arriving.write(bytes));
-        match &outcome {
-            Ok(_) => arriving.file.sync().map_err(disk_error("sync", path))?,
-            // If the file stays, the next start removes it.
-            Err(_) => drop(disk.remove_file(path)),
+
+        let mut offset = 0;
+        let result = self.transport.fetch_db(request, &mut |chunk| {
+            file.write_at(offset, chunk)?;
+            offset += chunk.len() as u64;
+            Ok(())
+        });
+
+        if result.is_ok() {
+            file.sync().map_err(disk_error("sync", path))?;
+        } else {
+            // If this fails, the next startup removes the file.
+            let _ = disk.remove_file(path);
         }
-        Ok(outcome)
+        Ok(result)
     }
 
-    /// Checks that a received db is the announced one, and that it fits the log.
-    fn check_fetched(
+    /// Verifies a downloaded database, and checks it against the donor's announcement and the log.
+    fn verify_fetched_db(
         &self,
-        surviving: &SurvivingLog,
+        log: &SurvivingLog,
         path: PathBuf,
-        fetched: FetchedDb,
+        download: FetchedDb,
     ) -> Result<VerifiedDb, FetchedDbError> {
-        let from = DbSource::Member(fetched.from);
-        let found = self
-            .verify(surviving, path, from)
-            .map_err(|why| FetchedDbError::Invalid { from: fetched.from, why: Box::new(why) })?;
-        let index = found.index;
-        let term = found.term;
-        if (index, term) != (fetched.index, fetched.term) {
-            let from = fetched.from;
-            let announced = (fetched.index, fetched.term);
-            return Err(FetchedDbError::NotAsAnnounced { from, announced, index, term });
+        let donor = download.from;
+        let db = self
+            .verify(log, path, DbSource::Member(donor))
+            .map_err(|error| FetchedDbError::Invalid { donor, reason: Box::new(error) })?;
+
+        if db.index != download.index || db.term != download.term {
+            return Err(FetchedDbError::NotAsAnnounced {
+                donor,
+                announced_index: download.index,
+                announced_term: download.term,
+                index: db.index,
+                term: db.term,
+            });
         }
-        match surviving.fit(index, term) {
-            Ok(_) => Ok(found),
-            Err(why) => Err(FetchedDbError::Misfit { from: fetched.from, why }),
+
+        match log.action_for_db(db.index, db.term) {
+            Ok(_) => Ok(db),
+            Err(reason) => Err(FetchedDbError::LogMismatch { donor, reason }),
         }
     }
 
-    /// Returns the member's own db, if it contains everything that the log has lost.
-    fn own_db(&self, surviving: &SurvivingLog) -> Option<VerifiedDb> {
-        let found = match self.verify(surviving, self.options.db_path(), DbSource::Own) {
-            Ok(found) => found,
-            Err(no) => {
-                tracing::warn!(reason = %no, "the database of this member is also unusable");
+    /// Returns the member's own database, if it contains everything that the log has lost.
+    fn find_own_db(&self, log: &SurvivingLog) -> Option<VerifiedDb> {
+        let db = match self.verify(log, self.options.db_path(), DbSource::Own) {
+            Ok(db) => db,
+            Err(error) => {
+                tracing::warn!(reason = %error, "the database of this member is also unusable");
                 return None;
             }
         };
-        // A db that is ahead of a log with a known end may belong to another member.
-        let fits = surviving.may_reach(found.index)
-            && surviving.trusts_term(&found.snapshot)
-            && surviving.fit(found.index, found.term).is_ok();
-        fits.then_some(found)
+
+        // A database that is ahead of a log with a known end may belong to another member.
+        let matches_log = log.may_have_contained(db.index)
+            && log.trusts_term(&db.snapshot)
+            && log.action_for_db(db.index, db.term).is_ok();
+        matches_log.then_some(db)
     }
 
-    /// Returns a db that a leader has sent or that was fetched, and that a crash has kept from its
-    /// place.
-    fn earlier_db(&self, surviving: &SurvivingLog) -> Result<Option<VerifiedDb>, BootError> {
-        let directory = self.options.snap_path();
-        let received = list_received_dbs(&**self.disk, &directory);
-        let newest = received.map_err(disk_error("list", &directory))?.into_iter().max();
-        let Some(index) = newest.filter(|index| *index >= min_index(surviving.min_index())) else {
+    /// Returns a database that was received or fetched earlier, but not installed due to a crash.
+    fn find_downloaded_db(&self, log: &SurvivingLog) -> Result<Option<VerifiedDb>, BootError> {
+        let snap_dir = self.options.snap_path();
+        let indexes =
+            list_received_dbs(&**self.disk, &snap_dir).map_err(disk_error("list", &snap_dir))?;
+        let min_index = min_replacement_index(log.min_index());
+        let Some(index) = indexes.into_iter().max().filter(|index| *index >= min_index) else {
             return Ok(None);
         };
-        let path = received_db_path(&directory, index);
-        match self.verify(surviving, path, DbSource::EarlierStart) {
-            Ok(found) if surviving.fit(found.index, found.term).is_ok() => Ok(Some(found)),
+
+        let path = received_db_path(&snap_dir, index);
+        match self.verify(log, path, DbSource::EarlierDownload) {
+            Ok(db) if log.action_for_db(db.index, db.term).is_ok() => Ok(Some(db)),
             Ok(_) => Ok(None),
-            Err(no) => {
-                tracing::warn!(index = index.0, reason = %no, "a previously downloaded database is unusable");
+            Err(error) => {
+                tracing::warn!(index = index.0, reason = %error, "a previously downloaded database is unusable");
                 Ok(None)
             }
         }
     }
 
-    /// Returns whether the row `confState` and the log confirm the members of a db. A restore by
-    /// etcd 3.4 leaves both that row and the members of the old cluster.
-    fn confirms_members(&self, surviving: &SurvivingLog, db: &Machine) -> Result<bool, LoadError> {
-        let others = surviving.other_members(self);
-        let is_known = |id| id == surviving.identity.member || others.iter().any(|it| it.0 == id);
-        Ok(db.has_matching_conf_state()? && db.membership().members().all(|it| is_known(it.id)))
+    /// Returns whether the `confState` row and the log both confirm the database's member rows.
+    ///
+    /// `confState` alone is not enough, because a restore by etcd 3.4 keeps both that row and the
+    /// member rows of the old cluster.
+    fn confirms_members(&self, log: &SurvivingLog, machine: &Machine) -> Result<bool, LoadError> {
+        let peers = log.other_members(self);
+        let is_known =
+            |id| id == log.identity.member || peers.iter().any(|(peer_id, _)| *peer_id == id);
+        Ok(machine.has_matching_conf_state()?
+            && machine.membership().members().all(|member| is_known(member.id)))
     }
 
-    /// Checks every page and row, and that this member can use the db.
+    /// Checks every page and row, and that this member can use the database.
     fn verify(
         &self,
-        surviving: &SurvivingLog,
+        log: &SurvivingLog,
         path: PathBuf,
-        from: DbSource,
+        source: DbSource,
     ) -> Result<VerifiedDb, VerifyError> {
-        let verified = mainstay_snapshot_file::verify(&**self.disk, &path)?;
-        let machine = match from {
-            // Only the own db has checksums of its pages.
-            DbSource::Own => open_machine(self.disk, self.options, surviving.identity, self.seed)?,
-            DbSource::Member(_) | DbSource::EarlierStart => {
+        let summary = mainstay_snapshot_file::verify(&**self.disk, &path)?;
+        let machine = match source {
+            // Only the member's own database has page checksums.
+            DbSource::Own => open_machine(self.disk, self.options, log.identity, self.seed)?,
+            DbSource::Member(_) | DbSource::EarlierDownload => {
                 open_machine_at(self.disk, self.options, &path)?
             }
         };
         let state = mainstay_apply::committed_state(machine.backend())?;
-        // The new log would make these rows the truth, with a promoted member as a learner. A
-        // member that gives its db has corrected them at its start.
+
+        // Restarting the log would make outdated member rows authoritative, and could turn a
+        // promoted member back into a learner. A donor has already corrected its rows at startup.
         let may_be_outdated =
-            machine.storage_version().is_none() && !matches!(from, DbSource::Member(_));
-        if may_be_outdated && !self.confirms_members(surviving, &machine)? {
+            machine.storage_version().is_none() && !matches!(source, DbSource::Member(_));
+        if may_be_outdated && !self.confirms_members(log, &machine)? {
             return Err(VerifyError::OutdatedMembers);
         }
+
         let snapshot = state.snapshot;
-        let me = surviving.identity.member;
-        let conf = &snapshot.conf_state;
-        if !conf.voters.contains(&me) && !conf.learners.contains(&me) {
-            return Err(VerifyError::Removed(me));
+        let local_id = log.identity.member;
+        let conf_state = &snapshot.conf_state;
+        if !conf_state.voters.contains(&local_id) && !conf_state.learners.contains(&local_id) {
+            return Err(VerifyError::Removed(local_id));
         }
+
         tracing::info!(
             path = %path.display(),
-            revision = verified.latest.main,
-            rows = verified.rows,
+            revision = summary.latest.main,
+            rows = summary.rows,
             "every page and row of the database is intact"
         );
-        let index = snapshot.index;
-        let term = snapshot.term;
-        Ok(VerifiedDb { path, from, index, term, snapshot })
+        Ok(VerifiedDb { path, source, index: snapshot.index, term: snapshot.term, snapshot })
     }
 }
 
-/// File that is being written, with its length so far.
-struct FetchedFile {
-    file: Box<dyn File>,
-    at: RefCell<u64>,
-}
-
-impl FetchedFile {
-    fn write(&self, bytes: &[u8]) -> io::Result<()> {
-        let mut at = self.at.borrow_mut();
-        self.file.write_at(*at, bytes)?;
-        *at += bytes.len() as u64;
-        Ok(())
-    }
-}
-
-/// Members with their peer URLs. Later information replaces earlier.
+/// Collects the members' peer URLs from several sources. Later additions replace earlier ones.
 #[derive(Default)]
 pub(super) struct PeerUrls {
     members: BTreeMap<MemberId, Vec<String>>,
-    /// All URLs that were ever added, also those of removed members.
-    seen: BTreeSet<String>,
+    /// Every URL that was ever added, including the URLs of removed members.
+    known_urls: BTreeSet<String>,
 }
 
 impl PeerUrls {
     pub(super) fn add(&mut self, member: &Member) {
         if !member.peer_urls.is_empty() {
             self.members.insert(member.id, member.peer_urls.clone());
-            self.seen.extend(member.peer_urls.iter().cloned());
+            self.known_urls.extend(member.peer_urls.iter().cloned());
         }
     }
 
@@ -347,8 +358,8 @@ impl PeerUrls {
 
     /// Adds a member unless its id is known, or one of its URLs was added before.
     pub(super) fn add_if_new(&mut self, member: &Member) {
-        let is_seen = member.peer_urls.iter().any(|url| self.seen.contains(url));
-        if !is_seen && !self.members.contains_key(&member.id) {
+        let has_known_url = member.peer_urls.iter().any(|url| self.known_urls.contains(url));
+        if !has_known_url && !self.members.contains_key(&member.id) {
             self.add(member);
         }
     }
@@ -361,8 +372,9 @@ impl PeerUrls {
         self.members.is_empty()
     }
 
-    pub(super) fn without(mut self, me: MemberId) -> Vec<(MemberId, Vec<String>)> {
-        self.members.remove(&me);
+    /// Returns all members except `local_id`, with their URLs.
+    pub(super) fn into_peers(mut self, local_id: MemberId) -> Vec<(MemberId, Vec<String>)> {
+        self.members.remove(&local_id);
         self.members.into_iter().collect()
     }
 }

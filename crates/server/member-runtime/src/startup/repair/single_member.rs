@@ -1,9 +1,9 @@
 //! Recovers a member without peers from its own files.
 //!
 //! No other member relies on its vote or its entries, so its log can restart at its database
-//! ([`Continuation`]). A missing database counts as an empty one. The member does this by itself if
-//! nothing is lost, or if upstream etcd would start as well. Any other loss is left to the operator,
-//! who may have a better copy.
+//! ([`Continuation`]). A missing database counts as an empty one. The member recovers automatically
+//! if nothing is lost, or if upstream etcd would also start. Any other loss is left to the
+//! operator, who may have a better copy.
 
 use mainstay_raft::Snapshot;
 use mainstay_types::Index;
@@ -11,19 +11,20 @@ use mainstay_wal::continuation::{Continuation, DbPosition};
 use mainstay_wal::{Metadata, snap};
 
 use super::Repair;
-use super::surviving_log::{identity_of, members_in_db};
+use super::surviving_log::{read_members_from_db, to_identity};
 use crate::startup::boot::open_machine;
 use crate::startup::error::BootError;
-use crate::startup::log::{applied_in_db, warn_of_loss};
+use crate::startup::log::{read_applied_position, warn_about_lost_entries};
 
 impl Repair<'_> {
     /// Restarts the log at the member's own database. Returns false if the member may have peers,
-    /// or if its database is unusable. `damage` says why the startup failed.
+    /// or if its database is unusable. `damage` describes why the startup failed.
     ///
     /// # Errors
-    /// [`BootError::NotRepaired`] for a loss that the operator must accept, or an error of the disk.
+    /// Returns [`BootError::NotRepaired`] if the operator must first accept a loss of data. Also
+    /// fails on an I/O error.
     pub(super) fn recover_single_member(&self, damage: &str) -> Result<bool, BootError> {
-        if members_in_db(self).is_some_and(|members| members.len() > 1) {
+        if read_members_from_db(self).is_some_and(|members| members.len() > 1) {
             return Ok(false);
         }
 
@@ -31,10 +32,11 @@ impl Repair<'_> {
         let wal_dir = self.options.wal_path();
         let snap_dir = self.options.snap_path();
         let _locks = mainstay_wal::lock_segments(disk, &wal_dir)?;
-        let (index, term) = applied_in_db(disk, self.options);
-        let db = DbPosition { index, term, is_only_voter: true };
-        let log = Continuation::read(disk, &wal_dir, &snap_dir, db)?;
+        let (index, term) = read_applied_position(disk, self.options);
+        let db_position = DbPosition { index, term, is_only_voter: true };
+        let log = Continuation::read(disk, &wal_dir, &snap_dir, db_position)?;
         let Ok(owner) = log.check() else { return Ok(false) };
+
         let loss = log.loss();
         // Without a database, only a complete log proves that no member was ever added.
         if log.names_other_members() || (index == Index(0) && loss.is_some()) {
@@ -43,11 +45,12 @@ impl Repair<'_> {
 
         let state = match self.load_single_member_state(owner) {
             Err(error) if error.is_db_damage() => None,
-            state => state?,
+            result => result?,
         };
         let Some(mut snapshot) = state.filter(|state| state.index == index) else {
             return Ok(false);
         };
+
         if index > Index(0) && log.has_snapshot_after_db() {
             let reason = "this is the only member of its cluster, and nothing proves that this \
                           outdated database is its own";
@@ -58,12 +61,13 @@ impl Repair<'_> {
                 format!("this is the only member of its cluster, and starting would lose {loss}");
             return Err(self.not_repaired(damage, reason));
         }
+
         let Ok(new_log) = log.new_log(snapshot.conf_state.clone()) else { return Ok(false) };
         snapshot.term = new_log.mark.term;
 
         // The warning comes first, because no later startup can tell what was lost.
         if let Some(loss) = loss {
-            warn_of_loss(self.options, loss);
+            warn_about_lost_entries(self.options, loss);
         }
         let last_index = log.last_index();
         snap::restart_at(disk, &snap_dir, &snapshot)?;
@@ -83,7 +87,7 @@ impl Repair<'_> {
     /// Verifies every page of the database, and returns its state if it is empty or proves that
     /// `owner` is the only member. Creates the file if it is missing.
     fn load_single_member_state(&self, owner: Metadata) -> Result<Option<Snapshot>, BootError> {
-        let machine = open_machine(self.disk, self.options, identity_of(owner), self.seed)?;
+        let machine = open_machine(self.disk, self.options, to_identity(owner), self.seed)?;
         let state = mainstay_apply::committed_state(machine.backend())?.snapshot;
         if state.index == Index(0) {
             return Ok(Some(state));
@@ -92,15 +96,17 @@ impl Repair<'_> {
         // etcd 3.5 and older do not always update the member rows, so those need a second source.
         let are_rows_current = machine.storage_version().is_some()
             || machine.has_matching_conf_state()?
-            || self.newest_snap_file()?.is_some_and(|file| file.conf_state == state.conf_state);
+            || self
+                .load_newest_snap_file()?
+                .is_some_and(|file| file.conf_state == state.conf_state);
         let is_alone =
             state.conf_state.voters == [owner.member] && state.conf_state.learners.is_empty();
         Ok((are_rows_current && is_alone).then_some(state))
     }
 
-    fn newest_snap_file(&self) -> Result<Option<Snapshot>, BootError> {
-        let dir = self.options.snap_path();
-        let newest = snap::list(&**self.disk, &dir)?.pop();
-        Ok(newest.and_then(|name| snap::load(&**self.disk, &dir, name).ok()))
+    fn load_newest_snap_file(&self) -> Result<Option<Snapshot>, BootError> {
+        let snap_dir = self.options.snap_path();
+        let newest_name = snap::list(&**self.disk, &snap_dir)?.pop();
+        Ok(newest_name.and_then(|name| snap::load(&**self.disk, &snap_dir, name).ok()))
     }
 }

@@ -1,4 +1,4 @@
-//! The log of a member under repair: its readable content, and how it continues from another db.
+//! The readable part of the log of a member under repair, and how to continue it from a database.
 
 use std::sync::Arc;
 
@@ -14,19 +14,19 @@ use mainstay_wal::{Metadata, SnapshotMark, Wal, WalError, WalOptions, snap};
 use super::Repair;
 use super::replacement_db::PeerUrls;
 use crate::startup::error::BootError;
-use crate::startup::log::{OpenedLog, applied_in_db, mark_of};
+use crate::startup::log::{OpenedLog, read_applied_position, to_snapshot_mark};
 use crate::{Identity, Options};
 
-/// The surviving log, open and locked during the repair.
+/// The readable part of a member's log, which stays open and locked during the repair.
 pub(super) struct SurvivingLog {
     pub(super) identity: Identity,
     log: LogState,
     /// The snapshot from which the log continues.
     snapshot: Option<Snapshot>,
     hard_state: HardState,
-    /// Entries up to the end, without a gap. In an undamaged log they begin after the snapshot.
+    /// The last contiguous run of entries. In an intact log, it begins right after the snapshot.
     entries: Vec<Entry>,
-    /// Lowest index that a db must contain.
+    /// Minimum applied index of a database from which the log can continue.
     min_index: Index,
     end: LogEnd,
 }
@@ -34,85 +34,102 @@ pub(super) struct SurvivingLog {
 /// How much is known about the end of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LogEnd {
-    /// Everything that matters is known.
+    /// The last entries and the hard state are readable.
     Known,
-    /// The end cannot be read, and may have held the vote, see `recall`.
+    /// The end is unreadable and may have contained a vote. See [`super::promised_term`].
     Damaged,
-    /// The newest segment is missing, and may have held the vote.
+    /// The newest segment is missing and may have contained a vote.
     Missing,
 }
 
-/// The log as it was found.
+/// The open log files, either intact or damaged.
 enum LogState {
     Intact(Box<Wal>),
     Damaged(Box<Salvage>),
-    /// The log was passed on to be started anew.
+    /// The files were consumed by [`SurvivingLog::restart_from`].
     Taken,
 }
 
-/// Reason why a db does not fit the log.
+/// Reason why a database does not match the log.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Misfit {
+pub(super) enum LogMismatch {
     #[error(
-        "the database ends with entry {index}, and {least} is needed to cover the entries that \
+        "the database ends with entry {index}, and {min_index} is needed to cover the entries that \
          the log lacks"
     )]
-    TooOld { index: Index, least: Index },
+    TooOld { index: Index, min_index: Index },
     #[error(
         "the database says that entry {index} is of term {term}, and the log, which has it as \
          committed, of term {}",
-        has.map(|term| term.to_string()).unwrap_or_default()
+        log_term.map(|term| term.to_string()).unwrap_or_default()
     )]
-    OtherTerm { index: Index, term: Term, has: Option<Term> },
+    TermConflict { index: Index, term: Term, log_term: Option<Term> },
 }
 
-/// How a db fits the log.
+/// What must happen to the log when a given database is installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LogFit {
-    /// The log contains the db's last entry, and continues after it.
-    Continues,
-    /// The log starts anew after the db's last entry.
-    StartsAnew,
+pub(super) enum LogAction {
+    /// Keep the log, which contains the database's last applied entry.
+    Keep,
+    /// Restart the log after the database's last applied entry.
+    Restart,
 }
 
 impl SurvivingLog {
-    /// Opens the log like a normal start. A damaged log is opened as far as it is readable.
-    /// `is_cut` means that the db contains entries beyond the end of the log.
-    pub(super) fn open(repair: &Repair<'_>, is_cut: bool) -> Result<SurvivingLog, BootError> {
-        let log = SurvivingLog::open_readable(repair, is_cut)?;
-        // A start that has met other damage first has not compared the db with the log.
-        let applied = applied_in_db(&**repair.disk, repair.options);
-        let has_applied = applied.0 <= log.last().max(log.min_index)
-            && !mainstay_wal::has_replaced_entry(&log.entries, log.hard_state.commit, applied);
-        if log.lacks_end() || has_applied {
+    /// Opens the log as a normal startup does, or salvages what is readable if it is damaged.
+    ///
+    /// `is_log_truncated` means that the database has applied entries beyond the end of the log.
+    pub(super) fn open(
+        repair: &Repair<'_>,
+        is_log_truncated: bool,
+    ) -> Result<SurvivingLog, BootError> {
+        let log = SurvivingLog::open_readable(repair, is_log_truncated)?;
+
+        // If startup failed on other damage first, it has not compared the database with the log.
+        let (applied_index, applied_term) = read_applied_position(&**repair.disk, repair.options);
+        let has_applied_entry = applied_index <= log.last_index().max(log.min_index)
+            && !mainstay_wal::has_replaced_entry(
+                &log.entries,
+                log.hard_state.commit,
+                (applied_index, applied_term),
+            );
+        if log.has_lost_end() || has_applied_entry {
             return Ok(log);
         }
+
+        // Release the file locks before reopening.
         drop(log);
-        SurvivingLog::open_without_newest(repair)
+        SurvivingLog::open_without_newest_segment(repair)
     }
 
-    fn open_readable(repair: &Repair<'_>, is_cut: bool) -> Result<SurvivingLog, BootError> {
+    fn open_readable(
+        repair: &Repair<'_>,
+        is_log_truncated: bool,
+    ) -> Result<SurvivingLog, BootError> {
         match SurvivingLog::open_intact(repair) {
             Err(BootError::Wal(error)) if error.is_corrupt() => SurvivingLog::open_damaged(repair),
-            Ok(SurvivingLog { log: LogState::Intact(wal), .. }) if is_cut || wal.may_lack_end() => {
+            Ok(SurvivingLog { log: LogState::Intact(wal), .. })
+                if is_log_truncated || wal.may_lack_end() =>
+            {
                 drop(wal);
-                SurvivingLog::open_without_newest(repair)
+                SurvivingLog::open_without_newest_segment(repair)
             }
             Err(BootError::Wal(WalError::BeginsLate { .. })) => {
-                SurvivingLog::open_without_newest(repair)
+                SurvivingLog::open_without_newest_segment(repair)
             }
-            opened => opened,
+            result => result,
         }
     }
 
     fn open_intact(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
         let disk = repair.disk;
         let options = repair.options;
-        let file = WalOptions { sync: !options.no_fsync, ..WalOptions::default() };
+        let wal_options = WalOptions { sync: !options.no_fsync, ..WalOptions::default() };
         let OpenedLog { snapshot, wal, replay, .. } =
-            OpenedLog::open(disk, options, file, &mut |_| {})?;
+            OpenedLog::open(disk, options, wal_options, &mut |_| {})?;
+
         Ok(SurvivingLog {
-            identity: identity_of(replay.metadata),
+            identity: to_identity(replay.metadata),
             log: LogState::Intact(Box::new(wal)),
             min_index: snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default(),
             snapshot,
@@ -122,20 +139,22 @@ impl SurvivingLog {
         })
     }
 
-    fn open_without_newest(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
+    fn open_without_newest_segment(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
         tracing::warn!("the newest segment of the log may be missing");
         let salvage = Salvage::open_without_end(repair.disk, &repair.options.wal_path())?;
         SurvivingLog::from_salvage(repair, salvage, LogEnd::Missing)
     }
 
     fn open_damaged(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
-        let path = repair.options.wal_path();
-        match Salvage::open(repair.disk, &path, applied_in_db(&**repair.disk, repair.options).0) {
+        let wal_dir = repair.options.wal_path();
+        let (applied_index, _) = read_applied_position(&**repair.disk, repair.options);
+
+        match Salvage::open(repair.disk, &wal_dir, applied_index) {
             Err(error) if error.is_corrupt() => {
-                let salvage = match Salvage::open_without_end(repair.disk, &path) {
+                let salvage = match Salvage::open_without_end(repair.disk, &wal_dir) {
                     Err(error) if error.is_corrupt() => {
-                        let why = "the damaged part names the member and its cluster";
-                        return Err(repair.not_repaired(error.to_string(), why));
+                        let reason = "the damaged part names the member and its cluster";
+                        return Err(repair.not_repaired(error.to_string(), reason));
                     }
                     salvage => salvage?,
                 };
@@ -150,23 +169,33 @@ impl SurvivingLog {
         salvage: Salvage,
         end: LogEnd,
     ) -> Result<SurvivingLog, BootError> {
-        let is_known = end == LogEnd::Known;
-        let snaps = repair.options.snap_path();
-        // A log without its end may have lost the record of the last snapshot. Then all `.snap`
-        // files count, because only the names of the other members are needed.
-        let marks = match is_known {
-            true => salvage.marks(),
-            false => marks_of_all(&snap::list(&**repair.disk, &snaps)?),
+        let is_end_known = end == LogEnd::Known;
+        let snap_dir = repair.options.snap_path();
+
+        // The record of the last snapshot may have been lost with the end of the log. Any `.snap`
+        // file will do in that case, because it is only needed to find the other members.
+        let marks = if is_end_known {
+            salvage.marks()
+        } else {
+            marks_from_snap_files(&snap::list(&**repair.disk, &snap_dir)?)
         };
-        let (snapshot, _) = snap::load_newest(&**repair.disk, &snaps, &marks)?;
-        for damage in salvage.damage().iter().filter(|_| is_known) {
-            tracing::warn!(error = %damage, "the log is intact after the damage");
+        let (snapshot, _) = snap::load_newest(&**repair.disk, &snap_dir, &marks)?;
+
+        if is_end_known {
+            for damage in salvage.damage() {
+                tracing::warn!(error = %damage, "the log is intact after the damage");
+            }
         }
-        let base = snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
+
+        let snapshot_index = snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
         Ok(SurvivingLog {
-            identity: identity_of(salvage.metadata()),
+            identity: to_identity(salvage.metadata()),
             // Any committed state is enough if the leader sends everything after it.
-            min_index: if is_known { base.max(salvage.min_index()) } else { Index(1) },
+            min_index: if is_end_known {
+                snapshot_index.max(salvage.min_index())
+            } else {
+                Index(1)
+            },
             snapshot,
             hard_state: salvage.hard_state(),
             entries: salvage.entries().to_vec(),
@@ -175,29 +204,34 @@ impl SurvivingLog {
         })
     }
 
-    /// Returns the newest term that is left in the log.
+    /// Returns the highest term in the readable part of the log.
     pub(super) fn term(&self) -> Term {
-        let entries = self.entries.last().map(|entry| entry.term).unwrap_or_default();
-        self.hard_state.term.max(entries)
+        let last_entry_term = self.entries.last().map(|entry| entry.term).unwrap_or_default();
+        self.hard_state.term.max(last_entry_term)
     }
 
     /// Returns whether this member may have made promises that were lost with the end of the log.
-    pub(super) fn lacks_end(&self) -> bool {
+    pub(super) fn has_lost_end(&self) -> bool {
         self.end != LogEnd::Known
     }
 
-    /// Returns whether a db that ends with `index` may belong to this log.
-    pub(super) fn may_reach(&self, index: Index) -> bool {
-        self.end == LogEnd::Damaged || index <= self.last()
+    /// Returns whether this log may once have contained the entry at `index`.
+    pub(super) fn may_have_contained(&self, index: Index) -> bool {
+        self.end == LogEnd::Damaged || index <= self.last_index()
     }
 
-    /// Returns whether the term in the snapshot of a db is right. etcd 3.4 leaves it missing or
-    /// outdated, and no leader could continue a log that starts with such a term.
-    pub(super) fn trusts_term(&self, db: &Snapshot) -> bool {
-        let version = V2Snapshot::parse(&db.data).ok().and_then(|it| it.membership.version());
-        let is_old = db.term.0 == 0 || version.is_some_and(|it| it < Version::major_minor(3, 5));
-        let is_newest = !self.lacks_end() && db.term == self.hard_state.term;
-        !is_old || is_newest || self.term_at(db.index) == Some(db.term)
+    /// Returns whether the term stored in a database can be trusted. etcd 3.4 leaves it missing or
+    /// outdated, and no leader could continue a log that starts with a wrong term.
+    pub(super) fn trusts_term(&self, db_snapshot: &Snapshot) -> bool {
+        let version = V2Snapshot::parse(&db_snapshot.data)
+            .ok()
+            .and_then(|v2_store| v2_store.membership.version());
+        let may_be_outdated = db_snapshot.term.0 == 0
+            || version.is_some_and(|version| version < Version::major_minor(3, 5));
+        let is_current_term = !self.has_lost_end() && db_snapshot.term == self.hard_state.term;
+        !may_be_outdated
+            || is_current_term
+            || self.term_at(db_snapshot.index) == Some(db_snapshot.term)
     }
 
     /// Returns whether the log itself has to be repaired.
@@ -205,8 +239,8 @@ impl SurvivingLog {
         matches!(self.log, LogState::Damaged(_))
     }
 
-    /// Returns the last entry that the log has had.
-    pub(super) fn last(&self) -> Index {
+    /// Returns the index of the last entry that the log is known to have contained.
+    pub(super) fn last_index(&self) -> Index {
         match &self.log {
             LogState::Damaged(salvage) => salvage.last(),
             LogState::Intact(wal) => wal.last_index(),
@@ -214,130 +248,152 @@ impl SurvivingLog {
         }
     }
 
-    fn base(&self) -> (Index, Term) {
+    fn snapshot_position(&self) -> (Index, Term) {
         self.snapshot.as_ref().map(|snapshot| (snapshot.index, snapshot.term)).unwrap_or_default()
     }
 
-    /// Returns the lowest index that a db must contain.
+    /// Returns the minimum applied index of a database from which the log can continue.
     pub(super) fn min_index(&self) -> Index {
         self.min_index
     }
 
     fn term_at(&self, index: Index) -> Option<Term> {
-        let (base, term) = self.base();
-        if index == base {
-            return Some(term);
+        let (snapshot_index, snapshot_term) = self.snapshot_position();
+        if index == snapshot_index {
+            return Some(snapshot_term);
         }
-        let first = self.entries.first()?;
-        let at = usize::try_from(index.0.checked_sub(first.index.0)?).ok()?;
-        self.entries.get(at).map(|entry| entry.term)
+
+        let first_entry = self.entries.first()?;
+        let offset = usize::try_from(index.0.checked_sub(first_entry.index.0)?).ok()?;
+        self.entries.get(offset).map(|entry| entry.term)
     }
 
-    /// Returns how a db fits this log. `index` and `term` are those of the db's last entry, which
-    /// is committed.
+    /// Decides whether to keep or restart the log for a database whose last applied entry has the
+    /// given `index` and `term`.
     ///
     /// # Errors
-    /// When the log contradicts the db, with the reason.
-    pub(super) fn fit(&self, index: Index, term: Term) -> Result<LogFit, Misfit> {
-        let least = self.min_index;
-        let commit = self.hard_state.commit;
-        if index < least {
-            return Err(Misfit::TooOld { index, least });
+    /// Fails if the database is too old, or if it contradicts a committed entry.
+    pub(super) fn action_for_db(&self, index: Index, term: Term) -> Result<LogAction, LogMismatch> {
+        let min_index = self.min_index;
+        let commit_index = self.hard_state.commit;
+        if index < min_index {
+            return Err(LogMismatch::TooOld { index, min_index });
         }
-        if self.lacks_end() {
-            return Ok(LogFit::StartsAnew);
+        if self.has_lost_end() {
+            return Ok(LogAction::Restart);
         }
-        let has = self.term_at(index);
-        if has == Some(term) {
-            return Ok(if self.is_damaged() { LogFit::StartsAnew } else { LogFit::Continues });
+
+        let log_term = self.term_at(index);
+        if log_term == Some(term) {
+            return Ok(if self.is_damaged() { LogAction::Restart } else { LogAction::Keep });
         }
-        let is_lost = has.is_none() && index <= self.last();
-        if index <= commit && !is_lost {
-            return Err(Misfit::OtherTerm { index, term, has });
+
+        let is_entry_lost = log_term.is_none() && index <= self.last_index();
+        if index <= commit_index && !is_entry_lost {
+            return Err(LogMismatch::TermConflict { index, term, log_term });
         }
-        Ok(LogFit::StartsAnew)
+        Ok(LogAction::Restart)
     }
 
-    /// Starts the log anew with the content of a db. The order is that for a leader's snapshot: the
-    /// db is on the disk, then `.snap`, then the log's record.
+    /// Restarts the log from the snapshot of a database, which must already be durable.
+    ///
+    /// As for a leader's snapshot, the `.snap` file is written before the log record.
     pub(super) fn restart_from(
         &mut self,
         repair: &Repair<'_>,
         snapshot: &Snapshot,
     ) -> Result<(), BootError> {
         snap::save(&**repair.disk, &repair.options.snap_path(), snapshot)?;
-        let mark = mark_of(snapshot);
-        let state = with_min_term(self.hard_state, snapshot.term);
+        let mark = to_snapshot_mark(snapshot);
+        let hard_state = with_min_term(self.hard_state, snapshot.term);
+
         match std::mem::replace(&mut self.log, LogState::Taken) {
             LogState::Intact(mut wal) => {
-                wal.save_received(&mark, Some(state))?;
+                wal.save_received(&mark, Some(hard_state))?;
                 self.log = LogState::Intact(wal);
             }
             LogState::Damaged(salvage) => {
-                // Without its end, the log may hold entries that were replaced later.
-                let is_ours = !self.lacks_end() && self.term_at(mark.index) == Some(mark.term);
-                let kept = self.entries.iter().filter(|entry| is_ours && entry.index > mark.index);
-                let kept: Vec<Entry> = kept.cloned().collect();
-                let last = kept.last().map_or(mark.index, |entry| entry.index);
-                let commit = state.commit.clamp(mark.index, last);
-                salvage.restart(repair.disk, &mark, HardState { commit, ..state }, &kept)?;
+                // A log that has lost its end may contain entries that a leader later replaced.
+                let can_keep_entries =
+                    !self.has_lost_end() && self.term_at(mark.index) == Some(mark.term);
+                let kept_entries: Vec<Entry> = self
+                    .entries
+                    .iter()
+                    .filter(|entry| can_keep_entries && entry.index > mark.index)
+                    .cloned()
+                    .collect();
+                let last_index = kept_entries.last().map_or(mark.index, |entry| entry.index);
+                let commit = hard_state.commit.clamp(mark.index, last_index);
+                salvage.restart(
+                    repair.disk,
+                    &mark,
+                    HardState { commit, ..hard_state },
+                    &kept_entries,
+                )?;
             }
-            LogState::Taken => unreachable!("it is started anew once"),
+            LogState::Taken => unreachable!("the log is restarted only once"),
         }
         Ok(())
     }
 
-    /// Returns the other members, as far as the directory or the flags name them.
+    /// Returns the IDs and peer URLs of the other members, from the data directory or the flags.
     pub(super) fn other_members(&self, repair: &Repair<'_>) -> Vec<(MemberId, Vec<String>)> {
-        let mut known = PeerUrls::default();
-        let store = self.snapshot.as_ref().map(|snapshot| V2Snapshot::parse(&snapshot.data));
-        if let Some(Ok(store)) = store {
-            store.membership.members().for_each(|member| known.add(member));
+        let mut peer_urls = PeerUrls::default();
+        let v2_store = self.snapshot.as_ref().map(|snapshot| V2Snapshot::parse(&snapshot.data));
+        if let Some(Ok(v2_store)) = v2_store {
+            for member in v2_store.membership.members() {
+                peer_urls.add(member);
+            }
         }
-        let changes = match &self.log {
+
+        let entries = match &self.log {
             LogState::Damaged(salvage) => salvage.conf_changes(),
             LogState::Intact(_) | LogState::Taken => &self.entries,
         };
-        for entry in changes.iter().filter(|entry| entry.index > self.base().0) {
-            let Ok(Some(change)) = ConfChangeV2::of_entry(entry) else { continue };
+        let (snapshot_index, _) = self.snapshot_position();
+        for entry in entries.iter().filter(|entry| entry.index > snapshot_index) {
+            let Ok(Some(conf_change)) = ConfChangeV2::of_entry(entry) else { continue };
             // A change that may never take effect must not hide a member or its URLs.
             let is_committed = entry.index <= self.hard_state.commit;
-            for one in &change.changes {
-                match one.kind {
-                    ConfChangeKind::RemoveNode if is_committed => known.remove(one.node),
+            for change in &conf_change.changes {
+                match change.kind {
+                    ConfChangeKind::RemoveNode if is_committed => peer_urls.remove(change.node),
                     ConfChangeKind::RemoveNode => {}
                     ConfChangeKind::AddNode
                     | ConfChangeKind::AddLearnerNode
-                    | ConfChangeKind::UpdateNode => match Member::from_json(&change.context) {
-                        Ok(member) if is_committed => known.add(&member),
-                        Ok(member) => known.add_urls(member),
+                    | ConfChangeKind::UpdateNode => match Member::from_json(&conf_change.context) {
+                        Ok(member) if is_committed => peer_urls.add(&member),
+                        Ok(member) => peer_urls.add_urls(member),
                         Err(_) => {}
                     },
                 }
             }
         }
+
         // Without a snapshot, the entries that added members may be among the damaged ones.
-        if known.is_empty() || (self.snapshot.is_none() && self.is_damaged()) {
-            let in_db = members_in_db(repair).unwrap_or_default();
-            let named = in_db.iter().chain(&repair.options.initial_cluster);
-            named.for_each(|member| known.add_if_new(member));
+        if peer_urls.is_empty() || (self.snapshot.is_none() && self.is_damaged()) {
+            let db_members = read_members_from_db(repair).unwrap_or_default();
+            for member in db_members.iter().chain(&repair.options.initial_cluster) {
+                peer_urls.add_if_new(member);
+            }
         }
-        known.without(self.identity.member)
+
+        peer_urls.into_peers(self.identity.member)
     }
 }
 
-/// Returns the members that the db names, if it can be read. They are only addresses to ask at, so
-/// the db need not be intact.
-pub(super) fn members_in_db(repair: &Repair<'_>) -> Option<Vec<Member>> {
+/// Returns the members stored in the database, if it is readable. The database need not be intact,
+/// because they are only used to find peers.
+pub(super) fn read_members_from_db(repair: &Repair<'_>) -> Option<Vec<Member>> {
     let reader = mainstay_bolt::Reader::open(&**repair.disk, &repair.options.db_path()).ok()?;
-    let mut rows = reader.cursor(Bucket::Members.name()).ok()?;
-    let first = rows.first().ok()?;
-    let rows = std::iter::successors(first, |_| rows.next().ok()?);
+    let mut cursor = reader.cursor(Bucket::Members.name()).ok()?;
+    let first_row = cursor.first().ok()?;
+    let rows = std::iter::successors(first_row, |_| cursor.next().ok()?);
     Some(rows.filter_map(|(_, json)| Member::from_json(&json).ok()).collect())
 }
 
-/// Returns a hard state that can follow an entry of this term. A vote of an older term no longer
-/// counts, and in a newer term this member has not voted.
+/// Raises the term of `state` to at least `term`. Raising it clears the vote, because this member
+/// has not voted in the new term.
 fn with_min_term(state: HardState, term: Term) -> HardState {
     if state.term >= term {
         return state;
@@ -345,23 +401,23 @@ fn with_min_term(state: HardState, term: Term) -> HardState {
     HardState { term, vote: MemberId::NONE, ..state }
 }
 
-fn marks_of_all(files: &[SnapName]) -> Vec<SnapshotMark> {
-    let mark =
+fn marks_from_snap_files(files: &[SnapName]) -> Vec<SnapshotMark> {
+    let to_mark =
         |file: &SnapName| SnapshotMark { index: file.index, term: file.term, conf_state: None };
-    files.iter().map(mark).collect()
+    files.iter().map(to_mark).collect()
 }
 
-pub(super) fn identity_of(metadata: Metadata) -> Identity {
+pub(super) fn to_identity(metadata: Metadata) -> Identity {
     Identity { cluster: metadata.cluster, member: metadata.member }
 }
 
-/// Returns the owner of the log, or `None` when that cannot be read.
-pub(super) fn owner(
+/// Returns the member that the log belongs to, or `None` if the log's metadata is corrupt.
+pub(super) fn read_owner(
     disk: &Arc<dyn Disk>,
     options: &Options,
 ) -> Result<Option<Identity>, BootError> {
     match mainstay_wal::owner(&**disk, &options.wal_path()) {
-        Ok(metadata) => Ok(Some(identity_of(metadata))),
+        Ok(metadata) => Ok(Some(to_identity(metadata))),
         Err(error) if error.is_corrupt() => Ok(None),
         Err(error) => Err(error.into()),
     }

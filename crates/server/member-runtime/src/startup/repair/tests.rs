@@ -1,7 +1,7 @@
-//! Repair of damaged members from another one, with a power cut at every step.
+//! Tests of the repair from peers, many with a power cut at every disk operation.
+// tidy: long file: all tests share the fake donor and the helpers that damage a disk
 
 use std::io;
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -23,16 +23,16 @@ use crate::startup::test_member::{SmallSegments, TestMember};
 /// A function that damages a disk.
 type DamageFn<'a> = &'a dyn Fn(&SimDisk);
 
-/// A URL at which any member answers.
+/// A URL at which every member is reachable.
 const NEW_URL: &str = "http://10.0.0.9:2380";
 
-/// A peer that gives one db.
+/// A fake transport whose peer, member 7, offers a fixed database.
 struct Donor {
     db: Vec<u8>,
     index: Index,
     term: Term,
-    asked: Mutex<Vec<DbRequest>>,
-    /// Answer to a [`TermQuery`]; without one the peer refuses.
+    requests: Mutex<Vec<DbRequest>>,
+    /// The response to a [`TermQuery`]. With `None`, the query fails.
     term_report: Option<TermReport>,
 }
 
@@ -49,34 +49,35 @@ impl Transport for Donor {
 
     fn fetch_db(
         &self,
-        ask: &DbRequest,
+        request: &DbRequest,
         sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<FetchedDb, FetchError> {
-        self.asked.lock().expect("no panic holds it").push(ask.clone());
-        if ask.min_index > self.index {
+        self.requests.lock().expect("the lock is not poisoned").push(request.clone());
+        if request.min_index > self.index {
             return Err(FetchError::NotYet(format!("only {} is applied", self.index)));
         }
-        for piece in self.db.chunks(10_000) {
-            sink(piece).map_err(FetchError::Sink)?;
+
+        for chunk in self.db.chunks(10_000) {
+            sink(chunk).map_err(FetchError::Sink)?;
         }
         let bytes = self.db.len() as u64;
         Ok(FetchedDb { from: MemberId(7), index: self.index, term: self.term, bytes })
     }
 
-    fn query_terms(&self, ask: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
-        let none = || FetchError::NotYet("it has no quorum".to_owned());
-        let answer = |(id, urls): &(MemberId, Vec<String>)| {
-            let is_reached = *id == MemberId(7) || *urls == [NEW_URL];
-            (*id, self.term_report.clone().filter(|_| is_reached).ok_or_else(none))
+    fn query_terms(&self, query: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
+        let no_quorum_error = || FetchError::NotYet("it has no quorum".to_owned());
+        let respond = |(id, urls): &(MemberId, Vec<String>)| {
+            let is_reachable = *id == MemberId(7) || *urls == [NEW_URL];
+            (*id, self.term_report.clone().filter(|_| is_reachable).ok_or_else(no_quorum_error))
         };
-        ask.others.iter().map(answer).collect()
+        query.others.iter().map(respond).collect()
     }
 }
 
 fn options() -> Options {
     Options {
         data_dir: "/m".into(),
-        // The newest snapshot lies before the end of the log.
+        // Chosen so that some entries follow the newest snapshot.
         snapshot_count: 17,
         snapshot_catchup_entries: 2,
         max_snapshots: 1,
@@ -88,530 +89,673 @@ fn options() -> Options {
     }
 }
 
-/// Runs a voter with a learner beside it, which puts `times` values.
-fn run_member(disk: &SimDisk, times: usize) {
+/// Starts a voter, adds member 7 as a learner, runs `put_count` puts, and stops the voter.
+fn run_member_with_learner(disk: &SimDisk, put_count: usize) {
     let mut member = TestMember::start(disk, &options());
     let handle = member.handle();
     if handle.membership().member(MemberId(7)).is_none() {
         let peer_urls = vec!["http://10.0.0.2:2380".to_owned()];
         let learner = Member { id: MemberId(7), peer_urls, is_learner: true, ..Member::default() };
-        member.block_on(handle.change_membership(&Change::Add(learner))).expect("adds");
+        member
+            .block_on(handle.change_membership(&Change::Add(learner)))
+            .expect("the learner is added");
     }
-    (0..times).for_each(|number| member.put(number));
+
+    for number in 0..put_count {
+        member.put(number);
+    }
     member.stop();
 }
 
-/// A member's disk, with peers that have applied as much and more.
-struct Fixture {
+/// A member's disk, and donors from which it can be repaired.
+struct RepairFixture {
     disk: SimDisk,
-    /// An early version of the member's db.
-    old: Vec<u8>,
-    equal: Donor,
-    ahead: Donor,
+    /// An early version of the member's database.
+    old_db: Vec<u8>,
+    /// A donor with the same applied index as the member.
+    equal_donor: Donor,
+    /// A donor that has applied entries beyond the end of the member's log.
+    newer_donor: Donor,
 }
 
-/// Content of a log and a db.
-struct State {
+/// Summary of a member's log and database.
+struct DiskState {
     hard_state: HardState,
-    last: Index,
-    applied: Index,
+    last_index: Index,
+    applied_index: Index,
     revision: i64,
 }
 
 #[test]
-fn damaged_db_proves_damage_but_unreadable_db_does_not() {
-    let intact = SimDisk::new(1);
-    run_member(&intact, 3);
+fn boot_error_proves_damage_for_corrupt_db_but_not_for_bad_sectors() {
+    let intact_disk = SimDisk::new(1);
+    run_member_with_learner(&intact_disk, 3);
     let proves_damage = |disk: SimDisk| {
         let disk: Arc<dyn Disk> = Arc::new(disk);
         let result = boot_with_repair(&disk, &options(), &NoPeers, 1, &mut SmallSegments);
-        result.err().expect("no peer helps").proves_damage()
+        result.err().expect("there is no donor").proves_damage()
     };
 
-    let damaged = intact.copy();
-    damaged.install(options().db_path(), &[0xff; 16384]);
-    assert!(proves_damage(damaged));
+    let damaged_disk = intact_disk.copy();
+    damaged_disk.install(options().db_path(), &[0xff; 16384]);
+    assert!(proves_damage(damaged_disk));
 
-    // All pages, or all but the two meta pages.
-    for start in [0, 8192] {
-        let unreadable = intact.copy();
-        for offset in (start..db_of(&intact).len() as u64).step_by(4096) {
-            unreadable.break_sector(options().db_path(), offset);
+    // Make all pages unreadable, or all but the two meta pages.
+    for start_offset in [0, 8192] {
+        let unreadable_disk = intact_disk.copy();
+        for offset in (start_offset..read_db(&intact_disk).len() as u64).step_by(4096) {
+            unreadable_disk.break_sector(options().db_path(), offset);
         }
-        assert!(!proves_damage(unreadable), "from offset {start}");
+        assert!(!proves_damage(unreadable_disk), "from offset {start_offset}");
     }
 }
 
-fn db_of(disk: &SimDisk) -> Vec<u8> {
-    disk.contents(options().db_path()).expect("a db")
+fn read_db(disk: &SimDisk) -> Vec<u8> {
+    disk.contents(options().db_path()).expect("the database exists")
 }
 
-fn state_of(disk: &SimDisk) -> State {
-    let shared: Arc<dyn Disk> = Arc::new(disk.copy());
-    let booted = boot(&shared, &options(), 1, &mut SmallSegments).expect("starts");
-    State {
+fn read_disk_state(disk: &SimDisk) -> DiskState {
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.copy());
+    let booted = boot(&shared_disk, &options(), 1, &mut SmallSegments).expect("the member boots");
+    DiskState {
         hard_state: booted.wal.hard_state(),
-        last: booted.wal.last_index(),
-        applied: booted.applied,
+        last_index: booted.wal.last_index(),
+        applied_index: booted.applied,
         revision: booted.machine.view().revision(),
     }
 }
 
-fn donor(disk: &SimDisk) -> Donor {
-    let State { applied, hard_state, .. } = state_of(disk);
+fn donor_from_disk(disk: &SimDisk) -> Donor {
+    let DiskState { applied_index, hard_state, .. } = read_disk_state(disk);
     Donor {
-        db: db_of(disk),
-        index: applied,
+        db: read_db(disk),
+        index: applied_index,
         term: hard_state.term,
-        asked: Mutex::default(),
+        requests: Mutex::default(),
         term_report: None,
     }
 }
 
-fn fixture() -> Fixture {
+fn repair_fixture() -> RepairFixture {
     let disk = SimDisk::new(1);
-    run_member(&disk, 5);
-    let old = db_of(&disk);
-    run_member(&disk, 25);
-    run_member(&disk, 9);
-    let further = disk.copy();
-    run_member(&further, 30);
-    Fixture { old, equal: donor(&disk), ahead: donor(&further), disk }
-}
+    run_member_with_learner(&disk, 5);
+    let old_db = read_db(&disk);
+    run_member_with_learner(&disk, 25);
+    run_member_with_learner(&disk, 9);
 
-fn start(disk: &SimDisk, giver: &Donor) -> Result<(Booted, RepairCounts), BootError> {
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    boot_with_repair(&shared, &options(), giver, 1, &mut SmallSegments)
-}
-
-/// Starts on a damaged disk, and again after a power cut before each step of that start. Every
-/// start must make a member that knows its promises.
-fn check_repair(what: &str, disk: &SimDisk, giver: &Donor, before: &State) -> RepairCounts {
-    let left = Arc::new(Mutex::new(Vec::new()));
-    let found = Arc::clone(&left);
-    let repaired = disk.copy();
-    repaired.observe(move |disk, step| {
-        let step_name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
-        let crash = |way| (step_name.clone(), way, disk.crash_with(way, step.number));
-        found.lock().expect("no panic holds it").extend(Unsynced::ALL.map(crash));
-    });
-    let (booted, told) = start(&repaired, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
-    check(what, &booted, before);
-    let left = std::mem::take(&mut *left.lock().expect("no panic holds it"));
-    assert!(left.len() > 10, "{what}: {} steps", left.len());
-    for (step, way, disk) in left {
-        let what = format!("{what}, cut at {step}, {way:?}");
-        let (booted, _) = start(&disk, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
-        check(&what, &booted, before);
-        drop(booted);
-        // No damage is left.
-        let (_, repaired) = start(&disk, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
-        assert_eq!(repaired, RepairCounts::default(), "{what}");
+    let newer_disk = disk.copy();
+    run_member_with_learner(&newer_disk, 30);
+    RepairFixture {
+        old_db,
+        equal_donor: donor_from_disk(&disk),
+        newer_donor: donor_from_disk(&newer_disk),
+        disk,
     }
-    told
 }
 
-fn check(what: &str, booted: &Booted, before: &State) {
-    let was = before.hard_state;
-    let is = booted.wal.hard_state();
-    assert!(is.term >= was.term, "{what}: term {} became {}", was.term, is.term);
-    assert!(is.term > was.term || is.vote == was.vote, "{what}: the vote is forgotten");
-    let last = booted.member.status().last;
-    assert!(last >= before.last, "{what}: the log ended at {}, and now at {last}", before.last);
+fn boot_with_donor(disk: &SimDisk, donor: &Donor) -> Result<(Booted, RepairCounts), BootError> {
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    boot_with_repair(&shared_disk, &options(), donor, 1, &mut SmallSegments)
+}
+
+/// Repairs a copy of `disk`, then repeats the repair after a power cut before each disk operation.
+/// Asserts that nothing is ever lost, and returns the counts of the uninterrupted repair.
+fn repair_with_power_cuts(
+    case: &str,
+    disk: &SimDisk,
+    donor: &Donor,
+    original_state: &DiskState,
+) -> RepairCounts {
+    let crashes = Arc::new(Mutex::new(Vec::new()));
+    let observer_crashes = Arc::clone(&crashes);
+    let repaired_disk = disk.copy();
+    repaired_disk.observe(move |disk, step| {
+        let step_name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
+        let crash =
+            |crash_mode| (step_name.clone(), crash_mode, disk.crash_with(crash_mode, step.number));
+        observer_crashes.lock().expect("the lock is not poisoned").extend(Unsynced::ALL.map(crash));
+    });
+
+    let (booted, repairs) =
+        boot_with_donor(&repaired_disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
+    assert_nothing_lost(case, &booted, original_state);
+
+    let crashes = std::mem::take(&mut *crashes.lock().expect("the lock is not poisoned"));
+    assert!(crashes.len() > 10, "{case}: {} steps", crashes.len());
+    for (step, crash_mode, disk) in crashes {
+        let case = format!("{case}, cut at {step}, {crash_mode:?}");
+        let (booted, _) =
+            boot_with_donor(&disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
+        assert_nothing_lost(&case, &booted, original_state);
+        drop(booted);
+
+        // A second startup finds nothing left to repair.
+        let (_, further_repairs) =
+            boot_with_donor(&disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
+        assert_eq!(further_repairs, RepairCounts::default(), "{case}");
+    }
+    repairs
+}
+
+/// Asserts that the term, the vote, the log and the revision have not gone backward.
+fn assert_nothing_lost(case: &str, booted: &Booted, original_state: &DiskState) {
+    let old_state = original_state.hard_state;
+    let new_state = booted.wal.hard_state();
+    assert!(
+        new_state.term >= old_state.term,
+        "{case}: term {} became {}",
+        old_state.term,
+        new_state.term
+    );
+    assert!(
+        new_state.term > old_state.term || new_state.vote == old_state.vote,
+        "{case}: the vote was lost"
+    );
+
+    let last_index = booted.member.status().last;
+    assert!(
+        last_index >= original_state.last_index,
+        "{case}: the log ended at {}, and now at {last_index}",
+        original_state.last_index
+    );
+
     // All entries were committed, and those that are not applied yet will be.
-    let behind = last.0 - booted.applied.0;
-    let revision = booted.machine.view().revision() + i64::try_from(behind).expect("small");
-    assert!(revision >= before.revision, "{what}: revision {revision} of {}", before.revision);
+    let unapplied_count = last_index.0 - booted.applied.0;
+    let revision = booted.machine.view().revision()
+        + i64::try_from(unapplied_count).expect("the value is in range");
+    assert!(
+        revision >= original_state.revision,
+        "{case}: revision {revision} of {}",
+        original_state.revision
+    );
 }
 
-fn write(disk: &SimDisk, path: &Path, bytes: &[u8]) {
-    disk.install(path, bytes);
-}
-
-fn without_db(disk: &SimDisk) {
+fn remove_db(disk: &SimDisk) {
     let options = options();
-    disk.remove_file(&options.db_path()).expect("removes");
-    disk.sync_dir(&options.snap_path()).expect("syncs");
+    disk.remove_file(&options.db_path()).expect("the file is removed");
+    disk.sync_dir(&options.snap_path()).expect("the sync succeeds");
 }
 
-fn flip_metas(disk: &SimDisk) {
+fn corrupt_meta_pages(disk: &SimDisk) {
     for page in [0, 4096] {
         disk.flip(options().db_path(), page + 24, 3);
     }
 }
 
-/// Flips a bit of the value of `key` in the newest segment that has it.
-fn flip_in_log(disk: &SimDisk, key: &str) {
-    let wal = options().wal_path();
-    let names = disk.list(&wal).expect("a log");
+/// Corrupts the value of `key` in the newest segment that contains it.
+fn corrupt_log_entry(disk: &SimDisk, key: &str) {
+    let wal_dir = options().wal_path();
+    let names = disk.list(&wal_dir).expect("the WAL is accessible");
     for name in names.iter().rev().filter(|name| name.ends_with(".wal")) {
-        let path = wal.join(name);
-        let bytes = disk.contents(&path).expect("it is there");
+        let path = wal_dir.join(name);
+        let bytes = disk.contents(&path).expect("the file exists");
         let needle = format!("{key}\u{12}");
-        let found = bytes.windows(needle.len()).rposition(|part| part == needle.as_bytes());
-        if let Some(at) = found {
-            // A single flipped bit would be corrected.
-            disk.flip(&path, at as u64 + 100, 1);
-            return disk.flip(&path, at as u64 + 101, 2);
+        let key_offset =
+            bytes.windows(needle.len()).rposition(|window| window == needle.as_bytes());
+        if let Some(offset) = key_offset {
+            // Flip two bits, because a single flipped bit would be corrected.
+            disk.flip(&path, offset as u64 + 100, 1);
+            disk.flip(&path, offset as u64 + 101, 2);
+            return;
         }
     }
     panic!("{key} is in no segment");
 }
 
 #[test]
-fn a_lost_db_comes_back_whatever_the_power_does() {
-    let world = fixture();
-    let before = state_of(&world.disk);
-    assert!(world.ahead.index > before.last && world.equal.index == before.last);
-    for (who, giver) in [("equal", &world.equal), ("ahead", &world.ahead)] {
-        let damages: [(&str, DamageFn<'_>); 5] = [
-            ("no db", &without_db),
-            ("no metas", &flip_metas),
+fn repair_fetches_lost_db_despite_power_cut_at_any_step() {
+    let fixture = repair_fixture();
+    let original_state = read_disk_state(&fixture.disk);
+    assert!(
+        fixture.newer_donor.index > original_state.last_index
+            && fixture.equal_donor.index == original_state.last_index
+    );
+
+    for (donor_name, donor) in [("equal", &fixture.equal_donor), ("ahead", &fixture.newer_donor)] {
+        let cases: [(&str, DamageFn<'_>); 5] = [
+            ("no db", &remove_db),
+            ("no metas", &corrupt_meta_pages),
             ("half a db", &|disk| {
-                let bytes = db_of(disk);
-                write(disk, &options().db_path(), &bytes[..bytes.len() / 2]);
+                let bytes = read_db(disk);
+                disk.install(options().db_path(), &bytes[..bytes.len() / 2]);
             }),
-            ("an old db", &|disk| write(disk, &options().db_path(), &world.old)),
-            ("a note", &|disk| {
+            ("an old db", &|disk| disk.install(options().db_path(), &fixture.old_db)),
+            ("a damage marker", &|disk| {
                 let file = "/m/member/snap/db".to_owned();
-                let owner = mainstay_wal::owner(disk, &options().wal_path()).expect("a log");
+                let owner = mainstay_wal::owner(disk, &options().wal_path())
+                    .expect("the WAL is accessible");
                 let cluster = owner.cluster;
                 let member = owner.member;
                 let damage = Damage { cluster, member, file, offset: 0, what: "a page".into() };
                 let path = marker_path(&options().member_dir());
-                write_marker(disk, &path, &damage).expect("writes");
-                let members = options().member_dir();
-                disk.sync_dir(&members).expect("syncs");
+                write_marker(disk, &path, &damage).expect("the write succeeds");
+                let member_dir = options().member_dir();
+                disk.sync_dir(&member_dir).expect("the sync succeeds");
             }),
         ];
-        for (what, damage) in damages {
-            let disk = world.disk.copy();
-            damage(&disk);
-            let told = check_repair(&format!("{what}, {who}"), &disk, giver, &before);
-            assert_eq!(told, RepairCounts { dbs: 1, logs: 0 }, "{what}, {who}");
-            let asked = giver.asked.lock().expect("no panic holds it");
-            let others = asked.last().map(|ask| ask.others.clone()).expect("it was asked");
-            assert_eq!(others, [(MemberId(7), vec!["http://10.0.0.2:2380".to_owned()])]);
+
+        for (case, apply_damage) in cases {
+            let disk = fixture.disk.copy();
+            apply_damage(&disk);
+            let repairs = repair_with_power_cuts(
+                &format!("{case}, {donor_name}"),
+                &disk,
+                donor,
+                &original_state,
+            );
+            assert_eq!(repairs, RepairCounts { dbs: 1, logs: 0 }, "{case}, {donor_name}");
+
+            let requests = donor.requests.lock().expect("the lock is not poisoned");
+            let peers = requests
+                .last()
+                .map(|request| request.others.clone())
+                .expect("the donor received a request");
+            assert_eq!(peers, [(MemberId(7), vec!["http://10.0.0.2:2380".to_owned()])]);
         }
     }
 }
 
 #[test]
-fn damage_that_only_checksums_show_is_not_served_after_a_kill_at_any_step() {
-    let world = fixture();
-    // Every value changes, and every page stays well-formed.
-    let mut bytes = db_of(&world.disk);
-    while let Some(at) = bytes.windows(300).position(|value| value == [b'v'; 300]) {
-        bytes[at] = b'x';
+fn repair_killed_at_any_step_never_serves_pages_with_bad_checksums() {
+    let fixture = repair_fixture();
+    // Change every value but keep the pages well-formed, so that only checksums reveal the damage.
+    let mut bytes = read_db(&fixture.disk);
+    while let Some(offset) = bytes.windows(300).position(|value| value == [b'v'; 300]) {
+        bytes[offset] = b'x';
     }
-    write(&world.disk, &options().db_path(), &bytes);
-    let left = Arc::new(Mutex::new(Vec::new()));
-    let found = Arc::clone(&left);
-    world.disk.observe(move |disk, _| found.lock().unwrap().push(disk.copy()));
-    assert_eq!(start(&world.disk, &world.equal).unwrap().1.dbs, 1);
-    for disk in std::mem::take(&mut *left.lock().unwrap()) {
-        let (booted, _) = start(&disk, &world.equal).unwrap();
+    fixture.disk.install(options().db_path(), &bytes);
+
+    let disk_copies = Arc::new(Mutex::new(Vec::new()));
+    let observer_copies = Arc::clone(&disk_copies);
+    fixture.disk.observe(move |disk, _| observer_copies.lock().unwrap().push(disk.copy()));
+    let (_, repairs) = boot_with_donor(&fixture.disk, &fixture.equal_donor).unwrap();
+    assert_eq!(repairs.dbs, 1);
+
+    for disk in std::mem::take(&mut *disk_copies.lock().unwrap()) {
+        let (booted, _) = boot_with_donor(&disk, &fixture.equal_donor).unwrap();
         assert_eq!(booted.machine.view().get(b"k0").unwrap().unwrap().value, vec![b'v'; 300]);
     }
 }
 
 #[test]
-fn a_damaged_entry_comes_back_whatever_the_power_does() {
-    let world = fixture();
-    let before = state_of(&world.disk);
-    for (key, own) in [("k3", true), ("k7", true), ("k3", false), ("k7", false)] {
-        let disk = world.disk.copy();
-        flip_in_log(&disk, key);
-        if !own {
-            without_db(&disk);
+fn repair_recovers_damaged_log_entry_despite_power_cut_at_any_step() {
+    let fixture = repair_fixture();
+    let original_state = read_disk_state(&fixture.disk);
+
+    for (key, has_own_db) in [("k3", true), ("k7", true), ("k3", false), ("k7", false)] {
+        let disk = fixture.disk.copy();
+        corrupt_log_entry(&disk, key);
+        if !has_own_db {
+            remove_db(&disk);
         }
-        let what = format!("{key}, with its own db: {own}");
-        let told = check_repair(&what, &disk, &world.ahead, &before);
-        assert_eq!(told, RepairCounts { dbs: u64::from(!own), logs: 1 }, "{what}");
+
+        let case = format!("{key}, with its own db: {has_own_db}");
+        let repairs = repair_with_power_cuts(&case, &disk, &fixture.newer_donor, &original_state);
+        assert_eq!(repairs, RepairCounts { dbs: u64::from(!has_own_db), logs: 1 }, "{case}");
     }
-    // Another member's db must reach beyond the lost entries.
-    let disk = world.disk.copy();
-    flip_in_log(&disk, "k7");
-    without_db(&disk);
-    let young = Donor { index: Index(before.last.0 - 5), ..donor(&world.disk) };
-    let refused = start(&disk, &young).map(|_| ()).expect_err("nobody has it");
-    assert!(refused.to_string().contains("only"), "{refused}");
 }
 
-/// A damaged log ends with a leader's snapshot, and the committer was far behind. No db may replace
-/// that log unless it has all acknowledged entries.
 #[test]
-fn a_db_that_lags_does_not_replace_a_log_that_ends_with_a_snapshot() {
+fn repair_fails_if_donor_has_not_applied_damaged_entry() {
+    let fixture = repair_fixture();
+    let original_state = read_disk_state(&fixture.disk);
+    let disk = fixture.disk.copy();
+    corrupt_log_entry(&disk, "k7");
+    remove_db(&disk);
+
+    let lagging_donor =
+        Donor { index: Index(original_state.last_index.0 - 5), ..donor_from_disk(&fixture.disk) };
+    let error =
+        boot_with_donor(&disk, &lagging_donor).map(|_| ()).expect_err("no donor has the entry");
+    assert!(error.to_string().contains("only"), "{error}");
+}
+
+/// The damaged log ends with a leader's snapshot, and the committer was far behind. The log may
+/// only be restarted from a database that has all acknowledged entries.
+#[test]
+fn repair_rejects_lagging_db_if_log_ends_with_snapshot() {
     let disk = SimDisk::new(1);
-    run_member(&disk, 2);
-    let old = db_of(&disk);
+    run_member_with_learner(&disk, 2);
+    let old_db = read_db(&disk);
     let mut member = TestMember::start(&disk, &options());
-    (100..104).for_each(|number| member.put(number));
+    for number in 100..104 {
+        member.put(number);
+    }
     member.stop();
-    let lagging = donor(&disk);
+
+    let lagging_donor = donor_from_disk(&disk);
     let conf_state = Some(ConfState { voters: vec![MemberId(7)], ..ConfState::default() });
-    let mark = SnapshotMark { index: Index(900), term: lagging.term, conf_state };
-    let mut wrong = Vec::new();
+    let mark = SnapshotMark { index: Index(900), term: lagging_donor.term, conf_state };
+
+    let mut unexpected_boots = Vec::new();
     for case in ["cut before its commit", "without its .snap file"] {
         let disk = disk.copy();
-        let (Booted { mut wal, .. }, _) = start(&disk, &lagging).expect("starts");
+        let (Booted { mut wal, .. }, _) =
+            boot_with_donor(&disk, &lagging_donor).expect("the member boots");
         match case {
-            "cut before its commit" => wal.save_snapshot(&mark).expect("saves"),
-            _ => wal.save_received(&mark, None).expect("saves"),
+            "cut before its commit" => wal.save_snapshot(&mark).expect("the save succeeds"),
+            _ => wal.save_received(&mark, None).expect("the save succeeds"),
         }
         drop(wal);
-        write(&disk, &options().db_path(), &old);
-        flip_in_log(&disk, "k0");
-        match start(&disk, &lagging) {
-            Ok((booted, _)) => wrong.push((case, booted.member.status().last)),
-            Err(why) => assert!(why.to_string().contains("is applied"), "{case}: {why}"),
+        disk.install(options().db_path(), &old_db);
+        corrupt_log_entry(&disk, "k0");
+
+        match boot_with_donor(&disk, &lagging_donor) {
+            Ok((booted, _)) => unexpected_boots.push((case, booted.member.status().last)),
+            Err(error) => assert!(error.to_string().contains("is applied"), "{case}: {error}"),
         }
     }
-    assert_eq!(wrong, [], "new ends of a log with {} acknowledged entries", lagging.index);
+
+    assert_eq!(
+        unexpected_boots,
+        [],
+        "the member booted without all {} acknowledged entries",
+        lagging_donor.index
+    );
 }
 
-/// Without a snapshot and a db, only the entries before the damage name the other members.
+/// Without a snapshot or a database, only the entries before the damage identify the other members.
 #[test]
-fn members_that_joined_before_the_damage_are_asked() {
+fn repair_finds_peers_in_entries_before_damage_and_in_initial_cluster() {
     let disk = SimDisk::new(1);
-    run_member(&disk, 5);
-    let snaps = disk.list(&options().snap_path()).expect("a directory");
-    assert!(!snaps.iter().any(|name| name.ends_with(".snap")), "{snaps:?}");
-    let before = state_of(&disk);
-    let giver = donor(&disk);
-    flip_in_log(&disk, "k2");
-    without_db(&disk);
-    let told = check_repair("no snapshot", &disk, &giver, &before);
-    assert_eq!(told, RepairCounts { dbs: 1, logs: 1 });
+    run_member_with_learner(&disk, 5);
+    let file_names = disk.list(&options().snap_path()).expect("the directory exists");
+    assert!(!file_names.iter().any(|name| name.ends_with(".snap")), "{file_names:?}");
+    let original_state = read_disk_state(&disk);
+    let donor = donor_from_disk(&disk);
+    corrupt_log_entry(&disk, "k2");
+    remove_db(&disk);
 
-    // The flags may name a member whose entry was damaged. Their ids and URLs may be outdated.
-    let named = |id, host| Member {
+    let repairs = repair_with_power_cuts("no snapshot", &disk, &donor, &original_state);
+    assert_eq!(repairs, RepairCounts { dbs: 1, logs: 1 });
+
+    // The flags may list a member whose entry was damaged, but their IDs and URLs may be outdated.
+    let new_member = |id, host| Member {
         id: MemberId(id),
         peer_urls: vec![format!("http://10.0.0.{host}:2380")],
         ..Member::default()
     };
-    let initial_cluster = vec![named(20, 2), named(7, 9), named(30, 3)];
+    let initial_cluster = vec![new_member(20, 2), new_member(7, 9), new_member(30, 3)];
     let options = Options { initial_cluster, ..options() };
-    let shared: Arc<dyn Disk> = Arc::new(disk);
-    boot_with_repair(&shared, &options, &giver, 1, &mut SmallSegments).expect("starts");
-    let asked = giver.asked.lock().expect("no panic holds it").pop().expect("it was asked");
-    assert_eq!(asked.others, [named(7, 2), named(30, 3)].map(|m| (m.id, m.peer_urls)));
+
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk);
+    boot_with_repair(&shared_disk, &options, &donor, 1, &mut SmallSegments)
+        .expect("the member boots");
+    let request = donor
+        .requests
+        .lock()
+        .expect("the lock is not poisoned")
+        .pop()
+        .expect("the donor received a request");
+    assert_eq!(
+        request.others,
+        [new_member(7, 2), new_member(30, 3)].map(|member| (member.id, member.peer_urls))
+    );
 }
 
-/// Returns where the last hard state of the log begins: its kind, after the field of its length.
-/// Checksum, term and vote follow.
-fn last_state(disk: &SimDisk) -> (PathBuf, u64) {
-    let wal = options().wal_path();
-    let names = disk.list(&wal).expect("a log");
-    let name = names.iter().rev().find(|name| name.ends_with(".wal")).expect("a segment");
-    let path = wal.join(name);
-    let bytes = disk.contents(&path).expect("it is there");
-    let starts = (0..bytes.len() as u64 / 8).rev().map(|at| at * 8);
-    let is_state = |at: &u64| bytes[*at as usize..].starts_with(&[8, 3, 0x10]);
-    let state = { starts }.find(is_state).expect("a hard state");
-    (path, state)
+/// Returns the segment and offset of the last hard state record. The offset points at the record
+/// type, which follows the length and precedes the checksum, the term and the vote.
+fn find_last_hard_state(disk: &SimDisk) -> (PathBuf, u64) {
+    let path = newest_segment_path(disk);
+    let bytes = disk.contents(&path).expect("the segment exists");
+
+    let mut aligned_offsets = (0..bytes.len() as u64 / 8).rev().map(|word| word * 8);
+    let is_hard_state = |offset: &u64| bytes[*offset as usize..].starts_with(&[8, 3, 0x10]);
+    let offset = aligned_offsets.find(is_hard_state).expect("the segment has a hard state");
+    (path, offset)
 }
 
-/// The content of the last hard state is unknown, and at most a snapshot was recorded after it.
+/// The last hard state is unreadable, and no later record repeats its vote.
 #[test]
-fn a_log_that_may_have_lost_a_vote_is_left_alone() {
-    let world = fixture();
-    let disk = world.disk.copy();
-    let (path, state) = last_state(&disk);
-    disk.flip(&path, state + 15, 0);
-    disk.flip(&path, state + 16, 1);
-    let wal = options().wal_path();
-    let all = |disk: &SimDisk| -> Vec<Option<Vec<u8>>> {
-        let names = disk.list(&wal).expect("a log");
-        names.iter().map(|name| disk.contents(wal.join(name))).collect()
+fn repair_without_term_reports_leaves_log_with_damaged_vote_unchanged() {
+    let fixture = repair_fixture();
+    let disk = fixture.disk.copy();
+    let (path, record_offset) = find_last_hard_state(&disk);
+    disk.flip(&path, record_offset + 15, 0);
+    disk.flip(&path, record_offset + 16, 1);
+
+    let wal_dir = options().wal_path();
+    let read_wal_files = |disk: &SimDisk| -> Vec<Option<Vec<u8>>> {
+        let names = disk.list(&wal_dir).expect("the WAL is accessible");
+        names.iter().map(|name| disk.contents(wal_dir.join(name))).collect()
     };
-    let was = all(&disk);
-    let refused = start(&disk, &world.ahead).map(|_| ()).expect_err("it must not go on");
-    assert!(refused.to_string().contains("vote"), "{refused}");
-    assert_eq!(all(&disk), was, "nothing is changed");
+    let files_before = read_wal_files(&disk);
+
+    let error =
+        boot_with_donor(&disk, &fixture.newer_donor).map(|_| ()).expect_err("the repair must fail");
+    assert!(error.to_string().contains("vote"), "{error}");
+    assert_eq!(read_wal_files(&disk), files_before, "nothing is changed");
 }
 
-/// A log may have lost more of its end than one bit. The member continues with the rest once the
-/// other member has said what it may have promised. Until it has caught up it has no vote.
+/// A member that has lost the end of its log starts only after all peers have reported their terms.
+/// It does not vote until it has caught up.
 #[test]
-fn a_log_that_has_lost_its_end_starts_anew_without_a_vote() {
-    let world = fixture();
-    let before = state_of(&world.disk);
-    let me = mainstay_wal::owner(&world.disk, &options().wal_path()).expect("a log").member;
+fn repair_of_lost_log_end_requires_all_terms_and_suspends_voting() {
+    let fixture = repair_fixture();
+    let original_state = read_disk_state(&fixture.disk);
+    let local_id = mainstay_wal::owner(&fixture.disk, &options().wal_path())
+        .expect("the WAL is accessible")
+        .member;
     let member = |id| Member { id, ..Member::default() };
-    let says = |members: &[u64]| {
+    let term_report = |members: &[u64]| {
         let members = members.iter().map(|id| member(MemberId(*id))).collect();
         Some(TermReport { term: Term(9), members })
     };
-    let no_db = |disk: &SimDisk| {
+
+    let corrupt_end_and_remove_db = |disk: &SimDisk| {
         corrupt_log_end(disk);
-        without_db(disk);
+        remove_db(disk);
     };
-    let no_segment = |disk: &SimDisk| {
-        without_db(disk);
-        without_newest_segment(disk);
+    let remove_segment_and_db = |disk: &SimDisk| {
+        remove_db(disk);
+        remove_newest_segment(disk);
     };
-    let harms: [(&str, DamageFn<'_>, u64); 4] = [
+    let cases: [(&str, DamageFn<'_>, u64); 4] = [
         ("the last records", &corrupt_log_end, 0),
-        ("the last records, and no db", &no_db, 1),
-        ("the newest segment", &without_newest_segment, 1),
-        ("the newest segment, and no db", &no_segment, 1),
+        ("the last records, and no db", &corrupt_end_and_remove_db, 1),
+        ("the newest segment", &remove_newest_segment, 1),
+        ("the newest segment, and no db", &remove_segment_and_db, 1),
     ];
-    for (what, harm, dbs) in harms {
-        let disk = world.disk.copy();
-        harm(&disk);
-        let silent = Donor { term_report: None, ..donor(&world.disk) };
-        let stranger = Donor { term_report: says(&[7]), ..donor(&world.disk) };
-        let more = Donor { term_report: says(&[me.0, 7, 8]), ..donor(&world.disk) };
-        for (giver, why) in
-            [(silent, "no quorum"), (stranger, "no longer in the cluster"), (more, "no quorum")]
-        {
-            let left = disk.paths();
-            let refused = start(&disk, &giver).map(|_| ()).expect_err("it must not go on");
-            assert!(refused.to_string().contains(why), "{what}: {refused}");
-            assert_eq!(disk.paths(), left, "{what}: nothing is changed");
+
+    for (case, apply_damage, expected_dbs) in cases {
+        let disk = fixture.disk.copy();
+        apply_damage(&disk);
+
+        let silent_donor = Donor { term_report: None, ..donor_from_disk(&fixture.disk) };
+        let donor_without_local_member =
+            Donor { term_report: term_report(&[7]), ..donor_from_disk(&fixture.disk) };
+        let donor_with_unreachable_peer = Donor {
+            term_report: term_report(&[local_id.0, 7, 8]),
+            ..donor_from_disk(&fixture.disk)
+        };
+        for (donor, expected_reason) in [
+            (silent_donor, "no quorum"),
+            (donor_without_local_member, "no longer in the cluster"),
+            (donor_with_unreachable_peer, "no quorum"),
+        ] {
+            let paths_before = disk.paths();
+            let error =
+                boot_with_donor(&disk, &donor).map(|_| ()).expect_err("the repair must fail");
+            assert!(error.to_string().contains(expected_reason), "{case}: {error}");
+            assert_eq!(disk.paths(), paths_before, "{case}: nothing is changed");
         }
-        let giver = Donor { term_report: says(&[me.0, 7]), ..donor(&world.disk) };
-        let told = check_repair_without_end(what, &disk, &giver, &before);
-        assert_eq!(told, RepairCounts { dbs, logs: 1 }, "{what}");
+
+        let donor =
+            Donor { term_report: term_report(&[local_id.0, 7]), ..donor_from_disk(&fixture.disk) };
+        let repairs = repair_lost_log_end_with_power_cuts(case, &disk, &donor, &original_state);
+        assert_eq!(repairs, RepairCounts { dbs: expected_dbs, logs: 1 }, "{case}");
     }
 }
 
-/// The log has long dropped the entries that added members, and no `.snap` file names them.
+/// The entries that added the members were purged long ago, and no `.snap` file is readable.
 #[test]
-fn the_members_in_the_db_are_asked() {
-    let world = fixture();
-    let me = mainstay_wal::owner(&world.disk, &options().wal_path()).expect("a log").member;
-    let members = [me, MemberId(7)].map(|id| Member { id, ..Member::default() }).to_vec();
+fn repair_finds_peers_in_db_if_snap_files_are_damaged() {
+    let fixture = repair_fixture();
+    let local_id = mainstay_wal::owner(&fixture.disk, &options().wal_path())
+        .expect("the WAL is accessible")
+        .member;
+    let members = [local_id, MemberId(7)].map(|id| Member { id, ..Member::default() }).to_vec();
     let term_report = Some(TermReport { term: Term(9), members });
-    let giver = Donor { term_report, ..donor(&world.disk) };
-    corrupt_log_end(&world.disk);
-    let names = world.disk.list(&options().snap_path()).expect("a directory");
+    let donor = Donor { term_report, ..donor_from_disk(&fixture.disk) };
+
+    corrupt_log_end(&fixture.disk);
+    let names = fixture.disk.list(&options().snap_path()).expect("the directory exists");
     for name in names.iter().filter(|name| name.ends_with(".snap")) {
-        write(&world.disk, &options().snap_path().join(name), b"damaged");
+        fixture.disk.install(options().snap_path().join(name), b"damaged");
     }
-    let (_, told) = start(&world.disk, &giver).expect("member 7 answers");
-    assert_eq!(told, RepairCounts { dbs: 0, logs: 1 });
+
+    let (_, repairs) = boot_with_donor(&fixture.disk, &donor).expect("member 7 responds");
+    assert_eq!(repairs, RepairCounts { dbs: 0, logs: 1 });
 }
 
-/// Does the checks of [`check_repair`] for a member that has lost promises.
-fn check_repair_without_end(
-    what: &str,
+/// Like [`repair_with_power_cuts`], but for a member that has lost the end of its log.
+fn repair_lost_log_end_with_power_cuts(
+    case: &str,
     disk: &SimDisk,
-    giver: &Donor,
-    before: &State,
+    donor: &Donor,
+    original_state: &DiskState,
 ) -> RepairCounts {
-    let left = Arc::new(Mutex::new(Vec::new()));
-    let found = Arc::clone(&left);
-    let repaired = disk.copy();
-    repaired.observe(move |disk, step| {
-        let name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
-        let crash = |way| (name.clone(), disk.crash_with(way, step.number));
-        found.lock().expect("no panic holds it").extend(Unsynced::ALL.map(crash));
+    let crashes = Arc::new(Mutex::new(Vec::new()));
+    let observer_crashes = Arc::clone(&crashes);
+    let repaired_disk = disk.copy();
+    repaired_disk.observe(move |disk, step| {
+        let step_name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
+        let crash = |crash_mode| (step_name.clone(), disk.crash_with(crash_mode, step.number));
+        observer_crashes.lock().expect("the lock is not poisoned").extend(Unsynced::ALL.map(crash));
     });
-    let check = |what: &str, disk: &SimDisk| {
-        let (mut booted, told) = start(disk, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
-        let state = booted.wal.hard_state();
-        assert_eq!((state.term, state.vote), (Term(10), booted.identity.member), "{what}");
-        assert!(booted.member.has_lost_promises(), "{what}: it would vote");
-        assert!(booted.applied.0 > 0 && booted.applied <= before.applied, "{what}");
-        // A leader that was elected without this member sends the lost entries.
-        let last = booted.member.status().last;
-        let entry = |term, index| Entry { term, index, ..Entry::default() };
-        let entries = [entry(Term(9), last.next()), entry(Term(11), last.next().next())];
-        let state = HardState { term: Term(11), vote: MemberId(7), ..state };
-        booted.wal.save(Some(&state), &entries, true).expect("a healthy disk");
-        told
-    };
-    let told = check(what, &repaired);
-    let caught_up = |what: &str, disk: &SimDisk| {
-        let (booted, told) = start(disk, giver).unwrap_or_else(|why| panic!("{what}: {why}"));
-        assert_eq!(told, RepairCounts::default(), "{what}");
-        assert!(!booted.member.has_lost_promises(), "{what}");
-    };
-    caught_up(what, &repaired);
-    let left = std::mem::take(&mut *left.lock().expect("no panic holds it"));
-    for (step, disk) in left {
-        let what = format!("{what}, cut at {step}");
-        // After the last steps the member has caught up.
-        let started = start(&disk, giver).map(|(booted, _)| booted.member.has_lost_promises());
-        if started.unwrap_or_else(|why| panic!("{what}: {why}")) {
-            check(&what, &disk);
-        }
-        caught_up(&what, &disk);
-    }
-    told
-}
 
-fn newest_segment(disk: &SimDisk) -> PathBuf {
-    let wal = options().wal_path();
-    let names = disk.list(&wal).expect("a log");
-    wal.join(names.iter().rev().find(|name| name.ends_with(".wal")).expect("a segment"))
-}
-
-/// Overwrites the end of the last records.
-fn corrupt_log_end(disk: &SimDisk) {
-    let path = newest_segment(disk);
-    let mut bytes = disk.contents(&path).expect("it is there");
-    let end = bytes.iter().rposition(|byte| *byte != 0).expect("records") + 1;
-    bytes[end - 60..end].fill(0xa5);
-    write(disk, &path, &bytes);
-}
-
-fn without_newest_segment(disk: &SimDisk) {
-    disk.remove_file(&newest_segment(disk)).expect("removes");
-    disk.sync_dir(&options().wal_path()).expect("syncs");
-}
-
-/// The checksum corrects a single flipped bit, so the member has lost no promise.
-#[test]
-fn a_flipped_bit_in_the_last_vote_is_turned_back() {
-    let world = fixture();
-    let (sound, _) = start(&world.disk.copy(), &world.ahead).expect("starts");
-    let disk = world.disk.copy();
-    let (path, state) = last_state(&disk);
-    disk.flip(&path, state + 15, 0);
-    let (booted, repaired) = start(&disk, &world.ahead).expect("starts");
-    assert_eq!(repaired, RepairCounts { dbs: 0, logs: 1 });
-    assert_eq!(booted.wal.hard_state(), sound.wal.hard_state());
-    check("the last vote", &booted, &state_of(&world.disk));
-}
-
-#[test]
-fn a_db_that_does_not_fit_is_refused_and_nothing_is_changed() {
-    let world = fixture();
-    let refused = |giver: &Donor, options: &Options| {
-        let disk = world.disk.copy();
-        flip_metas(&disk);
-        let db = db_of(&disk);
-        let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-        let booted = boot_with_repair(&shared, options, giver, 1, &mut ());
-        let why = booted.map(|_| ()).expect_err("refused").to_string();
-        assert_eq!(db_of(&disk), db, "{why}");
-        assert!(
-            why.contains("no usable meta page") || why.contains("the database does not match"),
-            "{why}"
+    let repair_and_catch_up = |case: &str, disk: &SimDisk| {
+        let (mut booted, repairs) =
+            boot_with_donor(disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
+        let hard_state = booted.wal.hard_state();
+        assert_eq!(
+            (hard_state.term, hard_state.vote),
+            (Term(10), booted.identity.member),
+            "{case}"
         );
-        why
+        assert!(booted.member.has_lost_promises(), "{case}: the member must not vote");
+        assert!(booted.applied.0 > 0 && booted.applied <= original_state.applied_index, "{case}");
+
+        // A leader that was elected without this member sends the lost entries.
+        let last_index = booted.member.status().last;
+        let entry = |term, index| Entry { term, index, ..Entry::default() };
+        let entries =
+            [entry(Term(9), last_index.next()), entry(Term(11), last_index.next().next())];
+        let hard_state = HardState { term: Term(11), vote: MemberId(7), ..hard_state };
+        booted.wal.save(Some(&hard_state), &entries, true).expect("the save succeeds");
+        repairs
     };
-    let same = || donor(&world.disk);
-    let mut flipped = same();
-    for page in flipped.db.chunks_mut(4096).skip(2) {
+    let repairs = repair_and_catch_up(case, &repaired_disk);
+
+    let assert_caught_up = |case: &str, disk: &SimDisk| {
+        let (booted, repairs) =
+            boot_with_donor(disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
+        assert_eq!(repairs, RepairCounts::default(), "{case}");
+        assert!(!booted.member.has_lost_promises(), "{case}");
+    };
+    assert_caught_up(case, &repaired_disk);
+
+    let crashes = std::mem::take(&mut *crashes.lock().expect("the lock is not poisoned"));
+    for (step, disk) in crashes {
+        let case = format!("{case}, cut at {step}");
+        // If the power was cut during the last steps, the member has already caught up.
+        let has_lost_promises = boot_with_donor(&disk, donor)
+            .map(|(booted, _)| booted.member.has_lost_promises())
+            .unwrap_or_else(|error| panic!("{case}: {error}"));
+        if has_lost_promises {
+            repair_and_catch_up(&case, &disk);
+        }
+        assert_caught_up(&case, &disk);
+    }
+    repairs
+}
+
+fn newest_segment_path(disk: &SimDisk) -> PathBuf {
+    let wal_dir = options().wal_path();
+    let names = disk.list(&wal_dir).expect("the WAL is accessible");
+    wal_dir.join(
+        names.iter().rev().find(|name| name.ends_with(".wal")).expect("the WAL has a segment"),
+    )
+}
+
+/// Overwrites the last 60 bytes of the log's records with garbage.
+fn corrupt_log_end(disk: &SimDisk) {
+    let path = newest_segment_path(disk);
+    let mut bytes = disk.contents(&path).expect("the file exists");
+    let end = bytes.iter().rposition(|byte| *byte != 0).expect("the segment has records") + 1;
+    bytes[end - 60..end].fill(0xa5);
+    disk.install(path, &bytes);
+}
+
+fn remove_newest_segment(disk: &SimDisk) {
+    disk.remove_file(&newest_segment_path(disk)).expect("the file is removed");
+    disk.sync_dir(&options().wal_path()).expect("the sync succeeds");
+}
+
+/// The checksum identifies a single flipped bit, so the member does not lose its vote.
+#[test]
+fn repair_corrects_single_flipped_bit_in_last_hard_state() {
+    let fixture = repair_fixture();
+    let (intact_member, _) =
+        boot_with_donor(&fixture.disk.copy(), &fixture.newer_donor).expect("the member boots");
+    let disk = fixture.disk.copy();
+    let (path, record_offset) = find_last_hard_state(&disk);
+    disk.flip(&path, record_offset + 15, 0);
+
+    let (booted, repairs) = boot_with_donor(&disk, &fixture.newer_donor).expect("the member boots");
+    assert_eq!(repairs, RepairCounts { dbs: 0, logs: 1 });
+    assert_eq!(booted.wal.hard_state(), intact_member.wal.hard_state());
+    assert_nothing_lost("the last vote", &booted, &read_disk_state(&fixture.disk));
+}
+
+#[test]
+fn repair_keeps_old_db_if_donor_db_is_invalid_or_fetching_is_disabled() {
+    let fixture = repair_fixture();
+    let expect_repair_error = |donor: &Donor, options: &Options| {
+        let disk = fixture.disk.copy();
+        corrupt_meta_pages(&disk);
+        let original_db = read_db(&disk);
+        let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+
+        let result = boot_with_repair(&shared_disk, options, donor, 1, &mut ());
+        let message = result.map(|_| ()).expect_err("the repair must fail").to_string();
+        assert_eq!(read_db(&disk), original_db, "{message}");
+        assert!(
+            message.contains("no usable meta page")
+                || message.contains("the database does not match"),
+            "{message}"
+        );
+        message
+    };
+    let healthy_donor = || donor_from_disk(&fixture.disk);
+
+    let mut corrupt_donor = healthy_donor();
+    for page in corrupt_donor.db.chunks_mut(4096).skip(2) {
         page[8] ^= 0x40;
     }
-    assert!(refused(&flipped, &options()).contains("is invalid"));
-    let other = Donor { term: Term(9), ..same() };
-    assert!(refused(&other, &options()).contains("announced"));
-    let young = Donor { db: world.old.clone(), ..same() };
-    assert!(refused(&young, &options()).contains("announced"));
-    let off = Options { repair_from_peers: false, ..options() };
-    assert!(refused(&same(), &off).contains("--repair-from-peers is false"));
-    let forced = Options { force_new_cluster: true, ..options() };
-    assert!(refused(&same(), &forced).contains("--force-new-cluster"));
+    assert!(expect_repair_error(&corrupt_donor, &options()).contains("is invalid"));
+
+    let wrong_term_donor = Donor { term: Term(9), ..healthy_donor() };
+    assert!(expect_repair_error(&wrong_term_donor, &options()).contains("announced"));
+
+    let outdated_donor = Donor { db: fixture.old_db.clone(), ..healthy_donor() };
+    assert!(expect_repair_error(&outdated_donor, &options()).contains("announced"));
+
+    let disabled_options = Options { repair_from_peers: false, ..options() };
+    assert!(
+        expect_repair_error(&healthy_donor(), &disabled_options)
+            .contains("--repair-from-peers is false")
+    );
+
+    let forced_options = Options { force_new_cluster: true, ..options() };
+    assert!(expect_repair_error(&healthy_donor(), &forced_options).contains("--force-new-cluster"));
 }
 
-/// Two peers, of which the first gives a damaged db and the second a good one.
-struct TwoDonors(Donor, Donor);
+/// A fake transport that uses the second donor once the first is reported as unusable.
+struct TwoDonors {
+    first: Donor,
+    second: Donor,
+}
 
 impl Transport for TwoDonors {
     fn send(&self, _: Vec<Message>) {}
@@ -626,36 +770,38 @@ impl Transport for TwoDonors {
 
     fn fetch_db(
         &self,
-        ask: &DbRequest,
+        request: &DbRequest,
         sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<FetchedDb, FetchError> {
-        let giver = if ask.unusable.is_empty() { &self.0 } else { &self.1 };
-        giver.fetch_db(ask, sink)
+        let donor = if request.unusable.is_empty() { &self.first } else { &self.second };
+        donor.fetch_db(request, sink)
     }
 }
 
 #[test]
-fn after_one_that_is_no_good_another_is_asked() {
-    let world = fixture();
-    let disk = world.disk.copy();
-    without_db(&disk);
-    let mut bad = donor(&world.disk);
-    bad.db.truncate(4096);
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
+fn repair_tries_next_donor_after_invalid_db() {
+    let fixture = repair_fixture();
+    let disk = fixture.disk.copy();
+    remove_db(&disk);
+    let mut corrupt_donor = donor_from_disk(&fixture.disk);
+    corrupt_donor.db.truncate(4096);
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let options = Options { repair_timeout: Duration::from_secs(10), ..options() };
-    let two = TwoDonors(bad, donor(&world.disk));
-    let (booted, repaired) =
-        boot_with_repair(&shared, &options, &two, 1, &mut SmallSegments).expect("starts");
-    check("two givers", &booted, &state_of(&world.disk));
-    assert_eq!(repaired, RepairCounts { dbs: 1, logs: 0 });
-    assert_eq!(two.0.asked.lock().expect("no panic holds it").len(), 1);
+    let donors = TwoDonors { first: corrupt_donor, second: donor_from_disk(&fixture.disk) };
+
+    let (booted, repairs) =
+        boot_with_repair(&shared_disk, &options, &donors, 1, &mut SmallSegments)
+            .expect("the member boots");
+    assert_nothing_lost("two donors", &booted, &read_disk_state(&fixture.disk));
+    assert_eq!(repairs, RepairCounts { dbs: 1, logs: 0 });
+    assert_eq!(donors.first.requests.lock().expect("the lock is not poisoned").len(), 1);
 }
 
 /// A damage marker is ignored in a directory that now belongs to another member.
 #[test]
-fn a_note_about_another_member_is_dropped() {
-    let world = fixture();
-    let disk = world.disk.copy();
+fn boot_removes_damage_marker_of_another_member() {
+    let fixture = repair_fixture();
+    let disk = fixture.disk.copy();
     let path = marker_path(&options().member_dir());
     let damage = Damage {
         cluster: ClusterId(5),
@@ -664,134 +810,177 @@ fn a_note_about_another_member_is_dropped() {
         offset: 1,
         what: "a page".to_owned(),
     };
-    write_marker(&disk, &path, &damage).expect("writes");
-    let (_, repaired) = start(&disk, &world.ahead).expect("starts");
-    assert_eq!(repaired, RepairCounts::default());
-    assert_eq!(read_marker(&disk, &path).expect("reads"), Marker::None);
+    write_marker(&disk, &path, &damage).expect("the write succeeds");
+
+    let (_, repairs) = boot_with_donor(&disk, &fixture.newer_donor).expect("the member boots");
+    assert_eq!(repairs, RepairCounts::default());
+    assert_eq!(read_marker(&disk, &path).expect("the read succeeds"), Marker::None);
 }
 
 #[test]
-fn a_damaged_db_does_not_hide_that_the_log_has_lost_its_end() {
-    let world = fixture();
-    write(&world.disk, &options().db_path(), &world.ahead.db);
-    write(&world.disk, &marker_path(&options().member_dir()), b"");
-    let refused = start(&world.disk, &world.equal).map(drop).expect_err("it must not vote");
-    assert!(refused.to_string().contains("must report their term"), "{refused}");
+fn repair_detects_truncated_log_when_db_is_also_damaged() {
+    let fixture = repair_fixture();
+    fixture.disk.install(options().db_path(), &fixture.newer_donor.db);
+    fixture.disk.install(marker_path(&options().member_dir()), b"");
+
+    let error = boot_with_donor(&fixture.disk, &fixture.equal_donor)
+        .map(drop)
+        .expect_err("the member must not start");
+    assert!(error.to_string().contains("must report their term"), "{error}");
 }
 
 #[test]
-fn a_member_that_has_moved_is_asked_for_its_term_at_its_new_url() {
-    let disk = fixture().disk;
-    let at = |id, url: &str| Member {
+fn repair_queries_term_at_updated_peer_url() {
+    let disk = repair_fixture().disk;
+    let learner_at = |id, url: &str| Member {
         id,
         peer_urls: vec![url.into()],
         is_learner: true,
         ..Member::default()
     };
+
     let mut member = TestMember::start(&disk, &Options { learners_max: 2, ..options() });
     let handle = member.handle();
-    let added = Change::Add(at(MemberId(8), "http://10.0.0.8:2380"));
-    member.block_on(handle.change_membership(&added)).expect("adds");
-    (0..20).for_each(|number| member.put(number));
-    let members =
-        [handle.identity().member, MemberId(7), MemberId(8)].map(|id| at(id, NEW_URL)).into();
+    let change = Change::Add(learner_at(MemberId(8), "http://10.0.0.8:2380"));
+    member.block_on(handle.change_membership(&change)).expect("the learner is added");
+    for number in 0..20 {
+        member.put(number);
+    }
+    let members = [handle.identity().member, MemberId(7), MemberId(8)]
+        .map(|id| learner_at(id, NEW_URL))
+        .into();
     member.stop();
+
     let disk = disk.copy();
     let term_report = Some(TermReport { term: Term(9), members });
-    let giver = Donor { term_report, ..donor(&disk) };
-    without_newest_segment(&disk);
-    without_db(&disk);
-    assert_eq!(start(&disk, &giver).expect("repaired").1, RepairCounts { dbs: 1, logs: 1 });
+    let donor = Donor { term_report, ..donor_from_disk(&disk) };
+    remove_newest_segment(&disk);
+    remove_db(&disk);
+
+    let (_, repairs) = boot_with_donor(&disk, &donor).expect("the repair succeeds");
+    assert_eq!(repairs, RepairCounts { dbs: 1, logs: 1 });
 }
 
 #[test]
-fn replaced_entries_do_not_hide_that_the_log_has_lost_its_end() {
-    let world = fixture();
-    let mut wal = start(&world.disk, &world.equal).expect("starts").0.wal;
+fn repair_detects_truncated_log_that_ends_with_replaced_entries() {
+    let fixture = repair_fixture();
+    let (Booted { mut wal, .. }, _) =
+        boot_with_donor(&fixture.disk, &fixture.equal_donor).expect("the member boots");
     let term = wal.hard_state().term;
     let kind = mainstay_raft::EntryKind::Normal;
     let entry = |index| Entry { term, index: Index(index), kind, data: Default::default() };
-    let replaced: Vec<_> = (wal.last_index().0 + 1..=world.ahead.index.0).map(entry).collect();
-    wal.save(None, &replaced, true).expect("saved");
-    let disk = world.disk.copy();
-    write(&disk, &options().db_path(), &world.ahead.db);
-    for what in ["an intact db", "a damage marker"] {
-        let refused = start(&disk, &world.equal).map(drop).expect_err(what);
-        assert!(refused.to_string().contains("must report their term"), "{what}: {refused}");
-        write(&disk, &marker_path(&options().member_dir()), b"");
+    let replaced_entries: Vec<_> =
+        (wal.last_index().0 + 1..=fixture.newer_donor.index.0).map(entry).collect();
+    wal.save(None, &replaced_entries, true).expect("the save succeeds");
+    let disk = fixture.disk.copy();
+    disk.install(options().db_path(), &fixture.newer_donor.db);
+
+    for case in ["an intact db", "a damage marker"] {
+        let error = boot_with_donor(&disk, &fixture.equal_donor).map(drop).expect_err(case);
+        assert!(error.to_string().contains("must report their term"), "{case}: {error}");
+        disk.install(marker_path(&options().member_dir()), b"");
     }
 }
 
-/// Returns a fixture whose db has no term, like one of etcd 3.4.
-fn fixture_without_term() -> Fixture {
-    let world = fixture();
+/// Returns a fixture whose database has no term, as if etcd 3.4 had written it.
+fn fixture_without_term() -> RepairFixture {
+    let fixture = repair_fixture();
     let mut batch = mainstay_bolt::WriteBatch::new();
     batch.put(b"meta", "term".into(), vec![0; 8].into());
-    let db = mainstay_bolt::Bolt::open(&world.disk, &options().db_path(), Default::default());
-    db.expect("a db").commit(batch).expect("written");
-    world
+    mainstay_bolt::Bolt::open(&fixture.disk, &options().db_path(), Default::default())
+        .expect("the database opens")
+        .commit(batch)
+        .expect("the commit succeeds");
+    fixture
 }
 
 #[test]
-fn a_db_without_a_term_gets_that_of_its_log_before_others_get_the_db() {
-    let world = fixture_without_term();
-    let backend = start(&world.disk, &world.equal).expect("starts").0.backend;
-    backend.commit().expect("commits");
-    let state = mainstay_apply::committed_state(&backend).expect("readable");
-    assert_eq!(state.snapshot.term, world.equal.term);
+fn boot_copies_missing_db_term_from_log() {
+    let fixture = fixture_without_term();
+    let (Booted { backend, .. }, _) =
+        boot_with_donor(&fixture.disk, &fixture.equal_donor).expect("the member boots");
+    backend.commit().expect("the commit succeeds");
+
+    let state = mainstay_apply::committed_state(&backend).expect("the read succeeds");
+    assert_eq!(state.snapshot.term, fixture.equal_donor.term);
 }
 
 #[test]
-fn a_log_does_not_start_anew_from_a_db_without_a_term() {
-    let world = fixture_without_term();
-    corrupt_log_end(&world.disk);
-    let me = mainstay_wal::owner(&world.disk, &options().wal_path()).expect("a log").member;
-    let members = [me, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
-    let giver = Donor { term_report: Some(TermReport { term: Term(9), members }), ..world.equal };
-    assert_eq!(start(&world.disk, &giver).expect("repaired").1, RepairCounts { dbs: 1, logs: 1 });
+fn repair_fetches_db_if_local_db_has_no_term() {
+    let fixture = fixture_without_term();
+    corrupt_log_end(&fixture.disk);
+    let local_id = mainstay_wal::owner(&fixture.disk, &options().wal_path())
+        .expect("the WAL is accessible")
+        .member;
+    let members = [local_id, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
+    let donor =
+        Donor { term_report: Some(TermReport { term: Term(9), members }), ..fixture.equal_donor };
+
+    let (_, repairs) = boot_with_donor(&fixture.disk, &donor).expect("the repair succeeds");
+    assert_eq!(repairs, RepairCounts { dbs: 1, logs: 1 });
 }
 
 #[test]
-fn an_uncommitted_change_hides_no_donor() {
+fn repair_contacts_donor_despite_uncommitted_removal_or_url_update() {
     use mainstay_raft::{ConfChange, ConfChangeKind, EntryKind};
+
     for kind in [ConfChangeKind::RemoveNode, ConfChangeKind::UpdateNode] {
-        let world = fixture();
-        let mut wal = start(&world.disk, &world.equal).expect("starts").0.wal;
+        let fixture = repair_fixture();
+        let (Booted { mut wal, .. }, _) =
+            boot_with_donor(&fixture.disk, &fixture.equal_donor).expect("the member boots");
         let context = format!(r#"{{"id":7,"peerURLs":["{NEW_URL}"]}}"#).into();
         let data = ConfChange { id: 1, kind, node: MemberId(7), context }.encode();
         let term = wal.hard_state().term;
         let index = wal.last_index().next();
         let entry = Entry { term, index, kind: EntryKind::ConfChange, data };
-        wal.save(None, &[entry], true).expect("saved");
-        let disk = world.disk.copy();
-        without_db(&disk);
-        start(&disk, &world.equal).expect("is repaired");
-        let asked = world.equal.asked.lock().expect("no panic holds it").pop().expect("asked");
-        assert!(asked.others[0].1.iter().any(|url| url == "http://10.0.0.2:2380"), "{kind:?}");
+        wal.save(None, &[entry], true).expect("the save succeeds");
+
+        let disk = fixture.disk.copy();
+        remove_db(&disk);
+        boot_with_donor(&disk, &fixture.equal_donor).expect("the repair succeeds");
+
+        let request = fixture
+            .equal_donor
+            .requests
+            .lock()
+            .expect("the lock is not poisoned")
+            .pop()
+            .expect("the donor received a request");
+        let (_, peer_urls) = &request.others[0];
+        assert!(peer_urls.iter().any(|url| url == "http://10.0.0.2:2380"), "{kind:?}");
     }
 }
 
 #[test]
-fn a_log_does_not_start_anew_from_outdated_rows_of_members() {
-    let world = fixture();
-    let me = mainstay_wal::owner(&world.disk, &options().wal_path()).expect("a log").member;
-    // As etcd 3.5 leaves it after a promotion of member 7.
+fn repair_fetches_db_if_local_member_rows_are_outdated() {
+    let fixture = repair_fixture();
+    let local_id = mainstay_wal::owner(&fixture.disk, &options().wal_path())
+        .expect("the WAL is accessible")
+        .member;
+
+    // Recreate the database that etcd 3.5 leaves after promoting member 7.
     let mut batch = mainstay_bolt::WriteBatch::new();
-    batch.put(b"meta", "confState".into(), format!(r#"{{"voters":[{},7]}}"#, me.0).into());
+    batch.put(b"meta", "confState".into(), format!(r#"{{"voters":[{},7]}}"#, local_id.0).into());
     batch.delete(b"meta", "storageVersion".into());
-    let db = mainstay_bolt::Bolt::open(&world.disk, &options().db_path(), Default::default());
-    db.expect("a db").commit(batch).expect("written");
-    corrupt_log_end(&world.disk);
-    let members = [me, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
-    let giver = Donor { term_report: Some(TermReport { term: Term(9), members }), ..world.equal };
-    assert_eq!(start(&world.disk, &giver).expect("repaired").1, RepairCounts { dbs: 1, logs: 1 });
+    mainstay_bolt::Bolt::open(&fixture.disk, &options().db_path(), Default::default())
+        .expect("the database opens")
+        .commit(batch)
+        .expect("the commit succeeds");
+
+    corrupt_log_end(&fixture.disk);
+    let members = [local_id, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
+    let donor =
+        Donor { term_report: Some(TermReport { term: Term(9), members }), ..fixture.equal_donor };
+
+    let (_, repairs) = boot_with_donor(&fixture.disk, &donor).expect("the repair succeeds");
+    assert_eq!(repairs, RepairCounts { dbs: 1, logs: 1 });
 }
 
 /// Returns the disk of a member that has never had a peer.
-fn single_member_disk(puts: usize) -> SimDisk {
+fn single_member_disk(put_count: usize) -> SimDisk {
     let disk = SimDisk::new(1);
     let mut member = TestMember::start(&disk, &options());
-    for number in 0..puts {
+    for number in 0..put_count {
         member.put(number);
     }
     member.stop();
@@ -799,33 +988,34 @@ fn single_member_disk(puts: usize) -> SimDisk {
 }
 
 #[test]
-fn single_member_recovery_survives_a_power_cut_at_every_step() {
+fn single_member_recovery_survives_power_cut_at_any_step() {
     let cases: [(&str, usize, DamageFn<'_>); 3] = [
-        ("no db", 5, &without_db),
-        ("no newest segment", 36, &without_newest_segment),
-        ("a damaged entry", 36, &|disk| flip_in_log(disk, "k35")),
+        ("no db", 5, &remove_db),
+        ("no newest segment", 36, &remove_newest_segment),
+        ("a damaged entry", 36, &|disk| corrupt_log_entry(disk, "k35")),
     ];
-    for (description, puts, damage) in cases {
-        let disk = single_member_disk(puts);
-        let before = state_of(&disk);
-        let peer = donor(&disk);
-        damage(&disk);
+    for (description, put_count, apply_damage) in cases {
+        let disk = single_member_disk(put_count);
+        let original_state = read_disk_state(&disk);
+        let peer = donor_from_disk(&disk);
+        apply_damage(&disk);
 
-        let repairs = check_repair(description, &disk, &peer, &before);
+        let repairs = repair_with_power_cuts(description, &disk, &peer, &original_state);
         assert_eq!(repairs, RepairCounts { dbs: 0, logs: 1 }, "{description}");
     }
 }
 
 #[test]
-fn member_does_not_recover_alone_if_only_its_log_names_a_peer() {
+fn single_member_recovery_is_skipped_if_log_contains_peer() {
     let disk = single_member_disk(1);
-    let db_without_peer = db_of(&disk);
-    run_member(&disk, 20);
-    let silent_peer = donor(&disk);
-    write(&disk, &options().db_path(), &db_without_peer);
-    let segment = newest_segment(&disk);
-    write(&disk, &segment, b"");
+    let db_without_peer = read_db(&disk);
+    run_member_with_learner(&disk, 20);
+    let silent_peer = donor_from_disk(&disk);
+    disk.install(options().db_path(), &db_without_peer);
+    let segment = newest_segment_path(&disk);
+    disk.install(segment, b"");
 
-    let error = start(&disk, &silent_peer).map(drop).expect_err("it needs its peer");
+    let error =
+        boot_with_donor(&disk, &silent_peer).map(drop).expect_err("the repair needs the peer");
     assert!(error.to_string().contains("must report their term"), "{error}");
 }

@@ -4,100 +4,116 @@
 
 use std::time::Duration;
 
-/// Least free space for which a file is shrunk.
-const FREE_MIN: u64 = 16 << 20;
-/// Percentage of free space above which shrinking begins soon. A compaction frees less, and the
-/// next minutes fill that again.
-const SOON_FREE_PERCENT: u64 = 40;
+/// Minimum free space in the file that justifies a non-urgent pass.
+const FREE_BYTES_MIN: u64 = 16 << 20;
+/// Percentage of free space above which a pass does not wait for [`LASTING_FREE_TIME`]. A routine
+/// compaction frees less, and new writes reuse that space within minutes.
+const HIGH_FREE_PERCENT: u64 = 40;
 /// Percentage of free space above which shrinking begins after [`LASTING_FREE_TIME`].
 pub(super) const LASTING_FREE_PERCENT: u64 = 20;
-/// Longer than the time between two compactions (kube-apiserver: 5 minutes), so that the file keeps
-/// the space that is reused after each of them.
+/// How long moderate free space must persist before a pass. This exceeds the compaction interval
+/// (5 minutes for kube-apiserver), so that the file keeps the space that is regularly reused.
 const LASTING_FREE_TIME: Duration = Duration::from_secs(600);
-/// Free space above which an urgent pass begins.
+/// Percentage of free space above which an urgent pass begins.
 const URGENT_FREE_PERCENT: u64 = 10;
-const URGENT_FREE_MIN: u64 = 256 << 10;
-/// How long the part in use must not fall before shrinking begins. A falling part in use means that
-/// a compaction is running.
+/// Minimum free space in the file that justifies an urgent pass.
+const URGENT_FREE_BYTES_MIN: u64 = 256 << 10;
+/// Minimum time between a drop of the size in use and a pass. A drop indicates that a compaction is
+/// running.
 pub(super) const STEADY_TIME: Duration = Duration::from_secs(2);
-/// How long a file is left alone after a pass that gained little. The first cooldown is short,
-/// because the cause may have passed and writes may wait for the space. Each further one doubles.
+/// Initial delay after a pass that freed little space; it doubles with each such pass. It starts
+/// short because the cause may be transient, and writes may be waiting for the space.
 const COOLDOWN_MIN: Duration = Duration::from_secs(2);
 const COOLDOWN_MAX: Duration = Duration::from_secs(600);
 
-/// Sizes of the db file, in bytes.
+/// Sizes of the database file, in bytes.
 #[derive(Clone, Copy)]
-pub(super) struct Usage {
+pub(super) struct DbUsage {
     pub(super) size: u64,
-    pub(super) in_use: u64,
+    pub(super) size_in_use: u64,
     /// Whether writes are refused, or soon will be, unless the file shrinks.
     pub(super) is_urgent: bool,
 }
 
-/// A time without passes.
+/// A period during which no pass starts.
 #[derive(Clone, Copy)]
 struct Cooldown {
-    begun: Duration,
-    length: Duration,
-    /// The cooldown ends early once the part in use is below this: a pass then has new room.
-    /// `None` after a damaged page, when only time ends the cooldown.
-    ends_below: Option<u64>,
+    start: Duration,
+    duration: Duration,
+    /// The cooldown ends early when the size in use drops below this, since a pass can then free
+    /// more space. `None` after a damaged page, in which case the cooldown never ends early.
+    ends_below_bytes: Option<u64>,
 }
 
-/// The history that the next pass depends on.
+/// Tracks recent database sizes and pass results to schedule the next pass.
 #[derive(Default)]
-pub(super) struct Schedule {
-    /// Since when enough has been free for a pass.
-    mostly_free_since: Option<Duration>,
-    /// The largest part in use since it last fell, and the time of that fall.
-    in_use: (u64, Duration),
+pub(super) struct DefragSchedule {
+    /// The time since which the file has had enough free space to justify a pass.
+    eligible_since: Option<Duration>,
+    /// The largest size in use since `last_drop_at`, in bytes.
+    peak_size_in_use: u64,
+    /// When the size in use last dropped by more than 1%.
+    last_drop_at: Duration,
     cooldown: Option<Cooldown>,
 }
 
-impl Schedule {
+impl DefragSchedule {
     /// Returns when the next pass begins, unless a later commit changes the sizes.
-    pub(super) fn next_pass(&mut self, now: Duration, usage: Usage) -> Option<Duration> {
-        let Usage { size, in_use, is_urgent } = usage;
-        let free = size.saturating_sub(in_use);
-        let (free_min, percent) = match is_urgent {
-            true => (URGENT_FREE_MIN, URGENT_FREE_PERCENT),
-            false => (FREE_MIN, LASTING_FREE_PERCENT),
-        };
-        if free < free_min || free * 100 <= size * percent {
-            self.mostly_free_since = None;
-            self.cooldown.take_if(|cooldown| cooldown.ends_below.is_some());
+    pub(super) fn next_pass_time(&mut self, now: Duration, usage: DbUsage) -> Option<Duration> {
+        let DbUsage { size, size_in_use, is_urgent } = usage;
+        let free_bytes = size.saturating_sub(size_in_use);
+        let min_free_bytes = if is_urgent { URGENT_FREE_BYTES_MIN } else { FREE_BYTES_MIN };
+        let min_free_percent = if is_urgent { URGENT_FREE_PERCENT } else { LASTING_FREE_PERCENT };
+        if free_bytes < min_free_bytes || free_bytes * 100 <= size * min_free_percent {
+            self.eligible_since = None;
+            self.cooldown.take_if(|cooldown| cooldown.ends_below_bytes.is_some());
             return None;
         }
-        let since = *self.mostly_free_since.get_or_insert(now);
-        if in_use + in_use / 100 < self.in_use.0 || self.in_use.0 == 0 {
-            self.in_use = (in_use, now);
+        let eligible_since = *self.eligible_since.get_or_insert(now);
+
+        let has_dropped = size_in_use + size_in_use / 100 < self.peak_size_in_use;
+        if has_dropped || self.peak_size_in_use == 0 {
+            self.peak_size_in_use = size_in_use;
+            self.last_drop_at = now;
         }
-        self.in_use.0 = in_use.max(self.in_use.0);
-        self.cooldown.take_if(|cooldown| cooldown.ends_below.is_some_and(|bytes| in_use < bytes));
-        let cooled = self.cooldown.map_or(Duration::ZERO, |last| last.begun + last.length);
-        let soon = is_urgent || free * 100 > size * SOON_FREE_PERCENT;
-        let lasted = since + if soon { Duration::ZERO } else { LASTING_FREE_TIME };
-        Some(lasted.max(self.in_use.1 + STEADY_TIME).max(cooled))
+        self.peak_size_in_use = size_in_use.max(self.peak_size_in_use);
+
+        self.cooldown
+            .take_if(|cooldown| cooldown.ends_below_bytes.is_some_and(|bytes| size_in_use < bytes));
+        let cooldown_end =
+            self.cooldown.map_or(Duration::ZERO, |cooldown| cooldown.start + cooldown.duration);
+
+        let can_start_early = is_urgent || free_bytes * 100 > size * HIGH_FREE_PERCENT;
+        let delay = if can_start_early { Duration::ZERO } else { LASTING_FREE_TIME };
+        let steady_at = self.last_drop_at + STEADY_TIME;
+        Some((eligible_since + delay).max(steady_at).max(cooldown_end))
     }
 
-    pub(super) fn pass_begins(&mut self) {
-        self.mostly_free_since = None;
+    pub(super) fn record_pass_start(&mut self) {
+        self.eligible_since = None;
     }
 
-    pub(super) fn pass_gained(&mut self) {
+    pub(super) fn record_effective_pass(&mut self) {
         self.cooldown = None;
     }
 
-    /// Records a pass that began with `in_use` bytes in use, and left the file almost as it was.
-    pub(super) fn pass_gained_little(&mut self, now: Duration, in_use: u64) {
-        let length = self.cooldown.map_or(COOLDOWN_MIN, |last| (last.length * 2).min(COOLDOWN_MAX));
-        self.cooldown =
-            Some(Cooldown { begun: now, length, ends_below: Some(in_use - in_use / 10) });
+    /// Starts a cooldown after a pass that barely shrank the file. `size_in_use` is the value from
+    /// before the pass.
+    pub(super) fn record_ineffective_pass(&mut self, now: Duration, size_in_use: u64) {
+        let duration = self
+            .cooldown
+            .map_or(COOLDOWN_MIN, |cooldown| (cooldown.duration * 2).min(COOLDOWN_MAX));
+        self.cooldown = Some(Cooldown {
+            start: now,
+            duration,
+            ends_below_bytes: Some(size_in_use - size_in_use / 10),
+        });
     }
 
-    /// Records a pass that a damaged page has ended.
-    pub(super) fn pass_failed(&mut self, now: Duration) {
-        self.cooldown = Some(Cooldown { begun: now, length: COOLDOWN_MAX, ends_below: None });
+    /// Starts the longest cooldown after a pass was aborted by a damaged page.
+    pub(super) fn record_failed_pass(&mut self, now: Duration) {
+        self.cooldown =
+            Some(Cooldown { start: now, duration: COOLDOWN_MAX, ends_below_bytes: None });
     }
 }
 
@@ -107,15 +123,20 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(1_000);
 
-    /// Returns in how many seconds a pass begins. The sizes are in MiB.
-    fn delay(schedule: &mut Schedule, size: u64, in_use: u64, is_urgent: bool) -> Option<u64> {
-        let usage = Usage { size: size << 20, in_use: in_use << 20, is_urgent };
-        schedule.next_pass(NOW, usage).map(|due| due.saturating_sub(NOW).as_secs())
+    /// Returns the number of seconds until the next pass, if one is scheduled.
+    fn secs_until_pass(
+        schedule: &mut DefragSchedule,
+        size_mib: u64,
+        in_use_mib: u64,
+        is_urgent: bool,
+    ) -> Option<u64> {
+        let usage = DbUsage { size: size_mib << 20, size_in_use: in_use_mib << 20, is_urgent };
+        schedule.next_pass_time(NOW, usage).map(|due| due.saturating_sub(NOW).as_secs())
     }
 
     #[test]
-    fn the_free_part_decides_when_a_pass_begins() {
-        for (size, in_use, is_urgent, seconds) in [
+    fn defrag_delay_depends_on_free_space_and_urgency() {
+        for (size, size_in_use, is_urgent, expected_secs) in [
             (1000, 599, false, Some(2)),
             (1000, 600, false, Some(600)),
             (1000, 800, false, None),
@@ -124,41 +145,49 @@ mod tests {
             (1000, 899, true, Some(2)),
             (1000, 900, true, None),
         ] {
-            let found = delay(&mut Schedule::default(), size, in_use, is_urgent);
-            assert_eq!(found, seconds, "{in_use} of {size} MiB, urgent: {is_urgent}");
+            let delay_secs =
+                secs_until_pass(&mut DefragSchedule::default(), size, size_in_use, is_urgent);
+            assert_eq!(
+                delay_secs, expected_secs,
+                "{size_in_use} of {size} MiB, urgent: {is_urgent}"
+            );
         }
     }
 
     #[test]
-    fn passes_that_gain_little_are_repeated_ever_more_rarely() {
-        let mut schedule = Schedule::default();
-        for seconds in [2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600] {
-            schedule.pass_gained_little(NOW, 800 << 20);
-            assert_eq!(delay(&mut schedule, 1000, 800, true), Some(seconds));
+    fn defrag_cooldown_doubles_after_each_ineffective_pass() {
+        let mut schedule = DefragSchedule::default();
+        for expected_secs in [2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600] {
+            schedule.record_ineffective_pass(NOW, 800 << 20);
+            assert_eq!(secs_until_pass(&mut schedule, 1000, 800, true), Some(expected_secs));
         }
-        schedule.pass_gained();
-        schedule.pass_gained_little(NOW, 800 << 20);
-        assert_eq!(delay(&mut schedule, 1000, 800, true), Some(2));
+
+        schedule.record_effective_pass();
+        schedule.record_ineffective_pass(NOW, 800 << 20);
+        assert_eq!(secs_until_pass(&mut schedule, 1000, 800, true), Some(2));
     }
 
     #[test]
-    fn a_small_gain_that_was_enough_delays_no_later_pass() {
-        let mut schedule = Schedule::default();
+    fn defrag_cooldown_resets_when_little_free_space_remains() {
+        let mut schedule = DefragSchedule::default();
         for _ in 0..10 {
-            schedule.pass_gained_little(NOW, 880 << 20);
-            assert_eq!(delay(&mut schedule, 968, 880, true), None);
+            schedule.record_ineffective_pass(NOW, 880 << 20);
+            assert_eq!(secs_until_pass(&mut schedule, 968, 880, true), None);
         }
-        assert_eq!(delay(&mut schedule, 968, 860, true), Some(2));
+        assert_eq!(secs_until_pass(&mut schedule, 968, 860, true), Some(2));
     }
 
     #[test]
-    fn a_large_compaction_ends_the_cooldown_unless_a_page_is_damaged() {
-        let mut schedule = Schedule::default();
-        (0..10).for_each(|_| schedule.pass_gained_little(NOW, 800 << 20));
-        assert_eq!(delay(&mut schedule, 1000, 720, true), Some(600));
-        assert_eq!(delay(&mut schedule, 1000, 719, true), Some(2));
-        schedule.pass_failed(NOW);
-        assert_eq!(delay(&mut schedule, 1000, 950, true), None);
-        assert_eq!(delay(&mut schedule, 1000, 100, true), Some(600));
+    fn large_compaction_ends_defrag_cooldown_unless_page_is_damaged() {
+        let mut schedule = DefragSchedule::default();
+        for _ in 0..10 {
+            schedule.record_ineffective_pass(NOW, 800 << 20);
+        }
+        assert_eq!(secs_until_pass(&mut schedule, 1000, 720, true), Some(600));
+        assert_eq!(secs_until_pass(&mut schedule, 1000, 719, true), Some(2));
+
+        schedule.record_failed_pass(NOW);
+        assert_eq!(secs_until_pass(&mut schedule, 1000, 950, true), None);
+        assert_eq!(secs_until_pass(&mut schedule, 1000, 100, true), Some(600));
     }
 }

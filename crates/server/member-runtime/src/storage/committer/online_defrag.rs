@@ -1,9 +1,10 @@
-//! Online defragmentation: shrinks the db file in passes, and paces them.
+//! Online defragmentation: shrinks the database file in rate-limited passes.
 //!
-//! The file is shrunk slowly in the background, and faster while a client waits for it
-//! (`Defragment`). The backend moves one slice of pages with each commit. Requests do not wait,
-//! because they are answered from the log and from views. A commit with a slice takes a few
-//! milliseconds longer. If that leaves a client's file larger than etcd's, the file is rewritten.
+//! The file is shrunk slowly in the background, and faster while a client waits for a `Defragment`
+//! request. The backend moves one slice of pages with each commit, which makes the commit a few
+//! milliseconds slower. Other requests are not blocked, because they only need the log and the
+//! views. If a requested defragmentation leaves the file much larger than etcd's would, the file is
+//! rewritten.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,70 +15,83 @@ use mainstay_types::DataDir;
 use mainstay_types::format_bytes;
 use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
 
-use super::defrag_schedule::{LASTING_FREE_PERCENT, STEADY_TIME, Schedule, Usage};
-use super::{Committer, Failure};
+use super::defrag_schedule::{DbUsage, DefragSchedule, LASTING_FREE_PERCENT, STEADY_TIME};
+use super::{Committer, CommitterError};
 use crate::hooks::Setting;
 use crate::request::RequestError;
 use crate::storage::committer_handle::{CommitQueue, ReplySender};
 
-/// Bytes moved with a commit in the background. Ten slices a second are 10 MiB/s, a tenth of what a
-/// slow disk writes. So the 200 MB in use of a 2 GB file are moved in half a minute.
+/// Bytes moved per commit in the background. Ten slices per second make 10 MiB/s, a tenth of a slow
+/// disk's throughput. A 2 GB file with 200 MB in use is shrunk in half a minute.
 const SLICE_BYTES: u64 = 1 << 20;
 const SLICE_INTERVAL: Duration = Duration::from_millis(100);
-/// Bytes moved with a commit while a client waits. The slices are smaller because the pauses are
-/// shorter, and the log's syncs wait behind each slice.
+/// Bytes moved per commit while a client waits. These slices are smaller because they are more
+/// frequent, and each one delays the log's syncs.
 const REQUESTED_SLICE_BYTES: u64 = 512 << 10;
-/// Shortest pause after a slice while a client waits. The pause is at least as long as the slice
-/// took, so that the log has half of the disk's time.
-const REQUESTED_PAUSE: Duration = Duration::from_millis(5);
+/// Minimum pause after a slice while a client waits. The pause also lasts at least as long as the
+/// slice did, which leaves half of the disk's time to the log.
+const REQUESTED_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Percentage of the quota above which shrinking is urgent.
 const NEAR_QUOTA_PERCENT: u64 = 80;
-/// Free space left in the file: a tenth of the part in use.
+/// A background pass leaves a tenth of the size in use as free space in the file.
 const SLACK_DIVISOR: u64 = 10;
-/// Free space left in the file for a client's request: a fiftieth of the part in use, enough for
-/// the next commits.
+/// A requested pass leaves a fiftieth of the size in use free, enough for the next few commits.
 const REQUESTED_SLACK_DIVISOR: u64 = 50;
+/// Minimum free space that a requested pass leaves in the file, in bytes.
 const REQUESTED_SLACK_MIN: u64 = 64 << 10;
-/// Most passes for a client's request. The first pass also makes the part in use smaller.
+/// Maximum number of passes per request. The first pass also packs pages, reducing the size in use.
 const REQUESTED_PASSES_MAX: u32 = 4;
-/// Part of a file by which it may exceed a rewritten one after a client's request.
+/// After a requested defragmentation, the file is rewritten if more than a tenth of it is wasted.
 const EXCESS_DIVISOR: u64 = 10;
-/// Time between two checks whether a snapshot that holds the end of the file is still read.
+/// Polling interval while a reader pins pages at the end of the file.
 const READER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a client waits while such a snapshot is read. Then the file is rewritten.
+/// How long a client waits for such a reader before the file is rewritten instead.
 const REQUESTED_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Time between two checks whether a requested defragmentation can begin.
+/// Polling interval while a requested defragmentation is waiting to begin.
 const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Outcome of a turn.
+/// Outcome of one step of the committer.
 pub(super) enum StepOutcome {
-    /// Nothing was committed.
+    /// No commit was attempted.
     NothingCommitted,
-    /// The result of a commit.
-    Committed(Result<(), Failure>),
+    /// A commit was attempted, or the step failed.
+    Committed(Result<(), CommitterError>),
+}
+
+impl StepOutcome {
+    /// Converts the result of a step that commits nothing. An error is handled as a failed commit.
+    fn without_commit(result: Result<(), CommitterError>) -> StepOutcome {
+        match result {
+            Ok(()) => StepOutcome::NothingCommitted,
+            Err(error) => StepOutcome::Committed(Err(error)),
+        }
+    }
 }
 
 /// A defragmentation that clients wait for.
 struct DefragRequest {
     clients: Vec<ReplySender>,
-    passes: u32,
-    /// Bytes in use that a rewritten file would not need, as the first pass has estimated.
+    pass_count: u32,
+    /// Bytes in use that rewriting the file would save, as estimated by the first pass.
     sparse_bytes: u64,
 }
 
 /// A running attempt to shrink the file.
 struct RunningDefrag {
-    begun: Duration,
-    /// Size and part in use at the beginning.
-    before: (u64, u64),
-    /// Size before the last pass.
-    size: u64,
-    waiting_since: Option<Duration>,
-    /// Whether only the end of the file has to be cut off, as a commit or a crash left it. No page
-    /// is moved then.
+    start: Duration,
+    /// File size at `start`, in bytes.
+    initial_size: u64,
+    /// Size in use at `start`, in bytes.
+    initial_size_in_use: u64,
+    /// File size at the start of the current pass, in bytes.
+    size_before_pass: u64,
+    /// When a reader began to block the pass.
+    blocked_since: Option<Duration>,
+    /// Whether this pass moves no pages, and only truncates free space that a commit or a crash
+    /// left at the end of the file.
     only_truncates: bool,
-    /// Whether a page could not be read. The pass then only cuts off the space it has gained.
+    /// Whether a page could not be read. The pass then only truncates the space freed so far.
     has_failed: bool,
     request: Option<DefragRequest>,
 }
@@ -86,62 +100,66 @@ struct RunningDefrag {
 #[derive(Default)]
 pub(crate) struct OnlineDefrag {
     running: Option<RunningDefrag>,
-    /// When the next turn is due.
+    /// When the next defragmentation step is due.
     pub(super) due: Option<Duration>,
-    schedule: Schedule,
-    /// Clients whose defragmentation has not begun, each with the compaction that it waits for.
-    waiting: Vec<(i64, ReplySender)>,
-    /// When these clients are checked next.
-    pub(super) check_at: Option<Duration>,
+    schedule: DefragSchedule,
+    /// Clients whose defragmentation has not started, each with the compaction revision it awaits.
+    waiting_clients: Vec<(i64, ReplySender)>,
+    /// When to check again whether `waiting_clients` can be served.
+    pub(super) next_client_check: Option<Duration>,
 }
 
 impl OnlineDefrag {
-    /// Queues a client's request. A running defragmentation does not serve it, because that one may
-    /// have begun before the compaction.
-    pub(super) fn queue(&mut self, compacted: i64, slot: ReplySender, now: Duration) {
-        if self.waiting.len() < DEFRAGMENTS_WAITING_MAX {
-            self.waiting.push((compacted, slot));
-            self.check_at = Some(now);
+    /// Queues a client's request. It cannot join a running defragmentation, which may have started
+    /// before the compaction at `compact_revision`.
+    pub(super) fn queue(
+        &mut self,
+        compact_revision: i64,
+        reply_sender: ReplySender,
+        now: Duration,
+    ) {
+        if self.waiting_clients.len() < DEFRAGMENTS_WAITING_MAX {
+            self.waiting_clients.push((compact_revision, reply_sender));
+            self.next_client_check = Some(now);
         } else {
-            // The client may have gone.
-            let _ = slot.send(Err(RequestError::TooManyRequests));
+            // The client may have disconnected.
+            let _ = reply_sender.send(Err(RequestError::TooManyRequests));
         }
     }
 }
 
 impl Committer {
-    /// Decides after a commit whether to begin.
+    /// Schedules the next background pass based on the current sizes. Called after each commit.
     pub(super) fn schedule_defrag(&mut self) {
         if self.online_defrag.running.is_some() {
             return;
         }
+
         let now = self.clock.now();
         let size = self.backend.size();
-        let in_use = self.backend.size_in_use();
-        // The next commit reports an error.
+        let size_in_use = self.backend.size_in_use();
+        // An error can be ignored here, because the next commit reports it.
         if matches!(
             self.backend.shrink_progress(),
             Ok(ShrinkProgress::Finishing | ShrinkProgress::Blocked)
         ) {
-            let before = (size, in_use);
-            let waiting_since = None;
-            let asked = None;
-            let work = RunningDefrag {
-                begun: now,
-                before,
-                size,
-                waiting_since,
+            self.online_defrag.running = Some(RunningDefrag {
+                start: now,
+                initial_size: size,
+                initial_size_in_use: size_in_use,
+                size_before_pass: size,
+                blocked_since: None,
                 only_truncates: true,
                 has_failed: false,
-                request: asked,
-            };
-            (self.online_defrag.running, self.online_defrag.due) =
-                (Some(work), Some(now + SLICE_INTERVAL));
+                request: None,
+            });
+            self.online_defrag.due = Some(now + SLICE_INTERVAL);
             return;
         }
+
         let is_urgent = self.is_space_short();
         let defrag = &mut self.online_defrag;
-        defrag.due = defrag.schedule.next_pass(now, Usage { size, in_use, is_urgent });
+        defrag.due = defrag.schedule.next_pass_time(now, DbUsage { size, size_in_use, is_urgent });
     }
 
     /// Returns whether writes are refused, or soon will be, unless the file shrinks.
@@ -151,115 +169,128 @@ impl Committer {
             || self.space.is_full()
     }
 
-    /// Returns when the next turn is due. Unless a client waits or space is short, that is only
-    /// beside rows that are to be committed: runbooks copy the db file of an idle member.
+    /// Returns when the next defragmentation step is due.
+    ///
+    /// Unless a client is waiting or space is short, steps only run while rows are pending. The
+    /// file of an idle member must not change, because some runbooks copy it.
     pub(super) fn defrag_due(&self) -> Option<Duration> {
-        let work = self.online_defrag.running.as_ref();
+        let defrag = self.online_defrag.running.as_ref();
         self.online_defrag.due.filter(|_| {
-            work.is_some_and(|work| work.request.is_some())
+            defrag.is_some_and(|defrag| defrag.request.is_some())
                 || self.backend.pending_ops() > 0
                 || self.is_space_short()
         })
     }
 
-    /// Returns whether a turn is due. Unless a client waits, shrinking waits for the end of a
-    /// compaction: pages that the compaction will rewrite need not be moved.
+    /// Returns whether a step is due. A background pass is postponed during a compaction, because
+    /// pages that the compaction will rewrite need not be moved.
     pub(super) fn is_defrag_due(&mut self, commands: &CommitQueue) -> bool {
         let now = self.clock.now();
         let is_due = self.defrag_due().is_some_and(|due| due <= now);
-        let work = self.online_defrag.running.as_ref();
-        let waits = work.is_none_or(|work| work.request.is_none() && !work.only_truncates);
-        if is_due && waits && commands.is_compacting() {
+        let defrag = self.online_defrag.running.as_ref();
+        let yields_to_compaction =
+            defrag.is_none_or(|defrag| defrag.request.is_none() && !defrag.only_truncates);
+        if is_due && yields_to_compaction && commands.is_compacting() {
             self.online_defrag.due = Some(now + STEADY_TIME);
             return false;
         }
         is_due
     }
 
-    /// Begins, continues or ends shrinking.
-    pub(super) fn defrag_step(&mut self, commands: &CommitQueue) -> StepOutcome {
+    /// Starts, continues or finishes a pass.
+    pub(super) fn run_defrag_step(&mut self, commands: &CommitQueue) -> StepOutcome {
         let now = self.clock.now();
         if self.online_defrag.running.is_none() {
-            self.online_defrag.schedule.pass_begins();
+            self.online_defrag.schedule.record_pass_start();
             let size = self.backend.size();
-            let in_use = self.backend.size_in_use();
+            let size_in_use = self.backend.size_in_use();
             mainstay_events::emit!(
                 self.stats.cluster_events,
                 Defragmentation,
                 info,
                 path = %self.db_path().display(),
                 "current-db-size-bytes" = size,
-                "current-db-size-in-use-bytes" = in_use,
+                "current-db-size-in-use-bytes" = size_in_use,
                 "releasing unused space"
             );
-            return self.begin_pass(None).map_or_else(
-                |f| StepOutcome::Committed(Err(f)),
-                |()| StepOutcome::NothingCommitted,
-            );
+            return StepOutcome::without_commit(self.begin_pass(None));
         }
+
         match self.backend.shrink_progress() {
-            Err(error) => StepOutcome::Committed(Err(Failure::of_commit(error))),
-            Ok(ShrinkProgress::Inactive) => self.pass_ended(),
+            Err(error) => StepOutcome::Committed(Err(CommitterError::from_backend(error))),
+            Ok(ShrinkProgress::Inactive) => self.finish_pass(),
             Ok(ShrinkProgress::Blocked) => {
-                // The published view may be the snapshot that is still read.
+                // The blocking reader may be the published view.
                 (self.publish_view)();
                 self.wait_for_readers(now);
                 StepOutcome::NothingCommitted
             }
             Ok(ShrinkProgress::Moving | ShrinkProgress::Finishing) => {
-                StepOutcome::Committed(self.slice(commands, now))
+                StepOutcome::Committed(self.commit_slice(commands, now))
             }
         }
     }
 
-    /// Begins one defragmentation for all waiting clients whose compactions have ended.
-    pub(super) fn begin_requested_defrag(&mut self, commands: &CommitQueue) -> Result<(), Failure> {
+    /// Starts one defragmentation for all waiting clients whose compactions have finished.
+    pub(super) fn begin_requested_defrag(
+        &mut self,
+        commands: &CommitQueue,
+    ) -> Result<(), CommitterError> {
         let clients = self.take_ready_clients(commands);
-        let waits = !self.online_defrag.waiting.is_empty();
-        self.online_defrag.check_at = waits.then(|| self.clock.now() + REQUEST_CHECK_INTERVAL);
-        commands.flags.defrag_waits.store(waits, Ordering::Release);
+        let has_waiting_clients = !self.online_defrag.waiting_clients.is_empty();
+        self.online_defrag.next_client_check =
+            has_waiting_clients.then(|| self.clock.now() + REQUEST_CHECK_INTERVAL);
+        commands.flags.has_waiting_defrag.store(has_waiting_clients, Ordering::Release);
         if clients.is_empty() {
             return Ok(());
         }
-        let committed = self.commit(commands);
-        let failure = committed.as_ref().err().map(Failure::to_string);
-        if let Some(text) = failure.or(fail_value!("defragOpenFileError")) {
-            for slot in clients {
-                // The client may have gone.
-                let _ = slot.send(Err(RequestError::Storage(text.clone())));
+
+        let commit_result = self.commit(commands);
+        let commit_error = commit_result.as_ref().err().map(CommitterError::to_string);
+        if let Some(message) = commit_error.or(fail_value!("defragOpenFileError")) {
+            for reply_sender in clients {
+                // The client may have disconnected.
+                let _ = reply_sender.send(Err(RequestError::Storage(message.clone())));
             }
-            return committed;
+            return commit_result;
         }
+
         let size = self.backend.size();
-        let in_use = self.backend.size_in_use();
+        let size_in_use = self.backend.size_in_use();
         tracing::info!(
             path = %self.db_path().display(),
             "current-db-size-bytes" = size,
             "current-db-size" = format_bytes(size),
-            "current-db-size-in-use-bytes" = in_use,
-            "current-db-size-in-use" = format_bytes(in_use),
+            "current-db-size-in-use-bytes" = size_in_use,
+            "current-db-size-in-use" = format_bytes(size_in_use),
             "defragmenting"
         );
+
         fail_point!("defragBeforeCopy");
         self.stats.defrag_inflight.set(1);
-        self.begin_pass(Some(DefragRequest { clients, passes: 1, sparse_bytes: 0 }))
+        self.begin_pass(Some(DefragRequest { clients, pass_count: 1, sparse_bytes: 0 }))
     }
 
     fn take_ready_clients(&mut self, commands: &CommitQueue) -> Vec<ReplySender> {
-        if self.online_defrag.running.as_ref().is_some_and(|work| work.request.is_some()) {
+        if self.online_defrag.running.as_ref().is_some_and(|defrag| defrag.request.is_some()) {
             return Vec::new();
         }
-        // A compaction may wait for a db that cannot grow. The commit then tells the client so.
-        let finished = match commands.is_compacting() && !self.space.is_db_full() {
-            true => self.backend.meta().ok().and_then(|meta| meta.finished_compaction).unwrap_or(0),
-            false => i64::MAX,
+
+        // A compaction may be stuck on a full disk. In that case, release all clients, so that the
+        // failing commit gives them an error.
+        let finished_revision = if commands.is_compacting() && !self.space.is_db_full() {
+            self.backend.meta().ok().and_then(|meta| meta.finished_compaction).unwrap_or(0)
+        } else {
+            i64::MAX
         };
-        let ready =
-            self.online_defrag.waiting.extract_if(.., |(compacted, _)| *compacted <= finished);
-        ready.map(|(_, slot)| slot).collect()
+        self.online_defrag
+            .waiting_clients
+            .extract_if(.., |(compact_revision, _)| *compact_revision <= finished_revision)
+            .map(|(_, reply_sender)| reply_sender)
+            .collect()
     }
 
-    /// Ends shrinking when the thread ends. Waiting clients get `Stopped`, because their channels
+    /// Abandons defragmentation at shutdown. Waiting clients get `Stopped`, because their channels
     /// are dropped.
     pub(super) fn stop_defrag(&mut self) {
         self.online_defrag = OnlineDefrag::default();
@@ -270,69 +301,87 @@ impl Committer {
         DataDir::from_snap_dir(&self.snap_dir).db
     }
 
-    fn begin_pass(&mut self, asked: Option<DefragRequest>) -> Result<(), Failure> {
+    fn begin_pass(&mut self, request: Option<DefragRequest>) -> Result<(), CommitterError> {
         let now = self.clock.now();
         let size = self.backend.size();
-        let in_use = self.backend.size_in_use();
+        let size_in_use = self.backend.size_in_use();
+
         let slack_min = self.hooks.tune(Setting::DefragSlackBytes, REQUESTED_SLACK_MIN);
-        let goal = match &asked {
-            None => Goal { bytes: in_use + in_use / SLACK_DIVISOR, pack: false },
-            Some(asked) => Goal {
-                bytes: in_use + (in_use / REQUESTED_SLACK_DIVISOR).max(slack_min),
-                pack: asked.passes == 1,
+        let goal = match &request {
+            None => Goal { bytes: size_in_use + size_in_use / SLACK_DIVISOR, pack: false },
+            Some(request) => Goal {
+                bytes: size_in_use + (size_in_use / REQUESTED_SLACK_DIVISOR).max(slack_min),
+                pack: request.pass_count == 1,
             },
         };
-        self.backend.shrink(goal).map_err(Failure::of_commit)?;
-        let (begun, before) = match &self.online_defrag.running {
-            Some(work) if asked.as_ref().is_some_and(|asked| asked.passes > 1) => {
-                (work.begun, work.before)
-            }
-            _ => (now, (size, in_use)),
-        };
-        self.online_defrag.running = Some(RunningDefrag {
-            begun,
-            before,
-            size,
-            waiting_since: None,
+        self.backend.shrink(goal).map_err(CommitterError::from_backend)?;
+
+        let is_follow_up_pass = request.as_ref().is_some_and(|request| request.pass_count > 1);
+        let mut defrag = RunningDefrag {
+            start: now,
+            initial_size: size,
+            initial_size_in_use: size_in_use,
+            size_before_pass: size,
+            blocked_since: None,
             only_truncates: false,
             has_failed: false,
-            request: asked,
-        });
+            request,
+        };
+        // All passes of one request are reported as a single defragmentation.
+        if is_follow_up_pass && let Some(previous_pass) = &self.online_defrag.running {
+            defrag.start = previous_pass.start;
+            defrag.initial_size = previous_pass.initial_size;
+            defrag.initial_size_in_use = previous_pass.initial_size_in_use;
+        }
+
+        self.online_defrag.running = Some(defrag);
         self.online_defrag.due = Some(now);
         Ok(())
     }
 
-    /// Commits pending rows, and moves pages with them.
-    fn slice(&mut self, commands: &CommitQueue, now: Duration) -> Result<(), Failure> {
-        let asked = self.online_defrag.running.as_ref().is_some_and(|work| work.request.is_some());
-        let bytes = if asked { REQUESTED_SLICE_BYTES } else { SLICE_BYTES };
-        let bytes = self.hooks.tune(Setting::DefragSliceBytes, bytes);
-        let written = self.commit_moving(commands, bytes);
-        let ended = self.clock.now();
-        let due = match (&written, asked) {
-            (Err(_), _) => ended + super::RETRY,
-            (Ok(_), true) => ended + ended.saturating_sub(now).max(REQUESTED_PAUSE),
-            (Ok(_), false) => (now + SLICE_INTERVAL).max(ended + ended.saturating_sub(now)),
+    /// Commits pending rows together with one slice of moved pages, and schedules the next slice.
+    fn commit_slice(
+        &mut self,
+        commands: &CommitQueue,
+        now: Duration,
+    ) -> Result<(), CommitterError> {
+        let is_requested =
+            self.online_defrag.running.as_ref().is_some_and(|defrag| defrag.request.is_some());
+        let default_slice_bytes = if is_requested { REQUESTED_SLICE_BYTES } else { SLICE_BYTES };
+        let slice_bytes = self.hooks.tune(Setting::DefragSliceBytes, default_slice_bytes);
+        let commit_result = self.commit_and_move_pages(commands, slice_bytes);
+
+        let end = self.clock.now();
+        let elapsed = end.saturating_sub(now);
+        let due = if commit_result.is_err() {
+            end + super::FULL_DISK_RETRY_INTERVAL
+        } else if is_requested {
+            end + elapsed.max(REQUESTED_PAUSE_MIN)
+        } else {
+            (now + SLICE_INTERVAL).max(end + elapsed)
         };
         self.online_defrag.due = Some(due);
-        if let Some(work) = &mut self.online_defrag.running {
-            work.waiting_since = None;
-            if let Some(asked) = &mut work.request
-                && let Some(rewritten) = self.backend.rewritten_size()
+
+        if let Some(defrag) = &mut self.online_defrag.running {
+            defrag.blocked_since = None;
+            if let Some(request) = &mut defrag.request
+                && let Some(rewritten_size) = self.backend.rewritten_size()
             {
-                asked.sparse_bytes = self.backend.size_in_use().saturating_sub(rewritten);
+                request.sparse_bytes = self.backend.size_in_use().saturating_sub(rewritten_size);
             }
         }
-        self.report_unreadable_page(ended);
-        if written? == 0 {
+        self.report_unreadable_page(end);
+
+        let committed_ops = commit_result?;
+        if committed_ops == 0 {
             // Without new entries, nothing else publishes a view of the newest commit.
             (self.publish_view)();
         }
         Ok(())
     }
 
-    /// Fails the clients' request at once if the last slice could not read a page. The end of the
-    /// pass may wait for a snapshot.
+    /// Fails the clients' request if the last slice could not read a page. This does not wait for
+    /// the end of the pass, which a reader may block.
     fn report_unreadable_page(&mut self, now: Duration) {
         let Some(error) = self.backend.take_shrink_error() else { return };
         mainstay_events::emit!(
@@ -342,112 +391,131 @@ impl Committer {
             error = %error,
             "a database page cannot be read; the file is not shrunk"
         );
-        self.online_defrag.schedule.pass_failed(now);
+
+        self.online_defrag.schedule.record_failed_pass(now);
         self.reply_to_clients(Err(RequestError::Storage(error.to_string())));
-        if let Some(work) = &mut self.online_defrag.running {
-            work.has_failed = true;
+        if let Some(defrag) = &mut self.online_defrag.running {
+            defrag.has_failed = true;
         }
     }
 
-    /// Waits while a snapshot is read. After [`REQUESTED_WAIT_MAX`] the clients wait no longer.
+    /// Schedules another check for blocking readers. After [`REQUESTED_WAIT_MAX`], finishes the
+    /// clients' request without waiting for them.
     fn wait_for_readers(&mut self, now: Duration) {
-        let Some(work) = &mut self.online_defrag.running else { return };
+        let Some(defrag) = &mut self.online_defrag.running else { return };
         self.online_defrag.due = Some(now + READER_CHECK_INTERVAL);
-        let since = *work.waiting_since.get_or_insert(now);
-        if work.request.is_some() && now >= since + REQUESTED_WAIT_MAX {
+        let blocked_since = *defrag.blocked_since.get_or_insert(now);
+        if defrag.request.is_some() && now >= blocked_since + REQUESTED_WAIT_MAX {
             self.finish_request();
         }
     }
 
-    /// Ends a pass, after all movable pages were moved or a page could not be read.
-    fn pass_ended(&mut self) -> StepOutcome {
+    /// Finishes a pass that has moved all movable pages or failed. Starts another if worthwhile.
+    fn finish_pass(&mut self) -> StepOutcome {
         let now = self.clock.now();
-        let Some(mut work) = self.online_defrag.running.take() else {
+        let Some(mut defrag) = self.online_defrag.running.take() else {
             return StepOutcome::NothingCommitted;
         };
         let size = self.backend.size();
-        let in_use = self.backend.size_in_use();
-        if work.has_failed {
+        let size_in_use = self.backend.size_in_use();
+        if defrag.has_failed {
             self.schedule_defrag();
             return StepOutcome::NothingCommitted;
         }
-        let smaller = size + size / 16 < work.size;
-        let loose =
-            in_use + (in_use / REQUESTED_SLACK_DIVISOR * 2).max(2 * REQUESTED_SLACK_MIN) < size;
-        if let Some(asked) = work.request.take_if(|asked| {
-            loose && asked.passes < REQUESTED_PASSES_MAX && (smaller || asked.passes == 1)
-        }) {
-            let asked = DefragRequest { passes: asked.passes + 1, ..asked };
-            self.online_defrag.running = Some(work);
-            return self.begin_pass(Some(asked)).map_or_else(
-                |f| StepOutcome::Committed(Err(f)),
-                |()| StepOutcome::NothingCommitted,
-            );
+
+        let has_shrunk = size + size / 16 < defrag.size_before_pass;
+        let max_slack = (size_in_use / REQUESTED_SLACK_DIVISOR * 2).max(2 * REQUESTED_SLACK_MIN);
+        let has_excess_space = size_in_use + max_slack < size;
+        let needs_another_pass = |request: &mut DefragRequest| {
+            has_excess_space
+                && request.pass_count < REQUESTED_PASSES_MAX
+                && (has_shrunk || request.pass_count == 1)
+        };
+        if let Some(mut request) = defrag.request.take_if(needs_another_pass) {
+            request.pass_count += 1;
+            self.online_defrag.running = Some(defrag);
+            return StepOutcome::without_commit(self.begin_pass(Some(request)));
         }
-        if work.request.is_none() && !work.only_truncates {
+
+        if defrag.request.is_none() && !defrag.only_truncates {
             mainstay_events::emit!(
                 self.stats.cluster_events,
                 Defragmentation,
                 info,
-                "current-db-size-bytes-diff" = size as i64 - work.before.0 as i64,
+                "current-db-size-bytes-diff" = size as i64 - defrag.initial_size as i64,
                 "current-db-size-bytes" = size,
-                "current-db-size-in-use-bytes" = in_use,
-                took = ?now.saturating_sub(work.begun),
+                "current-db-size-in-use-bytes" = size_in_use,
+                took = ?now.saturating_sub(defrag.start),
                 "released unused space"
             );
         }
-        match (work.only_truncates, smaller) {
-            (true, _) => {}
-            (false, true) => self.online_defrag.schedule.pass_gained(),
-            (false, false) => self.online_defrag.schedule.pass_gained_little(now, work.before.1),
+
+        if !defrag.only_truncates {
+            if has_shrunk {
+                self.online_defrag.schedule.record_effective_pass();
+            } else {
+                self.online_defrag
+                    .schedule
+                    .record_ineffective_pass(now, defrag.initial_size_in_use);
+            }
         }
-        self.online_defrag.running = Some(work);
+
+        self.online_defrag.running = Some(defrag);
         self.finish_request();
+
+        // Read the sizes again, because finishing the request may have rewritten the file.
         let size = self.backend.size();
-        let in_use = self.backend.size_in_use();
-        if smaller && size.saturating_sub(in_use) * 100 > size * LASTING_FREE_PERCENT {
-            // Snapshots that were in the way are no longer read, or more space has become free
-            // meanwhile.
-            return self.begin_pass(None).map_or_else(
-                |f| StepOutcome::Committed(Err(f)),
-                |()| StepOutcome::NothingCommitted,
-            );
+        let size_in_use = self.backend.size_in_use();
+        if has_shrunk && size.saturating_sub(size_in_use) * 100 > size * LASTING_FREE_PERCENT {
+            // Readers have released their pages, or more space was freed during the pass.
+            return StepOutcome::without_commit(self.begin_pass(None));
         }
+
         self.online_defrag.running = None;
         self.schedule_defrag();
         StepOutcome::NothingCommitted
     }
 
-    /// Ends a requested defragmentation. Passes neither join short holes nor fill leaves up, so a
-    /// file that is still too large is rewritten, as etcd does. Commits wait meanwhile.
+    /// Finishes a requested defragmentation and replies to its clients.
+    ///
+    /// Passes neither merge short runs of free pages nor fill leaves completely, so a file that is
+    /// still too large is rewritten, as in etcd. Commits are blocked during the rewrite.
     fn finish_request(&mut self) {
-        let running = self.online_defrag.running.as_ref();
-        let Some(asked) = running.and_then(|work| work.request.as_ref()) else { return };
+        let defrag = self.online_defrag.running.as_ref();
+        let Some(request) = defrag.and_then(|defrag| defrag.request.as_ref()) else { return };
+
         let size = self.backend.size();
-        let needed = self.backend.size_in_use().saturating_sub(asked.sparse_bytes);
-        let slack = 4 * self.hooks.tune(Setting::DefragSlackBytes, REQUESTED_SLACK_MIN);
-        let result = match size.saturating_sub(needed) > slack.max(size / EXCESS_DIVISOR) {
-            true => self.rewrite(needed).map_err(|why| {
-                let size = format_bytes(size);
-                let needed = format_bytes(needed);
-                let text = format!(
-                    "the database occupies {size} although about {needed} would be enough: {why}"
-                );
-                tracing::warn!(error = text, "failed to defragment");
-                RequestError::Storage(text)
-            }),
-            false => Ok(()),
-        };
+        let needed_bytes = self.backend.size_in_use().saturating_sub(request.sparse_bytes);
+        let min_excess_bytes = 4 * self.hooks.tune(Setting::DefragSlackBytes, REQUESTED_SLACK_MIN);
+        let excess_bytes = size.saturating_sub(needed_bytes);
+        if excess_bytes <= min_excess_bytes.max(size / EXCESS_DIVISOR) {
+            self.reply_to_clients(Ok(()));
+            return;
+        }
+
+        let result = self.rewrite_db(needed_bytes).map_err(|reason| {
+            let message = format!(
+                "the database occupies {} although about {} would be enough: {reason}",
+                format_bytes(size),
+                format_bytes(needed_bytes)
+            );
+            tracing::warn!(error = message, "failed to defragment");
+            RequestError::Storage(message)
+        });
         self.reply_to_clients(result);
     }
 
-    fn rewrite(&mut self, bytes: u64) -> Result<(), String> {
-        let room = bytes + bytes / EXCESS_DIVISOR;
-        if self.disk.fs_stats(&self.snap_dir).is_ok_and(|stats| stats.free < room) {
-            return Err(format!("a copy needs {} of free disk space", format_bytes(room)));
+    fn rewrite_db(&mut self, expected_size: u64) -> Result<(), String> {
+        let required_bytes = expected_size + expected_size / EXCESS_DIVISOR;
+        if self.disk.fs_stats(&self.snap_dir).is_ok_and(|stats| stats.free < required_bytes) {
+            return Err(format!(
+                "a copy needs {} of free disk space",
+                format_bytes(required_bytes)
+            ));
         }
+
         self.backend.defragment().map_err(|error| error.to_string())?;
-        // The published view keeps the old file.
+        // Replace the published view, which would keep the old file open.
         (self.publish_view)();
         Ok(())
     }
@@ -455,38 +523,42 @@ impl Committer {
     /// Sends the result to the clients that wait for a defragmentation. Shrinking continues without
     /// them.
     fn reply_to_clients(&mut self, result: Result<(), RequestError>) {
-        let Some(work) = &mut self.online_defrag.running else { return };
-        let Some(asked) = work.request.take() else { return };
-        let took = self.clock.now().saturating_sub(work.begun);
+        let Some(defrag) = &mut self.online_defrag.running else { return };
+        let Some(request) = defrag.request.take() else { return };
+        let RunningDefrag { start, initial_size, initial_size_in_use, .. } = *defrag;
+
+        let elapsed = self.clock.now().saturating_sub(start);
         let size = self.backend.size();
-        let in_use = self.backend.size_in_use();
-        let before = work.before;
+        let size_in_use = self.backend.size_in_use();
         self.stats.defrag_inflight.set(0);
+
         let result = match fail_value!("defragdbFail") {
-            Some(text) => Err(RequestError::Storage(text)),
+            Some(message) => Err(RequestError::Storage(message)),
             None => result,
         };
         if result.is_ok() {
             fail_point!("defragBeforeRename");
-            self.stats.backend_defrag.observe(took);
+            self.stats.backend_defrag.observe(elapsed);
             mainstay_events::emit!(
                 self.stats.cluster_events,
                 Defragmentation,
                 info,
                 path = %self.db_path().display(),
-                "current-db-size-bytes-diff" = size as i64 - before.0 as i64,
+                "current-db-size-bytes-diff" = size as i64 - initial_size as i64,
                 "current-db-size-bytes" = size,
                 "current-db-size" = format_bytes(size),
-                "current-db-size-in-use-bytes-diff" = in_use as i64 - before.1 as i64,
-                "current-db-size-in-use-bytes" = in_use,
-                "current-db-size-in-use" = format_bytes(in_use),
-                took = ?took,
+                "current-db-size-in-use-bytes-diff" =
+                    size_in_use as i64 - initial_size_in_use as i64,
+                "current-db-size-in-use-bytes" = size_in_use,
+                "current-db-size-in-use" = format_bytes(size_in_use),
+                took = ?elapsed,
                 "finished defragmenting directory"
             );
         }
-        for slot in asked.clients {
-            // The client may have gone.
-            let _ = slot.send(result.clone());
+
+        for reply_sender in request.clients {
+            // The client may have disconnected.
+            let _ = reply_sender.send(result.clone());
         }
     }
 }

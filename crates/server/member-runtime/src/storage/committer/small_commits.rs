@@ -1,16 +1,17 @@
-//! Limits the rate of small commits, because each writes some 30 KB beside its rows.
+//! Limits the rate of small commits, because each one writes about 30 KB in addition to its rows.
 //!
-//! A member with few writes would otherwise wear its disk mostly with these pages. The log has the
-//! rows that wait. Occasional writes are committed as soon as in etcd.
+//! On a member with a trickle of writes, this overhead would cause most of the disk wear. Delayed
+//! rows are safe in the log. Occasional writes are committed as promptly as in etcd.
 
 use std::time::Duration;
 
-/// Pending bytes from which a commit is worth its other pages.
+/// Commits with at least this many pending bytes are worth their overhead, and are never delayed.
 const LARGE_COMMIT_BYTES: u64 = 256 << 10;
-/// Small commits that may follow each other without the long interval.
-const BURST: u32 = 30;
+/// Number of small commits allowed in quick succession before the rate limit applies.
+const BURST_COMMITS: u32 = 30;
 
-/// A token bucket that gains one small commit in each interval.
+/// A token bucket that allows one small commit per `interval` on average.
+// RENAME SmallCommits=SmallCommitLimiter
 pub(crate) struct SmallCommits {
     interval: Duration,
     /// The time at which the bucket is full again.
@@ -22,14 +23,15 @@ impl SmallCommits {
         SmallCommits { interval, full_at: Duration::ZERO }
     }
 
-    /// Returns whether `bytes` of rows may be committed now, and counts the commit.
-    pub(super) fn allow(&mut self, now: Duration, bytes: u64) -> bool {
-        if bytes >= LARGE_COMMIT_BYTES {
+    /// Returns whether `pending_bytes` of rows may be committed now. A small commit uses a token.
+    pub(super) fn try_acquire(&mut self, now: Duration, pending_bytes: u64) -> bool {
+        if pending_bytes >= LARGE_COMMIT_BYTES {
             return true;
         }
-        if self.full_at.saturating_sub(now) > self.interval.saturating_mul(BURST) {
+        if self.full_at.saturating_sub(now) > self.interval.saturating_mul(BURST_COMMITS) {
             return false;
         }
+
         self.full_at = self.full_at.max(now).saturating_add(self.interval);
         true
     }
@@ -39,19 +41,23 @@ impl SmallCommits {
 mod tests {
     use super::*;
 
-    /// Returns how many of the attempts in a minute are allowed, ten per second.
-    fn commits(pace: &mut SmallCommits, minute: u64, bytes: u64) -> usize {
-        let times = (0..600).map(|n| Duration::from_millis(60_000 * minute + 100 * n));
-        times.filter(|now| pace.allow(*now, bytes)).count()
+    /// Attempts ten commits per second during the given minute, and returns how many are allowed.
+    fn count_allowed_commits(limiter: &mut SmallCommits, minute: u64, pending_bytes: u64) -> usize {
+        let attempt_times =
+            (0..600).map(|attempt| Duration::from_millis(60_000 * minute + 100 * attempt));
+        attempt_times.filter(|now| limiter.try_acquire(*now, pending_bytes)).count()
     }
 
     #[test]
-    fn steady_small_writes_get_the_long_interval_and_others_do_not() {
-        let mut pace = SmallCommits::new(Duration::from_secs(3));
-        assert_eq!(commits(&mut pace, 0, 1_000), 50);
-        assert_eq!(commits(&mut pace, 1, 1_000), 20);
-        assert_eq!(commits(&mut pace, 2, LARGE_COMMIT_BYTES), 600);
-        assert_eq!(commits(&mut pace, 9, 1_000), 50, "after a quiet time");
-        assert_eq!(commits(&mut SmallCommits::new(Duration::from_millis(100)), 0, 1), 600);
+    fn commit_rate_limit_applies_only_to_sustained_small_commits() {
+        let mut limiter = SmallCommits::new(Duration::from_secs(3));
+        assert_eq!(count_allowed_commits(&mut limiter, 0, 1_000), 50);
+        assert_eq!(count_allowed_commits(&mut limiter, 1, 1_000), 20);
+        assert_eq!(count_allowed_commits(&mut limiter, 2, LARGE_COMMIT_BYTES), 600);
+        assert_eq!(count_allowed_commits(&mut limiter, 9, 1_000), 50, "after an idle period");
+        assert_eq!(
+            count_allowed_commits(&mut SmallCommits::new(Duration::from_millis(100)), 0, 1),
+            600
+        );
     }
 }

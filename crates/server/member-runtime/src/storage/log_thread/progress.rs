@@ -1,121 +1,126 @@
 //! Progress of the log: which writes are pending, and how long the current one has taken.
 //!
-//! A lone voter reads without its disk, so a read does not show whether the log works. Health
-//! checks therefore check the progress here.
+//! A single voter serves reads without touching its disk, so a successful read does not prove that
+//! the log works. Health checks therefore consult this tracker.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::millis;
+use super::to_millis;
 
-/// A write that takes longer is worth a warning (etcd, `warnSyncDuration`), and linearizable reads
-/// wait for it.
-pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
-/// Least time between two warnings, except for the last warning about a write.
+/// A write that takes longer than this triggers a warning (etcd, `warnSyncDuration`) and blocks
+/// linearizable reads.
+pub(crate) const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
+/// Minimum time between warnings. The final warning about an already reported write is exempt.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
-/// Time between two checks without a notification.
+/// How often [`SyncProgress::synced`] checks its conditions if it is not notified.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Progress shared by the log thread and those that check it. Times are
-/// milliseconds of the member's clock plus one, so that 0 means none.
+/// Write progress, shared between the log thread and its observers.
+///
+/// Timestamps are milliseconds on the member's clock plus one, so that 0 can mean "none".
 #[derive(Default)]
 pub(crate) struct SyncProgress {
-    /// Number of writes that the log was given.
-    given: AtomicU64,
-    /// Number of writes that are on the disk.
-    durable: AtomicU64,
+    /// Number of writes submitted to the log thread.
+    submitted_count: AtomicU64,
+    /// Number of writes that are durable.
+    durable_count: AtomicU64,
     /// Start of the current write.
-    since: AtomicU64,
+    write_start: AtomicU64,
     /// Time of the last warning.
-    warned: AtomicU64,
-    /// Start of the write that was warned about while it was running.
-    warned_of: AtomicU64,
-    changed: Notify,
+    last_warning_time: AtomicU64,
+    /// Start of the last write that triggered a warning while it was still running.
+    warned_write_start: AtomicU64,
+    durable_notify: Notify,
 }
 
 impl SyncProgress {
-    /// Counts a write that the log was given.
-    pub(super) fn count_submitted(&self) {
-        self.given.fetch_add(1, Ordering::AcqRel);
+    pub(super) fn record_submitted(&self) {
+        self.submitted_count.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Counts `count` writes that are on the disk, in the order in which they were given.
-    pub(super) fn complete(&self, count: usize) {
-        self.durable.fetch_add(count as u64, Ordering::AcqRel);
-        self.changed.notify_waiters();
+    /// Records that the `count` oldest pending writes are durable, and wakes all waiters.
+    pub(super) fn record_durable(&self, count: usize) {
+        self.durable_count.fetch_add(count as u64, Ordering::AcqRel);
+        self.durable_notify.notify_waiters();
     }
 
-    /// Records the start of a write.
-    pub(super) fn begin(&self, now: Duration) {
-        self.since.store(millis(now) + 1, Ordering::Release);
+    pub(super) fn begin_write(&self, now: Duration) {
+        self.write_start.store(to_millis(now) + 1, Ordering::Release);
     }
 
-    /// Records the end of a write. Returns whether the duration `took` is worth a warning.
-    pub(super) fn end(&self, now: Duration, took: Duration) -> bool {
-        let since = self.since.swap(0, Ordering::AcqRel);
-        if took <= SLOW_SYNC {
+    /// Records the end of a write. Returns whether the caller should warn that it was slow.
+    pub(super) fn end_write(&self, now: Duration, elapsed: Duration) -> bool {
+        let write_start = self.write_start.swap(0, Ordering::AcqRel);
+        if elapsed <= SLOW_SYNC_THRESHOLD {
             return false;
         }
-        let is_last = self.warned_of.load(Ordering::Relaxed) == since;
-        self.may_warn(now, is_last)
+        let was_reported_as_slow = self.warned_write_start.load(Ordering::Relaxed) == write_start;
+        self.try_claim_warning(now, was_reported_as_slow)
     }
 
-    /// Returns how long the current write has taken, if that is worth a warning now.
+    /// Returns the duration of the current write so far, if the caller should warn about it now.
+    // RENAME slow_for=check_slow_write
     pub(crate) fn slow_for(&self, now: Duration) -> Option<Duration> {
-        let (since, took) = self.current_write(now)?;
-        if took <= SLOW_SYNC || !self.may_warn(now, false) {
+        let (write_start, elapsed) = self.current_write(now)?;
+        if elapsed <= SLOW_SYNC_THRESHOLD || !self.try_claim_warning(now, false) {
             return None;
         }
-        self.warned_of.store(since, Ordering::Relaxed);
-        Some(took)
+        self.warned_write_start.store(write_start, Ordering::Relaxed);
+        Some(elapsed)
     }
 
-    fn may_warn(&self, now: Duration, at_once: bool) -> bool {
-        let now = millis(now) + 1;
-        let again = millis(WARN_INTERVAL);
-        let warned = self.warned.load(Ordering::Relaxed);
-        let may = at_once || warned == 0 || now >= warned.saturating_add(again);
-        if may {
-            self.warned.store(now, Ordering::Relaxed);
+    /// Returns whether a warning may be logged now, and if so restarts the rate limit interval.
+    fn try_claim_warning(&self, now: Duration, skips_rate_limit: bool) -> bool {
+        let timestamp = to_millis(now) + 1;
+        let interval_ms = to_millis(WARN_INTERVAL);
+        let last_warning_time = self.last_warning_time.load(Ordering::Relaxed);
+
+        let is_allowed = skips_rate_limit
+            || last_warning_time == 0
+            || timestamp >= last_warning_time.saturating_add(interval_ms);
+        if is_allowed {
+            self.last_warning_time.store(timestamp, Ordering::Relaxed);
         }
-        may
+        is_allowed
     }
 
     /// Returns the start of the current write, and its duration so far.
     fn current_write(&self, now: Duration) -> Option<(u64, Duration)> {
-        let since = self.since.load(Ordering::Acquire);
-        let took = millis(now).checked_sub(since.checked_sub(1)?)?;
-        Some((since, Duration::from_millis(took)))
+        let write_start = self.write_start.load(Ordering::Acquire);
+        let elapsed_ms = to_millis(now).checked_sub(write_start.checked_sub(1)?)?;
+        Some((write_start, Duration::from_millis(elapsed_ms)))
     }
 
     /// Returns whether a write is running.
     pub(crate) fn is_writing(&self) -> bool {
-        self.since.load(Ordering::Relaxed) != 0
+        self.write_start.load(Ordering::Relaxed) != 0
     }
 
-    /// Returns whether writes wait behind one that has taken too long.
+    /// Returns whether pending writes are blocked by a slow one.
     pub(crate) fn is_stuck(&self, now: impl FnOnce() -> Duration) -> bool {
-        // Called for every read. Most calls find that no write is running.
+        // This runs for every read, so avoid reading the clock unless a write is running.
         self.is_writing()
-            && self.durable.load(Ordering::Acquire) < self.given.load(Ordering::Acquire)
-            && self.current_write(now()).is_some_and(|(_, took)| took > SLOW_SYNC)
+            && self.durable_count.load(Ordering::Acquire)
+                < self.submitted_count.load(Ordering::Acquire)
+            && self.current_write(now()).is_some_and(|(_, elapsed)| elapsed > SLOW_SYNC_THRESHOLD)
     }
 
-    /// Resolves once everything that the log was given before the call is on the disk, or once
-    /// `is_exempt` returns true.
+    /// Waits until all writes submitted so far are durable, or until `is_exempt` returns true.
+    // RENAME synced=wait_until_synced
     pub(crate) async fn synced(&self, is_exempt: impl Fn() -> bool) {
-        let goal = self.given.load(Ordering::Acquire);
+        let target_count = self.submitted_count.load(Ordering::Acquire);
         loop {
-            let mut moved = std::pin::pin!(self.changed.notified());
-            // From here on no notification is missed.
-            moved.as_mut().enable();
-            if self.durable.load(Ordering::Acquire) >= goal || is_exempt() {
+            let mut notification = std::pin::pin!(self.durable_notify.notified());
+            // Register before checking the count, so that no notification is missed.
+            notification.as_mut().enable();
+            if self.durable_count.load(Ordering::Acquire) >= target_count || is_exempt() {
                 return;
             }
             // `is_exempt` may change without a notification.
-            let _ = tokio::time::timeout(RECHECK_INTERVAL, moved).await;
+            let _ = tokio::time::timeout(RECHECK_INTERVAL, notification).await;
         }
     }
 }
@@ -124,42 +129,53 @@ impl SyncProgress {
 mod tests {
     use super::*;
 
-    const fn at(millis: u64) -> Duration {
-        Duration::from_millis(millis)
+    const fn millis(count: u64) -> Duration {
+        Duration::from_millis(count)
     }
 
     #[test]
-    fn a_write_that_hangs_is_warned_about_now_and_then_and_at_its_end() {
+    fn slow_write_warnings_are_rate_limited_except_final_one() {
         let progress = SyncProgress::default();
-        assert_eq!(progress.slow_for(at(5000)), None, "nothing is written");
-        progress.begin(at(0));
-        assert_eq!(progress.slow_for(at(1000)), None, "not slow yet");
-        assert_eq!(progress.slow_for(at(1200)), Some(at(1200)));
-        assert_eq!(progress.slow_for(at(1700)), None, "told");
-        assert_eq!(progress.slow_for(at(11_200)), Some(at(11_200)));
-        assert!(progress.end(at(12_000), at(12_000)), "how long it was in the end");
-        assert_eq!(progress.slow_for(at(30_000)), None);
-        // Several slow writes in a row.
-        let warnings = (0..20).filter(|n| {
-            let begun = at(40_000 + n * 1500);
-            progress.begin(begun);
-            progress.end(begun + at(1400), at(1400))
-        });
-        assert_eq!(warnings.count(), 3);
-        progress.begin(at(90_000));
-        assert!(!progress.end(at(90_900), at(900)), "quick enough");
+        assert_eq!(progress.slow_for(millis(5000)), None, "no write is running");
+
+        progress.begin_write(millis(0));
+        assert_eq!(progress.slow_for(millis(1000)), None, "not slow yet");
+        assert_eq!(progress.slow_for(millis(1200)), Some(millis(1200)));
+        assert_eq!(progress.slow_for(millis(1700)), None, "rate-limited");
+        assert_eq!(progress.slow_for(millis(11_200)), Some(millis(11_200)));
+        assert!(
+            progress.end_write(millis(12_000), millis(12_000)),
+            "the total duration is reported"
+        );
+        assert_eq!(progress.slow_for(millis(30_000)), None);
+
+        // Consecutive slow writes share the rate limit.
+        let mut warning_count = 0;
+        for write_number in 0..20 {
+            let start = millis(40_000 + write_number * 1500);
+            progress.begin_write(start);
+            if progress.end_write(start + millis(1400), millis(1400)) {
+                warning_count += 1;
+            }
+        }
+        assert_eq!(warning_count, 3);
+
+        progress.begin_write(millis(90_000));
+        assert!(!progress.end_write(millis(90_900), millis(900)), "the write was not slow");
     }
 
     #[test]
-    fn only_what_waits_for_a_slow_write_is_stuck() {
+    fn log_is_stuck_only_while_submitted_write_is_slow() {
         let progress = SyncProgress::default();
-        progress.begin(at(0));
-        assert!(!progress.is_stuck(|| at(9000)), "nothing waits for it");
-        progress.count_submitted();
-        assert!(!progress.is_stuck(|| at(1000)));
-        assert!(progress.is_stuck(|| at(1001)));
-        progress.end(at(2000), at(2000));
-        progress.complete(1);
-        assert!(!progress.is_stuck(|| at(9000)));
+        progress.begin_write(millis(0));
+        assert!(!progress.is_stuck(|| millis(9000)), "no write is pending");
+
+        progress.record_submitted();
+        assert!(!progress.is_stuck(|| millis(1000)));
+        assert!(progress.is_stuck(|| millis(1001)));
+
+        progress.end_write(millis(2000), millis(2000));
+        progress.record_durable(1);
+        assert!(!progress.is_stuck(|| millis(9000)));
     }
 }

@@ -1,4 +1,4 @@
-//! Power cuts while the log stores a leader's snapshot.
+//! Tests of power cuts while the log stores a leader's snapshot.
 
 use std::sync::{Arc, Mutex};
 
@@ -21,27 +21,27 @@ use crate::storage::space_monitor::SpaceMonitor;
 use crate::{Bootstrap, Options};
 
 fn members() -> Vec<Member> {
-    let named = |id| Member {
+    let new_member = |id| Member {
         id: MemberId(id),
         name: format!("m{id}"),
         peer_urls: vec![format!("http://m{id}:2380")],
         ..Member::default()
     };
-    [1, 2].map(named).into()
+    [1, 2].map(new_member).into()
 }
 
-fn start(disk: &SimDisk, options: &Options) -> Result<Booted, crate::BootError> {
+fn boot_member(disk: &SimDisk, options: &Options) -> Result<Booted, crate::BootError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     boot(&disk, options, 1, &mut SmallSegments)
 }
 
-/// Returns the snapshot and the db that a leader sends to a joining member, after applying its
-/// first members.
+/// Returns the snapshot and database of a member that has applied only the initial membership.
 fn leader_snapshot() -> (Snapshot, Vec<u8>) {
-    let founding = Bootstrap::New { me: MemberId(1), members: members() };
-    let options = Options { data_dir: "/m".into(), bootstrap: founding, ..Options::default() };
-    let booted = start(&SimDisk::new(1), &options).expect("is born");
+    let bootstrap = Bootstrap::New { me: MemberId(1), members: members() };
+    let options = Options { data_dir: "/m".into(), bootstrap, ..Options::default() };
+    let booted = boot_member(&SimDisk::new(1), &options).expect("the member is created");
     let Booted { mut member, mut machine, .. } = booted;
+
     let mut effects = Vec::new();
     member.flush(&mut effects);
     while !effects.is_empty() {
@@ -50,8 +50,9 @@ fn leader_snapshot() -> (Snapshot, Vec<u8>) {
                 Effect::Persist { mark, .. } => member.feed(Input::Persisted(mark)),
                 Effect::Apply(entries) => {
                     for entry in &entries {
-                        let batch = machine.apply(entry, |_| false).expect("applies").batch;
-                        machine.backend().append(batch.expect("a new member is a row"));
+                        let batch =
+                            machine.apply(entry, |_| false).expect("the entry is applied").batch;
+                        machine.backend().append(batch.expect("adding a member writes a row"));
                     }
                 }
                 _ => {}
@@ -59,22 +60,25 @@ fn leader_snapshot() -> (Snapshot, Vec<u8>) {
         }
         member.flush(&mut effects);
     }
-    machine.backend().commit().expect("commits");
-    let CommittedState { snapshot, reader } = committed_state(machine.backend()).expect("reads");
-    let copy = reader.file_image();
-    let mut db = vec![0; usize::try_from(copy.len()).expect("small")];
-    copy.read_at(0, &mut db).expect("reads");
+
+    machine.backend().commit().expect("the commit succeeds");
+    let CommittedState { snapshot, reader } =
+        committed_state(machine.backend()).expect("the read succeeds");
+    let image = reader.file_image();
+    let mut db = vec![0; usize::try_from(image.len()).expect("the value is in range")];
+    image.read_at(0, &mut db).expect("the read succeeds");
     (snapshot, db)
 }
 
-/// Returns a received snapshot, followed by two entries.
+/// Returns a batch with a received snapshot and the two entries that follow it.
 fn persist_batch(snapshot: &Snapshot) -> PersistBatch {
-    let entry = |behind| Entry {
+    let entry = |offset| Entry {
         term: snapshot.term,
-        index: Index(snapshot.index.0 + behind),
+        index: Index(snapshot.index.0 + offset),
         kind: EntryKind::Normal,
         data: Bytes::from(vec![b'e'; 700]),
     };
+
     let mut batch = PersistBatch::default();
     batch.add(Persist {
         snapshot: Some(Box::new(snapshot.clone())),
@@ -91,50 +95,60 @@ fn persist_batch(snapshot: &Snapshot) -> PersistBatch {
     batch
 }
 
-/// The commit index that makes a received snapshot count must be durable before the entries after
-/// it (184c27a). Otherwise those entries would leave a gap.
+/// The commit index that validates a received snapshot must be durable before the entries after it.
+/// Otherwise a crash could leave a gap in the log (fixed in 184c27a).
 #[test]
-fn a_power_cut_while_a_snapshot_is_taken_over_leaves_all_of_it_or_nothing() {
+fn saving_received_snapshot_is_atomic_under_power_cuts() {
     let (snapshot, db) = leader_snapshot();
     let cluster = membership::cluster_id(members().iter().map(|member| member.id));
-    let founding = Bootstrap::Join { cluster, me: MemberId(2), members: members() };
-    let options = Options { data_dir: "/m".into(), bootstrap: founding, ..Options::default() };
+    let bootstrap = Bootstrap::Join { cluster, me: MemberId(2), members: members() };
+    let options = Options { data_dir: "/m".into(), bootstrap, ..Options::default() };
     let disk = SimDisk::new(2);
-    let Booted { wal, .. } = start(&disk, &options).expect("is born");
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let mut received =
-        SnapshotReceiver::create(Arc::clone(&shared), options.snap_path(), snapshot.index, 1)
-            .expect("a file");
-    received.write(&db).expect("writes");
-    received.finish().expect("syncs");
+    let Booted { wal, .. } = boot_member(&disk, &options).expect("the member is created");
 
-    let left = Arc::new(Mutex::new(Vec::new()));
-    let found = Arc::clone(&left);
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let mut receiver =
+        SnapshotReceiver::create(Arc::clone(&shared_disk), options.snap_path(), snapshot.index, 1)
+            .expect("the file exists");
+    receiver.write(&db).expect("the write succeeds");
+    receiver.finish().expect("the sync succeeds");
+
+    let crashes = Arc::new(Mutex::new(Vec::new()));
+    let observer_crashes = Arc::clone(&crashes);
     disk.observe(move |disk, step| {
         for seed in 0..80 {
-            let way = Unsynced::ALL[seed as usize % 4];
-            let story = format!("{} {:?}, {way:?} {seed}", step.number, step.kind);
-            found.lock().expect("one thread").push((story, disk.crash_with(way, seed)));
+            let crash_mode = Unsynced::ALL[seed as usize % 4];
+            let crash_point = format!("{} {:?}, {crash_mode:?} {seed}", step.number, step.kind);
+            observer_crashes
+                .lock()
+                .expect("the lock is not poisoned")
+                .push((crash_point, disk.crash_with(crash_mode, seed)));
         }
     });
-    let place = (SpaceMonitor::default(), options.snap_path(), 0);
+
+    let storage = (SpaceMonitor::default(), options.snap_path(), 0);
     let stats = Arc::new(Stats::default());
     let clock: Arc<dyn mainstay_env::Clock> = Arc::new(OsClock::new());
-    let mut writer = LogWriter::new(wal, place, shared, &clock, &stats, Arc::new(()));
-    writer.save(&mut persist_batch(&snapshot)).expect("saves");
+    let mut writer = LogWriter::new(wal, storage, shared_disk, &clock, &stats, Arc::new(()));
+    writer.save(&mut persist_batch(&snapshot)).expect("the save succeeds");
 
-    let left = std::mem::take(&mut *left.lock().expect("one thread"));
-    let mut ends = std::collections::BTreeSet::new();
-    for (story, disk) in left.into_iter().chain([("the end".to_owned(), disk.copy())]) {
-        let booted = start(&disk, &options).unwrap_or_else(|why| panic!("cut at {story}: {why}"));
-        let applied = booted.applied.0;
-        let last = booted.member.status().last.0;
-        let whole = applied == snapshot.index.0 && last >= applied;
-        assert!(whole || (applied, last) == (0, 0), "cut at {story}: {applied} to {last}");
-        ends.insert(last);
+    let crashes = std::mem::take(&mut *crashes.lock().expect("the lock is not poisoned"));
+    let mut last_indexes = std::collections::BTreeSet::new();
+    for (crash_point, disk) in crashes.into_iter().chain([("the end".to_owned(), disk.copy())]) {
+        let booted = boot_member(&disk, &options)
+            .unwrap_or_else(|error| panic!("cut at {crash_point}: {error}"));
+        let applied_index = booted.applied.0;
+        let last_index = booted.member.status().last.0;
+        let is_installed = applied_index == snapshot.index.0 && last_index >= applied_index;
+        assert!(
+            is_installed || (applied_index, last_index) == (0, 0),
+            "cut at {crash_point}: {applied_index} to {last_index}"
+        );
+        last_indexes.insert(last_index);
     }
+
     assert!(
-        ends.contains(&0) && ends.contains(&(snapshot.index.0 + 2)),
-        "both were seen: {ends:?}"
+        last_indexes.contains(&0) && last_indexes.contains(&(snapshot.index.0 + 2)),
+        "both outcomes must occur: {last_indexes:?}"
     );
 }

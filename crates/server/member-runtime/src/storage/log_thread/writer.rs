@@ -1,4 +1,4 @@
-//! Writes batches to the WAL, with metrics and the state of the disk.
+//! Writes batches to the WAL, records metrics, and handles a full disk.
 
 #[cfg(test)]
 mod tests;
@@ -16,19 +16,20 @@ use mainstay_types::Index;
 use mainstay_types::limits::{KEPT_LOG_FREE_BYTES_MIN, LOG_RESERVE_BYTES};
 use mainstay_wal::{SnapshotMark, Step, Wal, WalError, snap};
 
-use super::progress::{SLOW_SYNC, SyncProgress};
+use super::progress::{SLOW_SYNC_THRESHOLD, SyncProgress};
 use crate::archive::ArchiveLink;
 use crate::hooks::{self, Hooks};
 use crate::stats::Stats;
 use crate::storage::space_monitor::{DiskUser, SpaceMonitor};
 
-/// Time between two attempts to prepare a segment on a full disk.
-const SEGMENT_RETRY: Duration = Duration::from_secs(1);
-/// Most bytes of a record beside the entry's own.
+/// Delay before preparing a segment is retried after a failure.
+const SEGMENT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Upper bound on the bytes that a WAL record adds to an entry's data.
 const RECORD_OVERHEAD_BYTES: u64 = 256;
 
-/// Entries and hard state that must be durable before raft learns of `mark`.
+/// A write requested by Raft. Once it is durable, `mark` is reported back.
 #[derive(Default)]
+// RENAME Persist=PersistRequest
 pub(crate) struct Persist {
     /// Snapshot that replaces the log, stored before everything else.
     pub(crate) snapshot: Option<Box<Snapshot>>,
@@ -36,21 +37,23 @@ pub(crate) struct Persist {
     pub(crate) entries: Vec<Entry>,
     pub(crate) must_sync: bool,
     pub(crate) mark: Mark,
-    /// Messages that may leave once this persist and all before it are durable.
+    /// Messages to send once this write and all earlier ones are durable.
     pub(crate) then_send: Vec<Message>,
 }
 
 impl Persist {
-    /// Returns the most bytes that this persist can take in the log.
-    pub(super) fn bytes(&self) -> u64 {
-        let entry = |entry: &Entry| entry.data.len() as u64 + RECORD_OVERHEAD_BYTES;
-        // One record of hard state before the entries, and one after them.
-        2 * RECORD_OVERHEAD_BYTES + self.entries.iter().map(entry).sum::<u64>()
+    /// Returns an upper bound on the size of this write in the WAL, in bytes.
+    pub(super) fn max_encoded_len(&self) -> u64 {
+        let record_len = |entry: &Entry| entry.data.len() as u64 + RECORD_OVERHEAD_BYTES;
+        // Allow for one hard state record before the entries and one after them.
+        2 * RECORD_OVERHEAD_BYTES + self.entries.iter().map(record_len).sum::<u64>()
     }
 }
 
-/// Several persists, merged into one write. [`LogWriter::save`] takes out what the WAL has
-/// accepted, so that a batch can be saved again after a full disk.
+/// Several requests merged into one write.
+///
+/// [`LogWriter::save`] removes whatever the WAL has accepted, so that the batch can be retried on a
+/// full disk without duplicating records.
 #[derive(Default)]
 pub(super) struct PersistBatch {
     snapshot: Option<Box<Snapshot>>,
@@ -58,27 +61,28 @@ pub(super) struct PersistBatch {
     entries: Vec<Entry>,
     pub(super) must_sync: bool,
     /// Record of this member's own snapshot, written last.
-    pub(super) record: Option<SnapshotMark>,
+    pub(super) own_snapshot: Option<SnapshotMark>,
     /// Index up to which segments are released once the batch is durable.
-    release_to: Option<Index>,
+    release_index: Option<Index>,
     pub(super) then_send: Vec<Message>,
     pub(super) mark: Option<Mark>,
-    /// Number of merged persists.
+    /// Number of merged requests.
     pub(super) count: usize,
-    /// Sum of their [`Persist::bytes`].
+    /// Sum of [`Persist::max_encoded_len`] over the merged requests.
     pub(super) bytes: u64,
 }
 
 impl PersistBatch {
     pub(super) fn add(&mut self, persist: Persist) {
-        self.bytes += persist.bytes();
+        self.bytes += persist.max_encoded_len();
         self.hard_state = persist.hard_state.or(self.hard_state.take());
         if self.entries.is_empty() {
             self.entries = persist.entries;
         } else {
             self.entries.extend(persist.entries);
         }
-        // A persist with a snapshot comes first, so no other snapshot was merged before it.
+
+        // A request with a snapshot always starts a batch, so this never replaces another snapshot.
         self.snapshot = persist.snapshot.or(self.snapshot.take());
         self.then_send.extend(persist.then_send);
         self.must_sync |= persist.must_sync;
@@ -87,32 +91,31 @@ impl PersistBatch {
     }
 }
 
-/// The WAL, with its metrics and the state of its disk.
+/// Owns the WAL, measures its writes, and reports a full disk to the [`SpaceMonitor`].
 pub(crate) struct LogWriter {
     wal: Wal,
     max_wals: usize,
-    /// Says which further segments the archive needs.
+    /// Reports which additional segments must be kept for the archive.
     pub(crate) archive: Option<Arc<ArchiveLink>>,
-    /// The oldest entry that a follower needs, or `u64::MAX`.
-    pub(super) kept_from: Arc<AtomicU64>,
+    /// Index of the oldest entry that a follower needs, or `u64::MAX`.
+    pub(super) oldest_needed_index: Arc<AtomicU64>,
     disk: Arc<dyn Disk>,
     snap_dir: PathBuf,
     pub(super) clock: Arc<dyn Clock>,
     stats: Arc<Stats>,
     space: SpaceMonitor,
     hooks: Arc<dyn Hooks>,
-    /// When to retry a segment that did not fit.
-    retry_at: Duration,
-    /// Index of the newest snapshot that a leader has sent since the start.
-    received: Index,
+    /// When to retry preparing the next segment after a failure.
+    segment_retry_at: Duration,
+    /// Index of the newest snapshot received from a leader since startup.
+    received_snapshot_index: Index,
     /// Whether a write has failed. Any later write would leave a gap.
-    failed: bool,
+    has_failed: bool,
     pub(super) progress: Arc<SyncProgress>,
 }
 
 impl LogWriter {
-    /// Creates a writer for `wal`, with the state of its disk, the directory of `.snap` files, and
-    /// the number of segments to keep.
+    /// Creates a writer for `wal`. `max_wals` is the number of segments to keep; 0 keeps all.
     pub(crate) fn new(
         mut wal: Wal,
         (space, snap_dir, max_wals): (SpaceMonitor, PathBuf, usize),
@@ -121,22 +124,23 @@ impl LogWriter {
         stats: &Arc<Stats>,
         hooks: Arc<dyn Hooks>,
     ) -> LogWriter {
-        let reserve = space.clone();
-        wal.when_full(Box::new(move |_| reserve.release_reserve(DiskUser::Log)));
+        let space_monitor = space.clone();
+        wal.when_full(Box::new(move |_| space_monitor.release_reserve(DiskUser::Log)));
+
         let mut writer = LogWriter {
             wal,
             max_wals,
             archive: None,
-            kept_from: Arc::new(AtomicU64::new(u64::MAX)),
+            oldest_needed_index: Arc::new(AtomicU64::new(u64::MAX)),
             disk,
             snap_dir,
             clock: Arc::clone(clock),
             stats: Arc::clone(stats),
             space,
             hooks,
-            retry_at: Duration::ZERO,
-            received: Index(0),
-            failed: false,
+            segment_retry_at: Duration::ZERO,
+            received_snapshot_index: Index(0),
+            has_failed: false,
             progress: Arc::default(),
         };
         writer.observe_syncs();
@@ -147,66 +151,75 @@ impl LogWriter {
     ///
     /// # Errors
     /// After an error that [allows a retry](WalError::may_retry), the batch must be saved again
-    /// before any other. Every other error is final.
+    /// before any other. All other errors are fatal.
     pub(super) fn save(&mut self, batch: &mut PersistBatch) -> Result<(), WalError> {
-        if self.failed {
+        if self.has_failed {
             return Err(WalError::Stopped);
         }
-        self.wal.grow_only(self.space.is_log_short());
-        let saved = self.timed(|writer| writer.save_all(batch));
-        match &saved {
-            Ok(()) if self.space.set_log_waiting(false) => {
-                mainstay_events::emit!(
-                    self.stats.cluster_events,
-                    Disk,
-                    info,
-                    "there is space for the log again: the waiting entries are on the disk"
-                );
+
+        self.wal.grow_only(self.space.is_log_space_short());
+        let result = self.measure_write(|writer| writer.write_batch(batch));
+        match &result {
+            Ok(()) => {
+                let was_waiting = self.space.set_log_waiting(false);
+                if was_waiting {
+                    mainstay_events::emit!(
+                        self.stats.cluster_events,
+                        Disk,
+                        info,
+                        "there is space for the log again: the waiting entries are on the disk"
+                    );
+                }
             }
             Err(error) if error.may_retry() => {
-                // The next attempt has to sync the records that wait in the WAL.
+                // The next attempt must sync the records that are still buffered in the WAL.
                 batch.must_sync = true;
                 self.report_full_disk(error);
             }
-            done => self.failed = done.is_err(),
+            Err(_) => self.has_failed = true,
         }
-        saved
+        result
     }
 
-    fn save_all(&mut self, batch: &mut PersistBatch) -> Result<(), WalError> {
+    fn write_batch(&mut self, batch: &mut PersistBatch) -> Result<(), WalError> {
         if let Some(snapshot) = &batch.snapshot {
             fail_point!("raftBeforeSaveSnap");
             self.save_snap_file(snapshot)?;
         }
-        let received = batch.snapshot.take();
-        if let Some(snapshot) = &received {
-            batch.release_to = Some(snapshot.index);
-            self.received = snapshot.index;
-            self.record_received(snapshot, batch.hard_state)?;
+        let received_snapshot = batch.snapshot.take();
+        if let Some(snapshot) = &received_snapshot {
+            batch.release_index = Some(snapshot.index);
+            self.received_snapshot_index = snapshot.index;
+            self.record_received_snapshot(snapshot, batch.hard_state)?;
             fail_point!("raftAfterSaveSnap");
         }
+
         fail_point!("raftBeforeSave");
         let entries = std::mem::take(&mut batch.entries);
         self.wal.save(batch.hard_state.take().as_ref(), &entries, batch.must_sync)?;
         fail_point!("raftAfterSave");
-        // A late committer may bring an older snapshot, and etcd starts from the last record.
-        if let Some(mark) = batch.record.take()
-            && (mark.index > self.received || self.hooks.skips(hooks::Step::DropLateSnapshotRecord))
+
+        // A slow committer may deliver a snapshot older than the received one. Skip it, because
+        // etcd starts from the last record rather than the highest.
+        if let Some(mark) = batch.own_snapshot.take()
+            && (mark.index > self.received_snapshot_index
+                || self.hooks.skips(hooks::Step::DropLateSnapshotRecord))
         {
-            batch.release_to = batch.release_to.max(Some(mark.index));
-            self.record_own(&mark)?;
+            batch.release_index = batch.release_index.max(Some(mark.index));
+            self.record_own_snapshot(&mark)?;
         }
-        if let Some(index) = batch.release_to {
-            self.release_to(index)?;
+
+        if let Some(index) = batch.release_index {
+            self.release_segments(index)?;
         }
-        if received.is_some() {
+        if received_snapshot.is_some() {
             fail_point!("raftAfterWALRelease");
         }
         Ok(())
     }
 
     fn save_snap_file(&self, snapshot: &Snapshot) -> Result<(), WalError> {
-        // The file lies beside the db.
+        // The `.snap` file is on the database's file system, so the reserve can make space for it.
         while let Err(error) = snap::save(&*self.disk, &self.snap_dir, snapshot) {
             if !error.may_retry() || !self.space.release_reserve(DiskUser::Db) {
                 return Err(error);
@@ -215,9 +228,9 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Records a leader's snapshot, which replaces the log so far. The db and the `.snap` file are
-    /// on the disk already.
-    fn record_received(
+    /// Records a leader's snapshot, which replaces all earlier entries. Its database and `.snap`
+    /// file must already be durable.
+    fn record_received_snapshot(
         &mut self,
         snapshot: &Snapshot,
         hard_state: Option<HardState>,
@@ -230,6 +243,7 @@ impl LogWriter {
         if self.hooks.skips(hooks::Step::CommitReceivedSnapshot) {
             return self.wal.save_snapshot(&mark);
         }
+
         self.wal.save_received(&mark, hard_state)?;
         tracing::info!(
             snapshot.index = snapshot.index.0,
@@ -239,32 +253,40 @@ impl LogWriter {
         Ok(())
     }
 
-    fn record_own(&mut self, mark: &SnapshotMark) -> Result<(), WalError> {
-        let state = self.wal.hard_state();
-        if state.commit < mark.index {
-            // Applied entries are committed. If the log did not say so, the next start after a
-            // crash would skip this snapshot (disk.md 2.5).
-            let state = HardState { commit: mark.index, ..state };
-            self.wal.save(Some(&state), &[], false)?;
+    fn record_own_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), WalError> {
+        let hard_state = self.wal.hard_state();
+        if hard_state.commit < mark.index {
+            // Applied entries are committed. Unless the log records that, startup after a crash
+            // would skip this snapshot (disk.md 2.5).
+            let hard_state = HardState { commit: mark.index, ..hard_state };
+            self.wal.save(Some(&hard_state), &[], false)?;
         }
+
         fail_point!("raftBeforeWALSaveSnaphot");
         self.wal.save_snapshot(mark)
     }
 
-    fn release_to(&mut self, index: Index) -> Result<(), WalError> {
+    /// Releases the segments before `index` and purges old ones. Segments that the archive or a
+    /// follower needs are kept as long as there is enough free space.
+    fn release_segments(&mut self, index: Index) -> Result<(), WalError> {
         self.wal.release_to(index)?;
-        if self.max_wals > 0 {
-            let has_room = self.space.free() >= KEPT_LOG_FREE_BYTES_MIN;
-            let for_followers = (Index(self.kept_from.load(Ordering::Relaxed)), usize::MAX);
-            let for_archive = self.archive.as_ref().map(|archive| archive.kept_log());
-            let mut keep = self.max_wals;
-            for (needed, most) in for_archive.into_iter().chain([for_followers]) {
-                if has_room {
-                    keep = keep.max(self.wal.segments_from(needed)?.min(most));
-                }
-            }
-            self.wal.purge(keep)?;
+        if self.max_wals == 0 {
+            return Ok(());
         }
+
+        let has_free_space = self.space.free() >= KEPT_LOG_FREE_BYTES_MIN;
+        let follower_index = Index(self.oldest_needed_index.load(Ordering::Relaxed));
+        let archive_retention = self.archive.as_ref().map(|archive| archive.kept_log());
+        let mut keep_count = self.max_wals;
+        if has_free_space {
+            if let Some((archive_index, max_segments)) = archive_retention {
+                let archive_segments = self.wal.segments_from(archive_index)?.min(max_segments);
+                keep_count = keep_count.max(archive_segments);
+            }
+            keep_count = keep_count.max(self.wal.segments_from(follower_index)?);
+        }
+
+        self.wal.purge(keep_count)?;
         Ok(())
     }
 
@@ -281,82 +303,89 @@ impl LogWriter {
         }
     }
 
-    /// Runs `work`, which writes, and warns if the disk was slow.
-    fn timed<T>(&mut self, work: impl FnOnce(&mut LogWriter) -> T) -> T {
-        let begun = self.clock.now();
-        self.progress.begin(begun);
-        self.stats.log_delays.begin(begun);
-        let done = work(self);
-        let ended = self.clock.now();
-        let took = ended.saturating_sub(begun);
-        self.stats.log_delays.end(begun, took);
-        if self.progress.end(ended, took) {
-            warn_of_slow_sync(&self.stats.cluster_events, took, self.wal.dir());
+    /// Runs `write`, records its duration, and warns if the disk was slow.
+    fn measure_write<T>(&mut self, write: impl FnOnce(&mut LogWriter) -> T) -> T {
+        let start = self.clock.now();
+        self.progress.begin_write(start);
+        self.stats.log_delays.begin(start);
+
+        let result = write(self);
+
+        let end = self.clock.now();
+        let elapsed = end.saturating_sub(start);
+        self.stats.log_delays.end(start, elapsed);
+        if self.progress.end_write(end, elapsed) {
+            warn_of_slow_sync(&self.stats.cluster_events, elapsed, self.wal.dir());
         }
-        done
+        result
     }
 
-    /// Starts to measure the writes of the log.
+    /// Installs an observer that records the WAL's write and sync metrics.
     fn observe_syncs(&mut self) {
         let clock = Arc::clone(&self.clock);
         let stats = Arc::clone(&self.stats);
-        let mut begun = Duration::ZERO;
-        self.wal.observe(Box::new(move |step| {
+        let mut phase_start = Duration::ZERO;
+        self.wal.observe(Box::new(move |phase| {
             let now = clock.now();
-            let took = now.saturating_sub(std::mem::replace(&mut begun, now));
-            match step {
+            let elapsed = now.saturating_sub(phase_start);
+            phase_start = now;
+
+            match phase {
                 Step::Write => {}
                 Step::Sync(bytes) => {
                     fail_point!("walBeforeSync");
-                    stats.wal_write.observe(took);
+                    stats.wal_write.observe(elapsed);
                     stats.wal_write_bytes.inc_by(i64::try_from(bytes).unwrap_or(i64::MAX));
                 }
                 Step::Done => {
                     fail_point!("walAfterSync");
-                    stats.wal_fsync.observe(took);
+                    stats.wal_fsync.observe(elapsed);
                 }
             }
         }));
     }
 
-    /// Returns when the next segment should be prepared, if there is none.
+    /// Returns when to prepare the next segment, or `None` if one is already prepared.
     pub(super) fn segment_due(&self) -> Option<Duration> {
-        (!self.wal.has_prepared_segment()).then_some(self.retry_at)
+        (!self.wal.has_prepared_segment()).then_some(self.segment_retry_at)
     }
 
-    fn wants_segment(&self) -> bool {
+    fn is_segment_due(&self) -> bool {
         self.segment_due().is_some_and(|due| due <= self.clock.now())
     }
 
-    /// Writes the commit index at a clean stop, if no entry has carried it to the disk.
-    pub(super) fn end(&mut self) -> Result<(), WalError> {
+    /// Syncs the WAL, so that a commit index that no entry has followed is durable too.
+    pub(super) fn sync_at_shutdown(&mut self) -> Result<(), WalError> {
         self.wal.save(None, &[], true)
     }
 
-    pub(super) fn prepare_next(&mut self) {
-        self.wal.grow_only(self.space.is_log_short());
-        if !self.wants_segment() {
+    /// Preallocates the next segment if that is due, so that a later write need not wait for it.
+    pub(super) fn prepare_next_segment(&mut self) {
+        self.wal.grow_only(self.space.is_log_space_short());
+        if !self.is_segment_due() {
             return;
         }
-        let Err(error) = self.timed(|writer| writer.wal.prepare_next()) else { return };
-        // Not fatal: the switch to the next segment tries again, and reports a failure.
-        self.retry_at = self.clock.now() + SEGMENT_RETRY;
+
+        let Err(error) = self.measure_write(|writer| writer.wal.prepare_next()) else { return };
+        // This is not fatal, because switching to the next segment retries and reports any failure.
+        self.segment_retry_at = self.clock.now() + SEGMENT_RETRY_INTERVAL;
         if !error.is_full() {
             tracing::warn!(error = %error, "failed to prepare the next WAL segment");
         } else if self.wal.spare_bytes() < LOG_RESERVE_BYTES {
-            self.space.check_room_of_log();
+            self.space.check_log_headroom();
         }
     }
 }
 
-/// Logs etcd's warning, because alerts search for its text and fields. The path is an addition.
-pub(crate) fn warn_of_slow_sync(events: &Events, took: Duration, path: &Path) {
+/// Logs etcd's "slow fdatasync" warning, whose text and fields alerts rely on, plus the path.
+// RENAME warn_of_slow_sync=warn_about_slow_sync
+pub(crate) fn warn_of_slow_sync(events: &Events, elapsed: Duration, path: &Path) {
     mainstay_events::emit!(
         events,
         Stall,
         warn,
-        took = ?took,
-        "expected-duration" = ?SLOW_SYNC,
+        took = ?elapsed,
+        "expected-duration" = ?SLOW_SYNC_THRESHOLD,
         path = %path.display(),
         "slow fdatasync"
     );

@@ -1,103 +1,108 @@
-//! The reserve is filled, given up and filled again, on a simulated disk.
+//! Tests of filling, releasing and refilling the disk reserve.
 
 use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
 
 use super::*;
 
 const KIB: u64 = 1 << 10;
-const PATH: &str = "/m/mainstay/reserve";
+const RESERVE_PATH: &str = "/m/mainstay/reserve";
 
-fn open_with(disk: &SimDisk, bytes: u64) -> Reserve {
+fn open_reserve_with_size(disk: &SimDisk, bytes: u64) -> Reserve {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     Reserve::open(&disk, Path::new("/m"), bytes)
 }
 
-fn open(disk: &SimDisk) -> Reserve {
-    open_with(disk, 64 * KIB)
+fn open_reserve(disk: &SimDisk) -> Reserve {
+    open_reserve_with_size(disk, 64 * KIB)
 }
 
-/// Statistics of a large disk that promise much room.
-const ROOMY: FsStats = FsStats { total: 10_000 * KIB, free: 10_000 * KIB, is_in_memory: false };
+/// File system statistics that report plenty of free space.
+const EMPTY_DISK_STATS: FsStats =
+    FsStats { total: 10_000 * KIB, free: 10_000 * KIB, is_in_memory: false };
 
 #[test]
-fn a_reserve_is_made_given_up_and_made_again() {
+fn released_reserve_refills_only_if_allocation_succeeds() {
     let disk = SimDisk::new(1);
-    let reserve = open(&disk);
+    let reserve = open_reserve(&disk);
     assert_eq!((reserve.reserved_bytes(), reserve.is_used_up()), (64 * KIB, false));
+
     assert_eq!(reserve.release(), 64 * KIB);
     assert_eq!((reserve.release(), reserve.is_used_up(), disk.used()), (0, true, 0));
-    // The allocation decides, whatever the statistics say.
+
+    // Only the allocation matters, regardless of the file system statistics.
     disk.set_capacity(Some(128 * KIB - 1));
-    assert!(reserve.fill(ROOMY).is_err() && reserve.is_used_up());
+    assert!(reserve.fill(EMPTY_DISK_STATS).is_err() && reserve.is_used_up());
     disk.set_capacity(Some(128 * KIB));
-    assert!(reserve.fill(FsStats { free: 0, ..ROOMY }).is_ok());
+    assert!(reserve.fill(FsStats { free: 0, ..EMPTY_DISK_STATS }).is_ok());
     assert_eq!((disk.used(), reserve.is_used_up()), (64 * KIB, false));
 }
 
 #[test]
-fn a_start_keeps_a_reserve_or_makes_it_smaller() {
+fn reopening_reserve_shrinks_it_to_configured_size() {
     let disk = SimDisk::new(1);
-    for kib in [64, 64, 16, 0] {
-        assert_eq!(
-            (open_with(&disk, kib * KIB).reserved_bytes(), disk.used()),
-            (kib * KIB, kib * KIB)
-        );
+    for size_kib in [64, 64, 16, 0] {
+        assert_eq!(open_reserve_with_size(&disk, size_kib * KIB).reserved_bytes(), size_kib * KIB);
+        assert_eq!(disk.used(), size_kib * KIB);
     }
-    assert!(disk.contents(PATH).is_none());
+    assert!(disk.contents(RESERVE_PATH).is_none());
 }
 
 #[test]
-fn a_small_disk_gives_a_sixteenth() {
+fn reserve_is_capped_at_one_sixteenth_of_disk() {
     let disk = SimDisk::new(1);
     disk.set_capacity(Some(160 * KIB));
-    assert_eq!(open(&disk).reserved_bytes(), 10 * KIB);
+    assert_eq!(open_reserve(&disk).reserved_bytes(), 10 * KIB);
 }
 
 #[test]
-fn a_reserve_that_never_had_room_is_not_used_up() {
+fn reserve_that_was_never_allocated_is_not_used_up() {
     let disk = SimDisk::new(1);
     disk.install("/other", &[0; 1_900 * KIB as usize]);
     disk.set_capacity(Some(2_000 * KIB));
-    let reserve = open(&disk);
+    let reserve = open_reserve(&disk);
     assert!(!reserve.is_used_up() && reserve.release() == 0);
-    // A quota refuses the allocation that the statistics allow.
+
+    // Simulate a quota: the statistics show free space, but the allocation fails.
     disk.set_capacity(Some(disk.used()));
-    assert!(reserve.fill(ROOMY).is_err());
-    assert!(!open(&disk).is_used_up());
+    assert!(reserve.fill(EMPTY_DISK_STATS).is_err());
+    assert!(!open_reserve(&disk).is_used_up());
 }
 
-/// An allocation that fails half-way leaves no blocks behind.
 #[test]
-fn a_reserve_that_cannot_be_synced_is_not_held() {
+fn reserve_fill_frees_its_blocks_if_sync_fails() {
     let disk = SimDisk::new(1);
-    let reserve = open(&disk);
+    let reserve = open_reserve(&disk);
     reserve.release();
+
     disk.fail(FailingCall::Sync, 1);
-    assert!(reserve.fill(ROOMY).is_err());
+    assert!(reserve.fill(EMPTY_DISK_STATS).is_err());
     assert_eq!((reserve.reserved_bytes(), disk.used()), (0, 0));
-    assert!(reserve.fill(ROOMY).is_ok());
+    assert!(reserve.fill(EMPTY_DISK_STATS).is_ok());
 }
 
 #[test]
-fn a_used_up_reserve_is_known_after_a_power_cut() {
+fn reserve_stays_used_up_after_power_cut() {
     let disk = SimDisk::new(1);
-    let reserve = open(&disk);
-    ["/", "/m"].iter().for_each(|dir| disk.sync_dir(dir.as_ref()).expect("there"));
+    let reserve = open_reserve(&disk);
+    for dir in ["/", "/m"] {
+        disk.sync_dir(dir.as_ref()).expect("the sync succeeds");
+    }
     reserve.release();
-    let after = disk.crash_with(Unsynced::Lost, 1);
-    after.install("/other", &[0; 1_900 * KIB as usize]);
-    after.set_capacity(Some(2_000 * KIB));
-    assert!(open(&after).is_used_up());
+
+    let crashed_disk = disk.crash_with(Unsynced::Lost, 1);
+    crashed_disk.install("/other", &[0; 1_900 * KIB as usize]);
+    crashed_disk.set_capacity(Some(2_000 * KIB));
+    assert!(open_reserve(&crashed_disk).is_used_up());
 }
 
 #[test]
-fn released_reserve_refills_with_the_free_space_that_sufficed_before() {
+fn released_reserve_refills_without_needing_extra_free_space() {
     let disk = SimDisk::new(1);
-    let reserve = open_with(&disk, 4 * DISK_FULL_BYTES);
+    let reserve = open_reserve_with_size(&disk, 4 * DISK_FULL_BYTES);
     disk.set_capacity(Some(disk.used() + DISK_FULL_BYTES));
     assert_eq!(reserve.release(), 4 * DISK_FULL_BYTES);
 
-    reserve.fill(FsStats { total: 1 << 30, ..ROOMY }).expect("the reserve fits again");
+    reserve.fill(FsStats { total: 1 << 30, ..EMPTY_DISK_STATS }).expect("the reserve fits again");
 
     assert_eq!(reserve.reserved_bytes(), 4 * DISK_FULL_BYTES);
 }

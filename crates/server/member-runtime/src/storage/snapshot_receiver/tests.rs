@@ -1,4 +1,4 @@
-//! Wrong files that a peer may send in the place of a db, and the installation of a right one.
+//! Tests of receiving invalid or oversized databases, and of installing valid ones.
 
 use std::sync::Arc;
 
@@ -11,94 +11,114 @@ use mainstay_types::{MemberId, Term};
 
 use super::*;
 
-fn receiving(disk: &SimDisk) -> SnapshotReceiver {
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    shared.create_dir_all(Path::new("/snap")).expect("a directory");
-    SnapshotReceiver::create(shared, "/snap".into(), Index(9), 1)
-        .expect("a file")
+fn new_receiver(disk: &SimDisk) -> SnapshotReceiver {
+    let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    shared_disk.create_dir_all(Path::new("/snap")).expect("the directory exists");
+    SnapshotReceiver::create(shared_disk, "/snap".into(), Index(9), 1)
+        .expect("the file exists")
         .expecting(Index(9))
 }
 
 #[test]
-fn a_file_that_is_no_db_gets_no_name() {
-    for rubbish in [&b""[..], b"rubbish", &[0x5a; 40_000], &[0; 16_384]] {
+fn snapshot_receiver_rejects_and_removes_non_database_file() {
+    for garbage in [&b""[..], b"rubbish", &[0x5a; 40_000], &[0; 16_384]] {
         let disk = SimDisk::new(1);
-        let mut db = receiving(&disk);
-        db.write(rubbish).expect("it is taken");
-        db.finish().expect_err("and looked at");
-        assert!(disk.list(Path::new("/snap")).expect("a directory").is_empty(), "nothing is left");
+        let mut receiver = new_receiver(&disk);
+        receiver.write(garbage).expect("the write succeeds");
+        receiver.finish().expect_err("verification fails");
+        assert!(
+            disk.list(Path::new("/snap")).expect("the directory exists").is_empty(),
+            "the file must be removed"
+        );
     }
 }
 
 #[test]
-fn a_sound_db_of_another_entry_gets_no_name() {
+fn snapshot_receiver_rejects_db_with_wrong_applied_index() {
     let disk = SimDisk::new(1);
-    drop(open(&disk));
-    let bytes = disk.contents("/db").expect("it is there");
-    let mut db = receiving(&disk);
-    db.write(&bytes).expect("it is taken");
-    let refused = db.finish().expect_err("it is of no entry");
-    assert_eq!(refused.kind(), io::ErrorKind::InvalidData, "{refused}");
-    assert!(disk.list(Path::new("/snap")).expect("a directory").is_empty(), "nothing is left");
+    drop(open_backend(&disk));
+    let bytes = disk.contents("/db").expect("the file exists");
+
+    let mut receiver = new_receiver(&disk);
+    receiver.write(&bytes).expect("the write succeeds");
+    let error = receiver.finish().expect_err("the applied index is wrong");
+
+    assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{error}");
+    assert!(
+        disk.list(Path::new("/snap")).expect("the directory exists").is_empty(),
+        "the file must be removed"
+    );
 }
 
 #[test]
-fn a_body_is_taken_while_it_fits_and_leaves_nothing_behind() {
+fn snapshot_receiver_fails_on_full_disk_and_frees_space_on_drop() {
     let disk = SimDisk::new(1);
-    let total = 64 << 20;
-    disk.set_capacity(Some(total));
+    let capacity = 64 << 20;
+    disk.set_capacity(Some(capacity));
     disk.hide_free_space();
-    let mut db = receiving(&disk);
-    let piece = vec![7; 256 << 10];
-    let refused = loop {
-        if let Err(refused) = db.write(&piece) {
-            break refused;
+
+    let mut receiver = new_receiver(&disk);
+    let chunk = vec![7; 256 << 10];
+    let error = loop {
+        if let Err(error) = receiver.write(&chunk) {
+            break error;
         }
     };
-    assert_eq!(refused.kind(), io::ErrorKind::StorageFull, "{refused}");
-    assert_eq!(db.written, total);
-    drop(db);
+    assert_eq!(error.kind(), io::ErrorKind::StorageFull, "{error}");
+    assert_eq!(receiver.bytes_written, capacity);
+
+    drop(receiver);
     assert_eq!(disk.used(), 0);
 }
 
-/// Returns a db at `index`, whose only member has that number as its id.
-fn db_at(index: u64) -> Vec<u8> {
+/// Returns a database with the applied index `index`, and a single member whose ID is also `index`.
+fn db_at_index(index: u64) -> Vec<u8> {
     let disk = SimDisk::new(1);
-    let backend = open(&disk);
+    let backend = open_backend(&disk);
     let mut batch = Batch::new((Index(index), Term(1)));
     let member = Member { id: MemberId(index), ..Member::default() };
     batch.put(Bucket::Members, member.id.to_string(), member.to_json());
     backend.append(batch);
-    backend.commit().expect("commits");
-    disk.contents("/db").expect("it is there")
+    backend.commit().expect("the commit succeeds");
+    disk.contents("/db").expect("the file exists")
 }
 
-fn open(disk: &SimDisk) -> Backend {
+fn open_backend(disk: &SimDisk) -> Backend {
     let disk = Arc::new(disk.clone());
     let options = OpenOptions::default();
-    Backend::open(disk, Path::new("/db"), options, &mut |_, _, _| {}).expect("opens")
+    Backend::open(disk, Path::new("/db"), options, &mut |_, _, _| {}).expect("opening succeeds")
 }
 
-/// The committer makes a snapshot for another member while the apply thread installs one.
+/// The committer may prepare a snapshot for a peer while the applier installs a received one.
 #[test]
-fn a_snapshot_is_of_one_db_while_received_ones_are_installed() {
+fn committed_state_is_consistent_during_concurrent_snapshot_installs() {
     let disk = SimDisk::new(1);
-    let dbs = [db_at(1), db_at(2)];
+    let dbs = [db_at_index(1), db_at_index(2)];
     disk.install("/db", &dbs[0]);
-    let backend = open(&disk);
+    let backend = open_backend(&disk);
+
     std::thread::scope(|scope| {
-        let apply = scope.spawn(|| {
+        let installer = scope.spawn(|| {
             for db in dbs.iter().cycle().take(5000) {
                 disk.install("/received", db);
-                backend.replace_db(Path::new("/received"), &mut |_, _, _| {}).expect("installs");
+                backend
+                    .replace_db(Path::new("/received"), &mut |_, _, _| {})
+                    .expect("the database is installed");
             }
         });
-        while !apply.is_finished() {
-            let CommittedState { snapshot, reader } = committed_state(&backend).expect("reads");
+
+        while !installer.is_finished() {
+            let CommittedState { snapshot, reader } =
+                committed_state(&backend).expect("the read succeeds");
             let index = snapshot.index.0;
             assert_eq!(snapshot.conf_state.voters, [MemberId(index)], "members of another db");
-            let row = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX).expect("reads");
-            assert_eq!(row.expect("an index"), index.to_be_bytes()[..], "rows of another db");
+            let row =
+                reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX).expect("the read succeeds");
+            assert_eq!(
+                row.expect("the applied index is stored"),
+                index.to_be_bytes()[..],
+                "rows of another db"
+            );
         }
     });
 }

@@ -1,16 +1,19 @@
-//! When a member treats its disk as full, and when no longer.
+//! Tests of when a disk starts and stops counting as full.
 
 use mainstay_env_sim::SimDisk;
 
 use super::*;
 
 const MIB: u64 = 1 << 20;
-const RESERVE: u64 = MIB;
+const RESERVE_BYTES: u64 = MIB;
 
-fn space_on(disk: &SimDisk, log_directory: Option<&str>) -> SpaceMonitor {
+fn new_monitor(disk: &SimDisk, log_directory: Option<&str>) -> SpaceMonitor {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    ["/m", "/log"].iter().for_each(|dir| disk.create_dir_all(dir.as_ref()).expect("made"));
-    let reserve = Reserve::open(&disk, Path::new("/m"), RESERVE);
+    for dir in ["/m", "/log"] {
+        disk.create_dir_all(dir.as_ref()).expect("the directory is created");
+    }
+
+    let reserve = Reserve::open(&disk, Path::new("/m"), RESERVE_BYTES);
     let log_directory = log_directory.map(PathBuf::from);
     SpaceMonitor::new(
         MemberDirs { disk, reserve, directory: "/m".into(), log_directory },
@@ -18,81 +21,98 @@ fn space_on(disk: &SimDisk, log_directory: Option<&str>) -> SpaceMonitor {
     )
 }
 
-/// Leaves `free` bytes on a disk, whose other files take the rest.
-fn leave(disk: &SimDisk, free: u64) {
+/// Fills the disk with a ballast file until exactly `free_bytes` are left.
+fn set_free_space(disk: &SimDisk, free_bytes: u64) {
     disk.set_capacity(None);
     disk.install("/ballast", &[]);
-    let ballast = disk.open("/ballast".as_ref(), OpenMode::ReadWrite).expect("there");
-    ballast.set_len(20 * MIB - disk.used() - free).expect("grows");
+    let ballast = disk.open("/ballast".as_ref(), OpenMode::ReadWrite).expect("the file exists");
+    ballast.set_len(20 * MIB - disk.used() - free_bytes).expect("the ballast file grows");
     disk.set_capacity(Some(20 * MIB));
 }
 
-fn is_full_with(disk: &SimDisk, space: &SpaceMonitor, free: u64) -> bool {
-    leave(disk, free);
-    (0..DISTRUST_EVERY).for_each(|_| space.refresh());
-    space.is_full()
+/// Sets the free space, runs enough checks to force a probe, and returns whether the disk is full.
+fn is_full_with_free_bytes(disk: &SimDisk, monitor: &SpaceMonitor, free_bytes: u64) -> bool {
+    set_free_space(disk, free_bytes);
+    for _ in 0..CHECKS_PER_FORCED_PROBE {
+        monitor.refresh();
+    }
+    monitor.is_full()
 }
 
 #[test]
-fn disk_recovers_with_the_free_space_that_sufficed_before() {
+fn disk_becomes_full_and_recovers_at_same_threshold() {
     let disk = SimDisk::new(1);
-    let space = space_on(&disk, None);
-    let full_with = |free| is_full_with(&disk, &space, free);
-    assert!(!full_with(DISK_FULL_BYTES));
-    assert!(full_with(DISK_FULL_BYTES - 1));
-    assert_eq!(space.free(), DISK_FULL_BYTES - 1);
-    assert!(!full_with(DISK_FULL_BYTES));
-    assert_eq!(space.reserved_bytes(), RESERVE, "only a writer gives the reserve up");
+    let monitor = new_monitor(&disk, None);
+    let is_full_with = |free_bytes| is_full_with_free_bytes(&disk, &monitor, free_bytes);
+
+    assert!(!is_full_with(DISK_FULL_BYTES));
+    assert!(is_full_with(DISK_FULL_BYTES - 1));
+    assert_eq!(monitor.free(), DISK_FULL_BYTES - 1);
+    assert!(!is_full_with(DISK_FULL_BYTES));
+    assert_eq!(monitor.reserved_bytes(), RESERVE_BYTES, "only a writer releases the reserve");
 }
 
-/// Only the blocks for root are left, and the member runs as root.
+/// Only the blocks reserved for root are left, and the member runs as root.
 #[test]
-fn a_disk_whose_statistics_show_no_room_is_not_full_while_writes_fit() {
+fn disk_reporting_no_free_space_is_not_full_while_allocations_succeed() {
     let disk = SimDisk::new(1);
-    let space = space_on(&disk, None);
+    let monitor = new_monitor(&disk, None);
     disk.hide_free_space();
-    assert!(!is_full_with(&disk, &space, DISK_FULL_BYTES));
-    assert!(is_full_with(&disk, &space, 0) && space.release_reserve(DiskUser::Db));
-    assert!(!is_full_with(&disk, &space, DISK_HEADROOM_BYTES));
+
+    assert!(!is_full_with_free_bytes(&disk, &monitor, DISK_FULL_BYTES));
+    assert!(is_full_with_free_bytes(&disk, &monitor, 0));
+    assert!(monitor.release_reserve(DiskUser::Db));
+    assert!(!is_full_with_free_bytes(&disk, &monitor, DISK_HEADROOM_BYTES));
 }
 
 #[test]
-fn a_used_up_reserve_keeps_the_disk_full_also_after_a_restart() {
+fn used_up_reserve_keeps_disk_full_across_restart() {
     let disk = SimDisk::new(1);
-    let before = space_on(&disk, None);
-    leave(&disk, 0);
-    assert!(before.release_reserve(DiskUser::Log) && !before.release_reserve(DiskUser::Db));
-    assert!(is_full_with(&disk, &before, RESERVE));
-    let after = space_on(&disk, None);
-    assert!(is_full_with(&disk, &after, 2 * RESERVE - 1));
-    assert!(!is_full_with(&disk, &after, 2 * RESERVE) && after.reserved_bytes() == RESERVE);
+    let monitor = new_monitor(&disk, None);
+    set_free_space(&disk, 0);
+    assert!(monitor.release_reserve(DiskUser::Log));
+    assert!(!monitor.release_reserve(DiskUser::Db));
+    assert!(is_full_with_free_bytes(&disk, &monitor, RESERVE_BYTES));
+
+    let restarted_monitor = new_monitor(&disk, None);
+    assert!(is_full_with_free_bytes(&disk, &restarted_monitor, 2 * RESERVE_BYTES - 1));
+    assert!(!is_full_with_free_bytes(&disk, &restarted_monitor, 2 * RESERVE_BYTES));
+    assert_eq!(restarted_monitor.reserved_bytes(), RESERVE_BYTES);
 }
 
 #[test]
-fn a_writer_that_waits_keeps_the_disk_full_whatever_a_probe_finds() {
+fn blocked_writer_keeps_disk_full_despite_free_space() {
     let disk = SimDisk::new(1);
-    let space = space_on(&disk, None);
-    assert!(space.set_db_full(true) && !space.set_db_full(true));
-    assert!(is_full_with(&disk, &space, DISK_HEADROOM_BYTES));
-    assert!(space.set_db_full(false) && is_full_with(&disk, &space, DISK_FULL_BYTES - 1));
-    assert!(!is_full_with(&disk, &space, DISK_FULL_BYTES));
+    let monitor = new_monitor(&disk, None);
+    assert!(monitor.set_db_full(true));
+    assert!(!monitor.set_db_full(true));
+    assert!(is_full_with_free_bytes(&disk, &monitor, DISK_HEADROOM_BYTES));
+
+    assert!(monitor.set_db_full(false));
+    assert!(is_full_with_free_bytes(&disk, &monitor, DISK_FULL_BYTES - 1));
+    assert!(!is_full_with_free_bytes(&disk, &monitor, DISK_FULL_BYTES));
 }
 
 #[test]
-fn only_a_log_without_a_reserve_keeps_the_end_of_its_segment_free() {
+fn low_log_headroom_marks_disk_full_only_with_separate_wal_dir() {
     for log_directory in [None, Some("/log")] {
         let disk = SimDisk::new(1);
-        let space = space_on(&disk, log_directory);
-        leave(&disk, DISK_HEADROOM_BYTES);
-        space.check_room_of_log();
-        assert!(!space.is_full(), "the log can grow");
-        leave(&disk, DISK_HEADROOM_BYTES - 1);
-        space.check_room_of_log();
-        assert_eq!(space.is_full(), log_directory.is_some());
-        assert_eq!(is_full_with(&disk, &space, DISK_HEADROOM_BYTES - 1), log_directory.is_some());
-        assert!(!is_full_with(&disk, &space, DISK_HEADROOM_BYTES));
-        assert_eq!(space.release_reserve(DiskUser::Log), log_directory.is_none());
-        while space.release_reserve(DiskUser::Db) {}
-        assert!(space.is_log_short(), "both directories lie on one disk");
+        let monitor = new_monitor(&disk, log_directory);
+        set_free_space(&disk, DISK_HEADROOM_BYTES);
+        monitor.check_log_headroom();
+        assert!(!monitor.is_full(), "the log can grow");
+
+        set_free_space(&disk, DISK_HEADROOM_BYTES - 1);
+        monitor.check_log_headroom();
+        assert_eq!(monitor.is_full(), log_directory.is_some());
+        assert_eq!(
+            is_full_with_free_bytes(&disk, &monitor, DISK_HEADROOM_BYTES - 1),
+            log_directory.is_some()
+        );
+        assert!(!is_full_with_free_bytes(&disk, &monitor, DISK_HEADROOM_BYTES));
+
+        assert_eq!(monitor.release_reserve(DiskUser::Log), log_directory.is_none());
+        while monitor.release_reserve(DiskUser::Db) {}
+        assert!(monitor.is_log_space_short(), "both directories are on one disk");
     }
 }
