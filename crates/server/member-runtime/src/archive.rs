@@ -1,7 +1,7 @@
-//! The member's side of its archive (docs/design/archive.md).
+//! The link between a member and its archive (docs/design/archive.md).
 //!
-//! The archiver reads entries from the log on the disk, so no thread of the member waits for it.
-//! The applier only publishes checkpoints, and the log thread only keeps more segments.
+//! The archiver reads entries from the WAL on disk, so no member thread ever waits for it. The
+//! applier only publishes checkpoints, and the log thread only retains additional segments.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,35 +37,46 @@ mainstay_metrics::declare! {
     others {}
 }
 
-/// What the threads of a member share with those of its archive.
+/// State shared between the member's threads and the archive's threads.
 #[derive(Debug)]
 pub struct ArchiveLink {
     /// `--archive-log-megabytes`, in segments.
     segments_max: usize,
+    /// The applier's latest checkpoint, and the term of the entry at its index.
     pub(crate) applied: ArcSwap<(Checkpoint, Term)>,
-    /// The last checkpoint of each earlier millisecond.
+    /// A queue of superseded checkpoints, which holds the last one from each millisecond.
+    // RENAME earlier=checkpoint_queue
     pub(crate) earlier: (SyncSender<Checkpoint>, Mutex<Receiver<Checkpoint>>),
-    /// The first index that the log keeps. All of it is kept until the archiver has a position.
-    needed: AtomicU64,
-    /// This member has applied every write that was acknowledged before this time.
+    /// The first log index that the archiver still needs. Zero until the archiver has a
+    /// position, so that the whole log is retained.
+    first_needed_index: AtomicU64,
+    /// This member has applied every write that was acknowledged before this Unix time.
+    // RENAME confirmed=confirmed_until_ms
     pub(crate) confirmed: AtomicU64,
-    /// A timeline's id, and the time up to which it has all writes.
-    complete_until: Mutex<(u64, u64)>,
-    /// A timeline's id, and the time beyond which no restore from it is known to work.
-    restorable_max: Mutex<(u64, u64)>,
-    /// The metrics.
+    /// The time up to which the timeline contains all writes.
+    complete_until: Mutex<TimelinePoint>,
+    /// The latest time to which a restore from the timeline is known to work.
+    restorable_max: Mutex<TimelinePoint>,
+    /// The `mainstay_archive_*` metrics.
     pub stats: ArchiveStats,
 }
 
+/// A point in time on a specific timeline.
+#[derive(Clone, Copy, Debug, Default)]
+struct TimelinePoint {
+    timeline_id: u64,
+    unix_ms: u64,
+}
+
 impl ArchiveLink {
-    /// Makes a link that keeps at most `log_bytes` of the log for the archive.
+    /// Creates a link that retains at most `log_bytes` of the WAL for the archive.
     pub fn new(log_bytes: u64) -> ArchiveLink {
         let (sender, receiver) = sync_channel(ARCHIVE_CHECKPOINTS_MAX / 2);
         ArchiveLink {
             segments_max: usize::try_from(log_bytes / WAL_SEGMENT_BYTES).unwrap_or(usize::MAX),
             applied: ArcSwap::default(),
             earlier: (sender, Mutex::new(receiver)),
-            needed: AtomicU64::new(0),
+            first_needed_index: AtomicU64::new(0),
             confirmed: AtomicU64::new(0),
             complete_until: Mutex::default(),
             restorable_max: Mutex::default(),
@@ -73,74 +84,92 @@ impl ArchiveLink {
         }
     }
 
-    /// Publishes the state behind a turn of the applier. Never blocks.
-    pub(crate) fn publish(&self, (index, term): (Index, Term), revision: i64, wall: Duration) {
-        let time = wall.as_millis() as u64;
-        let new = Checkpoint { index: index.0, revision, time, complete_until: 0 };
-        let (before, _) = **self.applied.load();
-        if new.index == before.index {
+    /// Publishes a checkpoint after a turn of the applier. Never blocks.
+    pub(crate) fn publish(&self, (index, term): (Index, Term), revision: i64, wall_time: Duration) {
+        let unix_ms = wall_time.as_millis() as u64;
+        let current = Checkpoint { index: index.0, revision, time: unix_ms, complete_until: 0 };
+        let (previous, _) = **self.applied.load();
+        if current.index == previous.index {
             return;
         }
-        if before.index != 0 && before.time != new.time {
-            // No confirmation that has ended waited for the new entries.
+
+        if previous.index != 0 && previous.time != current.time {
+            // No completed confirmation has waited for the new entries, so the previous
+            // checkpoint already covers the confirmed time.
             let complete_until = self.confirmed.load(Ordering::SeqCst);
-            // While the archiver hangs, the entries get the time of a later checkpoint.
-            let _ = self.earlier.0.try_send(Checkpoint { complete_until, ..before });
+            // If the archiver hangs and the queue is full, the checkpoint is dropped. Its
+            // entries then get the timestamp of a later checkpoint.
+            let _ = self.earlier.0.try_send(Checkpoint { complete_until, ..previous });
         }
-        self.applied.store(Arc::new((new, term)));
+
+        self.applied.store(Arc::new((current, term)));
     }
 
-    /// Returns the first index that the log should keep, and the most segments for that.
+    /// Returns the first index that the WAL should retain, and the maximum number of segments
+    /// to retain for that purpose.
+    // RENAME kept_log=log_retention
     pub(crate) fn kept_log(&self) -> (Index, usize) {
-        (Index(self.needed.load(Ordering::Relaxed)), self.segments_max)
+        (Index(self.first_needed_index.load(Ordering::Relaxed)), self.segments_max)
     }
 
-    /// Notes that a linearizable read has succeeded, which began at this time of day.
-    pub fn confirm(&self, begun: Duration) {
-        self.confirmed.store(begun.as_millis() as u64, Ordering::SeqCst);
+    /// Records the success of a linearizable read that began at the Unix time `started_at`.
+    // RENAME confirm=record_linearizable_read
+    pub fn confirm(&self, started_at: Duration) {
+        self.confirmed.store(started_at.as_millis() as u64, Ordering::SeqCst);
     }
 
-    /// Takes over the state of the archiver.
+    /// Updates the log retention and the metrics from the archiver's current state.
     pub fn update(&self, archiver: &Archiver) {
         let position = archiver.position();
         if let Some(position) = position {
-            self.needed.store(position.needed().0, Ordering::Relaxed);
-            *self.complete_until.lock() = (position.timeline_id, position.complete_until);
+            self.first_needed_index.store(position.needed().0, Ordering::Relaxed);
+            *self.complete_until.lock() = TimelinePoint {
+                timeline_id: position.timeline_id,
+                unix_ms: position.complete_until,
+            };
         }
+
         self.stats.active.set(archiver.is_writing().into());
         self.stats.timeline.set(position.map_or(0, |position| position.timeline).into());
         self.stats.conflict.set(archiver.has_conflict().into());
     }
 
-    /// Takes over what the keeper has seen.
+    /// Updates the metrics from the most recent listing of the archive store.
     pub fn update_bases(&self, keeper: &Keeper) {
-        *self.restorable_max.lock() = keeper.restorable_max();
+        let (timeline_id, unix_ms) = keeper.restorable_max();
+        *self.restorable_max.lock() = TimelinePoint { timeline_id, unix_ms };
+
         if let Some(listing) = keeper.listing() {
-            let seconds = |millis: u64| (millis / 1000).cast_signed();
+            let to_seconds = |millis: u64| (millis / 1000).cast_signed();
             let health = listing.health();
-            self.stats.base.set(seconds(health.newest_base));
-            self.stats.oldest_base.set(seconds(health.oldest_base));
-            self.stats.verified.set(seconds(health.verified));
+            self.stats.base.set(to_seconds(health.newest_base));
+            self.stats.oldest_base.set(to_seconds(health.oldest_base));
+            self.stats.verified.set(to_seconds(health.verified));
         }
     }
 
-    /// Adds the metrics to a scrape. Only success moves the restorable time, so it also grows old
-    /// while a thread of the archive hangs.
-    pub fn report(&self, table: &mut Table, wall: Duration) {
+    /// Adds the metrics to a scrape. The restorable time advances only on success, so the
+    /// reported lag also grows while an archive thread hangs.
+    pub fn report(&self, table: &mut Table, wall_time: Duration) {
         self.stats.report(table);
-        let (written, complete_until) = *self.complete_until.lock();
-        let (listed, max) = *self.restorable_max.lock();
-        let until =
-            Duration::from_millis(if written == listed { complete_until.min(max) } else { 0 });
+
+        let complete_until = *self.complete_until.lock();
+        let restorable_max = *self.restorable_max.lock();
+        let restorable_until = if complete_until.timeline_id == restorable_max.timeline_id {
+            Duration::from_millis(complete_until.unix_ms.min(restorable_max.unix_ms))
+        } else {
+            Duration::ZERO
+        };
+
         table.gauge(
             "mainstay_archive_restorable_timestamp_seconds",
             "Unix time up to which all acknowledged writes are known to be restorable; 0 if none.",
-            until.as_secs_f64(),
+            restorable_until.as_secs_f64(),
         );
         table.gauge(
             "mainstay_archive_lag_seconds",
             "Age of mainstay_archive_restorable_timestamp_seconds by this member's clock.",
-            wall.saturating_sub(until).as_secs_f64(),
+            wall_time.saturating_sub(restorable_until).as_secs_f64(),
         );
     }
 }

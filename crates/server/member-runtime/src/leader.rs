@@ -1,4 +1,4 @@
-//! Periodic tasks, most of which only a leader has.
+//! Periodic tasks, most of which run only on the leader.
 
 mod auto_compaction;
 pub(crate) mod background;

@@ -1,6 +1,6 @@
-//! Counters about other members, for `/metrics` (`etcd_network_*`).
+//! Per-peer network metrics for `/metrics` (`etcd_network_*`).
 //!
-//! The `peer` crate updates them, and `metrics` shows them.
+//! The `peer` crate updates them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use mainstay_metrics::{Counter, Gauge, Histogram};
 
-/// Counters about one other member.
+/// Network metrics for one peer.
 #[derive(Debug)]
 pub struct PeerStats {
     /// `etcd_network_active_peers`: 1 while the last attempt to connect or send succeeded.
@@ -28,45 +28,51 @@ pub struct PeerStats {
     pub received_failures: Counter,
     /// `etcd_network_peer_round_trip_time_seconds`.
     pub round_trip: Histogram,
-    /// `etcd_network_snapshot_send_success`, and so on.
+    /// The `etcd_network_snapshot_send_*` metrics.
     pub snapshots_sent: SnapshotStats,
-    /// `etcd_network_snapshot_receive_success`, and so on.
+    /// The `etcd_network_snapshot_receive_*` metrics.
     pub snapshots_received: SnapshotStats,
 }
 
-/// Counters of snapshots in one direction.
+/// Metrics for snapshot transfers in one direction.
 #[derive(Debug)]
+// RENAME SnapshotStats=SnapshotTransferStats
 pub struct SnapshotStats {
-    /// `*_success`.
+    /// Number of completed transfers (`*_success`).
+    // RENAME done=successes
     pub done: Counter,
-    /// `*_failures`.
+    /// Number of failed or cancelled transfers (`*_failures`).
+    // RENAME failed=failures
     pub failed: Counter,
-    /// `*_inflights_total` (a gauge despite its name).
+    /// Number of transfers in progress (`*_inflights_total`, a gauge despite its name).
     pub in_flight: Gauge,
-    /// `*_total_duration_seconds`.
+    /// Duration of completed transfers (`*_total_duration_seconds`).
     pub duration: Histogram,
 }
 
 impl SnapshotStats {
-    /// Counts a snapshot as in progress until the returned value is dropped. The snapshot has
-    /// failed unless [`TransferGuard::done`] was called.
+    /// Counts a transfer as in progress until the returned guard is dropped. The transfer
+    /// counts as failed unless [`TransferGuard::done`] is called.
+    // RENAME begin=begin_transfer
     pub fn begin(&self) -> TransferGuard<'_> {
         self.in_flight.inc();
-        TransferGuard { stats: self, done: false }
+        TransferGuard { stats: self, has_succeeded: false }
     }
 }
 
-/// A snapshot in progress. Counts as failed if the transfer is cancelled and drops this value.
+/// Tracks a snapshot transfer. Dropping the guard before completion records a failure.
 #[derive(Debug)]
+// RENAME TransferGuard=SnapshotTransferGuard
 pub struct TransferGuard<'a> {
     stats: &'a SnapshotStats,
-    done: bool,
+    has_succeeded: bool,
 }
 
 impl TransferGuard<'_> {
-    /// Counts the snapshot as completed, `elapsed` after its start.
+    /// Records a successful transfer that took `elapsed`.
+    // RENAME done=record_success
     pub fn done(mut self, elapsed: Duration) {
-        self.done = true;
+        self.has_succeeded = true;
         self.stats.done.inc();
         self.stats.duration.observe(elapsed);
     }
@@ -74,8 +80,8 @@ impl TransferGuard<'_> {
 
 impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
-        // In this order, a reader of the metrics never misses the transfer.
-        if !self.done {
+        // Count the failure before lowering the gauge, so that a scrape never misses the transfer.
+        if !self.has_succeeded {
             self.stats.failed.inc();
         }
         self.stats.in_flight.dec();
@@ -109,19 +115,21 @@ impl Default for PeerStats {
     }
 }
 
-/// Counters about all other members. Counters of removed members remain.
+/// Network metrics for all peers, including removed members.
 #[derive(Debug, Default)]
 pub struct NetworkStats {
     peers: Mutex<BTreeMap<MemberId, Arc<PeerStats>>>,
 }
 
 impl NetworkStats {
-    /// Returns the counters of `member`, which begin at zero.
+    /// Returns the metrics for `member`, creating them on first use.
+    // RENAME of=for_peer
     pub fn of(&self, member: MemberId) -> Arc<PeerStats> {
         Arc::clone(self.peers.lock().entry(member).or_default())
     }
 
-    /// Returns all counters, ordered by member id.
+    /// Returns the metrics of every peer, ordered by member ID.
+    // RENAME all=all_peers
     pub fn all(&self) -> Vec<(MemberId, Arc<PeerStats>)> {
         let peers = self.peers.lock();
         peers.iter().map(|(member, stats)| (*member, Arc::clone(stats))).collect()

@@ -1,4 +1,4 @@
-//! The other members: how messages reach them, and which versions are refused.
+//! Communication with peers: the transport interface, and protection from incompatible versions.
 
 pub(crate) mod auth_barrier;
 pub(crate) mod transport;

@@ -1,7 +1,8 @@
 //! Metrics that the member's threads record, for `/metrics`.
 //!
-//! Frequent values are atomics, so that a thread records without a lock. The names are those of etcd
-//! 3.7.1, where some gauges end in `_total` and some counters do not.
+//! Frequently updated values are atomics, so recording them takes no lock. The metric names match
+//! etcd 3.7.1, where some gauges end in `_total` and some counters do not. The doc comment of
+//! each declared metric is also its `# HELP` text.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,14 +16,16 @@ use parking_lot::Mutex;
 
 /// Counts of rare events, by reason.
 #[derive(Debug, Default)]
+// RENAME Reasons=ReasonCounts
 pub struct Reasons(Mutex<BTreeMap<String, u64>>);
 
 impl Reasons {
-    /// Adds one. After [`METRIC_REASONS_MAX`] different reasons, any other counts as `other`.
+    /// Increments the count for `reason`. Once there are [`METRIC_REASONS_MAX`] distinct
+    /// reasons, new ones are counted as `other`.
     pub fn inc(&self, reason: &str) {
         let mut counts = self.0.lock();
-        let known = counts.contains_key(reason) || counts.len() < METRIC_REASONS_MAX;
-        let reason = if known { reason } else { "other" };
+        let has_own_label = counts.contains_key(reason) || counts.len() < METRIC_REASONS_MAX;
+        let reason = if has_own_label { reason } else { "other" };
         *counts.entry(reason.to_owned()).or_default() += 1;
     }
 
@@ -43,22 +46,23 @@ pub struct ApplyStats {
 
 impl Default for ApplyStats {
     fn default() -> ApplyStats {
-        let durations = || Histogram::exponential(1e-4, 2.0, 20);
-        ApplyStats { success: durations(), failure: durations() }
+        let new_histogram = || Histogram::exponential(1e-4, 2.0, 20);
+        ApplyStats { success: new_histogram(), failure: new_histogram() }
     }
 }
 
-/// Threads that have had work and made no progress for seconds.
+/// Threads that have pending work but have made no progress for several seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StuckThreads {
-    /// Their names, as in ARCHITECTURE.md.
+    /// The thread names, as listed in ARCHITECTURE.md.
     pub names: Vec<String>,
-    /// Whether one of them has been stuck for a minute, which fails liveness probes.
+    /// Whether any thread has been stuck for a minute, which makes liveness probes fail.
+    // RENAME is_long=fails_liveness
     pub is_long: bool,
 }
 
 mainstay_metrics::declare! {
-    /// Everything that the member's threads record.
+    /// All metrics recorded by the member's threads.
     #[derive(Debug)]
     pub struct Stats {
         /// How long syncs of the WAL took.
@@ -165,15 +169,15 @@ mainstay_metrics::declare! {
     others {
         /// `etcd_server_learner_promote_failures`, by reason.
         pub learners_not_promoted: Reasons,
-        /// `etcd_server_apply_duration_seconds`, by the number of the [`Op`].
+        /// `etcd_server_apply_duration_seconds`, indexed by [`Op`].
         pub apply: [ApplyStats; Op::ALL.len()],
         /// `mainstay_raft_round_interval_seconds`: interval after the last round, in microseconds.
         pub round_interval_micros: Gauge,
-        /// `mainstay_stuck_threads`, and the health endpoints.
+        /// The watchdog's latest result, for `mainstay_stuck_threads` and the health endpoints.
         pub stuck: ArcSwap<StuckThreads>,
-        /// Slow writes of the log.
+        /// Delays caused by slow WAL writes.
         pub log_delays: crate::delays::Delays,
-        /// Slow entries.
+        /// Delays caused by entries that were slow to apply.
         pub apply_delays: crate::delays::Delays,
         /// Receives the member's events.
         pub cluster_events: mainstay_events::Events,
@@ -183,23 +187,25 @@ mainstay_metrics::declare! {
 }
 
 impl Stats {
-    /// Records an entry that was applied within `took`.
+    /// Records the metrics for an entry that took `elapsed` to apply.
     pub(crate) fn record_applied(
         &self,
         op: Option<Op>,
         outcome: &Result<Reply, ApplyError>,
         counts: Counts,
-        leases: &[LeaseChange],
-        took: Duration,
+        lease_changes: &[LeaseChange],
+        elapsed: Duration,
     ) {
         let Some(op) = op else { return };
-        let outcomes = &self.apply[op as usize];
-        // A compacted revision is a response, not a failure (etcd, `dispatch`).
-        let success = matches!(outcome, Ok(_) | Err(ApplyError::Compacted));
-        let histogram = if success { &outcomes.success } else { &outcomes.failure };
-        histogram.observe(took);
+
+        let op_stats = &self.apply[op as usize];
+        // A `Compacted` error counts as a success (etcd, `dispatch`).
+        let is_success = matches!(outcome, Ok(_) | Err(ApplyError::Compacted));
+        let histogram = if is_success { &op_stats.success } else { &op_stats.failure };
+        histogram.observe(elapsed);
+
         self.record_counts(counts);
-        for change in leases {
+        for change in lease_changes {
             match change {
                 LeaseChange::Granted(lease) => {
                     self.leases_granted.inc();
@@ -213,19 +219,20 @@ impl Stats {
         }
     }
 
-    /// Records what a transaction did to the keys.
+    /// Records the key-value operations that a transaction performed.
     fn record_counts(&self, counts: Counts) {
         let Counts { ranges, puts, deletes, put_bytes, txns } = counts;
-        for (counter, n) in [
+        for (counter, count) in [
             (&self.ranges, ranges),
             (&self.puts, puts),
             (&self.deletes, deletes),
             (&self.txns, txns),
         ] {
-            if n > 0 {
-                counter.inc_by(n);
+            if count > 0 {
+                counter.inc_by(count);
             }
         }
+
         if put_bytes > 0 {
             self.put_bytes.inc_by(i64::try_from(put_bytes).unwrap_or(i64::MAX));
         }

@@ -1,4 +1,4 @@
-//! Means of the member's threads: queues, the read pool, and the reason for a stop.
+//! Threading infrastructure: queues, the read pool, the stop signal and the watchdog.
 
 pub(crate) mod part;
 pub(crate) mod queue;

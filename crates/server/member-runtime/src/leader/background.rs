@@ -1,7 +1,7 @@
 //! Periodic tasks of a member.
 //!
-//! Every member publishes its name and URLs, and watches its disk and its log. A leader also
-//! revokes expired leases, makes lease checkpoints, and compacts if the flags say so.
+//! Every member publishes its name and client URLs, and monitors its disk and its WAL. The leader
+//! also revokes expired leases, checkpoints leases, and runs auto-compaction if it is configured.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,42 +24,41 @@ use crate::storage::log_thread::warn_of_slow_sync;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
 
-/// Time between two runs of the tasks.
+/// Interval between runs of the periodic tasks.
 const TASK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a member waits for its own attributes before it proposes them again.
-const PUBLISH_RETRY: Duration = Duration::from_secs(2);
-/// Time between two checks whether the start is complete.
-const START_CHECK_INTERVAL: Duration = Duration::from_millis(2);
-/// How long a start waits for the cluster while this member refuses to talk to some members. After
-/// that the member stops, with the reason for the refusal.
+/// How long a member waits for its attributes to be applied before it proposes them again.
+const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which the member checks whether startup is complete.
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How long startup waits for the cluster while this member rejects incompatible peers. After
+/// that, the member stops and reports the incompatibility.
 const INCOMPATIBLE_PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reason why a starting member stops before it serves.
+/// An error that stops a member during startup, before it serves clients.
 #[derive(Debug, thiserror::Error)]
-enum StartError {
+enum StartupCheckError {
     #[error(transparent)]
     Corruption(#[from] InitialCheckError),
     #[error(transparent)]
     Peer(Box<IncompatiblePeer>),
 }
 
-/// The part of the background thread.
+/// The periodic tasks that run on the background thread.
 pub(crate) struct BackgroundTasks {
     shared: Arc<Shared>,
     /// Closes when the member stops.
     stop: Receiver<()>,
-    /// Set once the member has published itself and serves.
+    /// Set once the member has published its attributes and can serve clients.
     ready: watch::Sender<bool>,
     started_at: Duration,
-    /// When this member last proposed its attributes.
-    published_at: Option<Duration>,
-    /// Answer to the read that ends the start.
-    first_read: Option<PendingRead>,
+    attributes_proposed_at: Option<Duration>,
+    /// The pending linearizable read that completes startup.
+    startup_read: Option<PendingRead>,
     compactor: Option<AutoCompactor>,
     full_disk: FullDisk,
     checkpoints: LeaseCheckpoints,
     expiry: LeaseExpiry,
-    next_tasks: Duration,
+    next_run_at: Duration,
 }
 
 impl Part for BackgroundTasks {
@@ -68,17 +67,19 @@ impl Part for BackgroundTasks {
         if is_ready {
             return NextTurn::OnInput(Some(self.run_when_due()));
         }
-        if let Err(reason) = self.continue_start() {
+
+        if let Err(reason) = self.advance_startup() {
             tracing::error!("{reason}");
             self.shared.stop.fail(reason.to_string());
             return NextTurn::Never;
         }
+
         let now = self.shared.clock.now();
-        if now >= self.next_tasks {
+        if now >= self.next_run_at {
             self.full_disk.run(&self.shared, false);
-            self.next_tasks = now + TASK_INTERVAL;
+            self.next_run_at = now + TASK_INTERVAL;
         }
-        NextTurn::OnInput(Some(now + START_CHECK_INTERVAL))
+        NextTurn::OnInput(Some(now + STARTUP_POLL_INTERVAL))
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -93,19 +94,21 @@ impl BackgroundTasks {
         ready: watch::Sender<bool>,
     ) -> BackgroundTasks {
         let now = shared.clock.now();
-        // A member may lead long before it accepts clients, such as during the corruption check.
+        // A member can become the leader long before it accepts clients, for example during
+        // the initial corruption check. Nobody can renew a lease then, so none may expire.
         shared.leases.set_starting(true);
+
         BackgroundTasks {
             stop,
             ready,
             started_at: now,
-            published_at: None,
-            first_read: None,
+            attributes_proposed_at: None,
+            startup_read: None,
             compactor: shared.options.auto_compaction.map(AutoCompactor::new),
             full_disk: FullDisk::default(),
             checkpoints: LeaseCheckpoints::default(),
             expiry: LeaseExpiry::default(),
-            next_tasks: now,
+            next_run_at: now,
             shared,
         }
     }
@@ -113,36 +116,38 @@ impl BackgroundTasks {
     /// Does the work that is due, and returns the time of the next turn.
     fn run_when_due(&mut self) -> Duration {
         let now = self.shared.clock.now();
-        if now >= self.next_tasks {
+        if now >= self.next_run_at {
             self.run_tasks();
-            self.next_tasks = now + TASK_INTERVAL;
+            self.next_run_at = now + TASK_INTERVAL;
         }
-        self.expiry.run(&self.shared, now).min(self.next_tasks)
+        self.expiry.run(&self.shared, now).min(self.next_run_at)
     }
 
     fn run_tasks(&mut self) {
         self.full_disk.run(&self.shared, true);
         self.disarm_quota_alarm();
-        self.warn_of_slow_log();
+        self.warn_if_wal_write_is_slow();
         if let Some(tokens) = &self.shared.tokens {
             tokens.remove_expired(self.shared.clock.now());
         }
-        let leads = self.shared.leads();
-        self.compact(leads);
-        if leads {
+
+        let is_leader = self.shared.leads();
+        self.compact_if_due(is_leader);
+        if is_leader {
             self.checkpoints.run(&self.shared);
         } else {
             self.checkpoints.reset(&self.shared);
         }
     }
 
-    /// Proposes a compaction when one is due. A member samples revisions also while it follows, so
-    /// that a change of leader delays no compaction.
-    fn compact(&mut self, leads: bool) {
+    /// Proposes a compaction if one is due. Followers sample revisions too, so that a leader
+    /// change does not delay the next compaction.
+    fn compact_if_due(&mut self, is_leader: bool) {
         let Some(compactor) = &mut self.compactor else { return };
         let now = self.shared.clock.now();
-        let revision = self.shared.view.load().revision();
-        let Some(revision) = compactor.run(now, revision, leads) else { return };
+        let current_revision = self.shared.view.load().revision();
+        let Some(revision) = compactor.run(now, current_revision, is_leader) else { return };
+
         tracing::info!(revision, "starting auto {} compaction", compactor.mode_name());
         self.shared.propose_unacknowledged(pb::InternalRaftRequest {
             compaction: Some(pb::CompactionRequest { revision, physical: false }),
@@ -150,59 +155,66 @@ impl BackgroundTasks {
         });
     }
 
-    /// Publishes name and client URLs. The member is ready once that is applied and the cluster has
-    /// a version, which a leader's monitor sets.
+    /// Publishes this member's name and client URLs. The member becomes ready once they are
+    /// applied, the leader has set a cluster version, and the member has caught up.
     ///
     /// # Errors
-    /// Why the member must not serve.
-    fn continue_start(&mut self) -> Result<(), StartError> {
-        let published = self.is_published();
+    /// Fails if the initial corruption check fails, or if an incompatible peer blocks startup.
+    fn advance_startup(&mut self) -> Result<(), StartupCheckError> {
+        let is_published = self.is_published();
         let has_version = self.shared.membership.load().version().is_some();
-        if published && has_version && self.is_up_to_date() {
+        if is_published && has_version && self.poll_caught_up() {
             if self.shared.options.initial_corrupt_check {
-                // Waits for the other members, but no task has to run before their responses.
+                // This blocks until the peers respond, which is safe because no other
+                // background task needs to run before then.
                 CorruptionChecker::initial_check(&self.shared)?;
             }
             self.shared.leases.set_starting(self.shared.options.defers_lease_countdown);
             self.ready.send_replace(true);
             return Ok(());
         }
+
         let now = self.shared.clock.now();
         if now >= self.started_at + INCOMPATIBLE_PEER_TIMEOUT
-            && self.first_read.is_none()
-            && let Some((_, why)) = self.shared.incompatible_peers.lock().pop_first()
+            && self.startup_read.is_none()
+            && let Some((_, incompatibility)) = self.shared.incompatible_peers.lock().pop_first()
         {
-            return Err(StartError::Peer(Box::new(why)));
+            return Err(StartupCheckError::Peer(Box::new(incompatibility)));
         }
-        // A proposal may get lost on its way to a leader.
-        let due = self.published_at.is_none_or(|at| now >= at + PUBLISH_RETRY);
-        if !published && due && self.is_in_membership() {
-            self.published_at = Some(now);
+
+        // The proposal is retried because it can be lost on its way to the leader.
+        let is_proposal_due = self
+            .attributes_proposed_at
+            .is_none_or(|proposed_at| now >= proposed_at + PUBLISH_RETRY_INTERVAL);
+        if !is_published && is_proposal_due && self.is_in_membership() {
+            self.attributes_proposed_at = Some(now);
             fail_point!("beforePublishing");
             self.propose_attributes();
         }
         Ok(())
     }
 
-    /// Returns whether this member's view shows everything acknowledged before its start, and
-    /// begins the read that tells. A member that has just started may be far behind.
-    fn is_up_to_date(&mut self) -> bool {
+    /// Returns whether this member has applied every write acknowledged before it started.
+    /// Starts a linearizable read to find out, unless one is already pending.
+    fn poll_caught_up(&mut self) -> bool {
         let shared = &self.shared;
         if shared.status.only_member.load(Ordering::Acquire) {
             return true;
         }
-        match self.first_read.as_mut().map(oneshot::Receiver::try_recv) {
+
+        match self.startup_read.as_mut().map(oneshot::Receiver::try_recv) {
             Some(Ok(Ok(()))) => return true,
             Some(Err(oneshot::error::TryRecvError::Empty)) => {}
-            Some(_) => self.first_read = None,
+            // The read failed. The next call retries it.
+            Some(_) => self.startup_read = None,
             None if shared.status.leader.load(Ordering::Acquire) == 0 => {}
-            None => self.first_read = shared.begin_read().ok(),
+            None => self.startup_read = shared.begin_read().ok(),
         }
         false
     }
 
-    /// Returns whether there is a leader and the membership contains this member. Attributes of an
-    /// unknown member stop every member that applies them.
+    /// Returns whether there is a leader and the membership contains this member. Publishing
+    /// earlier is unsafe: applying the attributes of an unknown member is a fatal error.
     fn is_in_membership(&self) -> bool {
         let shared = &self.shared;
         let leader = shared.status.leader.load(Ordering::Acquire);
@@ -223,6 +235,7 @@ impl BackgroundTasks {
             name: options.name.clone(),
             client_urls: options.client_urls.clone(),
         };
+
         self.shared.propose_unacknowledged(pb::InternalRaftRequest {
             cluster_member_attr_set: Some(membershippb::ClusterMemberAttrSetRequest {
                 member_id: self.shared.identity.member.0,
@@ -232,7 +245,7 @@ impl BackgroundTasks {
         });
     }
 
-    /// Disarms this member's NOSPACE once the db is as small as `--quota-auto-disarm-percent` says.
+    /// Disarms this member's NOSPACE alarm once the database has shrunk enough.
     fn disarm_quota_alarm(&self) {
         let shared = &self.shared;
         if shared.has_quota_alarm() && self.is_far_below_quota() {
@@ -244,17 +257,17 @@ impl BackgroundTasks {
         }
     }
 
-    /// Warns of a log write that hangs, while it hangs. etcd warns only after the write has ended.
-    fn warn_of_slow_log(&self) {
+    /// Warns about a slow WAL write while it is in progress. etcd warns only after it completes.
+    fn warn_if_wal_write_is_slow(&self) {
         let shared = &self.shared;
         if !shared.space.is_log_waiting()
-            && let Some(took) = shared.log.progress().slow_for(shared.clock.now())
+            && let Some(elapsed) = shared.log.progress().slow_for(shared.clock.now())
         {
-            warn_of_slow_sync(&shared.options.events, took, &shared.options.wal_path());
+            warn_of_slow_sync(&shared.options.events, elapsed, &shared.options.wal_path());
         }
     }
 
-    /// Returns whether the db is as small as `--quota-auto-disarm-percent` says.
+    /// Returns whether the database size is at most `--quota-auto-disarm-percent` of the quota.
     fn is_far_below_quota(&self) -> bool {
         let percent = self.shared.options.quota_auto_disarm_percent;
         let quota = Quota::from_flag(self.shared.options.quota_bytes).limit();

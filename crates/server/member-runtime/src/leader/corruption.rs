@@ -1,7 +1,7 @@
 //! Corruption checks: compare the hashes of the members' key spaces (semantics 13; etcd,
 //! `corrupt.go`).
 //!
-//! A member that differs gets a CORRUPT alarm, which stops all writes until an operator has acted.
+//! A member whose hash differs gets a CORRUPT alarm, which blocks writes until it is disarmed.
 
 mod hash_comparison;
 
@@ -16,31 +16,31 @@ use crate::peers::transport::{PeerAnswer, PeerCall, PeerHash};
 use crate::request::RequestError;
 use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
-use hash_comparison::{HashTally, PeriodicCheck};
+use hash_comparison::{HashTally, HashVerdict, PeriodicCheck};
 
-/// Time between two looks at whether a check is due.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which the thread wakes up to see whether a check is due.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Hash that another member has reported; `None` if there is nothing to compare.
-type PeerReport = (MemberId, Option<PeerHash>);
+/// A peer's ID and the hash that it reported, or `None` if the request failed.
+type PeerHashReport = (MemberId, Option<PeerHash>);
 
-/// Reason why the check at the start keeps a member from serving.
+/// A failure of the initial corruption check, which prevents the member from serving.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InitialCheckError {
-    #[error("{me} failed to fetch hash ({error})")]
-    Hash { me: MemberId, error: Box<MvccError> },
+    #[error("{local_id} failed to fetch hash ({error})")]
+    Hash { local_id: MemberId, error: Box<MvccError> },
     #[error(
-        "{me} found data inconsistency with peers ({}): one of them, or this one, is damaged. \
+        "{local_id} found data inconsistency with peers ({}): one of them, or this one, is damaged. \
          Copy every member's data directory first. Replace a member only if a healthy majority \
          agrees without it in `etcdctl endpoint hashkv --cluster`, and keep its directory, which \
          may be the only copy of acknowledged writes. See \"When a member has diverged\" in \
          docs/repair.md",
         peers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
-    Inconsistent { me: MemberId, peers: Vec<MemberId> },
+    Inconsistent { local_id: MemberId, peers: Vec<MemberId> },
 }
 
-/// Reason why a periodic check did not finish.
+/// An error that prevented a periodic check from completing.
 #[derive(Debug, thiserror::Error)]
 enum PeriodicCheckError {
     #[error(transparent)]
@@ -49,135 +49,152 @@ enum PeriodicCheckError {
     CatchUp(#[from] RequestError),
 }
 
-/// State of the corruption thread.
+/// Periodically compares the leader's hashes with its peers' hashes, on a dedicated thread.
 pub(crate) struct CorruptionChecker {
     pub(crate) shared: Arc<Shared>,
-    /// Newest compaction whose hash was compared with that of every other member.
-    checked: i64,
+    /// Revision of the newest compaction whose hash all members have agreed on.
+    verified_revision: i64,
 }
 
 impl CorruptionChecker {
     pub(crate) fn new(shared: Arc<Shared>) -> CorruptionChecker {
-        CorruptionChecker { shared, checked: 0 }
+        CorruptionChecker { shared, verified_revision: 0 }
     }
 
-    /// Runs until the channel closes.
+    /// Runs the checks at their configured intervals until `stop` is closed.
     pub(crate) fn run(mut self, stop: &Receiver<()>) {
         let clock = Arc::clone(&self.shared.clock);
         let options = &self.shared.options;
-        let periodic = options.corrupt_check_every;
-        let compactions = options.compact_hash_check_every;
-        let mut last = (clock.now(), clock.now());
-        while let Err(RecvError::Timeout) = stop.recv_timeout(CHECK_INTERVAL) {
+        let periodic_interval = options.corrupt_check_every;
+        let compaction_interval = options.compact_hash_check_every;
+        let mut last_periodic_check = clock.now();
+        let mut last_compaction_check = clock.now();
+
+        while let Err(RecvError::Timeout) = stop.recv_timeout(POLL_INTERVAL) {
             let now = clock.now();
             if !self.shared.leads() {
                 continue;
             }
-            if periodic.is_some_and(|every| now >= last.0 + every) {
-                last.0 = now;
-                if let Err(error) = self.periodic_check() {
+
+            if periodic_interval.is_some_and(|interval| now >= last_periodic_check + interval) {
+                last_periodic_check = now;
+                if let Err(error) = self.run_periodic_check() {
                     tracing::warn!(%error, "failed to check hash KV");
                 }
             }
-            if compactions.is_some_and(|every| now >= last.1 + every) {
-                last.1 = now;
-                self.compact_hash_check();
+
+            if compaction_interval.is_some_and(|interval| now >= last_compaction_check + interval) {
+                last_compaction_check = now;
+                self.check_compaction_hashes();
             }
         }
     }
 
-    /// Compares this member's hash with the others' before the member serves (gate
-    /// `InitialCorruptCheck`).
+    /// Compares this member's hash with its peers' hashes before it serves clients (feature
+    /// gate `InitialCorruptCheck`).
     ///
     /// # Errors
-    /// When the hashes differ, or when this member cannot be hashed. The member must not serve
-    /// then.
+    /// Fails if the hashes differ or the local hash cannot be computed. The member must not
+    /// serve clients in either case.
+    // RENAME initial_check=run_initial_check
     pub(crate) fn initial_check(shared: &Shared) -> Result<(), InitialCheckError> {
-        let me = shared.identity.member;
-        tracing::info!("local-member-id" = %me, "starting initial corruption check");
-        let own = shared.view.load_full().hash_kv(0);
-        let own = own.map_err(|error| InitialCheckError::Hash { me, error: Box::new(error) })?;
-        let mut differ = Vec::new();
-        for (peer, report) in query_hashes(shared, own.revision) {
-            let Some(report) = report.filter(|report| report.hash != own.hash) else { continue };
-            let same_compaction = report.compact_revision == own.compact_revision;
-            let what = if same_compaction { "hash" } else { "compact revision" };
+        let local_id = shared.identity.member;
+        tracing::info!("local-member-id" = %local_id, "starting initial corruption check");
+        let local_hash = shared
+            .view
+            .load_full()
+            .hash_kv(0)
+            .map_err(|error| InitialCheckError::Hash { local_id, error: Box::new(error) })?;
+
+        let mut mismatched_peers = Vec::new();
+        for (peer, report) in fetch_peer_hashes(shared, local_hash.revision) {
+            let Some(report) = report.filter(|report| report.hash != local_hash.hash) else {
+                continue;
+            };
+            let has_same_compaction = report.compact_revision == local_hash.compact_revision;
+            let differing_field = if has_same_compaction { "hash" } else { "compact revision" };
             tracing::warn!(
-                "local-member-id" = %me,
-                "local-member-revision" = own.revision,
-                "local-member-compact-revision" = own.compact_revision,
-                "local-member-hash" = own.hash,
+                "local-member-id" = %local_id,
+                "local-member-revision" = local_hash.revision,
+                "local-member-compact-revision" = local_hash.compact_revision,
+                "local-member-hash" = local_hash.hash,
                 "remote-peer-id" = %peer,
                 "remote-peer-compact-revision" = report.compact_revision,
                 "remote-peer-hash" = report.hash,
-                "found different {what} values from remote peer"
+                "found different {differing_field} values from remote peer"
             );
-            if same_compaction {
-                differ.push(peer);
+            if has_same_compaction {
+                mismatched_peers.push(peer);
             }
         }
-        if differ.is_empty() {
-            let text = "initial corruption checking passed; no corruption";
-            tracing::info!("local-member-id" = %me, "{text}");
+
+        if mismatched_peers.is_empty() {
+            let message = "initial corruption checking passed; no corruption";
+            tracing::info!("local-member-id" = %local_id, "{message}");
             return Ok(());
         }
-        Err(InitialCheckError::Inconsistent { me, peers: differ })
+        Err(InitialCheckError::Inconsistent { local_id, peers: mismatched_peers })
     }
 
-    fn periodic_check(&self) -> Result<(), PeriodicCheckError> {
+    fn run_periodic_check(&self) -> Result<(), PeriodicCheckError> {
         let shared = &self.shared;
-        let hash = || shared.view.load_full().hash_kv(0);
-        let before = hash()?;
-        let peers = query_hashes(shared, before.revision);
+        let compute_hash = || shared.view.load_full().hash_kv(0);
+        let hash_before = compute_hash()?;
+        let reports = fetch_peer_hashes(shared, hash_before.revision);
         self.shared.catch_up()?;
-        let after = hash()?;
-        let me = shared.identity.member;
-        let check = PeriodicCheck { me, before, after };
-        if let Some((member, why)) = check.find_corrupt(&peers) {
+        let hash_after = compute_hash()?;
+
+        let local_id = shared.identity.member;
+        let check = PeriodicCheck { local_id, hash_before, hash_after };
+        if let Some((member, reason)) = check.find_corrupt(&reports) {
             mainstay_events::emit!(
                 self.shared.options.events,
                 Damage(member),
                 warn,
                 "member-id" = %member,
-                "{why}"
+                "{reason}"
             );
             self.raise_alarm(member);
         }
-        let checked = peers.iter().filter(|(_, report)| report.is_some()).count();
-        tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
+
+        let checked_peers = reports.iter().filter(|(_, report)| report.is_some()).count();
+        tracing::info!("number-of-peers-checked" = checked_peers, "finished peer corruption check");
         Ok(())
     }
 
-    /// Compares the stored hashes of compactions, the newest first, down to the first one that all
-    /// members have.
-    fn compact_hash_check(&mut self) {
+    /// Compares the stored compaction hashes, newest first, until all members agree on one or
+    /// a mismatch is found.
+    fn check_compaction_hashes(&mut self) {
         let shared = Arc::clone(&self.shared);
-        let me = shared.identity.member;
-        tracing::info!("local-member-id" = %me, "starting compact hash check");
+        let local_id = shared.identity.member;
+        tracing::info!("local-member-id" = %local_id, "starting compact hash check");
+
         let mut hashes = shared.hashes.all();
-        hashes.retain(|hash| hash.revision > self.checked);
-        let mut checked = 0;
-        for own in hashes.iter().rev() {
-            let peers = query_hashes(&shared, own.revision);
-            if peers.is_empty() {
+        hashes.retain(|hash| hash.revision > self.verified_revision);
+
+        let mut checked_hashes = 0;
+        for local_hash in hashes.iter().rev() {
+            let reports = fetch_peer_hashes(&shared, local_hash.revision);
+            if reports.is_empty() {
                 continue;
             }
-            checked += 1;
-            match HashTally::count(me, own, &peers).outcome() {
-                hash_comparison::Outcome::Same => {
-                    self.checked = own.revision;
+
+            checked_hashes += 1;
+            match HashTally::from_reports(local_id, local_hash, &reports).verdict() {
+                HashVerdict::AllMatch => {
+                    self.verified_revision = local_hash.revision;
                     break;
                 }
-                hash_comparison::Outcome::Incomplete => {}
-                hash_comparison::Outcome::Corrupt(members) => {
+                HashVerdict::Incomplete => {}
+                HashVerdict::Corrupt(members) => {
                     for member in members {
                         mainstay_events::emit!(
                             self.shared.options.events,
                             Damage(member),
                             error,
                             "member-id" = %member,
-                            "revision" = own.revision,
-                            "compact-revision" = own.compact_revision,
+                            "revision" = local_hash.revision,
+                            "compact-revision" = local_hash.compact_revision,
                             "Detected compaction hash mismatch"
                         );
                         self.raise_alarm(member);
@@ -186,11 +203,14 @@ impl CorruptionChecker {
                 }
             }
         }
-        tracing::info!("number-of-hashes-checked" = checked, "finished compaction hash check");
+        tracing::info!(
+            "number-of-hashes-checked" = checked_hashes,
+            "finished compaction hash check"
+        );
     }
 
-    /// Raises the CORRUPT alarm. [`MemberId::NONE`] means that one member is damaged, but not
-    /// which.
+    /// Raises the CORRUPT alarm for `member`. [`MemberId::NONE`] means that the corrupt member
+    /// could not be identified.
     fn raise_alarm(&self, member: MemberId) {
         self.shared.propose_unacknowledged(pb::InternalRaftRequest {
             alarm: Some(pb::AlarmRequest {
@@ -203,20 +223,28 @@ impl CorruptionChecker {
     }
 }
 
-/// Asks every other member for its hash, all at once.
-fn query_hashes(shared: &Shared, revision: i64) -> Vec<PeerReport> {
-    let me = shared.identity.member;
+/// Requests the hash at `revision` from all peers concurrently, and waits for the responses.
+fn fetch_peer_hashes(shared: &Shared, revision: i64) -> Vec<PeerHashReport> {
+    let local_id = shared.identity.member;
     let membership = shared.membership.load_full();
-    let others = membership.members().map(|member| member.id).filter(|id| *id != me);
-    let asked: Vec<_> =
-        others.map(|id| (id, shared.transport.call(id, PeerCall::HashKv { revision }))).collect();
-    let await_report = |(id, answer): (MemberId, crate::PendingAnswer)| match answer.blocking_recv()
-    {
-        Ok(Ok(PeerAnswer::HashKv(hash))) => (id, Some(hash)),
-        other => {
-            tracing::warn!("remote-peer-id" = %id, ?other, "cannot fetch hash from remote peer");
-            (id, None)
-        }
-    };
-    asked.into_iter().map(await_report).collect()
+    let peer_ids = membership.members().map(|member| member.id).filter(|id| *id != local_id);
+    let pending_calls: Vec<_> =
+        peer_ids.map(|id| (id, shared.transport.call(id, PeerCall::HashKv { revision }))).collect();
+
+    let mut reports = Vec::new();
+    for (id, response) in pending_calls {
+        let hash = match response.blocking_recv() {
+            Ok(Ok(PeerAnswer::HashKv(hash))) => Some(hash),
+            other => {
+                tracing::warn!(
+                    "remote-peer-id" = %id,
+                    ?other,
+                    "cannot fetch hash from remote peer"
+                );
+                None
+            }
+        };
+        reports.push((id, hash));
+    }
+    reports
 }

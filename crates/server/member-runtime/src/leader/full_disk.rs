@@ -1,7 +1,8 @@
-//! Draws the consequences of a full disk (docs/design/full-disk.md).
+//! Reacts to full disks (docs/design/full-disk.md).
 //!
-//! The leader raises one alarm for the cluster while the voters with room are no quorum, so that
-//! the last space is left to deletions. A full member that the others leave behind exits.
+//! While the voters that have free space do not form a quorum, the leader raises a cluster-wide
+//! alarm, which saves the remaining space for deletions. A member whose disk is full exits if it
+//! falls behind the others.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,28 +15,31 @@ use crate::hooks::Step;
 use crate::request::DiskState;
 use crate::shared::Shared;
 
-/// Election timeouts for which a committed entry may wait for space.
-const BEHIND_ELECTIONS: u32 = 2;
+/// Number of election timeouts that a committed entry may wait for disk space.
+const MAX_LAG_ELECTION_TIMEOUTS: u32 = 2;
 
-/// A member's view of the disks.
+/// Manages the full-disk alarm, and stops this member if a full disk makes it lag.
 #[derive(Default)]
+// RENAME FullDisk=FullDiskMonitor
 pub(crate) struct FullDisk {
-    /// Time since which a committed entry waits for space.
-    behind_since: Option<Duration>,
-    /// The state that was logged last.
-    logged: DiskState,
-    /// Whether the log has told of the alarm that is raised now.
+    /// When a committed entry began waiting for disk space.
+    lagging_since: Option<Duration>,
+    last_logged_state: DiskState,
+    /// Whether the currently active alarm has been logged.
     has_logged_alarm: bool,
 }
 
 impl FullDisk {
-    /// Checks the disk and acts. Called twice per second. `has_started` tells that the member has
-    /// caught up since its start. Until then it has no clients, and waits for room.
+    /// Checks the free space and reacts to it. Called twice per second.
+    ///
+    /// `has_started` is true once the member has caught up after startup. Until then it has no
+    /// clients, so it waits for free space instead of exiting.
     pub(crate) fn run(&mut self, shared: &Shared, has_started: bool) {
         shared.space.refresh();
+
         let has_alarm = shared.alarms.load().has_full_disk();
-        let needs_full_disk = *shared.needs_full_disk.lock();
-        match needs_full_disk {
+        let needs_alarm = *shared.needs_full_disk.lock();
+        match needs_alarm {
             Some(true) if !has_alarm => {
                 shared.propose_alarm(AlarmAction::Activate, FULL_DISK_ALARM)
             }
@@ -44,8 +48,10 @@ impl FullDisk {
             }
             _ => {}
         }
-        if has_started && self.is_left_behind(shared) {
-            // Clients repeat few failed writes elsewhere, but all of them avoid a dead endpoint.
+
+        if has_started && self.has_lagged_too_long(shared) {
+            // Clients rarely retry a failed write on another member, but they all avoid an
+            // endpoint that is down. Exiting therefore moves them to healthy members.
             let reason = format!(
                 "no space left on device: this member cannot keep up with the cluster. Free up \
                  space for {} without deleting etcd's own files, and restart the member",
@@ -54,30 +60,35 @@ impl FullDisk {
             tracing::error!("{reason}");
             shared.stop.fail(reason);
         }
-        self.log_state(shared);
-        self.log_alarm(has_alarm);
+
+        self.log_state_change(shared);
+        self.log_alarm_change(has_alarm);
     }
 
-    /// Returns whether a committed entry has waited for space too long. If the whole cluster stands
-    /// still, no entry is committed, and the member goes on to serve reads.
-    fn is_left_behind(&mut self, shared: &Shared) -> bool {
+    /// Returns whether a committed entry has waited too long for disk space. If the whole
+    /// cluster is stalled, nothing is committed, so the member keeps serving reads.
+    fn has_lagged_too_long(&mut self, shared: &Shared) -> bool {
         let now = shared.clock.now();
         let status = &shared.status;
         let space = &shared.space;
-        let is_behind = (space.is_log_waiting() || space.is_db_full() && waits_for_db(shared))
+        let is_waiting_for_space =
+            space.is_log_waiting() || (space.is_db_full() && waits_for_db(shared));
+        let is_lagging = is_waiting_for_space
             && status.applied.load(Ordering::Acquire) < status.committed.load(Ordering::Acquire);
-        self.behind_since = is_behind.then(|| self.behind_since.unwrap_or(now));
-        let patience = BEHIND_ELECTIONS * shared.options.election_timeout;
-        self.behind_since.is_some_and(|since| now >= since + patience)
+        self.lagging_since = is_lagging.then(|| self.lagging_since.unwrap_or(now));
+
+        let max_lag = MAX_LAG_ELECTION_TIMEOUTS * shared.options.election_timeout;
+        self.lagging_since.is_some_and(|since| now >= since + max_lag)
     }
 
-    fn log_state(&mut self, shared: &Shared) {
+    fn log_state_change(&mut self, shared: &Shared) {
         let state = shared.disk_state();
-        if std::mem::replace(&mut self.logged, state) == state {
+        if std::mem::replace(&mut self.last_logged_state, state) == state {
             return;
         }
+
         let path = shared.options.data_dir.display();
-        let free = shared.space.free();
+        let free_bytes = shared.space.free();
         match state {
             DiskState::HasRoom => {
                 mainstay_events::emit!(
@@ -85,7 +96,7 @@ impl FullDisk {
                     Disk,
                     info,
                     path = %path,
-                    "free-bytes" = free,
+                    "free-bytes" = free_bytes,
                     "there is space on the disk again"
                 );
             }
@@ -94,7 +105,7 @@ impl FullDisk {
                 Disk,
                 warn,
                 path = %path,
-                "free-bytes" = free,
+                "free-bytes" = free_bytes,
                 "the disk is full: this member is not ready, and exits if it falls behind the others"
             ),
             DiskState::Needed => mainstay_events::emit!(
@@ -102,16 +113,17 @@ impl FullDisk {
                 Disk,
                 warn,
                 path = %path,
-                "free-bytes" = free,
+                "free-bytes" = free_bytes,
                 "the disk is full, and no quorum of other members has free space: rejecting writes"
             ),
         }
     }
 
-    fn log_alarm(&mut self, has_alarm: bool) {
+    fn log_alarm_change(&mut self, has_alarm: bool) {
         if std::mem::replace(&mut self.has_logged_alarm, has_alarm) == has_alarm {
             return;
         }
+
         if has_alarm {
             tracing::warn!(
                 "NOSPACE is raised because disks are full, not because of the quota: `etcdctl \

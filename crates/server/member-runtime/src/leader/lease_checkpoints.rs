@@ -1,14 +1,14 @@
-//! Lease checkpoints (feature gate `LeaseCheckpoint`): a leader writes the remaining times of
-//! leases to the log, so that the next leader does not restart them in full.
+//! Lease checkpoints (feature gate `LeaseCheckpoint`). The leader writes the remaining TTL of
+//! each lease to the log, so that the next leader does not reset it to the full TTL.
 //!
-//! A leader that does not clear a checkpoint renews its lease only for the remaining time, but
-//! answers with the full TTL. A client that times its keep-alives by the response then loses the
-//! lease. So a leader makes checkpoints only while every other member, learners included, has
-//! confirmed that it clears them before a renewal. The confirmation counts only for the current
-//! connection. An upstream member never confirms, nor does a member that is away or new.
+//! A leader that does not clear a checkpoint on renewal extends the lease only by the remaining
+//! TTL, but reports the full TTL. A client that schedules its keep-alives from that response loses
+//! the lease. The leader therefore creates checkpoints only while every peer, including learners,
+//! has confirmed that it clears them on renewal. A confirmation is valid only for the current
+//! connection. Upstream members never confirm, and disconnected or new members have yet to.
 //!
-//! Until all have confirmed, existing checkpoints are cleared, also with the gate off, and also
-//! those of a Go leader.
+//! Until all peers have confirmed, the leader clears existing checkpoints, including any that an
+//! upstream leader created. It also clears them when the feature gate is off.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,55 +21,64 @@ use mainstay_types::limits::{LEASE_CHECKPOINT_ENTRIES_PER_RUN, LEASE_CHECKPOINTS
 use crate::leader::peer_support::{ClusterSupport, PeerSupport};
 use crate::shared::Shared;
 
-/// How long a member may leave the question unanswered before existing checkpoints are cleared. A
-/// new leader has to ask every member first.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Least time between two attempts to clear the existing checkpoints.
+/// How long to wait for a peer to confirm support before clearing existing checkpoints. This
+/// gives a new leader time to query its peers.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum interval between attempts to clear existing checkpoints.
 const CLEAR_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A leader's state for lease checkpoints.
+/// Creates and clears lease checkpoints while this member is the leader.
 #[derive(Default)]
 pub(crate) struct LeaseCheckpoints {
     peers: PeerSupport,
-    unknown_since: Option<Duration>,
+    /// Since when at least one peer has not confirmed support.
+    unconfirmed_since: Option<Duration>,
     cleared_at: Option<Duration>,
-    last_logged: Option<ClusterSupport>,
+    last_logged_support: Option<ClusterSupport>,
 }
 
 impl LeaseCheckpoints {
-    /// Resets the state. Called while this member does not lead.
+    /// Resets the state. Called periodically while this member is not the leader.
     pub(crate) fn reset(&mut self, shared: &Shared) {
-        if self.last_logged.is_some() || self.cleared_at.is_some() {
+        if self.last_logged_support.is_some() || self.cleared_at.is_some() {
             *self = LeaseCheckpoints::default();
         }
         shared.status.checkpoints.store(false, Ordering::Release);
     }
 
-    /// Makes new checkpoints, or clears the existing ones. Called once per turn of a leader.
+    /// Creates checkpoints if all peers support them, and otherwise clears existing ones.
+    /// Called periodically on the leader.
     pub(crate) fn run(&mut self, shared: &Shared) {
         let now = shared.clock.now();
-        let gate = shared.options.lease_checkpoint_every.is_some();
-        if !gate {
-            return self.clear(shared, now);
+        let is_enabled = shared.options.lease_checkpoint_every.is_some();
+        if !is_enabled {
+            self.clear(shared, now);
+            return;
         }
-        let agreed = self.peers.check(shared, |features| features.lease_checkpoints);
-        self.log_change(agreed);
-        shared.status.checkpoints.store(agreed == ClusterSupport::All, Ordering::Release);
-        if agreed == ClusterSupport::All {
-            self.unknown_since = None;
-            return propose_due(shared);
+
+        let support = self.peers.check(shared, |features| features.lease_checkpoints);
+        self.log_support_change(support);
+        shared.status.checkpoints.store(support == ClusterSupport::All, Ordering::Release);
+        if support == ClusterSupport::All {
+            self.unconfirmed_since = None;
+            propose_due_checkpoints(shared);
+            return;
         }
-        let since = *self.unknown_since.get_or_insert(now);
-        if matches!(agreed, ClusterSupport::Unsupported(_)) || now >= since + REPLY_TIMEOUT {
+
+        let unconfirmed_since = *self.unconfirmed_since.get_or_insert(now);
+        if matches!(support, ClusterSupport::Unsupported(_))
+            || now >= unconfirmed_since + CONFIRMATION_TIMEOUT
+        {
             self.clear(shared, now);
         }
     }
 
-    fn log_change(&mut self, agreed: ClusterSupport) {
-        if self.last_logged.replace(agreed) == Some(agreed) {
+    fn log_support_change(&mut self, support: ClusterSupport) {
+        if self.last_logged_support.replace(support) == Some(support) {
             return;
         }
-        match agreed {
+
+        match support {
             ClusterSupport::All => {
                 tracing::info!(
                     "all members support clearing lease checkpoints: enabling checkpoints"
@@ -87,31 +96,40 @@ impl LeaseCheckpoints {
         }
     }
 
-    /// Proposes to clear the existing checkpoints.
+    /// Proposes clearing the existing checkpoints, at most once per [`CLEAR_INTERVAL`].
     fn clear(&mut self, shared: &Shared, now: Duration) {
-        if self.cleared_at.is_some_and(|cleared| now < cleared + CLEAR_INTERVAL) {
+        if self.cleared_at.is_some_and(|cleared_at| now < cleared_at + CLEAR_INTERVAL) {
             return;
         }
-        let most = LEASE_CHECKPOINTS_PER_ENTRY * LEASE_CHECKPOINT_ENTRIES_PER_RUN;
-        let marked =
-            shared.leases.with_timer(|timer, _, term| (term, timer.checkpointed_leases(most)));
-        let Some((term, marked)) = marked.filter(|(_, marked)| !marked.is_empty()) else { return };
+
+        let max_leases = LEASE_CHECKPOINTS_PER_ENTRY * LEASE_CHECKPOINT_ENTRIES_PER_RUN;
+        let Some((term, lease_ids)) = shared
+            .leases
+            .with_timer(|timer, _, term| (term, timer.checkpointed_leases(max_leases)))
+        else {
+            return;
+        };
+        if lease_ids.is_empty() {
+            return;
+        }
+
         self.cleared_at = Some(now);
-        tracing::info!(leases = marked.len(), "clearing lease checkpoints");
-        for ids in marked.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
-            shared.propose_as_leader(term, entry(clear_request(ids)));
+        tracing::info!(leases = lease_ids.len(), "clearing lease checkpoints");
+        for chunk in lease_ids.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
+            shared.propose_as_leader(term, to_raft_request(clear_request(chunk)));
         }
     }
 }
 
-fn propose_due(shared: &Shared) {
+fn propose_due_checkpoints(shared: &Shared) {
     for _ in 0..LEASE_CHECKPOINT_ENTRIES_PER_RUN {
-        // Proposed under the timer's lock, so that no renewal's clearing overtakes the entry.
+        // Propose while holding the timer lock. Otherwise a concurrent renewal could get its
+        // request to clear the checkpoint into the log before the checkpoint itself.
         let count = shared.leases.with_timer(|timer, now, term| {
-            let due = timer.due_checkpoints(now, LEASE_CHECKPOINTS_PER_ENTRY);
-            let count = due.len();
+            let checkpoints = timer.due_checkpoints(now, LEASE_CHECKPOINTS_PER_ENTRY);
+            let count = checkpoints.len();
             if count > 0 {
-                shared.propose_as_leader(term, entry(request(due)));
+                shared.propose_as_leader(term, to_raft_request(checkpoint_request(checkpoints)));
             }
             count
         });
@@ -121,18 +139,22 @@ fn propose_due(shared: &Shared) {
     }
 }
 
-fn request(checkpoints: impl IntoIterator<Item = Checkpoint>) -> pb::LeaseCheckpointRequest {
-    let checkpoint =
-        |of: Checkpoint| pb::LeaseCheckpoint { id: of.id.0, remaining_ttl: of.remaining };
-    pb::LeaseCheckpointRequest { checkpoints: checkpoints.into_iter().map(checkpoint).collect() }
+fn checkpoint_request(
+    checkpoints: impl IntoIterator<Item = Checkpoint>,
+) -> pb::LeaseCheckpointRequest {
+    let to_proto = |checkpoint: Checkpoint| pb::LeaseCheckpoint {
+        id: checkpoint.id.0,
+        remaining_ttl: checkpoint.remaining,
+    };
+    pb::LeaseCheckpointRequest { checkpoints: checkpoints.into_iter().map(to_proto).collect() }
 }
 
-/// Returns the request that clears the checkpoints of these leases, so that their full TTL counts
-/// again.
+/// Builds a request that clears the checkpoints of these leases, restoring their full TTL.
+// RENAME clear_request=clear_checkpoints_request
 pub(crate) fn clear_request(ids: &[LeaseId]) -> pb::LeaseCheckpointRequest {
-    request(ids.iter().map(|id| Checkpoint { id: *id, remaining: 0 }))
+    checkpoint_request(ids.iter().map(|id| Checkpoint { id: *id, remaining: 0 }))
 }
 
-fn entry(request: pb::LeaseCheckpointRequest) -> pb::InternalRaftRequest {
+fn to_raft_request(request: pb::LeaseCheckpointRequest) -> pb::InternalRaftRequest {
     pb::InternalRaftRequest { lease_checkpoint: Some(request), ..Default::default() }
 }

@@ -1,12 +1,13 @@
 //! Revokes expired leases through the log.
 //!
-//! A linearizable read comes first. Without a quorum, a revocation would stay in the log, and take
-//! effect if this member is elected again. With an applier that lags, the id may belong to a lease
-//! that was granted again since.
+//! Each batch of revocations is preceded by a linearizable read, for two reasons. Without a
+//! quorum, a revocation would stay in the log and take effect if this member were re-elected.
+//! And if the applier lags, the ID may belong to a lease that has since been granted again.
 //!
-//! One batch is on its way at a time, so the rate follows what the cluster bears, and a client's
-//! write waits for one batch at most. etcd commits its db after each revocation, and refuses its
-//! clients while it lags. So a cluster with a member that may be etcd's gets etcd's rate.
+//! Only one batch is in flight at a time, so the rate adapts to the cluster's throughput and a
+//! client write waits for at most one batch. Upstream etcd commits its database after each
+//! revocation and rejects clients while it lags, so a cluster that may contain an upstream member
+//! is limited to etcd's revocation rate.
 
 use std::time::Duration;
 
@@ -20,94 +21,116 @@ use crate::hooks::Setting;
 use crate::leader::peer_support::{ClusterSupport, PeerSupport};
 use crate::shared::Shared;
 
-/// Time between two searches for expired leases, unless more are waiting (etcd, lessor's loop).
-const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
-/// Shortest time between two checks of a batch.
-const CHECK_INTERVAL_MIN: Duration = Duration::from_micros(500);
-/// The user who may do everything.
-const ROOT: &str = "root";
+/// Interval between scans for expired leases when there is no backlog (as in etcd's lessor).
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// Minimum interval between polls of an in-flight batch.
+const POLL_INTERVAL_MIN: Duration = Duration::from_micros(500);
+/// The name of etcd's superuser.
+const ROOT_USER: &str = "root";
 
-/// A member's state for revoking expired leases.
+/// Finds expired leases and revokes them in batches.
 #[derive(Default)]
 pub(crate) struct LeaseExpiry {
-    batch: Option<Batch>,
-    next_search: Duration,
+    batch: Option<RevocationBatch>,
+    next_scan_at: Duration,
     peers: PeerSupport,
 }
 
 /// Expired leases that are revoked together. The timer reports them again if anything fails.
-struct Batch {
+struct RevocationBatch {
     term: Term,
     ids: Vec<LeaseId>,
-    found_at: Duration,
-    /// Whether the next batch follows at once.
+    started_at: Duration,
+    /// Whether the next batch should start as soon as this one completes.
     has_successor: bool,
-    /// `None` once the revocations are proposed.
-    read: Option<PendingRead>,
+    /// The linearizable read that precedes the revocations. `None` once they are proposed.
+    pending_read: Option<PendingRead>,
 }
 
 impl LeaseExpiry {
-    /// Does the work that is due, and returns the time of the next call.
+    /// Advances the current batch or starts a new one. Returns when to call this again.
     pub(crate) fn run(&mut self, shared: &Shared, now: Duration) -> Duration {
-        let ended = self.batch.take_if(|batch| !batch.advance(shared));
-        if ended.is_some_and(|batch| batch.has_successor) {
-            self.next_search = now;
+        if let Some(batch) = &mut self.batch {
+            let is_pending = batch.advance(shared);
+            if !is_pending {
+                if batch.has_successor {
+                    self.next_scan_at = now;
+                }
+                self.batch = None;
+            }
         }
-        if self.batch.is_none() && now >= self.next_search {
-            self.next_search = now + SEARCH_INTERVAL;
-            self.batch = self.search(shared, now);
+
+        if self.batch.is_none() && now >= self.next_scan_at {
+            self.next_scan_at = now + SCAN_INTERVAL;
+            self.batch = self.start_batch(shared, now);
         }
+
         match &self.batch {
-            // The pauses grow, because a read without a quorum takes long.
-            Some(batch) => now + CHECK_INTERVAL_MIN.max(now.saturating_sub(batch.found_at) / 2),
-            None => self.next_search,
+            // Back off as the batch ages, because a read can take a long time without a quorum.
+            Some(batch) => now + POLL_INTERVAL_MIN.max(now.saturating_sub(batch.started_at) / 2),
+            None => self.next_scan_at,
         }
     }
 
-    /// Begins the read for a batch, if this member leads and leases have expired.
-    fn search(&mut self, shared: &Shared, found_at: Duration) -> Option<Batch> {
+    /// Collects expired leases and starts the linearizable read for them. Returns `None` if
+    /// there is nothing to revoke or the read cannot be started.
+    fn start_batch(&mut self, shared: &Shared, started_at: Duration) -> Option<RevocationBatch> {
+        // Avoid querying the peers unless this member is the leader and has leases.
         shared.leases.with_timer(|timer, _, _| timer.next_expiry())??;
-        let is_fast = self.peers.check(shared, |_| true) == ClusterSupport::All;
+
+        let is_mainstay_only = self.peers.check(shared, |_| true) == ClusterSupport::All;
         let limit = shared.hooks.tune(Setting::Revocations, LEASE_REVOKES_PER_RUN as u64) as usize;
         let (ids, term) = shared
             .leases
             .with_timer(|timer, now, term| (timer.expired(now, limit), term))
             .filter(|(ids, _)| !ids.is_empty() && !shared.leases.has_stopped_expiry())?;
-        let has_successor = is_fast && ids.len() == limit;
-        let read = shared.begin_read().ok()?;
-        Some(Batch { term, ids, found_at, has_successor, read: Some(read) })
+
+        let has_successor = is_mainstay_only && ids.len() == limit;
+        let pending_read = shared.begin_read().ok()?;
+        Some(RevocationBatch {
+            term,
+            ids,
+            started_at,
+            has_successor,
+            pending_read: Some(pending_read),
+        })
     }
 }
 
-impl Batch {
-    /// Proposes the revocations once the read is answered. Returns whether the batch still waits,
-    /// for the read or for its last revocation.
+impl RevocationBatch {
+    /// Proposes the revocations once the read succeeds. Returns whether the batch is still
+    /// waiting, either for the read or for its last revocation to be applied.
     fn advance(&mut self, shared: &Shared) -> bool {
-        match self.read.as_mut().map(PendingRead::try_recv) {
-            Some(Ok(Ok(()))) => self.propose(shared),
+        match self.pending_read.as_mut().map(PendingRead::try_recv) {
+            Some(Ok(Ok(()))) => self.propose_revocations(shared),
             Some(Err(TryRecvError::Empty)) if shared.leads() => return true,
             Some(_) => self.has_successor = false,
             None => {}
         }
-        // A proposal may be dropped. Behind an applier that lags, the next read waits.
-        let waits = shared.leases.with_timer(|timer, now, _| {
+
+        // The wait is bounded because a proposal can be dropped. If the applier is merely
+        // lagging, the next batch's read waits for it.
+        let is_pending = shared.leases.with_timer(|timer, now, _| {
             self.has_successor
-                && shared.clock.now() < self.found_at + SEARCH_INTERVAL
+                && shared.clock.now() < self.started_at + SCAN_INTERVAL
                 && self.ids.last().is_some_and(|id| timer.is_expired(now, *id))
         });
-        waits == Some(true)
+        is_pending == Some(true)
     }
 
-    fn propose(&mut self, shared: &Shared) {
-        self.read = None;
+    fn propose_revocations(&mut self, shared: &Shared) {
+        self.pending_read = None;
+
+        // The applier has caught up, so skip leases that were revoked or granted again.
         let ids = &mut self.ids;
-        if shared
+        let is_leader = shared
             .leases
             .with_timer(|timer, now, _| ids.retain(|id| timer.is_expired(now, *id)))
-            .is_none()
-        {
+            .is_some();
+        if !is_leader {
             return;
         }
+
         let header = root_header(shared);
         for id in ids {
             shared.stats.leases_expired.inc();
@@ -121,10 +144,14 @@ impl Batch {
     }
 }
 
-/// Returns the user in whose name a leader proposes while authentication is on (etcd, `WithRoot`).
+/// Returns a header that authorizes a proposal as root, or `None` if authentication is
+/// disabled (etcd, `WithRoot`).
 fn root_header(shared: &Shared) -> Option<pb::RequestHeader> {
     let auth = shared.auth.load();
-    let header =
-        || pb::RequestHeader { id: 0, username: ROOT.to_owned(), auth_revision: auth.revision() };
-    auth.is_enabled().then(header)
+    let build_header = || pb::RequestHeader {
+        id: 0,
+        username: ROOT_USER.to_owned(),
+        auth_revision: auth.revision(),
+    };
+    auth.is_enabled().then(build_header)
 }

@@ -1,5 +1,5 @@
-//! The leader's countdown of leases, shared by the shards that renew, the apply thread that grants
-//! and revokes, and the thread that revokes expired leases.
+//! The leader's lease timer. It is shared by the shards (renewals), the applier (grants and
+//! revocations) and the background thread (expiry).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,44 +14,47 @@ use parking_lot::Mutex;
 
 use crate::request::LeaseTimes;
 
-/// A wait for the timer's lock that is longer than this stops the countdown.
+/// Waits for the timer lock that exceed this duration do not count against lease TTLs.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Lease timer behind a lock. Present only while this member leads.
+/// Thread-safe access to the lease timer, which exists only while this member is the leader.
 pub(crate) struct LeaseTimers {
     clock: Arc<dyn Clock>,
     options: TimerOptions,
     leadership: Mutex<Leadership>,
-    /// Monotonic time and time of day after which a quorum last confirmed the leader.
+    /// The monotonic and wall-clock start times of the last successful leadership check.
     confirmed_at: Mutex<Option<(Duration, Duration)>>,
-    /// Set when the member no longer takes renewals, because it is about to stop.
+    /// Set when the member is shutting down and no longer accepts renewals.
     has_stopped_expiry: AtomicBool,
-    /// Set while the member takes no renewals yet, because it is starting.
+    /// Set while the member is starting and does not accept renewals yet.
     is_starting: AtomicBool,
 }
 
+/// The timer state for one term of leadership.
 #[derive(Default)]
 struct Leadership {
-    /// The term in which this member leads, if it does.
+    /// The current term if this member is the leader, and otherwise `None`.
     term: Option<Term>,
     /// The timer, once the first entry of that term is applied.
     timer: Option<Timer>,
-    /// The time by which the timer is behind the clock.
-    paused: Duration,
-    /// The time of the clock at which the timer was last used.
-    used_at: Duration,
+    /// Total time for which the timer was paused, and by which it now trails the clock.
+    paused_duration: Duration,
+    /// The clock time at which the timer was last used.
+    last_used_at: Duration,
 }
 
 impl Leadership {
-    /// Returns the timer's time for a thread that has waited for the lock from `asked` until `now`.
-    /// A long wait does not count, because no lease could be renewed meanwhile. The result never
-    /// goes back, so an expired lease stays expired.
-    fn timer_time(&mut self, asked: Duration, now: Duration) -> Duration {
-        let waited = now.saturating_sub(asked.max(std::mem::replace(&mut self.used_at, now)));
-        if waited > LOCK_WAIT_MAX {
-            self.paused += waited;
+    /// Returns the timer's current time for a thread that waited for the lock from `wait_start`
+    /// until `now`. A long wait is excluded, because no lease could be renewed during it. The
+    /// result never decreases, so an expired lease stays expired.
+    fn advance_timer_time(&mut self, wait_start: Duration, now: Duration) -> Duration {
+        // Count from the previous use, so that overlapping waits are excluded only once.
+        let previous_use = std::mem::replace(&mut self.last_used_at, now);
+        let wait_duration = now.saturating_sub(wait_start.max(previous_use));
+        if wait_duration > LOCK_WAIT_MAX {
+            self.paused_duration += wait_duration;
         }
-        now.saturating_sub(self.paused)
+        now.saturating_sub(self.paused_duration)
     }
 }
 
@@ -67,14 +70,14 @@ impl LeaseTimers {
         }
     }
 
-    /// Stops the countdown of this and any later term while the member starts.
+    /// Pauses the lease countdown during startup, or resumes it. The setting outlasts the term.
     pub(crate) fn set_starting(&self, is_starting: bool) {
-        // The time up to now counts as before.
+        // If there is a timer, account for the elapsed time under the old setting first.
         self.with_timer(|_, _, _| self.is_starting.store(is_starting, Ordering::SeqCst));
         self.is_starting.store(is_starting, Ordering::SeqCst);
     }
 
-    /// Keeps this member from revoking expired leases, for good.
+    /// Permanently stops this member from revoking expired leases.
     pub(crate) fn stop_expiry(&self) {
         self.has_stopped_expiry.store(true, Ordering::SeqCst);
     }
@@ -83,75 +86,85 @@ impl LeaseTimers {
         self.has_stopped_expiry.load(Ordering::SeqCst)
     }
 
-    /// Records that a quorum has confirmed the leader after these times.
-    pub(crate) fn confirmed(&self, now: Duration, wall: Duration) {
-        *self.confirmed_at.lock() = Some((now, wall));
+    /// Records that a quorum confirmed this member's leadership after the given instant.
+    // RENAME confirmed=record_confirmation
+    pub(crate) fn confirmed(&self, now: Duration, wall_time: Duration) {
+        *self.confirmed_at.lock() = Some((now, wall_time));
     }
 
-    /// Returns whether the last confirmation is younger than `age`. The time of day counts too,
-    /// because the monotonic clock stands still while a machine is suspended.
-    pub(crate) fn is_confirmed_within(&self, age: Duration) -> bool {
-        let Some((then, wall)) = *self.confirmed_at.lock() else { return false };
-        self.clock.now() < then + age && self.clock.wall().abs_diff(wall) < age
+    /// Returns whether leadership was confirmed less than `max_age` ago. The wall clock is
+    /// checked too, because the monotonic clock stops while the machine is suspended.
+    pub(crate) fn is_confirmed_within(&self, max_age: Duration) -> bool {
+        let Some((monotonic_time, wall_time)) = *self.confirmed_at.lock() else { return false };
+        self.clock.now() < monotonic_time + max_age
+            && self.clock.wall().abs_diff(wall_time) < max_age
     }
 
-    /// Records the term in which this member leads now, or `None`. The countdown of an earlier term
-    /// ends.
+    /// Records the term in which this member is the leader, or `None` if it is not the leader.
+    /// Discards the timer of the previous term.
+    // RENAME lead=set_leader_term
     pub(crate) fn lead(&self, term: Option<Term>) {
-        let next = Leadership { term, ..Leadership::default() };
-        let ended = std::mem::replace(&mut *self.leadership.lock(), next);
+        let new_state = Leadership { term, ..Leadership::default() };
+        let old_state = std::mem::replace(&mut *self.leadership.lock(), new_state);
         // Freeing a million leases takes time, so the lock is released first.
-        drop(ended);
+        drop(old_state);
     }
 
-    /// Starts the countdown of every lease, if this member leads in `term`. An applier that lags
-    /// meets the first entries of earlier terms, where it knows leases that have ended since.
+    /// Starts the countdown of every lease, if this member is the leader in `term`.
+    ///
+    /// The term matters because a lagging applier also calls this for earlier terms, with
+    /// leases that may since have been revoked.
     pub(crate) fn promote(
         &self,
         term: Term,
         leases: impl IntoIterator<Item = Lease>,
-        extend: Duration,
+        extension: Duration,
     ) {
-        let is_due = |state: &Leadership| state.term == Some(term) && state.timer.is_none();
-        if !is_due(&self.leadership.lock()) {
+        let needs_timer = |state: &Leadership| state.term == Some(term) && state.timer.is_none();
+        if !needs_timer(&self.leadership.lock()) {
             return;
         }
-        // Made without the lock, because a million leases take a second.
-        let begun = self.clock.now();
-        let timer = Timer::promote(self.options, begun, extend, leases);
+
+        // Build the timer outside the lock, because a million leases take about a second.
+        let started_at = self.clock.now();
+        let timer = Timer::promote(self.options, started_at, extension, leases);
+
         let mut state = self.leadership.lock();
-        if is_due(&state) {
-            // No lease could be renewed meanwhile, so the timer's time is still that of its start.
-            state.used_at = self.clock.now();
-            (state.timer, state.paused) = (Some(timer), state.used_at.saturating_sub(begun));
+        if needs_timer(&state) {
+            // No lease could be renewed while the timer was built, so treat that as a pause.
+            state.last_used_at = self.clock.now();
+            state.paused_duration = state.last_used_at.saturating_sub(started_at);
+            state.timer = Some(timer);
         }
     }
 
-    /// Calls `work` with the timer, its time and the term, under the lock. Returns `None`
-    /// when this member counts no leases down.
+    /// Calls `operation` with the timer, the timer's current time and the term, while holding
+    /// the lock. Returns `None` if this member has no running timer.
     ///
-    /// Only the leader of that term may propose what the timer finds, because a later leader starts
-    /// its own countdown.
+    /// Expirations and checkpoints from the timer may be proposed only in that term, because a
+    /// later leader starts its own countdown.
     pub(crate) fn with_timer<T>(
         &self,
-        work: impl FnOnce(&mut Timer, Duration, Term) -> T,
+        operation: impl FnOnce(&mut Timer, Duration, Term) -> T,
     ) -> Option<T> {
-        let asked = self.clock.now();
+        let wait_start = self.clock.now();
         // After a long hold, parking_lot gives the lock to the thread that has waited longest.
         let mut state = self.leadership.lock();
         let term = state.term?;
-        // The time is read under the lock. With an older time, a thread that has stalled could
-        // renew a lease whose revocation is proposed.
+
+        // Read the clock while holding the lock. With a stale time, a stalled thread could
+        // renew a lease whose revocation has already been proposed.
         let now = self.clock.now();
         if self.is_starting.load(Ordering::SeqCst) {
-            let used_at = std::mem::replace(&mut state.used_at, now);
-            state.paused += now.saturating_sub(used_at);
+            let last_used_at = std::mem::replace(&mut state.last_used_at, now);
+            state.paused_duration += now.saturating_sub(last_used_at);
         }
-        let now = state.timer_time(asked, now);
-        Some(work(state.timer.as_mut()?, now, term))
+
+        let timer_time = state.advance_timer_time(wait_start, now);
+        Some(operation(state.timer.as_mut()?, timer_time, term))
     }
 
-    /// Passes the changes of an applied entry on to the timer.
+    /// Updates the timer with the lease changes of an applied entry.
     pub(crate) fn apply(&self, changes: &[LeaseChange]) {
         for change in changes {
             self.with_timer(|timer, now, _| match *change {
@@ -162,12 +175,15 @@ impl LeaseTimers {
         }
     }
 
-    /// Renews a lease, in the returned term. Returns `None` when this member counts no leases down.
+    /// Renews a lease. Returns the result and the leader's term, or `None` if this member has
+    /// no running timer.
     pub(crate) fn renew(&self, id: LeaseId) -> Option<(Renewal, Term)> {
         fail_point!("beforeCheckpointInLeaseRenew");
         self.with_timer(|timer, now, term| (timer.renew(now, id), term))
     }
 
+    /// Returns the granted and remaining TTL, or `None` if there is no timer or no such lease.
+    // RENAME times=time_to_live
     pub(crate) fn times(&self, id: LeaseId) -> Option<LeaseTimes> {
         let (granted, remaining) =
             self.with_timer(|timer, now, _| timer.time_to_live(now, id))??;
@@ -175,12 +191,13 @@ impl LeaseTimers {
     }
 
     /// Returns the leases in the order in which they expire (etcd's order of `LeaseLeases`), or
-    /// `None` when this member does not lead.
+    /// `None` if this member is not the leader.
+    // RENAME by_expiry=ids_by_expiry
     pub(crate) fn by_expiry(&self) -> Option<Vec<LeaseId>> {
-        // Sorted without the lock, which every grant and renewal needs.
-        let mut order = self.with_timer(|timer, _, _| timer.expiries())?;
-        order.sort_unstable();
-        Some(order.into_iter().map(|(_, id)| id).collect())
+        // Sort outside the lock, which every grant and renewal needs.
+        let mut expiries = self.with_timer(|timer, _, _| timer.expiries())?;
+        expiries.sort_unstable();
+        Some(expiries.into_iter().map(|(_, id)| id).collect())
     }
 }
 
@@ -192,43 +209,57 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_countdown_stands_still_while_threads_wait_for_a_stalled_one() {
+    fn lease_timer_pauses_during_long_lock_wait() {
         let mut state = Leadership::default();
-        let mut time = |asked, now| {
-            state.timer_time(Duration::from_millis(asked), Duration::from_millis(now)).as_millis()
+        let mut timer_ms_after_wait = |wait_start_ms, now_ms| {
+            state
+                .advance_timer_time(
+                    Duration::from_millis(wait_start_ms),
+                    Duration::from_millis(now_ms),
+                )
+                .as_millis()
         };
-        assert_eq!(time(950, 1_000), 1_000, "a short wait counts");
-        assert_eq!(time(1_200, 60_000), 1_200, "the first waiter");
-        assert_eq!(time(1_700, 60_001), 1_201, "the same stall counts once");
-        assert_eq!(time(70_000, 70_000), 11_200, "nobody has waited");
+        assert_eq!(timer_ms_after_wait(950, 1_000), 1_000, "a short wait counts");
+        assert_eq!(timer_ms_after_wait(1_200, 60_000), 1_200, "a long wait is excluded");
+        assert_eq!(
+            timer_ms_after_wait(1_700, 60_001),
+            1_201,
+            "overlapping waits are excluded once"
+        );
+        assert_eq!(timer_ms_after_wait(70_000, 70_000), 11_200, "idle time counts");
     }
 
     #[test]
-    fn the_countdown_begins_when_the_timer_is_made() {
+    fn lease_countdown_excludes_time_spent_building_timer() {
         let options = TimerOptions { retry: Duration::ZERO, checkpoint_every: None };
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let timers = LeaseTimers::new(clock.clone(), options);
         timers.lead(Some(Term(1)));
+
         let lease = Lease { id: LeaseId(1), ttl: 3, remaining: 0 };
         let stall = |_: &Lease| clock.advance(Duration::from_secs(60));
         timers.promote(Term(1), [lease].into_iter().inspect(stall), Duration::ZERO);
+
         assert_eq!(timers.renew(lease.id), Some((Renewal::Renewed(3), Term(1))));
     }
 
     #[test]
-    fn only_the_first_entry_of_the_current_term_starts_the_countdown() {
+    fn promote_starts_lease_timer_only_for_current_leader_term() {
         let options = TimerOptions { retry: Duration::ZERO, checkpoint_every: None };
         let timers = LeaseTimers::new(Arc::new(OsClock::new()), options);
         let lease = Lease { id: LeaseId(1), ttl: 1000, remaining: 0 };
-        let promote = |term| {
+        let promote_and_renew = |term| {
             timers.promote(Term(term), [lease], Duration::ZERO);
             timers.renew(lease.id)
         };
-        assert_eq!(promote(2), None, "a follower");
+
+        assert_eq!(promote_and_renew(2), None, "not the leader");
+
         timers.lead(Some(Term(4)));
-        assert_eq!(promote(2), None, "the applier lags");
-        assert_eq!(promote(4), Some((Renewal::Renewed(1000), Term(4))));
+        assert_eq!(promote_and_renew(2), None, "the applier lags");
+        assert_eq!(promote_and_renew(4), Some((Renewal::Renewed(1000), Term(4))));
+
         timers.lead(None);
-        assert_eq!(promote(4), None, "deposed before the entry was applied");
+        assert_eq!(promote_and_renew(4), None, "deposed before the entry was applied");
     }
 }

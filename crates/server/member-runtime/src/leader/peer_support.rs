@@ -1,7 +1,7 @@
-//! Finds out whether all other members, learners included, have a feature that etcd lacks.
+//! Determines whether all peers, including learners, support a feature that upstream etcd lacks.
 //!
-//! A response counts only for the current connection, because another program may have taken the
-//! member's place since.
+//! A response is valid only for the connection on which it arrived, because a peer that reconnects
+//! may be running a different binary.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,48 +12,54 @@ use tokio::sync::oneshot::error::TryRecvError;
 use crate::peers::transport::{CallError, PeerAnswer, PeerCall, PeerFeatures, PendingAnswer};
 use crate::shared::Shared;
 
-/// Whether the other members, taken together, have a feature.
+/// Whether all peers support a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClusterSupport {
     All,
-    /// The given member has not answered over the current connection.
+    /// This peer has not responded on the current connection.
     Unknown(MemberId),
-    /// The given member lacks the feature, or is a member of etcd.
+    /// This peer lacks the feature or runs upstream etcd.
     Unsupported(MemberId),
 }
 
-/// The responses of the other members, and the open questions. Each has the time of the question.
+/// Tracks feature queries and their responses, each with the time at which the query was sent.
 #[derive(Default)]
 pub(crate) struct PeerSupport {
-    /// `None` is the response of a member that does not know the question.
+    /// The features are `None` if the peer rejected the query, as upstream members do.
     responses: BTreeMap<MemberId, (Duration, Option<PeerFeatures>)>,
-    queries: BTreeMap<MemberId, (Duration, PendingAnswer)>,
+    pending_queries: BTreeMap<MemberId, (Duration, PendingAnswer)>,
 }
 
 impl PeerSupport {
-    /// Returns whether `has` is true for all other members. Asks every connected member whose
-    /// response is missing. The responses count from a later call on.
+    /// Checks `has_feature` against the known features of all peers. Does not block: connected
+    /// peers without a valid response are queried, and a later call picks up the results.
     pub(crate) fn check(
         &mut self,
         shared: &Shared,
-        has: fn(PeerFeatures) -> bool,
+        has_feature: fn(PeerFeatures) -> bool,
     ) -> ClusterSupport {
         self.collect_responses();
+
         let membership = shared.membership.load_full();
         let now = shared.clock.now();
-        let me = shared.identity.member;
-        let others = || membership.members().map(|member| member.id).filter(|id| *id != me);
-        self.responses.retain(|id, _| others().any(|other| other == *id));
+        let local_id = shared.identity.member;
+        let peer_ids = || membership.members().map(|member| member.id).filter(|id| *id != local_id);
+        self.responses.retain(|id, _| peer_ids().any(|peer_id| peer_id == *id));
+
         let mut support = ClusterSupport::All;
-        for id in others() {
-            let connected = shared.transport.connected_for(id);
-            match self.responses.get(&id).filter(|(asked, _)| is_current(*asked, connected, now)) {
-                Some((_, features)) if features.is_some_and(has) => {}
+        for id in peer_ids() {
+            let connection_age = shared.transport.connected_for(id);
+            let response = self
+                .responses
+                .get(&id)
+                .filter(|(queried_at, _)| is_response_current(*queried_at, connection_age, now));
+            match response {
+                Some((_, features)) if features.is_some_and(has_feature) => {}
                 Some(_) => support = ClusterSupport::Unsupported(id),
                 None => {
-                    if connected.is_some() {
-                        let ask = || (now, shared.transport.call(id, PeerCall::Features));
-                        self.queries.entry(id).or_insert_with(ask);
+                    if connection_age.is_some() {
+                        let send_query = || (now, shared.transport.call(id, PeerCall::Features));
+                        self.pending_queries.entry(id).or_insert_with(send_query);
                     }
                     if support == ClusterSupport::All {
                         support = ClusterSupport::Unknown(id);
@@ -64,24 +70,29 @@ impl PeerSupport {
         support
     }
 
+    /// Removes completed queries from `pending_queries` and records their responses.
     fn collect_responses(&mut self) {
-        self.queries.retain(|id, (asked, answer)| {
-            let features = match answer.try_recv() {
+        self.pending_queries.retain(|id, (queried_at, response)| {
+            let features = match response.try_recv() {
                 Err(TryRecvError::Empty) => return true,
                 Ok(Ok(PeerAnswer::Features(features))) => Some(features),
                 Ok(Err(CallError::Refused { .. })) => None,
                 Ok(_) | Err(TryRecvError::Closed) => return false,
             };
-            self.responses.insert(*id, (*asked, features));
+            self.responses.insert(*id, (*queried_at, features));
             false
         });
     }
 }
 
-/// Returns whether a response still counts. The connection must be older than the question: then
-/// the process is still the one that answered.
-fn is_current(asked: Duration, connected: Option<Duration>, now: Duration) -> bool {
-    connected.is_some_and(|connected| connected >= now.saturating_sub(asked))
+/// Returns whether a response is still valid. If the connection is older than the query, the
+/// peer is still the same process that responded.
+fn is_response_current(
+    queried_at: Duration,
+    connection_age: Option<Duration>,
+    now: Duration,
+) -> bool {
+    connection_age.is_some_and(|connection_age| connection_age >= now.saturating_sub(queried_at))
 }
 
 #[cfg(test)]
@@ -89,12 +100,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_response_counts_as_long_as_the_connection_stands() {
-        let asked = Duration::from_secs(100);
+    fn feature_response_is_valid_until_peer_disconnects() {
+        let queried_at = Duration::from_secs(100);
         let now = Duration::from_secs(160);
-        assert!(is_current(asked, Some(Duration::from_secs(60)), now));
-        assert!(is_current(asked, Some(Duration::from_secs(500)), now));
-        assert!(!is_current(asked, Some(Duration::from_secs(59)), now), "it came back meanwhile");
-        assert!(!is_current(asked, None, now));
+        assert!(is_response_current(queried_at, Some(Duration::from_secs(60)), now));
+        assert!(is_response_current(queried_at, Some(Duration::from_secs(500)), now));
+        assert!(
+            !is_response_current(queried_at, Some(Duration::from_secs(59)), now),
+            "the peer reconnected"
+        );
+        assert!(!is_response_current(queried_at, None, now));
     }
 }

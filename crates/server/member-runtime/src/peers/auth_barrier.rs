@@ -1,7 +1,9 @@
-//! Keeps entries of an old leader out of the log while authentication may be about to begin.
+//! Holds back entries from a leader that runs an old etcd version while authentication may be
+//! about to be enabled.
 //!
-//! The version fence closes when this member has applied `AuthEnable`. A member that lags would
-//! have taken later entries by then, and would apply some of them differently from the others.
+//! The version fence takes effect only once this member has applied `AuthEnable`. Without the
+//! barrier, a lagging member would have accepted later entries by then, and would apply some of
+//! them differently from its peers.
 
 use std::collections::BTreeSet;
 
@@ -12,41 +14,48 @@ use mainstay_types::{Index, Term};
 
 use crate::request::{RequestField, fields_of};
 
-/// The entries that have to be applied before later entries are taken.
+/// Tracks the entries that must be applied before later entries are accepted.
 #[derive(Default)]
 pub(crate) struct AuthBarrier {
-    /// Term of the old leader that sent last.
+    /// The highest term seen from a leader that runs an old etcd version.
     term: Term,
-    /// End of the part of the log that was not searched: the entries from before that leader's first
-    /// message, and snapshots. Any of them may enable authentication.
-    unsearched: Index,
-    /// Entries of that leader which enable authentication.
-    enabling: BTreeSet<Index>,
+    /// The last index that was not scanned for `AuthEnable`, because it precedes that leader's
+    /// first message or is covered by a snapshot. Any entry up to it may enable authentication.
+    last_unscanned_index: Index,
+    /// Indexes of the received `AuthEnable` entries that are not applied yet.
+    auth_enable_indexes: BTreeSet<Index>,
 }
 
 impl AuthBarrier {
-    /// Cuts a message of an old leader at the first entry behind the barrier that it may apply
-    /// differently. Other entries pass, because they may turn authentication off again.
+    /// Truncates `message` at the first entry past the barrier that an old etcd version may
+    /// apply differently. Other entries pass, because they may disable authentication again.
+    /// `last_index` is the last index of this member's log.
     ///
-    /// The leader sends the rest again. Raft needs the message even without entries: its commit index lifts the barrier. `last` is the
-    /// end of this member's log.
-    pub(crate) fn admit(&mut self, message: &mut Message, applied: Index, last: Index) {
+    /// The leader resends the removed entries. Raft must receive the message even if no entries
+    /// remain, because its commit index is what eventually lifts the barrier.
+    pub(crate) fn admit(&mut self, message: &mut Message, applied_index: Index, last_index: Index) {
         if message.term > self.term {
-            (self.term, self.unsearched) = (message.term, last);
+            self.term = message.term;
+            self.last_unscanned_index = last_index;
         }
         if let Some(snapshot) = &message.snapshot {
-            self.unsearched = self.unsearched.max(snapshot.index);
+            self.last_unscanned_index = self.last_unscanned_index.max(snapshot.index);
         }
-        let enabling = message.entries.iter().filter(|entry| enables_auth(entry));
-        self.enabling.extend(enabling.map(|entry| entry.index));
-        self.enabling.retain(|index| *index > applied);
-        // An entry that is not committed may need the acknowledgment of later ones.
-        let known = self.enabling.first().copied().filter(|index| *index <= message.commit);
-        let unknown = Some(self.unsearched.min(message.commit)).filter(|index| *index > applied);
-        if let Some(barrier) = known.into_iter().chain(unknown).min() {
-            let is_risky = |entry: &Entry| entry.index > barrier && may_differ(entry);
-            let cut = message.entries.iter().position(is_risky);
-            message.entries.truncate(cut.unwrap_or(usize::MAX));
+
+        let auth_enable_entries = message.entries.iter().filter(|entry| enables_auth(entry));
+        self.auth_enable_indexes.extend(auth_enable_entries.map(|entry| entry.index));
+        self.auth_enable_indexes.retain(|index| *index > applied_index);
+
+        // Only a committed entry can be a barrier, because committing an entry may require
+        // this member to acknowledge later ones.
+        let known_barrier =
+            self.auth_enable_indexes.first().copied().filter(|index| *index <= message.commit);
+        let possible_barrier = Some(self.last_unscanned_index.min(message.commit))
+            .filter(|index| *index > applied_index);
+        if let Some(barrier) = known_barrier.into_iter().chain(possible_barrier).min() {
+            let is_risky = |entry: &Entry| entry.index > barrier && may_apply_differently(entry);
+            let first_risky_position = message.entries.iter().position(is_risky);
+            message.entries.truncate(first_risky_position.unwrap_or(usize::MAX));
         }
     }
 }
@@ -56,25 +65,30 @@ fn enables_auth(entry: &Entry) -> bool {
         && fields_of(&entry.data).any(|field| field == RequestField::AuthEnable as u32)
 }
 
-/// Returns whether an old etcd may decide otherwise about the permission for an entry. Under an
-/// alarm some versions check nothing, so only entries that need no check are known to be alike.
-fn may_differ(entry: &Entry) -> bool {
+/// Returns whether an old etcd version may reach a different permission decision for `entry`.
+/// Some versions skip all checks during an alarm, so only entries that need no check are safe.
+fn may_apply_differently(entry: &Entry) -> bool {
     if entry.kind != EntryKind::Normal {
         return false;
     }
+
     let Ok(request) = pb::InternalRaftRequest::decode(entry.data.clone()) else {
-        // Only the v2 requests of etcd 3.5 are harmless. A deep transaction does not decode either.
+        // Both etcd 3.5's v2 requests and deeply nested transactions fail to decode. Only the
+        // v2 requests are safe.
         use Request::{ClusterVersionSet, MemberAttributesSet, V2NoOp};
         return !matches!(
             decode(entry).map(|decoded| decoded.command),
             Ok(Command::Request(V2NoOp | ClusterVersionSet(_) | MemberAttributesSet(..)))
         );
     };
+
     if request.header.as_ref().is_some_and(|header| header.username == "root") {
-        // Even root is refused these with an outdated token.
+        // These requests are rejected even for root if the token is outdated.
         return request.txn.is_some() || request.put.is_some() || request.delete_range.is_some();
     }
-    let checked = pb::InternalRaftRequest {
+
+    // Clear the fields that need no permission check, and see whether anything remains.
+    let restricted_fields = pb::InternalRaftRequest {
         id: 0,
         header: None,
         authenticate: None,
@@ -82,7 +96,7 @@ fn may_differ(entry: &Entry) -> bool {
         cluster_version_set: None,
         ..request
     };
-    checked != pb::InternalRaftRequest::default()
+    restricted_fields != pb::InternalRaftRequest::default()
 }
 
 #[cfg(test)]
@@ -91,10 +105,15 @@ mod tests {
 
     use super::*;
 
-    /// Returns the indexes that pass of an append. Entry 5 enables authentication, entries from 10
-    /// on disable it as root, and all others add a role without a user.
-    fn admitted(barrier: &mut AuthBarrier, indexes: &[u64], commit: u64, applied: u64) -> Vec<u64> {
-        let entry = |index: &u64| {
+    /// Passes an append through the barrier and returns the admitted indexes. Entry 5 enables
+    /// authentication, entries 10 and up disable it as root, and the rest add a role anonymously.
+    fn admit_entries(
+        barrier: &mut AuthBarrier,
+        indexes: &[u64],
+        commit: u64,
+        applied: u64,
+    ) -> Vec<u64> {
+        let build_entry = |index: &u64| {
             let mut request = pb::InternalRaftRequest { id: 1, ..Default::default() };
             match index {
                 5 => request.auth_enable = Some(pb::AuthEnableRequest {}),
@@ -108,51 +127,63 @@ mod tests {
             let data = request.encode_to_vec();
             Entry { index: Index(*index), data: data.into(), ..Entry::default() }
         };
-        let entries = indexes.iter().map(entry).collect();
-        let commit = Index(commit);
-        let kind = MessageKind::App;
-        let term = Term(2);
-        let mut message = Message { kind, term, entries, commit, ..Message::default() };
+
+        let mut message = Message {
+            kind: MessageKind::App,
+            term: Term(2),
+            entries: indexes.iter().map(build_entry).collect(),
+            commit: Index(commit),
+            ..Message::default()
+        };
         barrier.admit(&mut message, Index(applied), Index(indexes[0] - 1));
         message.entries.iter().map(|entry| entry.index.0).collect()
     }
 
     #[test]
-    fn entries_behind_a_committed_auth_enable_wait_until_it_is_applied() {
+    fn barrier_holds_back_entries_until_committed_auth_enable_is_applied() {
         let barrier = &mut AuthBarrier::default();
-        assert_eq!(admitted(barrier, &[4, 5, 6], 6, 3), [4, 5]);
-        assert_eq!(admitted(barrier, &[6, 7], 6, 4), [0; 0]);
-        assert_eq!(admitted(barrier, &[6, 7], 6, 5), [6, 7], "the fence decides now");
-        assert_eq!(admitted(&mut AuthBarrier::default(), &[5, 6], 4, 4), [5, 6], "not committed");
+        assert_eq!(admit_entries(barrier, &[4, 5, 6], 6, 3), [4, 5]);
+        assert_eq!(admit_entries(barrier, &[6, 7], 6, 4), [0; 0]);
+        assert_eq!(admit_entries(barrier, &[6, 7], 6, 5), [6, 7], "the version fence takes over");
+        assert_eq!(
+            admit_entries(&mut AuthBarrier::default(), &[5, 6], 4, 4),
+            [5, 6],
+            "not committed"
+        );
     }
 
     #[test]
-    fn entries_that_all_versions_apply_alike_pass_up_to_the_first_other_one() {
-        assert_eq!(admitted(&mut AuthBarrier::default(), &[5, 10, 11], 11, 4), [5, 10, 11]);
-        assert_eq!(admitted(&mut AuthBarrier::default(), &[5, 10, 6, 11], 11, 4), [5, 10]);
+    fn barrier_admits_safe_entries_up_to_first_risky_entry() {
+        assert_eq!(admit_entries(&mut AuthBarrier::default(), &[5, 10, 11], 11, 4), [5, 10, 11]);
+        assert_eq!(admit_entries(&mut AuthBarrier::default(), &[5, 10, 6, 11], 11, 4), [5, 10]);
     }
 
     #[test]
-    fn a_deep_transaction_is_risky_and_a_v2_request_is_not() {
-        let nest = |txn, _| {
+    fn deeply_nested_txn_may_apply_differently_but_v2_request_does_not() {
+        let nest_txn = |txn, _| {
             let request = Some(pb::request_op::Request::RequestTxn(txn));
             pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() }
         };
-        let txn = Some((0..60).fold(pb::TxnRequest::default(), nest));
-        let deep = pb::InternalRaftRequest { txn, ..Default::default() }.encode_to_vec();
+        let txn = Some((0..60).fold(pb::TxnRequest::default(), nest_txn));
+        let nested_txn = pb::InternalRaftRequest { txn, ..Default::default() }.encode_to_vec();
+
         let method = Some("SYNC".to_owned());
-        let v2 =
+        let v2_request =
             pb::Request { method, path: Some("/".into()), ..Default::default() }.encode_to_vec();
-        let entry = |data: Vec<u8>| Entry { data: data.into(), ..Entry::default() };
-        assert_eq!([deep, v2].map(|data| may_differ(&entry(data))), [true, false]);
+
+        let build_entry = |data: Vec<u8>| Entry { data: data.into(), ..Entry::default() };
+        assert_eq!(
+            [nested_txn, v2_request].map(|data| may_apply_differently(&build_entry(data))),
+            [true, false]
+        );
     }
 
     #[test]
-    fn entries_of_a_new_leader_wait_until_the_committed_ones_before_are_applied() {
+    fn barrier_holds_back_new_leader_until_earlier_committed_entries_are_applied() {
         let barrier = &mut AuthBarrier::default();
-        assert_eq!(admitted(barrier, &[7], 5, 4), [0; 0]);
-        assert_eq!(admitted(barrier, &[7], 5, 5), [7], "entry 6 is committed by entry 7");
-        assert_eq!(admitted(barrier, &[7], 7, 5), [0; 0]);
-        assert_eq!(admitted(barrier, &[7], 7, 6), [7]);
+        assert_eq!(admit_entries(barrier, &[7], 5, 4), [0; 0]);
+        assert_eq!(admit_entries(barrier, &[7], 5, 5), [7], "entry 6 is committed by entry 7");
+        assert_eq!(admit_entries(barrier, &[7], 7, 5), [0; 0]);
+        assert_eq!(admit_entries(barrier, &[7], 7, 6), [7]);
     }
 }

@@ -1,7 +1,7 @@
-//! Interface between the driver and the network to other members.
+//! The interface between the runtime and the peer network.
 //!
-//! The driver decides what is sent. An implementation of [`Transport`] (the `peer` crate) decides
-//! how. Incoming messages arrive through the [`Handle`](crate::Handle).
+//! The runtime decides what to send, and a [`Transport`] (see the `peer` crate) decides how.
+//! Incoming messages arrive through the [`Handle`](crate::Handle).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 
 use crate::request::Identity;
 
-/// A db file as one read transaction sees it. The bytes follow the message of a snapshot on its way
-/// to a follower (http.md 3.3, `/raft/snapshot`).
+/// A consistent image of the database file, as seen by one read transaction. It is sent to a
+/// follower after the snapshot message (http.md 3.3, `/raft/snapshot`).
 pub trait DbCopy: Send + Sync {
     /// Returns the length in bytes.
     fn len(&self) -> u64;
@@ -24,203 +24,213 @@ pub trait DbCopy: Send + Sync {
         self.len() == 0
     }
 
-    /// Fills `out` from offset `at`.
+    /// Fills `buffer` with the bytes that start at `offset`.
     ///
     /// # Errors
-    /// The disk failed, or the range lies past the end.
-    fn read_at(&self, at: u64, out: &mut [u8]) -> std::io::Result<()>;
+    /// Fails on a disk error, or if the range extends past the end of the file.
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> std::io::Result<()>;
 }
 
-/// Receives the response to [`Transport::call`]. A transport that ends drops the sender.
+/// Receives the response to [`Transport::call`]. The channel closes if the transport shuts down.
+// RENAME PendingAnswer=PendingPeerResponse
 pub type PendingAnswer = oneshot::Receiver<Result<PeerAnswer, CallError>>;
 
 /// Carries messages and queries to other members. Only [`Transport::fetch_db`] and
 /// [`Transport::query_terms`] block.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends each message to its `to`. A message is dropped if the member is unknown or away, or if
-    /// its queue is full. Each drop is reported with
-    /// [`Handle::unreachable`](crate::Handle::unreachable). Called by the threads that work on
-    /// raft, and by the log thread.
+    /// Sends each message to its recipient. A message is dropped if the recipient is unknown or
+    /// disconnected, or if its queue is full. Each drop is reported through
+    /// [`Handle::unreachable`](crate::Handle::unreachable). Called by the threads that drive
+    /// Raft and by the log thread.
     fn send(&self, messages: Vec<Message>);
 
     /// Sends a snapshot: `message` is a `Snap` whose snapshot holds the v2 store, and `db` is the
-    /// file that belongs to it. The outcome is reported with one call of
+    /// matching database file. The outcome is reported with exactly one call to
     /// [`Handle::snapshot_sent`](crate::Handle::snapshot_sent).
     fn send_snapshot(&self, message: Message, db: Arc<dyn DbCopy>);
 
     /// Sets the members and their peer URLs, as of the last applied entry. The transport connects
-    /// to all of them but this member, and disconnects from all others. Called at the start and
-    /// whenever the membership has changed.
+    /// to every peer in `membership` and disconnects from all others. Called at startup and
+    /// after every membership change.
     fn update_members(&self, membership: &Arc<Membership>);
 
-    /// Returns for how long both directions to a member have worked, or `None` while one of them
-    /// does not.
+    /// Returns how long `member` has been connected in both directions, or `None` if either
+    /// direction is down.
     fn connected_for(&self, member: MemberId) -> Option<Duration>;
 
-    /// Sends a member a query outside raft, at one of its peer URLs.
+    /// Sends a non-Raft request to one of the member's peer URLs.
     fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer;
 
-    /// Fetches the db of another Mainstay member, for a member that does not start without it. The
-    /// leader is preferred, then the member that has applied most. The bytes go to `sink`, in
-    /// order. Blocks, and is called before all other methods.
+    /// Fetches another Mainstay member's database, for a member that cannot start without one.
+    /// Prefers the leader, then the member with the highest applied index. The bytes are passed
+    /// to `sink` in order. Blocks, and is called before all other methods.
     ///
     /// # Errors
-    /// Why no member gives its db. Bytes that `sink` has received are worthless then.
+    /// Fails if no peer delivers its database. Any bytes passed to `sink` must then be discarded.
     fn fetch_db(
         &self,
-        ask: &DbRequest,
+        request: &DbRequest,
         sink: &mut dyn FnMut(&[u8]) -> std::io::Result<()>,
     ) -> Result<FetchedDb, FetchError> {
-        let _ = ask;
+        let _ = request;
         let _ = sink;
-        Err(unsupported())
+        Err(no_transport_error())
     }
 
     /// Asks other Mainstay members for their terms, for a member that has lost the end of its log.
-    /// Each member answers only for itself. Blocks, and is called before the member starts.
-    fn query_terms(&self, ask: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
-        ask.others.iter().map(|(id, _)| (*id, Err(unsupported()))).collect()
+    /// Each peer reports only its own term. Blocks, and is called before the member starts.
+    fn query_terms(&self, query: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
+        query.others.iter().map(|(id, _)| (*id, Err(no_transport_error()))).collect()
     }
 }
 
-fn unsupported() -> FetchError {
+fn no_transport_error() -> FetchError {
     FetchError::Never("this member has no peer transport".to_owned())
 }
 
-/// Query for the terms of other members, by a member that has lost the end of its log.
+/// A request for the peers' terms, sent by a member that has lost the end of its log.
 #[derive(Clone, Debug)]
 pub struct TermQuery {
     /// The querying member.
     pub identity: Identity,
-    /// The other members that it remembers, with their peer URLs.
+    /// The peers known to the querying member, with their peer URLs.
+    // RENAME others=peers
     pub others: Vec<(MemberId, Vec<String>)>,
 }
 
-/// Answer to a [`TermQuery`]. Before answering, a member applies everything that was committed when
-/// the query came.
+/// The response to a [`TermQuery`]. Before responding, a member applies every entry that was
+/// committed when the query arrived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TermReport {
-    /// The member's term, which is at least that of any message that it has sent.
+    /// The member's current term. It has never sent a message with a higher term.
     pub term: Term,
     /// All members of the cluster.
     pub members: Vec<Member>,
 }
 
-/// Query for a db, by a member that has lost its own.
+/// A request for a peer's database, sent by a member that has lost its own.
 #[derive(Clone, Debug)]
 pub struct DbRequest {
     /// The querying member.
     pub identity: Identity,
-    /// The other members that it remembers, with their peer URLs.
+    /// The peers known to the querying member, with their peer URLs.
+    // RENAME others=peers
     pub others: Vec<(MemberId, Vec<String>)>,
-    /// Lowest raft index that the db must contain.
+    /// The minimum applied index that the database must have.
     pub min_index: Index,
-    /// Members whose db was unusable, asked only when no other member has one.
+    /// Peers that have sent an unusable database. They are tried only as a last resort.
+    // RENAME unusable=unusable_donors
     pub unusable: Vec<MemberId>,
 }
 
-/// A db that has arrived completely, with the checksum that its sender computed.
+/// Describes a database that was received in full and matches its sender's checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchedDb {
-    /// The member that sent the db.
+    /// The member that sent the database.
     pub from: MemberId,
-    /// The last entry that is in it.
+    /// The index of the last entry applied to the database.
     pub index: Index,
-    /// The term of that entry.
+    /// The term of the entry at `index`.
     pub term: Term,
     /// Length in bytes.
     pub bytes: u64,
 }
 
-/// Why no db was fetched.
+/// An error from [`Transport::fetch_db`] or [`Transport::query_terms`].
 #[derive(Debug, thiserror::Error)]
+// RENAME FetchError=PeerFetchError
 pub enum FetchError {
-    /// No member gives its db now, but one may a little later.
+    /// No peer can serve the request now, but a retry may succeed.
     #[error("{0}")]
+    // RENAME NotYet=Temporary
     NotYet(String),
-    /// The transfer from a member broke off.
+    /// The transfer from a peer was interrupted.
     #[error("member {from}: {why}")]
+    // RENAME Broken=Interrupted
     Broken {
         /// The sending member.
         from: MemberId,
-        /// The reason.
+        /// The cause of the interruption.
+        // RENAME why=reason
         why: String,
     },
-    /// All have answered, and none of them ever will.
+    /// All peers have responded, and none will ever be able to serve the request.
     #[error("{0}")]
+    // RENAME Never=Permanent
     Never(String),
     /// The received bytes cannot be written.
     #[error("cannot write it: {0}")]
     Sink(std::io::Error),
 }
 
-/// The db of a running member, for another that has lost its own.
+/// A running member's database, exported for a peer that has lost its own or for the archive.
 pub struct DbExport {
-    /// The last entry that is in it.
+    /// The index of the last entry applied to the database.
     pub index: Index,
-    /// The term of that entry.
+    /// The term of the entry at `index`.
     pub term: Term,
-    /// The bytes of the db.
+    /// The contents of the database file.
     pub copy: Arc<dyn DbCopy>,
 }
 
-/// Header of a [`PeerCall::Promote`] whose sender has checked the client against the newest users
-/// and roles. The leader then need not know the token, which may have expired there.
+/// Marks a [`PeerCall::Promote`] whose sender has already authorized the client against the
+/// latest users and roles. The leader then skips the token, which may have expired there.
 pub const AUTHORIZED_HEADER: &str = "x-mainstay-authorized";
 
-/// Query to another member (http.md 3.3).
+/// A non-Raft request to a peer (http.md 3.3).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerCall {
     /// GET `/version`.
     Version,
-    /// GET `/members/hashkv`; revision 0 means the member's newest.
+    /// GET `/members/hashkv`: hashes the peer's key space.
     HashKv {
-        /// The revision that the hash shall cover.
+        /// The revision to hash up to, or 0 for the peer's current revision.
         revision: i64,
     },
-    /// POST `/leases`: keep a lease alive.
+    /// POST `/leases`: renews a lease.
     LeaseRenew {
-        /// The lease.
+        /// The lease to renew.
         lease: LeaseId,
     },
-    /// POST `/leases/internal`: times and, if asked for, keys.
+    /// POST `/leases/internal`: returns the TTL of a lease and, optionally, its keys.
     LeaseTimes {
-        /// The lease.
+        /// The lease to look up.
         lease: LeaseId,
-        /// Whether its keys are wanted.
+        /// Whether to return the attached keys.
         keys: bool,
     },
     /// POST `/members/promote/ID`.
     Promote {
-        /// The learner.
+        /// The learner to promote.
         member: MemberId,
-        /// The token of the client, which a leader of etcd checks again.
+        /// The client's auth token, which an upstream leader verifies again.
         token: Option<String>,
     },
-    /// GET `/raft/mainstay` (Mainstay only): features for which etcd has no query. An upstream
-    /// member refuses it with status 404.
+    /// GET `/raft/mainstay`: returns the peer's Mainstay-specific features. An upstream member
+    /// responds with status 404.
     Features,
 }
 
 /// The response to a [`PeerCall`] of the same kind.
 #[derive(Clone, Debug, PartialEq)]
+// RENAME PeerAnswer=PeerCallResponse
 pub enum PeerAnswer {
-    /// The versions of the member.
+    /// The peer's server and cluster versions.
     Version {
         /// The version that the member runs.
         server: Version,
-        /// The cluster version as the member knows it; `None` before there is one.
+        /// The cluster version known to the peer, or `None` if none has been set yet.
         cluster: Option<Version>,
     },
     /// A hash of the key space.
     HashKv(PeerHash),
     /// The TTL in seconds; 0 when there is no such lease.
     LeaseRenewed(i64),
-    /// Times of a lease. A TTL of -1 means that there is no such lease.
+    /// The remaining and granted TTL of a lease.
     LeaseTimes {
-        /// Whole seconds left.
+        /// The remaining TTL in whole seconds, or -1 if the lease does not exist.
         ttl: i64,
-        /// Seconds it was granted with.
+        /// The granted TTL in seconds.
         granted: i64,
         /// The keys of the lease, if they were requested.
         keys: Vec<bytes::Bytes>,
@@ -234,41 +244,43 @@ pub enum PeerAnswer {
 /// Features that a Mainstay member reports to others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerFeatures {
-    /// Gate `LeaseCheckpoint`: as leader it clears a lease's checkpoint before it renews it.
+    /// Whether the `LeaseCheckpoint` feature gate is on, so that the member, as leader, clears
+    /// a lease's checkpoint before renewing the lease.
     pub lease_checkpoints: bool,
 }
 
-/// Answer to `/members/hashkv`.
+/// The response to `/members/hashkv`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerHash {
-    /// The hash.
+    /// The hash of the key space.
     pub hash: u32,
-    /// The compacted revision, whose deleted rows the hash leaves out.
+    /// The peer's compaction revision. The hash excludes rows removed by that compaction.
     pub compact_revision: i64,
-    /// The revision that it covers.
+    /// The highest revision included in the hash.
     pub hash_revision: i64,
     /// The member's newest revision.
     pub revision: i64,
 }
 
-/// Why a [`PeerCall`] has no response.
+/// An error from a [`PeerCall`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME CallError=PeerCallError
 pub enum CallError {
-    /// No peer of this id is known.
+    /// The transport has no peer with this ID.
     #[error("no peer {0} is known")]
     Unknown(MemberId),
     /// None of the member's URLs could be reached in time.
     #[error("{0}")]
     Unreachable(String),
-    /// The member answered with an error: the status code and the body, without its newline.
+    /// The peer responded with an HTTP error.
     #[error("{body}")]
     Refused {
         /// The HTTP status code.
         status: u16,
-        /// The text.
+        /// The response body, without its trailing newline.
         body: String,
     },
-    /// The member's answer cannot be decoded.
+    /// The peer's response could not be decoded.
     #[error("cannot read the response: {0}")]
     Malformed(String),
 }
@@ -289,9 +301,9 @@ impl Transport for NoPeers {
     }
 
     fn call(&self, to: MemberId, _call: PeerCall) -> PendingAnswer {
-        let (slot, answer) = oneshot::channel();
-        // The other end is still here.
-        let _ = slot.send(Err(CallError::Unknown(to)));
-        answer
+        let (sender, receiver) = oneshot::channel();
+        // This cannot fail, because the receiver is still in scope.
+        let _ = sender.send(Err(CallError::Unknown(to)));
+        receiver
     }
 }

@@ -1,7 +1,7 @@
-//! Parts of a member: state machines that work in turns, and the thread that runs one of them.
+//! A member consists of *parts*: state machines that work in bounded steps called *turns*.
 //!
-//! A turn may wait for the disk, but never for input, for time, or for another part. So the
-//! simulator can run the same parts on one thread, under its own clock.
+//! A turn may block on the disk, but never on input, a timer or another part. This lets the
+//! simulator run the same parts on a single thread with a simulated clock.
 
 use std::time::Duration;
 
@@ -10,54 +10,61 @@ use mainstay_env::Clock;
 use crate::threads::queue::Inbox;
 use crate::threads::watchdog::Activity;
 
-/// A state machine with an inbox.
+/// One of a member's state machines, driven by a dedicated thread or by the simulator.
 pub trait Part: Send {
     /// Does a bounded amount of the work that is queued or due.
     fn turn(&mut self) -> NextTurn;
 
-    /// Returns the queue whose items need a turn.
+    /// Returns the input queue. A new item in it triggers a turn.
     fn inbox(&self) -> &dyn Inbox;
 
-    /// Returns whether the part waits for another one, so that its turns are no progress.
+    /// Returns whether this part is waiting for another part. The watchdog does not count the
+    /// turns of a blocked part as progress.
     fn is_blocked(&self) -> bool {
         false
     }
 }
 
-/// When a part needs its next turn. Times are those of the member's clock.
+/// When a part needs its next turn. All times come from the member's monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextTurn {
-    /// At once.
+    /// Immediately, because more work is pending.
     Now,
     /// When the inbox has an item, or at the deadline.
     OnInput(Option<Duration>),
     /// At this time. Until then the part cannot take items from its inbox.
     At(Duration),
-    /// Never, because the part has ended.
+    /// Never, because the part has finished.
     Never,
 }
 
-/// Runs `part` on the calling thread, until the part ends or its inbox has no sender. The turns are
-/// recorded in `activity`.
+/// Runs `part` on the calling thread until it finishes or all senders to its inbox are dropped.
+/// Progress is recorded in `activity` for the watchdog.
 pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&Activity>) {
-    let until = |time: Duration| time.saturating_sub(clock.now());
+    let time_until = |time: Duration| time.saturating_sub(clock.now());
     loop {
-        activity.inspect(|activity| activity.begin_turn(part.is_blocked()));
+        if let Some(activity) = activity {
+            activity.begin_turn(part.is_blocked());
+        }
+
         match part.turn() {
             NextTurn::Now => {}
             NextTurn::OnInput(deadline) => {
-                activity.inspect(|activity| activity.rest_until(deadline));
-                if !part.inbox().wait(deadline.map(until)) {
+                if let Some(activity) = activity {
+                    activity.rest_until(deadline);
+                }
+                if !part.inbox().wait(deadline.map(time_until)) {
                     return;
                 }
             }
-            NextTurn::At(time) => std::thread::sleep(until(time)),
+            NextTurn::At(time) => std::thread::sleep(time_until(time)),
             NextTurn::Never => return,
         }
     }
 }
 
 /// Returns the earlier of two deadlines.
-pub(crate) fn earliest(one: Option<Duration>, other: Option<Duration>) -> Option<Duration> {
-    one.into_iter().chain(other).min()
+// RENAME earliest=earliest_deadline
+pub(crate) fn earliest(first: Option<Duration>, second: Option<Duration>) -> Option<Duration> {
+    first.into_iter().chain(second).min()
 }

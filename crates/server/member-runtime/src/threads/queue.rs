@@ -1,71 +1,78 @@
-//! Bounded queue between threads, whose receiver sleeps without spinning first.
+//! A bounded queue between threads whose receiver sleeps without spinning first.
 //!
-//! Spinning pays when the next item is a microsecond away. Here the next item often waits for a
-//! disk: with crossbeam's channels a lone put cost fifteen `sched_yield`s and a third of its CPU
-//! time.
+//! Spinning pays off when the next item is a microsecond away, but here it often depends on disk
+//! I/O. With crossbeam's channels, a single put spent a third of its CPU time on fifteen calls to
+//! `sched_yield`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// Why an item was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TrySendError {
-    /// The bound is reached.
+    /// The queue is at capacity.
     Full,
-    /// The receiver is gone.
+    /// All receivers have been dropped.
     Closed,
 }
 
 /// Why no item was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecvError {
-    /// No item came in time.
+    /// No item arrived before the timeout.
     Timeout,
-    /// All senders are gone and the queue is empty.
+    /// All senders have been dropped and the queue is empty.
     Closed,
 }
 
-struct Inner<T> {
-    state: Mutex<State<T>>,
-    filled: Condvar,
-    emptied: Condvar,
-    bound: usize,
-    senders: AtomicUsize,
+struct SharedQueue<T> {
+    state: Mutex<QueueState<T>>,
+    not_empty: Condvar,
+    not_full: Condvar,
+    capacity: usize,
+    sender_count: AtomicUsize,
     /// See [`Inbox::take_wakeup`].
-    woken: Arc<AtomicBool>,
+    wakeup_flag: Arc<AtomicBool>,
 }
 
-struct State<T> {
+struct QueueState<T> {
     items: VecDeque<T>,
-    closed: bool,
-    /// Number of sleeping receivers. While there is none, a send needs no wake-up.
-    asleep: usize,
-    blocked: usize,
+    is_closed: bool,
+    /// Number of receivers waiting on `not_empty`. Senders skip the notification if it is zero.
+    sleeping_receivers: usize,
+    /// Number of senders waiting on `not_full`.
+    blocked_senders: usize,
 }
 
-/// The sending end.
-pub(crate) struct Sender<T>(Arc<Inner<T>>);
+/// The sending half of a queue.
+pub(crate) struct Sender<T>(Arc<SharedQueue<T>>);
 
-/// Receiving end. Clones receive from one queue.
-pub(crate) struct Receiver<T>(Arc<Inner<T>>);
+/// The receiving half of a queue. Clones share the queue, and each item goes to one of them.
+pub(crate) struct Receiver<T>(Arc<SharedQueue<T>>);
 
-/// Creates a queue of at most `bound` items.
-pub(crate) fn bounded<T>(bound: usize) -> (Sender<T>, Receiver<T>) {
-    assert!(bound > 0, "a queue without room blocks for ever");
-    let state = State { items: VecDeque::new(), closed: false, asleep: 0, blocked: 0 };
-    let inner = Arc::new(Inner {
+/// Creates a queue of at most `capacity` items.
+pub(crate) fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
+    assert!(capacity > 0, "a queue with zero capacity would block forever");
+
+    let state = QueueState {
+        items: VecDeque::new(),
+        is_closed: false,
+        sleeping_receivers: 0,
+        blocked_senders: 0,
+    };
+    let queue = Arc::new(SharedQueue {
         state: Mutex::new(state),
-        filled: Condvar::new(),
-        emptied: Condvar::new(),
-        bound,
-        senders: AtomicUsize::new(1),
-        woken: Arc::default(),
+        not_empty: Condvar::new(),
+        not_full: Condvar::new(),
+        capacity,
+        sender_count: AtomicUsize::new(1),
+        wakeup_flag: Arc::default(),
     });
-    (Sender(Arc::clone(&inner)), Receiver(inner))
+    (Sender(Arc::clone(&queue)), Receiver(queue))
 }
 
 impl<T> Sender<T> {
@@ -78,14 +85,16 @@ impl<T> Sender<T> {
 
     /// Queues an item like [`Sender::try_send`], but a sleeping receiver wakes only at the next
     /// [`Sender::wake_if_queued`].
+    // RENAME try_send_unannounced=try_send_without_wakeup
     pub(crate) fn try_send_unannounced(&self, item: T) -> Result<(), TrySendError> {
         let mut state = self.0.state.lock();
-        if state.closed {
+        if state.is_closed {
             return Err(TrySendError::Closed);
         }
-        if state.items.len() >= self.0.bound {
+        if state.items.len() >= self.0.capacity {
             return Err(TrySendError::Full);
         }
+
         state.items.push_back(item);
         Ok(())
     }
@@ -94,27 +103,27 @@ impl<T> Sender<T> {
     pub(crate) fn wake_if_queued(&self) {
         let state = self.0.state.lock();
         if !state.items.is_empty() {
-            self.wake(state);
+            self.wake_receiver(state);
         }
     }
 
-    /// Returns whether the receiver is gone.
+    /// Returns whether all receivers have been dropped.
     pub(crate) fn is_closed(&self) -> bool {
-        self.0.state.lock().closed
+        self.0.state.lock().is_closed
     }
 
-    /// Queues an item without waiting, also beyond the bound. The sender must limit such items
-    /// itself. The item is dropped if the receiver is gone.
+    /// Queues an item without blocking, even if the queue is full. The caller must limit the
+    /// number of such items. The item is dropped if the queue is closed.
     pub(crate) fn force_send(&self, item: T) {
         self.push(self.0.state.lock(), item);
     }
 
-    /// Like [`Sender::force_send`], but the item is received before those that wait.
+    /// Like [`Sender::force_send`], but puts the item at the front of the queue.
     pub(crate) fn force_send_first(&self, item: T) {
         let mut state = self.0.state.lock();
-        if !state.closed {
+        if !state.is_closed {
             state.items.push_front(item);
-            self.wake(state);
+            self.wake_receiver(state);
         }
     }
 
@@ -122,68 +131,74 @@ impl<T> Sender<T> {
     /// returns them.
     pub(crate) fn send_replacing(&self, item: T, is_obsolete: impl Fn(&T) -> bool) -> Vec<T> {
         let mut state = self.0.state.lock();
-        let mut removed = Vec::new();
+        let mut obsolete_items = Vec::new();
         if state.items.iter().any(&is_obsolete) {
-            let kept: Vec<T>;
-            (removed, kept) = state.items.drain(..).partition(is_obsolete);
-            state.items.extend(kept);
+            for queued_item in std::mem::take(&mut state.items) {
+                if is_obsolete(&queued_item) {
+                    obsolete_items.push(queued_item);
+                } else {
+                    state.items.push_back(queued_item);
+                }
+            }
         }
+
         self.push(state, item);
-        removed
+        obsolete_items
     }
 
-    fn push(&self, mut state: parking_lot::MutexGuard<'_, State<T>>, item: T) {
-        if !state.closed {
+    fn push(&self, mut state: MutexGuard<'_, QueueState<T>>, item: T) {
+        if !state.is_closed {
             state.items.push_back(item);
-            self.wake(state);
+            self.wake_receiver(state);
         }
     }
 
-    /// Returns the number of queued items that `matches` accepts.
-    pub(crate) fn count(&self, matches: impl Fn(&T) -> bool) -> usize {
-        self.0.state.lock().items.iter().filter(|item| matches(item)).count()
+    /// Returns the number of queued items that satisfy `predicate`.
+    pub(crate) fn count(&self, predicate: impl Fn(&T) -> bool) -> usize {
+        self.0.state.lock().items.iter().filter(|item| predicate(item)).count()
     }
 
-    /// Queues an item. Blocks while the queue is full, and fails only when the receiver is gone.
+    /// Queues an item, blocking while the queue is full. Fails only if the queue is closed.
     pub(crate) fn send(&self, item: T) -> Result<(), TrySendError> {
         let mut state = self.0.state.lock();
-        while !state.closed && state.items.len() >= self.0.bound {
-            state.blocked += 1;
-            self.0.emptied.wait(&mut state);
-            state.blocked -= 1;
+        while !state.is_closed && state.items.len() >= self.0.capacity {
+            state.blocked_senders += 1;
+            self.0.not_full.wait(&mut state);
+            state.blocked_senders -= 1;
         }
-        if state.closed {
+        if state.is_closed {
             return Err(TrySendError::Closed);
         }
+
         state.items.push_back(item);
-        self.wake(state);
+        self.wake_receiver(state);
         Ok(())
     }
 
-    fn wake(&self, state: parking_lot::MutexGuard<'_, State<T>>) {
-        self.0.woken.store(true, Ordering::Relaxed);
-        let wake = state.asleep > 0;
+    fn wake_receiver(&self, state: MutexGuard<'_, QueueState<T>>) {
+        self.0.wakeup_flag.store(true, Ordering::Relaxed);
+        let has_sleeping_receiver = state.sleeping_receivers > 0;
         drop(state);
-        if wake {
-            self.0.filled.notify_one();
+        if has_sleeping_receiver {
+            self.0.not_empty.notify_one();
         }
     }
 }
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Sender<T> {
-        self.0.senders.fetch_add(1, Ordering::Relaxed);
+        self.0.sender_count.fetch_add(1, Ordering::Relaxed);
         Sender(Arc::clone(&self.0))
     }
 }
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
-            // Notified under the lock, so that no receiver falls asleep between its check and this
-            // call.
+        if self.0.sender_count.fetch_sub(1, Ordering::AcqRel) == 1 {
+            // Notify while holding the lock. Otherwise a receiver that has just checked the
+            // sender count could miss the notification and sleep forever.
             let _state = self.0.state.lock();
-            self.0.filled.notify_all();
+            self.0.not_empty.notify_all();
         }
     }
 }
@@ -191,18 +206,22 @@ impl<T> Drop for Sender<T> {
 impl<T> Receiver<T> {
     /// Returns the next item. Blocks until there is one.
     pub(crate) fn recv(&self) -> Result<T, RecvError> {
-        self.recv_with(|inner, state| {
-            inner.filled.wait(state);
+        self.recv_with(|queue, state| {
+            queue.not_empty.wait(state);
             true
         })
     }
 
-    /// Returns the next item. Blocks for `timeout` at most.
+    /// Returns the next item, blocking for at most `timeout`.
     pub(crate) fn recv_timeout(&self, timeout: Duration) -> Result<T, RecvError> {
-        let mut woken = true;
-        self.recv_with(|inner, state| {
-            let again = std::mem::replace(&mut woken, false);
-            again && !inner.filled.wait_for(state, timeout).timed_out()
+        let mut has_waited = false;
+        self.recv_with(|queue, state| {
+            // Wait only once, so that a wakeup without an item does not restart the timeout.
+            if has_waited {
+                return false;
+            }
+            has_waited = true;
+            !queue.not_empty.wait_for(state, timeout).timed_out()
         })
     }
 
@@ -214,10 +233,11 @@ impl<T> Receiver<T> {
         item
     }
 
-    /// Returns the next item. `wait` sleeps once, and returns false if the next check is the last.
+    /// Returns the next item, calling `wait` to sleep while the queue is empty. Once `wait`
+    /// returns `false`, the queue is checked one last time.
     fn recv_with(
         &self,
-        mut wait: impl FnMut(&Inner<T>, &mut parking_lot::MutexGuard<'_, State<T>>) -> bool,
+        mut wait: impl FnMut(&SharedQueue<T>, &mut MutexGuard<'_, QueueState<T>>) -> bool,
     ) -> Result<T, RecvError> {
         let mut state = self.0.state.lock();
         let mut may_wait = true;
@@ -226,35 +246,36 @@ impl<T> Receiver<T> {
                 self.wake_blocked_sender(&state);
                 return Ok(item);
             }
-            if self.0.senders.load(Ordering::Acquire) == 0 {
+            if self.0.sender_count.load(Ordering::Acquire) == 0 {
                 return Err(RecvError::Closed);
             }
             if !may_wait {
                 return Err(RecvError::Timeout);
             }
-            state.asleep += 1;
+
+            state.sleeping_receivers += 1;
             may_wait = wait(&self.0, &mut state);
-            state.asleep -= 1;
+            state.sleeping_receivers -= 1;
         }
     }
 
-    fn wake_blocked_sender(&self, state: &State<T>) {
-        if state.blocked > 0 {
-            self.0.emptied.notify_one();
+    fn wake_blocked_sender(&self, state: &QueueState<T>) {
+        if state.blocked_senders > 0 {
+            self.0.not_full.notify_one();
         }
     }
 }
 
-/// The receiving end of a queue, for the thread or the simulator that runs its owner.
+/// A type-erased receiver, which lets a thread or the simulator wait for a part's input.
 pub trait Inbox {
     /// Sleeps until the queue has an item, or for `timeout`. The item stays in the queue. Returns
-    /// `false` if no item can come any more.
+    /// `false` if the queue is empty and all senders have been dropped.
     fn wait(&self, timeout: Option<Duration>) -> bool;
 
-    /// Returns whether the queue has no item.
+    /// Returns whether the queue is empty.
     fn is_empty(&self) -> bool;
 
-    /// Returns whether a sender would have ended [`Inbox::wait`] since the last call.
+    /// Returns whether a sender has signaled a wakeup since the last call, and clears the flag.
     fn take_wakeup(&self) -> bool;
 
     /// Returns a flag that each wake-up sets, and that [`Inbox::wait`] clears before it sleeps.
@@ -263,18 +284,19 @@ pub trait Inbox {
 
 impl<T> Inbox for Receiver<T> {
     fn wait(&self, timeout: Option<Duration>) -> bool {
-        let has_senders = || self.0.senders.load(Ordering::Acquire) > 0;
+        let has_senders = || self.0.sender_count.load(Ordering::Acquire) > 0;
         let mut state = self.0.state.lock();
         if state.items.is_empty() && has_senders() {
-            self.0.woken.store(false, Ordering::Relaxed);
-            state.asleep += 1;
+            self.0.wakeup_flag.store(false, Ordering::Relaxed);
+            state.sleeping_receivers += 1;
             match timeout {
-                // In time or not, the caller checks everything.
-                Some(timeout) => _ = self.0.filled.wait_for(&mut state, timeout),
-                None => self.0.filled.wait(&mut state),
+                // The caller rechecks its queue and deadlines whether or not the wait timed out.
+                Some(timeout) => _ = self.0.not_empty.wait_for(&mut state, timeout),
+                None => self.0.not_empty.wait(&mut state),
             }
-            state.asleep -= 1;
+            state.sleeping_receivers -= 1;
         }
+
         !state.items.is_empty() || has_senders()
     }
 
@@ -283,11 +305,12 @@ impl<T> Inbox for Receiver<T> {
     }
 
     fn take_wakeup(&self) -> bool {
-        self.0.woken.load(Ordering::Relaxed) && self.0.woken.swap(false, Ordering::Relaxed)
+        self.0.wakeup_flag.load(Ordering::Relaxed)
+            && self.0.wakeup_flag.swap(false, Ordering::Relaxed)
     }
 
     fn wakeup_flag(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.0.woken)
+        Arc::clone(&self.0.wakeup_flag)
     }
 }
 
@@ -299,15 +322,15 @@ impl<T> Clone for Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        // The queue closes with its last receiver.
-        let ends = self.0.senders.load(Ordering::Acquire) + 1;
-        if Arc::strong_count(&self.0) <= ends {
+        // This is the last receiver if senders hold all the other references.
+        let handle_count = self.0.sender_count.load(Ordering::Acquire) + 1;
+        if Arc::strong_count(&self.0) <= handle_count {
             let mut state = self.0.state.lock();
-            state.closed = true;
-            let left = std::mem::take(&mut state.items);
-            self.0.emptied.notify_all();
+            state.is_closed = true;
+            let unreceived_items = std::mem::take(&mut state.items);
+            self.0.not_full.notify_all();
             drop(state);
-            drop(left);
+            drop(unreceived_items);
         }
     }
 }
@@ -317,55 +340,63 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_come_in_order_and_the_bound_holds() {
+    fn queue_preserves_order_and_enforces_capacity() {
         let (sender, receiver) = bounded(2);
         assert_eq!(sender.try_send(1), Ok(()));
         assert_eq!(sender.try_send(2), Ok(()));
         assert_eq!(sender.try_send(3), Err(TrySendError::Full));
-        assert_eq!(
-            (receiver.recv(), receiver.try_recv(), receiver.try_recv()),
-            (Ok(1), Some(2), None)
-        );
+
+        assert_eq!(receiver.recv(), Ok(1));
+        assert_eq!(receiver.try_recv(), Some(2));
+        assert_eq!(receiver.try_recv(), None);
         assert_eq!(receiver.recv_timeout(Duration::from_millis(1)), Err(RecvError::Timeout));
     }
 
     #[test]
-    fn either_end_learns_that_the_other_is_gone() {
+    fn recv_drains_queue_then_fails_after_sender_is_dropped() {
         let (sender, receiver) = bounded(1);
-        sender.send(1).expect("room");
+        sender.send(1).expect("queue has capacity");
         drop(sender);
-        assert_eq!((receiver.recv(), receiver.recv()), (Ok(1), Err(RecvError::Closed)));
+        assert_eq!(receiver.recv(), Ok(1));
+        assert_eq!(receiver.recv(), Err(RecvError::Closed));
+    }
+
+    #[test]
+    fn send_fails_after_receiver_is_dropped() {
         let (sender, receiver) = bounded(1);
         drop(receiver);
-        assert_eq!(
-            (sender.send(1), sender.try_send(1)),
-            (Err(TrySendError::Closed), Err(TrySendError::Closed))
-        );
+        assert_eq!(sender.send(1), Err(TrySendError::Closed));
+        assert_eq!(sender.try_send(1), Err(TrySendError::Closed));
     }
 
     #[test]
-    fn many_senders_and_a_full_queue_lose_nothing() {
+    fn concurrent_sends_to_full_queue_lose_no_items() {
         let (sender, receiver) = bounded(3);
-        let threads: Vec<_> = (0..4)
-            .map(|t| {
-                let sender = sender.clone();
-                std::thread::spawn(move || {
-                    (0..1000).for_each(|n| sender.send(t * 1000 + n).expect("open"))
-                })
-            })
-            .collect();
+        let mut threads = Vec::new();
+        for thread_index in 0..4 {
+            let sender = sender.clone();
+            threads.push(std::thread::spawn(move || {
+                for n in 0..1000 {
+                    sender.send(thread_index * 1000 + n).expect("queue is open");
+                }
+            }));
+        }
         drop(sender);
-        let mut all: Vec<i32> = std::iter::from_fn(|| receiver.recv().ok()).collect();
-        threads.into_iter().for_each(|t| t.join().expect("sent"));
-        all.sort_unstable();
-        assert_eq!(all, (0..4000).collect::<Vec<_>>());
+
+        let mut items: Vec<i32> = std::iter::from_fn(|| receiver.recv().ok()).collect();
+        for thread in threads {
+            thread.join().expect("sender does not panic");
+        }
+
+        items.sort_unstable();
+        assert_eq!(items, (0..4000).collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_sleeping_receiver_wakes_when_the_last_sender_goes() {
+    fn blocked_receiver_wakes_when_last_sender_is_dropped() {
         let (sender, receiver) = bounded::<u8>(1);
-        let waits = std::thread::spawn(move || receiver.recv());
+        let receiver_thread = std::thread::spawn(move || receiver.recv());
         drop(sender);
-        assert_eq!(waits.join().expect("no panic"), Err(RecvError::Closed));
+        assert_eq!(receiver_thread.join().expect("thread does not panic"), Err(RecvError::Closed));
     }
 }

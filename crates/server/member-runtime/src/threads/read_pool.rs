@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::request::RequestError;
 use crate::threads::queue::{Receiver, Sender, bounded};
 
-/// Work for the pool.
+/// A unit of work that runs on a pool thread.
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 enum PoolCommand {
@@ -17,115 +17,127 @@ enum PoolCommand {
     Stop,
 }
 
-/// Returns the given work for the pool, and a future of its result. Dropping the future drops work
-/// that has not begun. Otherwise a stalled pool would keep the requests of callers that have left.
+/// Wraps `work` in a job, and returns the job and a future for its result.
+///
+/// Dropping the future frees the work if it has not started. Otherwise a stalled pool would hold
+/// on to the requests of cancelled callers.
+// RENAME with_reply=cancellable_job
 pub(crate) fn with_reply<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> (Job, impl Future<Output = Result<T, oneshot::error::RecvError>>) {
-    let (slot, answer) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let work = Arc::new(Mutex::new(Some(work)));
-    let queued = Arc::downgrade(&work);
+    let weak_work = Arc::downgrade(&work);
+
     let job = move || {
-        if let Some(work) = queued.upgrade().and_then(|work| work.lock().take()) {
+        if let Some(work) = weak_work.upgrade().and_then(|work| work.lock().take()) {
             // A cancelled caller has dropped its receiver.
-            let _ = slot.send(work());
+            let _ = sender.send(work());
         }
     };
-    let answer = async move {
+
+    let result = async move {
+        // The future owns the only strong reference to the work.
         let _work = work;
-        answer.await
+        receiver.await
     };
-    (Box::new(job), answer)
+    (Box::new(job), result)
 }
 
-/// Most queued work; further callers wait. The number is not from etcd.
-const QUEUE_MAX: usize = 4096;
+/// Maximum number of queued jobs, beyond which callers wait. etcd has no equivalent limit.
+const QUEUED_JOBS_MAX: usize = 4096;
 
-/// Threads for reads, with their queues.
+/// Submits jobs to the read threads.
 pub(crate) struct ReadPool {
-    queue: Queue,
-    threads: usize,
-    /// Queue of one more thread, for long work that must not delay reads.
-    background: Queue,
+    queue: JobQueue,
+    thread_count: usize,
+    /// Feeds a separate thread, for long jobs that must not delay reads.
+    background_queue: JobQueue,
 }
 
-/// A queue, and a permit for each of its free places.
-struct Queue {
+/// A job queue that is bounded by a semaphore, so that callers can wait asynchronously.
+struct JobQueue {
     sender: Sender<PoolCommand>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-impl Queue {
-    fn new() -> (Queue, Receiver<PoolCommand>) {
+impl JobQueue {
+    fn new() -> (JobQueue, Receiver<PoolCommand>) {
         let (sender, receiver) = bounded(usize::MAX);
-        (Queue { sender, places: Arc::new(Semaphore::new(QUEUE_MAX)) }, receiver)
+        (JobQueue { sender, permits: Arc::new(Semaphore::new(QUEUED_JOBS_MAX)) }, receiver)
     }
 
-    async fn push(&self, work: Job) -> Result<(), RequestError> {
-        let place = Arc::clone(&self.places).acquire_owned().await;
-        let job = move || {
-            drop(place);
-            work();
+    async fn push(&self, job: Job) -> Result<(), RequestError> {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let job_with_permit = move || {
+            drop(permit);
+            job();
         };
-        self.sender.try_send(PoolCommand::Run(Box::new(job))).map_err(|_| RequestError::Stopped)
+        self.sender
+            .try_send(PoolCommand::Run(Box::new(job_with_permit)))
+            .map_err(|_| RequestError::Stopped)
     }
 }
 
 /// The threads of a [`ReadPool`], before they start.
 pub(crate) struct ReadWorkers {
-    threads: usize,
-    work: Receiver<PoolCommand>,
-    background_work: Receiver<PoolCommand>,
+    thread_count: usize,
+    receiver: Receiver<PoolCommand>,
+    background_receiver: Receiver<PoolCommand>,
 }
 
 impl ReadWorkers {
     /// Starts the threads. The caller joins the returned handles.
     pub(crate) fn start(self) -> std::io::Result<Vec<JoinHandle<()>>> {
         let name = "read-background".to_owned();
-        let mut joins = vec![spawn_worker(name, self.background_work)?];
-        for n in 0..self.threads {
-            joins.push(spawn_worker(format!("read-{n}"), self.work.clone())?);
+        let mut handles = vec![spawn_worker(name, self.background_receiver)?];
+        for n in 0..self.thread_count {
+            handles.push(spawn_worker(format!("read-{n}"), self.receiver.clone())?);
         }
-        Ok(joins)
+        Ok(handles)
     }
 }
 
 impl ReadPool {
-    /// Creates a pool for `threads` threads and one for background work.
-    pub(crate) fn new(threads: usize) -> (ReadPool, ReadWorkers) {
-        let (queue, work) = Queue::new();
-        let (background, background_work) = Queue::new();
-        (ReadPool { queue, threads, background }, ReadWorkers { threads, work, background_work })
+    /// Creates a pool with `thread_count` read threads and one background thread.
+    pub(crate) fn new(thread_count: usize) -> (ReadPool, ReadWorkers) {
+        let (queue, receiver) = JobQueue::new();
+        let (background_queue, background_receiver) = JobQueue::new();
+        let pool = ReadPool { queue, thread_count, background_queue };
+        let workers = ReadWorkers { thread_count, receiver, background_receiver };
+        (pool, workers)
     }
 
-    /// Queues work.
-    pub(crate) async fn run(&self, work: Job) -> Result<(), RequestError> {
-        self.queue.push(work).await
+    /// Queues a job, waiting if the queue is full.
+    pub(crate) async fn run(&self, job: Job) -> Result<(), RequestError> {
+        self.queue.push(job).await
     }
 
-    /// Queues work before all that waits. The caller limits such work, so that threads are left.
-    pub(crate) fn run_first(&self, work: Job) {
-        self.queue.sender.force_send_first(PoolCommand::Run(work));
+    /// Puts a job at the front of the queue. The caller must limit such jobs, so that they do
+    /// not occupy every thread.
+    // RENAME run_first=run_with_priority
+    pub(crate) fn run_first(&self, job: Job) {
+        self.queue.sender.force_send_first(PoolCommand::Run(job));
     }
 
-    /// Queues work for the thread `read-background`.
-    pub(crate) async fn run_in_background(&self, work: Job) -> Result<(), RequestError> {
-        self.background.push(work).await
+    /// Queues a job for the `read-background` thread.
+    pub(crate) async fn run_in_background(&self, job: Job) -> Result<(), RequestError> {
+        self.background_queue.push(job).await
     }
 
-    /// Ends the threads after all queued work.
+    /// Makes the threads exit once they have run all queued jobs.
     pub(crate) fn stop(&self) {
-        for _ in 0..self.threads {
-            // A closed queue means that the threads have ended.
+        for _ in 0..self.thread_count {
+            // If the queue is closed, the threads have already exited.
             let _ = self.queue.sender.send(PoolCommand::Stop);
         }
-        let _ = self.background.sender.send(PoolCommand::Stop);
+        let _ = self.background_queue.sender.send(PoolCommand::Stop);
     }
 }
 
-fn spawn_worker(name: String, work: Receiver<PoolCommand>) -> std::io::Result<JoinHandle<()>> {
+fn spawn_worker(name: String, receiver: Receiver<PoolCommand>) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name).spawn(move || {
-        while let Ok(PoolCommand::Run(job)) = work.recv() {
+        while let Ok(PoolCommand::Run(job)) = receiver.recv() {
             job();
         }
     })
@@ -135,41 +147,51 @@ fn spawn_worker(name: String, work: Receiver<PoolCommand>) -> std::io::Result<Jo
 mod tests {
     use super::*;
 
-    #[tokio::test(flavor = "current_thread")]
-    async fn work_waits_for_a_full_queue() {
-        let (pool, workers) = ReadPool::new(0);
-        for _ in 0..QUEUE_MAX {
-            pool.run(Box::new(|| ())).await.expect("there is room");
-        }
-        let (queued, ()) = tokio::join!(biased; pool.run(Box::new(|| ())), async {
-            let Ok(PoolCommand::Run(job)) = workers.work.recv() else { panic!("work is queued") };
-            job();
-        });
-        assert_eq!(queued, Ok(()));
+    fn run_next_job(workers: &ReadWorkers) {
+        let Ok(PoolCommand::Run(job)) = workers.receiver.recv() else {
+            panic!("expected a queued job")
+        };
+        job();
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn work_that_goes_first_overtakes_the_queue_and_takes_no_place_in_it() {
+    async fn read_pool_waits_for_capacity_when_queue_is_full() {
         let (pool, workers) = ReadPool::new(0);
-        let (first, done) = with_reply(|| ());
-        pool.run_first(first);
-        for _ in 0..QUEUE_MAX {
-            pool.run(Box::new(|| panic!("ran first"))).await.expect("there is room");
+        for _ in 0..QUEUED_JOBS_MAX {
+            pool.run(Box::new(|| ())).await.expect("queue has capacity");
+        }
+
+        let run_one_job = async { run_next_job(&workers) };
+        let (result, ()) = tokio::join!(biased; pool.run(Box::new(|| ())), run_one_job);
+        assert_eq!(result, Ok(()));
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn priority_job_runs_first_and_uses_no_queue_capacity() {
+        let (pool, workers) = ReadPool::new(0);
+        let (priority_job, result) = with_reply(|| ());
+        pool.run_first(priority_job);
+        for _ in 0..QUEUED_JOBS_MAX {
+            pool.run(Box::new(|| panic!("a normal job ran before a priority job")))
+                .await
+                .expect("queue has capacity");
         }
         pool.run_first(Box::new(|| ()));
+
         for _ in 0..2 {
-            let Ok(PoolCommand::Run(job)) = workers.work.recv() else { panic!("work is queued") };
-            job();
+            run_next_job(&workers);
         }
-        assert_eq!(done.await, Ok(()));
+        assert_eq!(result.await, Ok(()));
     }
 
     #[test]
-    fn work_of_a_caller_that_has_left_is_freed_and_not_done() {
+    fn cancelled_job_is_freed_without_running() {
         let request = Arc::new(());
-        let held = Arc::clone(&request);
-        let (job, answer) = with_reply::<()>(move || panic!("{held:?} has no caller"));
-        drop(answer);
+        let captured_request = Arc::clone(&request);
+        let (job, result) =
+            with_reply::<()>(move || panic!("cancelled job ran with {captured_request:?}"));
+
+        drop(result);
         assert_eq!(Arc::strong_count(&request), 1);
         job();
     }

@@ -1,4 +1,4 @@
-//! Records why the member stops.
+//! The signal that stops a member, and the reasons for raising it.
 
 use std::sync::Arc;
 
@@ -6,15 +6,15 @@ use mainstay_types::{Index, MemberId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// What an administrator should know about a member that has diverged.
+/// Advice for the administrator, appended to errors about a diverged member.
 pub(crate) const DIVERGENCE_ADVICE: &str = "Other members were probably started from older copies \
     of their data. Do not delete this data directory: it may be the only copy of acknowledged \
     writes. See \"When a member has diverged\" in docs/repair.md";
 
-/// Reason why a member stops by itself.
+/// The reason why a member shut itself down.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {
-    /// The cluster has removed the member. The text is etcd's.
+    /// The member was removed from the cluster. The message matches etcd's.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
     /// The log lacks entries that this member has acknowledged, and that the leader has.
@@ -25,13 +25,13 @@ pub enum StopReason {
          {member}`). Once that has succeeded, move its directory aside and add it again"
     )]
     LostEntries {
-        /// This member.
+        /// The ID of this member.
         member: MemberId,
-        /// The leader.
+        /// The ID of the current leader.
         leader: MemberId,
-        /// The acknowledged entry.
+        /// The index that this member has acknowledged.
         commit: Index,
-        /// The last entry of the log.
+        /// The last index in this member's log.
         last: Index,
     },
     /// The leader lacks entries that this member has committed.
@@ -40,56 +40,56 @@ pub enum StopReason {
          contradicts them. {DIVERGENCE_ADVICE}"
     )]
     Diverged {
-        /// The leader.
+        /// The ID of the current leader.
         leader: MemberId,
         /// The commit index of this member.
         commit: Index,
     },
-    /// The member cannot continue, such as after a failed sync.
+    /// A fatal error occurred, such as a failed sync.
     #[error("{0}")]
     Failed(String),
 }
 
-/// Tells all threads that the member stops. Only the first reason is kept.
+/// Signals to all threads that the member must stop. Only the first reason is kept.
 #[derive(Clone, Default)]
 pub(crate) struct StopSignal {
-    inner: Arc<Inner>,
+    state: Arc<StopState>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct StopState {
     reason: Mutex<Option<StopReason>>,
-    stopped: Notify,
+    notify: Notify,
 }
 
 impl StopSignal {
-    /// Records why the member must stop; the first reason stays.
+    /// Stops the member with a fatal error message.
     pub(crate) fn fail(&self, reason: impl Into<String>) {
         self.set(StopReason::Failed(reason.into()));
     }
 
-    /// Records a typed reason; the first reason stays.
+    /// Records `reason` unless one is already set, and wakes all waiters.
     pub(crate) fn set(&self, reason: StopReason) {
-        self.inner.reason.lock().get_or_insert(reason);
-        self.inner.stopped.notify_waiters();
+        self.state.reason.lock().get_or_insert(reason);
+        self.state.notify.notify_waiters();
     }
 
-    /// Records that this member does not belong to the cluster any more.
+    /// Stops the member because it was removed from the cluster.
     pub(crate) fn fail_removed(&self) {
         self.set(StopReason::Removed);
     }
 
-    /// The reason, once there is one.
+    /// Returns the stop reason, or `None` if the signal has not been raised.
     pub(crate) fn reason(&self) -> Option<StopReason> {
-        self.inner.reason.lock().clone()
+        self.state.reason.lock().clone()
     }
 
-    /// Waits for a reason.
+    /// Waits until the signal is raised, and returns the reason.
     pub(crate) async fn wait(&self) -> StopReason {
         loop {
-            let notified = self.inner.stopped.notified();
+            let notified = self.state.notify.notified();
             tokio::pin!(notified);
-            // Registered before the check, so that no notification falls between the two.
+            // Register before checking, so that a notification in between is not lost.
             notified.as_mut().enable();
             if let Some(reason) = self.reason() {
                 return reason;

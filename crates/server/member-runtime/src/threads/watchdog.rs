@@ -1,8 +1,8 @@
-//! Finds threads that have work and make no progress (docs/design/stuck-threads.md).
+//! Detects threads that have work but make no progress (docs/design/stuck-threads.md).
 //!
-//! The watchdog reads only atomics of the other threads, so no lock of theirs can stall it. The
-//! logger has such a lock, so another thread logs the reports. Time is counted in samples, so a
-//! pause of the whole process makes no thread look stuck.
+//! The watchdog reads only atomics, so a lock held by a stuck thread cannot block it. Logging
+//! takes such a lock, so a separate thread logs the reports. Time is measured in samples, so
+//! pausing the whole process does not make any thread look stuck.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,135 +18,156 @@ pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Samples without progress after which a thread is stuck.
 const STUCK_SAMPLES: u64 = 5;
 /// Samples without progress after which the member fails liveness probes.
-const LONG_SAMPLES: u64 = 60;
+const LIVENESS_FAILURE_SAMPLES: u64 = 60;
 /// Samples between two warnings about one thread.
-const WARN_SAMPLES: u64 = 30;
-/// Most reports that wait for the logger.
+const WARN_INTERVAL_SAMPLES: u64 = 30;
+/// Maximum number of reports queued for the logging thread.
+// RENAME REPORTS_WAITING_MAX=QUEUED_REPORTS_MAX
 pub(crate) const REPORTS_WAITING_MAX: usize = 256;
 
 /// Progress of one thread, which the thread records and the watchdog reads.
+// RENAME Activity=ThreadActivity
 pub(crate) struct Activity {
     pub(crate) name: String,
-    /// Tells apart activities whose threads have one name.
+    /// Distinguishes threads that have the same name.
     id: u64,
     turns: AtomicU64,
-    /// Time from which the thread has work, in milliseconds of the member's clock.
-    due_ms: AtomicU64,
+    /// When the thread next has work, in milliseconds on the member's clock.
+    work_due_at_ms: AtomicU64,
     /// Whether the thread was woken for input, and has not gone to sleep since.
-    woken: Arc<AtomicBool>,
+    wakeup_flag: Arc<AtomicBool>,
 }
 
 impl Activity {
-    /// Records the start of a turn. The turn of a blocked part does not count.
+    /// Records the start of a turn, which counts as progress unless the part is blocked.
     pub(crate) fn begin_turn(&self, is_blocked: bool) {
-        self.due_ms.store(0, Ordering::Relaxed);
+        self.work_due_at_ms.store(0, Ordering::Relaxed);
         self.turns.fetch_add(u64::from(!is_blocked), Ordering::Relaxed);
     }
 
-    /// Records that the thread has no work until input comes, or until `deadline`.
+    /// Records that the thread is idle until input arrives or `deadline` passes.
+    // RENAME rest_until=mark_idle_until
     pub(crate) fn rest_until(&self, deadline: Option<Duration>) {
-        self.due_ms.store(deadline.map_or(u64::MAX, millis), Ordering::Relaxed);
+        self.work_due_at_ms.store(deadline.map_or(u64::MAX, saturating_millis), Ordering::Relaxed);
     }
 
     fn has_work(&self, now: Duration) -> bool {
-        self.due_ms.load(Ordering::Relaxed) <= millis(now) || self.woken.load(Ordering::Relaxed)
+        self.work_due_at_ms.load(Ordering::Relaxed) <= saturating_millis(now)
+            || self.wakeup_flag.load(Ordering::Relaxed)
     }
 }
 
-fn millis(time: Duration) -> u64 {
+fn saturating_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The threads that are watched.
+/// The registry of threads that the watchdog monitors.
 #[derive(Default)]
 pub(crate) struct WatchedThreads(Mutex<Vec<Weak<Activity>>>);
 
 impl WatchedThreads {
-    /// Watches the calling thread until the result is dropped.
-    pub(crate) fn add_current(&self, woken: Arc<AtomicBool>) -> Arc<Activity> {
+    /// Monitors the calling thread until the returned value is dropped.
+    // RENAME add_current=register_current_thread
+    pub(crate) fn add_current(&self, wakeup_flag: Arc<AtomicBool>) -> Arc<Activity> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let activity = Arc::new(Activity {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             name: std::thread::current().name().unwrap_or("unnamed").to_owned(),
             turns: AtomicU64::new(0),
-            due_ms: AtomicU64::new(0),
-            woken,
+            work_due_at_ms: AtomicU64::new(0),
+            wakeup_flag,
         });
         self.0.lock().push(Arc::downgrade(&activity));
         activity
     }
 
-    /// Returns the threads that are still watched.
+    /// Returns the activity of every thread that is still registered.
+    // RENAME all=activities
     pub(crate) fn all(&self) -> Vec<Arc<Activity>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 }
 
-/// A line for the log.
+/// A finding of the watchdog that should be logged.
 #[derive(Debug)]
+// RENAME Report=WatchdogReport
 pub(crate) enum Report {
-    Stuck { thread: String, took: Duration },
-    Recovered { thread: String, took: Duration },
+    Stuck { thread: String, duration: Duration },
+    Recovered { thread: String, duration: Duration },
 }
 
 impl Report {
     pub(crate) fn log(&self, events: &mainstay_events::Events) {
         match self {
-            Report::Stuck { thread, took } => {
+            Report::Stuck { thread, duration } => {
                 mainstay_events::emit!(
                     events,
                     Stall,
                     warn,
                     thread = thread,
-                    took = ?took,
+                    took = ?duration,
                     "a thread has work and makes no progress"
                 )
             }
-            Report::Recovered { thread, took } => {
-                tracing::info!(thread, ?took, "a stuck thread is making progress again")
+            Report::Recovered { thread, duration } => {
+                tracing::info!(thread, took = ?duration, "a stuck thread is making progress again")
             }
         }
     }
 }
 
-/// Results of the earlier samples.
+/// The progress of one thread as of the last sample.
+#[derive(Default)]
+struct SampledProgress {
+    turns: u64,
+    /// Number of consecutive samples in which the thread had work but made no progress.
+    stalled_samples: u64,
+}
+
+/// Detects stuck threads by comparing consecutive samples.
 #[derive(Default)]
 pub(crate) struct Watchdog {
-    /// Turns of each activity, and the samples since they last grew or its thread had no work.
-    seen: BTreeMap<u64, (u64, u64)>,
-    /// Lines for the log, which the caller takes.
+    /// The progress of each thread, keyed by activity ID.
+    progress: BTreeMap<u64, SampledProgress>,
+    /// Reports for the caller to drain and log.
     pub(crate) reports: Vec<Report>,
 }
 
 impl Watchdog {
-    /// Takes a sample.
+    /// Samples all `threads` and returns the ones that are stuck.
     pub(crate) fn sample(&mut self, threads: &[Arc<Activity>], now: Duration) -> StuckThreads {
-        let mut stuck = StuckThreads::default();
+        let mut stuck_threads = StuckThreads::default();
         for thread in threads {
-            let samples = self.samples_without_progress(thread, now);
-            stuck.names.extend((samples >= STUCK_SAMPLES).then(|| thread.name.clone()));
-            stuck.is_long |= samples >= LONG_SAMPLES;
+            let stalled_samples = self.sample_thread(thread, now);
+            if stalled_samples >= STUCK_SAMPLES {
+                stuck_threads.names.push(thread.name.clone());
+            }
+            stuck_threads.is_long |= stalled_samples >= LIVENESS_FAILURE_SAMPLES;
         }
-        stuck
+        stuck_threads
     }
 
-    fn samples_without_progress(&mut self, activity: &Activity, now: Duration) -> u64 {
+    /// Samples one thread, and returns for how many samples it has made no progress.
+    fn sample_thread(&mut self, activity: &Activity, now: Duration) -> u64 {
         let turns = activity.turns.load(Ordering::Relaxed);
         let thread = activity.name.clone();
-        let (seen_turns, samples) = self.seen.entry(activity.id).or_default();
-        let has_moved = std::mem::replace(seen_turns, turns) != turns;
-        let took = SAMPLE_INTERVAL * u32::try_from(*samples + 1).unwrap_or(u32::MAX);
-        if has_moved || !activity.has_work(now) {
-            if std::mem::take(samples) >= STUCK_SAMPLES {
-                self.reports.push(Report::Recovered { thread, took });
+        let SampledProgress { turns: previous_turns, stalled_samples } =
+            self.progress.entry(activity.id).or_default();
+        let has_progressed = std::mem::replace(previous_turns, turns) != turns;
+        let duration = SAMPLE_INTERVAL * u32::try_from(*stalled_samples + 1).unwrap_or(u32::MAX);
+
+        if has_progressed || !activity.has_work(now) {
+            if std::mem::take(stalled_samples) >= STUCK_SAMPLES {
+                self.reports.push(Report::Recovered { thread, duration });
             }
             return 0;
         }
-        *samples += 1;
-        if *samples % WARN_SAMPLES == STUCK_SAMPLES {
-            self.reports.push(Report::Stuck { thread, took });
+
+        *stalled_samples += 1;
+        if *stalled_samples % WARN_INTERVAL_SAMPLES == STUCK_SAMPLES {
+            self.reports.push(Report::Stuck { thread, duration });
         }
-        *samples
+        *stalled_samples
     }
 }
 
@@ -154,44 +175,57 @@ impl Watchdog {
 mod tests {
     use super::*;
 
-    fn activity(name: &str) -> Arc<Activity> {
-        let watch = || WatchedThreads::default().add_current(Arc::default());
-        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(watch);
-        thread.expect("a thread").join().expect("no panic")
+    fn register_thread(name: &str) -> Arc<Activity> {
+        let register = || WatchedThreads::default().add_current(Arc::default());
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(register);
+        thread.expect("thread starts").join().expect("thread does not panic")
     }
 
-    fn after(samples: u64, threads: &[Arc<Activity>]) -> StuckThreads {
+    /// Takes one sample per second with a new watchdog, and returns the last result.
+    fn run_watchdog(sample_count: u64, threads: &[Arc<Activity>]) -> StuckThreads {
         let mut watchdog = Watchdog::default();
-        let sample = |n| watchdog.sample(threads, Duration::from_secs(n));
-        (0..samples).map(sample).last().expect("a sample")
+        let mut last_result = None;
+        for second in 0..sample_count {
+            last_result = Some(watchdog.sample(threads, Duration::from_secs(second)));
+        }
+        last_result.expect("at least one sample was taken")
     }
 
     #[test]
-    fn only_a_thread_with_work_is_stuck() {
-        let apply = activity("apply");
-        let names = |samples| after(samples, std::slice::from_ref(&apply)).names;
-        assert_eq!(names(STUCK_SAMPLES - 1), [""; 0]);
-        assert_eq!(names(STUCK_SAMPLES), ["apply"]);
-        apply.rest_until(None);
-        assert_eq!(names(100), [""; 0]);
-        apply.rest_until(Some(Duration::from_secs(50)));
-        assert_eq!((names(50).len(), names(60).len()), (0, 1), "its deadline has passed");
-        apply.rest_until(None);
-        apply.woken.store(true, Ordering::Relaxed);
-        assert_eq!(names(10), ["apply"], "it was woken for input");
+    fn watchdog_reports_only_threads_with_pending_work() {
+        let applier = register_thread("apply");
+        let stuck_after =
+            |sample_count| run_watchdog(sample_count, std::slice::from_ref(&applier)).names;
+        assert_eq!(stuck_after(STUCK_SAMPLES - 1), [""; 0]);
+        assert_eq!(stuck_after(STUCK_SAMPLES), ["apply"]);
+
+        applier.rest_until(None);
+        assert_eq!(stuck_after(100), [""; 0]);
+
+        applier.rest_until(Some(Duration::from_secs(50)));
+        assert_eq!(stuck_after(50).len(), 0, "the deadline has not passed yet");
+        assert_eq!(stuck_after(60).len(), 1, "the deadline has passed");
+
+        applier.rest_until(None);
+        applier.wakeup_flag.store(true, Ordering::Relaxed);
+        assert_eq!(stuck_after(10), ["apply"], "the thread was woken for input");
     }
 
     #[test]
-    fn activities_of_one_name_are_counted_apart() {
-        assert_eq!(after(STUCK_SAMPLES - 1, &[activity("peer"), activity("peer")]).names, [""; 0]);
+    fn watchdog_tracks_threads_with_same_name_separately() {
+        assert_eq!(
+            run_watchdog(STUCK_SAMPLES - 1, &[register_thread("peer"), register_thread("peer")])
+                .names,
+            [""; 0]
+        );
     }
 
     #[test]
-    fn a_blocked_part_is_stuck_and_fails_liveness_after_a_minute() {
-        let threads = [activity("apply")];
+    fn blocked_part_is_reported_stuck_and_fails_liveness_after_one_minute() {
+        let threads = [register_thread("apply")];
         threads[0].begin_turn(true);
-        let before = after(LONG_SAMPLES - 1, &threads);
-        assert!(before.names == ["apply"] && !before.is_long);
-        assert!(after(LONG_SAMPLES, &threads).is_long);
+        let stuck_threads = run_watchdog(LIVENESS_FAILURE_SAMPLES - 1, &threads);
+        assert!(stuck_threads.names == ["apply"] && !stuck_threads.is_long);
+        assert!(run_watchdog(LIVENESS_FAILURE_SAMPLES, &threads).is_long);
     }
 }

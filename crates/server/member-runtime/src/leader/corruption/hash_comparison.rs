@@ -1,92 +1,103 @@
-//! Finds the damaged members from the hashes of all. Pure functions.
+//! Pure functions that identify corrupt members by comparing their hashes.
 
 use std::collections::BTreeMap;
 
 use mainstay_mvcc::HashKv;
 use mainstay_types::MemberId;
 
-use super::PeerReport;
+use super::PeerHashReport;
 
-/// A leader's own hashes, made before and after it asked its followers for theirs. The second hash
-/// was made after a read round, so that no follower can be ahead of it.
+/// The leader's own hashes, computed before and after it requested the followers' hashes. The
+/// second one follows a linearizable read, so no healthy follower can have been ahead of it.
 pub(super) struct PeriodicCheck {
-    pub(super) me: MemberId,
-    pub(super) before: HashKv,
-    pub(super) after: HashKv,
+    pub(super) local_id: MemberId,
+    pub(super) hash_before: HashKv,
+    pub(super) hash_after: HashKv,
 }
 
 impl PeriodicCheck {
-    /// Returns the first member that must be wrong, and why. As in etcd, each check reports one
-    /// member at most.
-    pub(super) fn find_corrupt(&self, peers: &[PeerReport]) -> Option<(MemberId, &'static str)> {
-        let PeriodicCheck { me, before, after } = self;
-        let same_revisions =
-            before.revision == after.revision && before.compact_revision == after.compact_revision;
-        if same_revisions && before.hash != after.hash {
-            return Some((*me, "found hash mismatch"));
+    /// Returns the first member that is found to be corrupt, and the reason. As in etcd, each
+    /// check reports at most one member.
+    pub(super) fn find_corrupt(
+        &self,
+        peers: &[PeerHashReport],
+    ) -> Option<(MemberId, &'static str)> {
+        let PeriodicCheck { local_id, hash_before, hash_after } = self;
+        let has_same_revisions = hash_before.revision == hash_after.revision
+            && hash_before.compact_revision == hash_after.compact_revision;
+        if has_same_revisions && hash_before.hash != hash_after.hash {
+            return Some((*local_id, "found hash mismatch"));
         }
+
         peers.iter().find_map(|(peer, report)| {
             let report = report.as_ref()?;
-            let why = if report.revision > after.revision {
+            let reason = if report.revision > hash_after.revision {
                 "revision from follower must be less than or equal to leader's"
-            } else if report.compact_revision > after.compact_revision {
+            } else if report.compact_revision > hash_after.compact_revision {
                 "compact revision from follower must be less than or equal to leader's"
-            } else if report.compact_revision == before.compact_revision
-                && report.hash != before.hash
+            } else if report.compact_revision == hash_before.compact_revision
+                && report.hash != hash_before.hash
             {
                 "same compact revision then hashes must match"
             } else {
                 return None;
             };
-            Some((*peer, why))
+            Some((*peer, reason))
         })
     }
 }
 
-/// The members' hashes of one compaction.
+/// The members, grouped by the hash that they reported for one compaction.
 pub(super) struct HashTally {
-    /// Members by hash.
-    by_hash: BTreeMap<u32, Vec<MemberId>>,
-    members: usize,
-    reported: usize,
+    members_by_hash: BTreeMap<u32, Vec<MemberId>>,
+    member_count: usize,
+    /// Number of members that reported a comparable hash, including the leader.
+    report_count: usize,
 }
 
 /// Result of comparing the hashes of one compaction.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum HashVerdict {
     /// All members have the same hash.
-    Same,
-    /// The known hashes agree, but some members have none.
+    AllMatch,
+    /// The reported hashes match, but some members did not report a comparable hash.
     Incomplete,
     /// Members that differ from the majority; [`MemberId::NONE`] when there is no majority.
     Corrupt(Vec<MemberId>),
 }
 
 impl HashTally {
-    pub(super) fn count(me: MemberId, own: &HashKv, peers: &[PeerReport]) -> HashTally {
-        let mut by_hash = BTreeMap::from([(own.hash, vec![me])]);
-        let mut reported = 1;
-        for (peer, answer) in peers {
+    pub(super) fn from_reports(
+        local_id: MemberId,
+        local_hash: &HashKv,
+        peers: &[PeerHashReport],
+    ) -> HashTally {
+        let mut members_by_hash = BTreeMap::from([(local_hash.hash, vec![local_id])]);
+        let mut report_count = 1;
+        for (peer, report) in peers {
             // Hashes over different compactions cannot be compared.
-            let comparable =
-                answer.filter(|answer| answer.compact_revision == own.compact_revision);
-            if let Some(answer) = comparable {
-                by_hash.entry(answer.hash).or_default().push(*peer);
-                reported += 1;
+            let comparable_report =
+                report.filter(|report| report.compact_revision == local_hash.compact_revision);
+            if let Some(report) = comparable_report {
+                members_by_hash.entry(report.hash).or_default().push(*peer);
+                report_count += 1;
             }
         }
-        HashTally { by_hash, members: peers.len() + 1, reported }
+        HashTally { members_by_hash, member_count: peers.len() + 1, report_count }
     }
 
-    pub(super) fn outcome(&self) -> Outcome {
-        if self.by_hash.len() == 1 {
-            return if self.reported == self.members { Outcome::Same } else { Outcome::Incomplete };
+    pub(super) fn verdict(&self) -> HashVerdict {
+        if self.members_by_hash.len() == 1 {
+            let is_complete = self.report_count == self.member_count;
+            return if is_complete { HashVerdict::AllMatch } else { HashVerdict::Incomplete };
         }
-        let quorum = self.members / 2 + 1;
-        let right = self.by_hash.values().find(|members| members.len() >= quorum);
-        let Some(right) = right else { return Outcome::Corrupt(vec![MemberId::NONE]) };
-        let wrong = self.by_hash.values().flatten().filter(|member| !right.contains(member));
-        Outcome::Corrupt(wrong.copied().collect())
+
+        let quorum = self.member_count / 2 + 1;
+        let majority = self.members_by_hash.values().find(|members| members.len() >= quorum);
+        let Some(majority) = majority else { return HashVerdict::Corrupt(vec![MemberId::NONE]) };
+        let minority =
+            self.members_by_hash.values().flatten().filter(|member| !majority.contains(member));
+        HashVerdict::Corrupt(minority.copied().collect())
     }
 }
 
@@ -95,61 +106,104 @@ mod tests {
     use super::*;
     use crate::peers::transport::PeerHash;
 
-    const ME: MemberId = MemberId(1);
-    const A: MemberId = MemberId(2);
-    const B: MemberId = MemberId(3);
+    const LEADER: MemberId = MemberId(1);
+    const PEER_A: MemberId = MemberId(2);
+    const PEER_B: MemberId = MemberId(3);
 
-    fn own(hash: u32, compact_revision: i64, revision: i64) -> HashKv {
+    fn local_hash(hash: u32, compact_revision: i64, revision: i64) -> HashKv {
         HashKv { hash, compact_revision, revision }
     }
 
-    fn report(peer: MemberId, hash: u32, compact_revision: i64, revision: i64) -> PeerReport {
+    fn report(peer: MemberId, hash: u32, compact_revision: i64, revision: i64) -> PeerHashReport {
         (peer, Some(PeerHash { hash, compact_revision, hash_revision: revision, revision }))
     }
 
-    fn find_corrupt(before: HashKv, after: HashKv, peers: &[PeerReport]) -> Option<MemberId> {
-        PeriodicCheck { me: ME, before, after }.find_corrupt(peers).map(|(member, _)| member)
+    fn find_corrupt(
+        hash_before: HashKv,
+        hash_after: HashKv,
+        peers: &[PeerHashReport],
+    ) -> Option<MemberId> {
+        PeriodicCheck { local_id: LEADER, hash_before, hash_after }
+            .find_corrupt(peers)
+            .map(|(member, _)| member)
     }
 
     #[test]
-    fn a_leader_finds_itself_or_one_follower_wrong() {
-        let now = own(7, 5, 10);
-        assert_eq!(find_corrupt(now, now, &[report(A, 7, 5, 10), (B, None)]), None);
+    fn periodic_check_identifies_corrupt_leader_or_first_corrupt_follower() {
+        let baseline = local_hash(7, 5, 10);
         assert_eq!(
-            find_corrupt(now, own(8, 5, 10), &[]),
-            Some(ME),
-            "it changed with nothing written"
-        );
-        assert_eq!(find_corrupt(now, own(8, 5, 11), &[]), None, "something was written");
-        assert_eq!(find_corrupt(now, now, &[report(A, 8, 5, 10), report(B, 9, 5, 10)]), Some(A));
-        assert_eq!(find_corrupt(now, now, &[report(A, 8, 4, 10)]), None, "another compaction");
-        assert_eq!(find_corrupt(now, now, &[report(A, 7, 5, 11)]), Some(A), "ahead of the leader");
-        assert_eq!(
-            find_corrupt(now, now, &[report(A, 7, 6, 10)]),
-            Some(A),
-            "compacted ahead of it"
+            find_corrupt(baseline, baseline, &[report(PEER_A, 7, 5, 10), (PEER_B, None)]),
+            None
         );
         assert_eq!(
-            find_corrupt(now, own(9, 6, 12), &[report(A, 1, 6, 12)]),
+            find_corrupt(baseline, local_hash(8, 5, 10), &[]),
+            Some(LEADER),
+            "the hash changed without a write"
+        );
+        assert_eq!(
+            find_corrupt(baseline, local_hash(8, 5, 11), &[]),
             None,
-            "it moved on meanwhile"
+            "a write explains the new hash"
+        );
+        assert_eq!(
+            find_corrupt(baseline, baseline, &[report(PEER_A, 8, 5, 10), report(PEER_B, 9, 5, 10)]),
+            Some(PEER_A)
+        );
+        assert_eq!(
+            find_corrupt(baseline, baseline, &[report(PEER_A, 8, 4, 10)]),
+            None,
+            "different compaction revision"
+        );
+        assert_eq!(
+            find_corrupt(baseline, baseline, &[report(PEER_A, 7, 5, 11)]),
+            Some(PEER_A),
+            "ahead of the leader"
+        );
+        assert_eq!(
+            find_corrupt(baseline, baseline, &[report(PEER_A, 7, 6, 10)]),
+            Some(PEER_A),
+            "compacted further than the leader"
+        );
+        assert_eq!(
+            find_corrupt(baseline, local_hash(9, 6, 12), &[report(PEER_A, 1, 6, 12)]),
+            None,
+            "the leader advanced during the check"
         );
     }
 
     #[test]
-    fn most_are_right_about_a_compaction() {
-        let mine = own(7, 5, 10);
-        let outcome = |peers: &[PeerReport]| HashTally::count(ME, &mine, peers).outcome();
-        assert_eq!(outcome(&[report(A, 7, 5, 10), report(B, 7, 5, 10)]), Outcome::Same);
-        assert_eq!(outcome(&[report(A, 7, 5, 10), (B, None)]), Outcome::Incomplete);
-        assert_eq!(outcome(&[report(A, 7, 5, 10), report(B, 9, 4, 10)]), Outcome::Incomplete);
-        assert_eq!(outcome(&[report(A, 7, 5, 10), report(B, 8, 5, 10)]), Outcome::Corrupt(vec![B]));
+    fn compaction_hash_check_blames_members_outside_majority() {
+        let leader_hash = local_hash(7, 5, 10);
+        let verdict_for = |peers: &[PeerHashReport]| {
+            HashTally::from_reports(LEADER, &leader_hash, peers).verdict()
+        };
         assert_eq!(
-            outcome(&[report(A, 8, 5, 10), report(B, 8, 5, 10)]),
-            Outcome::Corrupt(vec![ME])
+            verdict_for(&[report(PEER_A, 7, 5, 10), report(PEER_B, 7, 5, 10)]),
+            HashVerdict::AllMatch
         );
-        let nobody = Outcome::Corrupt(vec![MemberId::NONE]);
-        assert_eq!(outcome(&[report(A, 8, 5, 10), report(B, 9, 5, 10)]), nobody);
-        assert_eq!(outcome(&[report(A, 8, 5, 10), (B, None)]), nobody, "one against one");
+        assert_eq!(
+            verdict_for(&[report(PEER_A, 7, 5, 10), (PEER_B, None)]),
+            HashVerdict::Incomplete
+        );
+        assert_eq!(
+            verdict_for(&[report(PEER_A, 7, 5, 10), report(PEER_B, 9, 4, 10)]),
+            HashVerdict::Incomplete
+        );
+        assert_eq!(
+            verdict_for(&[report(PEER_A, 7, 5, 10), report(PEER_B, 8, 5, 10)]),
+            HashVerdict::Corrupt(vec![PEER_B])
+        );
+        assert_eq!(
+            verdict_for(&[report(PEER_A, 8, 5, 10), report(PEER_B, 8, 5, 10)]),
+            HashVerdict::Corrupt(vec![LEADER])
+        );
+
+        let no_majority = HashVerdict::Corrupt(vec![MemberId::NONE]);
+        assert_eq!(verdict_for(&[report(PEER_A, 8, 5, 10), report(PEER_B, 9, 5, 10)]), no_majority);
+        assert_eq!(
+            verdict_for(&[report(PEER_A, 8, 5, 10), (PEER_B, None)]),
+            no_majority,
+            "a tie has no majority"
+        );
     }
 }

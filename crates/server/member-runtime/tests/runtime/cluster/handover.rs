@@ -1,0 +1,69 @@
+//! Tests a leadership transfer to a member that is temporarily unreachable.
+
+use std::time::Duration;
+
+use mainstay_member_runtime::{Handle, RequestField};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::until;
+use mainstay_types::LeaseId;
+
+use crate::cluster::harness::{ThreadedCluster, put};
+use crate::support::block_on;
+
+const LEASE_ID: i64 = 77;
+
+/// Grants the lease and returns its actual TTL, which may be longer than requested.
+async fn grant_lease(handle: &Handle, ttl: i64) -> i64 {
+    let request = pb::LeaseGrantRequest { id: LEASE_ID, ttl };
+    let reply = handle.propose(RequestField::LeaseGrant, &request).await.expect("grant succeeds");
+    let mainstay_apply::Reply::LeaseGrant(reply) = reply else { panic!("{reply:?}") };
+    reply.ttl
+}
+
+/// The old leader must not forward its revocation to the new leader, which restarts the
+/// countdown (regression test for commit 7a738b2).
+#[test]
+fn lease_expiring_during_leadership_transfer_survives_on_new_leader() {
+    let mut cluster = ThreadedCluster::start_new("handover", 3);
+    let old_leader_id = cluster.wait_for_leader();
+    let old_leader = cluster.handle(cluster.index_of(old_leader_id));
+    let new_leader_id = cluster
+        .members
+        .iter()
+        .map(|member| member.id)
+        .find(|id| *id != old_leader_id)
+        .expect("cluster has another member");
+    let new_leader = cluster.handle(cluster.index_of(new_leader_id));
+
+    let ttl = block_on(grant_lease(&old_leader, 1));
+    let lease_id = LeaseId(LEASE_ID);
+    assert!(ttl >= 2, "the minimum TTL is 1.5 election timeouts");
+
+    cluster.disconnect(new_leader_id);
+    // Make the transferee lag, so that the transfer has to wait for it.
+    block_on(put(&old_leader, "ahead", "of it")).expect("put succeeds");
+
+    let expired_count = |handle: &Handle| handle.stats().leases_expired.get();
+    let initial_count = expired_count(&old_leader);
+    let expire_lease = async {
+        // This query is queued after the transfer, so the transfer has started when it returns.
+        old_leader.progress().await.expect("member is running");
+        cluster.clock.advance_and_resume(Duration::from_secs(ttl.unsigned_abs()));
+        until("the old leader tries to revoke the lease", || {
+            expired_count(&old_leader) > initial_count
+        });
+        cluster.reconnect(new_leader_id);
+    };
+    let (transfer_result, ()) = block_on(async {
+        tokio::join!(biased; old_leader.move_leader(new_leader_id), expire_lease)
+    });
+    transfer_result.expect("leadership transfer succeeds");
+    until("the transferee is the leader", || new_leader.leads());
+
+    // Anything that the old leader forwarded precedes these puts in the log.
+    block_on(put(&old_leader, "behind", "it")).expect("put succeeds");
+    block_on(put(&new_leader, "and here", "too")).expect("put succeeds");
+    let times = new_leader.lease_times(lease_id).expect("lease still exists");
+    assert!(times.remaining >= ttl - 1, "expected the full TTL: {times:?}");
+    cluster.wait_ready();
+}

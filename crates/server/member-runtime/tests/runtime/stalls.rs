@@ -1,0 +1,91 @@
+//! Tests of a single-member cluster in which one thread stalls.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+use mainstay_apply::AuthInfo;
+use mainstay_env_os::OsDisk;
+use mainstay_member_runtime::{ByteLimits, Driver, Handle, Options, RequestField};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_testing::until;
+use mainstay_types::LeaseId;
+
+use crate::clock::ControlledClock;
+use crate::support::{TempDataDir, block_on, long_timeout_options};
+
+fn start_member(data_dir: &TempDataDir, limits: ByteLimits) -> (Driver, Arc<ControlledClock>) {
+    let clock = Arc::new(ControlledClock::default());
+    let options = Options { limits, ..long_timeout_options() };
+    let mut runtime =
+        data_dir.start_with_clock(options, OsDisk, clock.clone()).expect("member starts");
+    block_on(runtime.ready());
+    (runtime, clock)
+}
+
+fn put_request(value_len: usize) -> pb::PutRequest {
+    pb::PutRequest { key: "large".into(), value: vec![0; value_len].into(), ..Default::default() }
+}
+
+/// Stalls the apply thread by proposing an entry that is too large to be applied inline.
+pub(crate) fn stall_applier(handle: &Handle, clock: &ControlledClock) {
+    clock.stall(Some("apply"));
+    drop(handle.propose(RequestField::Put, &put_request(300 << 10)));
+    until("the apply thread stalls", || clock.has_stalled());
+}
+
+#[test]
+fn stalled_applier_is_reported_by_watchdog_and_does_not_block_lease_renewal() {
+    let data_dir = TempDataDir::new("stalled-applier");
+    let (runtime, clock) = start_member(&data_dir, ByteLimits::default());
+    let handle = runtime.handle();
+    let request = pb::LeaseGrantRequest { id: 7, ttl: 1_000 };
+    block_on(handle.propose(RequestField::LeaseGrant, &request)).expect("grant succeeds");
+
+    stall_applier(&handle, &clock);
+    assert_eq!(handle.may_renew(&AuthInfo::default(), LeaseId(7)), Some(true));
+    assert_eq!(block_on(handle.lease_renew(LeaseId(7))), Ok(1_000));
+
+    let is_stuck = || handle.stats().stuck.load().names.contains(&"apply".to_owned());
+    until("the watchdog reports the applier", is_stuck);
+
+    clock.stall(None);
+    until("the applier resumes", || !is_stuck());
+    runtime.stop();
+}
+
+#[test]
+fn stalled_committer_delays_writes_without_rejecting_them() {
+    const LIMIT_BYTES: u64 = 100_000;
+    const PUT_BYTES: usize = 10_000;
+    let data_dir = TempDataDir::new("stalled-committer");
+    let limits = ByteLimits {
+        proposals: LIMIT_BYTES,
+        backlog: LIMIT_BYTES,
+        overlay: LIMIT_BYTES,
+        ..Default::default()
+    };
+    let (runtime, clock) = start_member(&data_dir, limits);
+    let handle = runtime.handle();
+
+    clock.stall(Some("committer"));
+    block_on(async {
+        let proposals: tokio::task::JoinSet<_> =
+            (0..100).map(|_| handle.propose(RequestField::Put, &put_request(PUT_BYTES))).collect();
+        let mut writes = pin!(proposals.join_all());
+        let pending_bytes = || handle.backend().pending_bytes();
+        while pending_bytes() < LIMIT_BYTES {
+            assert!(writes.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            tokio::task::yield_now().await;
+        }
+        assert!(pending_bytes() < LIMIT_BYTES + 2 * PUT_BYTES as u64);
+        assert!(
+            handle.backend().size_with_pending() >= LIMIT_BYTES * 9 / 10,
+            "pending rows count toward the quota"
+        );
+
+        clock.stall(None);
+        assert!(writes.await.iter().all(Result::is_ok));
+    });
+    runtime.stop();
+}

@@ -1,0 +1,243 @@
+//! Tests in which another process fills the members' disks (docs/design/full-disk.md).
+
+use std::time::Duration;
+
+use mainstay_apply::ApplyError;
+use mainstay_env::Disk as _;
+use mainstay_member_runtime::simulation::PartName;
+use mainstay_member_runtime::{DiskState, Options, RequestError, RequestField};
+use mainstay_proto::etcdserverpb as pb;
+
+use super::cluster::SteppedCluster;
+
+const DISK_FULL: RequestError = RequestError::Apply(ApplyError::DiskFull);
+/// Long enough for every member to react to a change in free space.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
+
+fn fill_disk(cluster: &mut SteppedCluster, index: usize) {
+    let disk = &cluster.nodes[index].disk;
+    disk.set_capacity(Some(disk.used()));
+    cluster.run_until("the member detects the full disk", |cluster| {
+        cluster.handle(index).disk_state() != DiskState::HasRoom
+    });
+}
+
+fn has_alarm(cluster: &SteppedCluster, index: usize) -> bool {
+    !cluster.handle(index).alarms().list(0).is_empty()
+}
+
+#[test]
+fn leader_with_full_disk_serves_until_it_lags_then_hands_over_and_exits() {
+    let options = Options { snapshot_catchup_entries: 10, ..Options::default() };
+    let (mut cluster, full_member) = SteppedCluster::start_and_wait_ready(3, &options);
+    let healthy_member = (full_member + 1) % 3;
+
+    fill_disk(&mut cluster, full_member);
+    cluster.run_for(SETTLE_TIME);
+    assert_eq!(cluster.handle(full_member).disk_state(), DiskState::NotNeeded);
+    cluster.put(full_member, 100).expect("member serves while its WAL has space");
+
+    while cluster.is_running(full_member) {
+        cluster.put(healthy_member, 20_000).expect("other members accept writes");
+    }
+    assert_ne!(cluster.wait_for_leader(), full_member);
+    assert!(!has_alarm(&cluster, healthy_member));
+
+    cluster.start(full_member);
+    cluster.run_for(SETTLE_TIME);
+    assert!(
+        !cluster.member(full_member).is_ready(),
+        "the member waits for space instead of exiting again"
+    );
+
+    cluster.nodes[full_member].disk.set_capacity(None);
+    cluster
+        .run_until("the member is ready again", |cluster| cluster.member(full_member).is_ready());
+    assert_eq!(
+        cluster.handle(full_member).view().revision(),
+        cluster.handle(healthy_member).view().revision()
+    );
+    cluster.run_until("the member detects the free space", |cluster| {
+        cluster.handle(full_member).disk_state() == DiskState::HasRoom
+    });
+}
+
+#[test]
+fn full_disk_alarm_clears_once_quorum_has_space_even_if_full_member_is_down() {
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let full_member = (leader + 1) % 3;
+    let crashed_member = (leader + 2) % 3;
+
+    fill_disk(&mut cluster, full_member);
+    cluster.crash(crashed_member);
+    cluster.run_until("the alarm is raised", |cluster| has_alarm(cluster, leader));
+    cluster.run_for(SETTLE_TIME);
+    assert_eq!(cluster.put(leader, 100), Err(DISK_FULL));
+    assert_eq!(cluster.handle(full_member).disk_state(), DiskState::Needed);
+
+    let request = pb::DeleteRangeRequest { key: "key".into(), ..Default::default() };
+    let proposal = cluster.handle(full_member).propose(RequestField::DeleteRange, &request);
+    cluster.block_on(proposal).expect("deletes are still accepted");
+
+    cluster.crash(full_member);
+    cluster.start(crashed_member);
+    cluster.run_until("the alarm is disarmed", |cluster| !has_alarm(cluster, leader));
+    cluster.put(crashed_member, 100).expect("writes are accepted again");
+}
+
+#[test]
+fn full_disk_rejects_writes_promptly_when_another_member_is_already_down() {
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    cluster.crash((leader + 1) % 3);
+    cluster.run_for(SETTLE_TIME);
+
+    fill_disk(&mut cluster, (leader + 2) % 3);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.put(leader, 100), Err(DISK_FULL));
+}
+
+#[test]
+fn follower_with_full_disk_does_not_raise_quota_alarm() {
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let full_member = (leader + 1) % 3;
+    cluster.crash(full_member);
+    cluster.nodes[full_member].options.quota_bytes = 1;
+    cluster.start(full_member);
+
+    fill_disk(&mut cluster, full_member);
+    cluster.run_for(SETTLE_TIME);
+    cluster.put(leader, 100).expect("other members have free space");
+    cluster.run_for(SETTLE_TIME);
+    assert!(!has_alarm(&cluster, leader));
+}
+
+#[test]
+fn third_full_disk_raises_alarm_in_five_member_cluster() {
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(5, &Options::default());
+    for index in 0..2 {
+        fill_disk(&mut cluster, index);
+    }
+    cluster.run_for(SETTLE_TIME);
+    assert!(!has_alarm(&cluster, 4));
+
+    fill_disk(&mut cluster, 2);
+    cluster.run_until("the alarm is raised", |cluster| has_alarm(cluster, 4));
+
+    cluster.nodes[0].disk.set_capacity(None);
+    cluster.run_until("the alarm is disarmed", |cluster| !has_alarm(cluster, 4));
+}
+
+#[test]
+fn quota_alarm_remains_after_full_disk_alarm_clears() {
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &Options::default());
+    let handle = cluster.handle(0);
+    let action = pb::alarm_request::AlarmAction::Activate;
+    let member_id = handle.identity().member.0;
+    let alarm = pb::AlarmType::Nospace as i32;
+    let request = pb::AlarmRequest { action: action as i32, member_id, alarm };
+    cluster.block_on(handle.propose(RequestField::Alarm, &request)).expect("alarm is raised");
+
+    fill_disk(&mut cluster, 0);
+    cluster.run_for(SETTLE_TIME);
+    assert_eq!(cluster.put(0, 100), Err(DISK_FULL));
+
+    cluster.nodes[0].disk.set_capacity(None);
+    cluster.run_for(SETTLE_TIME);
+    assert_eq!(cluster.put(0, 100), Err(RequestError::Apply(ApplyError::NoSpace)));
+}
+
+#[test]
+fn leader_limits_snapshot_retries_to_follower_with_full_disk() {
+    let options =
+        Options { snapshot_catchup_entries: 10, disk_reserve_mib: 0, ..Options::default() };
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &options);
+    let full_member = (leader + 1) % 3;
+    cluster.crash(full_member);
+    for _ in 0..200 {
+        cluster.put(leader, 100).expect("two members form a quorum");
+    }
+
+    cluster.start(full_member);
+    fill_disk(&mut cluster, full_member);
+    cluster.run_for(Duration::from_secs(60));
+    assert!(
+        (3..20).contains(&cluster.nodes[full_member].snapshots_sent),
+        "{}",
+        cluster.nodes[full_member].snapshots_sent
+    );
+
+    cluster.nodes[full_member].disk.set_capacity(None);
+    cluster
+        .run_until("the member is ready again", |cluster| cluster.member(full_member).is_ready());
+}
+
+#[test]
+fn members_with_full_disks_do_not_exit_because_of_applier_lag() {
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    for index in 0..3 {
+        fill_disk(&mut cluster, index);
+    }
+    cluster.run_for(SETTLE_TIME);
+
+    let leader = cluster.wait_for_leader();
+    drop(cluster.propose_put(leader, 100));
+    for stalled_parts in [vec![PartName::Apply], Vec::new()] {
+        for node in &mut cluster.nodes {
+            node.stalled_parts.clone_from(&stalled_parts);
+        }
+        for _ in 0..150 {
+            cluster.run_for(Duration::from_millis(100));
+            assert!((0..3).all(|index| cluster.is_running(index)), "{stalled_parts:?}");
+        }
+        let status = cluster.handle(leader).raft_status();
+        assert_eq!(status.applied == status.committed, stalled_parts.is_empty());
+    }
+}
+
+/// Without the checksums, the next startup could not detect a damaged page.
+#[test]
+fn page_checksums_are_rewritten_once_space_is_available() {
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(
+        1,
+        &Options { disk_reserve_mib: 0, ..Options::default() },
+    );
+    cluster.crash(0);
+    let disk = cluster.nodes[0].disk.clone();
+    let path = cluster.nodes[0].options.checksums_path();
+    disk.remove_file(&path).expect("the member has stored checksums");
+    disk.set_capacity(Some(disk.used()));
+
+    cluster.start(0);
+    cluster.run_for(SETTLE_TIME);
+    let is_stored = || disk.metadata(&path).is_ok_and(|metadata| metadata.is_some());
+    assert!(!is_stored());
+
+    // This is enough space for the checksums, although the disk still counts as full.
+    disk.set_capacity(Some(disk.used() + (4 << 20)));
+    cluster.run_until("the checksums are stored without a client write", |_| is_stored());
+}
+
+#[test]
+fn cluster_without_wal_space_serves_reads_and_delays_writes() {
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(
+        3,
+        &Options { disk_reserve_mib: 0, ..Options::default() },
+    );
+    for node in &cluster.nodes {
+        node.disk.set_capacity(Some(node.disk.used()));
+    }
+
+    let pending_put = cluster.propose_put(leader, 1 << 20);
+    cluster.run_for(SETTLE_TIME);
+    assert_eq!(cluster.handle(leader).disk_state(), DiskState::Needed);
+    for index in 0..3 {
+        cluster.block_on(cluster.handle(index).linearizable()).expect("read succeeds");
+    }
+
+    for node in &cluster.nodes {
+        node.disk.set_capacity(None);
+    }
+    cluster.block_on(pending_put).expect("delayed write succeeds");
+    cluster.run_for(SETTLE_TIME);
+    assert!(!has_alarm(&cluster, leader));
+}

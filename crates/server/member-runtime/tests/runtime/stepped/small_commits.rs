@@ -1,0 +1,82 @@
+//! Tests of database commits that are delayed because they are small or the committer stalls.
+
+use std::time::Duration;
+
+use mainstay_member_runtime::Options;
+use mainstay_member_runtime::simulation::PartName;
+
+use super::cluster::SteppedCluster;
+
+#[test]
+fn force_new_cluster_keeps_writes_whose_commit_was_postponed() {
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let mut is_postponed = false;
+    for put_count in 150..200 {
+        for _ in 0..put_count {
+            cluster.put(leader, 10).expect("put succeeds");
+        }
+        cluster.run_for(Duration::from_millis(400));
+        is_postponed = cluster.handle(leader).backend().pending_ops() > 0;
+        if is_postponed {
+            break;
+        }
+    }
+    assert!(is_postponed, "the commit is postponed");
+
+    let revision = cluster.handle(leader).view().revision();
+    for index in 0..3 {
+        cluster.crash(index);
+    }
+
+    for index in 0..3 {
+        cluster.nodes[index].options.force_new_cluster = true;
+        cluster.start(index);
+        cluster.wait_for_leader();
+        cluster.put(index, 10).expect("put succeeds");
+        assert_eq!(cluster.handle(index).view().revision(), revision + 1, "member {index}");
+        cluster.crash(index);
+    }
+}
+
+#[test]
+fn force_new_cluster_keeps_write_acknowledged_while_committer_stalls() {
+    for size in [1, 3] {
+        let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(size, &Options::default());
+        cluster.nodes[leader].stalled_parts = vec![PartName::Committer];
+        cluster.put(leader, 10).expect("put succeeds");
+        cluster.run_for(Duration::from_millis(400));
+        let revision = cluster.handle(leader).view().revision();
+
+        for index in 0..size {
+            cluster.crash(index);
+        }
+        cluster.nodes[leader].stalled_parts.clear();
+        cluster.nodes[leader].options.force_new_cluster = true;
+        cluster.start(leader);
+        cluster.wait_for_leader();
+
+        cluster.put(leader, 10).expect("put succeeds");
+        assert_eq!(cluster.handle(leader).view().revision(), revision + 1, "{size} members");
+    }
+}
+
+/// On a slow disk, a second sync would double the latency of the next write.
+#[test]
+fn isolated_write_causes_only_one_wal_sync() {
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &Options::default());
+    let handle = cluster.handle(0);
+    let count_syncs = || handle.stats().wal_fsync.counts().iter().sum::<u64>();
+
+    for round in 0..10 {
+        // Vary the pause, so that each write falls at a different point between two ticks.
+        cluster.run_for(Duration::from_millis(3_010 + 10 * round));
+        let initial_syncs = count_syncs();
+
+        cluster.put(0, 10).expect("put succeeds");
+        cluster.nodes[0].stalled_parts = vec![PartName::Committer];
+        cluster.run_for(Duration::from_millis(20));
+        cluster.nodes[0].stalled_parts.clear();
+        cluster.run_for(Duration::from_millis(500));
+        assert_eq!(count_syncs(), initial_syncs + 1, "write {round}");
+    }
+}
