@@ -1,28 +1,28 @@
 //! Authentication and authorization of all calls.
 //!
-//! **From the connection to the log.** Every server part (gRPC, JSON gateway, websocket, lock
-//! service) makes a [`Call`] from a request, with its metadata and the
+//! **From the connection to the log.** Every entry point (gRPC, JSON gateway, WebSocket, lock
+//! service) creates a [`Call`] for each request, with its metadata and the
 //! [`ClientConn`](crate::api::ClientConn) of its connection.
 //!
-//! 1. `Services` calls [`authenticate`] once for each call. The result is a [`Caller`], found by
-//!    the token, else by the common name of the certificate.
-//! 2. [`authorize_call`] checks the call's row in [`mainstay_grpc::method`] and refuses callers
-//!    that may not make such a call at all.
-//! 3. For each operation, the service gives the request and the caller to [`authorize`] and gets an
-//!    [`Authorized`] request.
+//! 1. `Services` calls [`authenticate`] once per call. The result is a [`Caller`], identified by
+//!    its token or, if there is none, by the common name of its certificate.
+//! 2. [`authorize_call`] checks the method's access level in [`mainstay_grpc::method`] and rejects
+//!    callers that may not call the method at all.
+//! 3. For each operation, the service passes the request and the caller to [`authorize`], which
+//!    returns an [`Authorized`] request.
 //!
-//! The operations of [`MemberApi`] accept nothing but `Authorized` requests. Only this module can
-//! make them, and their content cannot be changed afterwards. An `Authorized` request carries the
+//! The operations of [`MemberApi`] only accept `Authorized` requests. Only this module can create
+//! them, and their content cannot be changed afterwards. An `Authorized` request carries the
 //! identity into the log, where every member checks the permission again when it applies the entry.
 //!
 //! Methods without an access rule and requests without a check do not compile. While authentication
-//! is off, every call is allowed, and a check costs one atomic load.
+//! is disabled, every call is allowed, and a check costs one atomic load.
 //!
-//! **Reads are checked twice:** before the read, and after it, against the users and roles that
-//! were published before the view that was read ([`Authorized::recheck`]). If a read raced a
-//! change, it fails with etcd's `revision of auth store is old`.
+//! **Reads are checked twice:** before and after the read. The second check
+//! ([`Authorized::recheck`]) sees users and roles that are at least as new as the data. A read that
+//! races with an auth change fails with etcd's `revision of auth store is old`.
 //!
-//! **Streams** are checked again whenever users or roles change: [`StreamAuth`].
+//! **Streams** are checked again whenever users or roles change; see [`StreamAuth`].
 
 mod auth_changes;
 pub(crate) mod authorized;
@@ -44,24 +44,25 @@ use authorized::RootOnly;
 
 pub use authorized::Authorized;
 pub(crate) use caller::Caller;
-pub(crate) use stream_auth::{StreamAuth, until_access_lost};
+pub(crate) use stream_auth::{StreamAuth, wait_for_access_loss};
 
-/// The permission check for a kind of request. A request without one cannot be permitted.
+/// The permission check for a request type. [`authorize`] only accepts types that implement it.
 pub(crate) trait AccessRule {
-    /// Whether the request becomes an entry in the log. If so, a refusal is checked again with the
-    /// newest state, because a member that lags does not know yet which permissions were granted.
-    const PROPOSED: bool = false;
+    /// Whether the request becomes a log entry. If so, a denial is checked again after a read
+    /// barrier, because a lagging member may not know about recently granted permissions.
+    const IS_PROPOSAL: bool = false;
 
-    /// Whether a permission is confirmed with the newest state. Needed for entries whose check at
-    /// apply misses an outdated credential, which a member that lags still accepts. Such a member may
-    /// not even know that authentication is on.
-    const CONFIRMED: bool = false;
+    /// Whether a successful check is repeated after a read barrier. This is needed where the
+    /// apply-time check does not detect an outdated credential, which a lagging member still
+    /// accepts. Such a member may not even know that authentication is enabled.
+    const NEEDS_CONFIRMATION: bool = false;
 
-    /// Like `CONFIRMED`, for callers with a user only. The check at apply refuses all others.
-    const CONFIRMED_FOR_USERS: bool = false;
+    /// Like `NEEDS_CONFIRMATION`, but only for authenticated callers. The apply-time check rejects
+    /// anonymous ones.
+    const NEEDS_CONFIRMATION_FOR_USERS: bool = false;
 
     /// Checks whether `auth_info` may make the request. Returns etcd's error if not. Only called
-    /// while authentication is on.
+    /// while authentication is enabled.
     fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError>;
 }
 
@@ -70,8 +71,8 @@ fn require_user(auth_info: &AuthInfo) -> Result<(), AuthError> {
     if auth_info.revision == 0 { Err(AuthError::UserEmpty) } else { Ok(()) }
 }
 
-/// Implements [`AccessRule`] for checks that are one expression.
-macro_rules! rules {
+/// Implements [`AccessRule`] for requests whose check is a single expression.
+macro_rules! impl_access_rules {
     ($($request:ty: |$this:ident, $auth:ident, $auth_info:ident| $rule:expr;)*) => {
         $(impl AccessRule for $request {
             fn check(&self, $auth: &Auth, $auth_info: &AuthInfo) -> Result<(), AuthError> {
@@ -82,32 +83,44 @@ macro_rules! rules {
     };
 }
 
-rules! {
-    pb::RangeRequest: |range, auth, auth_info| auth.check_read(auth_info, &range.key, &range.range_end);
+impl_access_rules! {
+    pb::RangeRequest: |range, auth, auth_info| {
+        auth.check_read(auth_info, &range.key, &range.range_end)
+    };
     // An empty key means the smallest key (semantics 6.1).
     pb::WatchCreateRequest: |watch, auth, auth_info| {
-        let smallest = bytes::Bytes::from_static(b"\0");
-        let key = if watch.key.is_empty() { &smallest } else { &watch.key };
+        let smallest_key = bytes::Bytes::from_static(b"\0");
+        let key = if watch.key.is_empty() { &smallest_key } else { &watch.key };
         auth.check_read(auth_info, key, &watch.range_end)
     };
     pb::LeaseGrantRequest: |_grant, _auth, auth_info| require_user(auth_info);
     pb::MemberListRequest: |_list, _auth, auth_info| require_user(auth_info);
     pb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
     mainstaypb::StatusRequest: |_status, _auth, auth_info| require_user(auth_info);
-    mainstaypb::UsageRequest: |usage, auth, auth_info| read_prefix(auth, auth_info, &usage.prefix);
-    mainstaypb::KeysRequest: |keys, auth, auth_info| read_prefix(auth, auth_info, &keys.prefix);
-    mainstaypb::HistoryRequest: |history, auth, auth_info| auth.check_read(auth_info, &history.key, &bytes::Bytes::new());
+    mainstaypb::UsageRequest: |usage, auth, auth_info| {
+        check_prefix_readable(auth, auth_info, &usage.prefix)
+    };
+    mainstaypb::KeysRequest: |keys, auth, auth_info| {
+        check_prefix_readable(auth, auth_info, &keys.prefix)
+    };
+    mainstaypb::HistoryRequest: |history, auth, auth_info| {
+        auth.check_read(auth_info, &history.key, &bytes::Bytes::new())
+    };
 }
 
-fn read_prefix(auth: &Auth, auth_info: &AuthInfo, prefix: &[u8]) -> Result<(), AuthError> {
+fn check_prefix_readable(
+    auth: &Auth,
+    auth_info: &AuthInfo,
+    prefix: &[u8],
+) -> Result<(), AuthError> {
     let (key, range_end) = mainstay_insight::prefix_range(prefix);
     auth.check_read(auth_info, &key, &range_end)
 }
 
-/// The permission for the attached keys is checked when the entry is applied. As in etcd, that check
-/// accepts root with an outdated credential.
+/// Access to the attached keys is checked when the entry is applied. As in etcd, that check
+/// accepts root even with an outdated credential.
 impl AccessRule for pb::LeaseRevokeRequest {
-    const CONFIRMED_FOR_USERS: bool = true;
+    const NEEDS_CONFIRMATION_FOR_USERS: bool = true;
 
     fn check(&self, _: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
         require_user(auth_info)
@@ -115,7 +128,7 @@ impl AccessRule for pb::LeaseRevokeRequest {
 }
 
 impl AccessRule for pb::AlarmRequest {
-    const CONFIRMED: bool = true;
+    const NEEDS_CONFIRMATION: bool = true;
 
     fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
         match self.action() {
@@ -127,10 +140,10 @@ impl AccessRule for pb::AlarmRequest {
 
 /// Implements [`AccessRule`] for requests whose keys or names every member checks again when it
 /// applies them.
-macro_rules! proposals {
+macro_rules! impl_proposal_rules {
     ($($request:ty: $rule:path;)*) => {
         $(impl AccessRule for $request {
-            const PROPOSED: bool = true;
+            const IS_PROPOSAL: bool = true;
 
             fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
                 $rule(auth, auth_info, self)
@@ -139,25 +152,26 @@ macro_rules! proposals {
     };
 }
 
-proposals! {
+impl_proposal_rules! {
     pb::PutRequest: permission::put;
     pb::DeleteRangeRequest: permission::delete_range;
     pb::TxnRequest: permission::txn;
 }
 
 impl AccessRule for AuthRequest {
-    const PROPOSED: bool = true;
-    const CONFIRMED: bool = true;
+    const IS_PROPOSAL: bool = true;
+    const NEEDS_CONFIRMATION: bool = true;
 
     fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
         permission::auth_request(auth, auth_info, self)
     }
 }
 
-macro_rules! only_root {
-    (confirmed: $confirmed:literal; $($request:ty),* $(,)?) => {
+/// Implements [`AccessRule`] and [`RootOnly`] for requests that require the root role.
+macro_rules! impl_root_only {
+    (needs_confirmation: $needs_confirmation:literal; $($request:ty),* $(,)?) => {
         $(impl AccessRule for $request {
-            const CONFIRMED: bool = $confirmed;
+            const NEEDS_CONFIRMATION: bool = $needs_confirmation;
 
             fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
                 auth.check_admin(auth_info)
@@ -168,8 +182,8 @@ macro_rules! only_root {
 }
 
 // Maintenance must work on a member that lags or has no quorum.
-only_root! {
-    confirmed: false;
+impl_root_only! {
+    needs_confirmation: false;
     pb::DefragmentRequest,
     pb::SnapshotRequest,
     pb::HashRequest,
@@ -182,8 +196,8 @@ only_root! {
     mainstaypb::ChangeSettingsRequest,
 }
 
-only_root! {
-    confirmed: true;
+impl_root_only! {
+    needs_confirmation: true;
     pb::CompactionRequest,
     pb::DowngradeRequest,
     pb::MemberAddRequest,
@@ -196,33 +210,36 @@ only_root! {
 /// Authenticates the caller. [`authorize_call`] decides whether the caller may make the call.
 ///
 /// # Errors
-/// `invalid auth token`, or a timeout if this member lags behind the login.
+/// Returns `invalid auth token`, or a timeout if this member does not apply the login in time.
 pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Result<Caller, Status> {
     if call.method.access == AccessLevel::Public {
         return Ok(Caller::anonymous());
     }
+
     if caller::must_catch_up(member, call) {
-        // A token from before a restore looks newer too, and its call may need no quorum. So the
-        // wait is short, and afterwards the users and roles at hand decide.
+        // A token issued before a restore also looks newer, and its call may not need a quorum.
+        // So wait only briefly, then decide with the users and roles that are known locally.
         let timeout = member.settings().election_timeout;
         let _ = Box::pin(tokio::time::timeout(timeout, member.linearizable())).await;
     }
+
     if !member.auth_enabled() {
         return Ok(Caller::anonymous());
     }
+
     match caller::identify(member, call).await {
-        // The client opens the stream again, where a refusal would cancel its watchers.
+        // Failing the stream makes the client reconnect; a denial would cancel its watchers.
         Err(status) if status.code == mainstay_grpc::Code::Unavailable => Err(status),
         Err(_) if call.method.access == AccessLevel::PerMessage => Ok(Caller::anonymous()),
         caller => caller,
     }
 }
 
-/// Waits until a read may be served, and returns its caller as of the users and roles then. A
-/// member that lagged has identified `caller` with older ones.
+/// Waits until a read may be served, and returns the caller as of the current users and roles.
+/// A lagging member may have identified `caller` using outdated ones.
 ///
 /// # Errors
-/// The error of the read, or that of [`Caller::refresh`].
+/// Fails if the read barrier or [`Caller::refresh`] fails.
 pub(crate) async fn confirm_read<'c, M: MemberApi>(
     member: &M,
     caller: &'c Caller,
@@ -231,6 +248,7 @@ pub(crate) async fn confirm_read<'c, M: MemberApi>(
     if is_serializable {
         return Ok(Cow::Borrowed(caller));
     }
+
     member.linearizable().await?;
     if !member.auth_enabled() || caller.identity().revision == member.auth().revision() {
         return Ok(Cow::Borrowed(caller));
@@ -238,27 +256,29 @@ pub(crate) async fn confirm_read<'c, M: MemberApi>(
     caller.refresh(member).map(Cow::Owned)
 }
 
-/// Checks a request that a member of etcd has forwarded with its client's token. That member may lag.
+/// Authorizes a request that an upstream member forwarded with its client's token. That member
+/// may be lagging, so its own check is not sufficient.
 ///
 /// # Errors
-/// As [`authorize`].
+/// Fails for the same reasons as [`authorize`].
 pub(crate) async fn authorize_forwarded<M: MemberApi, T: AccessRule>(
     member: &M,
     token: &str,
     request: T,
 ) -> Result<Authorized<T>, Status> {
     member.linearizable().await?;
-    let caller = match member.auth_enabled() {
-        true => caller::identify_by_token(member, token.strip_prefix("Bearer ").unwrap_or(token))?,
-        false => Caller::anonymous(),
+    let caller = if member.auth_enabled() {
+        caller::identify_by_token(member, token.strip_prefix("Bearer ").unwrap_or(token))?
+    } else {
+        Caller::anonymous()
     };
     authorize_now(member, &caller, request).map_err(|(status, _)| status)
 }
 
-/// Checks the caller against the access rule in the call's row.
+/// Checks the caller against the access level of the called method.
 ///
 /// # Errors
-/// The caller may not make such a call, whatever the request contains.
+/// Fails if the caller may not call this method, regardless of the request's content.
 pub(crate) async fn authorize_call<M: MemberApi>(
     member: &M,
     call: &Call,
@@ -275,11 +295,11 @@ pub(crate) async fn authorize_call<M: MemberApi>(
     }
 }
 
-/// Stands for any root-only request before its message is decoded.
+/// Placeholder for a root-only request whose message has not been decoded yet.
 struct AnyRootRequest;
 
 impl AccessRule for AnyRootRequest {
-    const PROPOSED: bool = true;
+    const IS_PROPOSAL: bool = true;
 
     fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
         auth.check_admin(auth_info)
@@ -289,7 +309,7 @@ impl AccessRule for AnyRootRequest {
 /// Returns the request as [`Authorized`] if the caller may make it.
 ///
 /// # Errors
-/// `permission denied`, and etcd's other errors of authentication.
+/// Returns `permission denied` or another etcd auth error, or the error of the read barrier.
 pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
     member: &M,
     caller: &Caller,
@@ -297,21 +317,24 @@ pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
 ) -> Result<Authorized<T>, Status> {
     let has_user = caller.identity().revision != 0;
     let request = match authorize_now(member, caller, request) {
-        Ok(permitted) if T::CONFIRMED || T::CONFIRMED_FOR_USERS && has_user => {
-            permitted.into_parts().0
+        Ok(authorized)
+            if T::NEEDS_CONFIRMATION || (T::NEEDS_CONFIRMATION_FOR_USERS && has_user) =>
+        {
+            authorized.into_parts().0
         }
-        Ok(permitted) => return Ok(permitted),
-        Err((_, request)) if T::PROPOSED && has_user => request,
+        Ok(authorized) => return Ok(authorized),
+        Err((_, request)) if T::IS_PROPOSAL && has_user => request,
         Err((status, _)) => return Err(status),
     };
+
     member.linearizable().await?;
-    // The rule decides about a caller without a user, who may ask whether authentication is on.
+    // `refresh` rejects anonymous callers, but they may call `AuthStatus`, so let the rule decide.
     let caller = if has_user { caller.refresh(member)? } else { caller.clone() };
     authorize_now(member, &caller, request).map_err(|(status, _)| status)
 }
 
-/// Like [`authorize`], but uses only the state that this member has applied. A refusal returns the
-/// request.
+/// Like [`authorize`], but uses only the state that this member has applied. On denial, the
+/// request is returned along with the error.
 pub(crate) fn authorize_now<M: MemberApi, T: AccessRule>(
     member: &M,
     caller: &Caller,
@@ -321,18 +344,20 @@ pub(crate) fn authorize_now<M: MemberApi, T: AccessRule>(
         let auth_info = AuthInfo::default();
         return Ok(Authorized::new(request, auth_info, false));
     }
+
     let mut caller = Cow::Borrowed(caller);
     loop {
         let auth = member.auth();
         let user = caller.identity();
-        let checked = if auth.is_enabled() { request.check(&auth, user) } else { Ok(()) };
-        let Err(error) = checked else {
+        let check_result = if auth.is_enabled() { request.check(&auth, user) } else { Ok(()) };
+        let Err(error) = check_result else {
             return Ok(Authorized::new(request, user.clone(), auth.is_enabled()));
         };
+
         // Users or roles may have changed since the caller was identified. An unrelated change must
         // not cancel a watcher.
-        match caller.newer(member).filter(|_| error == AuthError::OldRevision) {
-            Some(newer) => caller = Cow::Owned(newer),
+        match caller.refresh_if_outdated(member).filter(|_| error == AuthError::OldRevision) {
+            Some(refreshed_caller) => caller = Cow::Owned(refreshed_caller),
             None => return Err((error.into_status(), request)),
         }
     }
@@ -351,48 +376,54 @@ pub(crate) enum LeaseAccess {
 /// to the lease.
 ///
 /// # Errors
-/// As [`authorize`].
+/// Fails for the same reasons as [`authorize`].
 pub(crate) async fn authorize_lease<M: MemberApi, T>(
     member: &M,
     caller: &Caller,
-    (lease, what): (i64, LeaseAccess),
+    lease: i64,
+    access: LeaseAccess,
     request: T,
 ) -> Result<Authorized<T>, Status> {
     if !member.auth_enabled() {
         return Ok(Authorized::new(request, AuthInfo::default(), false));
     }
+
     require_user(caller.identity()).map_err(IntoStatus::into_status)?;
     let mut auth = member.auth();
     let mut caller = caller.clone();
-    // A renewal that passes must not wait for the applier, because the lease may expire meanwhile.
-    let renews =
-        || what == LeaseAccess::Renew && member.may_renew(caller.identity(), lease) == Some(true);
-    let has_passed = auth.check_admin(caller.identity()).is_ok() || renews();
-    if has_passed && what == LeaseAccess::Renew && caller.identity().revision > auth.revision() {
-        // The second check would refuse a token that is newer than this member's users.
+
+    // A permitted renewal must not wait for the applier, because the lease could expire meanwhile.
+    let is_renewal = access == LeaseAccess::Renew;
+    let is_allowed = auth.check_admin(caller.identity()).is_ok()
+        || (is_renewal && member.may_renew(caller.identity(), lease) == Some(true));
+    if is_allowed && is_renewal && caller.identity().revision > auth.revision() {
+        // `recheck` would reject a token that is newer than this member's auth revision.
         return Ok(Authorized::new(request, caller.identity().clone(), auth.is_enabled()));
     }
-    if !has_passed {
-        if what == LeaseAccess::Renew && caller.newer(member).is_some() {
-            // `authorize_lease_renewal` repeats the check, which may then pass without a wait.
+
+    if !is_allowed {
+        if is_renewal && caller.refresh_if_outdated(member).is_some() {
+            // `authorize_lease_renewal` retries the check, which may then pass without waiting.
             return Err(AuthError::OldRevision.into_status());
         }
-        // A member that lags may not know all keys of the lease, or a permission that was granted.
+
+        // A lagging member may be missing keys of the lease, or a recently granted permission.
         member.linearizable().await?;
         caller = caller.refresh(member)?;
         auth = member.auth();
-        check_lease_keys(member, &auth, caller.identity(), (vec![lease], what)).await?;
+        check_lease_keys(member, &auth, caller.identity(), vec![lease], access).await?;
     }
-    let permitted = Authorized::new(request, caller.identity().clone(), auth.is_enabled());
-    permitted.recheck(member.auth_enabled(), || member.auth().revision())?;
-    Ok(permitted)
+
+    let authorized = Authorized::new(request, caller.identity().clone(), auth.is_enabled());
+    authorized.recheck(member.auth_enabled(), || member.auth().revision())?;
+    Ok(authorized)
 }
 
 /// Like [`authorize_lease`] for a renewal. If users or roles change during the check, the check is
-/// repeated, because an error would end the stream and with it the lease.
+/// repeated, because an error would close the keep-alive stream and let the lease expire.
 ///
 /// # Errors
-/// As [`authorize`].
+/// Fails for the same reasons as [`authorize`].
 pub(crate) async fn authorize_lease_renewal<M: MemberApi>(
     member: &M,
     caller: &Caller,
@@ -401,29 +432,29 @@ pub(crate) async fn authorize_lease_renewal<M: MemberApi>(
     let mut caller = Cow::Borrowed(caller);
     loop {
         let request = pb::LeaseKeepAliveRequest { id: lease };
-        match authorize_lease(member, &caller, (lease, LeaseAccess::Renew), request).await {
+        match authorize_lease(member, &caller, lease, LeaseAccess::Renew, request).await {
             Err(status) if status == AuthError::OldRevision.into_status() => {
-                let newer = caller.refresh(member)?;
-                if newer.identity().revision == caller.identity().revision {
+                let refreshed_caller = caller.refresh(member)?;
+                if refreshed_caller.identity().revision == caller.identity().revision {
                     return Err(status);
                 }
-                caller = Cow::Owned(newer);
+                caller = Cow::Owned(refreshed_caller);
             }
-            checked => return checked,
+            result => return result,
         }
     }
 }
 
-/// Like [`authorize_lease_renewal`]. If this member lags so far that it does not know the
-/// lease, the keys that `leaders_keys` returns are checked.
+/// Like [`authorize_lease_renewal`], but if this member lags so far that it does not know the
+/// lease, checks the keys returned by `keys_from_leader` instead.
 ///
 /// # Errors
-/// As [`authorize`], or the error of `leaders_keys`.
+/// Fails if the caller lacks permission, or if `keys_from_leader` fails.
 pub(crate) async fn authorize_renewal<M: MemberApi>(
     member: &M,
     caller: &Caller,
     request: pb::LeaseKeepAliveRequest,
-    leaders_keys: impl Future<Output = Result<Vec<bytes::Bytes>, Status>>,
+    keys_from_leader: impl Future<Output = Result<Vec<bytes::Bytes>, Status>>,
 ) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
     let lease = request.id;
     let user = caller.identity();
@@ -431,10 +462,12 @@ pub(crate) async fn authorize_renewal<M: MemberApi>(
         && require_user(user).is_ok()
         && member.auth().check_admin(user).is_err()
         && member.may_renew(user, lease).is_none()
-        && let Ok(keys) = authorize_now(member, caller, LeaseKeys(leaders_keys.await?))
+        && let Ok(keys) = authorize_now(member, caller, LeaseKeys(keys_from_leader.await?))
     {
-        return Ok(Authorized::new(request, keys.into_parts().1, true));
+        let (_, auth_info) = keys.into_parts();
+        return Ok(Authorized::new(request, auth_info, true));
     }
+
     authorize_lease_renewal(member, caller, lease).await
 }
 
@@ -443,7 +476,10 @@ struct LeaseKeys(Vec<bytes::Bytes>);
 
 impl AccessRule for LeaseKeys {
     fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
-        self.0.iter().try_for_each(|key| auth.check_write(auth_info, key, &bytes::Bytes::new()))
+        for key in &self.0 {
+            auth.check_write(auth_info, key, &bytes::Bytes::new())?;
+        }
+        Ok(())
     }
 }
 
@@ -452,70 +488,80 @@ async fn check_lease_keys<M: MemberApi>(
     member: &M,
     auth: &Arc<Auth>,
     auth_info: &AuthInfo,
-    (leases, what): (Vec<i64>, LeaseAccess),
+    leases: Vec<i64>,
+    access: LeaseAccess,
 ) -> Result<(), Status> {
     let auth = Arc::clone(auth);
     let auth_info = auth_info.clone();
-    let checked = member.check_leases(leases, move |next| match what {
-        LeaseAccess::Renew => auth.check_write_all(&auth_info, next),
-        LeaseAccess::ListKeys => auth.check_read_all(&auth_info, next),
+    let pending_check = member.check_leases(leases, move |next_key| match access {
+        LeaseAccess::Renew => auth.check_write_all(&auth_info, next_key),
+        LeaseAccess::ListKeys => auth.check_read_all(&auth_info, next_key),
     });
-    checked.await
+    pending_check.await
 }
 
 /// Checks read permission for the keys of a lease that were read, since some may have been attached
 /// after [`authorize_lease`] checked.
 ///
 /// # Errors
-/// As [`authorize`].
+/// Fails for the same reasons as [`authorize`].
 pub(crate) fn check_keys_readable<M: MemberApi>(
     member: &M,
     auth_info: &AuthInfo,
     keys: &[bytes::Bytes],
 ) -> Result<(), Status> {
     let auth = member.auth();
-    let point = bytes::Bytes::new();
-    let readable = keys.iter().try_for_each(|key| auth.check_read(auth_info, key, &point));
-    readable.map_err(IntoStatus::into_status)
+    for key in keys {
+        auth.check_read(auth_info, key, &bytes::Bytes::new()).map_err(IntoStatus::into_status)?;
+    }
+    Ok(())
 }
 
 /// Number of leases that are checked in one job of the read pool.
 const LEASES_PER_CHECK: usize = 1_000;
 
-/// Returns the request for the list of all leases if the caller may read every key of every lease.
+/// Authorizes listing all leases, which requires read permission for every key of every lease.
 ///
 /// # Errors
-/// As [`authorize`].
+/// Fails for the same reasons as [`authorize`].
 pub(crate) async fn authorize_all_leases<M: MemberApi>(
     member: &M,
     caller: &Caller,
 ) -> Result<Authorized<pb::LeaseLeasesRequest>, Status> {
     let request = pb::LeaseLeasesRequest {};
-    let checked = member.auth_enabled();
-    let all = Authorized::new(request, caller.identity().clone(), checked);
-    if !checked {
-        return Ok(all);
+    let is_auth_enabled = member.auth_enabled();
+    let authorized = Authorized::new(request, caller.identity().clone(), is_auth_enabled);
+    if !is_auth_enabled {
+        return Ok(authorized);
     }
+
     require_user(caller.identity()).map_err(IntoStatus::into_status)?;
     let auth = member.auth();
     if auth.check_admin(caller.identity()).is_err() {
-        for leases in member.leases(&all).await?.chunks(LEASES_PER_CHECK) {
-            let asked = (leases.to_vec(), LeaseAccess::ListKeys);
-            check_lease_keys(member, &auth, caller.identity(), asked).await?;
+        for leases in member.leases(&authorized).await?.chunks(LEASES_PER_CHECK) {
+            check_lease_keys(
+                member,
+                &auth,
+                caller.identity(),
+                leases.to_vec(),
+                LeaseAccess::ListKeys,
+            )
+            .await?;
         }
     }
-    Ok(all)
+
+    Ok(authorized)
 }
 
-/// Permits a request to every authenticated user. For a stream that checks the keys itself.
+/// Authorizes a request for any authenticated user. The handler must check any keys itself.
 pub(crate) fn authorize_user<M: MemberApi, T>(
     member: &M,
     caller: &Caller,
     request: T,
 ) -> Result<Authorized<T>, Status> {
-    let checked = member.auth_enabled();
-    if checked {
+    let is_auth_enabled = member.auth_enabled();
+    if is_auth_enabled {
         require_user(caller.identity()).map_err(IntoStatus::into_status)?;
     }
-    Ok(Authorized::new(request, caller.identity().clone(), checked))
+    Ok(Authorized::new(request, caller.identity().clone(), is_auth_enabled))
 }

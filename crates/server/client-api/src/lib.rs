@@ -1,15 +1,19 @@
 //! Client-facing server of a member: gRPC, the JSON gateway, HTTP endpoints and metrics.
 //!
-//! A few single-threaded shards serve the connections, and a connection never leaves its shard. The
-//! directories, in the order in which a request passes them:
+//! A few single-threaded shards serve the connections, and a connection never leaves its shard.
+//! A request passes through the modules in this order:
 //!
-//! 1. `serve` starts the shards, and serves connections that `mainstay-connections` has accepted.
-//! 2. `grpc`, `gateway`, `http` and `v2` each speak one protocol.
-//! 3. `services` has the handlers of all calls in `mainstay_grpc::method`.
+//! 1. `serve` starts the shards and serves the connections that `mainstay-connections` accepts.
+//! 2. `grpc`, `gateway`, `http` and `v2` each implement one protocol.
+//! 3. `services` contains the handlers for all methods in `mainstay_grpc::method`.
 //! 4. `authz` authenticates the caller and authorizes each request, and `audit` records it.
-//! 5. [`member`] is the interface to the member. The services reach the member in no other way.
+//! 5. [`member`] defines the traits through which the services access the member.
+//! 6. `local_member` implements those traits on top of the member runtime.
 //!
-//! [`api`] has the parts that all of them share, and `metrics` counts.
+//! [`api`] contains the types that these modules share, and `metrics` the Prometheus metrics.
+//!
+//! The protocols and services must not access Raft, the WAL or the database directly; they go
+//! through [`member::MemberApi`]. Start reading at `services.rs`, then `services/kv.rs`.
 
 pub mod api;
 mod audit;
@@ -19,6 +23,7 @@ pub mod fuzz_targets;
 mod gateway;
 mod grpc;
 mod http;
+mod local_member;
 pub mod member;
 mod metrics;
 mod serve;
@@ -28,7 +33,7 @@ mod v2;
 pub use audit::HANDSHAKES;
 pub use authz::Authorized;
 pub use http::Access;
-pub use member::{LocalMember, Login};
+pub use local_member::{LocalMember, Login};
 pub use metrics::Feature;
 pub use serve::{BindError, BoundListeners, RunningServer, Server, ServerConfig};
 

@@ -1,11 +1,9 @@
 //! Interface between the services and the member.
 //!
-//! The services are written against the trait [`MemberApi`], so that tests can use a member made of
-//! a few maps. In production [`LocalMember`] implements it.
+//! The services are written against the [`MemberApi`] trait, so that tests can substitute an
+//! in-memory fake. This module depends on neither the services nor the implementation.
 
 mod cluster;
-mod local;
-mod watch;
 
 use std::borrow::Cow;
 use std::future::Future;
@@ -27,77 +25,95 @@ use crate::api::{RequestMessages, ResponseSink};
 use crate::authz::authorized::Authorized;
 
 pub use cluster::{Cluster, IfLeader};
-pub use local::{LocalMember, Login};
 pub use mainstay_mvcc::RangeReply as RangeResult;
 
-/// The reason that status, probes and refused requests give on a member with a full disk.
+// The tests import the implementation through this module.
+#[cfg(test)]
+pub(crate) use super::{LocalMember, Login};
+
+/// The message reported by `Status`, health probes and rejected requests when the disk is full.
+// RENAME DISK_IS_FULL=DISK_FULL_MESSAGE
 pub(crate) const DISK_IS_FULL: &str = "etcdserver: the disk of this member is full";
 
 /// Raft state of the member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME RaftStatus=ReportedRaftStatus
 pub struct RaftStatus {
     /// Current term.
     pub term: Term,
     /// The leader, or [`MemberId::NONE`].
     pub leader: MemberId,
-    /// Last committed entry.
+    /// Index of the last committed entry.
+    // RENAME committed=commit_index
     pub committed: Index,
-    /// Last applied entry.
+    /// Index of the last applied entry.
+    // RENAME applied=applied_index
     pub applied: Index,
     /// Whether this member is a learner, which has no vote.
+    // RENAME learner=is_learner
     pub learner: bool,
 }
 
-/// Settings of the member that the server uses or shows.
+/// The member's settings that the services enforce or report.
 #[derive(Clone, Debug)]
+// RENAME Settings=ServiceSettings
 pub struct Settings {
-    /// `--max-request-bytes`.
+    /// Maximum size of a request (`--max-request-bytes`).
     pub max_request_bytes: u64,
-    /// `--max-txn-ops`.
+    /// Maximum number of operations in a transaction (`--max-txn-ops`).
     pub max_txn_ops: usize,
-    /// `--election-timeout`.
+    /// The Raft election timeout (`--election-timeout`).
     pub election_timeout: Duration,
-    /// Time after which the member answers a request with a timeout.
+    /// How long a request may wait before it fails with a timeout.
     pub request_timeout: Duration,
     /// Quota of the backend in bytes. `None` means no quota.
     pub quota_bytes: Option<u64>,
-    /// `--warning-apply-duration`, which applies to reads too.
+    /// Threshold for logging slow requests, including reads (`--warning-apply-duration`).
+    // RENAME warning_apply=warning_apply_duration
     pub warning_apply: Duration,
 }
 
-/// Sizes and counts of the store.
+/// Storage sizes and counters, as reported by `Status` and the metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSizes {
-    /// Allocated bytes of the db.
+    /// Allocated size of the database in bytes.
+    // RENAME db=db_bytes
     pub db: u64,
-    /// Bytes of the db that hold data.
+    /// Number of database bytes that hold data.
+    // RENAME db_in_use=db_in_use_bytes
     pub db_in_use: u64,
     /// Number of live keys.
+    // RENAME keys=key_count
     pub keys: u64,
     /// Current revision.
     pub revision: i64,
     /// Compacted revision; -1 before the first compaction.
+    // RENAME compacted=compact_revision
     pub compacted: i64,
     /// Number of open read transactions.
     pub open_readers: u64,
-    /// Number of proposals without a reply.
+    /// Number of proposals that are waiting for a reply.
     pub proposals_pending: u64,
     /// Number of proposals that failed or timed out.
     pub proposals_failed: u64,
     /// Number of leader changes that this member has seen.
     pub leader_changes: u64,
-    /// Bytes of the rows that are applied but not in the db file.
+    /// Size of the rows that have been applied but not yet written to the database file.
+    // RENAME db_pending=db_pending_bytes
     pub db_pending: u64,
     /// Free bytes on the disk.
+    // RENAME disk_free=disk_free_bytes
     pub disk_free: u64,
     /// Bytes on the disk that the member keeps in reserve.
+    // RENAME disk_reserve=disk_reserve_bytes
     pub disk_reserve: u64,
 }
 
 /// Result of `HashKV`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME HashKv=HashKvCallResult
 pub struct HashKv {
-    /// The hash.
+    /// Hash of the key-value history up to `hash_revision`.
     pub hash: u32,
     /// The compacted revision. Older revisions are not part of the hash.
     pub compact_revision: i64,
@@ -107,58 +123,71 @@ pub struct HashKv {
     pub revision: i64,
 }
 
-/// Authorization of the watchers of one stream.
+/// Authorizes the watchers of one stream.
 pub trait WatchAuthorizer: 'static {
-    /// Checks whether a watcher may be created. The error is the cancel reason for the client.
+    /// Checks whether a watcher may be created.
+    ///
+    /// # Errors
+    /// Returns the cancel reason for the client if access is denied.
     fn authorize(
         &mut self,
         create: pb::WatchCreateRequest,
     ) -> Result<Authorized<pb::WatchCreateRequest>, Cow<'static, str>>;
 
-    /// Ready when users or roles have changed. The caller then checks every watcher again. An error
-    /// ends the stream.
+    /// Returns `Ready` when users or roles have changed, after which every watcher must be checked
+    /// again. An error closes the stream.
     fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>>;
 
-    /// Checks whether an existing watcher may still see its range. The error is the cancel reason.
+    /// Checks whether an existing watcher may still see its range.
+    ///
+    /// # Errors
+    /// Returns the cancel reason for the client if access is denied.
     fn recheck(&self, key: &Bytes, range_end: &Bytes) -> Result<(), Cow<'static, str>>;
 
-    /// Returns the client of the stream.
+    /// Returns the name and memory budget of the stream's client.
     fn client(&self) -> Option<WatchClient>;
 }
 
-/// The owner of a token.
+/// The user to whom a token was issued.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenOwner {
     /// Name of the user.
     pub user: String,
-    /// Auth revision at which the token was made. `None` if the token does not contain it. Such a
-    /// token is valid at every revision.
+    /// Auth revision at which the token was issued. `None` if the token does not contain one, in
+    /// which case it is valid at every revision.
     pub revision: Option<u64>,
-    /// Whether the token is known to end when its user gets another password. A JWT of etcd is not.
+    /// Whether a password change is known to invalidate the token. False for upstream's JWTs.
+    // RENAME ends_with_password=is_bound_to_password
     pub ends_with_password: bool,
 }
 
 /// Returns the first key at or after a given key in a sorted set.
+// RENAME NextKey=NextKeyFn
 pub type NextKey<'a> = dyn Fn(&Bytes) -> Option<&'a Bytes> + 'a;
 
-/// The member behind the services. Operations that read or change the store take [`Authorized`]
-/// requests: see `gate`.
+/// The operations that the services need from the member.
+///
+/// The only production implementation is [`LocalMember`](crate::LocalMember) in `local_member.rs`,
+/// which delegates to the member runtime. The trait exists so that tests can substitute the
+/// in-memory fake in `tests/fake.rs`.
+///
+/// Operations that read or modify the store only accept [`Authorized`] requests; see `authz.rs`.
 pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
-    /// Runs on every shard as long as the shard serves. Carries requests to the member and replies
-    /// back.
+    /// Passes requests and replies between a shard and the member. Each shard runs this future
+    /// for as long as it serves clients.
     fn run_on_shard(&self) -> impl Future<Output = ()> {
         std::future::pending()
     }
 
-    /// Shows the watchdog that the calling thread runs its tasks. Never resolves.
+    /// Keeps reporting to the watchdog that the calling thread makes progress. Never resolves.
     fn report_progress(&self) -> impl Future<Output = ()> {
         std::future::pending()
     }
 
-    /// Returns the ids of the cluster and the member.
+    /// Returns the cluster ID and the member ID.
     fn identity(&self) -> Identity;
 
-    /// Returns the member's current raft state.
+    /// Returns the member's current Raft state.
     fn raft_status(&self) -> RaftStatus;
 
     /// Returns the member's settings.
@@ -168,38 +197,41 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn revision(&self) -> i64;
 
     /// Returns the number of live keys in a range of the newest view. The range must be part of the
-    /// permitted request. Costs a few look-ups.
-    fn count_keys<T>(&self, permitted: &Authorized<T>, range: &pb::RangeRequest) -> u64;
+    /// authorized request. Costs only a few index lookups.
+    fn count_keys<T>(&self, authorized: &Authorized<T>, range: &pb::RangeRequest) -> u64;
 
-    /// Returns the estimated sizes of a read of such a range.
-    fn estimate<T>(&self, permitted: &Authorized<T>, range: &pb::RangeRequest) -> Estimate;
+    /// Estimates the memory needed to read a range, which must be part of the authorized request.
+    // RENAME estimate=estimate_range
+    fn estimate<T>(&self, authorized: &Authorized<T>, range: &pb::RangeRequest) -> Estimate;
 
-    /// Returns the newest key index. The caller may show only the keys of the permitted request.
-    fn key_index<T>(&self, permitted: &Authorized<T>) -> KeyIndex;
+    /// Returns the newest key index. Only keys covered by the authorized request may be revealed.
+    fn key_index<T>(&self, authorized: &Authorized<T>) -> KeyIndex;
 
     /// Returns the leases with their keys.
     fn lease_table(
         &self,
-        permitted: &Authorized<mainstaypb::LeaseGroupsRequest>,
+        authorized: &Authorized<mainstaypb::LeaseGroupsRequest>,
     ) -> Arc<LeaseTable>;
 
-    /// Returns the `nth` part of all watchers, or `None` behind the last one.
+    /// Returns one batch of watchers, or `None` if `batch_index` is past the last batch.
+    // RENAME watchers=list_watchers
     fn watchers(
         &self,
-        permitted: &Authorized<mainstaypb::WatchersRequest>,
-        nth: usize,
+        authorized: &Authorized<mainstaypb::WatchersRequest>,
+        batch_index: usize,
     ) -> impl Future<Output = Result<Option<Watchers>, Status>>;
 
-    /// Returns how much of the last `time` was spent in slow writes of the log, and in slow entries.
-    fn delays(&self, time: Duration) -> [Duration; 2];
+    /// Returns the time spent in slow WAL writes and in slow applies during the last `period`.
+    // RENAME delays=recent_delays
+    fn delays(&self, period: Duration) -> [Duration; 2];
 
-    /// Returns the allocated bytes of the db. Called for every write.
+    /// Returns the database size in bytes, including pending rows. Called for every write.
     fn db_size(&self) -> u64;
 
-    /// Returns whether the disk is full, and what follows from that. Called for every write.
+    /// Returns whether the disk is full and whether that blocks writes. Called for every write.
     fn disk_state(&self) -> DiskState;
 
-    /// Returns sizes and counts of the store.
+    /// Returns the current storage sizes and counters.
     fn sizes(&self) -> StoreSizes;
 
     /// Returns the counters of the member's threads.
@@ -208,13 +240,13 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// Returns the cluster version, once decided.
     fn cluster_version(&self) -> Option<Version>;
 
-    /// Returns whether authentication is on. Called for every call.
+    /// Returns whether authentication is enabled. Called for every RPC.
     fn auth_enabled(&self) -> bool;
 
     /// Returns users and roles as of the last applied entry.
     fn auth(&self) -> Arc<Auth>;
 
-    /// Returns a channel that changes whenever [`MemberApi::auth`] does.
+    /// Returns a receiver that is notified whenever [`MemberApi::auth`] changes.
     fn auth_changes(&self) -> tokio::sync::watch::Receiver<u64>;
 
     /// Returns the owner of a token, or `None` if this member does not know the token or it is
@@ -222,23 +254,24 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn token_owner(&self, token: &str) -> Option<TokenOwner>;
 
     /// Returns the auth revision of a token with a valid signature.
+    // RENAME signed_revision=jwt_auth_revision
     fn signed_revision(&self, token: &str) -> Option<u64>;
 
-    /// Returns whether tokens are simple ones, which are created by log entries.
+    /// Returns whether the member issues simple tokens, which are created by log entries.
     fn has_simple_tokens(&self) -> bool;
 
-    /// Checks a password and issues a token. Needs no authentication. `from` identifies the client
-    /// for rate limits.
+    /// Checks a password and issues a token. Needs no authentication. `origin` identifies the
+    /// client for rate limiting.
     ///
     /// # Errors
-    /// Authentication is off, the password is wrong, or it could not be checked.
+    /// Fails if authentication is disabled, or the password is wrong or could not be checked.
     fn authenticate(
         &self,
         request: pb::AuthenticateRequest,
-        from: ClientOrigin,
+        origin: ClientOrigin,
     ) -> impl Future<Output = Result<pb::AuthenticateResponse, Status>>;
 
-    /// Proposes a request about users and roles. Replaces passwords by their hashes first.
+    /// Proposes an Auth service request, after replacing any password with its hash.
     fn change_auth(
         &self,
         request: Authorized<AuthRequest>,
@@ -257,113 +290,121 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     /// or `None` if it does not know the lease.
     fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool>;
 
-    /// Returns the version of the storage. Files of 3.5 have none.
+    /// Returns the storage version. Databases in the etcd 3.5 format have none.
     fn storage_version(&self) -> Option<Version>;
 
-    /// Waits until reads on this member see every write that was acknowledged before the call.
+    /// The read barrier: waits until reads on this member see every write that was acknowledged
+    /// before the call.
+    // RENAME linearizable=read_barrier
     fn linearizable(&self) -> impl Future<Output = Result<(), Status>>;
 
-    /// Waits until all entries that the log had before the call are on disk.
+    /// Waits until all entries appended to the log before the call are on disk.
     fn wait_until_persisted(&self) -> impl Future<Output = Result<(), Status>>;
 
-    /// Reads at the newest view. Blocks the thread while the disk reads.
+    /// Reads a range from the newest view. Blocks the thread on disk I/O.
     ///
     /// # Errors
-    /// A compacted or future revision, or a failed disk.
+    /// Fails if the revision is compacted or in the future, on a disk error, or if users or roles
+    /// changed during the read.
     fn range(&self, request: &Authorized<pb::RangeRequest>) -> Result<RangeResult, Status>;
 
-    /// Begins a read like [`MemberApi::range`], whose keys follow in pieces. Returns `None` if the
-    /// response has to be built as a whole. Blocks the thread.
+    /// Starts a read like [`MemberApi::range`] whose keys are then fetched in chunks. Returns
+    /// `None` if the response has to be built as a whole. Blocks the thread.
     ///
     /// # Errors
-    /// A compacted or future revision.
+    /// Fails if the revision is compacted or in the future, or if users or roles changed.
+    // RENAME range_in_pieces=start_chunked_range
     fn range_in_pieces(
         &self,
         request: &Authorized<pb::RangeRequest>,
     ) -> Result<Option<(RangeResult, RangePieces)>, Status>;
 
-    /// Calls [`RangePieces::move_to`] with the newest view.
-    fn move_to_newest_view(&self, pieces: &mut RangePieces) -> bool;
+    /// Moves a chunked read to the newest view, so that it does not pin old database pages.
+    /// Returns `false` if the revision being read has been compacted in that view.
+    fn move_to_newest_view(&self, chunks: &mut RangePieces) -> bool;
 
     /// Evaluates a read-only transaction at the newest view. Blocks the thread.
     ///
     /// # Errors
-    /// As [`MemberApi::range`].
+    /// Fails for the same reasons as [`MemberApi::range`].
     fn read_txn(&self, request: &Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status>;
 
-    /// Runs `work` on the threads for reads, so that it does not block a shard.
+    /// Runs `work` on the read pool, so that it does not block a shard.
+    // RENAME on_read_pool=run_on_read_pool
     fn on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>>;
 
-    /// Runs short `work` on the threads for reads, before all that waits there. The caller limits
-    /// such work, so that threads are left.
+    /// Runs a short job on the read pool, ahead of all queued jobs. The caller must limit the
+    /// number of such jobs, so that threads remain available for other reads.
+    // RENAME first_on_read_pool=run_first_on_read_pool
     fn first_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>>;
 
-    /// Runs slow `work` on a thread of its own, so that no read waits for it.
+    /// Runs slow `work` on the background thread, so that it does not delay reads.
+    // RENAME on_background_thread=run_on_background_thread
     fn on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>>;
 
-    /// Proposes a put and waits until it is applied here.
+    /// Proposes a put and waits until this member has applied it.
     fn put(
         &self,
         request: Authorized<pb::PutRequest>,
     ) -> impl Future<Output = Result<pb::PutResponse, Status>>;
 
-    /// Proposes a deletion and waits until it is applied here.
+    /// Proposes a deletion and waits until this member has applied it.
     fn delete_range(
         &self,
         request: Authorized<pb::DeleteRangeRequest>,
     ) -> impl Future<Output = Result<pb::DeleteRangeResponse, Status>>;
 
-    /// Proposes a transaction and waits until it is applied here.
+    /// Proposes a transaction and waits until this member has applied it.
     fn txn(
         &self,
         request: Authorized<pb::TxnRequest>,
     ) -> impl Future<Output = Result<pb::TxnResponse, Status>>;
 
     /// Proposes a compaction. If `physical` is set, waits until the compacted rows are removed from
-    /// the db file.
+    /// the database file.
     fn compact(
         &self,
         request: Authorized<pb::CompactionRequest>,
     ) -> impl Future<Output = Result<pb::CompactionResponse, Status>>;
 
-    /// Proposes a new lease. The member chooses an id if the id is 0.
+    /// Proposes a new lease. The member chooses an ID if the requested ID is 0.
     fn lease_grant(
         &self,
         request: Authorized<pb::LeaseGrantRequest>,
     ) -> impl Future<Output = Result<pb::LeaseGrantResponse, Status>>;
 
-    /// Proposes to revoke a lease.
+    /// Proposes the revocation of a lease.
     fn lease_revoke(
         &self,
         request: Authorized<pb::LeaseRevokeRequest>,
     ) -> impl Future<Output = Result<pb::LeaseRevokeResponse, Status>>;
 
-    /// Renews a lease if this member leads. Returns its TTL in seconds, or `None` if this member
-    /// does not know the lease. To rule out that the lease is just being granted, call again after
+    /// Renews a lease if this member is the leader. Returns its TTL in seconds, or `None` if the
+    /// lease is unknown. To rule out a grant that has not been applied yet, call again after
     /// [`MemberApi::linearizable`].
     fn lease_renew(
         &self,
         request: &Authorized<pb::LeaseKeepAliveRequest>,
     ) -> impl Future<Output = Result<IfLeader<Option<i64>>, Status>>;
 
-    /// Returns the times of a lease and, if requested, its keys, if this member leads. A TTL of -1
-    /// with a granted TTL of 0 means that the lease does not exist. The header is left empty. The
-    /// caller must have awaited [`MemberApi::linearizable`].
+    /// Returns the TTLs of a lease and, if requested, its keys, if this member is the leader. A TTL
+    /// of -1 with a granted TTL of 0 means that the lease does not exist. The header is left empty.
+    /// The caller must have awaited [`MemberApi::linearizable`].
     fn lease_time_to_live(
         &self,
         request: &Authorized<pb::LeaseTimeToLiveRequest>,
     ) -> impl Future<Output = Result<IfLeader<pb::LeaseTimeToLiveResponse>, Status>>;
 
-    /// Returns the ids of all leases, soonest to expire first.
+    /// Returns the IDs of all leases, ordered by expiry time.
     fn leases(
         &self,
         request: &Authorized<pb::LeaseLeasesRequest>,
@@ -375,10 +416,10 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
         request: Authorized<pb::AlarmRequest>,
     ) -> impl Future<Output = Result<pb::AlarmResponse, Status>>;
 
-    /// Returns the raised alarms.
+    /// Returns the active alarms.
     fn alarms(&self) -> impl Future<Output = Result<Vec<pb::AlarmMember>, Status>>;
 
-    /// Returns the members, ordered by id.
+    /// Returns the members, ordered by ID.
     fn members(
         &self,
         request: &Authorized<pb::MemberListRequest>,
@@ -396,20 +437,21 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
         request: &Authorized<pb::HashKvRequest>,
     ) -> impl Future<Output = Result<HashKv, Status>>;
 
-    /// Rewrites the db without its free pages.
+    /// Rewrites the database without its free pages.
     fn defragment(
         &self,
         request: &Authorized<pb::DefragmentRequest>,
     ) -> impl Future<Output = Result<(), Status>>;
 
-    /// Returns a snapshot of the db with everything applied so far.
+    /// Returns a snapshot of the database that includes everything applied so far.
     fn snapshot(
         &self,
         request: &Authorized<pb::SnapshotRequest>,
     ) -> impl Future<Output = Result<Arc<dyn DbCopy>, Status>>;
 
-    /// Serves a watch stream until the client ends it. `authorizer` checks every watcher, and again
-    /// when users or roles change.
+    /// Connects a stream to this member's watch hub, and runs the Watch service
+    /// (`services/watch.rs`) on it until the client cancels it. `authorizer` checks each watcher
+    /// when it is created and whenever users or roles change.
     fn watch(
         &self,
         authorizer: impl WatchAuthorizer,

@@ -1,8 +1,8 @@
 //! etcd's gRPC services, which decode requests, call the [`MemberApi`] and encode responses.
 //!
-//! This module does the checks for all calls, in etcd's order: calls that a learner may serve, the
-//! client's `client-api-version`, and whether a leader is required. Then one exhaustive match finds
-//! the service.
+//! This module runs the checks common to all calls, in the same order as etcd: whether a learner
+//! may serve the call, the `client-api-version`, and whether a leader is required. It then
+//! dispatches the call to the submodule that implements its service.
 
 mod auth;
 mod cluster;
@@ -20,9 +20,10 @@ mod observation;
 mod peer_urls;
 mod prefix_quota;
 mod range;
-mod range_pieces;
+mod range_chunks;
 mod upgrade;
 mod wait_queue;
+pub(crate) mod watch;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -49,25 +50,25 @@ use crate::authz::{self, Authorized, Caller, StreamAuth};
 use crate::grpc::Service;
 use crate::member::MemberApi;
 use crate::metrics::{Registry, VersionCalls};
-use observation::Observation;
+use observation::CallObservation;
 
 /// All services of one shard. Cheap to clone, and bound to its thread.
-pub(crate) struct Services<M>(Rc<Inner<M>>);
+pub(crate) struct Services<M>(Rc<ServicesInner<M>>);
 
-struct Inner<M> {
+struct ServicesInner<M> {
     member: M,
     registry: Arc<Registry>,
     shutdown: Shutdown,
     insight: Arc<Insight>,
-    /// Number of this shard.
+    /// Index of this shard.
     shard: usize,
-    /// Grows by the sampling rate with each call. A call is traced at each million.
+    /// Accumulates the sampling rate (per million). A call is traced when this reaches a million.
     sampling_credit: Cell<u64>,
-    /// The audit log, if it is on.
+    /// The audit log, if enabled.
     audit_log: Option<AuditLog>,
     permits: BuildPermits,
     /// API version of the last caller, and its counters.
-    last_client: RefCell<Option<(Option<HeaderValue>, Arc<VersionCalls>)>>,
+    last_api_version: RefCell<Option<(Option<HeaderValue>, Arc<VersionCalls>)>>,
 }
 
 impl<M> Clone for Services<M> {
@@ -76,30 +77,30 @@ impl<M> Clone for Services<M> {
     }
 }
 
-/// Number of election timeouts without a leader after which a streaming call with `hasleader` ends
-/// (etcd, `maxNoLeaderCnt`).
-const NO_LEADER_ROUNDS: u32 = 3;
+/// Number of consecutive election timeouts without a leader after which a stream with `hasleader`
+/// is closed (`maxNoLeaderCnt` in etcd).
+const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
 impl<M: MemberApi> Services<M> {
     pub(crate) fn new(
         member: M,
         registry: Arc<Registry>,
-        stop: Shutdown,
+        shutdown: Shutdown,
         (insight, shard): (Arc<Insight>, usize),
         audit_log: Option<AuditLog>,
         permits: BuildPermits,
     ) -> Services<M> {
-        let last_client = RefCell::new(None);
-        Services(Rc::new(Inner {
+        let last_api_version = RefCell::new(None);
+        Services(Rc::new(ServicesInner {
             member,
             registry,
-            shutdown: stop,
+            shutdown,
             insight,
             shard,
             sampling_credit: Cell::new(0),
             audit_log,
             permits,
-            last_client,
+            last_api_version,
         }))
     }
 
@@ -115,26 +116,30 @@ impl<M: MemberApi> Services<M> {
     async fn check_call(
         &self,
         call: &Call,
-        unary: bool,
+        is_unary: bool,
         pending_record: &mut Option<PendingRecord>,
     ) -> Result<Caller, Status> {
         let raft_status = self.member().raft_status();
         if raft_status.learner {
-            let allowed = match call.method.rpc {
+            let is_allowed = match call.method.rpc {
                 Rpc::Snapshot | Rpc::Status => true,
-                // Learners serve serializable reads. The handler refuses others.
+                // Learners serve serializable reads. The handler rejects linearizable ones.
                 Rpc::Range => true,
                 _ => call.method.is_insight(),
             };
-            if !allowed {
+            if !is_allowed {
                 return Err(errors::NOT_SUPPORTED_FOR_LEARNER.status());
             }
         }
-        let calls = self.version_counters(call)?;
-        if unary { &calls.unary } else { &calls.stream }.inc();
+
+        let counters = self.version_counters(call)?;
+        let counter = if is_unary { &counters.unary } else { &counters.stream };
+        counter.inc();
+
         if raft_status.leader == MemberId::NONE && call.requires_leader() {
             return Err(errors::NO_LEADER.status());
         }
+
         let caller = self.identify(call).await?;
         if let Some(pending_record) = pending_record {
             pending_record.set_caller(&caller);
@@ -143,11 +148,11 @@ impl<M: MemberApi> Services<M> {
         Ok(caller)
     }
 
-    /// Authenticates the caller, and trusts the connection of a user.
+    /// Authenticates the caller, and marks the connection as trusted unless it is anonymous.
     async fn identify(&self, call: &Call) -> Result<Caller, Status> {
         let caller = authz::authenticate(self.member(), call).await?;
         if !caller.identity().user.is_empty() {
-            // A member that lagged did not know the token when the request arrived.
+            // A lagging member may not have known the token when the request arrived.
             call.client.admission.mark_trusted();
         }
         Ok(caller)
@@ -163,22 +168,23 @@ impl<M: MemberApi> Services<M> {
     }
 
     /// Checks after a read that the caller may still see the result.
-    fn recheck<T>(&self, permitted: &Authorized<T>) -> Result<(), Status> {
-        permitted.recheck(self.member().auth_enabled(), || self.member().auth().revision())
+    fn recheck<T>(&self, authorized: &Authorized<T>) -> Result<(), Status> {
+        authorized.recheck(self.member().auth_enabled(), || self.member().auth().revision())
     }
 
     /// Returns the counters for the caller's API version. Caches the last one, because most callers
     /// of a shard use the same version.
     fn version_counters(&self, call: &Call) -> Result<Arc<VersionCalls>, Status> {
-        let named = call.metadata.get("client-api-version");
-        if let Some((last, calls)) = &*self.0.last_client.borrow()
-            && last.as_ref() == named
+        let version = call.metadata.get("client-api-version");
+        if let Some((cached_version, counters)) = &*self.0.last_api_version.borrow()
+            && cached_version.as_ref() == version
         {
-            return Ok(Arc::clone(calls));
+            return Ok(Arc::clone(counters));
         }
-        let calls = self.registry().clients.of(call.client_api_version()?);
-        *self.0.last_client.borrow_mut() = Some((named.cloned(), Arc::clone(&calls)));
-        Ok(calls)
+
+        let counters = self.registry().clients.of(call.client_api_version()?);
+        *self.0.last_api_version.borrow_mut() = Some((version.cloned(), Arc::clone(&counters)));
+        Ok(counters)
     }
 
     /// Returns a header with the store's current revision.
@@ -198,16 +204,16 @@ impl<M: MemberApi> Services<M> {
 
     /// Returns the header for an applied request. If the request has not set a revision, uses the
     /// current one.
-    fn complete_header(&self, applied: Option<ResponseHeader>) -> Option<ResponseHeader> {
-        Some(match applied.map_or(0, |header| header.revision) {
+    fn complete_header(&self, apply_header: Option<ResponseHeader>) -> Option<ResponseHeader> {
+        Some(match apply_header.map_or(0, |header| header.revision) {
             0 => self.header(),
             revision => self.header_at(revision),
         })
     }
 
-    /// Dispatches less frequent calls. The caller boxes this future, so that frequent calls take
-    /// less memory.
-    async fn dispatch_rare(
+    /// Dispatches the less frequent unary calls. The caller boxes this future, so that it does not
+    /// enlarge the futures of frequent calls.
+    async fn dispatch_infrequent(
         &self,
         caller: &Caller,
         call: &Call,
@@ -241,7 +247,9 @@ impl<M: MemberApi> Services<M> {
             | Rpc::Activity
             | Rpc::Watchers
             | Rpc::LeaseGroups
-            | Rpc::ChangeSettings => self.insight_call(caller, call.method.rpc, request, out).await,
+            | Rpc::ChangeSettings => {
+                self.serve_insight_call(caller, call.method.rpc, request, out).await
+            }
             Rpc::Authenticate => self.authenticate(call, request, out).await,
             Rpc::AuthStatus
             | Rpc::AuthEnable
@@ -259,7 +267,7 @@ impl<M: MemberApi> Services<M> {
             | Rpc::RoleDelete
             | Rpc::RoleGrantPermission
             | Rpc::RoleRevokePermission => {
-                self.auth_call(caller, call.method.rpc, request, out).await
+                self.serve_auth_call(caller, call.method.rpc, request, out).await
             }
             Rpc::Lock => self.lock(call, request, out).await,
             Rpc::Unlock => self.unlock(call, request, out).await,
@@ -304,23 +312,28 @@ impl<M: MemberApi> Services<M> {
             });
         }
         if rpc == Rpc::Snapshot {
-            return Box::pin(
-                async move { self.snapshot_while_root(&caller, &call, responses).await },
-            );
+            return Box::pin(async move {
+                self.send_snapshot_while_authorized(&caller, &call, responses).await
+            });
         }
+
         let audit_log = self.0.audit_log.clone();
-        let named = (caller.clone(), call.client.name(&caller.identity().user, &self.0.insight));
-        let session = || StreamAuth::new(self.member().clone(), call, named, audit_log);
-        // Each future is boxed on its own. One box for all of them would have the size of the
-        // largest.
+        let client_name = call.client.insight_name(&caller.identity().user, &self.0.insight);
+        let new_stream_auth =
+            || StreamAuth::new(self.member().clone(), call, caller, client_name, audit_log);
+
+        // Box each future separately. A combined future would be as large as the largest one.
         match rpc {
             Rpc::Watch => {
-                let session = session();
-                Box::pin(async move { self.member().watch(session, requests, responses).await })
+                let stream_auth = new_stream_auth();
+                // The member connects the stream to its watch hub and runs `watch::serve`.
+                Box::pin(async move { self.member().watch(stream_auth, requests, responses).await })
             }
             Rpc::LeaseKeepAlive => {
-                let session = session();
-                Box::pin(async move { self.lease_keep_alive(session, requests, responses).await })
+                let stream_auth = new_stream_auth();
+                Box::pin(
+                    async move { self.lease_keep_alive(stream_auth, requests, responses).await },
+                )
             }
             Rpc::HealthWatch => Box::pin(async move {
                 health::watch(&self.registry().serving, requests, responses).await
@@ -329,59 +342,63 @@ impl<M: MemberApi> Services<M> {
         }
     }
 
-    /// Sends a snapshot. Sending takes long, so the stream ends if its caller loses the permission.
-    async fn snapshot_while_root(
+    /// Sends a snapshot. This can take a long time, so it aborts if the caller loses the root role.
+    async fn send_snapshot_while_authorized(
         &self,
         caller: &Caller,
         call: &Call,
         responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let member = self.member().clone();
-        let is_root = |caller: &Caller| self.member().auth().check_admin(caller.identity());
+        let check_root = |caller: &Caller| self.member().auth().check_admin(caller.identity());
         tokio::select! {
             biased;
-            status = authz::until_access_lost(member, caller.clone(), is_root) => Err(status),
+            status = authz::wait_for_access_loss(member, caller.clone(), check_root) => Err(status),
             result = self.snapshot(caller, call, responses) => result,
         }
     }
 
-    /// Waits until the server shuts down, and returns the status for its callers.
-    fn until_shutdown(&self) -> impl Future<Output = Status> + use<M> {
-        let stop = self.0.shutdown.clone();
+    /// Waits until the server shuts down, and returns the status to report to clients.
+    fn wait_for_shutdown(&self) -> impl Future<Output = Status> + use<M> {
+        let shutdown = self.0.shutdown.clone();
         async move {
-            stop.wait().await;
+            shutdown.wait().await;
             errors::STOPPED.status()
         }
     }
 
-    /// Waits until a shutdown ends a stream, and returns its status. Renewals go on while large
-    /// responses delay the shutdown, because their client may know no other member.
-    async fn until_stream_ends(&self, rpc: Rpc) -> Status {
+    /// Waits until a stream must close for shutdown, and returns its status. Keep-alives continue
+    /// while large responses delay the shutdown, because their client may know no other member.
+    async fn wait_for_stream_shutdown(&self, rpc: Rpc) -> Status {
         self.0.shutdown.wait().await;
         while rpc == Rpc::LeaseKeepAlive && self.registry().budget.used(Account::Responses) > 0 {
-            // Boxed, because each of thousands of streams has this future.
+            // Boxed to keep this future small, since there may be thousands of streams.
             Box::pin(tokio::time::sleep(Duration::from_millis(50))).await;
         }
         errors::STOPPED.status()
     }
 
-    /// Waits until there was no leader for [`NO_LEADER_ROUNDS`] election timeouts.
-    async fn until_leader_lost(&self) {
-        let mut rounds = 0;
-        while rounds < NO_LEADER_ROUNDS {
+    /// Waits until there has been no leader for [`LEADERLESS_TIMEOUTS_MAX`] election timeouts.
+    async fn wait_for_leader_loss(&self) {
+        let mut leaderless_timeouts = 0;
+        while leaderless_timeouts < LEADERLESS_TIMEOUTS_MAX {
             tokio::time::sleep(self.member().settings().election_timeout).await;
-            let leaderless = self.member().raft_status().leader == MemberId::NONE;
-            rounds = if leaderless { rounds + 1 } else { 0 };
+            let is_leaderless = self.member().raft_status().leader == MemberId::NONE;
+            leaderless_timeouts = if is_leaderless { leaderless_timeouts + 1 } else { 0 };
         }
     }
 
-    /// Counts a stream that ended because a message of its client could not be decoded.
-    fn count_unreadable(&self, rpc: Rpc, result: Result<(), Status>) -> Result<(), Status> {
-        let [watch, keep_alive] = &self.registry().stream_failures;
-        let unreadable = matches!(&result, Err(status) if status.code == Code::Internal);
+    /// Counts a stream that failed on an undecodable client message. Returns `result` unchanged.
+    fn count_receive_failure(&self, rpc: Rpc, result: Result<(), Status>) -> Result<(), Status> {
+        let [(_, watch_failures), (_, keep_alive_failures)] = &self.registry().stream_failures;
+        let is_decode_error = matches!(&result, Err(status) if status.code == Code::Internal);
         match rpc {
-            Rpc::Watch if unreadable => _ = watch.1.inc(),
-            Rpc::LeaseKeepAlive if unreadable => _ = keep_alive.1.inc(),
+            Rpc::Watch if is_decode_error => {
+                watch_failures.inc();
+            }
+            Rpc::LeaseKeepAlive if is_decode_error => {
+                keep_alive_failures.inc();
+            }
             _ => {}
         }
         result
@@ -392,9 +409,12 @@ impl<M: MemberApi> Service for Services<M> {
     async fn check_credentials(&self, call: &Call) -> Result<(), Status> {
         let result = match self.identify(call).await {
             Ok(_) if call.client.admission.is_trusted() || !self.member().auth_enabled() => Ok(()),
-            Ok(anonymous) => authz::authorize_call(self.member(), call, &anonymous).await,
+            Ok(anonymous_caller) => {
+                authz::authorize_call(self.member(), call, &anonymous_caller).await
+            }
             Err(status) => Err(status),
         };
+
         if let Err(status) = &result
             && let Some(record) = PendingRecord::new(self.0.audit_log.as_ref(), call, None)
         {
@@ -411,16 +431,17 @@ impl<M: MemberApi> Service for Services<M> {
         {
             pending_record.wait_for_room().await;
         }
-        let before = out.len();
+
+        let response_offset = out.len();
         let caller = self.check_call(call, true, &mut pending_record).await;
         let result = match caller {
             Ok(caller) => self.dispatch_unary(&caller, call, request, out).await,
             Err(status) => Err(status),
         };
+
         if let Some(pending_record) = pending_record {
-            pending_record
-                .end(result.as_ref().copied(), out.get(before..).unwrap_or_default())
-                .await;
+            let response = out.get(response_offset..).unwrap_or_default();
+            pending_record.end(result.as_ref().copied(), response).await;
         }
         result
     }
@@ -431,23 +452,28 @@ impl<M: MemberApi> Service for Services<M> {
         W: ResponseSink,
     {
         let mut pending_record = PendingRecord::new(self.0.audit_log.as_ref(), &call, None);
-        // A lease could expire during the wait.
+        // Keep-alives do not wait for the audit log, because a lease could expire meanwhile.
         if let Some(pending_record) = &pending_record
             && call.method.rpc != Rpc::LeaseKeepAlive
         {
             pending_record.wait_for_room().await;
         }
+
         let caller = self.check_call(&call, false, &mut pending_record).await;
         let result = match caller {
             Ok(caller) => {
-                if matches!(call.method.rpc, Rpc::Watch | Rpc::LeaseKeepAlive) {
-                    pending_record.take().into_iter().for_each(PendingRecord::discard);
+                // These streams are audited per message rather than per call.
+                if matches!(call.method.rpc, Rpc::Watch | Rpc::LeaseKeepAlive)
+                    && let Some(record) = pending_record.take()
+                {
+                    record.discard();
                 }
                 let requests = FirstMessageTap::new(requests, pending_record.as_ref());
                 self.serve_stream(caller, call, requests, responses).await
             }
             Err(status) => Err(status),
         };
+
         if let Some(pending_record) = pending_record {
             pending_record.end(result.as_ref().copied(), &[]).await;
         }
@@ -456,7 +482,7 @@ impl<M: MemberApi> Service for Services<M> {
 }
 
 impl<M: MemberApi> Services<M> {
-    /// Serves a unary call of an authorized caller.
+    /// Serves a unary call that has passed [`Services::check_call`].
     async fn dispatch_unary(
         &self,
         caller: &Caller,
@@ -464,24 +490,25 @@ impl<M: MemberApi> Services<M> {
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        let before = out.len();
-        let mut seen = Observation::begin(self, caller, call, &request);
+        let response_offset = out.len();
+        let mut observation = CallObservation::new(self, caller, call, &request);
         let result = match call.method.rpc {
-            Rpc::Range => self.range(caller, call, request, out, &mut seen).await,
-            Rpc::Put => self.put(caller, call, request, out, &mut seen).await,
-            Rpc::Txn => Box::pin(self.txn(caller, call, request, out, &mut seen)).await,
+            Rpc::Range => self.range(caller, call, request, out, &mut observation).await,
+            Rpc::Put => self.put(caller, call, request, out, &mut observation).await,
+            Rpc::Txn => Box::pin(self.txn(caller, call, request, out, &mut observation)).await,
             Rpc::DeleteRange => {
-                Box::pin(self.delete_range(caller, call, request, out, &mut seen)).await
+                Box::pin(self.delete_range(caller, call, request, out, &mut observation)).await
             }
-            _ => Box::pin(self.dispatch_rare(caller, call, request, out)).await,
+            _ => Box::pin(self.dispatch_infrequent(caller, call, request, out)).await,
         };
-        let bytes = out.len().saturating_sub(before);
-        let result = result.and_then(|()| check_room(call, bytes));
-        seen.end(&result, bytes + call.bytes_in_pieces());
+
+        let response_len = out.len().saturating_sub(response_offset);
+        let result = result.and_then(|()| check_response_fits(call, response_len));
+        observation.finish(&result, response_len + call.bytes_in_pieces());
         result
     }
 
-    /// Serves a stream of an authorized caller.
+    /// Serves a stream until it finishes, the server shuts down or a required leader is lost.
     async fn serve_stream<R, W>(
         self,
         caller: Caller,
@@ -494,24 +521,25 @@ impl<M: MemberApi> Services<M> {
         W: ResponseSink,
     {
         let requires_leader = call.requires_leader();
-        let this = self.clone();
+        let services = self.clone();
         let rpc = call.method.rpc;
-        let serving = self.dispatch_stream(caller, call, requests, responses);
+        let handler = self.dispatch_stream(caller, call, requests, responses);
         tokio::select! {
             biased;
-            result = serving => this.count_unreadable(rpc, result),
-            status = this.until_stream_ends(rpc) => Err(status),
-            () = this.until_leader_lost(), if requires_leader => Err(errors::NO_LEADER.status()),
+            result = handler => services.count_receive_failure(rpc, result),
+            status = services.wait_for_stream_shutdown(rpc) => Err(status),
+            () = services.wait_for_leader_loss(), if requires_leader => Err(errors::NO_LEADER.status()),
         }
     }
 }
 
-/// Refuses to keep a response whose size was not known before, if the memory is full.
-fn check_room(call: &Call, bytes: usize) -> Result<(), Status> {
-    if bytes <= SMALL_RESERVATION_BYTES_MAX || call.has_room_for(bytes) {
+/// Rejects a response whose size was not known in advance if it exceeds the memory budget.
+fn check_response_fits(call: &Call, response_len: usize) -> Result<(), Status> {
+    if response_len <= SMALL_RESERVATION_BYTES_MAX || call.try_fit_response(response_len) {
         return Ok(());
     }
+
     Limit::Memory.refuse(&call.client.address);
-    let text = "mainstay: the request was executed, but its response does not fit into the memory limit (--limits=memory-bytes)";
-    Err(Status::new(Code::ResourceExhausted, text))
+    let message = "mainstay: the request was executed, but its response does not fit into the memory limit (--limits=memory-bytes)";
+    Err(Status::new(Code::ResourceExhausted, message))
 }

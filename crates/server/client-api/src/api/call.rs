@@ -1,4 +1,4 @@
-//! One call: its method, its metadata, and the client that made it.
+//! The context of an RPC: its method, its metadata and the client that made it.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -15,51 +15,61 @@ use mainstay_limits::memory::{Account, Client, Reservation};
 use mainstay_member_runtime::WatchClient;
 use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
 
-use super::pieces::ResponsePieces;
+use super::chunks::ResponsePieces;
 
 /// The client at the other end of a connection.
 #[derive(Debug, Default)]
 pub struct ClientConn {
-    /// Remote address for the log. Empty on a unix socket.
+    /// Remote address, for logging. Empty on a Unix socket.
     pub address: String,
     /// Whether the connection is encrypted.
+    // RENAME tls=is_tls
     pub tls: bool,
-    /// Common name of the client's certificate. `None` unless `--client-cert-auth` makes the common
-    /// name a user name.
+    /// Common name of the client's certificate. Only set with `--client-cert-auth`, which
+    /// treats the common name as a user name.
     pub common_name: Option<String>,
-    /// The memory and the trust of the connection.
+    /// Admission control state: the connection's memory budget and whether it is trusted.
     pub(crate) admission: Rc<Admission>,
-    /// The user of the last call, and the name under which it is counted.
+    /// The user of the most recent call, and that user's client name in Insight reports.
+    // RENAME name=cached_insight_name
     pub(crate) name: RefCell<Option<(String, Arc<str>)>>,
 }
 
 impl ClientConn {
-    /// Returns the name under which a user's calls are counted. Without a user, the certificate has it.
-    pub(crate) fn name(&self, user: &str, insight: &Insight) -> Arc<str> {
-        let mut last = self.name.borrow_mut();
-        if last.as_ref().is_none_or(|(last, _)| last != user) {
-            let shown = self.common_name.as_deref().filter(|_| user.is_empty()).unwrap_or(user);
-            *last = insight.client(shown, &self.address).map(|name| (user.to_owned(), name));
+    /// Returns the client name under which Insight counts the calls of `user`. If `user` is
+    /// empty, the certificate's common name is used instead.
+    pub(crate) fn insight_name(&self, user: &str, insight: &Insight) -> Arc<str> {
+        let mut cache = self.name.borrow_mut();
+        if cache.as_ref().is_none_or(|(cached_user, _)| cached_user != user) {
+            let display_user =
+                self.common_name.as_deref().filter(|_| user.is_empty()).unwrap_or(user);
+            *cache =
+                insight.client(display_user, &self.address).map(|name| (user.to_owned(), name));
         }
-        Arc::clone(last.as_ref().map_or(insight.other_clients(), |(_, name)| name))
+
+        Arc::clone(cache.as_ref().map_or(insight.other_clients(), |(_, name)| name))
     }
 
     /// Returns an empty reservation for the messages of one call.
+    // RENAME reservation=new_message_reservation
     pub(crate) fn reservation(&self) -> MessageReservation {
         MessageReservation::new(&self.admission)
     }
 
-    /// Returns the holder of the connection's memory.
+    /// Returns this connection's share of the memory budget.
+    // RENAME memory=memory_budget
     pub(crate) fn memory(&self) -> &Client {
         self.admission.client()
     }
 
-    /// Returns a response that is built, and stays counted until the client has read it. Its
-    /// `reservation` gets the real size.
+    /// Charges an encoded response to the memory budget until the client has read it.
+    /// `reservation` is resized to the actual length. Small responses are not charged.
+    // RENAME unread=charge_response
     pub(crate) fn unread(&self, response: Bytes, reservation: Option<Reservation>) -> Bytes {
         if response.len() <= SMALL_MESSAGE_BYTES_MAX {
             return response;
         }
+
         let mut reservation =
             reservation.unwrap_or_else(|| self.memory().count(Account::Responses, 0));
         reservation.resize(response.len());
@@ -68,98 +78,104 @@ impl ClientConn {
     }
 }
 
-/// The form in which a client gets its responses.
+/// The format in which a client receives its responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Grpc,
-    /// JSON in a body of HTTP.
+    /// JSON in an HTTP body.
     Json,
-    /// Whole messages that are converted: for a websocket, the v2 API, locks and elections.
+    /// Messages that are converted as a whole, and so cannot be sent in chunks. Used for
+    /// WebSockets, the v2 API, locks and elections.
     Converted,
 }
 
-/// A call being served.
+/// The context of an RPC that is being served.
+// RENAME Call=RpcCall
 pub struct Call {
-    /// Row in the table of methods.
+    /// The method being called, including its access level.
     pub method: &'static Method,
-    /// Metadata: the headers of the request.
+    /// The gRPC metadata, that is, the request headers.
     pub metadata: HeaderMap,
     /// The client that made the call.
     pub client: Rc<ClientConn>,
-    /// Time that the client waits, counted from the arrival of the call.
+    /// The client's timeout, measured from the arrival of the call.
     pub timeout: Option<Duration>,
-    /// Whether a unary call is executed even while the audit log is full. Its record follows.
+    /// Whether a unary call executes even while the audit log is full. It is recorded later.
     pub(crate) is_urgent: bool,
     pub(crate) protocol: Protocol,
     /// Memory reserved for the response.
     pub(crate) reservation: Cell<Option<Reservation>>,
-    /// Takes the rest of a large response.
+    /// The remaining chunks of a large response. Set by the handler, sent by the transport.
+    // RENAME pieces=response_chunks
     pub(crate) pieces: RefCell<Option<ResponsePieces>>,
 }
 
 impl Call {
-    /// Makes a call without a timeout.
+    /// Creates a call without a timeout.
     pub(crate) fn new(
         method: &'static Method,
         metadata: HeaderMap,
         client: &Rc<ClientConn>,
         protocol: Protocol,
     ) -> Call {
-        let client = Rc::clone(client);
-        let (reservation, pieces) = Default::default();
         Call {
             method,
             metadata,
-            client,
+            client: Rc::clone(client),
             timeout: None,
             is_urgent: false,
             protocol,
-            reservation,
-            pieces,
+            reservation: Cell::default(),
+            pieces: RefCell::default(),
         }
     }
 
-    /// Returns the client of a watch stream, with its `name` for reports.
+    /// Describes the client to the watch hub. `name` identifies it in Insight reports.
     pub(crate) fn watch_client(&self, name: Arc<str>) -> WatchClient {
         let memory = self.client.memory().clone();
         let needs_copies = self.protocol != Protocol::Grpc;
         WatchClient { name: Some(name), memory, needs_copies }
     }
 
-    /// Returns the only request of the call. That of a call which may last for days moves to the
-    /// account of open calls, so that no other request waits for it.
+    /// Prepares a call's single request message to be held for the duration of the call.
+    ///
+    /// Streams, locks and campaigns may last for days, so their large requests are moved to
+    /// `Account::Calls`, where they do not hold memory that other requests are waiting for.
     ///
     /// # Errors
-    /// That account is full.
+    /// Fails if that account is full.
+    // RENAME keep=retain_request
     pub(crate) fn keep(&self, request: Bytes) -> Result<Bytes, Status> {
-        let lasts =
+        let is_long_lived =
             self.method.kind != Kind::Unary || matches!(self.method.rpc, Rpc::Lock | Rpc::Campaign);
-        if !lasts || request.len() <= SMALL_MESSAGE_BYTES_MAX {
+        if !is_long_lived || request.len() <= SMALL_MESSAGE_BYTES_MAX {
             return Ok(request);
         }
+
         let memory = self.client.memory();
-        let reservation = memory.try_reserve(Account::Calls, 2 * request.len());
-        Ok(reservation
-            .ok_or_else(|| too_many_calls(memory))?
-            .attach(Bytes::copy_from_slice(&request)))
+        let reservation = memory
+            .try_reserve(Account::Calls, 2 * request.len())
+            .ok_or_else(|| too_many_calls(memory))?;
+        Ok(reservation.attach(Bytes::copy_from_slice(&request)))
     }
 
-    /// Returns the memory in which a response is built from rows of `bytes`: the rows, the message,
-    /// and its conversion.
-    pub(crate) fn memory_for(&self, bytes: usize) -> usize {
-        bytes.saturating_mul(if self.protocol == Protocol::Grpc { 2 } else { 4 })
+    /// Returns the bytes needed to build a response from `row_bytes` of rows. This covers the
+    /// rows, the encoded message and, for protocols other than gRPC, its conversion.
+    pub(crate) fn response_memory_bytes(&self, row_bytes: usize) -> usize {
+        row_bytes.saturating_mul(if self.protocol == Protocol::Grpc { 2 } else { 4 })
     }
 
-    /// Waits until `bytes` are reserved for the response, instead of earlier ones. A small response
-    /// needs none.
+    /// Waits until `bytes` are reserved for the response, releasing any earlier reservation.
+    /// Small responses need no reservation.
     ///
     /// # Errors
-    /// They can never fit.
+    /// Fails if `bytes` can never fit in the memory budget.
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<(), Status> {
         if !self.try_reserve(bytes) {
-            // Boxed, because the future of every call would have this size.
-            let wait = Box::pin(self.client.memory().reserve(Account::Responses, bytes));
-            self.reservation.set(Some(wait.await.map_err(too_large)?));
+            // Boxed, so that this rarely needed future does not enlarge the future of every call.
+            let pending_reservation =
+                Box::pin(self.client.memory().reserve(Account::Responses, bytes));
+            self.reservation.set(Some(pending_reservation.await.map_err(too_large)?));
         }
         Ok(())
     }
@@ -167,46 +183,52 @@ impl Call {
     /// Like [`Call::reserve`], but returns `false` instead of waiting.
     pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
         self.reservation.take();
-        if bytes <= self.memory_for(SMALL_MESSAGE_BYTES_MAX) {
+        if bytes <= self.response_memory_bytes(SMALL_MESSAGE_BYTES_MAX) {
             return true;
         }
-        let reservation = self.client.memory().try_reserve(Account::Responses, bytes);
-        reservation.map(|it| self.reservation.set(Some(it))).is_some()
+
+        let Some(reservation) = self.client.memory().try_reserve(Account::Responses, bytes) else {
+            return false;
+        };
+        self.reservation.set(Some(reservation));
+        true
     }
 
-    /// Returns whether a response of `bytes`, which may be larger than its estimate, has room.
-    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
+    /// Returns whether a response of `bytes` fits in the memory budget. Tries to grow the
+    /// reservation if the response is larger than estimated.
+    pub(crate) fn try_fit_response(&self, bytes: usize) -> bool {
         if bytes <= SMALL_MESSAGE_BYTES_MAX {
             return true;
         }
-        let empty = || self.client.memory().count(Account::Responses, 0);
-        let mut reservation = self.reservation.take().unwrap_or_else(empty);
-        let has_room = bytes <= reservation.bytes() || reservation.try_resize(bytes);
+
+        let empty_reservation = || self.client.memory().count(Account::Responses, 0);
+        let mut reservation = self.reservation.take().unwrap_or_else(empty_reservation);
+        let has_capacity = bytes <= reservation.bytes() || reservation.try_resize(bytes);
         self.reservation.set(Some(reservation));
-        has_room
+        has_capacity
     }
 
-    /// Returns the length of the pieces that follow the response.
+    /// Returns the total length of the response chunks that have not been sent yet.
+    // RENAME bytes_in_pieces=remaining_chunk_bytes
     pub(crate) fn bytes_in_pieces(&self) -> usize {
         self.pieces.borrow().as_ref().map_or(0, ResponsePieces::bytes_left)
     }
 
-    /// Returns whether the client prefers an error to a response while there is no leader
-    /// (`hasleader: true`).
+    /// Returns whether the call must fail while there is no leader (`hasleader: true`).
     pub fn requires_leader(&self) -> bool {
         self.metadata.get("hasleader").is_some_and(|value| value == "true")
     }
 
-    /// Returns the auth token: `token`, else `authorization`, without a leading `Bearer `. A value
-    /// that is not text counts as an empty token, which no user has.
+    /// Returns the auth token from the `token` or `authorization` header, without any `Bearer `
+    /// prefix. A non-ASCII value is treated as an empty token, which matches no user.
     pub fn token(&self) -> Option<&str> {
         let value = self.metadata.get("token").or_else(|| self.metadata.get("authorization"))?;
-        let text = value.to_str().unwrap_or_default();
-        Some(text.strip_prefix("Bearer ").unwrap_or(text))
+        let token = value.to_str().unwrap_or_default();
+        Some(token.strip_prefix("Bearer ").unwrap_or(token))
     }
 
-    /// Returns the common name in the certificate of the connection. Calls over the JSON gateway
-    /// have none, because the certificate may be that of a proxy (CVE-2018-16886).
+    /// Returns the common name of the client certificate. Calls through the JSON gateway have
+    /// none, because the certificate may belong to a proxy (CVE-2018-16886).
     pub fn common_name(&self) -> Option<&str> {
         if self.metadata.contains_key("grpcgateway-accept") {
             return None;
@@ -218,7 +240,7 @@ impl Call {
     /// missing.
     ///
     /// # Errors
-    /// `etcdserver: invalid client api version` when it is not UTF-8.
+    /// Returns `etcdserver: invalid client api version` if the header is not UTF-8.
     pub fn client_api_version(&self) -> Result<&str, Status> {
         let Some(value) = self.metadata.get("client-api-version") else { return Ok("unknown") };
         std::str::from_utf8(value.as_bytes())

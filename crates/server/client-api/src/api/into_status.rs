@@ -1,6 +1,6 @@
 //! Conversion of the member's errors to gRPC statuses.
 //!
-//! Each error type has an exhaustive `match`, so a new error does not compile without its code.
+//! Each `match` is exhaustive, so a new error variant does not compile until it has a status code.
 //! Errors that arrive as text from other members go through [`errors::from_text`].
 
 use mainstay_apply::check::CheckError;
@@ -13,20 +13,20 @@ use mainstay_membership::reconfigure::Refusal;
 use mainstay_membership::versions::DowngradeError;
 use mainstay_mvcc::MvccError;
 
-/// An error that a client gets as a gRPC status.
+/// An error that is reported to clients as a gRPC status.
 pub(crate) trait IntoStatus {
-    /// Returns the status for the client.
+    /// Converts the error to the status that the client receives.
     fn into_status(self) -> Status;
 }
 
-/// Returns the status of an error without a name in etcd: `Unknown`, with the error's own text.
-fn unnamed(error: &impl std::error::Error) -> Status {
+/// Returns `Unknown` with the error's message, for errors that etcd defines no status for.
+fn unknown_status(error: &impl std::error::Error) -> Status {
     Status::new(Code::Unknown, error.to_string())
 }
 
 impl IntoStatus for AuthError {
     fn into_status(self) -> Status {
-        let named = match self {
+        let etcd_error = match self {
             AuthError::RootUserNotExist => errors::ROOT_USER_NOT_EXIST,
             AuthError::RootRoleNotExist => errors::ROOT_ROLE_NOT_EXIST,
             AuthError::UserExists => errors::USER_ALREADY_EXIST,
@@ -37,7 +37,7 @@ impl IntoStatus for AuthError {
             AuthError::RoleEmpty => errors::ROLE_EMPTY,
             AuthError::Failed => errors::AUTH_FAILED,
             AuthError::NameTooLong => return Status::new(Code::InvalidArgument, self.to_string()),
-            AuthError::Password => return unnamed(&self),
+            AuthError::Password => return unknown_status(&self),
             AuthError::PermissionNotGiven => errors::PERMISSION_NOT_GIVEN,
             AuthError::PermissionDenied => errors::PERMISSION_DENIED,
             AuthError::RoleNotGranted => errors::ROLE_NOT_GRANTED,
@@ -46,13 +46,13 @@ impl IntoStatus for AuthError {
             AuthError::InvalidManagement => errors::INVALID_AUTH_MGMT,
             AuthError::OldRevision => errors::AUTH_OLD_REVISION,
         };
-        named.status()
+        etcd_error.status()
     }
 }
 
 impl IntoStatus for ValidateError {
     fn into_status(self) -> Status {
-        let named = match self {
+        let etcd_error = match self {
             ValidateError::IdRemoved | ValidateError::IdNotFound => errors::MEMBER_NOT_FOUND,
             ValidateError::IdExists => errors::MEMBER_EXIST,
             ValidateError::PeerUrlExists => errors::PEER_URL_EXIST,
@@ -60,38 +60,38 @@ impl IntoStatus for ValidateError {
             ValidateError::TooManyLearners => errors::TOO_MANY_LEARNERS,
             ValidateError::LastVoter => errors::MEMBER_NOT_ENOUGH_STARTED,
         };
-        named.status()
+        etcd_error.status()
     }
 }
 
 impl IntoStatus for Refusal {
     fn into_status(self) -> Status {
-        let named = match self {
+        let etcd_error = match self {
             Refusal::NotEnoughStarted => errors::MEMBER_NOT_ENOUGH_STARTED,
             Refusal::Unhealthy => errors::UNHEALTHY,
             Refusal::IdNotFound => errors::MEMBER_NOT_FOUND,
             Refusal::LearnerNotReady => errors::LEARNER_NOT_READY,
         };
-        named.status()
+        etcd_error.status()
     }
 }
 
 impl IntoStatus for DowngradeError {
     fn into_status(self) -> Status {
-        let named = match self {
+        let etcd_error = match self {
             DowngradeError::WrongFormat => errors::WRONG_DOWNGRADE_VERSION_FORMAT,
             DowngradeError::NoClusterVersion => errors::CLUSTER_VERSION_UNAVAILABLE,
             DowngradeError::InvalidTarget => errors::INVALID_DOWNGRADE_TARGET_VERSION,
             DowngradeError::InProgress => errors::DOWNGRADE_IN_PROCESS,
             DowngradeError::NotInProgress => errors::NO_INFLIGHT_DOWNGRADE,
         };
-        named.status()
+        etcd_error.status()
     }
 }
 
 impl IntoStatus for CheckError {
     fn into_status(self) -> Status {
-        let named = match self {
+        let etcd_error = match self {
             CheckError::EmptyKey => errors::EMPTY_KEY,
             CheckError::EmptyOperation => errors::KEY_NOT_FOUND,
             CheckError::ValueProvided => errors::VALUE_PROVIDED,
@@ -100,13 +100,13 @@ impl IntoStatus for CheckError {
             CheckError::TooManyOps => errors::TOO_MANY_OPS,
             CheckError::DuplicateKey => errors::DUPLICATE_KEY,
         };
-        named.status()
+        etcd_error.status()
     }
 }
 
 impl IntoStatus for ApplyError {
     fn into_status(self) -> Status {
-        let named = match self {
+        let etcd_error = match self {
             ApplyError::Compacted => errors::COMPACTED,
             ApplyError::FutureRevision => errors::FUTURE_REV,
             ApplyError::KeyNotFound => errors::KEY_NOT_FOUND,
@@ -118,9 +118,9 @@ impl IntoStatus for ApplyError {
             ApplyError::Corrupt => errors::CORRUPT,
             ApplyError::Membership(error) => return error.into_status(),
             ApplyError::Auth(error) => return error.into_status(),
-            ApplyError::Storage(_) => return unnamed(&self),
+            ApplyError::Storage(_) => return unknown_status(&self),
         };
-        named.status()
+        etcd_error.status()
     }
 }
 
@@ -134,20 +134,20 @@ impl IntoStatus for MvccError {
                 Code::DataLoss,
                 format!("etcdserver: {self}; `etcdutl repair` reports what can be recovered"),
             ),
-            MvccError::Backend(_) => unnamed(&self),
+            MvccError::Backend(_) => unknown_status(&self),
         }
     }
 }
 
 impl IntoStatus for BackendError {
     fn into_status(self) -> Status {
-        unnamed(&self)
+        unknown_status(&self)
     }
 }
 
 impl IntoStatus for RequestError {
     fn into_status(self) -> Status {
-        let named = match self {
+        let etcd_error = match self {
             RequestError::Apply(error) => return error.into_status(),
             RequestError::TooLarge => errors::REQUEST_TOO_LARGE,
             RequestError::TooManyRequests => errors::TOO_MANY_REQUESTS,
@@ -158,10 +158,10 @@ impl IntoStatus for RequestError {
             RequestError::Stopped => errors::STOPPED,
             RequestError::LeaseNotFound => errors::LEASE_NOT_FOUND,
             RequestError::LeaderTransferTimeout | RequestError::Storage(_) => {
-                return unnamed(&self);
+                return unknown_status(&self);
             }
         };
-        named.status()
+        etcd_error.status()
     }
 }
 
@@ -171,98 +171,116 @@ mod tests {
 
     use super::*;
 
-    /// Checks that the `match` and the error's own text give the same status.
-    fn check<E: IntoStatus + Display>(all: impl IntoIterator<Item = E>) {
-        for error in all {
+    /// Asserts that converting each error gives the same status as looking up its message.
+    fn assert_status_matches_message<E: IntoStatus + Display>(cases: impl IntoIterator<Item = E>) {
+        for error in cases {
             let expected = errors::from_text(error.to_string());
             assert_eq!(error.into_status(), expected);
         }
     }
 
     #[test]
-    fn codes_fit_the_texts_of_the_errors() {
-        use AuthError as A;
-        let auth = [
-            A::RootUserNotExist,
-            A::RootRoleNotExist,
-            A::UserExists,
-            A::UserEmpty,
-            A::UserNotFound,
-            A::RoleExists,
-            A::RoleNotFound,
-            A::RoleEmpty,
-            A::Failed,
-            A::Password,
-            A::PermissionNotGiven,
-            A::PermissionDenied,
-            A::RoleNotGranted,
-            A::PermissionNotGranted,
-            A::NotEnabled,
-            A::InvalidManagement,
-            A::OldRevision,
+    fn auth_error_status_matches_lookup_by_message() {
+        let auth_errors = [
+            AuthError::RootUserNotExist,
+            AuthError::RootRoleNotExist,
+            AuthError::UserExists,
+            AuthError::UserEmpty,
+            AuthError::UserNotFound,
+            AuthError::RoleExists,
+            AuthError::RoleNotFound,
+            AuthError::RoleEmpty,
+            AuthError::Failed,
+            AuthError::Password,
+            AuthError::PermissionNotGiven,
+            AuthError::PermissionDenied,
+            AuthError::RoleNotGranted,
+            AuthError::PermissionNotGranted,
+            AuthError::NotEnabled,
+            AuthError::InvalidManagement,
+            AuthError::OldRevision,
         ];
-        check(auth);
-        check(auth.map(ApplyError::Auth));
-        use ValidateError as V;
-        check([
-            V::IdRemoved,
-            V::IdExists,
-            V::IdNotFound,
-            V::PeerUrlExists,
-            V::NotLearner,
-            V::TooManyLearners,
-        ]);
-        use Refusal as F;
-        check([F::NotEnoughStarted, F::Unhealthy, F::IdNotFound, F::LearnerNotReady]);
-        use DowngradeError as D;
-        check([
-            D::WrongFormat,
-            D::NoClusterVersion,
-            D::InvalidTarget,
-            D::InProgress,
-            D::NotInProgress,
-        ]);
-        use CheckError as C;
-        let checks = [
-            C::EmptyKey,
-            C::EmptyOperation,
-            C::ValueProvided,
-            C::LeaseProvided,
-            C::InvalidSortOption,
-            C::TooManyOps,
-            C::DuplicateKey,
-        ];
-        check(checks);
-        assert!(checks.iter().all(|error| error.into_status().code == Code::InvalidArgument));
+
+        assert_status_matches_message(auth_errors);
+        assert_status_matches_message(auth_errors.map(ApplyError::Auth));
     }
 
     #[test]
-    fn codes_fit_the_texts_of_failed_requests() {
-        use ApplyError as A;
-        check([
-            A::Compacted,
-            A::FutureRevision,
-            A::KeyNotFound,
-            A::LeaseNotFound,
-            A::LeaseExists,
-            A::LeaseTtlTooLarge,
-            A::NoSpace,
-            A::Corrupt,
-            A::Storage("input/output error".into()),
+    fn membership_error_status_matches_lookup_by_message() {
+        assert_status_matches_message([
+            ValidateError::IdRemoved,
+            ValidateError::IdExists,
+            ValidateError::IdNotFound,
+            ValidateError::PeerUrlExists,
+            ValidateError::NotLearner,
+            ValidateError::TooManyLearners,
         ]);
-        use RequestError as R;
-        check([
-            R::Apply(A::NoSpace),
-            R::TooLarge,
-            R::TooManyRequests,
-            R::NoLeader,
-            R::Timeout,
-            R::TimeoutLeaderFailed,
-            R::TimeoutConnectionLost,
-            R::LeaderTransferTimeout,
-            R::Stopped,
-            R::LeaseNotFound,
-            R::Storage("input/output error".into()),
+        assert_status_matches_message([
+            Refusal::NotEnoughStarted,
+            Refusal::Unhealthy,
+            Refusal::IdNotFound,
+            Refusal::LearnerNotReady,
+        ]);
+    }
+
+    #[test]
+    fn downgrade_error_status_matches_lookup_by_message() {
+        assert_status_matches_message([
+            DowngradeError::WrongFormat,
+            DowngradeError::NoClusterVersion,
+            DowngradeError::InvalidTarget,
+            DowngradeError::InProgress,
+            DowngradeError::NotInProgress,
+        ]);
+    }
+
+    #[test]
+    fn request_validation_errors_map_to_invalid_argument() {
+        let validation_errors = [
+            CheckError::EmptyKey,
+            CheckError::EmptyOperation,
+            CheckError::ValueProvided,
+            CheckError::LeaseProvided,
+            CheckError::InvalidSortOption,
+            CheckError::TooManyOps,
+            CheckError::DuplicateKey,
+        ];
+
+        assert_status_matches_message(validation_errors);
+        for error in validation_errors {
+            assert_eq!(error.into_status().code, Code::InvalidArgument);
+        }
+    }
+
+    #[test]
+    fn apply_error_status_matches_lookup_by_message() {
+        assert_status_matches_message([
+            ApplyError::Compacted,
+            ApplyError::FutureRevision,
+            ApplyError::KeyNotFound,
+            ApplyError::LeaseNotFound,
+            ApplyError::LeaseExists,
+            ApplyError::LeaseTtlTooLarge,
+            ApplyError::NoSpace,
+            ApplyError::Corrupt,
+            ApplyError::Storage("input/output error".into()),
+        ]);
+    }
+
+    #[test]
+    fn request_error_status_matches_lookup_by_message() {
+        assert_status_matches_message([
+            RequestError::Apply(ApplyError::NoSpace),
+            RequestError::TooLarge,
+            RequestError::TooManyRequests,
+            RequestError::NoLeader,
+            RequestError::Timeout,
+            RequestError::TimeoutLeaderFailed,
+            RequestError::TimeoutConnectionLost,
+            RequestError::LeaderTransferTimeout,
+            RequestError::Stopped,
+            RequestError::LeaseNotFound,
+            RequestError::Storage("input/output error".into()),
         ]);
     }
 }

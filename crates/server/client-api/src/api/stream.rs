@@ -1,12 +1,12 @@
 //! Interface between the handlers of streaming calls and the transport.
 //!
 //! A handler is one future that reads [`RequestMessages`] and writes to a [`ResponseSink`]. The
-//! future ends with `Ok(())` or a status. When the client resets the call or disconnects, the
-//! future is dropped, so handlers must clean up in a `Drop`. Handlers run on the thread of their
+//! future resolves to `Ok(())` or a status. When the client resets the call or disconnects, the
+//! future is dropped, so handlers must clean up in `Drop`. Handlers run on the thread of their
 //! connection and need not be `Send`.
 //!
-//! A slow reader holds at most as much memory as the sink allows. A client may also never read, so a
-//! handler must hold nothing that other calls need while it waits for the sink.
+//! A slow reader holds at most as much memory as the sink allows. A client may never read at all,
+//! so while a handler waits for the sink, it must not hold anything that other calls need.
 
 use std::future::{Future, poll_fn};
 use std::task::{Context, Poll};
@@ -46,10 +46,10 @@ impl<R: RequestMessages> RequestMessages for Box<R> {
 
 /// Destination for the responses of a call.
 pub trait ResponseSink: 'static {
-    /// Sends one message in two parts, such as its own head and events that many watchers share.
-    /// Neither part is copied here. Ready at once while the client has less than
-    /// [`STREAM_UNSENT_BYTES_MAX`](mainstay_types::limits::STREAM_UNSENT_BYTES_MAX) to read. The
-    /// limit is lower while all calls together have many unread bytes.
+    /// Sends one message in two parts, such as a per-watcher head and events shared by many
+    /// watchers. Neither part is copied here. Completes immediately while the client has fewer than
+    /// [`STREAM_UNSENT_BYTES_MAX`](mainstay_types::limits::STREAM_UNSENT_BYTES_MAX) unread bytes.
+    /// The limit is lowered while the total of unread bytes across all calls is high.
     ///
     /// If the future is dropped before it is ready, nothing is sent.
     fn send_parts(&mut self, head: Bytes, tail: Tail) -> impl Future<Output = ()>;

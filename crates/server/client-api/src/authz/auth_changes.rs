@@ -8,21 +8,21 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::sync::watch;
 
-/// Changes of the auth revision, as a poll function.
+/// A pollable subscription to changes of the auth revision.
 pub(super) struct AuthChanges {
-    /// Marks the last change that was reported.
-    seen: watch::Receiver<u64>,
-    /// Future of the next change. Its place in the notification queue is used up once its waker was
-    /// called.
-    next: Pin<Box<dyn Future<Output = ()>>>,
-    /// The waker that was given to `next`.
+    /// Tracks the last change that was reported.
+    receiver: watch::Receiver<u64>,
+    /// Resolves at the next change. Each wakeup consumes its registration with the channel, so it
+    /// must be polled again afterwards.
+    next_change: Pin<Box<dyn Future<Output = ()>>>,
+    /// The waker that was given to `next_change`.
     waker: Option<Arc<ChangeWaker>>,
 }
 
-/// Wakes a stream's task, and remembers that it did.
+/// Wakes a stream's task and records the wakeup.
 struct ChangeWaker {
     task: Waker,
-    woken: AtomicBool,
+    was_woken: AtomicBool,
 }
 
 impl Wake for ChangeWaker {
@@ -31,46 +31,50 @@ impl Wake for ChangeWaker {
     }
 
     fn wake_by_ref(self: &Arc<ChangeWaker>) {
-        self.woken.store(true, Ordering::Release);
+        self.was_woken.store(true, Ordering::Release);
         self.task.wake_by_ref();
     }
 }
 
 impl AuthChanges {
-    /// Reports the changes after the last one that `seen` has marked.
-    pub(super) fn new(seen: watch::Receiver<u64>) -> AuthChanges {
-        let mut changes = seen.clone();
-        let next = Box::pin(async move {
+    /// Subscribes to the changes that `receiver` has not yet marked as seen.
+    pub(super) fn new(receiver: watch::Receiver<u64>) -> AuthChanges {
+        let mut changes = receiver.clone();
+        let next_change = Box::pin(async move {
             if changes.changed().await.is_err() {
-                // The channel closes when the member shuts down, which ends its streams too.
+                // The channel closes when the member shuts down, which also closes its streams.
                 std::future::pending::<()>().await;
             }
         });
-        AuthChanges { seen, next, waker: None }
+        AuthChanges { receiver, next_change, waker: None }
     }
 
-    /// Ready if there was a change since the last call. Called before each event, so it is cheap
-    /// while there is none.
+    /// Returns `Ready` if the auth revision changed since the last call. This runs before every
+    /// watch event, so it avoids registering a new waker while the previous one is still valid.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !matches!(self.seen.has_changed(), Ok(true)) {
-            let waits = |change_waker: &Arc<ChangeWaker>| {
-                !change_waker.woken.load(Ordering::Acquire)
+        if !matches!(self.receiver.has_changed(), Ok(true)) {
+            let is_registered = |change_waker: &Arc<ChangeWaker>| {
+                !change_waker.was_woken.load(Ordering::Acquire)
                     && change_waker.task.will_wake(cx.waker())
             };
-            if self.waker.as_ref().is_some_and(waits) {
+            if self.waker.as_ref().is_some_and(is_registered) {
                 return Poll::Pending;
             }
-            let change_waker =
-                Arc::new(ChangeWaker { task: cx.waker().clone(), woken: AtomicBool::new(false) });
+
+            let change_waker = Arc::new(ChangeWaker {
+                task: cx.waker().clone(),
+                was_woken: AtomicBool::new(false),
+            });
             let waker = Waker::from(Arc::clone(&change_waker));
             self.waker = Some(change_waker);
-            if self.next.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+            if self.next_change.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
                 return Poll::Pending;
             }
         }
-        let mut seen = self.seen.clone();
-        seen.mark_unchanged();
-        *self = AuthChanges::new(seen);
+
+        let mut receiver = self.receiver.clone();
+        receiver.mark_unchanged();
+        *self = AuthChanges::new(receiver);
         Poll::Ready(())
     }
 }
@@ -79,26 +83,30 @@ impl AuthChanges {
 mod tests {
     use super::*;
 
-    /// The channel shows a change a moment before it wakes its tasks. A stream that looked in that
-    /// moment is then woken for a change that it knows. The next change must still wake it.
+    /// A new value becomes visible just before the channel wakes its tasks. A stream that polls in
+    /// between is woken for a change it has already seen. The next change must still wake it.
     #[test]
-    fn spurious_wake_up_does_not_lose_the_next_change() {
-        let (change, seen) = watch::channel(0);
-        let calls =
-            Arc::new(ChangeWaker { task: Waker::noop().clone(), woken: AtomicBool::new(false) });
-        let waker = Waker::from(Arc::clone(&calls));
+    fn spurious_wakeup_does_not_lose_next_auth_change() {
+        let (sender, receiver) = watch::channel(0);
+        let wake_tracker = Arc::new(ChangeWaker {
+            task: Waker::noop().clone(),
+            was_woken: AtomicBool::new(false),
+        });
+        let waker = Waker::from(Arc::clone(&wake_tracker));
         let mut cx = Context::from_waker(&waker);
-        let mut changes = AuthChanges::new(seen);
+        let mut changes = AuthChanges::new(receiver);
         assert!(changes.poll(&mut cx).is_pending());
+
         for _ in 0..3 {
-            change.send_modify(|n| *n += 1);
-            assert!(calls.woken.swap(false, Ordering::AcqRel), "it is called");
-            // Simulates a stream that has looked before it was woken.
-            changes.seen.mark_unchanged();
+            sender.send_modify(|revision| *revision += 1);
+            assert!(wake_tracker.was_woken.swap(false, Ordering::AcqRel), "task was not woken");
+            // Simulate a stream that saw the change before it was woken.
+            changes.receiver.mark_unchanged();
             while changes.poll(&mut cx).is_ready() {}
         }
-        change.send_modify(|n| *n += 1);
-        assert!(calls.woken.load(Ordering::Acquire), "it is called");
+
+        sender.send_modify(|revision| *revision += 1);
+        assert!(wake_tracker.was_woken.load(Ordering::Acquire), "task was not woken");
         assert!(changes.poll(&mut cx).is_ready());
         assert!(changes.poll(&mut cx).is_pending());
     }

@@ -1,4 +1,4 @@
-//! Proof that a request was checked. Only [`authz`](super) can make it from a client's request.
+//! Proof that a request was authorized. Only [`authz`](super) creates it for client requests.
 
 use std::fmt;
 use std::ops::Deref;
@@ -13,11 +13,11 @@ use crate::api::IntoStatus;
 pub struct Authorized<T> {
     request: T,
     identity: AuthInfo,
-    /// Whether authentication was on when the request was checked.
-    checked: bool,
+    /// Whether authentication was enabled when the request was checked.
+    was_auth_enabled: bool,
 }
 
-/// Leaves out the request, which may hold values and passwords.
+/// Omits the request, which may contain values and passwords.
 impl<T> fmt::Debug for Authorized<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Authorized").field("user", &self.identity.user).finish_non_exhaustive()
@@ -33,18 +33,18 @@ impl<T> Deref for Authorized<T> {
 }
 
 impl<T> Authorized<T> {
-    /// Wraps a request that `identity` may make. `checked` says whether authentication was on.
-    pub(super) fn new(request: T, identity: AuthInfo, checked: bool) -> Authorized<T> {
-        Authorized { request, identity, checked }
+    /// Wraps a request that `identity` is allowed to make.
+    pub(super) fn new(request: T, identity: AuthInfo, was_auth_enabled: bool) -> Authorized<T> {
+        Authorized { request, identity, was_auth_enabled }
     }
 
-    /// Wraps a request of this member, or of another member that has checked its caller. Never use
-    /// it for a request from a client.
+    /// Wraps a request made by this member, or by a peer that has already authorized its caller.
+    /// Never use this for a request from a client.
     pub(crate) fn from_member(request: T) -> Authorized<T> {
-        Authorized { request, identity: AuthInfo::default(), checked: true }
+        Authorized { request, identity: AuthInfo::default(), was_auth_enabled: true }
     }
 
-    /// Returns the identity under which the request goes into the log.
+    /// Returns the identity that is recorded in the request's log entry.
     pub fn identity(&self) -> &AuthInfo {
         &self.identity
     }
@@ -54,19 +54,22 @@ impl<T> Authorized<T> {
         (self.request, self.identity)
     }
 
-    /// Checks after a read that its result may be returned. `auth` gives the auth revision as of
-    /// now.
+    /// Checks after a read that its result may still be returned to the caller.
     ///
     /// # Errors
-    /// Authentication was turned on, or users or roles changed, since the request was checked.
-    pub fn recheck(&self, enabled: bool, auth: impl FnOnce() -> u64) -> Result<(), Status> {
-        if !enabled {
+    /// Fails if authentication was enabled, or users or roles changed, since the first check.
+    pub fn recheck(
+        &self,
+        is_auth_enabled: bool,
+        current_auth_revision: impl FnOnce() -> u64,
+    ) -> Result<(), Status> {
+        if !is_auth_enabled {
             return Ok(());
         }
-        if !self.checked {
+        if !self.was_auth_enabled {
             return Err(AuthError::UserEmpty.into_status());
         }
-        if self.identity.revision != 0 && self.identity.revision != auth() {
+        if self.identity.revision != 0 && self.identity.revision != current_auth_revision() {
             return Err(AuthError::OldRevision.into_status());
         }
         Ok(())
@@ -74,10 +77,12 @@ impl<T> Authorized<T> {
 }
 
 impl Authorized<pb::RangeRequest> {
-    /// Moves on to the next part of the same range. The new range begins at or behind the old
-    /// beginning, and its end stays.
+    /// Advances to the next chunk of the range. The range can only shrink, so it stays authorized.
+    ///
+    /// # Panics
+    /// Panics if `key` is before the current start of the range.
     pub(crate) fn advance_to(&mut self, key: bytes::Bytes, revision: i64) {
-        assert!(key >= self.request.key, "a stream of pieces goes forward");
+        assert!(key >= self.request.key, "the start of the range must not move backwards");
         self.request.key = key;
         self.request.revision = revision;
     }
@@ -88,13 +93,18 @@ impl Authorized<pb::RangeRequest> {
     }
 }
 
-/// Requests that only root may make. Their caller may also make every request that follows from
-/// them.
+/// Marks requests that only root may make. Any request derived from one is authorized as well.
+// RENAME RootOnly=RootOnlyRequest
 pub trait RootOnly {}
 
 impl<T: RootOnly> Authorized<T> {
-    /// Returns a request that follows from this one, with the same permission.
-    pub(crate) fn map<U>(&self, meaning: U) -> Authorized<U> {
-        Authorized { request: meaning, identity: self.identity.clone(), checked: self.checked }
+    /// Authorizes `request`, which is derived from this one, under the same identity.
+    // RENAME map=with_request
+    pub(crate) fn map<U>(&self, request: U) -> Authorized<U> {
+        Authorized {
+            request,
+            identity: self.identity.clone(),
+            was_auth_enabled: self.was_auth_enabled,
+        }
     }
 }

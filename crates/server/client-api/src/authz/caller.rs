@@ -1,4 +1,4 @@
-//! Identity of the caller of a call.
+//! Identifies callers by their token or client certificate.
 
 use std::time::Duration;
 
@@ -11,39 +11,39 @@ use mainstay_grpc::{Status, errors};
 use crate::api::{Call, IntoStatus};
 use crate::member::MemberApi;
 
-/// First pause between two checks whether this member has applied the entry of a token. Each pause
-/// is twice the one before, up to the maximum, so that a token with a forged index costs little.
-const APPLIED_CHECK_PAUSE: Duration = Duration::from_millis(5);
-const APPLIED_CHECK_PAUSE_MAX: Duration = Duration::from_millis(320);
+/// Initial interval for polling whether this member has applied a token's login entry. The
+/// interval doubles up to the maximum, so that a token with a forged index costs little.
+const LOGIN_POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const LOGIN_POLL_INTERVAL_MAX: Duration = Duration::from_millis(320);
 
-/// An authenticated caller, and its kind of credential.
+/// The identity of a caller and the credential that established it.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     identity: AuthInfo,
     credential: Credential,
 }
 
-/// The credential of a call.
+/// The credential that a caller presented.
 #[derive(Clone, Debug)]
 enum Credential {
-    /// None, or authentication was off.
+    /// The caller presented no credential, or authentication was disabled.
     None,
-    /// A token, which becomes invalid as soon as the user's password changes. A token without a
-    /// revision of its own (a simple one) gets the newest auth revision.
+    /// A token, which becomes invalid as soon as the user's password changes.
     Token {
         password: Password,
-        own_revision: bool,
-        /// Whether the token was certainly issued for `password`. Otherwise only its revision keeps
-        /// the token from outliving a change of the password, or of the user behind the name.
-        is_for_password: bool,
+        /// Whether the token contains an auth revision. Simple tokens use the current one.
+        has_own_revision: bool,
+        /// Whether the token is known to have been issued for `password`. If not, only its revision
+        /// invalidates it when the password changes or the user is recreated.
+        is_bound_to_password: bool,
     },
     /// A client certificate.
     Certificate,
 }
 
 impl Caller {
-    /// Returns the caller without an identity: a client without credentials, or any client while
-    /// authentication is off.
+    /// Returns a caller without an identity: a client without credentials, or any client while
+    /// authentication is disabled.
     pub(crate) fn anonymous() -> Caller {
         Caller { identity: AuthInfo::default(), credential: Credential::None }
     }
@@ -66,21 +66,22 @@ impl Caller {
     /// exists: the next call does.
     ///
     /// # Errors
-    /// Authentication was turned on in the meantime, or the user was deleted or has another
-    /// password.
+    /// Fails if the caller is anonymous and authentication is now enabled, or if the token's user
+    /// was deleted or changed its password.
     pub(crate) fn refresh<M: MemberApi>(&self, member: &M) -> Result<Caller, Status> {
         if !member.auth_enabled() {
             return Ok(self.clone());
         }
+
         let auth = member.auth();
         let mut caller = self.clone();
         match &self.credential {
             Credential::None => return Err(AuthError::UserEmpty.into_status()),
-            Credential::Token { password, own_revision, .. } => {
+            Credential::Token { password, has_own_revision, .. } => {
                 if auth.password_of(&self.identity.user) != *password {
                     return Err(errors::INVALID_AUTH_TOKEN.status());
                 }
-                if !own_revision {
+                if !has_own_revision {
                     caller.identity.revision = auth.revision();
                 }
             }
@@ -90,73 +91,80 @@ impl Caller {
     }
 
     /// Returns the result of [`Caller::refresh`] if it has a newer auth revision.
-    pub(super) fn newer<M: MemberApi>(&self, member: &M) -> Option<Caller> {
-        self.refresh(member).ok().filter(|newer| newer.identity.revision > self.identity.revision)
+    pub(super) fn refresh_if_outdated<M: MemberApi>(&self, member: &M) -> Option<Caller> {
+        self.refresh(member).ok().filter(|caller| caller.identity.revision > self.identity.revision)
     }
 
-    /// Like [`Caller::refresh`], but for a stream that continues. A token with a revision of its
-    /// own also gets the newest revision.
+    /// Like [`Caller::refresh`], but for an open stream: even a token that contains its own auth
+    /// revision is advanced to the current one.
     pub(super) fn refresh_for_stream<M: MemberApi>(&self, member: &M) -> Result<Caller, Status> {
         let mut caller = self.clone();
-        if let Credential::Token { own_revision, .. } = &mut caller.credential {
-            *own_revision = false;
+        if let Credential::Token { has_own_revision, .. } = &mut caller.credential {
+            *has_own_revision = false;
         }
         caller.refresh(member)
     }
 
-    /// Returns whether the caller has a token with a revision of its own, and has shown that it knew
-    /// its user's password. A stream may then go on for as long as the user has that password.
+    /// Returns whether the caller's token contains an auth revision and is bound to the user's
+    /// password. Its streams may then stay open until that password changes.
     pub(super) fn may_outlive_revision(&self) -> bool {
         matches!(
             self.credential,
-            Credential::Token { own_revision: true, is_for_password: true, .. }
+            Credential::Token { has_own_revision: true, is_bound_to_password: true, .. }
         )
     }
 }
 
-/// Returns whether the token of a call shows that this member lags, and the call would fail for that.
+/// Returns whether the call's token shows that this member lags in a way that would fail the call.
 pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &Call) -> bool {
-    let (Some(token), rpc) = (call.token(), call.method.rpc) else { return false };
+    let Some(token) = call.token() else { return false };
+    let rpc = call.method.rpc;
+
     if !member.auth_enabled() {
-        // Turning authentication on keeps its revision, and turning it off raises it.
-        let is_newer = token_index(token).is_some_and(|at| at > member.raft_status().applied.0)
-            || member.signed_revision(token).is_some_and(|at| at >= member.auth().revision());
+        // Enabling auth keeps the auth revision and disabling it increments it, hence `>=`.
+        let is_token_newer = token_index(token)
+            .is_some_and(|index| index > member.raft_status().applied.0)
+            || member
+                .signed_revision(token)
+                .is_some_and(|revision| revision >= member.auth().revision());
         // A lease could expire during the wait.
-        return is_newer && rpc != Rpc::LeaseKeepAlive;
+        return is_token_newer && rpc != Rpc::LeaseKeepAlive;
     }
-    let is_known = || {
+
+    let is_user_known = || {
         let owner = member.token_owner(token);
-        owner.is_some_and(|it| member.auth().password_of(&it.user) != Password::NoUser)
+        owner.is_some_and(|owner| member.auth().password_of(&owner.user) != Password::NoUser)
     };
-    // Reads of leases need the token's revision, and do not wait before they check it.
-    member.signed_revision(token).is_some_and(|at| at > member.auth().revision())
-        && (matches!(rpc, Rpc::LeaseTimeToLive | Rpc::LeaseLeases) || !is_known())
+    // Lease reads require the token's auth revision, and check it without a read barrier.
+    member.signed_revision(token).is_some_and(|revision| revision > member.auth().revision())
+        && (matches!(rpc, Rpc::LeaseTimeToLive | Rpc::LeaseLeases) || !is_user_known())
 }
 
-/// Identifies the caller by its token. The certificate counts only if there is no token.
+/// Identifies the caller by its token, or by its certificate if it has no token.
 pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Caller, Status> {
     if let Some(token) = call.token()
         && let Some(index) = token_index(token).filter(|_| member.has_simple_tokens())
     {
-        // The token names the entry before its login, which may not be applied here yet.
+        // A simple token contains the index just before its login, which may not be applied yet.
         let timeout = member.settings().request_timeout;
-        let applied = async {
-            let mut pause = APPLIED_CHECK_PAUSE;
+        let wait_for_login = async {
+            let mut interval = LOGIN_POLL_INTERVAL_MIN;
             while member.raft_status().applied.0 <= index && member.token_owner(token).is_none() {
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(APPLIED_CHECK_PAUSE_MAX);
+                tokio::time::sleep(interval).await;
+                interval = (interval * 2).min(LOGIN_POLL_INTERVAL_MAX);
             }
         };
-        let caught_up = async {
+        let catch_up = async {
             tokio::select! {
                 biased;
-                () = applied => {}
-                // A forged token, or one from before a restore, names an entry that does not exist.
+                () = wait_for_login => {}
+                // A forged token, or one issued before a restore, refers to a nonexistent entry.
                 Ok(_) = async { Box::pin(member.linearizable()).await } => {}
             }
         };
-        tokio::time::timeout(timeout, caught_up).await.map_err(|_| errors::TIMEOUT.status())?;
+        tokio::time::timeout(timeout, catch_up).await.map_err(|_| errors::TIMEOUT.status())?;
     }
+
     identify_now(member, call)
 }
 
@@ -165,6 +173,7 @@ pub(super) fn identify_now<M: MemberApi>(member: &M, call: &Call) -> Result<Call
     if let Some(token) = call.token() {
         return identify_by_token(member, token);
     }
+
     let auth = member.auth();
     Ok(match call.common_name() {
         Some(name) => Caller {
@@ -176,23 +185,25 @@ pub(super) fn identify_now<M: MemberApi>(member: &M, call: &Call) -> Result<Call
 }
 
 pub(crate) fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, Status> {
-    let invalid = || {
+    let reject_token = || {
         tracing::warn!("token-fingerprint" = fingerprint(token), "invalid auth token");
         errors::INVALID_AUTH_TOKEN.status()
     };
-    // Users are read first. A password that changes after the token's check must not count as the
-    // token's.
+
+    // Read the users first, so that a password set after the token was verified is not mistaken
+    // for the one that the token was issued for.
     let auth = member.auth();
-    let owner = member.token_owner(token).ok_or_else(invalid)?;
+    let owner = member.token_owner(token).ok_or_else(reject_token)?;
     let password = auth.password_of(&owner.user);
     // A signed token may name a user that was deleted.
     if password == Password::NoUser {
-        return Err(invalid());
+        return Err(reject_token());
     }
-    let own_revision = owner.revision.is_some();
+
+    let has_own_revision = owner.revision.is_some();
     let revision = owner.revision.unwrap_or_else(|| auth.revision());
-    let is_for_password = matches!(password, Password::Hash(_))
+    let is_bound_to_password = matches!(password, Password::Hash(_))
         && (owner.ends_with_password || revision == auth.revision());
-    let credential = Credential::Token { password, own_revision, is_for_password };
+    let credential = Credential::Token { password, has_own_revision, is_bound_to_password };
     Ok(Caller { identity: AuthInfo { user: owner.user, revision }, credential })
 }

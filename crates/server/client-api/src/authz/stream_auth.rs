@@ -17,38 +17,39 @@ use crate::api::{Call, IntoStatus};
 use crate::audit;
 use crate::member::{MemberApi, WatchAuthorizer};
 
-/// A stream with many requests, and its caller.
+/// Authentication state of a Watch or LeaseKeepAlive stream, which carries many requests.
 pub(crate) struct StreamAuth<M> {
     member: M,
     call: Box<Call>,
     caller: Caller,
     changes: AuthChanges,
     audit_log: Option<AuditLog>,
-    client: Arc<str>,
+    client_name: Arc<str>,
 }
 
 impl<M: MemberApi> StreamAuth<M> {
-    /// `caller` is the authenticated caller of `call`, and `client` its name in reports.
+    /// Creates the state for an authenticated call. `client_name` is used in Insight reports.
     pub(crate) fn new(
         member: M,
         call: Box<Call>,
-        (caller, client): (Caller, Arc<str>),
+        caller: Caller,
+        client_name: Arc<str>,
         audit_log: Option<AuditLog>,
     ) -> StreamAuth<M> {
         let changes = AuthChanges::new(member.auth_changes());
-        StreamAuth { member, call, caller, changes, audit_log, client }
+        StreamAuth { member, call, caller, changes, audit_log, client_name }
     }
 
     /// Records one message of the stream in the audit log. `caller` is `None` if it could not be
     /// authenticated.
-    pub(crate) fn record(
+    pub(crate) fn audit_message(
         &self,
         caller: Option<&Caller>,
-        asked: impl FnOnce() -> RequestSummary,
+        summarize: impl FnOnce() -> RequestSummary,
         result: Result<(), &Status>,
     ) {
         if let Some(audit_log) = &self.audit_log {
-            audit::record_message(audit_log, &self.call, caller, asked, result);
+            audit::record_message(audit_log, &self.call, caller, summarize, result);
         }
     }
 
@@ -56,7 +57,8 @@ impl<M: MemberApi> StreamAuth<M> {
     /// message.
     ///
     /// # Errors
-    /// The token is no longer valid.
+    /// Fails if the token is no longer valid.
+    // RENAME caller=authenticate_message
     pub(crate) fn caller(&self) -> Result<Caller, Status> {
         if !self.member.auth_enabled() {
             return Ok(Caller::anonymous());
@@ -64,12 +66,12 @@ impl<M: MemberApi> StreamAuth<M> {
         caller::identify_now(&self.member, &self.call)
     }
 
-    /// Authenticates the next renewal like [`StreamAuth::caller`]. A JWT from before a change of users
-    /// or roles gets the current rights of its user, so that its lease outlives the change.
+    /// Authenticates the next lease renewal. A JWT issued before a change to users or roles gets
+    /// its user's current permissions, so that the change does not make the lease expire.
     ///
     /// # Errors
-    /// The token is no longer valid, or its user has another password than when the stream began.
-    pub(crate) fn renewing_caller(&self) -> Result<Caller, Status> {
+    /// Fails if the token is no longer valid, or the password changed since the stream opened.
+    pub(crate) fn authenticate_renewal(&self) -> Result<Caller, Status> {
         let caller = self.caller()?;
         if self.caller.may_outlive_revision() { self.refresh_caller() } else { Ok(caller) }
     }
@@ -78,13 +80,13 @@ impl<M: MemberApi> StreamAuth<M> {
     /// served.
     ///
     /// # Errors
-    /// The user was deleted or has another password, or a caller without credentials meets
-    /// authentication that was turned on.
+    /// Fails if the user was deleted or changed its password, or if the caller is anonymous and
+    /// authentication has since been enabled.
     pub(crate) fn refresh_caller(&self) -> Result<Caller, Status> {
         self.caller.refresh_for_stream(&self.member)
     }
 
-    /// Ready when users or roles have changed since the last call.
+    /// Returns `Ready` if users or roles have changed since the last call.
     pub(crate) fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.changes.poll(cx)
     }
@@ -95,18 +97,20 @@ impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
         &mut self,
         create: pb::WatchCreateRequest,
     ) -> Result<Authorized<pb::WatchCreateRequest>, Cow<'static, str>> {
-        let range =
+        let audited_range =
             self.audit_log.is_some().then(|| (create.key.clone(), create.range_end.clone()));
+
         let caller = self.caller();
-        let admitted = match &caller {
+        let result = match &caller {
             Ok(caller) => authorize_now(&self.member, caller, create).map_err(|(status, _)| status),
             Err(status) => Err(status.clone()),
         };
-        if let Some((key, range_end)) = range {
-            let asked = || RequestSummary::of_range("watch", &key, &range_end);
-            self.record(caller.as_ref().ok(), asked, admitted.as_ref().map(drop));
+
+        if let Some((key, range_end)) = audited_range {
+            let summarize = || RequestSummary::of_range("watch", &key, &range_end);
+            self.audit_message(caller.as_ref().ok(), summarize, result.as_ref().map(drop));
         }
-        admitted.map_err(|status| cancel_reason(&status))
+        result.map_err(|status| cancel_reason(&status))
     }
 
     fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
@@ -118,40 +122,43 @@ impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
         let key = key.clone();
         let range_end = range_end.clone();
         let range = pb::RangeRequest { key, range_end, ..Default::default() };
-        let seen = authorize_now(&self.member, &caller, range);
-        seen.map(drop).map_err(|(status, _)| cancel_reason(&status))
+        authorize_now(&self.member, &caller, range)
+            .map(drop)
+            .map_err(|(status, _)| cancel_reason(&status))
     }
 
     fn client(&self) -> Option<WatchClient> {
-        Some(self.call.watch_client(Arc::clone(&self.client)))
+        Some(self.call.watch_client(Arc::clone(&self.client_name)))
     }
 }
 
-/// Returns the cancel reason of a watcher that is not permitted: etcd's client error as Go prints
-/// it. Every other reason than etcd's three becomes `permission denied`.
+/// Formats the cancel reason of an unauthorized watcher the way Go prints a gRPC error. As in etcd,
+/// three errors are passed through, and all others become `permission denied`.
 pub(crate) fn cancel_reason(status: &Status) -> Cow<'static, str> {
-    let named = [errors::INVALID_AUTH_TOKEN, errors::AUTH_OLD_REVISION, errors::USER_EMPTY];
-    let known = named.into_iter().find(|known| known.status() == *status);
-    let known = known.unwrap_or(errors::PERMISSION_DENIED);
-    format!("rpc error: code = {:?} desc = {}", known.code, known.text).into()
+    let error = [errors::INVALID_AUTH_TOKEN, errors::AUTH_OLD_REVISION, errors::USER_EMPTY]
+        .into_iter()
+        .find(|error| error.status() == *status)
+        .unwrap_or(errors::PERMISSION_DENIED);
+    format!("rpc error: code = {:?} desc = {}", error.code, error.text).into()
 }
 
-/// Completes with an error when the caller of a stream loses its access.
-pub(crate) async fn until_access_lost<M: MemberApi>(
+/// Waits until an auth change revokes the caller's access, and returns the resulting error.
+pub(crate) async fn wait_for_access_loss<M: MemberApi>(
     member: M,
     caller: Caller,
-    may_still: impl Fn(&Caller) -> Result<(), AuthError>,
+    check_access: impl Fn(&Caller) -> Result<(), AuthError>,
 ) -> Status {
     let mut changes = member.auth_changes();
     loop {
         if changes.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
+
         match caller.refresh_for_stream(&member) {
             Err(status) => return status,
             Ok(caller) => {
-                // After a further change, the next round decides.
-                if let Err(error) = may_still(&caller)
+                // `OldRevision` means that auth changed again, which the next iteration handles.
+                if let Err(error) = check_access(&caller)
                     && error != AuthError::OldRevision
                 {
                     return error.into_status();

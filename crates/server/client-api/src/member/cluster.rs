@@ -13,41 +13,45 @@ use mainstay_types::{Index, MemberId, Version};
 
 use crate::authz::authorized::Authorized;
 
-/// Answer to a request that only the leader can serve.
+/// The result of a request that only the leader can serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME IfLeader=LeaderOnlyResult
 pub enum IfLeader<T> {
-    /// The response of this member, which leads.
+    /// This member is the leader and has served the request.
     Done(T),
-    /// Another member leads, so the caller has to ask it.
+    /// This member is not the leader, so the request has to be forwarded.
     NotLeader,
 }
 
-/// The cluster as one of its members sees it.
+/// Membership, version and peer operations, from the perspective of one member.
+// RENAME Cluster=MemberClusterApi
 pub trait Cluster {
     /// Returns members, cluster version and downgrade job as of the last applied entry.
     fn membership(&self) -> Arc<Membership>;
 
-    /// Returns for how long the connection to another member has been up, or `None` while it is
-    /// down.
+    /// Returns how long the connection to a peer has been up, or `None` while it is down.
+    // RENAME connected_for=connection_uptime
     fn connected_for(&self, member: MemberId) -> Option<Duration>;
 
     /// Returns the last log index that each member is known to hold, this member included. Empty
-    /// while this member does not lead.
+    /// unless this member is the leader.
+    // RENAME progress=match_indexes
     fn progress(&self) -> impl Future<Output = Result<Vec<(MemberId, Index)>, Status>>;
 
-    /// Returns whether `--strict-reconfig-check` is on.
+    /// Returns whether `--strict-reconfig-check` is enabled.
     fn strict_reconfig(&self) -> bool;
 
-    /// Proposes a change and waits until it is applied here. Returns the members after the change.
+    /// Proposes a change and waits until this member has applied it. Returns the new member list.
     fn change_membership(
         &self,
         change: Authorized<Change>,
     ) -> impl Future<Output = Result<Vec<mainstay_membership::Member>, Status>>;
 
-    /// Transfers the leadership and waits until this member knows the new leader.
-    fn move_leader(&self, to: Authorized<MemberId>) -> impl Future<Output = Result<(), Status>>;
+    /// Transfers leadership to `target` and waits until this member knows the new leader.
+    fn move_leader(&self, target: Authorized<MemberId>)
+    -> impl Future<Output = Result<(), Status>>;
 
-    /// Proposes the start or the end of a downgrade.
+    /// Proposes to enable or cancel a downgrade.
     fn set_downgrade(
         &self,
         downgrade: Authorized<Downgrade>,
@@ -59,6 +63,7 @@ pub trait Cluster {
         version: Authorized<Version>,
     ) -> impl Future<Output = Result<(), Status>>;
 
-    /// Sends a request to another member, outside raft.
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer;
+    /// Sends a request directly to a peer, bypassing Raft.
+    // RENAME call=call_peer
+    fn call(&self, target: MemberId, call: PeerCall) -> PendingAnswer;
 }

@@ -15,10 +15,10 @@ use crate::authz::Caller;
 use crate::member::MemberApi;
 
 /// Length of a bcrypt hash in base64, as a client may send it instead of a password.
-const HASH_BYTES: usize = 80;
+const ENCODED_HASH_BYTES: usize = 80;
 
-/// Completes the header of a reply of the Auth service, and encodes the reply. A reply of another
-/// service is a bug in this program.
+/// Completes the header of an Auth service reply and encodes the reply. A reply of any other type
+/// indicates a bug.
 macro_rules! encode_reply {
     ($self:ident, $reply:expr, $out:expr, [$($kind:ident),* $(,)?]) => {
         match $reply {
@@ -33,21 +33,23 @@ macro_rules! encode_reply {
 
 impl<M: MemberApi> Services<M> {
     /// Serves all calls of the Auth service except `Authenticate`.
-    pub(super) async fn auth_call(
+    pub(super) async fn serve_auth_call(
         &self,
         caller: &Caller,
         rpc: Rpc,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        let request = read(rpc, request)?;
+        let request = decode_auth_request(rpc, request)?;
         let request = self.authorize(caller, request).await?;
-        // The check precedes the proposal, because upstream members apply every such entry.
-        if needs_memory(&request) && self.member().auth().bytes() >= Limit::AuthBytes.size() {
+
+        // Enforce the limit before proposing, because upstream members do not check it on apply.
+        if grows_auth_store(&request) && self.member().auth().bytes() >= Limit::AuthBytes.size() {
             Limit::AuthBytes.refuse("");
-            let text = "mainstay: users and roles are too large: delete some, or raise --limits=auth-bytes";
-            return Err(Status::new(Code::ResourceExhausted, text));
+            let message = "mainstay: users and roles are too large: delete some, or raise --limits=auth-bytes";
+            return Err(Status::new(Code::ResourceExhausted, message));
         }
+
         let reply = self.member().change_auth(request).await?;
         encode_reply!(
             self,
@@ -81,44 +83,54 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::AuthenticateRequest = decode(request)?;
-        let from = ClientOrigin::of(&call.client.address);
-        let mut reply = self.member().authenticate(request, from).await?;
+        let origin = ClientOrigin::of(&call.client.address);
+        let mut reply = self.member().authenticate(request, origin).await?;
         call.client.admission.mark_trusted();
+
         reply.header = self.complete_header(reply.header);
         encode(out, &reply)
     }
 }
 
-/// Returns whether a request makes users or roles grow. A password can always be changed.
-fn needs_memory(request: &AuthRequest) -> bool {
-    use AuthRequest as A;
+/// Returns whether a request enlarges the auth store. An ordinary password change does not.
+fn grows_auth_store(request: &AuthRequest) -> bool {
     match request {
-        A::UserAdd(_) | A::UserGrantRole(_) | A::RoleAdd(_) | A::RoleGrantPermission(_) => true,
-        A::UserChangePassword(change) => change.hashed_password.len() > HASH_BYTES,
+        AuthRequest::UserAdd(_)
+        | AuthRequest::UserGrantRole(_)
+        | AuthRequest::RoleAdd(_)
+        | AuthRequest::RoleGrantPermission(_) => true,
+        AuthRequest::UserChangePassword(change) => {
+            change.hashed_password.len() > ENCODED_HASH_BYTES
+        }
         _ => false,
     }
 }
 
 /// Decodes the request of a call into the form that log entries use.
-fn read(rpc: Rpc, request: Bytes) -> Result<AuthRequest, Status> {
-    use AuthRequest as A;
+fn decode_auth_request(rpc: Rpc, request: Bytes) -> Result<AuthRequest, Status> {
     Ok(match rpc {
-        Rpc::AuthEnable => decode::<pb::AuthEnableRequest>(request).map(|_| A::Enable)?,
-        Rpc::AuthDisable => decode::<pb::AuthDisableRequest>(request).map(|_| A::Disable)?,
-        Rpc::AuthStatus => decode::<pb::AuthStatusRequest>(request).map(|_| A::Status)?,
-        Rpc::UserAdd => A::UserAdd(decode(request)?),
-        Rpc::UserGet => A::UserGet(decode(request)?),
-        Rpc::UserList => decode::<pb::AuthUserListRequest>(request).map(|_| A::UserList)?,
-        Rpc::UserDelete => A::UserDelete(decode(request)?),
-        Rpc::UserChangePassword => A::UserChangePassword(decode(request)?),
-        Rpc::UserGrantRole => A::UserGrantRole(decode(request)?),
-        Rpc::UserRevokeRole => A::UserRevokeRole(decode(request)?),
-        Rpc::RoleAdd => A::RoleAdd(decode(request)?),
-        Rpc::RoleGet => A::RoleGet(decode(request)?),
-        Rpc::RoleList => decode::<pb::AuthRoleListRequest>(request).map(|_| A::RoleList)?,
-        Rpc::RoleDelete => A::RoleDelete(decode(request)?),
-        Rpc::RoleGrantPermission => A::RoleGrantPermission(decode(request)?),
-        Rpc::RoleRevokePermission => A::RoleRevokePermission(decode(request)?),
+        Rpc::AuthEnable => decode::<pb::AuthEnableRequest>(request).map(|_| AuthRequest::Enable)?,
+        Rpc::AuthDisable => {
+            decode::<pb::AuthDisableRequest>(request).map(|_| AuthRequest::Disable)?
+        }
+        Rpc::AuthStatus => decode::<pb::AuthStatusRequest>(request).map(|_| AuthRequest::Status)?,
+        Rpc::UserAdd => AuthRequest::UserAdd(decode(request)?),
+        Rpc::UserGet => AuthRequest::UserGet(decode(request)?),
+        Rpc::UserList => {
+            decode::<pb::AuthUserListRequest>(request).map(|_| AuthRequest::UserList)?
+        }
+        Rpc::UserDelete => AuthRequest::UserDelete(decode(request)?),
+        Rpc::UserChangePassword => AuthRequest::UserChangePassword(decode(request)?),
+        Rpc::UserGrantRole => AuthRequest::UserGrantRole(decode(request)?),
+        Rpc::UserRevokeRole => AuthRequest::UserRevokeRole(decode(request)?),
+        Rpc::RoleAdd => AuthRequest::RoleAdd(decode(request)?),
+        Rpc::RoleGet => AuthRequest::RoleGet(decode(request)?),
+        Rpc::RoleList => {
+            decode::<pb::AuthRoleListRequest>(request).map(|_| AuthRequest::RoleList)?
+        }
+        Rpc::RoleDelete => AuthRequest::RoleDelete(decode(request)?),
+        Rpc::RoleGrantPermission => AuthRequest::RoleGrantPermission(decode(request)?),
+        Rpc::RoleRevokePermission => AuthRequest::RoleRevokePermission(decode(request)?),
         _ => return Err(Status::internal("routed to the wrong place")),
     })
 }

@@ -15,7 +15,7 @@ use crate::api::{Call, IntoStatus};
 use crate::authz::{self, AccessRule, Authorized, Caller};
 use crate::member::MemberApi;
 use crate::services::forward_to_leader;
-use crate::services::peer_urls::peer_urls;
+use crate::services::peer_urls::normalize_peer_urls;
 
 impl<M: MemberApi> Services<M> {
     pub(super) async fn member_list(
@@ -27,12 +27,13 @@ impl<M: MemberApi> Services<M> {
         let request: pb::MemberListRequest = decode(request)?;
         let mut request = self.authorize(caller, request).await?;
         if request.linearizable {
-            // The member may have learned meanwhile that authentication is on.
+            // During the read barrier, the member may learn that authentication is enabled.
             let caller = authz::confirm_read(self.member(), caller, false).await?;
             request = self.authorize(&caller, *request).await?;
         }
+
         let members = self.member().members(&request).await?;
-        encode(out, &pb::MemberListResponse { header: self.bare_header(), members })
+        encode(out, &pb::MemberListResponse { header: self.header_without_revision(), members })
     }
 
     pub(super) async fn member_add(
@@ -42,28 +43,30 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::MemberAddRequest = decode(request)?;
-        let urls = peer_urls(&request.peer_ur_ls);
-        let peer_urls = urls.ok_or_else(|| errors::MEMBER_BAD_URLS.status())?;
+        let peer_urls = normalize_peer_urls(&request.peer_ur_ls)
+            .ok_or_else(|| errors::MEMBER_BAD_URLS.status())?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let added = membership::Member {
+        let new_member = membership::Member {
             id: membership::member_id(&peer_urls, "", Some(now.as_secs() as i64)),
             peer_urls,
             is_learner: request.is_learner,
             ..membership::Member::default()
         };
+
         let may_add = |cluster: &Membership, connections: Connections<'_>| {
-            reconfigure::may_add(cluster, &added, connections)
+            reconfigure::may_add(cluster, &new_member, connections)
         };
         let request =
-            self.authorize_change(caller, request, ("member add", added.id), may_add).await?;
+            self.authorize_change(caller, request, "member add", new_member.id, may_add).await?;
+
         let members =
-            self.member().change_membership(request.map(Change::Add(added.clone()))).await?;
-        let reply = pb::MemberAddResponse {
-            header: self.bare_header(),
-            member: Some(to_proto(&added)),
-            members: members.iter().map(to_proto).collect(),
+            self.member().change_membership(request.map(Change::Add(new_member.clone()))).await?;
+        let response = pb::MemberAddResponse {
+            header: self.header_without_revision(),
+            member: Some(member_to_proto(&new_member)),
+            members: members.iter().map(member_to_proto).collect(),
         };
-        encode(out, &reply)
+        encode(out, &response)
     }
 
     pub(super) async fn member_remove(
@@ -78,15 +81,16 @@ impl<M: MemberApi> Services<M> {
             reconfigure::may_remove(cluster, id, connections)
         };
         let request =
-            self.authorize_change(caller, request, ("member remove", id), may_remove).await?;
+            self.authorize_change(caller, request, "member remove", id, may_remove).await?;
+
         let change = request.map(Change::Remove(id));
         let members = self.member().change_membership(change).await?;
-        let members = members.iter().map(to_proto).collect();
-        encode(out, &pb::MemberRemoveResponse { header: self.bare_header(), members })
+        let members = members.iter().map(member_to_proto).collect();
+        encode(out, &pb::MemberRemoveResponse { header: self.header_without_revision(), members })
     }
 
-    /// Stores the URLs as they are, like etcd. But upstream members end on an invalid URL of a
-    /// peer.
+    /// Stores the peer URLs verbatim, as etcd does. They are validated if the cluster has other
+    /// members, because an upstream member crashes on an invalid peer URL.
     pub(super) async fn member_update(
         &self,
         caller: &Caller,
@@ -96,14 +100,14 @@ impl<M: MemberApi> Services<M> {
         let request: pb::MemberUpdateRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
         let has_peers = self.member().membership().members().count() > 1;
-        if has_peers && peer_urls(&request.peer_ur_ls).is_none() {
+        if has_peers && normalize_peer_urls(&request.peer_ur_ls).is_none() {
             return Err(errors::MEMBER_BAD_URLS.status());
         }
+
         let change = Change::UpdatePeerUrls(MemberId(request.id), request.peer_ur_ls.clone());
-        let change = request.map(change);
-        let members = self.member().change_membership(change).await?;
-        let members = members.iter().map(to_proto).collect();
-        encode(out, &pb::MemberUpdateResponse { header: self.bare_header(), members })
+        let members = self.member().change_membership(request.map(change)).await?;
+        let members = members.iter().map(member_to_proto).collect();
+        encode(out, &pb::MemberUpdateResponse { header: self.header_without_revision(), members })
     }
 
     pub(super) async fn member_promote(
@@ -116,35 +120,36 @@ impl<M: MemberApi> Services<M> {
         let request: pb::MemberPromoteRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
         let members = forward_to_leader::promote(self.member(), &request, call.token()).await?;
-        let members = members.iter().map(to_proto).collect();
-        encode(out, &pb::MemberPromoteResponse { header: self.bare_header(), members })
+        let members = members.iter().map(member_to_proto).collect();
+        encode(out, &pb::MemberPromoteResponse { header: self.header_without_revision(), members })
     }
 
     /// Returns a header with revision 0, as etcd does for this service.
-    fn bare_header(&self) -> Option<pb::ResponseHeader> {
+    fn header_without_revision(&self) -> Option<pb::ResponseHeader> {
         Some(self.header_at(0))
     }
 
-    /// Authorizes a change of the members, which must pass `rule`.
+    /// Authorizes a membership change and checks it against `rule`.
     async fn authorize_change<T: AccessRule>(
         &self,
         caller: &Caller,
         request: T,
-        (what, id): (&str, MemberId),
+        operation: &str,
+        id: MemberId,
         rule: impl Fn(&Membership, Connections<'_>) -> Result<(), Refusal>,
     ) -> Result<Authorized<T>, Status> {
-        // Without a quorum the rule names the reason, where the authorization would time out.
-        self.check(what, id, &rule)?;
+        // Check first: without a quorum, the rule reports why, while authorization would time out.
+        self.check_strict_reconfig(operation, id, &rule)?;
         let request = self.authorize(caller, request).await?;
-        // The authorization has waited for the newest list of members.
-        self.check(what, id, &rule)?;
+        // Check again: authorization included a read barrier, so the member list is now current.
+        self.check_strict_reconfig(operation, id, &rule)?;
         Ok(request)
     }
 
-    /// Checks the change against `rule`, if strict reconfiguration checks are on.
-    fn check(
+    /// Checks the change against `rule` if `--strict-reconfig-check` is enabled.
+    fn check_strict_reconfig(
         &self,
-        what: &str,
+        operation: &str,
         id: MemberId,
         rule: impl FnOnce(&Membership, Connections<'_>) -> Result<(), Refusal>,
     ) -> Result<(), Status> {
@@ -152,11 +157,13 @@ impl<M: MemberApi> Services<M> {
         if !member.strict_reconfig() {
             return Ok(());
         }
+
         let connected_for = |id| member.connected_for(id);
         let connections =
             Connections { me: member.identity().member, connected_for: &connected_for };
         let Err(refusal) = rule(&member.membership(), connections) else { return Ok(()) };
-        let why = match refusal {
+
+        let reason = match refusal {
             Refusal::Unhealthy => "local member has not been connected to a majority of members",
             _ => "not enough healthy members",
         };
@@ -164,13 +171,13 @@ impl<M: MemberApi> Services<M> {
             "local-member-id" = %member.identity().member,
             "requested-member-id" = %id,
             error = %refusal,
-            "rejecting {what} request; {why}"
+            "rejecting {operation} request; {reason}"
         );
         Err(refusal.into_status())
     }
 }
 
-fn to_proto(member: &membership::Member) -> pb::Member {
+fn member_to_proto(member: &membership::Member) -> pb::Member {
     pb::Member {
         id: member.id.0,
         name: member.name.clone(),

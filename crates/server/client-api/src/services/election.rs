@@ -15,14 +15,15 @@ use pb::request_op::Request as Op;
 use super::Services;
 use super::codec::{decode, encode};
 use super::internal_client::{
-    InternalClient, by_creation, created_at, first_of, is_delete, key_of, operation, prefix_of,
+    InternalClient, compare_create_revision, is_delete, queue_key, queue_prefix,
+    range_by_create_revision, request_op, take_first_kv,
 };
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
 use crate::api::{Call, RequestMessages, ResponseSink, bytes_with_source};
 use crate::grpc::Service;
 use crate::member::MemberApi;
 
-type Header = Option<pb::ResponseHeader>;
+type OptionalHeader = Option<pb::ResponseHeader>;
 
 impl<M: MemberApi> Services<M> {
     pub(super) async fn campaign(
@@ -34,8 +35,8 @@ impl<M: MemberApi> Services<M> {
         let request: CampaignRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
         let lease = request.lease;
-        let enter = Candidate::enter(client, request);
-        encode(out, &wait_in_queue(lease, enter, self.until_shutdown()).await?)
+        let enqueue = Candidate::enqueue(client, request);
+        encode(out, &wait_in_queue(lease, enqueue, self.wait_for_shutdown()).await?)
     }
 
     pub(super) async fn proclaim(
@@ -45,7 +46,7 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: ProclaimRequest = decode(request)?;
-        let leader = request.leader.ok_or_else(no_leader_key)?;
+        let leader = request.leader.ok_or_else(missing_leader_key_error)?;
         let client = InternalClient::new(self.clone(), call);
         let lease = client.lease(leader.lease).await?;
         let header = proclaim(&client, leader.key, leader.rev, lease, request.value).await?;
@@ -59,7 +60,7 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: ResignRequest = decode(request)?;
-        let leader = request.leader.ok_or_else(no_leader_key)?;
+        let leader = request.leader.ok_or_else(missing_leader_key_error)?;
         let client = InternalClient::new(self.clone(), call);
         let header = resign(&client, leader.key, leader.rev).await?;
         encode(out, &ResignResponse { header })
@@ -73,15 +74,19 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: LeaderRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
-        let first = by_creation(&prefix_of(&request.name), SortOrder::Ascend);
-        let found = client.range(&first).await?;
-        let kv = found.kvs.into_iter().next();
-        let kv = kv.ok_or_else(|| Status::new(Code::Unknown, "election: no leader"))?;
-        encode(out, &LeaderResponse { header: found.header, kv: Some(kv) })
+        let oldest_key_request =
+            range_by_create_revision(&queue_prefix(&request.name), SortOrder::Ascend);
+        let range_response = client.range(&oldest_key_request).await?;
+        let kv = range_response
+            .kvs
+            .into_iter()
+            .next()
+            .ok_or_else(|| Status::new(Code::Unknown, "election: no leader"))?;
+        encode(out, &LeaderResponse { header: range_response.header, kv: Some(kv) })
     }
 
-    /// Sends the current leader and each later one, and every change of their values. If the stream
-    /// fails, it ends with the reason. etcd's stream ends with success in that case.
+    /// Streams the current leader, each later leader and every change to their values. On failure
+    /// the stream returns the error, whereas upstream closes it with success.
     pub(super) async fn observe(
         &self,
         call: &Call,
@@ -89,105 +94,111 @@ impl<M: MemberApi> Services<M> {
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
-        let request = request?;
-        let request: LeaderRequest = decode(request)?;
+        let request: LeaderRequest = decode(request?)?;
         let client = InternalClient::new(self.clone(), call);
-        let reserve = |bytes| call.client.unread(bytes, None);
-        observe(&client, &prefix_of(&request.name), reserve, &mut responses).await
+        let charge_response = |bytes| call.client.unread(bytes, None);
+        observe(&client, &queue_prefix(&request.name), charge_response, &mut responses).await
     }
 }
 
-fn no_leader_key() -> Status {
+fn missing_leader_key_error() -> Status {
     Status::new(Code::Unknown, "\"leader\" field must be provided")
 }
 
-/// Sends each value of each leader. `reserve` counts a message whose read has waited for the budget.
+/// Sends every value of every leader. `charge_response` charges the first message about each leader
+/// to the memory budget; later ones inherit the reservation of their watch response.
 async fn observe<S: Service>(
     client: &InternalClient<S>,
     prefix: &Bytes,
-    reserve: impl Fn(Bytes) -> Bytes,
+    charge_response: impl Fn(Bytes) -> Bytes,
     responses: &mut impl ResponseSink,
 ) -> Result<(), Status> {
     loop {
-        let found = client.range(&by_creation(prefix, SortOrder::Ascend)).await?;
-        let (header, kv) = match found.kvs.into_iter().next() {
-            Some(kv) => (found.header, kv),
-            None => first_put(client, prefix, found.header).await?,
+        let range_response =
+            client.range(&range_by_create_revision(prefix, SortOrder::Ascend)).await?;
+        let (header, kv) = match range_response.kvs.into_iter().next() {
+            Some(kv) => (range_response.header, kv),
+            None => wait_for_first_put(client, prefix, range_response.header).await?,
         };
-        let after = header.as_ref().map_or(0, |header| header.revision) + 1;
-        let mut watching = client.watch(kv.key.clone(), Bytes::new(), after);
+
+        let start_revision = header.as_ref().map_or(0, |header| header.revision) + 1;
+        let mut watcher = client.watch(kv.key.clone(), Bytes::new(), start_revision);
         let message = LeaderResponse { header, kv: Some(kv) }.encode_to_vec();
-        responses.send(reserve(message.into())).await;
-        'leads: loop {
-            let response = watching.next().await?;
+        responses.send(charge_response(message.into())).await;
+
+        'same_leader: loop {
+            let response = watcher.next().await?;
             for event in response.events {
                 if is_delete(&event) {
-                    break 'leads;
+                    break 'same_leader;
                 }
                 if let Some(kv) = event.kv {
-                    responses.send(leader_message(response.header, kv)).await;
+                    responses.send(encode_leader_response(response.header, kv)).await;
                 }
             }
         }
     }
 }
 
-/// Encodes a response, which keeps the reservation of the watch response that `kv` is from.
-fn leader_message(header: Header, kv: KeyValue) -> Bytes {
+/// Encodes a response that keeps the reservation of the watch response `kv` came from.
+fn encode_leader_response(header: OptionalHeader, kv: KeyValue) -> Bytes {
     let message = LeaderResponse { header, kv: Some(kv) };
     bytes_with_source(message.encode_to_vec(), message)
 }
 
-/// Waits for the first key below a prefix that had no keys at `header`'s revision.
-async fn first_put<S: Service>(
+/// Waits for the first key under a prefix that had no keys at `header`'s revision.
+async fn wait_for_first_put<S: Service>(
     client: &InternalClient<S>,
     prefix: &Bytes,
-    header: Header,
-) -> Result<(Header, KeyValue), Status> {
-    let from = header.map_or(0, |header| header.revision);
-    let mut watching = client.watch(prefix.clone(), prefix_end(prefix), from);
+    header: OptionalHeader,
+) -> Result<(OptionalHeader, KeyValue), Status> {
+    let start_revision = header.map_or(0, |header| header.revision);
+    let mut watcher = client.watch(prefix.clone(), prefix_end(prefix), start_revision);
     loop {
-        let response = watching.next().await?;
+        let response = watcher.next().await?;
         let put = response.events.into_iter().find(|event| !is_delete(event));
         if let Some(kv) = put.and_then(|event| event.kv) {
-            // One response may contain several revisions, so the header gets the revision of this
-            // key.
-            let header = response.header;
-            let header = header.map(|it| pb::ResponseHeader { revision: kv.mod_revision, ..it });
+            // A watch response may span several revisions, so use the revision of this key.
+            let header = response
+                .header
+                .map(|header| pb::ResponseHeader { revision: kv.mod_revision, ..header });
             return Ok((header, kv));
         }
     }
 }
 
+/// Updates the value of `key`, provided that it was created at `create_revision`.
 async fn proclaim<S: Service>(
     client: &InternalClient<S>,
     key: Bytes,
-    revision: i64,
+    create_revision: i64,
     lease: i64,
     value: Bytes,
-) -> Result<Header, Status> {
+) -> Result<OptionalHeader, Status> {
     let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
     let txn = pb::TxnRequest {
-        compare: vec![created_at(key, revision)],
-        success: vec![operation(Op::RequestPut(put))],
+        compare: vec![compare_create_revision(key, create_revision)],
+        success: vec![request_op(Op::RequestPut(put))],
         failure: Vec::new(),
     };
-    let reply = client.txn(&txn).await?;
-    if !reply.succeeded {
+
+    let response = client.txn(&txn).await?;
+    if !response.succeeded {
         return Err(Status::new(Code::Unknown, "election: not leader"));
     }
-    Ok(reply.header)
+    Ok(response.header)
 }
 
+/// Deletes `key`, provided that it was created at `create_revision`.
 async fn resign<S: Service>(
     client: &InternalClient<S>,
     key: Bytes,
-    revision: i64,
-) -> Result<Header, Status> {
+    create_revision: i64,
+) -> Result<OptionalHeader, Status> {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
     let txn = pb::TxnRequest {
-        compare: vec![created_at(key, revision)],
-        success: vec![operation(Op::RequestDeleteRange(delete))],
+        compare: vec![compare_create_revision(key, create_revision)],
+        success: vec![request_op(Op::RequestDeleteRange(delete))],
         failure: Vec::new(),
     };
     Ok(client.txn(&txn).await?.header)
@@ -198,58 +209,63 @@ struct Candidate<S> {
     client: InternalClient<S>,
     prefix: Bytes,
     leader: LeaderKey,
-    header: Header,
+    header: OptionalHeader,
 }
 
 impl<S: Service> Candidate<S> {
-    async fn enter(
+    /// Creates the candidate's key. If the key already exists, updates its value.
+    async fn enqueue(
         client: InternalClient<S>,
         request: CampaignRequest,
     ) -> Result<Candidate<S>, Status> {
         let CampaignRequest { name, lease, value } = request;
         let lease = client.lease(lease).await?;
-        let prefix = prefix_of(&name);
-        let key = key_of(&prefix, lease);
+        let prefix = queue_prefix(&name);
+        let key = queue_key(&prefix, lease);
+
         let put =
             pb::PutRequest { key: key.clone(), value: value.clone(), lease, ..Default::default() };
-        let own = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let get_own_key = pb::RangeRequest { key: key.clone(), ..Default::default() };
         let txn = pb::TxnRequest {
-            compare: vec![created_at(key.clone(), 0)],
-            success: vec![operation(Op::RequestPut(put))],
-            failure: vec![operation(Op::RequestRange(own))],
+            compare: vec![compare_create_revision(key.clone(), 0)],
+            success: vec![request_op(Op::RequestPut(put))],
+            failure: vec![request_op(Op::RequestRange(get_own_key))],
         };
-        let mut reply = client.txn(&txn).await?;
-        let header = reply.header;
-        let is_new = reply.succeeded;
-        let mut rev = header.map_or(0, |header| header.revision);
+
+        let mut response = client.txn(&txn).await?;
+        let header = response.header;
+        let is_new = response.succeeded;
+        let mut create_revision = header.map_or(0, |header| header.revision);
         if !is_new {
-            let own = first_of(&mut reply, 0);
-            rev = own.as_ref().map_or(0, |kv| kv.create_revision);
-            if own.is_none_or(|kv| kv.value != value)
-                && let Err(status) = proclaim(&client, key.clone(), rev, lease, value).await
+            let existing_kv = take_first_kv(&mut response, 0);
+            create_revision = existing_kv.as_ref().map_or(0, |kv| kv.create_revision);
+            if existing_kv.is_none_or(|kv| kv.value != value)
+                && let Err(status) =
+                    proclaim(&client, key.clone(), create_revision, lease, value).await
             {
                 // A candidate that cannot set its value gives up its key, as in etcd.
-                let _ = resign(&client, key, rev).await;
+                let _ = resign(&client, key, create_revision).await;
                 return Err(status);
             }
         }
-        let leader = LeaderKey { name, key, rev, lease };
+
+        let leader = LeaderKey { name, key, rev: create_revision, lease };
         Ok(Candidate { client, prefix, leader, header })
     }
 }
 
 impl<S: Service> QueueEntry for Candidate<S> {
-    type Reply = CampaignResponse;
+    type Response = CampaignResponse;
 
     async fn wait_until_first(&mut self) -> Result<CampaignResponse, Status> {
         self.client.wait_for_deletes(&self.prefix, self.leader.rev - 1).await?;
         Ok(CampaignResponse { header: self.header, leader: Some(self.leader.clone()) })
     }
 
-    async fn give_up(&mut self, caller: CallerState) {
-        // After an error, the key stays. The caller may return with its lease and continue at the
-        // same position (etcd).
-        if caller == CallerState::Disconnected
+    async fn withdraw(&mut self, caller_state: CallerState) {
+        // As in etcd, the key is kept after an error, so that the caller can retry with the same
+        // lease and keep its position in the queue.
+        if caller_state == CallerState::Disconnected
             && let Err(status) =
                 resign(&self.client.urgent(), self.leader.key.clone(), self.leader.rev).await
         {

@@ -1,5 +1,5 @@
-//! The health service `grpc.health.v1`. Reports `SERVING` from the first connection on. With the
-//! feature gate `StopGRPCServiceOnDefrag`, reports `NOT_SERVING` while a client defragments the db.
+//! The `grpc.health.v1` service. It reports `SERVING`, except during a client-requested
+//! defragmentation if the `StopGRPCServiceOnDefrag` feature gate is enabled.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::codec::{decode, encode};
 use crate::api::{RequestMessages, ResponseSink};
 use crate::metrics::health::{ALL_SERVICES, Health, status};
 
-fn response(status: ServingStatus) -> HealthCheckResponse {
+fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
@@ -22,37 +22,38 @@ pub(super) fn check(health: &Health, request: Bytes, out: &mut BytesMut) -> Resu
     if request.service != ALL_SERVICES {
         return Err(Status::new(Code::NotFound, "unknown service"));
     }
-    encode(out, &response(health.status()))
+    encode(out, &health_response(health.status()))
 }
 
 pub(super) fn list(health: &Health, out: &mut BytesMut) -> Result<(), Status> {
-    let statuses = BTreeMap::from([(ALL_SERVICES.to_owned(), response(health.status()))]);
+    let statuses = BTreeMap::from([(ALL_SERVICES.to_owned(), health_response(health.status()))]);
     encode(out, &HealthListResponse { statuses })
 }
 
-/// Sends the status now and whenever it changes.
+/// Sends the current serving status, and then every change to it.
 pub(super) async fn watch(
     health: &Health,
     mut requests: impl RequestMessages,
     mut responses: impl ResponseSink,
 ) -> Result<(), Status> {
     let Some(request) = requests.next().await else { return Ok(()) };
-    // The name may be long, and must not stay in memory for as long as the stream.
-    let is_known = decode::<HealthCheckRequest>(request?)?.service == ALL_SERVICES;
-    if !is_known {
-        let unknown = response(ServingStatus::ServiceUnknown);
-        responses.send(Bytes::from(unknown.encode_to_vec())).await;
+    // Drop the service name immediately: it may be large, and the stream is long-lived.
+    let is_known_service = decode::<HealthCheckRequest>(request?)?.service == ALL_SERVICES;
+    if !is_known_service {
+        let response = health_response(ServingStatus::ServiceUnknown);
+        responses.send(Bytes::from(response.encode_to_vec())).await;
         return std::future::pending().await;
     }
-    let mut reasons = health.subscribe();
+
+    let mut health_changes = health.subscribe();
     let mut last_sent = None;
     loop {
-        let now = status(*reasons.borrow_and_update());
-        if last_sent != Some(now) {
-            responses.send(Bytes::from(response(now).encode_to_vec())).await;
-            last_sent = Some(now);
+        let current_status = status(*health_changes.borrow_and_update());
+        if last_sent != Some(current_status) {
+            responses.send(Bytes::from(health_response(current_status).encode_to_vec())).await;
+            last_sent = Some(current_status);
         }
-        if reasons.changed().await.is_err() {
+        if health_changes.changed().await.is_err() {
             // The sender is dropped only with the server.
             return Ok(());
         }

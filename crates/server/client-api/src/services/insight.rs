@@ -1,4 +1,4 @@
-//! The service `mainstaypb.Insight`, whose calls tell what this member holds and does.
+//! The `mainstaypb.Insight` service, which reports on this member's data and activity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::authz::{AccessRule, Authorized, Caller};
 use crate::member::MemberApi;
 
 impl<M: MemberApi> Services<M> {
-    /// Serves a call. A panic fails only that call.
-    pub(super) async fn insight_call(
+    /// Serves an Insight call. A panic fails only that call.
+    pub(super) async fn serve_insight_call(
         &self,
         caller: &Caller,
         rpc: Rpc,
@@ -28,7 +28,7 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let mut call = std::pin::pin!(self.dispatch_insight(caller, rpc, request, out));
         std::future::poll_fn(|context| {
-            or_internal(|| call.as_mut().poll(context)).unwrap_or_else(|status| Err(status).into())
+            catch_panic(|| call.as_mut().poll(context)).unwrap_or_else(|status| Err(status).into())
         })
         .await
     }
@@ -41,47 +41,58 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         match rpc {
-            Rpc::Usage => {
-                encode(out, &self.walk_index(caller, request, mainstay_insight::usage).await?)
-            }
-            Rpc::Keys => {
-                encode(out, &self.walk_index(caller, request, mainstay_insight::keys).await?)
-            }
+            Rpc::Usage => encode(
+                out,
+                &self.build_index_report(caller, request, mainstay_insight::usage).await?,
+            ),
+            Rpc::Keys => encode(
+                out,
+                &self.build_index_report(caller, request, mainstay_insight::keys).await?,
+            ),
             Rpc::History => {
-                let request = self.permitted::<pb::HistoryRequest>(caller, request).await?;
+                let request =
+                    self.decode_and_authorize::<pb::HistoryRequest>(caller, request).await?;
                 let index = self.member().key_index(&request);
-                let compacted = self.member().sizes().compacted;
+                let compact_revision = self.member().sizes().compacted;
                 self.recheck(&request)?;
-                encode(out, &mainstay_insight::history(&index, compacted, &request))
+                encode(out, &mainstay_insight::history(&index, compact_revision, &request))
             }
             Rpc::Writers => {
-                let request = self.permitted::<pb::WritersRequest>(caller, request).await?;
-                let writers = self.with_past(move |past| past.writers(&request.revisions)).await?;
+                let request =
+                    self.decode_and_authorize::<pb::WritersRequest>(caller, request).await?;
+                let writers = self
+                    .read_activity_history(move |history| history.writers(&request.revisions))
+                    .await?;
                 encode(out, &pb::WritersResponse { writers })
             }
             Rpc::Activity => {
-                encode(out, &self.activity(self.permitted(caller, request).await?).await?)
+                let request = self.decode_and_authorize(caller, request).await?;
+                encode(out, &self.build_activity_report(request).await?)
             }
             Rpc::Watchers => {
-                encode(out, &self.watchers(self.permitted(caller, request).await?).await?)
+                let request = self.decode_and_authorize(caller, request).await?;
+                encode(out, &self.build_watchers_report(request).await?)
             }
             Rpc::LeaseGroups => {
-                let table = self.member().lease_table(&self.permitted(caller, request).await?);
-                let group = move || or_internal(|| mainstay_insight::lease_groups(&table));
-                encode(out, &self.in_background(group).await??)
+                let table =
+                    self.member().lease_table(&self.decode_and_authorize(caller, request).await?);
+                let group_leases = move || catch_panic(|| mainstay_insight::lease_groups(&table));
+                encode(out, &self.run_report_in_background(group_leases).await??)
             }
+            // `ChangeSettings` is the only other method that is dispatched here.
             _ => {
-                let request = self.permitted::<pb::ChangeSettingsRequest>(caller, request).await?;
+                let request =
+                    self.decode_and_authorize::<pb::ChangeSettingsRequest>(caller, request).await?;
                 let settings = &self.0.insight.settings;
-                settings.change(&request, now()).map_err(|why| {
-                    Status::new(Code::InvalidArgument, format!("mainstay: {why}"))
+                settings.change(&request, now()).map_err(|reason| {
+                    Status::new(Code::InvalidArgument, format!("mainstay: {reason}"))
                 })?;
                 encode(out, &pb::ChangeSettingsResponse { settings: settings.list() })
             }
         }
     }
 
-    async fn permitted<T: Message + Default + AccessRule>(
+    async fn decode_and_authorize<T: Message + Default + AccessRule>(
         &self,
         caller: &Caller,
         request: Bytes,
@@ -89,59 +100,66 @@ impl<M: MemberApi> Services<M> {
         self.authorize(caller, decode(request)?).await
     }
 
-    /// Makes a report that may walk over all keys. Such reports take turns, behind other requests.
-    async fn walk_index<T, R>(
+    /// Builds a report that may scan all keys. Such reports run one at a time in the background.
+    async fn build_index_report<T, R>(
         &self,
         caller: &Caller,
         request: Bytes,
-        report: fn(&KeyIndex, &T) -> R,
+        build_report: fn(&KeyIndex, &T) -> R,
     ) -> Result<R, Status>
     where
         T: Message + Default + AccessRule + 'static,
         R: Send + 'static,
     {
-        let request = self.permitted::<T>(caller, request).await?;
+        let request = self.decode_and_authorize::<T>(caller, request).await?;
         let member = self.member().clone();
-        // A call that waits must not keep an old index in memory.
-        let walk = move || or_internal(|| (report(&member.key_index(&request), &request), request));
-        let (response, request) = self.in_background(walk).await??;
-        self.recheck(&request).map(|()| response)
+
+        // Fetch the index inside the job, so that a queued call does not pin an old one in memory.
+        let scan_index =
+            move || catch_panic(|| (build_report(&member.key_index(&request), &request), request));
+        let (response, request) = self.run_report_in_background(scan_index).await??;
+        self.recheck(&request)?;
+        Ok(response)
     }
 
-    async fn in_background<R: Send + 'static>(
+    async fn run_report_in_background<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Result<R, Status> {
-        let _turn = self.0.permits.reports.acquire().await;
+        let _permit = self.0.permits.reports.acquire().await;
         self.member().on_background_thread(work).await
     }
 
-    async fn with_past<R: Send + 'static>(
+    async fn read_activity_history<R: Send + 'static>(
         &self,
         read: impl FnOnce(&Past) -> R + Send + 'static,
     ) -> Result<R, Status> {
         let insight = Arc::clone(&self.0.insight);
-        let read = move |_: &M| or_internal(|| insight.past().map(|past| read(&past)));
-        let found = self.member().on_read_pool(read).await??;
-        found.ok_or_else(|| Status::new(Code::Unavailable, "mainstay: the insight thread is busy"))
+        let job = move |_: &M| catch_panic(|| insight.past().map(|history| read(&history)));
+        let report = self.member().on_read_pool(job).await??;
+        report.ok_or_else(|| Status::new(Code::Unavailable, "mainstay: the insight thread is busy"))
     }
 
-    async fn activity(
+    async fn build_activity_report(
         &self,
         request: Authorized<pb::ActivityRequest>,
     ) -> Result<pb::ActivityResponse, Status> {
-        let past = self.with_past(move |past| past.activity(&request, now())).await?;
-        let metrics = self.registry().text_without_scrape(self.member()).await;
-        // The counters of all calls and codes are most of the text.
-        let metrics = metrics
+        let activity =
+            self.read_activity_history(move |history| history.activity(&request, now())).await?;
+
+        let all_metrics = self.registry().text_without_scrape(self.member()).await;
+        // Omit comments and the per-method gRPC counters, which make up most of the text.
+        let metrics = all_metrics
             .split_inclusive('\n')
-            .filter(|it| !it.starts_with('#') && !it.starts_with("grpc_"))
+            .filter(|line| !line.starts_with('#') && !line.starts_with("grpc_"))
             .collect();
         let settings = self.0.insight.settings.list();
         let counts_requests = self.0.insight.counts_requests();
+
         let budget = &self.registry().budget;
-        let wanted = Account::ALL.into_iter().filter(|it| budget.is_short(*it));
-        let holder = |account: Account| {
+        let exhausted_accounts =
+            Account::ALL.into_iter().filter(|account| budget.is_short(*account));
+        let find_largest_holder = |account: Account| {
             let (client, bytes) = budget.largest_holder(account)?;
             Some(pb::MemoryHolder {
                 account: account.name().to_owned(),
@@ -149,44 +167,60 @@ impl<M: MemberApi> Services<M> {
                 bytes: bytes as u64,
             })
         };
-        let memory_holders = wanted.filter_map(holder).collect();
-        Ok(pb::ActivityResponse { metrics, settings, counts_requests, memory_holders, ..past })
+        let memory_holders = exhausted_accounts.filter_map(find_largest_holder).collect();
+
+        Ok(pb::ActivityResponse { metrics, settings, counts_requests, memory_holders, ..activity })
     }
 
-    async fn watchers(
+    /// Summarizes the watchers, grouped by client and key prefix.
+    async fn build_watchers_report(
         &self,
         request: Authorized<pb::WatchersRequest>,
     ) -> Result<pb::WatchersResponse, Status> {
         let mut groups = BTreeMap::<_, pb::WatcherGroup>::new();
-        for nth in 0.. {
-            let Some(watchers) = self.member().watchers(&request, nth).await? else { break };
+        for batch_index in 0.. {
+            let Some(watchers) = self.member().watchers(&request, batch_index).await? else {
+                break;
+            };
             for (client, watcher) in watchers {
-                let mut name = (client, Bytes::copy_from_slice(group_of(short_name(&watcher.key))));
-                // Beyond the limit a client keeps its name for as long as possible.
-                if groups.len() >= INSIGHT_ROWS_MAX && !groups.contains_key(&name) {
-                    name.1.clear();
+                let prefix = Bytes::copy_from_slice(group_of(short_name(&watcher.key)));
+                let mut group_key = WatcherGroupKey { client, prefix };
+
+                // Bound the number of rows by merging prefixes first, and clients only later.
+                if groups.len() >= INSIGHT_ROWS_MAX && !groups.contains_key(&group_key) {
+                    group_key.prefix.clear();
                 }
-                if groups.len() >= 2 * INSIGHT_ROWS_MAX && !groups.contains_key(&name) {
-                    name.0 = None;
+                if groups.len() >= 2 * INSIGHT_ROWS_MAX && !groups.contains_key(&group_key) {
+                    group_key.client = None;
                 }
-                let group = groups.entry(name).or_default();
+
+                let group = groups.entry(group_key).or_default();
                 group.watchers += 1;
                 group.lagging += u64::from(watcher.lag > 0);
                 group.blocked += u64::from(watcher.is_blocked);
                 group.lag = group.lag.max(watcher.lag);
             }
         }
-        let named = |((client, prefix), group): ((Option<Arc<str>>, Bytes), _)| pb::WatcherGroup {
+
+        let label_group = |(WatcherGroupKey { client, prefix }, group)| pb::WatcherGroup {
             client: client.as_deref().unwrap_or_default().to_owned(),
             prefix,
             ..group
         };
-        Ok(pb::WatchersResponse { groups: groups.into_iter().map(named).collect() })
+        Ok(pb::WatchersResponse { groups: groups.into_iter().map(label_group).collect() })
     }
 }
 
-fn or_internal<T>(work: impl FnOnce() -> T) -> Result<T, Status> {
-    let failed =
+/// Identifies a row of the watchers report. Rows are sorted by client, then by prefix.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct WatcherGroupKey {
+    client: Option<Arc<str>>,
+    prefix: Bytes,
+}
+
+/// Runs `work`, converting a panic into an `Internal` status.
+fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, Status> {
+    let internal_error =
         || Status::new(Code::Internal, "mainstay: insight has failed, see the member's log");
-    contained(work).ok_or_else(failed)
+    contained(work).ok_or_else(internal_error)
 }

@@ -1,8 +1,8 @@
-//! Internal calls that a service makes in the name of its caller.
+//! Internal calls that a service makes on behalf of its caller.
 //!
-//! They go through the same services and checks as calls of the caller, with its metadata and
-//! connection. Their errors are converted like in etcd's lock and election services: `Unknown`,
-//! with the text (rpc.md 4.2).
+//! They use the caller's metadata and connection, and pass the same checks as direct calls. As in
+//! etcd's lock and election services, their errors become `Unknown` with the original message
+//! (rpc.md 4.2).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,7 +23,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use crate::api::{Call, ClientConn, Protocol, ResponseSink, bytes_with_source};
 use crate::grpc::{Service, SingleMessage};
 
-/// Client for internal calls in the name of one caller.
+/// Makes internal calls on behalf of one caller.
 #[derive(Clone)]
 pub(crate) struct InternalClient<S> {
     services: S,
@@ -33,25 +33,26 @@ pub(crate) struct InternalClient<S> {
 }
 
 impl<S: Service> InternalClient<S> {
-    /// Makes a client for the caller of `call`.
+    /// Creates a client that acts on behalf of the caller of `call`.
     pub(super) fn new(services: S, call: &Call) -> InternalClient<S> {
-        // As in etcd, only the call itself needs a leader. A lock waits through an election.
+        // As in etcd, only the outer call requires a leader, so lock waiters survive an election.
         let mut metadata = call.metadata.clone();
         metadata.remove("hasleader");
         InternalClient::with_metadata(services, metadata, &call.client)
     }
 
-    /// Makes a client for the caller with this connection and metadata.
+    /// Creates a client that acts on behalf of the caller with this metadata and connection.
     pub(crate) fn with_metadata(
         services: S,
         metadata: HeaderMap,
-        peer: &Rc<ClientConn>,
+        connection: &Rc<ClientConn>,
     ) -> InternalClient<S> {
-        InternalClient { services, metadata, client: Rc::clone(peer), is_urgent: false }
+        InternalClient { services, metadata, client: Rc::clone(connection), is_urgent: false }
     }
 
-    /// Returns a client whose calls do not wait for the audit log before they are executed. A key
-    /// that is given up late may belong to a repetition of the call by then.
+    /// Returns a client whose calls execute without waiting for the audit log. Releasing a key
+    /// must not be delayed, because a retry of the call may own the key by then.
+    // RENAME urgent=without_audit_wait
     pub(super) fn urgent(&self) -> InternalClient<S> {
         InternalClient { is_urgent: true, ..self.clone() }
     }
@@ -62,6 +63,7 @@ impl<S: Service> InternalClient<S> {
         Call { is_urgent: self.is_urgent, ..call }
     }
 
+    // RENAME unary=call_unary
     pub(crate) async fn unary<A: Message + Default>(
         &self,
         rpc: Rpc,
@@ -70,7 +72,7 @@ impl<S: Service> InternalClient<S> {
         let call = self.new_call(rpc);
         let mut out = BytesMut::new();
         let request = Bytes::from(request.encode_to_vec());
-        self.services.unary(&call, request, &mut out).await.map_err(as_client_error)?;
+        self.services.unary(&call, request, &mut out).await.map_err(to_client_error)?;
         A::decode(out.freeze()).map_err(|error| Status::internal(error.to_string()))
     }
 
@@ -90,18 +92,20 @@ impl<S: Service> InternalClient<S> {
         self.unary(Rpc::DeleteRange, &request).await
     }
 
-    /// Returns the given lease, or a new one if the id is 0. The new lease lasts a minute, and no
-    /// client renews it.
-    pub(super) async fn lease(&self, named: i64) -> Result<i64, Status> {
-        if named != 0 {
-            return Ok(named);
+    /// Returns `lease_id`, or grants a new lease if it is 0. The new lease expires after a minute,
+    /// because no client renews it.
+    // RENAME lease=ensure_lease
+    pub(super) async fn lease(&self, lease_id: i64) -> Result<i64, Status> {
+        if lease_id != 0 {
+            return Ok(lease_id);
         }
+
         let request = pb::LeaseGrantRequest { ttl: SESSION_TTL_SECONDS, id: 0 };
-        let granted: pb::LeaseGrantResponse = self.unary(Rpc::LeaseGrant, &request).await?;
-        Ok(granted.id)
+        let response: pb::LeaseGrantResponse = self.unary(Rpc::LeaseGrant, &request).await?;
+        Ok(response.id)
     }
 
-    /// Watches a range, beginning at a revision.
+    /// Watches a range from `start_revision` on.
     pub(super) fn watch(&self, key: Bytes, range_end: Bytes, start_revision: i64) -> WatchHandle {
         self.open_watch(pb::WatchCreateRequest {
             key,
@@ -113,53 +117,56 @@ impl<S: Service> InternalClient<S> {
 
     /// Opens a watch stream with one watcher.
     pub(crate) fn open_watch(&self, create: pb::WatchCreateRequest) -> WatchHandle {
-        let union = pb::watch_request::RequestUnion::CreateRequest(create);
-        let request = pb::WatchRequest { request_union: Some(union) };
+        let request_union = pb::watch_request::RequestUnion::CreateRequest(create);
+        let request = pb::WatchRequest { request_union: Some(request_union) };
         let requests = SingleMessage(Some(request.encode_to_vec().into()));
-        let received = WatchResponses::default();
+
+        let responses = WatchResponses::default();
         let services = self.services.clone();
-        let serving =
-            services.stream(Box::new(self.new_call(Rpc::Watch)), requests, received.clone());
-        WatchHandle { stream: Box::pin(serving), responses: received }
+        let stream =
+            services.stream(Box::new(self.new_call(Rpc::Watch)), requests, responses.clone());
+        WatchHandle { stream: Box::pin(stream), responses }
     }
 
-    /// Waits until no key is left below `prefix` that was created at or before `revision`.
+    /// Waits until all keys under `prefix` created at or before `revision` have been deleted.
     pub(super) async fn wait_for_deletes(
         &self,
         prefix: &Bytes,
         revision: i64,
     ) -> Result<(), Status> {
-        let newest = pb::RangeRequest {
+        let predecessor_request = pb::RangeRequest {
             max_create_revision: revision,
-            // Each waiting call would keep a copy of the value.
+            // Otherwise, every waiting call would hold a copy of the value.
             keys_only: true,
-            ..by_creation(prefix, SortOrder::Descend)
+            ..range_by_create_revision(prefix, SortOrder::Descend)
         };
+
         loop {
-            let found = self.range(&newest).await?;
-            let Some(kv) = found.kvs.into_iter().next() else { return Ok(()) };
-            let from = found.header.map_or(0, |header| header.revision);
-            let mut watching = self.open_watch(pb::WatchCreateRequest {
+            let response = self.range(&predecessor_request).await?;
+            let Some(kv) = response.kvs.into_iter().next() else { return Ok(()) };
+
+            let start_revision = response.header.map_or(0, |header| header.revision);
+            let mut watcher = self.open_watch(pb::WatchCreateRequest {
                 key: kv.key,
-                start_revision: from,
-                // A large value may wait for memory, and would delay the deletion behind it.
+                start_revision,
+                // A large put event may have to wait for memory, delaying the delete event.
                 filters: vec![pb::watch_create_request::FilterType::Noput.into()],
                 ..Default::default()
             });
-            while !watching.next().await?.events.iter().any(is_delete) {}
+            while !watcher.next().await?.events.iter().any(is_delete) {}
         }
     }
 }
 
-/// TTL of a lease for callers that name none (etcd, `defaultSessionTTL`).
+/// TTL of the lease granted to callers that do not specify one (`defaultSessionTTL` in etcd).
 const SESSION_TTL_SECONDS: i64 = 60;
 
 pub(super) fn is_delete(event: &mainstay_proto::mvccpb::Event) -> bool {
     event.r#type() == mainstay_proto::mvccpb::event::EventType::Delete
 }
 
-/// Returns the request for the key below `prefix` that was created first or last.
-pub(super) fn by_creation(prefix: &Bytes, order: SortOrder) -> pb::RangeRequest {
+/// Returns a request for the oldest (`Ascend`) or newest (`Descend`) key under `prefix`.
+pub(super) fn range_by_create_revision(prefix: &Bytes, order: SortOrder) -> pb::RangeRequest {
     pb::RangeRequest {
         key: prefix.clone(),
         range_end: prefix_end(prefix),
@@ -170,19 +177,19 @@ pub(super) fn by_creation(prefix: &Bytes, order: SortOrder) -> pb::RangeRequest 
     }
 }
 
-/// Returns `name/`.
-pub(super) fn prefix_of(name: &Bytes) -> Bytes {
+/// Returns the key prefix for the lock or election called `name`.
+pub(super) fn queue_prefix(name: &Bytes) -> Bytes {
     [&name[..], b"/"].concat().into()
 }
 
-/// Returns the key of a lease below a prefix: the lease id in hex, as Go prints it.
-pub(super) fn key_of(prefix: &Bytes, lease: i64) -> Bytes {
+/// Returns the queue key for a lease: the prefix plus the lease ID, formatted like Go's `%x`.
+pub(super) fn queue_key(prefix: &Bytes, lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     [&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
 }
 
 /// Returns the condition that `key` was created at `revision`. 0 means that the key does not exist.
-pub(super) fn created_at(key: Bytes, revision: i64) -> pb::Compare {
+pub(super) fn compare_create_revision(key: Bytes, revision: i64) -> pb::Compare {
     pb::Compare {
         result: pb::compare::CompareResult::Equal.into(),
         target: pb::compare::CompareTarget::Create.into(),
@@ -192,23 +199,23 @@ pub(super) fn created_at(key: Bytes, revision: i64) -> pb::Compare {
     }
 }
 
-pub(super) fn operation(request: pb::request_op::Request) -> pb::RequestOp {
+pub(super) fn request_op(request: pb::request_op::Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// Returns the first key that an operation of a transaction has read.
-pub(super) fn first_of(
-    reply: &mut pb::TxnResponse,
-    operation: usize,
+/// Takes the first key-value pair from the range response at `op_index` in a transaction.
+pub(super) fn take_first_kv(
+    txn_response: &mut pb::TxnResponse,
+    op_index: usize,
 ) -> Option<mainstay_proto::mvccpb::KeyValue> {
-    match reply.responses.get_mut(operation)?.response.take()? {
+    match txn_response.responses.get_mut(op_index)?.response.take()? {
         pb::response_op::Response::ResponseRange(range) => range.kvs.into_iter().next(),
         _ => None,
     }
 }
 
-/// Converts an error like etcd's own client.
-fn as_client_error(status: Status) -> Status {
+/// Converts an error the way etcd's in-process client does.
+fn to_client_error(status: Status) -> Status {
     match status.code {
         // The caller has cancelled its call or reached its deadline.
         Code::Canceled | Code::DeadlineExceeded
@@ -220,7 +227,7 @@ fn as_client_error(status: Status) -> Status {
     }
 }
 
-/// A watch stream with one watcher, which ends when dropped.
+/// A watch stream with one watcher. Dropping it closes the stream.
 pub(crate) struct WatchHandle {
     stream: Pin<Box<dyn Future<Output = Result<(), Status>>>>,
     responses: WatchResponses,
@@ -230,20 +237,22 @@ impl WatchHandle {
     /// Returns the next response. Its keys and values keep the memory of the response reserved.
     ///
     /// # Errors
-    /// The watcher was cancelled, or the stream has ended.
+    /// Fails if the watcher was canceled or the stream has closed.
     pub(crate) async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
-        let bytes = poll_fn(|cx| {
+        let next_message = poll_fn(|cx| {
             loop {
                 if let Some(bytes) = self.responses.0.borrow_mut().pop_front() {
                     return Poll::Ready(Ok(bytes));
                 }
-                let ended = self.stream.as_mut().poll(cx);
+                let stream_state = self.stream.as_mut().poll(cx);
                 if self.responses.0.borrow().is_empty() {
-                    return ended.map(|result| Err(result.err().unwrap_or_else(watcher_lost)));
+                    return stream_state
+                        .map(|result| Err(result.err().unwrap_or_else(lost_watcher_error)));
                 }
             }
         });
-        let bytes = bytes.await.map_err(as_client_error)?;
+        let bytes = next_message.await.map_err(to_client_error)?;
+
         let response = pb::WatchResponse::decode(bytes)
             .map_err(|error| Status::internal(error.to_string()))?;
         if response.compact_revision != 0 {
@@ -256,7 +265,7 @@ impl WatchHandle {
     }
 }
 
-fn watcher_lost() -> Status {
+fn lost_watcher_error() -> Status {
     Status::new(Code::Unknown, "lost watcher waiting for delete")
 }
 
@@ -269,10 +278,11 @@ impl ResponseSink for WatchResponses {
     async fn send_parts(&mut self, head: Bytes, mut tail: Tail) {
         // No waker is needed, because the reader polls the stream again after it takes a response.
         poll_fn(|_| {
-            let waits = !self.0.borrow().is_empty();
-            if waits { Poll::Pending } else { Poll::Ready(()) }
+            let has_unread_response = !self.0.borrow().is_empty();
+            if has_unread_response { Poll::Pending } else { Poll::Ready(()) }
         })
         .await;
+
         let len = head.len() + tail.remaining();
         let message = head.chain(&mut tail).copy_to_bytes(len);
         self.0.borrow_mut().push_back(bytes_with_source(message, tail));
@@ -284,21 +294,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_formed_as_go_forms_them() {
-        let prefix = prefix_of(&Bytes::from_static(b"a"));
+    fn lock_and_election_keys_match_upstream_format() {
+        let prefix = queue_prefix(&Bytes::from_static(b"a"));
         assert_eq!(&prefix[..], b"a/");
         assert_eq!(&prefix_end(&prefix)[..], b"a0");
-        assert_eq!(&key_of(&prefix, 0x7587_96e6_aa0b)[..], b"a/758796e6aa0b");
-        assert_eq!(&key_of(&prefix, -1)[..], b"a/-1");
-        assert_eq!(&key_of(&prefix, i64::MIN)[..], b"a/-8000000000000000");
-        assert_eq!(&prefix_of(&Bytes::new())[..], b"/");
+        assert_eq!(&queue_key(&prefix, 0x7587_96e6_aa0b)[..], b"a/758796e6aa0b");
+        assert_eq!(&queue_key(&prefix, -1)[..], b"a/-1");
+        assert_eq!(&queue_key(&prefix, i64::MIN)[..], b"a/-8000000000000000");
+        assert_eq!(&queue_prefix(&Bytes::new())[..], b"/");
     }
 
-    /// Refuses what a member without a leader refuses.
+    /// Rejects calls that require a leader, as a member without a leader does.
     #[derive(Clone)]
-    struct Leaderless;
+    struct LeaderlessService;
 
-    impl Service for Leaderless {
+    impl Service for LeaderlessService {
         async fn check_credentials(&self, _: &Call) -> Result<(), Status> {
             Ok(())
         }
@@ -318,11 +328,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn internal_calls_wait_for_a_leader_although_their_caller_requires_one() {
+    async fn internal_calls_do_not_inherit_hasleader_metadata() {
         let mut metadata = HeaderMap::new();
         metadata.insert("hasleader", http::HeaderValue::from_static("true"));
-        let caller = InternalClient::with_metadata(Leaderless, metadata, &Rc::default());
-        let client = InternalClient::new(Leaderless, &caller.new_call(Rpc::Lock));
+        let caller = InternalClient::with_metadata(LeaderlessService, metadata, &Rc::default());
+        let client = InternalClient::new(LeaderlessService, &caller.new_call(Rpc::Lock));
+
         assert!(caller.delete("k".into()).await.is_err());
         assert!(client.delete("k".into()).await.is_ok());
     }

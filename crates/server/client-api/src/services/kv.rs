@@ -6,6 +6,7 @@ use std::time::Instant;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use mainstay_apply::{ApplyError, check, classify, nested, quota};
 use mainstay_grpc::{Status, errors};
+use mainstay_limits::memory::Reservation;
 use mainstay_member_runtime::DiskState;
 use mainstay_mvcc::Estimate;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
@@ -16,10 +17,11 @@ use mainstay_types::limits::{
 use pb::request_op::Request as Op;
 
 use super::Services;
-use super::codec::{decode, encode, undecodable};
-use super::observation::Observation;
+use super::codec::{decode, decode_error_status, encode};
+use super::observation::CallObservation;
 use super::range::{
-    bytes_field_head, encode_range, fits_on_shard, has_revision_filter, is_plain, key_of, range_len,
+    decode_key, encode_length_prefix, encode_range, encoded_range_len, fits_on_shard,
+    has_revision_filter, is_key_order_scan,
 };
 use crate::api::{Call, IntoStatus, RequestMessages, ResponseSink};
 use crate::authz::{self, Authorized, Caller};
@@ -27,10 +29,21 @@ use crate::grpc::check_response_len;
 use crate::member::{MemberApi, RangeResult};
 use crate::metrics::Kind;
 
-/// Number of keys in the first chunk of a RangeStream (etcd).
+/// Number of keys in the first chunk of a RangeStream, as in etcd.
 const FIRST_CHUNK_KEYS: i64 = 10;
-/// Maximum keys of a chunk. Each key takes memory while the chunk is read, however small it is.
+/// Maximum number of keys per chunk. Even a tiny key has a memory overhead while it is read.
 const CHUNK_KEYS_MAX: usize = 10_000;
+
+/// The result of a range read on the read pool, along with the values moved into the job.
+struct PooledRead {
+    request: Authorized<pb::RangeRequest>,
+    /// The output buffer. The response was appended only if it fit in the reservation.
+    buffer: BytesMut,
+    reservation: Option<Reservation>,
+    response_len: usize,
+    key_count: i64,
+    start: Instant,
+}
 
 impl<M: MemberApi> Services<M> {
     pub(super) async fn range(
@@ -39,103 +52,128 @@ impl<M: MemberApi> Services<M> {
         call: &Call,
         request: Bytes,
         out: &mut BytesMut,
-        seen: &mut Observation<'_, M>,
+        observation: &mut CallObservation<'_, M>,
     ) -> Result<(), Status> {
         let request: pb::RangeRequest = decode(request)?;
-        seen.set_range(&request);
+        observation.set_range(&request);
         if !request.serializable && self.member().raft_status().learner {
             return Err(errors::NOT_SUPPORTED_FOR_LEARNER.status());
         }
         check::range(&request).map_err(IntoStatus::into_status)?;
-        let result = self.read(caller, call, request, out, seen).await;
-        self.registry().requests.record(Kind::Range, seen.start, result.is_ok());
+
+        let result = self.serve_range(caller, call, request, out, observation).await;
+        self.registry().requests.record(Kind::Range, observation.start, result.is_ok());
         result
     }
 
-    async fn read(
+    /// Authorizes and executes a range request. Small reads run directly on the shard's thread.
+    async fn serve_range(
         &self,
         caller: &Caller,
         call: &Call,
         request: pb::RangeRequest,
         out: &mut BytesMut,
-        seen: &mut Observation<'_, M>,
+        observation: &mut CallObservation<'_, M>,
     ) -> Result<(), Status> {
         let caller = authz::confirm_read(self.member(), caller, request.serializable).await?;
-        seen.confirm();
+        observation.mark_read_barrier_passed();
         let request = self.authorize(&caller, request).await?;
+
         if fits_on_shard(self.member(), &request, &request) {
-            let answer = self.range_here(&request)?;
-            if call.try_reserve(call.memory_for(range_len(None, &answer))) {
-                let header = self.header_at(answer.revision);
-                encode_range(out, Some(&header), &answer);
-                seen.count = answer.kvs.len() as i64;
+            let range_result = self.read_range_on_shard(&request)?;
+            if call.try_reserve(call.response_memory_bytes(encoded_range_len(None, &range_result)))
+            {
+                let header = self.header_at(range_result.revision);
+                encode_range(out, Some(&header), &range_result);
+                observation.key_count = range_result.kvs.len() as i64;
                 return Ok(());
             }
         }
-        Box::pin(self.read_long(call, request, out, seen)).await
+
+        Box::pin(self.serve_large_range(call, request, out, observation)).await
     }
 
     /// Reads a range on the read pool, within the memory budget.
-    async fn read_long(
+    async fn serve_large_range(
         &self,
         call: &Call,
         mut request: Authorized<pb::RangeRequest>,
         out: &mut BytesMut,
-        seen: &mut Observation<'_, M>,
+        observation: &mut CallObservation<'_, M>,
     ) -> Result<(), Status> {
         let mut estimate = self.member().estimate(&request, &request);
         loop {
-            let Some(whole) = self.begin_pieces(call, (request, &mut estimate), out, seen).await?
+            let Some(unchunked_request) =
+                self.start_chunked_response(call, request, &mut estimate, out, observation).await?
             else {
                 return Ok(());
             };
-            call.reserve(memory_of(call, estimate)).await?;
-            let turn = match estimate.bytes + estimate.lists >= LARGE_RESPONSE_BYTES as u64 {
-                true => Arc::clone(&self.0.permits.responses).acquire_owned().await.ok(),
-                false => None,
+
+            call.reserve(estimate_read_memory(call, estimate)).await?;
+            let permit = if estimate.bytes + estimate.lists >= LARGE_RESPONSE_BYTES as u64 {
+                Arc::clone(&self.0.permits.responses).acquire_owned().await.ok()
+            } else {
+                None
             };
+
             // The response is encoded on the read pool too, because copying a large one would block
             // the shard.
-            let mut appended = std::mem::take(out);
+            let mut buffer = std::mem::take(out);
             let mut header = self.header_at(0);
             let registry = Arc::clone(&self.0.registry);
             let reservation = call.reservation.take();
-            let room = reservation.as_ref().map_or(SMALL_MESSAGE_BYTES_MAX, |it| it.bytes());
-            let work = move |member: &M| {
-                // Permit and memory last until the response is built, even if the caller has left.
-                let _turn = turn;
+            let reserved_bytes =
+                reservation.as_ref().map_or(SMALL_MESSAGE_BYTES_MAX, Reservation::bytes);
+            let read_and_encode = move |member: &M| -> Result<PooledRead, Status> {
+                // The job owns the permit and reservation, so they outlive a canceled call.
+                let _permit = permit;
                 let start = Instant::now();
-                let answer = member.range(&whole);
+                let result = member.range(&unchunked_request);
                 member.stats().ranges.inc();
-                registry.requests.record_range(start, answer.is_ok());
-                answer.map(|answer| {
-                    let len = range_len(None, &answer);
-                    if len <= room {
-                        header.revision = answer.revision;
-                        encode_range(&mut appended, Some(&header), &answer);
-                    }
-                    (whole, appended, len, reservation, answer.kvs.len() as i64, Some(start))
+                registry.requests.record_range(start, result.is_ok());
+                let range_result = result?;
+
+                let response_len = encoded_range_len(None, &range_result);
+                if response_len <= reserved_bytes {
+                    header.revision = range_result.revision;
+                    encode_range(&mut buffer, Some(&header), &range_result);
+                }
+                Ok(PooledRead {
+                    request: unchunked_request,
+                    buffer,
+                    reservation,
+                    response_len,
+                    key_count: range_result.kvs.len() as i64,
+                    start,
                 })
             };
-            let (len, reservation);
-            seen.read_from = None;
-            (request, *out, len, reservation, seen.count, seen.read_from) =
-                self.member().on_read_pool(work).await??;
-            call.reservation.set(reservation);
-            if len <= room {
+
+            observation.read_start = None;
+            let pooled_read = self.member().on_read_pool(read_and_encode).await??;
+            *out = pooled_read.buffer;
+            observation.key_count = pooled_read.key_count;
+            observation.read_start = Some(pooled_read.start);
+            call.reservation.set(pooled_read.reservation);
+            if pooled_read.response_len <= reserved_bytes {
                 return Ok(());
             }
-            estimate.bytes = len as u64;
+
+            // The estimate was too low, so retry with the actual size.
+            request = pooled_read.request;
+            estimate.bytes = pooled_read.response_len as u64;
         }
     }
 
-    /// Reads on the current thread.
-    fn range_here(&self, request: &Authorized<pb::RangeRequest>) -> Result<RangeResult, Status> {
+    /// Reads a range on the current thread and records its metrics.
+    fn read_range_on_shard(
+        &self,
+        request: &Authorized<pb::RangeRequest>,
+    ) -> Result<RangeResult, Status> {
         let start = Instant::now();
-        let answer = self.member().range(request);
+        let range_result = self.member().range(request);
         self.member().stats().ranges.inc();
-        self.registry().requests.record_range(start, answer.is_ok());
-        answer
+        self.registry().requests.record_range(start, range_result.is_ok());
+        range_result
     }
 
     /// Reads a chunk of a RangeStream, within the memory budget.
@@ -146,39 +184,41 @@ impl<M: MemberApi> Services<M> {
         call: &Call,
     ) -> Result<RangeResult, Status> {
         loop {
-            call.reserve(memory_of(call, estimate)).await?;
+            call.reserve(estimate_read_memory(call, estimate)).await?;
             let is_small = request.limit <= SHARD_RANGE_KEYS_MAX
                 && estimate.bytes <= SHARD_RANGE_BYTES_MAX as u64;
-            let answer = if is_small {
-                self.range_here(request)?
+            let range_result = if is_small {
+                self.read_range_on_shard(request)?
             } else {
-                self.range_anywhere(request).await?
+                self.read_range_on_shard_or_pool(request).await?
             };
-            estimate.bytes = range_len(None, &answer) as u64;
-            if call.has_room_for(estimate.bytes as usize) {
-                return Ok(answer);
+
+            estimate.bytes = encoded_range_len(None, &range_result) as u64;
+            if call.try_fit_response(estimate.bytes as usize) {
+                return Ok(range_result);
             }
         }
     }
 
     /// Reads short ranges on the current thread, and others on the read pool.
-    async fn range_anywhere(
+    async fn read_range_on_shard_or_pool(
         &self,
         request: &Arc<Authorized<pb::RangeRequest>>,
     ) -> Result<RangeResult, Status> {
         if fits_on_shard(self.member(), request, request) {
-            return self.range_here(request);
+            return self.read_range_on_shard(request);
         }
+
         let request = Arc::clone(request);
         let registry = Arc::clone(&self.0.registry);
-        let work = move |member: &M| {
+        let read_range = move |member: &M| {
             let start = Instant::now();
-            let answer = member.range(&request);
+            let range_result = member.range(&request);
             member.stats().ranges.inc();
-            registry.requests.record_range(start, answer.is_ok());
-            answer
+            registry.requests.record_range(start, range_result.is_ok());
+            range_result
         };
-        self.member().on_read_pool(work).await?
+        self.member().on_read_pool(read_range).await?
     }
 
     pub(super) async fn put(
@@ -187,27 +227,33 @@ impl<M: MemberApi> Services<M> {
         call: &Call,
         request: Bytes,
         out: &mut BytesMut,
-        seen: &mut Observation<'_, M>,
+        observation: &mut CallObservation<'_, M>,
     ) -> Result<(), Status> {
         let request: pb::PutRequest = decode(request)?;
-        seen.set_key("put", &request.key, true);
+        observation.set_key("put", &request.key, true);
+
         self.check_quota(caller, &request, quota::put_cost(&request)).await?;
         check::put(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
-        self.check_prefix_quotas(&request, |test| test(&request.key)).await?;
-        call.reserve(self.memory_of_previous(
+        self.check_prefix_quotas(&request, |predicate| predicate(&request.key)).await?;
+        let prev_kv_bytes = self.estimate_prev_kv_memory(
             call,
             &request,
             request.prev_kv,
-            [&request.key, &Bytes::new()],
-        ))
-        .await?;
-        let reply = self.member().put(request).await;
-        seen.revision = reply.as_ref().ok().and_then(|it| it.header).map_or(0, |it| it.revision);
-        self.registry().requests.record(Kind::Put, seen.start, reply.is_ok());
-        let mut reply = reply?;
-        reply.header = self.complete_header(reply.header);
-        encode(out, &reply)
+            &request.key,
+            &Bytes::new(),
+        );
+        call.reserve(prev_kv_bytes).await?;
+
+        let result = self.member().put(request).await;
+        if let Ok(response) = &result {
+            observation.revision = response.header.map_or(0, |header| header.revision);
+        }
+        self.registry().requests.record(Kind::Put, observation.start, result.is_ok());
+
+        let mut response = result?;
+        response.header = self.complete_header(response.header);
+        encode(out, &response)
     }
 
     pub(super) async fn delete_range(
@@ -216,28 +262,35 @@ impl<M: MemberApi> Services<M> {
         call: &Call,
         request: Bytes,
         out: &mut BytesMut,
-        seen: &mut Observation<'_, M>,
+        observation: &mut CallObservation<'_, M>,
     ) -> Result<(), Status> {
         let request: pb::DeleteRangeRequest = decode(request)?;
-        seen.set_key("delete", &request.key, request.range_end.is_empty());
+        observation.set_key("delete", &request.key, request.range_end.is_empty());
+
         check::delete_range(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
-        call.reserve(self.memory_of_previous(
+        let prev_kv_bytes = self.estimate_prev_kv_memory(
             call,
             &request,
             request.prev_kv,
-            [&request.key, &request.range_end],
-        ))
-        .await?;
-        let reply = self.member().delete_range(request).await;
-        if let Some(reply) = reply.as_ref().ok().filter(|it| it.deleted > 0) {
-            (seen.revision, seen.count) = (reply.header.map_or(0, |it| it.revision), reply.deleted);
+            &request.key,
+            &request.range_end,
+        );
+        call.reserve(prev_kv_bytes).await?;
+
+        let result = self.member().delete_range(request).await;
+        if let Ok(response) = &result
+            && response.deleted > 0
+        {
+            observation.revision = response.header.map_or(0, |header| header.revision);
+            observation.key_count = response.deleted;
         }
-        self.registry().requests.record(Kind::DeleteRange, seen.start, reply.is_ok());
-        let mut reply = reply?;
-        reply.header = self.complete_header(reply.header);
-        check_response_len(reply.encoded_len())?;
-        encode(out, &reply)
+        self.registry().requests.record(Kind::DeleteRange, observation.start, result.is_ok());
+
+        let mut response = result?;
+        response.header = self.complete_header(response.header);
+        check_response_len(response.encoded_len())?;
+        encode(out, &response)
     }
 
     pub(super) async fn txn(
@@ -246,115 +299,144 @@ impl<M: MemberApi> Services<M> {
         call: &Call,
         request: Bytes,
         out: &mut BytesMut,
-        seen: &mut Observation<'_, M>,
+        observation: &mut CallObservation<'_, M>,
     ) -> Result<(), Status> {
-        let decoded = if request.len() > SMALL_MESSAGE_BYTES_MAX {
+        let decoded_bytes = if request.len() > SMALL_MESSAGE_BYTES_MAX {
             nested::decoded_bytes(&request)
         } else {
             0
         };
-        call.reserve(decoded).await?;
-        let request = nested::decode_txn(request).map_err(undecodable)?;
-        seen.set_txn(&request);
+        call.reserve(decoded_bytes).await?;
+        let request = nested::decode_txn(request).map_err(decode_error_status)?;
+        observation.set_txn(&request);
+
         self.check_quota(caller, &request, quota::txn_cost(&request)).await?;
         check::txn(&request, self.member().settings().max_txn_ops)
             .map_err(IntoStatus::into_status)?;
-        let (kind, reply) = if classify::is_read_only(&request) {
-            (Kind::ReadonlyTxn, self.read_txn(caller, call, request, seen).await)
+
+        let (kind, result) = if classify::is_read_only(&request) {
+            (Kind::ReadonlyTxn, self.read_txn(caller, call, request, observation).await)
         } else {
             let request = self.authorize(caller, request).await?;
-            self.check_prefix_quotas(&request, |test| {
-                super::prefix_quota::puts_any(&request, test)
+            self.check_prefix_quotas(&request, |predicate| {
+                super::prefix_quota::puts_matching_key(&request, predicate)
             })
             .await?;
-            call.reserve(self.memory_of_txn(call, &request, &request).max(decoded)).await?;
+            call.reserve(self.estimate_txn_memory(call, &request, &request).max(decoded_bytes))
+                .await?;
             (Kind::Txn, self.member().txn(request).await)
         };
-        reply.iter().for_each(|reply| seen.set_outcome(reply));
-        self.registry().requests.record(kind, seen.start, reply.is_ok());
-        let mut reply = reply?;
-        reply.header = self.complete_header(reply.header);
-        check_response_len(reply.encoded_len())?;
-        encode(out, &reply)
+
+        if let Ok(response) = &result {
+            observation.set_outcome(response);
+        }
+        self.registry().requests.record(kind, observation.start, result.is_ok());
+
+        let mut response = result?;
+        response.header = self.complete_header(response.header);
+        check_response_len(response.encoded_len())?;
+        encode(out, &response)
     }
 
-    /// Returns the memory for the response of a write that may ask for the previous values.
-    fn memory_of_previous<T>(
+    /// Estimates the bytes needed to return a write's previous values, or 0 without `prev_kv`.
+    fn estimate_prev_kv_memory<T>(
         &self,
         call: &Call,
-        permitted: &Authorized<T>,
+        authorized: &Authorized<T>,
         prev_kv: bool,
-        range: [&Bytes; 2],
+        key: &Bytes,
+        range_end: &Bytes,
     ) -> usize {
         if !prev_kv {
             return 0;
         }
-        let [key, range_end] = range.map(Bytes::clone);
-        let range = pb::RangeRequest { key, range_end, ..Default::default() };
-        memory_of(call, self.member().estimate(permitted, &range))
+
+        let range = pb::RangeRequest {
+            key: key.clone(),
+            range_end: range_end.clone(),
+            ..Default::default()
+        };
+        estimate_read_memory(call, self.member().estimate(authorized, &range))
     }
 
-    /// Returns the memory for the response of a transaction, by its larger branch.
-    fn memory_of_txn<T>(
+    /// Estimates the bytes needed for a transaction's response, based on its larger branch.
+    fn estimate_txn_memory<T>(
         &self,
         call: &Call,
-        permitted: &Authorized<T>,
+        authorized: &Authorized<T>,
         txn: &pb::TxnRequest,
     ) -> usize {
-        let of_op = |op: &pb::RequestOp| match &op.request {
+        let estimate_op = |op: &pb::RequestOp| match &op.request {
             Some(Op::RequestRange(range)) => {
-                memory_of(call, self.member().estimate(permitted, range))
+                estimate_read_memory(call, self.member().estimate(authorized, range))
             }
             Some(Op::RequestPut(put)) => {
-                self.memory_of_previous(call, permitted, put.prev_kv, [&put.key, &Bytes::new()])
+                self.estimate_prev_kv_memory(call, authorized, put.prev_kv, &put.key, &Bytes::new())
             }
-            Some(Op::RequestDeleteRange(it)) => {
-                self.memory_of_previous(call, permitted, it.prev_kv, [&it.key, &it.range_end])
+            Some(Op::RequestDeleteRange(delete)) => self.estimate_prev_kv_memory(
+                call,
+                authorized,
+                delete.prev_kv,
+                &delete.key,
+                &delete.range_end,
+            ),
+            Some(Op::RequestTxn(nested_txn)) => {
+                self.estimate_txn_memory(call, authorized, nested_txn)
             }
-            Some(Op::RequestTxn(nested)) => self.memory_of_txn(call, permitted, nested),
             None => 0,
         };
-        let of_ops = |ops: &[pb::RequestOp]| ops.iter().map(of_op).fold(0, usize::saturating_add);
-        of_ops(&txn.success).max(if txn.compare.is_empty() { 0 } else { of_ops(&txn.failure) })
+
+        let estimate_branch =
+            |ops: &[pb::RequestOp]| ops.iter().map(estimate_op).fold(0, usize::saturating_add);
+        let success_bytes = estimate_branch(&txn.success);
+        let failure_bytes = if txn.compare.is_empty() { 0 } else { estimate_branch(&txn.failure) };
+        success_bytes.max(failure_bytes)
     }
 
-    /// Returns the response of a transaction that only reads.
+    /// Executes a read-only transaction, retrying with a larger reservation if necessary.
     async fn read_txn(
         &self,
         caller: &Caller,
         call: &Call,
         request: pb::TxnRequest,
-        seen: &mut Observation<'_, M>,
+        observation: &mut CallObservation<'_, M>,
     ) -> Result<pb::TxnResponse, Status> {
         let caller =
             authz::confirm_read(self.member(), caller, classify::is_serializable(&request)).await?;
-        seen.confirm();
+        observation.mark_read_barrier_passed();
         let request = Arc::new(self.authorize(&caller, request).await?);
-        let compares_keys = request.compare.iter().all(|compare| compare.range_end.is_empty());
+
+        let compares_single_keys =
+            request.compare.iter().all(|compare| compare.range_end.is_empty());
         let mut ops = request.success.iter().chain(&request.failure);
-        let short = compares_keys
+        let is_small = compares_single_keys
             && ops.all(|op| match &op.request {
                 Some(Op::RequestRange(range)) => fits_on_shard(self.member(), &request, range),
                 _ => true,
             });
-        let mut bytes = self.memory_of_txn(call, &request, &request);
+
+        let mut estimated_bytes = self.estimate_txn_memory(call, &request, &request);
         loop {
-            call.reserve(bytes).await?;
-            let reply = if short && bytes <= call.memory_for(LARGE_RESPONSE_BYTES) {
+            call.reserve(estimated_bytes).await?;
+            let response = if is_small
+                && estimated_bytes <= call.response_memory_bytes(LARGE_RESPONSE_BYTES)
+            {
                 self.member().read_txn(&request)?
             } else {
                 let request = Arc::clone(&request);
                 self.member().on_read_pool(move |member: &M| member.read_txn(&request)).await??
             };
-            let ranges = request.compare.len() + reply.responses.len();
-            self.member().stats().ranges.inc_by(ranges as u64);
-            self.member().stats().txns.inc_by(u64::from(ranges > 1));
-            let len = reply.encoded_len();
-            check_response_len(len)?;
-            if call.has_room_for(len) {
-                return Ok(reply);
+
+            let range_count = request.compare.len() + response.responses.len();
+            self.member().stats().ranges.inc_by(range_count as u64);
+            self.member().stats().txns.inc_by(u64::from(range_count > 1));
+
+            let response_len = response.encoded_len();
+            check_response_len(response_len)?;
+            if call.try_fit_response(response_len) {
+                return Ok(response);
             }
-            bytes = call.memory_for(len);
+            estimated_bytes = call.response_memory_bytes(response_len);
         }
     }
 
@@ -367,38 +449,45 @@ impl<M: MemberApi> Services<M> {
         let start = Instant::now();
         let request: pb::CompactionRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
-        let reply = self.member().compact(request).await;
-        self.registry().requests.record(Kind::Compaction, start, reply.is_ok());
-        let mut reply = reply?;
-        reply.header = self.complete_header(reply.header);
-        encode(out, &reply)
+
+        let result = self.member().compact(request).await;
+        self.registry().requests.record(Kind::Compaction, start, result.is_ok());
+
+        let mut response = result?;
+        response.header = self.complete_header(response.header);
+        encode(out, &response)
     }
 
-    /// Refuses a request that does not fit into the db, before it enters the log (semantics 9.3).
+    /// Rejects a request that would exceed the quota, before it enters the log (semantics 9.3).
     pub(super) async fn check_quota<T: authz::AccessRule + Clone>(
         &self,
         caller: &Caller,
         request: &T,
-        cost: u64,
+        cost_bytes: u64,
     ) -> Result<(), Status> {
         match self.member().disk_state() {
             DiskState::HasRoom => {}
-            // A db on a full disk cannot shrink or commit its rows, so its size says
-            // nothing about the others.
+            // A database on a full disk cannot shrink or commit its rows, so its size does not
+            // reflect the other members' databases.
             DiskState::NotNeeded => return Ok(()),
             // The thread that detected the full disk raises the alarm.
-            DiskState::Needed if cost > 0 => return Err(ApplyError::DiskFull.into_status()),
+            DiskState::Needed if cost_bytes > 0 => return Err(ApplyError::DiskFull.into_status()),
             DiskState::Needed => {}
         }
-        let Some(quota) = self.member().settings().quota_bytes else { return Ok(()) };
+
+        let Some(quota_bytes) = self.member().settings().quota_bytes else { return Ok(()) };
         // Requests without a cost always pass, because deletions are needed to free space.
-        if cost == 0 || self.member().db_size() + cost < quota {
+        if cost_bytes == 0 || self.member().db_size() + cost_bytes < quota_bytes {
             return Ok(());
         }
-        // The alarm blocks all writes, so only callers with permission for the request may raise
-        // it.
+
+        // The alarm blocks all writes, so only an authorized request may raise it.
         self.authorize(caller, request.clone()).await?;
-        tracing::warn!("quota-size-bytes" = quota, "message exceeded backend quota; raising alarm");
+
+        tracing::warn!(
+            "quota-size-bytes" = quota_bytes,
+            "message exceeded backend quota; raising alarm"
+        );
         let alarm = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate.into(),
             member_id: self.member().identity().member.0,
@@ -410,7 +499,7 @@ impl<M: MemberApi> Services<M> {
         Err(errors::NO_SPACE.status())
     }
 
-    /// Serves RangeStream (3.7): chunks at one revision, with the header in the last chunk.
+    /// Serves RangeStream (etcd 3.7). All chunks share one revision; the last carries the header.
     pub(super) async fn range_stream(
         &self,
         caller: &Caller,
@@ -420,24 +509,27 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
         let request = request?;
-        let mut seen = Observation::begin(self, caller, call, &request);
+        let mut observation = CallObservation::new(self, caller, call, &request);
         let request: pb::RangeRequest = decode(request)?;
-        seen.set_range(&request);
+        observation.set_range(&request);
+
         check::range(&request).map_err(IntoStatus::into_status)?;
         if !has_default_order(&request) {
-            let text = "RangeStream does not support custom sort orders";
-            return Err(Status::unimplemented(text));
+            let message = "RangeStream does not support custom sort orders";
+            return Err(Status::unimplemented(message));
         }
         if has_revision_filter(&request) {
-            let text = "RangeStream does not support revision filters";
-            return Err(Status::unimplemented(text));
+            let message = "RangeStream does not support revision filters";
+            return Err(Status::unimplemented(message));
         }
+
         let caller = authz::confirm_read(self.member(), caller, request.serializable).await?;
         let request = self.authorize(&caller, request).await?;
-        seen.confirm();
+        observation.mark_read_barrier_passed();
+
         let result =
-            self.send_chunks(request, call, &mut responses, &mut seen.response_bytes).await;
-        seen.end(&result, 0);
+            self.send_chunks(request, call, &mut responses, &mut observation.response_bytes).await;
+        observation.finish(&result, 0);
         result
     }
 
@@ -448,65 +540,79 @@ impl<M: MemberApi> Services<M> {
         responses: &mut impl ResponseSink,
         sent_bytes: &mut usize,
     ) -> Result<(), Status> {
-        let mut left = (request.limit > 0).then_some(request.limit);
-        let target = self.member().settings().max_request_bytes.max(GRPC_OVERHEAD_BYTES) as usize;
-        let target = target.min(4 * LARGE_RESPONSE_BYTES);
-        let mut keys = FIRST_CHUNK_KEYS;
-        let mut chunk = Arc::new(request);
-        let mut first: Option<(i64, i64)> = None;
+        let mut remaining_keys = (request.limit > 0).then_some(request.limit);
+        let max_request_bytes =
+            self.member().settings().max_request_bytes.max(GRPC_OVERHEAD_BYTES) as usize;
+        let target_bytes = max_request_bytes.min(4 * LARGE_RESPONSE_BYTES);
+        let mut keys_per_chunk = FIRST_CHUNK_KEYS;
+        let mut chunk_request = Arc::new(request);
+        let mut revision_and_count: Option<(i64, i64)> = None;
+
         loop {
-            piece(&mut chunk)?.set_limit(left.map_or(keys, |left| left.min(keys)));
-            // The next values may be far larger than the last ones.
-            let estimate = self.member().estimate(&chunk, &chunk);
-            if keys > 1 && estimate.bytes > 2 * target as u64 {
-                keys /= 2;
+            let limit = remaining_keys.unwrap_or(keys_per_chunk).min(keys_per_chunk);
+            request_mut(&mut chunk_request)?.set_limit(limit);
+
+            // Shrink the chunk if its values are much larger than the previous chunk's.
+            let estimate = self.member().estimate(&chunk_request, &chunk_request);
+            if keys_per_chunk > 1 && estimate.bytes > 2 * target_bytes as u64 {
+                keys_per_chunk /= 2;
                 continue;
             }
-            let mut answer = self.read_chunk(&chunk, estimate, call).await?;
-            *sent_bytes += range_len(None, &answer);
+
+            let mut range_result = self.read_chunk(&chunk_request, estimate, call).await?;
+            *sent_bytes += encoded_range_len(None, &range_result);
             // The first chunk determines the revision of all further reads, and the count in the
             // last chunk.
-            let (revision, total) = *first.get_or_insert((answer.revision, answer.count));
-            if let Some(left) = &mut left {
-                *left -= answer.kvs.len() as i64;
+            let (revision, total_count) =
+                *revision_and_count.get_or_insert((range_result.revision, range_result.count));
+            if let Some(remaining_keys) = &mut remaining_keys {
+                *remaining_keys -= range_result.kvs.len() as i64;
             }
-            let next = answer.kvs.last().and_then(key_of).map(|key| after(&key));
-            let cut_by_limit = left == Some(0);
-            let Some(next) = next.filter(|_| answer.more && !cut_by_limit) else {
-                answer.count = total;
+
+            let next_key =
+                range_result.kvs.last().and_then(decode_key).map(|key| successor_key(&key));
+            let is_limit_reached = remaining_keys == Some(0);
+            let Some(next_key) = next_key.filter(|_| range_result.more && !is_limit_reached) else {
+                range_result.count = total_count;
                 let header = self.header_at(revision);
-                let message = chunk_message(Some(&header), &answer);
-                drop(answer);
+                let message = encode_chunk(Some(&header), &range_result);
+                drop(range_result);
                 responses.send(call.client.unread(message, call.reservation.take())).await;
                 return Ok(());
             };
-            (answer.more, answer.count) = (false, 0);
-            let message = chunk_message(None, &answer);
-            // etcd doubles the number, but each chunk has a cost of its own (semantics 2.15).
-            keys = (answer.kvs.len() * target / message.len()).clamp(1, CHUNK_KEYS_MAX) as i64;
-            drop(answer);
+
+            range_result.more = false;
+            range_result.count = 0;
+            let message = encode_chunk(None, &range_result);
+            // etcd doubles the key count. Each chunk has a fixed overhead, so jump straight to
+            // the target size instead (semantics 2.15).
+            keys_per_chunk = (range_result.kvs.len() * target_bytes / message.len())
+                .clamp(1, CHUNK_KEYS_MAX) as i64;
+            drop(range_result);
             responses.send(call.client.unread(message, call.reservation.take())).await;
-            let revision = if chunk.revision > 0 { chunk.revision } else { revision };
-            piece(&mut chunk)?.advance_to(next, revision);
+
+            let revision =
+                if chunk_request.revision > 0 { chunk_request.revision } else { revision };
+            request_mut(&mut chunk_request)?.advance_to(next_key, revision);
         }
     }
 }
 
-/// Returns the memory in which the response to a read is built.
-fn memory_of(call: &Call, estimate: Estimate) -> usize {
-    call.memory_for(estimate.bytes as usize).saturating_add(estimate.lists as usize)
+/// Returns the bytes needed to build the response to a read of the estimated size.
+fn estimate_read_memory(call: &Call, estimate: Estimate) -> usize {
+    call.response_memory_bytes(estimate.bytes as usize).saturating_add(estimate.lists as usize)
 }
 
-/// Returns the request of a stream for changes between two reads.
-fn piece(
-    chunk: &mut Arc<Authorized<pb::RangeRequest>>,
+/// Returns mutable access to a RangeStream's request. Fails while a read still shares it.
+fn request_mut(
+    request: &mut Arc<Authorized<pb::RangeRequest>>,
 ) -> Result<&mut Authorized<pb::RangeRequest>, Status> {
-    Arc::get_mut(chunk).ok_or_else(|| Status::internal("a piece is still being read"))
+    Arc::get_mut(request).ok_or_else(|| Status::internal("a piece is still being read"))
 }
 
 /// Returns whether the order is etcd's default: NONE with any target, or ascending keys.
 fn has_default_order(request: &pb::RangeRequest) -> bool {
-    is_plain(&pb::RangeRequest {
+    is_key_order_scan(&pb::RangeRequest {
         sort_order: request.sort_order,
         sort_target: request.sort_target,
         ..Default::default()
@@ -514,18 +620,19 @@ fn has_default_order(request: &pb::RangeRequest) -> bool {
 }
 
 /// Returns the smallest key that is greater than `key`.
-fn after(key: &[u8]) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
+fn successor_key(key: &[u8]) -> Bytes {
+    let mut successor = BytesMut::with_capacity(key.len() + 1);
+    successor.put_slice(key);
+    successor.put_u8(0);
+    successor.freeze()
 }
 
 /// Encodes a `RangeStreamResponse`, which has a `RangeResponse` in field 1.
-fn chunk_message(header: Option<&pb::ResponseHeader>, answer: &RangeResult) -> Bytes {
-    let len = range_len(header, answer);
+fn encode_chunk(header: Option<&pb::ResponseHeader>, range_result: &RangeResult) -> Bytes {
+    let len = encoded_range_len(header, range_result);
+    // The field's tag and varint length take at most 11 bytes.
     let mut out = BytesMut::with_capacity(len + 11);
-    bytes_field_head(&mut out, 1, len);
-    encode_range(&mut out, header, answer);
+    encode_length_prefix(&mut out, 1, len);
+    encode_range(&mut out, header, range_result);
     out.freeze()
 }

@@ -29,11 +29,13 @@ impl<M: MemberApi> Services<M> {
         let request: pb::LeaseGrantRequest = decode(request)?;
         self.check_quota(caller, &request, quota::lease_cost()).await?;
         let request = self.authorize(caller, request).await?;
-        let reply = self.member().lease_grant(request).await;
-        self.registry().requests.record(Kind::LeaseGrant, start, reply.is_ok());
-        let mut reply = reply?;
-        reply.header = self.complete_header(reply.header);
-        encode(out, &reply)
+
+        let result = self.member().lease_grant(request).await;
+        self.registry().requests.record(Kind::LeaseGrant, start, result.is_ok());
+
+        let mut response = result?;
+        response.header = self.complete_header(response.header);
+        encode(out, &response)
     }
 
     pub(super) async fn lease_revoke(
@@ -45,11 +47,13 @@ impl<M: MemberApi> Services<M> {
         let start = Instant::now();
         let request: pb::LeaseRevokeRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
-        let reply = self.member().lease_revoke(request).await;
-        self.registry().requests.record(Kind::LeaseRevoke, start, reply.is_ok());
-        let mut reply = reply?;
-        reply.header = self.complete_header(reply.header);
-        encode(out, &reply)
+
+        let result = self.member().lease_revoke(request).await;
+        self.registry().requests.record(Kind::LeaseRevoke, start, result.is_ok());
+
+        let mut response = result?;
+        response.header = self.complete_header(response.header);
+        encode(out, &response)
     }
 
     pub(super) async fn lease_time_to_live(
@@ -61,21 +65,29 @@ impl<M: MemberApi> Services<M> {
         let request: pb::LeaseTimeToLiveRequest = decode(request)?;
         // Without its keys, a lease reveals nothing about other users.
         let request = if request.keys {
-            let asked = (request.id, LeaseAccess::ListKeys);
-            authz::authorize_lease(self.member(), caller, asked, request).await?
+            authz::authorize_lease(
+                self.member(),
+                caller,
+                request.id,
+                LeaseAccess::ListKeys,
+                request,
+            )
+            .await?
         } else {
             authz::authorize_user(self.member(), caller, request)?
         };
-        let mut reply = forward_to_leader::lease_times(self.member(), &request).await?;
+
+        let mut response = forward_to_leader::lease_times(self.member(), &request).await?;
         if request.keys {
-            // The leader's keys may be newer than the users that this member knows.
+            // The keys from the leader may be newer than this member's users and roles.
             let caller = authz::confirm_read(self.member(), caller, false).await?;
             let request = authz::authorize_user(self.member(), &caller, *request)?;
             self.recheck(&request)?;
-            authz::check_keys_readable(self.member(), request.identity(), &reply.keys)?;
+            authz::check_keys_readable(self.member(), request.identity(), &response.keys)?;
         }
-        reply.header = Some(self.header());
-        encode(out, &reply)
+
+        response.header = Some(self.header());
+        encode(out, &response)
     }
 
     pub(super) async fn lease_leases(
@@ -83,77 +95,83 @@ impl<M: MemberApi> Services<M> {
         caller: &Caller,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
-        let all = authz::authorize_all_leases(self.member(), caller).await?;
-        let leases = self.member().leases(&all).await?;
-        let leases = leases.into_iter().map(|id| pb::LeaseStatus { id }).collect();
+        let request = authz::authorize_all_leases(self.member(), caller).await?;
+        let lease_ids = self.member().leases(&request).await?;
+        let leases = lease_ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
         encode(out, &pb::LeaseLeasesResponse { header: Some(self.header()), leases })
     }
 
-    /// Answers the requests of a stream of renewals in their order. For a lease that does not
-    /// exist, the response has a TTL of 0.
+    /// Serves a keep-alive stream, responding to its requests in order. The response for a
+    /// nonexistent lease has a TTL of 0.
     pub(super) async fn lease_keep_alive(
         &self,
-        session: StreamAuth<M>,
+        stream_auth: StreamAuth<M>,
         mut requests: impl RequestMessages,
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
-        let session = RefCell::new(session);
-        // Each renewal is authorized by itself, so a change of rights need not end the stream.
-        let until_user_lost = async {
+        let stream_auth = RefCell::new(stream_auth);
+
+        // Each renewal is authorized separately, so a permission change need not close the stream.
+        let wait_for_invalid_credential = async {
             loop {
-                poll_fn(|cx| session.borrow_mut().poll_changed(cx)).await;
-                session.borrow().refresh_caller()?;
+                poll_fn(|cx| stream_auth.borrow_mut().poll_changed(cx)).await;
+                stream_auth.borrow().refresh_caller()?;
             }
         };
-        let answering = async {
+        let serve_renewals = async {
             while let Some(request) = poll_fn(|cx| requests.poll_next(cx)).await {
-                responses.send(self.renew(&session, decode(request?)?).await?).await;
+                let response = self.serve_renewal(&stream_auth, decode(request?)?).await?;
+                responses.send(response).await;
             }
             Ok(())
         };
+
         tokio::select! {
             biased;
-            lost = until_user_lost => lost,
-            ended = answering => ended,
+            result = wait_for_invalid_credential => result,
+            result = serve_renewals => result,
         }
     }
 
-    /// Executes one request of a stream of renewals, and returns the encoded response.
-    async fn renew(
+    /// Executes one keep-alive request and returns the encoded response.
+    async fn serve_renewal(
         &self,
-        session: &RefCell<StreamAuth<M>>,
+        stream_auth: &RefCell<StreamAuth<M>>,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Bytes, Status> {
-        let request = self.authorize_renewal(session, request).await?;
-        // The header is made before the renewal, so that its revision promises no newer state.
+        let request = self.authorize_renewal(stream_auth, request).await?;
+
+        // Build the header first: by a later revision, the lease might already be revoked.
         let header = Some(self.header());
-        let renewed = forward_to_leader::renew_lease(self.member(), &request).await?;
-        if renewed.is_some() {
+        let ttl = forward_to_leader::renew_lease(self.member(), &request).await?;
+        if ttl.is_some() {
             self.member().stats().leases_renewed.inc();
         }
-        let reply =
-            pb::LeaseKeepAliveResponse { header, id: request.id, ttl: renewed.unwrap_or(0) };
-        Ok(Bytes::from(reply.encode_to_vec()))
+
+        let response = pb::LeaseKeepAliveResponse { header, id: request.id, ttl: ttl.unwrap_or(0) };
+        Ok(Bytes::from(response.encode_to_vec()))
     }
 
-    /// Authorizes one request of a stream of renewals.
+    /// Authorizes one keep-alive request and records it in the audit log.
     async fn authorize_renewal(
         &self,
-        session: &RefCell<StreamAuth<M>>,
+        stream_auth: &RefCell<StreamAuth<M>>,
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
         let id = request.id;
-        let asked = || RequestSummary::of_lease(id);
-        let caller = session.borrow().renewing_caller().inspect_err(|status| {
-            session.borrow().record(None, asked, Err(status));
+        let summarize = || RequestSummary::of_lease(id);
+        let caller = stream_auth.borrow().authenticate_renewal().inspect_err(|status| {
+            stream_auth.borrow().audit_message(None, summarize, Err(status));
         })?;
-        let leaders_keys = async {
-            let question = Authorized::from_member(pb::LeaseTimeToLiveRequest { id, keys: true });
-            Ok(Box::pin(forward_to_leader::lease_times(self.member(), &question)).await?.keys)
+
+        let keys_from_leader = async {
+            let ttl_request =
+                Authorized::from_member(pb::LeaseTimeToLiveRequest { id, keys: true });
+            Ok(Box::pin(forward_to_leader::lease_times(self.member(), &ttl_request)).await?.keys)
         };
-        let permitted =
-            authz::authorize_renewal(self.member(), &caller, request, leaders_keys).await;
-        session.borrow().record(Some(&caller), asked, permitted.as_ref().map(drop));
-        permitted
+        let result =
+            authz::authorize_renewal(self.member(), &caller, request, keys_from_leader).await;
+        stream_auth.borrow().audit_message(Some(&caller), summarize, result.as_ref().map(drop));
+        result
     }
 }

@@ -1,5 +1,5 @@
-//! The Lock service (`v3lockpb`). Each caller has a key below `NAME/`, and the oldest key holds the
-//! lock.
+//! The Lock service (`v3lockpb`). Each caller creates a key under `NAME/`, and the oldest key holds
+//! the lock.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Code, Status};
@@ -11,7 +11,8 @@ use pb::request_op::Request as Op;
 use super::Services;
 use super::codec::{decode, encode};
 use super::internal_client::{
-    InternalClient, by_creation, created_at, first_of, key_of, operation, prefix_of,
+    InternalClient, compare_create_revision, queue_key, queue_prefix, range_by_create_revision,
+    request_op, take_first_kv,
 };
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
 use crate::api::Call;
@@ -28,8 +29,8 @@ impl<M: MemberApi> Services<M> {
         let request: LockRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
         let lease = request.lease;
-        let enter = LockEntry::enter(client, request);
-        encode(out, &wait_in_queue(lease, enter, self.until_shutdown()).await?)
+        let enqueue = LockEntry::enqueue(client, request);
+        encode(out, &wait_in_queue(lease, enqueue, self.wait_for_shutdown()).await?)
     }
 
     pub(super) async fn unlock(
@@ -39,8 +40,8 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: UnlockRequest = decode(request)?;
-        let reply = InternalClient::new(self.clone(), call).delete(request.key).await?;
-        encode(out, &UnlockResponse { header: reply.header })
+        let response = InternalClient::new(self.clone(), call).delete(request.key).await?;
+        encode(out, &UnlockResponse { header: response.header })
     }
 }
 
@@ -51,59 +52,64 @@ struct LockEntry<S> {
     key: Bytes,
     /// Revision at which the key was created.
     revision: i64,
-    /// Header of the transaction, if the key was the first one at once.
-    first: Option<Option<pb::ResponseHeader>>,
+    /// The header of the transaction that created the key, if it acquired the lock immediately.
+    acquired_header: Option<Option<pb::ResponseHeader>>,
 }
 
 impl<S: Service> LockEntry<S> {
-    async fn enter(
+    /// Creates the caller's key unless it exists, and checks whether it already holds the lock.
+    async fn enqueue(
         client: InternalClient<S>,
         request: LockRequest,
     ) -> Result<LockEntry<S>, Status> {
         let lease = client.lease(request.lease).await?;
-        let prefix = prefix_of(&request.name);
-        let key = key_of(&prefix, lease);
+        let prefix = queue_prefix(&request.name);
+        let key = queue_key(&prefix, lease);
+
         let put = pb::PutRequest { key: key.clone(), lease, ..Default::default() };
-        let own = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        let owner = || operation(Op::RequestRange(by_creation(&prefix, SortOrder::Ascend)));
+        let get_own_key = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let get_owner =
+            || request_op(Op::RequestRange(range_by_create_revision(&prefix, SortOrder::Ascend)));
         let txn = pb::TxnRequest {
-            compare: vec![created_at(key.clone(), 0)],
-            success: vec![operation(Op::RequestPut(put)), owner()],
-            failure: vec![operation(Op::RequestRange(own)), owner()],
+            compare: vec![compare_create_revision(key.clone(), 0)],
+            success: vec![request_op(Op::RequestPut(put)), get_owner()],
+            failure: vec![request_op(Op::RequestRange(get_own_key)), get_owner()],
         };
-        let mut reply = client.txn(&txn).await?;
-        let revision = if reply.succeeded {
-            reply.header.as_ref().map_or(0, |header| header.revision)
+        let mut response = client.txn(&txn).await?;
+
+        let revision = if response.succeeded {
+            response.header.as_ref().map_or(0, |header| header.revision)
         } else {
-            first_of(&mut reply, 0).map_or(0, |kv| kv.create_revision)
+            take_first_kv(&mut response, 0).map_or(0, |kv| kv.create_revision)
         };
-        let owner = first_of(&mut reply, 1);
-        let is_first = owner.is_none_or(|owner| owner.create_revision == revision);
-        let first = is_first.then_some(reply.header);
-        Ok(LockEntry { client, prefix, key, revision, first })
+        let owner = take_first_kv(&mut response, 1);
+        let is_owner = owner.is_none_or(|owner| owner.create_revision == revision);
+        let acquired_header = is_owner.then_some(response.header);
+        Ok(LockEntry { client, prefix, key, revision, acquired_header })
     }
 }
 
 impl<S: Service> QueueEntry for LockEntry<S> {
-    type Reply = LockResponse;
+    type Response = LockResponse;
 
     async fn wait_until_first(&mut self) -> Result<LockResponse, Status> {
-        let header = match self.first.take() {
+        let header = match self.acquired_header.take() {
             Some(header) => header,
             None => {
                 self.client.wait_for_deletes(&self.prefix, self.revision - 1).await?;
-                let own = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
-                let own = self.client.range(&own).await?;
-                if own.kvs.is_empty() {
+                // The lease may have expired during the wait, which deletes the key.
+                let get_own_key = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
+                let response = self.client.range(&get_own_key).await?;
+                if response.kvs.is_empty() {
                     return Err(Status::new(Code::Unknown, "mutex: session is expired"));
                 }
-                own.header
+                response.header
             }
         };
         Ok(LockResponse { header, key: self.key.clone() })
     }
 
-    async fn give_up(&mut self, _: CallerState) {
+    async fn withdraw(&mut self, _: CallerState) {
         if let Err(status) = self.client.urgent().delete(self.key.clone()).await {
             // The key is deleted when its lease expires.
             tracing::warn!(error = %status, "failed to remove a waiter from a lock");

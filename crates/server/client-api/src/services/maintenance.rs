@@ -21,7 +21,7 @@ use crate::authz::{Authorized, Caller};
 use crate::member::{DISK_IS_FULL, MemberApi};
 use crate::metrics::Kind;
 
-/// Number of snapshot blobs that are read and hashed in one go.
+/// Number of snapshot blobs that are read and hashed per background job.
 const BLOBS_PER_READ: usize = 16;
 
 impl<M: MemberApi> Services<M> {
@@ -34,19 +34,22 @@ impl<M: MemberApi> Services<M> {
         let start = Instant::now();
         let request: pb::AlarmRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
+
         if request.action() == pb::alarm_request::AlarmAction::Activate
             && self.member().alarms().await?.len() >= Limit::Alarms.size()
         {
             Limit::Alarms.refuse("");
-            let text =
+            let message =
                 "mainstay: too many alarms are active: disarm some, or raise --limits=alarms";
-            return Err(Status::new(Code::ResourceExhausted, text));
+            return Err(Status::new(Code::ResourceExhausted, message));
         }
-        let reply = self.member().alarm(request).await;
-        self.registry().requests.record(Kind::Alarm, start, reply.is_ok());
-        let mut reply = reply?;
-        reply.header = self.complete_header(reply.header);
-        encode(out, &reply)
+
+        let result = self.member().alarm(request).await;
+        self.registry().requests.record(Kind::Alarm, start, result.is_ok());
+
+        let mut response = result?;
+        response.header = self.complete_header(response.header);
+        encode(out, &response)
     }
 
     pub(super) async fn status(&self, caller: &Caller, out: &mut BytesMut) -> Result<(), Status> {
@@ -54,6 +57,7 @@ impl<M: MemberApi> Services<M> {
         let member = self.member();
         let raft_status = member.raft_status();
         let sizes = member.sizes();
+
         let mut errors = Vec::new();
         if raft_status.leader == MemberId::NONE {
             errors.push(errors::NO_LEADER.text.to_owned());
@@ -65,8 +69,9 @@ impl<M: MemberApi> Services<M> {
             let name = alarm.alarm().as_str_name();
             errors.push(format!("memberID:{} alarm:{name}", alarm.member_id));
         }
+
         let storage_version = member.storage_version();
-        let reply = pb::StatusResponse {
+        let response = pb::StatusResponse {
             header: Some(self.header()),
             version: ETCD_VERSION.to_string(),
             db_size: sizes.db as i64,
@@ -77,11 +82,11 @@ impl<M: MemberApi> Services<M> {
             errors,
             db_size_in_use: sizes.db_in_use as i64,
             is_learner: raft_status.learner,
-            storage_version: storage_version.map(|v| v.to_string()).unwrap_or_default(),
+            storage_version: storage_version.map(|version| version.to_string()).unwrap_or_default(),
             db_size_quota: member.settings().quota_bytes.unwrap_or(0) as i64,
             downgrade_info: Some(self.downgrade_info()),
         };
-        encode(out, &reply)
+        encode(out, &response)
     }
 
     fn downgrade_info(&self) -> pb::DowngradeInfo {
@@ -96,8 +101,9 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request = self.authorize(caller, pb::DefragmentRequest {}).await?;
+
         mainstay_events::emit!(self.0.insight.events, Defragmentation, info, "starting defragment");
-        let _not_serving = self.registry().serving.defragmenting();
+        let _health_guard = self.registry().serving.defragmenting();
         if let Err(status) = self.member().defragment(&request).await {
             mainstay_events::emit!(
                 self.0.insight.events,
@@ -108,6 +114,7 @@ impl<M: MemberApi> Services<M> {
             );
             return Err(status);
         }
+
         tracing::info!("finished defragment");
         encode(out, &pb::DefragmentResponse { header: None })
     }
@@ -128,16 +135,18 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: pb::HashKvRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
+
         let start = Instant::now();
-        let hashed = self.member().hash_kv(&request).await?;
+        let result = self.member().hash_kv(&request).await?;
         self.member().stats().hash_rev.observe(start.elapsed());
-        let reply = pb::HashKvResponse {
-            header: Some(self.header_at(hashed.revision)),
-            hash: hashed.hash,
-            compact_revision: hashed.compact_revision,
-            hash_revision: hashed.hash_revision,
+
+        let response = pb::HashKvResponse {
+            header: Some(self.header_at(result.revision)),
+            hash: result.hash,
+            compact_revision: result.compact_revision,
+            hash_revision: result.hash_revision,
         };
-        encode(out, &reply)
+        encode(out, &response)
     }
 
     pub(super) async fn move_leader(
@@ -148,23 +157,26 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: pb::MoveLeaderRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
-        let own = self.member().identity().member;
-        if self.member().raft_status().leader != own {
+        let local_id = self.member().identity().member;
+        if self.member().raft_status().leader != local_id {
             return Err(errors::NOT_LEADER.status());
         }
-        let to = MemberId(request.target_id);
-        let votes = self.member().membership().member(to).is_some_and(|member| !member.is_learner);
-        if !votes {
+
+        let target_id = MemberId(request.target_id);
+        let is_voter =
+            self.member().membership().member(target_id).is_some_and(|member| !member.is_learner);
+        if !is_voter {
             return Err(errors::BAD_LEADER_TRANSFEREE.status());
         }
-        // If this member is the target, there is nothing to do, because it already leads.
-        if to != own {
+
+        // If this member is the target, there is nothing to do, because it is already the leader.
+        if target_id != local_id {
             tracing::info!(
-                "local-member-id" = %own,
-                "transferee-member-id" = %to,
+                "local-member-id" = %local_id,
+                "transferee-member-id" = %target_id,
                 "leadership transfer starting"
             );
-            self.member().move_leader(request.map(to)).await?;
+            self.member().move_leader(request.map(target_id)).await?;
         }
         encode(out, &pb::MoveLeaderResponse { header: None })
     }
@@ -179,6 +191,7 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(caller, request).await?;
         let action = DowngradeAction::try_from(request.action)
             .map_err(|_| Status::new(Code::Unknown, "etcdserver: unknown method"))?;
+
         match action {
             DowngradeAction::Validate => {
                 self.may_downgrade(&request.version).await?;
@@ -197,13 +210,17 @@ impl<M: MemberApi> Services<M> {
                 }
             }
         }
-        let cluster = self.member().cluster_version();
-        let cluster = cluster.ok_or_else(|| errors::CLUSTER_VERSION_UNAVAILABLE.status())?;
-        let version = format!("{}.{}", cluster.major, cluster.minor);
+
+        let cluster_version = self
+            .member()
+            .cluster_version()
+            .ok_or_else(|| errors::CLUSTER_VERSION_UNAVAILABLE.status())?;
+        let version = format!("{}.{}", cluster_version.major, cluster_version.minor);
         encode(out, &pb::DowngradeResponse { header: Some(self.header()), version })
     }
 
-    /// Returns the target version if a downgrade to it may begin (semantics 12.3).
+    /// Parses the target version and checks that the cluster can downgrade to it (semantics 12.3).
+    // RENAME may_downgrade=validate_downgrade
     async fn may_downgrade(&self, target: &str) -> Result<Version, Status> {
         let target = versions::downgrade_target(target).map_err(IntoStatus::into_status)?;
         self.member().linearizable().await?;
@@ -222,7 +239,7 @@ impl<M: MemberApi> Services<M> {
         self.member().set_downgrade(request.map(Downgrade::default())).await
     }
 
-    /// Sends the db in blobs, followed by its SHA-256.
+    /// Streams the database in blobs, followed by its SHA-256 checksum.
     pub(super) async fn snapshot(
         &self,
         caller: &Caller,
@@ -230,69 +247,81 @@ impl<M: MemberApi> Services<M> {
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let request = self.authorize(caller, pb::SnapshotRequest {}).await?;
-        let version = self.member().storage_version();
-        let version = version.map(|version| version.to_string()).unwrap_or_default();
+        let version =
+            self.member().storage_version().map(|version| version.to_string()).unwrap_or_default();
         let start = Instant::now();
-        // The blobs that are read, and those that the connection has taken.
+
+        // Reserve memory for the blobs being read and for those buffered in the connection.
         call.reserve(3 * BLOBS_PER_READ * SNAPSHOT_BLOB_BYTES).await?;
-        let reservation = call.reservation.take().expect("so many bytes are reserved");
+        let reservation = call.reservation.take().expect("large sizes always get a reservation");
+
         let source = self.member().snapshot(&request).await?;
-        let total = source.len();
-        let size = mainstay_types::format_bytes(total);
+        let total_bytes = source.len();
+        let size = mainstay_types::format_bytes(total_bytes);
         mainstay_events::emit!(
             self.0.insight.events,
             Snapshot,
             info,
-            "total-bytes" = total,
+            "total-bytes" = total_bytes,
             size = size,
             "storage-version" = version,
             "sending database snapshot to client"
         );
+
         let mut hasher = Context::new(&SHA256);
-        let mut sent = 0;
-        while sent < total {
+        let mut sent_bytes = 0;
+        while sent_bytes < total_bytes {
             let source = Arc::clone(&source);
-            let work = move || read_blobs(&*source, sent, total, hasher);
+            let read_batch = move || read_blobs(&*source, sent_bytes, total_bytes, hasher);
+            // During the read, the reservation is waiting for the disk rather than the client.
             reservation.set_awaited(false);
-            let read = self.member().on_background_thread(work).await?;
+            let read_result = self.member().on_background_thread(read_batch).await?;
             reservation.set_awaited(true);
-            let (bytes, hashed) = read.map_err(read_failed)?;
-            hasher = hashed;
-            let mut rest = bytes;
-            while !rest.is_empty() {
-                let blob = rest.split_to(rest.len().min(SNAPSHOT_BLOB_BYTES));
-                sent += blob.len() as u64;
-                send_blob(&mut responses, total - sent, blob, &version).await;
+            let (mut batch, updated_hasher) = read_result.map_err(snapshot_read_error)?;
+            hasher = updated_hasher;
+
+            while !batch.is_empty() {
+                let blob = batch.split_to(batch.len().min(SNAPSHOT_BLOB_BYTES));
+                sent_bytes += blob.len() as u64;
+                send_blob(&mut responses, total_bytes - sent_bytes, blob, &version).await;
             }
         }
-        let sum = Bytes::copy_from_slice(hasher.finish().as_ref());
-        send_blob(&mut responses, 0, sum, &version).await;
+
+        let checksum = Bytes::copy_from_slice(hasher.finish().as_ref());
+        send_blob(&mut responses, 0, checksum, &version).await;
         self.member().stats().backend_snapshot.observe(start.elapsed());
-        tracing::info!("total-bytes" = total, size, took = ?start.elapsed(), "storage-version" = version, "successfully sent database snapshot to client");
+        tracing::info!(
+            "total-bytes" = total_bytes,
+            size,
+            took = ?start.elapsed(),
+            "storage-version" = version,
+            "successfully sent database snapshot to client"
+        );
         Ok(())
     }
 }
 
-/// Reads and hashes the next few blobs.
+/// Reads and hashes up to [`BLOBS_PER_READ`] blobs, starting at `offset`.
 fn read_blobs(
     source: &dyn DbCopy,
-    at: u64,
-    total: u64,
+    offset: u64,
+    total_bytes: u64,
     mut hasher: Context,
 ) -> std::io::Result<(Bytes, Context)> {
-    let turn = (SNAPSHOT_BLOB_BYTES * BLOBS_PER_READ) as u64;
-    let mut bytes = vec![0; turn.min(total - at) as usize];
-    // Reads in small steps, because the thread may yield to others after each read.
-    for (n, blob) in bytes.chunks_mut(SNAPSHOT_BLOB_BYTES).enumerate() {
-        source.read_at(at + (n * SNAPSHOT_BLOB_BYTES) as u64, blob)?;
+    let batch_bytes = (SNAPSHOT_BLOB_BYTES * BLOBS_PER_READ) as u64;
+    let mut bytes = vec![0; batch_bytes.min(total_bytes - offset) as usize];
+
+    // Read one blob at a time, so that the thread can yield to others between reads.
+    for (index, blob) in bytes.chunks_mut(SNAPSHOT_BLOB_BYTES).enumerate() {
+        source.read_at(offset + (index * SNAPSHOT_BLOB_BYTES) as u64, blob)?;
         hasher.update(blob);
     }
     Ok((Bytes::from(bytes), hasher))
 }
 
-fn read_failed(error: std::io::Error) -> Status {
-    let is_damage = error.kind() == std::io::ErrorKind::InvalidData;
-    let code = if is_damage { Code::DataLoss } else { Code::Unknown };
+fn snapshot_read_error(error: std::io::Error) -> Status {
+    let is_corruption = error.kind() == std::io::ErrorKind::InvalidData;
+    let code = if is_corruption { Code::DataLoss } else { Code::Unknown };
     Status::new(code, format!("failed to read the database for a snapshot: {error}"))
 }
 

@@ -1,6 +1,6 @@
-//! What a call leaves behind: its counts, and if it is slow or sampled, log lines and a trace.
+//! Per-call telemetry: Insight statistics, logging of slow requests, and sampled traces.
 //!
-//! An [`Observation`] reports when it is dropped, so a call whose client has given up counts too.
+//! An [`CallObservation`] reports when it is dropped, so calls canceled by the client are included.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,53 +13,56 @@ use mainstay_proto::mainstaypb::{SlowRequest, Stage, stage::Kind};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;
-use pb::response_op::Response as Reply;
+use pb::response_op::Response as OpResponse;
 
 use super::Services;
 use crate::api::Call;
 use crate::authz::Caller;
 use crate::member::MemberApi;
 
-/// A request that takes this long is kept as a slow one.
-const SLOW: Duration = Duration::from_millis(100);
-/// So is one with a response of this size, in bytes.
-const LARGE_BYTES: usize = 8 << 20;
-/// Calls of which the sampling rate is a share.
-const MILLION: u64 = 1_000_000;
+/// Requests that take at least this long are recorded as slow.
+const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_millis(100);
+/// Requests with a response of at least this size are also recorded as slow.
+const SLOW_RESPONSE_BYTES: usize = 8 << 20;
+/// The trace sampling rate is expressed per this many calls.
+const SAMPLING_RATE_SCALE: u64 = 1_000_000;
 
-/// A call in progress. Its handler fills in what it learns.
-pub(super) struct Observation<'a, M: MemberApi> {
+/// Collects the telemetry of a call in progress. The handler fills in the details.
+pub(super) struct CallObservation<'a, M: MemberApi> {
     services: &'a Services<M>,
     caller: &'a Caller,
     call: &'a Call,
     request: Bytes,
     pub(super) start: Instant,
+    /// The operation's name in Insight reports. Empty if the call is not counted.
     operation: &'static str,
     key: Bytes,
     is_one_key: bool,
     is_write: bool,
+    /// Whether the comparisons of a transaction failed.
     is_conflict: bool,
-    /// When a read no longer had to wait for other members or the applier.
-    confirmed: Option<Instant>,
-    /// When the read itself began.
-    pub(super) read_from: Option<Instant>,
-    /// The revision that a write has made, or 0.
+    /// When a read finished waiting for the quorum and the applier.
+    read_barrier_end: Option<Instant>,
+    /// When the read started executing, after any queueing.
+    pub(super) read_start: Option<Instant>,
+    /// The revision created by a write, or 0.
     pub(super) revision: i64,
-    /// Keys that were read or deleted.
-    pub(super) count: i64,
+    /// Number of keys that were read or deleted.
+    pub(super) key_count: i64,
     pub(super) response_bytes: usize,
     code: Code,
 }
 
-impl<'a, M: MemberApi> Observation<'a, M> {
-    pub(super) fn begin(
+impl<'a, M: MemberApi> CallObservation<'a, M> {
+    pub(super) fn new(
         services: &'a Services<M>,
         caller: &'a Caller,
         call: &'a Call,
         request: &Bytes,
-    ) -> Observation<'a, M> {
+    ) -> CallObservation<'a, M> {
         let (operation, is_write) = match call.method.rpc {
             Rpc::Range | Rpc::RangeStream => ("get", false),
+            // The handler replaces this name once it has decoded the request.
             Rpc::Put | Rpc::DeleteRange | Rpc::Txn => ("invalid", true),
             Rpc::Compact => ("compact", true),
             Rpc::LeaseGrant => ("lease grant", true),
@@ -67,10 +70,12 @@ impl<'a, M: MemberApi> Observation<'a, M> {
             Rpc::LeaseTimeToLive | Rpc::LeaseLeases => ("lease read", false),
             Rpc::Authenticate => ("login", true),
             _ if call.method.service() == "etcdserverpb.Auth" => ("auth", true),
-            // Locks wait by design, and count by their own requests. Maintenance is no traffic.
+            // Locks block by design and are counted through their internal calls. Maintenance
+            // calls are not application traffic.
             _ => ("", false),
         };
-        Observation {
+
+        CallObservation {
             services,
             caller,
             call,
@@ -81,17 +86,19 @@ impl<'a, M: MemberApi> Observation<'a, M> {
             is_one_key: false,
             is_write,
             is_conflict: false,
-            confirmed: None,
-            read_from: None,
+            read_barrier_end: None,
+            read_start: None,
             revision: 0,
-            count: 0,
+            key_count: 0,
             response_bytes: 0,
             code: Code::Canceled,
         }
     }
 
     pub(super) fn set_key(&mut self, operation: &'static str, key: &Bytes, is_one_key: bool) {
-        (self.operation, self.key, self.is_one_key) = (operation, key.clone(), is_one_key);
+        self.operation = operation;
+        self.key = key.clone();
+        self.is_one_key = is_one_key;
     }
 
     pub(super) fn set_range(&mut self, range: &pb::RangeRequest) {
@@ -104,58 +111,66 @@ impl<'a, M: MemberApi> Observation<'a, M> {
         self.set_key(operation, &range.key, range.range_end.is_empty());
     }
 
-    /// A transaction counts under its first written key, in the words of Kubernetes if they fit.
+    /// Attributes a transaction to its first written key, using Kubernetes verbs where they apply.
     pub(super) fn set_txn(&mut self, txn: &pb::TxnRequest) {
-        let ops = || txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
-        let first = ops().find(|op| !matches!(op, Op::RequestRange(_))).or_else(|| ops().next());
-        self.is_write = !matches!(first, Some(Op::RequestRange(_)) | None);
-        let put = match txn.compare.first().and_then(|it| it.target_union.as_ref()) {
-            _ if txn.success.len() > 1 => "txn",
-            Some(
-                TargetUnion::ModRevision(0)
-                | TargetUnion::CreateRevision(0)
-                | TargetUnion::Version(0),
-            ) => "create",
-            Some(_) => "update",
-            None => "put",
-        };
-        match first {
-            Some(Op::RequestPut(it)) => self.set_key(put, &it.key, true),
-            Some(Op::RequestDeleteRange(it)) => {
-                self.set_key("delete", &it.key, it.range_end.is_empty())
+        let all_ops =
+            || txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
+        let primary_op =
+            all_ops().find(|op| !matches!(op, Op::RequestRange(_))).or_else(|| all_ops().next());
+        self.is_write = !matches!(primary_op, Some(Op::RequestRange(_)) | None);
+
+        let put_operation =
+            match txn.compare.first().and_then(|compare| compare.target_union.as_ref()) {
+                _ if txn.success.len() > 1 => "txn",
+                Some(
+                    TargetUnion::ModRevision(0)
+                    | TargetUnion::CreateRevision(0)
+                    | TargetUnion::Version(0),
+                ) => "create",
+                Some(_) => "update",
+                None => "put",
+            };
+
+        match primary_op {
+            Some(Op::RequestPut(put)) => self.set_key(put_operation, &put.key, true),
+            Some(Op::RequestDeleteRange(delete)) => {
+                self.set_key("delete", &delete.key, delete.range_end.is_empty())
             }
-            Some(Op::RequestRange(it)) => self.set_range(it),
-            Some(Op::RequestTxn(nested)) => self.set_txn(nested),
+            Some(Op::RequestRange(range)) => self.set_range(range),
+            Some(Op::RequestTxn(nested_txn)) => self.set_txn(nested_txn),
             None => self.operation = "txn",
         }
     }
 
-    pub(super) fn set_outcome(&mut self, reply: &pb::TxnResponse) {
-        self.is_conflict = !reply.succeeded;
+    pub(super) fn set_outcome(&mut self, response: &pb::TxnResponse) {
+        self.is_conflict = !response.succeeded;
         self.revision =
-            reply.header.filter(|_| has_written(reply)).map_or(0, |header| header.revision);
+            response.header.filter(|_| has_written(response)).map_or(0, |header| header.revision);
     }
 
-    /// Notes that a read may begin.
-    pub(super) fn confirm(&mut self) {
-        self.confirmed = Some(Instant::now());
-        self.read_from = self.confirmed;
+    /// Records that the read barrier has completed, so the read can start.
+    pub(super) fn mark_read_barrier_passed(&mut self) {
+        self.read_barrier_end = Some(Instant::now());
+        self.read_start = self.read_barrier_end;
     }
 
-    pub(super) fn end(mut self, result: &Result<(), Status>, response_bytes: usize) {
+    /// Records the result of the call and, by dropping `self`, reports it.
+    pub(super) fn finish(mut self, result: &Result<(), Status>, response_bytes: usize) {
         self.code = result.as_ref().map_or_else(|status| status.code, |()| Code::Ok);
         self.response_bytes += response_bytes;
     }
 
-    fn count(&self, took: Duration) {
+    fn report_to_insight(&self, elapsed: Duration) {
         let insight = &self.services.0.insight;
         let shard = self.services.0.shard;
-        let client = self.call.client.name(&self.caller.identity().user, insight);
-        let Observation { operation, is_one_key, is_write, is_conflict, revision, .. } = *self;
-        let bytes = (self.request.len() as u64, self.response_bytes as u64);
-        let micros = took.as_micros() as u64;
+        let client = self.call.client.insight_name(&self.caller.identity().user, insight);
+        let CallObservation { operation, is_one_key, is_write, is_conflict, revision, .. } = *self;
+        let request_bytes = self.request.len() as u64;
+        let response_bytes = self.response_bytes as u64;
+        let elapsed_micros = elapsed.as_micros() as u64;
         let key = &*self.key;
         let is_error = self.code != Code::Ok;
+
         insight.count(
             shard,
             &Request {
@@ -166,61 +181,66 @@ impl<'a, M: MemberApi> Observation<'a, M> {
                 is_write,
                 is_error,
                 is_conflict,
-                bytes,
-                micros,
+                bytes: (request_bytes, response_bytes),
+                micros: elapsed_micros,
                 revision,
             },
         );
-        if took >= SLOW || self.response_bytes >= LARGE_BYTES {
-            let slow = SlowRequest {
-                start: mainstay_insight::now() - took.as_millis() as i64,
-                micros,
+
+        if elapsed >= SLOW_REQUEST_THRESHOLD || self.response_bytes >= SLOW_RESPONSE_BYTES {
+            let slow_request = SlowRequest {
+                start: mainstay_insight::now() - elapsed.as_millis() as i64,
+                micros: elapsed_micros,
                 client: client.to_string(),
                 operation: operation.to_owned(),
                 key: Bytes::copy_from_slice(short_name(key)),
-                request_bytes: bytes.0,
-                response_bytes: bytes.1,
+                request_bytes,
+                response_bytes,
                 error: if is_error { self.code.name().to_owned() } else { String::new() },
-                stages: self.stages(took),
+                stages: self.stages(elapsed),
                 trace_id: self
                     .parent()
-                    .map(|it| format!("{:032x}", it.trace_id))
+                    .map(|parent| format!("{:032x}", parent.trace_id))
                     .unwrap_or_default(),
             };
-            insight.add_slow(shard, slow);
+            insight.add_slow(shard, slow_request);
         }
     }
 
-    /// Divides the duration. A wait that no delay of this member explains was one for the others.
-    fn stages(&self, took: Duration) -> Vec<Stage> {
+    /// Splits the call's duration into stages. Waiting time that is not explained by this member's
+    /// disk or applier is attributed to the quorum.
+    // RENAME stages=split_into_stages
+    fn stages(&self, elapsed: Duration) -> Vec<Stage> {
         let member = self.services.member();
-        let end = self.start + took;
-        let waits = !matches!(self.operation, "compact" | "login" | "auth" | "");
-        let confirmed = self.confirmed.unwrap_or(end);
-        let read_from = self.read_from.unwrap_or(end);
-        let waited = confirmed - self.start;
-        let [disk, apply] = member.delays(took).map(|delay| delay.min(waited));
-        let apply = apply.min(waited - disk);
-        let rest = if waits && member.membership().members().count() > 1 {
+        let end = self.start + elapsed;
+        let waits_for_quorum = !matches!(self.operation, "compact" | "login" | "auth" | "");
+        let read_barrier_end = self.read_barrier_end.unwrap_or(end);
+        let read_start = self.read_start.unwrap_or(end);
+
+        let wait_time = read_barrier_end - self.start;
+        let [disk_time, apply_time] = member.delays(elapsed).map(|delay| delay.min(wait_time));
+        let apply_time = apply_time.min(wait_time - disk_time);
+        let remainder_kind = if waits_for_quorum && member.membership().members().count() > 1 {
             Kind::Quorum
         } else {
             Kind::Other
         };
-        let all = [
-            (Kind::Disk, disk),
-            (rest, waited - disk - apply),
-            (Kind::Apply, apply),
-            (Kind::Queue, read_from - confirmed),
-            (Kind::Read, end - read_from),
+
+        let durations = [
+            (Kind::Disk, disk_time),
+            (remainder_kind, wait_time - disk_time - apply_time),
+            (Kind::Apply, apply_time),
+            (Kind::Queue, read_start - read_barrier_end),
+            (Kind::Read, end - read_start),
         ];
-        let stage = |(kind, time): (Kind, Duration)| Stage {
+        let to_stage = |(kind, duration): (Kind, Duration)| Stage {
             kind: kind.into(),
-            micros: time.as_micros() as u64,
+            micros: duration.as_micros() as u64,
         };
-        all.into_iter().map(stage).filter(|stage| stage.micros > 0).collect()
+        durations.into_iter().map(to_stage).filter(|stage| stage.micros > 0).collect()
     }
 
-    fn decoded(&self) -> Option<Op> {
+    fn decode_request(&self) -> Option<Op> {
         let request = self.request.clone();
         Some(match self.call.method.rpc {
             Rpc::Range | Rpc::RangeStream => {
@@ -235,138 +255,165 @@ impl<'a, M: MemberApi> Observation<'a, M> {
         })
     }
 
+    // RENAME content=format_request
     fn content(&self) -> Option<String> {
-        Some(match self.decoded()? {
-            Op::RequestRange(it) => loggable::range(&it),
-            Op::RequestPut(it) => loggable::put(&it),
-            Op::RequestDeleteRange(it) => loggable::delete_range(&it),
-            Op::RequestTxn(it) => loggable::txn(&it),
+        Some(match self.decode_request()? {
+            Op::RequestRange(range) => loggable::range(&range),
+            Op::RequestPut(put) => loggable::put(&put),
+            Op::RequestDeleteRange(delete) => loggable::delete_range(&delete),
+            Op::RequestTxn(txn) => loggable::txn(&txn),
         })
     }
 
-    /// Logs etcd's two lines, with its fields. Operators search for both.
-    fn log_if_slow(&self, took: Duration) {
-        let expected = self.services.member().settings().warning_apply;
-        if took > expected
+    /// Logs etcd's two slow-request warnings with the same fields, since operators search for them.
+    fn log_if_slow(&self, elapsed: Duration) {
+        let expected_duration = self.services.member().settings().warning_apply;
+        if elapsed > expected_duration
             && !self.is_write
             && let Some(request) = self.content()
         {
             let response =
-                format!("range_response_count:{} size:{}", self.count, self.response_bytes);
+                format!("range_response_count:{} size:{}", self.key_count, self.response_bytes);
             let prefix = "read-only range ";
-            tracing::warn!(took = ?took, "expected-duration" = ?expected, prefix, request, response, "apply request took too long");
-        }
-        if took > self.services.0.insight.settings.slow_call() {
-            let content = self.content();
-            let mut start = String::new();
-            let since_1970 =
-                SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(took);
-            mainstay_logging::push_timestamp(&mut start, since_1970.as_micros() as i64);
-            let known = |number: i64| if content.is_some() { number } else { -1 };
             tracing::warn!(
-                "start time" = start,
-                "time spent" = ?took,
+                took = ?elapsed,
+                "expected-duration" = ?expected_duration,
+                prefix,
+                request,
+                response,
+                "apply request took too long"
+            );
+        }
+
+        if elapsed > self.services.0.insight.settings.slow_call() {
+            let content = self.content();
+            let mut start_time = String::new();
+            let start_since_epoch =
+                SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(elapsed);
+            mainstay_logging::push_timestamp(&mut start_time, start_since_epoch.as_micros() as i64);
+            let value_or_unknown = |number: i64| if content.is_some() { number } else { -1 };
+
+            tracing::warn!(
+                "start time" = start_time,
+                "time spent" = ?elapsed,
                 remote = self.call.client.address,
                 "response type" = self.call.method.path,
-                "request count" = known(i64::from(self.is_write && self.operation != "delete")),
-                "request size" = known(self.request.len() as i64),
-                "response count" = known(self.count),
-                "response size" = known(self.response_bytes as i64),
+                "request count" = value_or_unknown(i64::from(self.is_write && self.operation != "delete")),
+                "request size" = value_or_unknown(self.request.len() as i64),
+                "response count" = value_or_unknown(self.key_count),
+                "response size" = value_or_unknown(self.response_bytes as i64),
                 "request content" = content.as_deref().unwrap_or_default(),
                 "request stats"
             );
         }
     }
 
+    // RENAME parent=trace_parent
     fn parent(&self) -> Option<TraceParent> {
         TraceParent::parse(self.call.metadata.get("traceparent")?.to_str().ok()?)
     }
 
-    /// Returns the trace, if the call is sampled. As in etcd, the caller's decision wins over the rate.
-    fn trace(&self, took: Duration) -> Option<Trace> {
+    /// Returns a trace if the call is sampled. As in etcd, the sampling decision in the caller's
+    /// `traceparent` overrides the configured rate.
+    fn sample_trace(&self, elapsed: Duration) -> Option<Trace> {
         let parent = self.parent();
-        let inner = &self.services.0;
-        let is_drawn = || {
-            let credit = inner.sampling_credit.get() + inner.insight.settings.sampling_rate();
-            inner.sampling_credit.set(credit % MILLION);
-            credit >= MILLION
+        let is_sampled = if let Some(parent) = parent {
+            parent.is_sampled
+        } else {
+            let services = &self.services.0;
+            let credit = services.sampling_credit.get() + services.insight.settings.sampling_rate();
+            services.sampling_credit.set(credit % SAMPLING_RATE_SCALE);
+            credit >= SAMPLING_RATE_SCALE
         };
-        parent.map_or_else(is_drawn, |parent| parent.is_sampled).then(|| Trace {
+
+        is_sampled.then(|| Trace {
             parent,
             path: self.call.method.path,
-            start: SystemTime::now() - took,
-            took,
+            start: SystemTime::now() - elapsed,
+            took: elapsed,
             code: self.code as i64,
-            request: self.decoded().map(|request| span_of(&request, !self.is_write)),
-            stages: self.stages(took),
+            request: self.decode_request().map(|request| describe_span(&request, !self.is_write)),
+            stages: self.stages(elapsed),
         })
     }
 }
 
-impl<M: MemberApi> Drop for Observation<'_, M> {
+impl<M: MemberApi> Drop for CallObservation<'_, M> {
     fn drop(&mut self) {
-        let took = self.start.elapsed();
+        let elapsed = self.start.elapsed();
         let insight = &self.services.0.insight;
         if insight.counts_requests() && !self.operation.is_empty() {
-            contained(|| self.count(took));
+            contained(|| self.report_to_insight(elapsed));
         }
+
         // The duration of a stream depends on its client.
         if self.call.method.rpc != Rpc::RangeStream {
-            self.log_if_slow(took);
+            self.log_if_slow(elapsed);
         }
+
         if let Some(tracer) = insight.tracer.get() {
-            contained(|| self.trace(took).into_iter().for_each(tracer));
+            contained(|| {
+                if let Some(trace) = self.sample_trace(elapsed) {
+                    tracer(trace);
+                }
+            });
         }
     }
 }
 
-fn has_written(reply: &pb::TxnResponse) -> bool {
-    reply.responses.iter().any(|op| match &op.response {
-        Some(Reply::ResponsePut(_)) => true,
-        Some(Reply::ResponseDeleteRange(delete)) => delete.deleted > 0,
-        Some(Reply::ResponseTxn(nested)) => has_written(nested),
-        Some(Reply::ResponseRange(_)) | None => false,
+fn has_written(response: &pb::TxnResponse) -> bool {
+    response.responses.iter().any(|op| match &op.response {
+        Some(OpResponse::ResponsePut(_)) => true,
+        Some(OpResponse::ResponseDeleteRange(delete)) => delete.deleted > 0,
+        Some(OpResponse::ResponseTxn(nested)) => has_written(nested),
+        Some(OpResponse::ResponseRange(_)) | None => false,
     })
 }
 
 /// Returns the name and the attributes that etcd 3.7 gives the span of a request.
-fn span_of(request: &Op, is_read_only: bool) -> (&'static str, Vec<(&'static str, Attribute)>) {
+fn describe_span(
+    request: &Op,
+    is_read_only: bool,
+) -> (&'static str, Vec<(&'static str, Attribute)>) {
     use Attribute::{Flag, Number, Text};
-    let text = |key: &[u8]| Text(String::from_utf8_lossy(short_name(key)).into_owned());
+    let key_attribute = |key: &[u8]| Text(String::from_utf8_lossy(short_name(key)).into_owned());
+
     match request {
-        Op::RequestRange(it) => {
-            let keys = [("range_begin", text(&it.key)), ("range_end", text(&it.range_end))];
-            let numbers = [("rev", Number(it.revision)), ("limit", Number(it.limit))];
-            (
-                "range",
-                [
-                    keys,
-                    numbers,
-                    [("count_only", Flag(it.count_only)), ("keys_only", Flag(it.keys_only))],
-                ]
-                .concat(),
-            )
+        Op::RequestRange(range) => {
+            let attributes = vec![
+                ("range_begin", key_attribute(&range.key)),
+                ("range_end", key_attribute(&range.range_end)),
+                ("rev", Number(range.revision)),
+                ("limit", Number(range.limit)),
+                ("count_only", Flag(range.count_only)),
+                ("keys_only", Flag(range.keys_only)),
+            ];
+            ("range", attributes)
         }
-        Op::RequestPut(it) => ("put", vec![("key", text(&it.key))]),
-        Op::RequestDeleteRange(it) => (
+        Op::RequestPut(put) => ("put", vec![("key", key_attribute(&put.key))]),
+        Op::RequestDeleteRange(delete) => (
             "delete_range",
-            vec![("range_begin", text(&it.key)), ("range_end", text(&it.range_end))],
+            vec![
+                ("range_begin", key_attribute(&delete.key)),
+                ("range_end", key_attribute(&delete.range_end)),
+            ],
         ),
-        Op::RequestTxn(it) => {
-            let (kind, key, lease) = match it.success.first().and_then(|op| op.request.as_ref()) {
-                Some(Op::RequestRange(it)) => ("range", &it.key[..], 0),
-                Some(Op::RequestPut(it)) => ("put", &it.key[..], it.lease),
-                Some(Op::RequestDeleteRange(it)) => ("delete_range", &it.key[..], 0),
+        Op::RequestTxn(txn) => {
+            let (kind, key, lease) = match txn.success.first().and_then(|op| op.request.as_ref()) {
+                Some(Op::RequestRange(range)) => ("range", &range.key[..], 0),
+                Some(Op::RequestPut(put)) => ("put", &put.key[..], put.lease),
+                Some(Op::RequestDeleteRange(delete)) => ("delete_range", &delete.key[..], 0),
                 Some(Op::RequestTxn(_)) | None => ("", &[][..], 0),
             };
+            let compare_key: &[u8] = txn.compare.first().map_or(&[], |compare| &compare.key);
             let attributes = vec![
-                ("compare_first_key", text(it.compare.first().map_or(&[], |it| &it.key))),
-                ("success_first_key", text(key)),
+                ("compare_first_key", key_attribute(compare_key)),
+                ("success_first_key", key_attribute(key)),
                 ("success_first_type", Text(kind.to_owned())),
                 ("success_first_lease", Number(lease)),
-                ("compare_len", Number(it.compare.len() as i64)),
-                ("success_len", Number(it.success.len() as i64)),
-                ("failure_len", Number(it.failure.len() as i64)),
+                ("compare_len", Number(txn.compare.len() as i64)),
+                ("success_len", Number(txn.success.len() as i64)),
+                ("failure_len", Number(txn.failure.len() as i64)),
                 ("read_only", Flag(is_read_only)),
             ];
             ("txn", attributes)

@@ -1,4 +1,4 @@
-//! Validation and order of the peer URLs of a new member, as in etcd (`types.NewURLs`).
+//! Validates and sorts a member's peer URLs, like etcd's `types.NewURLs`.
 
 use std::net::Ipv6Addr;
 
@@ -7,68 +7,80 @@ use mainstay_types::url::{Scheme, split_authority, split_host_port};
 /// Returns the URLs trimmed and sorted. Returns `None` if one of them is not a valid peer URL, or
 /// if there are none.
 ///
-/// Valid are `http` and `https` with host and port and no path, and `unix` and `unixs`.
-pub(crate) fn peer_urls(given: &[String]) -> Option<Vec<String>> {
-    let urls: Option<Vec<String>> = given.iter().map(|url| peer_url(url.trim())).collect();
+/// A valid URL is either `http` or `https` with a host, a port and no path, or `unix` or `unixs`.
+pub(crate) fn normalize_peer_urls(raw_urls: &[String]) -> Option<Vec<String>> {
+    let urls: Option<Vec<String>> =
+        raw_urls.iter().map(|url| normalize_peer_url(url.trim())).collect();
     let mut urls = urls.filter(|urls| !urls.is_empty())?;
     urls.sort_unstable();
     Some(urls)
 }
 
-fn peer_url(url: &str) -> Option<String> {
+fn normalize_peer_url(url: &str) -> Option<String> {
     // Control characters and white space are not valid in URLs.
-    if url.bytes().any(|b| b.is_ascii_control() || b.is_ascii_whitespace()) {
+    if url.bytes().any(|byte| byte.is_ascii_control() || byte.is_ascii_whitespace()) {
         return None;
     }
-    let (scheme, rest) = url.split_once(':')?;
+
+    let (scheme, after_scheme) = url.split_once(':')?;
     let scheme = Scheme::from_name(&scheme.to_ascii_lowercase())?;
-    let (user, address, behind) = rest.strip_prefix("//").map_or((None, "", rest), split_authority);
-    let has_form =
-        scheme.is_socket() || split_host_port(address).is_some() && !behind.starts_with('/');
-    // An upstream member ends, at every start, if its `url.Parse` refuses the URL of a peer.
-    let is_parsed = has_whole_escapes(rest)
-        && user.is_none_or(|user| consists_of(user, ":%@"))
+    let (user, address, suffix) =
+        after_scheme.strip_prefix("//").map_or((None, "", after_scheme), split_authority);
+
+    let has_valid_form =
+        scheme.is_socket() || (split_host_port(address).is_some() && !suffix.starts_with('/'));
+    // An upstream member crashes at every startup if Go's `url.Parse` rejects a peer's URL.
+    let is_parsable_by_go = has_valid_percent_escapes(after_scheme)
+        && user.is_none_or(|user| has_only_url_chars(user, ":%@"))
         && is_host_and_port(address);
-    (has_form && is_parsed).then(|| format!("{}:{rest}", scheme.name()))
+    (has_valid_form && is_parsable_by_go).then(|| format!("{}:{after_scheme}", scheme.name()))
 }
 
-/// Returns whether the text has only letters, digits, the marks of RFC 3986 2.2 and 2.3 that
-/// separate nothing, and `more`.
-fn consists_of(text: &str, more: &str) -> bool {
-    text.chars()
-        .all(|c| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=".contains(c) || more.contains(c))
+/// Returns whether `text` contains only unreserved characters (RFC 3986 2.3), sub-delimiters
+/// (RFC 3986 2.2) and `extra_chars`.
+fn has_only_url_chars(text: &str, extra_chars: &str) -> bool {
+    text.chars().all(|c| {
+        c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=".contains(c) || extra_chars.contains(c)
+    })
 }
 
-fn has_whole_escapes(text: &str) -> bool {
+fn has_valid_percent_escapes(text: &str) -> bool {
     text.split('%')
         .skip(1)
         .all(|rest| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
 }
 
-/// Checks `host`, `[v6]` or `[v6%25zone]`, each with a port number or without.
+/// Returns whether `address` is `host`, `[v6]` or `[v6%25zone]`, with an optional port.
 fn is_host_and_port(address: &str) -> bool {
     let (host, port) = split_host_port(address).unwrap_or((address, ""));
-    let is_host = if address.starts_with('[') {
+    let is_valid_host = if address.starts_with('[') {
         let (ip, zone) = host.split_once("%25").unwrap_or((host, "none"));
-        ip.parse::<Ipv6Addr>().is_ok() && !zone.is_empty() && consists_of(zone, "")
+        ip.parse::<Ipv6Addr>().is_ok() && !zone.is_empty() && has_only_url_chars(zone, "")
     } else {
-        consists_of(&host.replace(|c: char| !c.is_ascii(), ""), "")
+        has_only_url_chars(&host.replace(|c: char| !c.is_ascii(), ""), "")
     };
-    is_host && port.bytes().all(|b| b.is_ascii_digit())
+    is_valid_host && port.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn normalize(urls: &[&str]) -> Option<Vec<String>> {
+        normalize_peer_urls(&urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>())
+    }
+
     #[test]
-    fn urls_are_checked_and_sorted() {
-        let read = |urls: &[&str]| {
-            peer_urls(&urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>())
-        };
-        let good = |urls: &[&str]| Some(urls.iter().map(|url| (*url).to_owned()).collect());
-        assert_eq!(read(&["http://b:1", " http://a:2 "]), good(&["http://a:2", "http://b:1"]));
-        for same in [
+    fn peer_urls_are_trimmed_and_sorted() {
+        assert_eq!(
+            normalize(&["http://b:1", " http://a:2 "]).unwrap(),
+            ["http://a:2", "http://b:1"]
+        );
+    }
+
+    #[test]
+    fn valid_peer_urls_are_accepted_unchanged() {
+        for url in [
             "https://[::1]:2380",
             "http://:2380",
             "http://a:",
@@ -79,10 +91,18 @@ mod tests {
             "unix:localhost:m1",
             "http://[fe80::1%25eth0]:2380",
         ] {
-            assert_eq!(read(&[same]), good(&[same]), "{same}");
+            assert_eq!(normalize(&[url]), Some(vec![url.to_owned()]), "{url}");
         }
-        assert_eq!(read(&["HTTP://a:1"]), good(&["http://a:1"]));
-        for bad in [
+    }
+
+    #[test]
+    fn peer_url_scheme_is_lowercased() {
+        assert_eq!(normalize(&["HTTP://a:1"]).unwrap(), ["http://a:1"]);
+    }
+
+    #[test]
+    fn invalid_peer_urls_are_rejected() {
+        for urls in [
             &[][..],
             &[""],
             &["127.0.0.1:2380"],
@@ -109,7 +129,7 @@ mod tests {
             &["unix:///a%zz"],
             &["http://a:1", "http://a"],
         ] {
-            assert_eq!(read(bad), None, "{bad:?}");
+            assert_eq!(normalize(urls), None, "{urls:?}");
         }
     }
 }

@@ -1,7 +1,8 @@
-//! `--prefix-quota`, which refuses new keys below a prefix that is full.
+//! Enforces `--prefix-quota` by rejecting new keys under a prefix that has reached its quota.
 //!
-//! The member checks before it proposes, and never when it applies, so members cannot diverge. Writes
-//! in flight may exceed the quota. Updates pass, because Kubernetes updates an object to delete it.
+//! The quota is checked before proposing and never on apply, so members cannot diverge. In-flight
+//! writes may therefore exceed it. Updates are always allowed, because Kubernetes updates an object
+//! in order to delete it.
 
 use mainstay_grpc::{Code, Status};
 use mainstay_insight::live_bytes;
@@ -11,55 +12,60 @@ use super::Services;
 use crate::authz::Authorized;
 use crate::member::MemberApi;
 
-type KeyTest<'a> = &'a dyn Fn(&[u8]) -> bool;
+type KeyPredicate<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 impl<M: MemberApi> Services<M> {
-    /// Refuses a write that may create a key below a full prefix. `puts_any` returns whether the
-    /// write may put a key that passes a test.
+    /// Rejects a write that may create a key under a prefix that has reached its quota.
+    /// `puts_matching_key` returns whether the write may put a key that matches a predicate.
     pub(super) async fn check_prefix_quotas<T>(
         &self,
-        permitted: &Authorized<T>,
-        puts_any: impl Fn(KeyTest<'_>) -> bool,
+        authorized: &Authorized<T>,
+        puts_matching_key: impl Fn(KeyPredicate<'_>) -> bool,
     ) -> Result<(), Status> {
-        let exceeded = || {
+        let find_exceeded_quota = || {
             let quotas = self.0.insight.settings.prefix_quotas();
-            let mut touched =
-                quotas.iter().filter(|it| puts_any(&|key| key.starts_with(it.prefix.as_bytes())));
-            let full = touched.find(|quota| {
-                let index = self.member().key_index(permitted);
+            let mut affected_quotas = quotas
+                .iter()
+                .filter(|quota| puts_matching_key(&|key| key.starts_with(quota.prefix.as_bytes())));
+            let exceeded_quota = affected_quotas.find(|quota| {
+                let index = self.member().key_index(authorized);
                 let prefix = quota.prefix.as_bytes();
-                puts_any(&|key| key.starts_with(prefix) && index.get(key).is_none())
+                puts_matching_key(&|key| key.starts_with(prefix) && index.get(key).is_none())
                     && live_bytes(&index, prefix) >= quota.bytes
             });
-            full.map(|quota| (quota.prefix.escape_debug().to_string(), quota.bytes))
+            exceeded_quota.map(|quota| (quota.prefix.escape_debug().to_string(), quota.bytes))
         };
-        if exceeded().is_none() {
+        if find_exceeded_quota().is_none() {
             return Ok(());
         }
-        // A member that lags may lack the key, or the deletions that have made room.
+
+        // A lagging member may not have the key yet, or the deletions that freed up space.
         Box::pin(self.member().linearizable()).await?;
-        let Some((prefix, bytes)) = exceeded() else { return Ok(()) };
-        // One line at the first refusal, and ever fewer after it.
-        if (self.registry().prefix_refusals.inc() + 1).is_power_of_two() {
+        let Some((prefix, quota_bytes)) = find_exceeded_quota() else { return Ok(()) };
+
+        // Log with exponential backoff: on the 1st, 2nd, 4th, 8th rejection, and so on.
+        let rejection_count = self.registry().prefix_refusals.inc() + 1;
+        if rejection_count.is_power_of_two() {
             tracing::warn!(
                 prefix,
-                "quota-bytes" = bytes,
+                "quota-bytes" = quota_bytes,
                 "rejected a new key: its prefix is at its quota"
             );
         }
+
         let advice = "delete keys, or raise --prefix-quota";
         Err(Status::new(
             Code::ResourceExhausted,
-            format!("mainstay: {prefix} is at its quota of {bytes} bytes: {advice}"),
+            format!("mainstay: {prefix} is at its quota of {quota_bytes} bytes: {advice}"),
         ))
     }
 }
 
-/// Returns whether some branch of a transaction puts a key that passes the test.
-pub(super) fn puts_any(txn: &pb::TxnRequest, test: KeyTest<'_>) -> bool {
+/// Returns whether any branch of a transaction puts a key that matches `predicate`.
+pub(super) fn puts_matching_key(txn: &pb::TxnRequest, predicate: KeyPredicate<'_>) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Op::RequestPut(put)) => test(&put.key),
-        Some(Op::RequestTxn(nested)) => puts_any(nested, test),
+        Some(Op::RequestPut(put)) => predicate(&put.key),
+        Some(Op::RequestTxn(nested_txn)) => puts_matching_key(nested_txn, predicate),
         _ => false,
     })
 }

@@ -1,4 +1,5 @@
-//! `mainstaypb.Upgrade`: keeps the cluster version until an operator finalizes the upgrade.
+//! The `mainstaypb.Upgrade` service. The cluster version stays unchanged until an operator
+//! finalizes the upgrade.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Code, Status};
@@ -13,12 +14,12 @@ use super::codec::{decode, encode};
 use crate::authz::Caller;
 use crate::member::MemberApi;
 
-/// Response of a member about its version.
+/// The versions reported by one member.
 struct VersionReport {
     member: MemberVersion,
     is_learner: bool,
-    /// Cluster version that the member knows.
-    cluster: Option<Version>,
+    /// The cluster version according to that member.
+    cluster_version: Option<Version>,
 }
 
 impl<M: MemberApi> Services<M> {
@@ -31,22 +32,25 @@ impl<M: MemberApi> Services<M> {
         let request: mainstaypb::StatusRequest = decode(request)?;
         self.authorize(caller, request).await?;
         self.member().linearizable().await?;
-        let answered = self.versions().await;
-        let members: Vec<MemberVersion> = answered.iter().map(|a| a.member.clone()).collect();
-        let cluster = self.member().membership();
-        let target = versions::finalized_version(&cluster, &members).ok();
-        let reply = mainstaypb::StatusResponse {
+
+        let reports = self.versions().await;
+        let members: Vec<MemberVersion> =
+            reports.iter().map(|report| report.member.clone()).collect();
+        let membership = self.member().membership();
+        let target = versions::finalized_version(&membership, &members).ok();
+
+        let response = mainstaypb::StatusResponse {
             header: Some(self.header()),
-            cluster_version: text(cluster.version()),
-            storage_version: text(self.member().storage_version()),
-            members: answered.into_iter().map(to_proto).collect(),
-            holds: versions::upgrade_blockers(&cluster, &members)
+            cluster_version: format_version(membership.version()),
+            storage_version: format_version(self.member().storage_version()),
+            members: reports.into_iter().map(report_to_proto).collect(),
+            holds: versions::upgrade_blockers(&membership, &members)
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            target_version: text(target),
+            target_version: format_version(target),
         };
-        encode(out, &reply)
+        encode(out, &response)
     }
 
     pub(super) async fn upgrade_finalize(
@@ -58,66 +62,84 @@ impl<M: MemberApi> Services<M> {
         let request: mainstaypb::FinalizeRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
         self.member().linearizable().await?;
-        let answered = self.versions().await;
-        let members: Vec<MemberVersion> = answered.into_iter().map(|a| a.member).collect();
-        let cluster = self.member().membership();
-        let target = versions::finalized_version(&cluster, &members).map_err(|hold| {
-            let text = format!("mainstay: the cluster version cannot be finalized: {hold}");
-            Status::new(Code::FailedPrecondition, text)
+
+        let reports = self.versions().await;
+        let members: Vec<MemberVersion> = reports.into_iter().map(|report| report.member).collect();
+        let membership = self.member().membership();
+        let target = versions::finalized_version(&membership, &members).map_err(|blocker| {
+            let message = format!("mainstay: the cluster version cannot be finalized: {blocker}");
+            Status::new(Code::FailedPrecondition, message)
         })?;
-        let previous = cluster.version();
-        if previous != Some(target) {
+
+        let previous_version = membership.version();
+        if previous_version != Some(target) {
             tracing::info!(
-                from = text(previous),
+                from = format_version(previous_version),
                 to = %target,
                 "setting the cluster version, as requested"
             );
             self.member().set_cluster_version(request.map(target)).await?;
         }
-        let reply = mainstaypb::FinalizeResponse {
+
+        let response = mainstaypb::FinalizeResponse {
             header: Some(self.header()),
             cluster_version: target.to_string(),
-            previous_version: text(previous),
+            previous_version: format_version(previous_version),
         };
-        encode(out, &reply)
+        encode(out, &response)
     }
 
-    /// Returns the versions of all members. Asks them in parallel.
+    /// Queries the versions of all members concurrently.
+    // RENAME versions=fetch_member_versions
     async fn versions(&self) -> Vec<VersionReport> {
-        let member = self.member();
-        let own = member.identity().member;
-        let cluster = member.membership();
-        let asked: Vec<_> = cluster
-            .members()
-            .map(|of| (of, (of.id != own).then(|| member.call(of.id, PeerCall::Version))))
-            .collect();
-        let deadline = Instant::now() + member.settings().request_timeout / 2;
-        let mut answered = Vec::with_capacity(asked.len());
-        for (of, answer) in asked {
-            let (server, known) = match answer {
-                None => (Some(ETCD_VERSION), cluster.version()),
-                Some(answer) => match timeout_at(deadline, answer).await {
+        let local_member = self.member();
+        let local_id = local_member.identity().member;
+        let membership = local_member.membership();
+
+        let mut queries = Vec::new();
+        for member in membership.members() {
+            let pending_response = if member.id == local_id {
+                None
+            } else {
+                Some(local_member.call(member.id, PeerCall::Version))
+            };
+            queries.push((member, pending_response));
+        }
+
+        let deadline = Instant::now() + local_member.settings().request_timeout / 2;
+        let mut reports = Vec::with_capacity(queries.len());
+        for (member, pending_response) in queries {
+            let (server_version, cluster_version) = match pending_response {
+                None => (Some(ETCD_VERSION), membership.version()),
+                Some(response) => match timeout_at(deadline, response).await {
                     Ok(Ok(Ok(PeerAnswer::Version { server, cluster }))) => (Some(server), cluster),
                     _ => (None, None),
                 },
             };
-            let member = MemberVersion { id: of.id, name: of.name.clone(), server };
-            answered.push(VersionReport { member, is_learner: of.is_learner, cluster: known });
+            reports.push(VersionReport {
+                member: MemberVersion {
+                    id: member.id,
+                    name: member.name.clone(),
+                    server: server_version,
+                },
+                is_learner: member.is_learner,
+                cluster_version,
+            });
         }
-        answered
+        reports
     }
 }
 
-fn to_proto(answered: VersionReport) -> mainstaypb::MemberVersion {
+fn report_to_proto(report: VersionReport) -> mainstaypb::MemberVersion {
     mainstaypb::MemberVersion {
-        id: answered.member.id.0,
-        name: answered.member.name,
-        is_learner: answered.is_learner,
-        server_version: text(answered.member.server),
-        cluster_version: text(answered.cluster),
+        id: report.member.id.0,
+        name: report.member.name,
+        is_learner: report.is_learner,
+        server_version: format_version(report.member.server),
+        cluster_version: format_version(report.cluster_version),
     }
 }
 
-fn text(version: Option<Version>) -> String {
+fn format_version(version: Option<Version>) -> String {
     version.map(|version| version.to_string()).unwrap_or_default()
 }

@@ -1,12 +1,13 @@
-//! Waiting queue for locks and elections, whose caller may disconnect.
+//! The wait queue for locks and elections, including cleanup after a caller disconnects.
 //!
-//! The holder of a lock, or the leader of an election, owns the oldest key below a prefix. Other
-//! callers create a key and wait until all older keys are deleted. A caller that disconnects while it
-//! waits gives up its key.
+//! The holder of a lock, or the leader of an election, owns the oldest key under a prefix. Other
+//! callers create a key and wait until all older keys are deleted. If a caller disconnects while it
+//! waits, its key is deleted.
 //!
-//! A caller may repeat its call on another member, with the same lease and so with the same key. A
-//! member that lags must not delete that key, or two callers hold the lock. So, as in etcd, a
-//! call ends with its caller until the wait begins, and keeps its key once the wait has ended.
+//! A caller may retry on another member with the same lease, and therefore the same key. A lagging
+//! member must not delete that key, or two callers could hold the lock. So, as in etcd, only a
+//! disconnect during the wait deletes the key. Before the wait the call is simply dropped, and
+//! after the wait the key is kept.
 
 use std::future::Future;
 
@@ -15,72 +16,82 @@ use tokio::sync::oneshot;
 
 /// A key in the queue.
 pub(super) trait QueueEntry: 'static {
-    /// Response for the caller once the key is the first.
-    type Reply: 'static;
+    /// The response that the caller receives once its key is first in the queue.
+    type Response: 'static;
 
-    /// Waits until the key is the first.
-    fn wait_until_first(&mut self) -> impl Future<Output = Result<Self::Reply, Status>>;
+    /// Waits until the key is first in the queue.
+    fn wait_until_first(&mut self) -> impl Future<Output = Result<Self::Response, Status>>;
 
-    /// Gives up the key, because the caller is gone or waiting has failed.
-    fn give_up(&mut self, caller: CallerState) -> impl Future<Output = ()>;
+    /// Withdraws from the queue, because the caller disconnected or the wait failed.
+    fn withdraw(&mut self, caller_state: CallerState) -> impl Future<Output = ()>;
 }
 
-/// Whether the caller is still connected when its key is given up.
+/// Whether the caller is still connected when its key is withdrawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallerState {
     Connected,
     Disconnected,
 }
 
-/// Creates a key and waits until it is the first. `lease` is that of the request. A call without one
-/// cannot be repeated, so its key is given up whenever its caller leaves.
-pub(super) async fn wait_in_queue<P: QueueEntry>(
+/// Creates a key and waits until it is first in the queue.
+///
+/// `lease` is the lease ID from the request. If it is 0, no retry can reuse the key, so the key is
+/// withdrawn no matter when the caller disconnects.
+pub(super) async fn wait_in_queue<E: QueueEntry>(
     lease: i64,
-    enter: impl Future<Output = Result<P, Status>> + 'static,
-    stopped: impl Future<Output = Status> + 'static,
-) -> Result<P::Reply, Status> {
+    enqueue: impl Future<Output = Result<E, Status>> + 'static,
+    shutdown: impl Future<Output = Status> + 'static,
+) -> Result<E::Response, Status> {
     let (sender, receiver) = oneshot::channel();
+    // Wait in a separate task, which can still clean up after this future is dropped.
     if lease == 0 {
-        drop(tokio::task::spawn_local(async move {
-            match enter.await {
-                Ok(entry) => wait(entry, stopped, sender, false).await,
-                // If the caller is gone, the error is dropped.
-                Err(status) => drop(sender.send(Err(status))),
+        tokio::task::spawn_local(async move {
+            match enqueue.await {
+                Ok(entry) => wait_and_respond(entry, shutdown, sender, false).await,
+                Err(status) => {
+                    // Sending fails only if the caller has disconnected.
+                    let _ = sender.send(Err(status));
+                }
             }
-        }));
+        });
     } else {
-        drop(tokio::task::spawn_local(wait(enter.await?, stopped, sender, true)));
+        let entry = enqueue.await?;
+        tokio::task::spawn_local(wait_and_respond(entry, shutdown, sender, true));
     }
-    receiver.await.unwrap_or_else(|_| Err(gone()))
+
+    receiver.await.unwrap_or_else(|_| Err(canceled_status()))
 }
 
-/// Waits until the key is the first, and tells the caller. Gives the key up if the caller leaves.
-async fn wait<P: QueueEntry>(
-    mut entry: P,
-    stopped: impl Future<Output = Status>,
-    mut sender: oneshot::Sender<Result<P::Reply, Status>>,
-    may_be_repeated: bool,
+/// Waits until the key is first and sends the response. Withdraws if the caller disconnects.
+async fn wait_and_respond<E: QueueEntry>(
+    mut entry: E,
+    shutdown: impl Future<Output = Status>,
+    mut sender: oneshot::Sender<Result<E::Response, Status>>,
+    may_be_retried: bool,
 ) {
-    let waited = tokio::select! {
+    let result = tokio::select! {
         biased;
-        waited = entry.wait_until_first() => waited.map_err(|status| (CallerState::Connected, status)),
-        () = sender.closed() => Err((CallerState::Disconnected, gone())),
-        status = stopped => Err((CallerState::Disconnected, status)),
+        result = entry.wait_until_first() => {
+            result.map_err(|status| (CallerState::Connected, status))
+        }
+        () = sender.closed() => Err((CallerState::Disconnected, canceled_status())),
+        status = shutdown => Err((CallerState::Disconnected, status)),
     };
-    match waited {
-        Ok(reply) => {
-            if sender.send(Ok(reply)).is_err() && !may_be_repeated {
-                entry.give_up(CallerState::Disconnected).await;
+
+    match result {
+        Ok(response) => {
+            if sender.send(Ok(response)).is_err() && !may_be_retried {
+                entry.withdraw(CallerState::Disconnected).await;
             }
         }
-        Err((caller, status)) => {
-            entry.give_up(caller).await;
+        Err((caller_state, status)) => {
+            entry.withdraw(caller_state).await;
             let _ = sender.send(Err(status));
         }
     }
 }
 
-fn gone() -> Status {
+fn canceled_status() -> Status {
     Status::new(Code::Canceled, "context canceled")
 }
 
@@ -92,55 +103,96 @@ mod tests {
 
     use super::*;
 
-    /// A key that is first at once or never, and notes whether it was given up.
-    struct Key {
+    /// An entry that is first either immediately or never, and records whether it was withdrawn.
+    struct FakeQueueEntry {
         is_first: bool,
-        is_given_up: Rc<Cell<bool>>,
+        is_withdrawn: Rc<Cell<bool>>,
     }
 
-    impl QueueEntry for Key {
-        type Reply = ();
+    impl QueueEntry for FakeQueueEntry {
+        type Response = ();
 
         async fn wait_until_first(&mut self) -> Result<(), Status> {
             if self.is_first { Ok(()) } else { pending().await }
         }
 
-        async fn give_up(&mut self, _: CallerState) {
-            self.is_given_up.set(true);
+        async fn withdraw(&mut self, _: CallerState) {
+            self.is_withdrawn.set(true);
         }
     }
 
-    /// Lets the caller leave before the key exists or, with `is_slow` false, just afterwards. Returns
-    /// whether the key is created, and whether it is given up.
-    fn abandon(lease: i64, is_slow: bool, is_first: bool) -> [bool; 2] {
-        let key = Key { is_first, is_given_up: Rc::default() };
-        let outcome = [Rc::<Cell<bool>>::default(), Rc::clone(&key.is_given_up)];
-        let is_created = Rc::clone(&outcome[0]);
-        let enter = async move {
-            if is_slow {
+    #[derive(PartialEq)]
+    enum Disconnect {
+        BeforeEnqueue,
+        AfterEnqueue,
+    }
+
+    #[derive(PartialEq)]
+    enum QueuePosition {
+        First,
+        Waiting,
+    }
+
+    #[derive(Debug, PartialEq)]
+    struct KeyOutcome {
+        is_created: bool,
+        is_withdrawn: bool,
+    }
+
+    /// Drops a call after polling it once, and returns what happened to its key.
+    fn abandon_call(lease: i64, disconnect: Disconnect, position: QueuePosition) -> KeyOutcome {
+        let is_created = Rc::new(Cell::new(false));
+        let is_withdrawn = Rc::new(Cell::new(false));
+        let entry = FakeQueueEntry {
+            is_first: position == QueuePosition::First,
+            is_withdrawn: Rc::clone(&is_withdrawn),
+        };
+        let created_flag = Rc::clone(&is_created);
+        let enqueue = async move {
+            if disconnect == Disconnect::BeforeEnqueue {
                 tokio::task::yield_now().await;
             }
-            is_created.set(true);
-            Ok(key)
+            created_flag.set(true);
+            Ok(entry)
         };
+
         let tasks = tokio::task::LocalSet::new();
         tasks.spawn_local(async move {
-            let call = wait_in_queue(lease, enter, pending());
+            let call = wait_in_queue(lease, enqueue, pending());
             tokio::select! {
                 biased;
-                _ = call => panic!("the wait cannot have ended"),
+                _ = call => panic!("the call must not complete on its first poll"),
                 () = async {} => {}
             }
         });
-        tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(tasks);
-        outcome.map(|flag| flag.get())
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(tasks);
+
+        KeyOutcome { is_created: is_created.get(), is_withdrawn: is_withdrawn.get() }
+    }
+
+    /// A retry with the same lease may already hold the lock through this key.
+    #[test]
+    fn disconnect_after_acquiring_lock_keeps_key() {
+        let outcome = abandon_call(7, Disconnect::AfterEnqueue, QueuePosition::First);
+        assert_eq!(outcome, KeyOutcome { is_created: true, is_withdrawn: false });
     }
 
     #[test]
-    fn an_abandoned_call_leaves_the_key_alone_that_its_repetition_may_hold() {
-        assert_eq!(abandon(7, true, true), [false, false], "no write follows the caller's end");
-        assert_eq!(abandon(7, false, true), [true, false], "the key holds the lock");
-        assert_eq!(abandon(7, false, false), [true, true], "the key waits");
-        assert_eq!(abandon(0, true, true), [true, true], "nobody else knows the lease");
+    fn disconnect_before_enqueue_creates_no_lock_key() {
+        let outcome = abandon_call(7, Disconnect::BeforeEnqueue, QueuePosition::First);
+        assert_eq!(outcome, KeyOutcome { is_created: false, is_withdrawn: false });
+    }
+
+    #[test]
+    fn disconnect_while_waiting_for_lock_withdraws_key() {
+        let outcome = abandon_call(7, Disconnect::AfterEnqueue, QueuePosition::Waiting);
+        assert_eq!(outcome, KeyOutcome { is_created: true, is_withdrawn: true });
+    }
+
+    /// The client does not know the lease that was granted for it, so no retry can reuse the key.
+    #[test]
+    fn disconnect_without_lease_withdraws_lock_key() {
+        let outcome = abandon_call(0, Disconnect::BeforeEnqueue, QueuePosition::First);
+        assert_eq!(outcome, KeyOutcome { is_created: true, is_withdrawn: true });
     }
 }

@@ -1,4 +1,4 @@
-//! Tests for the status during a defragmentation.
+//! Tests for the gRPC health status during defragmentation.
 
 use bytes::{Bytes, BytesMut};
 use mainstay_proto::Message as _;
@@ -6,30 +6,39 @@ use mainstay_proto::health::{HealthCheckRequest, HealthCheckResponse};
 
 use super::{Health, check};
 
-/// Returns the status from a check: 1 is serving, 2 is not serving.
-fn told(health: &Health) -> i32 {
+const SERVING: i32 = 1;
+const NOT_SERVING: i32 = 2;
+
+/// Runs a health check and returns the wire value of its status.
+fn check_serving_status(health: &Health) -> i32 {
     let mut out = BytesMut::new();
     let request = Bytes::from(HealthCheckRequest::default().encode_to_vec());
-    check(health, request, &mut out).expect("the one service");
-    HealthCheckResponse::decode(out.freeze()).expect("a response").status
+    check(health, request, &mut out).expect("the default service exists");
+    HealthCheckResponse::decode(out.freeze()).expect("the response is valid").status
 }
 
 #[test]
-fn a_defragmentation_counts_with_the_gate_only() {
+fn health_is_serving_during_defrag_without_feature_gate() {
     let health = Health::new(false);
-    let held = health.defragmenting();
-    assert_eq!(told(&health), 1);
-    drop(held);
+    let _defrag_guard = health.defragmenting();
+    assert_eq!(check_serving_status(&health), SERVING);
+}
+
+#[test]
+fn health_is_not_serving_during_defrag_with_feature_gate() {
     let health = Health::new(true);
     let mut changes = health.subscribe();
-    let one = health.defragmenting();
-    let other = health.defragmenting();
-    assert_eq!(told(&health), 2);
-    assert!(changes.has_changed().expect("its sender lives"), "watchers are told");
+
+    let first_defrag = health.defragmenting();
+    let second_defrag = health.defragmenting();
+    assert_eq!(check_serving_status(&health), NOT_SERVING);
+    assert!(changes.has_changed().expect("the channel is open"), "subscribers must be notified");
     changes.mark_unchanged();
-    drop(one);
-    assert_eq!(told(&health), 2, "another still runs");
-    drop(other);
-    assert_eq!(told(&health), 1);
-    assert!(changes.has_changed().expect("its sender lives"));
+
+    drop(first_defrag);
+    assert_eq!(check_serving_status(&health), NOT_SERVING, "one defragmentation is still running");
+
+    drop(second_defrag);
+    assert_eq!(check_serving_status(&health), SERVING);
+    assert!(changes.has_changed().expect("the channel is open"));
 }

@@ -1,8 +1,11 @@
 //! The Watch service: passes a client's requests to the member's watch hub, and the hub's responses
 //! to the client.
 //!
-//! Each stream is one future, which reads requests only while the hub's outbox has space. So a
-//! client that sends requests without reading responses is paused.
+//! Each stream is one future, which reads requests only while the hub's outbox has space. This
+//! applies backpressure to a client that sends requests without reading the responses.
+//!
+//! `Services` dispatches a stream to `MemberApi::watch`, whose implementation in `local_member.rs`
+//! opens a [`WatchLink`] to the hub and calls [`serve`].
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
@@ -29,17 +32,20 @@ use crate::member::WatchAuthorizer;
 
 /// Connection to the member's watch hub for one stream. Dropping it closes the stream.
 pub(crate) trait WatchLink {
-    /// Ready while the hub accepts another request.
+    /// Returns `Ready` when the hub can accept another request.
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+
     /// Sends a request to the hub.
     fn send(&mut self, command: WatchCommand);
+
     /// Returns the next response, or `None` when the member stops.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Response>>;
-    /// Records in the metrics that a response with `events` events was sent since `begun`.
-    fn sent(&self, _kind: ResponseKind, _events: usize, _begun: Instant) {}
+
+    /// Records metrics for a response whose sending started at `start` and has just finished.
+    fn record_send(&self, _kind: ResponseKind, _event_count: usize, _start: Instant) {}
 }
 
-/// Kind of a response, for the histograms of etcd's send loop.
+/// Selects which of etcd's watch send-loop histograms a response is recorded in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseKind {
     Events,
@@ -47,7 +53,7 @@ pub(crate) enum ResponseKind {
     Progress,
 }
 
-fn kind_of(response: &Response) -> ResponseKind {
+fn classify_response(response: &Response) -> ResponseKind {
     match response.body {
         Body::Events(_) => ResponseKind::Events,
         Body::Progress => ResponseKind::Progress,
@@ -60,34 +66,35 @@ fn kind_of(response: &Response) -> ResponseKind {
 }
 
 /// Serves one stream until the client resets it or the member stops. The stream continues after the
-/// client has closed its side (semantics 6.17). `header` makes the header of each response.
-/// Responses longer than `fragment_bytes` are split for watchers that accept fragments
-/// (`--max-request-bytes` and 512 KiB).
+/// client has closed its side (semantics 6.17). Responses longer than `fragment_bytes`
+/// (`--max-request-bytes` plus 512 KiB) are split for watchers that accept fragments.
 ///
 /// # Errors
-/// A request that cannot be decoded, or `watch canceled` when the member stops.
+/// Fails if a request cannot be decoded or the caller's credential becomes invalid. Returns
+/// `watch canceled` when the member stops.
 pub(crate) async fn serve(
     mut link: impl WatchLink,
-    header: impl Fn() -> Header,
+    make_header: impl Fn() -> Header,
     fragment_bytes: usize,
     mut authorizer: impl WatchAuthorizer,
     mut requests: impl RequestMessages,
     mut responses: impl ResponseSink,
 ) -> Result<(), Status> {
-    let mut writer = Writer::default();
-    let mut turns = FairPoll { responses: 0, open: true };
-    let mut watched = PermittedRanges::default();
+    let mut encoder = MessageEncoder::default();
+    let mut poller = FairPoller { response_streak: 0, is_request_side_open: true };
+    let mut permissions = WatcherPermissions::default();
     let memory = authorizer.client().map(|client| client.memory).unwrap_or_default();
+
     loop {
-        match poll_fn(|cx| turns.poll(cx, &mut link, &mut authorizer, &mut requests)).await {
-            StreamEvent::Changed(outcome) => {
+        match poll_fn(|cx| poller.poll(cx, &mut link, &mut authorizer, &mut requests)).await {
+            StreamEvent::AuthChanged(outcome) => {
                 outcome?;
-                watched.recheck(&authorizer, &mut link);
+                permissions.recheck(&authorizer, &mut link);
             }
-            StreamEvent::Request(None) => turns.open = false,
+            StreamEvent::Request(None) => poller.is_request_side_open = false,
             StreamEvent::Request(Some(request)) => {
                 if let Some(command) =
-                    parse_request(request?, &mut authorizer, &mut watched, &memory)?
+                    parse_request(request?, &mut authorizer, &mut permissions, &memory)?
                 {
                     link.send(command);
                 }
@@ -99,51 +106,53 @@ pub(crate) async fn serve(
                     poll_fn(|cx| Poll::Ready(authorizer.poll_changed(cx))).await
                 {
                     outcome?;
-                    watched.recheck(&authorizer, &mut link);
+                    permissions.recheck(&authorizer, &mut link);
                 }
-                if !watched.allow_response(&mut response, &mut link) {
+
+                if !permissions.filter_response(&mut response, &mut link) {
                     continue;
                 }
-                if watched.needs_recheck && response.body == Body::Created {
-                    watched.recheck_ids(
+                if permissions.needs_recheck && response.body == Body::Created {
+                    permissions.recheck_ids(
                         response.watch_id..=response.watch_id,
                         &authorizer,
                         &mut link,
                     );
                 }
+
                 if let Some(delay) = fail_delay!("beforeSendWatchResponse") {
                     tokio::time::sleep(delay).await;
                 }
-                let begun = Instant::now();
-                response.messages(header(), fragment_bytes, |message| writer.add(message));
-                for (head, tail) in writer.messages.drain(..) {
+                let start = Instant::now();
+                response.messages(make_header(), fragment_bytes, |message| encoder.encode(message));
+                for (head, tail) in encoder.messages.drain(..) {
                     responses.send_parts(head, tail).await;
                 }
-                link.sent(kind_of(&response), response.events().len(), begun);
+                link.record_send(classify_response(&response), response.events().len(), start);
             }
         }
     }
 }
 
 enum StreamEvent {
-    Changed(Result<(), Status>),
+    AuthChanged(Result<(), Status>),
     Request(Option<Result<Bytes, Status>>),
     Response(Option<Response>),
 }
 
 /// Number of responses that are sent before the next check for a request. Most streams have many
 /// events and no requests, and a check costs as much as sending a response.
-const RESPONSES_PER_REQUEST: u32 = 16;
+const RESPONSES_PER_REQUEST_POLL: u32 = 16;
 
 /// Alternates between requests and responses, so that neither starves the other.
-struct FairPoll {
+struct FairPoller {
     /// Number of responses since the last check for requests.
-    responses: u32,
+    response_streak: u32,
     /// Whether the client's side is still open.
-    open: bool,
+    is_request_side_open: bool,
 }
 
-impl FairPoll {
+impl FairPoller {
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -154,20 +163,21 @@ impl FairPoll {
         // Permission changes come first, because later events must not be sent before the
         // permissions are checked again.
         if let Poll::Ready(outcome) = authorizer.poll_changed(cx) {
-            return Poll::Ready(StreamEvent::Changed(outcome));
+            return Poll::Ready(StreamEvent::AuthChanged(outcome));
         }
-        let asks_first = self.responses >= RESPONSES_PER_REQUEST;
-        for asks in [asks_first, !asks_first] {
-            self.responses = if asks { 0 } else { self.responses + 1 };
-            let turn = if !asks {
+
+        let requests_have_priority = self.response_streak >= RESPONSES_PER_REQUEST_POLL;
+        for is_request_turn in [requests_have_priority, !requests_have_priority] {
+            self.response_streak = if is_request_turn { 0 } else { self.response_streak + 1 };
+            let event = if !is_request_turn {
                 link.poll_next(cx).map(StreamEvent::Response)
-            } else if self.open && link.poll_ready(cx).is_ready() {
+            } else if self.is_request_side_open && link.poll_ready(cx).is_ready() {
                 requests.poll_next(cx).map(StreamEvent::Request)
             } else {
                 Poll::Pending
             };
-            if turn.is_ready() {
-                return turn;
+            if event.is_ready() {
+                return event;
             }
         }
         Poll::Pending
@@ -177,13 +187,13 @@ impl FairPoll {
 /// Encodes the heads of messages into one growing buffer. Events are shared and not copied.
 /// Otherwise, ten thousand watchers that read the same history would each hold a copy.
 #[derive(Default)]
-struct Writer {
+struct MessageEncoder {
     buffer: BytesMut,
     messages: Vec<(Bytes, Tail)>,
 }
 
-impl Writer {
-    fn add(&mut self, message: mainstay_watch::Message<'_>) {
+impl MessageEncoder {
+    fn encode(&mut self, message: mainstay_watch::Message<'_>) {
         message.encode_head(&mut self.buffer);
         self.messages.push((self.buffer.split().freeze(), message.tail()));
     }
@@ -191,27 +201,28 @@ impl Writer {
 
 /// Ranges of a stream's watchers, which are checked again when permissions change.
 #[derive(Default)]
-struct PermittedRanges {
-    /// Ranges of requested watchers, in the order in which the hub will answer.
-    requested: VecDeque<Option<Range>>,
+struct WatcherPermissions {
+    /// The ranges of pending create requests, in the order in which the hub will respond. `None`
+    /// stands for a request that is going to be rejected.
+    pending_ranges: VecDeque<Option<WatchedRange>>,
     /// The ordinal and the range of each watcher. See [`WatchCommand::Revoke`].
-    watchers: BTreeMap<i64, (u64, Range)>,
-    /// Number of watchers that were ever created.
-    created: u64,
-    /// Watchers that were cancelled for missing permissions, and the reason for the client.
-    revoked: BTreeMap<i64, Cow<'static, str>>,
-    /// Whether some requested watchers were authorized before the last change of permissions.
+    watchers: BTreeMap<i64, (u64, WatchedRange)>,
+    /// Total number of watchers created on this stream, which is also the next ordinal.
+    created_count: u64,
+    /// The cancel reason of each revoked watcher whose cancellation the hub has yet to confirm.
+    revocations: BTreeMap<i64, Cow<'static, str>>,
+    /// Whether any pending watcher was authorized before the last permission change.
     needs_recheck: bool,
 }
 
-struct Range {
+struct WatchedRange {
     key: Bytes,
     end: Bytes,
-    /// The memory of the watcher.
+    /// Charges the watcher to the client's memory budget.
     _reservation: Reservation,
 }
 
-impl PermittedRanges {
+impl WatcherPermissions {
     /// Checks the permission of every watcher, and cancels those that have lost it.
     fn recheck(&mut self, authorizer: &impl WatchAuthorizer, link: &mut impl WatchLink) {
         self.recheck_ids(i64::MIN..=i64::MAX, authorizer, link);
@@ -223,43 +234,46 @@ impl PermittedRanges {
         authorizer: &impl WatchAuthorizer,
         link: &mut impl WatchLink,
     ) {
-        let revoked = &mut self.revoked;
-        let lost = self.watchers.extract_if(ids, |&watch_id, (_, range)| {
-            let outcome = authorizer.recheck(&range.key, &range.end);
-            outcome.map_err(|reason| revoked.insert(watch_id, reason)).is_err()
+        let revoked_watchers = self.watchers.extract_if(ids, |&watch_id, (_, range)| {
+            let Err(reason) = authorizer.recheck(&range.key, &range.end) else { return false };
+            self.revocations.insert(watch_id, reason);
+            true
         });
-        for (watch_id, (ordinal, _)) in lost {
+        for (watch_id, (ordinal, _)) in revoked_watchers {
             link.send(WatchCommand::Revoke { watch_id, ordinal });
         }
-        // Requested watchers are checked once the hub has created them.
-        self.needs_recheck = !self.requested.is_empty();
+
+        // Pending watchers are checked once the hub has created them.
+        self.needs_recheck = !self.pending_ranges.is_empty();
     }
 
     /// Updates the ranges after a response. Returns `false` if the client may no longer see the
     /// response.
-    fn allow_response(&mut self, response: &mut Response, link: &mut impl WatchLink) -> bool {
+    fn filter_response(&mut self, response: &mut Response, link: &mut impl WatchLink) -> bool {
         match &response.body {
             Body::Created => {
-                if let Some(Some(range)) = self.requested.pop_front() {
-                    self.watchers.insert(response.watch_id, (self.created, range));
+                if let Some(Some(range)) = self.pending_ranges.pop_front() {
+                    self.watchers.insert(response.watch_id, (self.created_count, range));
                 }
-                self.created += 1;
+                self.created_count += 1;
             }
-            Body::Refused(_) => drop(self.requested.pop_front()),
+            Body::Refused(_) => {
+                self.pending_ranges.pop_front();
+            }
             Body::Canceled | Body::Compacted(_) | Body::Failed(_) => {
                 self.watchers.remove(&response.watch_id);
-                if let Some(reason) = self.revoked.remove(&response.watch_id) {
+                if let Some(reason) = self.revocations.remove(&response.watch_id) {
                     response.body = Body::Failed(reason);
                 }
             }
-            // The notification would cover the withheld events of a revoked watcher. The hub
-            // handles the repeated request after it has removed that watcher.
-            Body::Progress if response.watch_id == NO_WATCHER && !self.revoked.is_empty() => {
+            // This notification would imply that a revoked watcher's withheld events were sent.
+            // Request a new one, which the hub handles after it has removed that watcher.
+            Body::Progress if response.watch_id == NO_WATCHER && !self.revocations.is_empty() => {
                 link.send(WatchCommand::Progress);
                 return false;
             }
             Body::Events(_) | Body::Progress => {
-                return !self.revoked.contains_key(&response.watch_id);
+                return !self.revocations.contains_key(&response.watch_id);
             }
         }
         true
@@ -270,51 +284,60 @@ impl PermittedRanges {
 fn parse_request(
     request: Bytes,
     authorizer: &mut impl WatchAuthorizer,
-    watched: &mut PermittedRanges,
+    permissions: &mut WatcherPermissions,
     memory: &Client,
 ) -> Result<Option<WatchCommand>, Status> {
     let request = pb::WatchRequest::decode(request).map_err(|error| {
         Status::internal(format!("grpc: failed to unmarshal the received message: {error}"))
     })?;
-    let ask = match request.request_union {
+
+    let command = match request.request_union {
         None => return Ok(None),
         // etcd checks for a negative revision first, and then the permission.
         Some(RequestUnion::CreateRequest(create)) if create.start_revision < 0 => {
-            watched.requested.push_back(None);
-            WatchCommand::Create(translate_create(create))
+            permissions.pending_ranges.push_back(None);
+            WatchCommand::Create(convert_create_request(create))
         }
         Some(RequestUnion::CreateRequest(create)) => match authorizer.authorize(create) {
-            // Only the order ties a refusal to its request, so the hub sends this response too.
+            // Clients match create responses by order, so rejections also go through the hub.
             Err(reason) => {
-                watched.requested.push_back(None);
+                permissions.pending_ranges.push_back(None);
                 WatchCommand::Refuse(reason)
             }
             Ok(create) => {
                 let (mut create, _) = create.into_parts();
-                let bytes = WATCHER_BYTES + create.key.len() + create.range_end.len();
-                let Some(_reservation) = memory.try_reserve(Account::Calls, bytes) else {
-                    watched.requested.push_back(None);
+                let watcher_bytes = WATCHER_BYTES + create.key.len() + create.range_end.len();
+                let Some(reservation) = memory.try_reserve(Account::Calls, watcher_bytes) else {
+                    permissions.pending_ranges.push_back(None);
                     return Ok(Some(WatchCommand::Refuse(too_many_calls(memory).message)));
                 };
+
                 // A slice would keep the whole request in memory as long as the watcher lives.
                 create.key = Bytes::copy_from_slice(&create.key);
                 create.range_end = Bytes::copy_from_slice(&create.range_end);
                 let key = create.key.clone();
                 let end = create.range_end.clone();
-                watched.requested.push_back(Some(Range { key, end, _reservation }));
-                WatchCommand::Create(translate_create(create))
+                permissions.pending_ranges.push_back(Some(WatchedRange {
+                    key,
+                    end,
+                    _reservation: reservation,
+                }));
+                WatchCommand::Create(convert_create_request(create))
             }
         },
         Some(RequestUnion::CancelRequest(cancel)) => WatchCommand::Cancel(cancel.watch_id),
         Some(RequestUnion::ProgressRequest(_)) => WatchCommand::Progress,
     };
-    Ok(Some(ask))
+    Ok(Some(command))
 }
 
-fn translate_create(create: pb::WatchCreateRequest) -> Create {
-    let filters = |filter: FilterType| create.filters.contains(&(filter as i32));
-    let filters =
-        Filters { no_put: filters(FilterType::Noput), no_delete: filters(FilterType::Nodelete) };
+fn convert_create_request(create: pb::WatchCreateRequest) -> Create {
+    let has_filter = |filter: FilterType| create.filters.contains(&(filter as i32));
+    let filters = Filters {
+        no_put: has_filter(FilterType::Noput),
+        no_delete: has_filter(FilterType::Nodelete),
+    };
+
     // An empty key means the smallest key (semantics 6.1).
     let key = if create.key.is_empty() { Bytes::from_static(b"\0") } else { create.key };
     Create {

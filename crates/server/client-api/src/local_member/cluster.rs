@@ -1,4 +1,4 @@
-//! Membership changes, versions and peer calls of the running member.
+//! Membership changes, version changes and peer calls for [`LocalMember`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +23,8 @@ impl LocalMember {
         field: RequestField,
         request: &impl Message,
     ) -> Result<(), Status> {
-        match self
-            .handle
-            .propose_as(auth_info, field, request)
-            .await
-            .map_err(IntoStatus::into_status)?
-        {
+        let proposal = self.handle.propose_as(auth_info, field, request);
+        match proposal.await.map_err(IntoStatus::into_status)? {
             Reply::Done => Ok(()),
             other => unexpected_reply(other),
         }
@@ -54,19 +50,20 @@ impl Cluster for LocalMember {
     }
 
     async fn change_membership(&self, change: Authorized<Change>) -> Result<Vec<Member>, Status> {
-        let was_alone = self.handle.membership().members().len() == 1;
+        let was_only_member = self.handle.membership().members().len() == 1;
         let members =
             self.handle.change_membership(&change).await.map_err(IntoStatus::into_status)?;
 
-        // If its log loses this entry, only the database keeps the member from recovering alone.
-        if was_alone && let Err(error) = self.handle.commit_backend().await {
+        // If the WAL loses this entry, only the database prevents the member from restarting as
+        // a single-member cluster.
+        if was_only_member && let Err(error) = self.handle.commit_backend().await {
             tracing::warn!(%error, "failed to commit the database after a membership change");
         }
         Ok(members)
     }
 
-    async fn move_leader(&self, to: Authorized<MemberId>) -> Result<(), Status> {
-        self.handle.move_leader(*to).await.map_err(IntoStatus::into_status)
+    async fn move_leader(&self, target: Authorized<MemberId>) -> Result<(), Status> {
+        self.handle.move_leader(*target).await.map_err(IntoStatus::into_status)
     }
 
     async fn set_downgrade(&self, downgrade: Authorized<Downgrade>) -> Result<(), Status> {
@@ -81,7 +78,7 @@ impl Cluster for LocalMember {
         self.propose_and_wait(&auth_info, RequestField::ClusterVersionSet, &request).await
     }
 
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
-        self.handle.transport().call(to, call)
+    fn call(&self, target: MemberId, call: PeerCall) -> PendingAnswer {
+        self.handle.transport().call(target, call)
     }
 }

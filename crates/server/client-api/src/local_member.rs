@@ -1,4 +1,6 @@
-//! Implementation of [`MemberApi`] by the running member, `driver::Handle`.
+//! The production implementation of [`MemberApi`], backed by the runtime's [`Handle`].
+//!
+//! This module sits above both `member` and `services`, neither of which imports it.
 
 mod auth;
 mod cluster;
@@ -27,15 +29,15 @@ use mainstay_watch::{Header, Response};
 
 use crate::api::{IntoStatus, RequestMessages, ResponseSink};
 use crate::authz::Authorized;
-use crate::member::watch::{self, ResponseKind, WatchLink};
 use crate::member::{
     Cluster as _, HashKv, IfLeader, MemberApi, NextKey, RaftStatus, RangeResult, Settings,
     StoreSizes, TokenOwner, WatchAuthorizer,
 };
+use crate::services::watch::{self, ResponseKind, WatchLink};
 
 pub use auth::Login;
 
-/// The running member, as the services use it. Clones share it.
+/// The member running in this process, as seen by the services. Clones share the same member.
 #[derive(Clone)]
 pub struct LocalMember {
     handle: Handle,
@@ -45,7 +47,7 @@ pub struct LocalMember {
 }
 
 impl LocalMember {
-    /// Wraps `handle`.
+    /// Wraps a runtime handle, using simple tokens and strict reconfiguration checks.
     pub fn new(handle: Handle) -> LocalMember {
         let options = handle.options();
         let quota = mainstay_apply::quota::Quota::from_flag(options.quota_bytes);
@@ -57,6 +59,7 @@ impl LocalMember {
             quota_bytes: quota.limit(),
             warning_apply: options.warning_apply,
         };
+
         LocalMember {
             handle,
             settings: Arc::new(settings),
@@ -71,7 +74,7 @@ impl LocalMember {
         LocalMember { strict_reconfig, ..self }
     }
 
-    /// Sets how clients log in: bcrypt cost and kind of tokens.
+    /// Sets the login configuration: the bcrypt cost and the token type.
     #[must_use]
     pub fn with_login(self, login: Login) -> LocalMember {
         LocalMember { login: Arc::new(login), ..self }
@@ -82,39 +85,43 @@ impl LocalMember {
         request.recheck(self.handle.auth_enabled(), || self.handle.auth().revision())
     }
 
-    /// Returns whether this member is a learner. The first comparison is cheap and settles most
-    /// calls: a leader is never a learner.
+    /// Returns whether this member is a learner. A leader never is, which saves the membership
+    /// lookup on the leader.
     fn is_learner(&self, leader: MemberId) -> bool {
-        let own = self.handle.identity().member;
-        let learns = |member: &mainstay_membership::Member| member.is_learner;
-        leader != own && self.membership().member(own).is_some_and(learns)
+        let local_id = self.handle.identity().member;
+        leader != local_id
+            && self.membership().member(local_id).is_some_and(|member| member.is_learner)
     }
 
-    /// Returns `answer` for a lease that this member does not count down. If the lease exists
-    /// anyway, this member has just lost the leadership, and the caller has to ask the new leader.
-    fn recheck_leadership<T>(&self, lease: LeaseId, answer: T) -> IfLeader<T> {
-        let known = self.handle.lease_table().contains(lease);
-        if known || !self.handle.leads() { IfLeader::NotLeader } else { IfLeader::Done(answer) }
+    /// Returns `not_found` for a lease whose expiry this member is not tracking. If the lease does
+    /// exist, this member has just lost leadership, and the request must go to the new leader.
+    fn recheck_leadership<T>(&self, lease: LeaseId, not_found: T) -> IfLeader<T> {
+        let lease_exists = self.handle.lease_table().contains(lease);
+        if lease_exists || !self.handle.leads() {
+            IfLeader::NotLeader
+        } else {
+            IfLeader::Done(not_found)
+        }
     }
 
-    /// Commits all applied entries to the db file.
+    /// Commits all applied entries to the database file.
     async fn commit_applied(&self) -> Result<(), Status> {
         self.handle.commit_backend().await.map_err(IntoStatus::into_status)
     }
 }
 
-/// A reply of a kind that does not fit the request is a bug in this program.
+/// Returns the error for a reply whose type does not match its request, which indicates a bug.
 fn unexpected_reply<T>(reply: Reply) -> Result<T, Status> {
     Err(Status::new(Code::Unknown, format!("etcdserver: unexpected reply {reply:?}")))
 }
 
 /// Proposes a request and unwraps the reply of the matching kind.
-macro_rules! proposal {
-    ($self:ident, $kind:ident, $permitted:expr) => {{
-        let permitted = &$permitted;
-        let proposed =
-            $self.handle.propose_as(permitted.identity(), RequestField::$kind, &**permitted);
-        match proposed.await.map_err(IntoStatus::into_status)? {
+macro_rules! propose {
+    ($self:ident, $kind:ident, $authorized:expr) => {{
+        let authorized = &$authorized;
+        let proposal =
+            $self.handle.propose_as(authorized.identity(), RequestField::$kind, &**authorized);
+        match proposal.await.map_err(IntoStatus::into_status)? {
             Reply::$kind(reply) => Ok(reply),
             other => unexpected_reply(other),
         }
@@ -175,13 +182,13 @@ impl MemberApi for LocalMember {
     async fn watchers(
         &self,
         _: &Authorized<mainstaypb::WatchersRequest>,
-        nth: usize,
+        batch_index: usize,
     ) -> Result<Option<Watchers>, Status> {
-        self.handle.watchers(nth).await.map_err(IntoStatus::into_status)
+        self.handle.watchers(batch_index).await.map_err(IntoStatus::into_status)
     }
 
-    fn delays(&self, time: Duration) -> [Duration; 2] {
-        self.handle.delays(time)
+    fn delays(&self, period: Duration) -> [Duration; 2] {
+        self.handle.delays(period)
     }
 
     fn db_size(&self) -> u64 {
@@ -243,9 +250,9 @@ impl MemberApi for LocalMember {
     async fn authenticate(
         &self,
         request: pb::AuthenticateRequest,
-        from: ClientOrigin,
+        origin: ClientOrigin,
     ) -> Result<pb::AuthenticateResponse, Status> {
-        self.log_in(request, from).await
+        self.log_in(request, origin).await
     }
 
     async fn change_auth(&self, request: Authorized<AuthRequest>) -> Result<Reply, Status> {
@@ -259,11 +266,16 @@ impl MemberApi for LocalMember {
         check: impl Fn(&NextKey<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> Result<(), Status> {
         let table = self.handle.lease_table();
-        let checked = self.handle.on_read_pool(move || {
-            let mut leases = leases.into_iter().map(LeaseId);
-            leases.try_for_each(|lease| check(&|from: &Bytes| table.key_from(lease, from)))
-        });
-        checked.await.map_err(IntoStatus::into_status)?.map_err(IntoStatus::into_status)
+        let check_all_leases = move || -> Result<(), AuthError> {
+            for lease in leases {
+                check(&|start_key: &Bytes| table.key_from(LeaseId(lease), start_key))?;
+            }
+            Ok(())
+        };
+
+        let result =
+            self.handle.on_read_pool(check_all_leases).await.map_err(IntoStatus::into_status)?;
+        result.map_err(IntoStatus::into_status)
     }
 
     fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
@@ -302,8 +314,8 @@ impl MemberApi for LocalMember {
         Ok(plan)
     }
 
-    fn move_to_newest_view(&self, pieces: &mut RangePieces) -> bool {
-        pieces.move_to(self.handle.view())
+    fn move_to_newest_view(&self, chunks: &mut RangePieces) -> bool {
+        chunks.move_to(self.handle.view())
     }
 
     fn read_txn(&self, request: &Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {
@@ -317,8 +329,8 @@ impl MemberApi for LocalMember {
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let this = self.clone();
-        self.handle.on_read_pool(move || work(&this)).await.map_err(IntoStatus::into_status)
+        let member = self.clone();
+        self.handle.on_read_pool(move || work(&member)).await.map_err(IntoStatus::into_status)
     }
 
     async fn first_on_read_pool<T: Send + 'static>(
@@ -336,35 +348,31 @@ impl MemberApi for LocalMember {
     }
 
     async fn put(&self, request: Authorized<pb::PutRequest>) -> Result<pb::PutResponse, Status> {
-        proposal!(self, Put, request)
+        propose!(self, Put, request)
     }
 
     async fn delete_range(
         &self,
         request: Authorized<pb::DeleteRangeRequest>,
     ) -> Result<pb::DeleteRangeResponse, Status> {
-        proposal!(self, DeleteRange, request)
+        propose!(self, DeleteRange, request)
     }
 
     async fn txn(&self, request: Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {
-        proposal!(self, Txn, request)
+        propose!(self, Txn, request)
     }
 
     async fn compact(
         &self,
         request: Authorized<pb::CompactionRequest>,
     ) -> Result<pb::CompactionResponse, Status> {
-        let physical = request.physical;
-        let reply = match self
-            .handle
-            .compact(request.identity(), &request)
-            .await
-            .map_err(IntoStatus::into_status)?
-        {
+        let compaction = self.handle.compact(request.identity(), &request);
+        let reply = match compaction.await.map_err(IntoStatus::into_status)? {
             Reply::Compaction(reply) => reply,
             other => return unexpected_reply(other),
         };
-        if physical {
+
+        if request.physical {
             self.commit_applied().await?;
         }
         Ok(reply)
@@ -378,8 +386,9 @@ impl MemberApi for LocalMember {
         if request.id == 0 {
             request.id = self.handle.next_lease_id().0;
         }
-        let proposed = self.handle.propose_as(&auth_info, RequestField::LeaseGrant, &request);
-        match proposed.await.map_err(IntoStatus::into_status)? {
+
+        let proposal = self.handle.propose_as(&auth_info, RequestField::LeaseGrant, &request);
+        match proposal.await.map_err(IntoStatus::into_status)? {
             Reply::LeaseGrant(reply) => Ok(reply),
             other => unexpected_reply(other),
         }
@@ -389,7 +398,7 @@ impl MemberApi for LocalMember {
         &self,
         request: Authorized<pb::LeaseRevokeRequest>,
     ) -> Result<pb::LeaseRevokeResponse, Status> {
-        proposal!(self, LeaseRevoke, request)
+        propose!(self, LeaseRevoke, request)
     }
 
     async fn lease_renew(
@@ -410,20 +419,22 @@ impl MemberApi for LocalMember {
         request: &Authorized<pb::LeaseTimeToLiveRequest>,
     ) -> Result<IfLeader<pb::LeaseTimeToLiveResponse>, Status> {
         let id = LeaseId(request.id);
-        let mut answer =
+        let mut response =
             pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
         let Some(times) = self.handle.lease_times(id) else {
-            return Ok(self.recheck_leadership(id, answer));
+            return Ok(self.recheck_leadership(id, response));
         };
-        answer.ttl = times.remaining;
-        answer.granted_ttl = times.granted;
+
+        response.ttl = times.remaining;
+        response.granted_ttl = times.granted;
         if request.keys {
             let table = self.handle.lease_table();
-            let keys = self.handle.on_read_pool(move || table.keys(id).cloned().collect());
-            answer.keys = keys.await.map_err(IntoStatus::into_status)?;
+            let pending_keys = self.handle.on_read_pool(move || table.keys(id).cloned().collect());
+            response.keys = pending_keys.await.map_err(IntoStatus::into_status)?;
         }
+
         self.recheck(request)?;
-        Ok(IfLeader::Done(answer))
+        Ok(IfLeader::Done(response))
     }
 
     async fn leases(
@@ -439,7 +450,7 @@ impl MemberApi for LocalMember {
         &self,
         request: Authorized<pb::AlarmRequest>,
     ) -> Result<pb::AlarmResponse, Status> {
-        proposal!(self, Alarm, request)
+        propose!(self, Alarm, request)
     }
 
     async fn alarms(&self) -> Result<Vec<pb::AlarmMember>, Status> {
@@ -463,17 +474,18 @@ impl MemberApi for LocalMember {
 
     async fn hash(&self, _: &Authorized<pb::HashRequest>) -> Result<u32, Status> {
         self.commit_applied().await?;
-        let hash = self
-            .on_read_pool(|this| mainstay_backend::hash(this.handle.backend().snapshot().reader()));
-        hash.await?.map_err(IntoStatus::into_status)
+        let hash_backend =
+            |member: &Self| mainstay_backend::hash(member.handle.backend().snapshot().reader());
+        self.on_read_pool(hash_backend).await?.map_err(IntoStatus::into_status)
     }
 
     async fn hash_kv(&self, request: &Authorized<pb::HashKvRequest>) -> Result<HashKv, Status> {
         let revision = request.revision;
         self.handle.until_compaction_hashed(revision).await;
-        self.on_read_pool(move |this| {
-            let view = this.handle.view();
-            let hash = this.handle.hash_kv(revision).map_err(IntoStatus::into_status)?;
+
+        self.on_read_pool(move |member| {
+            let view = member.handle.view();
+            let hash = member.handle.hash_kv(revision).map_err(IntoStatus::into_status)?;
             Ok(HashKv {
                 hash: hash.hash,
                 compact_revision: hash.compact_revision,
@@ -493,7 +505,7 @@ impl MemberApi for LocalMember {
         _: &Authorized<pb::SnapshotRequest>,
     ) -> Result<Arc<dyn DbCopy>, Status> {
         self.commit_applied().await?;
-        Ok(Arc::new(Source(self.handle.backend().snapshot().reader().file_image())))
+        Ok(Arc::new(SnapshotImage(self.handle.backend().snapshot().reader().file_image())))
     }
 
     fn watch(
@@ -502,48 +514,50 @@ impl MemberApi for LocalMember {
         requests: impl RequestMessages,
         responses: impl ResponseSink,
     ) -> impl Future<Output = Result<(), Status>> {
-        let this = self.clone();
-        let link = Link {
+        let member = self.clone();
+        let link = RuntimeWatchLink {
             stream: self.handle.watch_stream(authorizer.client()),
             handle: self.handle.clone(),
         };
-        let header = move || {
-            let identity = this.handle.identity();
+        let make_header = move || {
+            let identity = member.handle.identity();
             Header {
                 cluster_id: identity.cluster.0,
                 member_id: identity.member.0,
-                raft_term: this.handle.raft_status().term.0,
+                raft_term: member.handle.raft_status().term.0,
             }
         };
-        let fragment = (self.settings.max_request_bytes + GRPC_OVERHEAD_BYTES) as usize;
-        watch::serve(link, header, fragment, authorizer, requests, responses)
+
+        let fragment_bytes = (self.settings.max_request_bytes + GRPC_OVERHEAD_BYTES) as usize;
+        watch::serve(link, make_header, fragment_bytes, authorizer, requests, responses)
     }
 }
 
-/// Reads the bytes of a snapshot.
-struct Source(FileImage);
+/// A consistent image of the database file, which the Snapshot RPC streams to the client.
+struct SnapshotImage(FileImage);
 
-impl DbCopy for Source {
+impl DbCopy for SnapshotImage {
     fn len(&self) -> u64 {
         self.0.len()
     }
 
-    fn read_at(&self, at: u64, out: &mut [u8]) -> std::io::Result<()> {
-        let read = self.0.read_at(at, out).map_err(|error| {
-            let is_damage = matches!(error, bolt::Error::Damaged { .. });
-            let kind = if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other };
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> std::io::Result<()> {
+        let bytes_read = self.0.read_at(offset, out).map_err(|error| {
+            let is_corruption = matches!(error, bolt::Error::Damaged { .. });
+            let kind = if is_corruption { ErrorKind::InvalidData } else { ErrorKind::Other };
             std::io::Error::new(kind, error)
         })?;
-        if read == out.len() { Ok(()) } else { Err(std::io::ErrorKind::UnexpectedEof.into()) }
+        if bytes_read == out.len() { Ok(()) } else { Err(std::io::ErrorKind::UnexpectedEof.into()) }
     }
 }
 
-struct Link {
+/// Connects one Watch stream to the runtime's watch hub and send metrics.
+struct RuntimeWatchLink {
     stream: WatchStream,
     handle: Handle,
 }
 
-impl WatchLink for Link {
+impl WatchLink for RuntimeWatchLink {
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.stream.poll_ready(cx)
     }
@@ -556,16 +570,18 @@ impl WatchLink for Link {
         self.stream.poll_next(cx)
     }
 
-    fn sent(&self, kind: ResponseKind, events: usize, begun: Instant) {
+    fn record_send(&self, kind: ResponseKind, event_count: usize, start: Instant) {
         let stats = self.handle.stats();
-        let took = begun.elapsed();
+        let elapsed = start.elapsed();
         match kind {
             ResponseKind::Events => {
-                stats.watch_send.observe(took);
-                stats.watch_send_per_event.observe_value(took.as_secs_f64() / events as f64);
+                stats.watch_send.observe(elapsed);
+                stats
+                    .watch_send_per_event
+                    .observe_value(elapsed.as_secs_f64() / event_count as f64);
             }
-            ResponseKind::Control => stats.watch_send_control.observe(took),
-            ResponseKind::Progress => stats.watch_send_progress.observe(took),
+            ResponseKind::Control => stats.watch_send_control.observe(elapsed),
+            ResponseKind::Progress => stats.watch_send_progress.observe(elapsed),
         }
     }
 }

@@ -1,0 +1,88 @@
+//! Chunked unary responses, whose later chunks are read while the client receives earlier ones.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use mainstay_grpc::Status;
+use mainstay_limits::memory::Reservation;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Maximum number of chunks that are built concurrently. Chunks take priority over other reads,
+/// so they must not occupy all threads of the read pool.
+const CHUNK_BUILDS_MAX: usize = 4;
+
+/// Limits expensive work across all shards, so that one core stays free for small requests.
+#[derive(Clone)]
+pub(crate) struct BuildPermits {
+    /// Permits for building a large response as a whole.
+    pub(crate) responses: Arc<Semaphore>,
+    /// Chunks have their own permits, or each chunk would wait for an entire large response.
+    pub(crate) chunks: Arc<Semaphore>,
+    /// Only one report at a time may queue for the background thread, which also reads snapshots.
+    pub(crate) reports: Arc<Semaphore>,
+}
+
+impl Default for BuildPermits {
+    fn default() -> BuildPermits {
+        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).max(1);
+        BuildPermits {
+            responses: Arc::new(Semaphore::new(cores)),
+            chunks: Arc::new(Semaphore::new(cores.min(CHUNK_BUILDS_MAX))),
+            reports: Arc::new(Semaphore::new(1)),
+        }
+    }
+}
+
+/// Sends the chunks of a response in order, or the error that aborts it.
+pub(crate) type ChunkSender = mpsc::Sender<Result<Bytes, Status>>;
+
+/// The unsent chunks of a response. Dropping this value aborts the task that reads them.
+// RENAME ResponsePieces=ResponseChunks
+pub(crate) struct ResponsePieces {
+    // RENAME bytes_left=remaining_bytes
+    bytes_left: usize,
+    reservation: Arc<Reservation>,
+    receiver: mpsc::Receiver<Result<Bytes, Status>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl ResponsePieces {
+    /// Spawns a task that must send exactly `total_bytes`. At most one chunk is buffered.
+    pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
+        total_bytes: usize,
+        reservation: Arc<Reservation>,
+        task: impl FnOnce(ChunkSender) -> F,
+    ) -> ResponsePieces {
+        let (sender, receiver) = mpsc::channel(1);
+        let task = AbortOnDropHandle::new(tokio::task::spawn_local(task(sender)));
+        ResponsePieces { bytes_left: total_bytes, reservation, receiver, _task: task }
+    }
+
+    // RENAME bytes_left=remaining_bytes
+    pub(crate) fn bytes_left(&self) -> usize {
+        self.bytes_left
+    }
+
+    /// Returns the next chunk, or `None` after the last one. The message is complete once the
+    /// chunks add up to the announced length, so an error never follows a complete message.
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, Status>> {
+        if self.bytes_left == 0 {
+            return Poll::Ready(Ok(None));
+        }
+
+        let chunk = ready!(self.receiver.poll_recv(cx)).transpose()?;
+        let Some(chunk) = chunk.filter(|chunk| chunk.len() <= self.bytes_left) else {
+            return Poll::Ready(Err(Status::internal(
+                "the response does not have the announced length",
+            )));
+        };
+
+        self.bytes_left -= chunk.len();
+        Poll::Ready(Ok(Some(super::bytes_with_source(chunk, Arc::clone(&self.reservation)))))
+    }
+}

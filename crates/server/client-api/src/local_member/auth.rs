@@ -1,0 +1,374 @@
+//! Login, token verification and auth proposals for [`LocalMember`].
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Password, Reply};
+use mainstay_credentials::{
+    Attempt, ClientOrigin, Jwt, PasswordError, PasswordHasher, cost_of, password_fingerprint,
+    simple_token_letters, wall_clock,
+};
+use mainstay_grpc::{Code, Status, errors};
+use mainstay_member_runtime::{Handle, RequestError, RequestField};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::limits::{BCRYPT_COST_DEFAULT, BOLT_KEY_BYTES_MAX};
+use parking_lot::Mutex;
+
+use super::{LocalMember, unexpected_reply};
+use crate::api::IntoStatus;
+use crate::member::{MemberApi as _, TokenOwner};
+
+/// The configuration and state for verifying passwords and issuing tokens.
+#[derive(Debug)]
+// RENAME Login=LoginAuthenticator
+pub struct Login {
+    hasher: PasswordHasher,
+    token_provider: TokenProvider,
+    start_time: Instant,
+    /// The auth revision at which the highest bcrypt cost was computed, and that cost.
+    highest_cost: Mutex<(u64, u32)>,
+}
+
+/// The type of token issued to clients (`--auth-token`).
+#[derive(Debug)]
+enum TokenProvider {
+    Simple,
+    Signed(Arc<Jwt>),
+    None,
+}
+
+impl Default for Login {
+    /// Uses simple tokens and etcd's default bcrypt cost.
+    fn default() -> Login {
+        Login::new(BCRYPT_COST_DEFAULT)
+    }
+}
+
+impl Login {
+    /// Creates an authenticator that issues simple tokens and uses the given `--bcrypt-cost`.
+    pub fn new(bcrypt_cost: u32) -> Login {
+        Login {
+            hasher: PasswordHasher::new(bcrypt_cost),
+            token_provider: TokenProvider::Simple,
+            start_time: Instant::now(),
+            highest_cost: Mutex::new((0, bcrypt_cost)),
+        }
+    }
+
+    /// Issues JWTs instead of simple tokens.
+    #[must_use]
+    pub fn with_jwt(self, jwt: Arc<Jwt>) -> Login {
+        Login { token_provider: TokenProvider::Signed(jwt), ..self }
+    }
+
+    /// Disables tokens, so that no client can log in.
+    #[must_use]
+    pub fn without_tokens(self) -> Login {
+        Login { token_provider: TokenProvider::None, ..self }
+    }
+
+    pub(super) fn token_owner(&self, handle: &Handle, token: &str) -> Option<TokenOwner> {
+        match &self.token_provider {
+            TokenProvider::Simple => {
+                let user = handle.user_of_token(token)?.as_ref().to_owned();
+                Some(TokenOwner { user, revision: None, ends_with_password: true })
+            }
+            TokenProvider::Signed(jwt) => verify_jwt_owner(jwt, handle, token),
+            TokenProvider::None => None,
+        }
+    }
+
+    /// Returns the auth revision of a token with a valid signature.
+    // RENAME signed_revision=jwt_auth_revision
+    pub(super) fn signed_revision(&self, token: &str) -> Option<u64> {
+        let TokenProvider::Signed(jwt) = &self.token_provider else { return None };
+        Some(jwt.verify(token, wall_clock()).ok()?.revision)
+    }
+
+    /// Returns the highest bcrypt cost of any user. Every failed login takes as long as a hash of
+    /// this cost, so that timing does not reveal which users exist.
+    fn highest_cost(&self, auth: &Auth) -> u32 {
+        let (revision, cost) = *self.highest_cost.lock();
+        if revision == auth.revision() {
+            return cost;
+        }
+
+        let costs = auth.users().into_iter().filter_map(|user| match auth.password_of(&user) {
+            Password::Hash(hash) => cost_of(&hash),
+            Password::NoUser | Password::NoPassword => None,
+        });
+        let cost = costs.max().unwrap_or(BCRYPT_COST_DEFAULT);
+        *self.highest_cost.lock() = (auth.revision(), cost);
+        cost
+    }
+}
+
+/// Returns the user of a signed token. The signature must be valid, and the user's password must be
+/// the one that the token was issued for.
+fn verify_jwt_owner(jwt: &Jwt, handle: &Handle, token: &str) -> Option<TokenOwner> {
+    let claims = jwt
+        .verify(token, wall_clock())
+        .inspect_err(|error| tracing::warn!(%error, "failed to parse a JWT token"))
+        .ok()?;
+
+    if let Some(fingerprint) = &claims.password {
+        let is_password_unchanged = match handle.auth().password_of(&claims.user) {
+            Password::Hash(hash) => password_fingerprint(&hash) == *fingerprint,
+            Password::NoUser | Password::NoPassword => false,
+        };
+        if !is_password_unchanged {
+            tracing::warn!(
+                user = claims.user,
+                "a JWT token was issued for a password that has since changed"
+            );
+            return None;
+        }
+    }
+
+    let is_bound_to_password = claims.password.is_some();
+    Some(TokenOwner {
+        user: claims.user,
+        revision: Some(claims.revision),
+        ends_with_password: is_bound_to_password,
+    })
+}
+
+/// Rejects an overlong user or role name, because applying it would crash every upstream member.
+fn check_name_length(request: &AuthRequest) -> Result<(), Status> {
+    match request {
+        AuthRequest::UserAdd(pb::AuthUserAddRequest { name, .. })
+        | AuthRequest::RoleAdd(pb::AuthRoleAddRequest { name })
+            if name.len() > BOLT_KEY_BYTES_MAX =>
+        {
+            Err(AuthError::NameTooLong.into_status())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn password_error_status(error: PasswordError) -> Status {
+    match error {
+        PasswordError::TooMany => errors::TOO_MANY_REQUESTS.status(),
+        other => Status::new(Code::Unknown, other.to_string()),
+    }
+}
+
+/// A login with a correct password.
+struct VerifiedLogin {
+    /// Auth revision at which the password was checked.
+    revision: u64,
+    /// The stored hash of the password.
+    hash: Vec<u8>,
+}
+
+impl LocalMember {
+    /// Logs a client in, in the same order as etcd: catch up with the leader, check the password,
+    /// issue the token. If users or roles change meanwhile, the last two steps are repeated.
+    pub(super) async fn log_in(
+        &self,
+        request: pb::AuthenticateRequest,
+        origin: ClientOrigin,
+    ) -> Result<pb::AuthenticateResponse, Status> {
+        self.linearizable().await?;
+
+        let pb::AuthenticateRequest { name, password } = request;
+        // The password check would interpret escapes in such a name, but the applier would not.
+        if mainstay_proto::name::text(name.as_bytes()) != name {
+            return Err(AuthError::Failed.into_status());
+        }
+
+        loop {
+            let verified_login = self
+                .check_password(&name, &password, origin)
+                .await
+                .inspect_err(|status| log_refused_login(&name, status))?;
+            let reply = match &self.login.token_provider {
+                TokenProvider::Simple => self.issue_simple_token(&name).await?,
+                TokenProvider::Signed(jwt) => self.issue_jwt(jwt, &name, &verified_login).await?,
+                TokenProvider::None => return Err(AuthError::Failed.into_status()),
+            };
+
+            if self.handle.auth().revision() == verified_login.revision {
+                return Ok(reply);
+            }
+            tracing::info!("revision when password checked became stale; retrying");
+        }
+    }
+
+    /// Issues a simple token through a log entry, so that every member accepts it.
+    async fn issue_simple_token(&self, name: &str) -> Result<pb::AuthenticateResponse, Status> {
+        let token_prefix = simple_token_letters()
+            .map_err(|_| Status::new(Code::Unknown, "cannot generate random bytes for a token"))?;
+        let entry = pb::InternalAuthenticateRequest {
+            name: name.to_owned(),
+            password: String::new(),
+            simple_token: token_prefix,
+        };
+
+        let reply = self
+            .handle
+            .propose(RequestField::Authenticate, &entry)
+            .await
+            .map_err(IntoStatus::into_status)?;
+        let Reply::Authenticate(response) = reply else { return unexpected_reply(reply) };
+        Ok(response)
+    }
+
+    /// Issues a JWT. The token is self-contained, so it needs no log entry.
+    async fn issue_jwt(
+        &self,
+        jwt: &Arc<Jwt>,
+        name: &str,
+        verified_login: &VerifiedLogin,
+    ) -> Result<pb::AuthenticateResponse, Status> {
+        let jwt = Arc::clone(jwt);
+        let name = name.to_owned();
+        let revision = verified_login.revision;
+        let hash = verified_login.hash.clone();
+        let is_slow = jwt.is_slow();
+        let sign = move || jwt.sign(&name, revision, &hash, wall_clock());
+
+        let sign_result = if is_slow {
+            self.login.hasher.run(sign).await.map_err(password_error_status)?
+        } else {
+            sign()
+        };
+        let token = sign_result.map_err(|error| Status::new(Code::Unknown, error.to_string()))?;
+        Ok(pb::AuthenticateResponse { header: None, token })
+    }
+
+    async fn check_password(
+        &self,
+        name: &str,
+        password: &str,
+        origin: ClientOrigin,
+    ) -> Result<VerifiedLogin, Status> {
+        let auth = self.handle.auth();
+        if !auth.is_enabled() {
+            return Err(AuthError::NotEnabled.into_status());
+        }
+
+        let stored_password = auth.password_of(name);
+        let stored_hash = match &stored_password {
+            Password::Hash(hash) => Some(&hash[..]),
+            Password::NoUser | Password::NoPassword => None,
+        };
+        let password_check = self.login.hasher.check(Attempt {
+            user: name,
+            password,
+            stored: stored_hash,
+            highest_cost: self.login.highest_cost(&auth),
+            from: origin,
+            now: self.login.start_time.elapsed(),
+        });
+
+        match (password_check.await.map_err(password_error_status)?, stored_password) {
+            (true, Password::Hash(hash)) => {
+                Ok(VerifiedLogin { revision: auth.revision(), hash: hash.to_vec() })
+            }
+            (_, Password::NoPassword) => Err(AuthError::Password.into_status()),
+            (_, Password::Hash(_) | Password::NoUser) => Err(AuthError::Failed.into_status()),
+        }
+    }
+
+    /// Hashes the password, if the request contains one, and proposes the request.
+    #[expect(clippy::too_many_lines, reason = "one match arm per auth request type")]
+    pub(super) async fn propose_auth(
+        &self,
+        auth_info: &AuthInfo,
+        request: AuthRequest,
+    ) -> Result<Reply, Status> {
+        check_name_length(&request)?;
+
+        let handle = &self.handle;
+        let reply = match request {
+            AuthRequest::Enable => {
+                handle
+                    .propose_as(auth_info, RequestField::AuthEnable, &pb::AuthEnableRequest {})
+                    .await
+            }
+            AuthRequest::Disable => {
+                handle
+                    .propose_as(auth_info, RequestField::AuthDisable, &pb::AuthDisableRequest {})
+                    .await
+            }
+            AuthRequest::Status => {
+                handle
+                    .propose_as(auth_info, RequestField::AuthStatus, &pb::AuthStatusRequest {})
+                    .await
+            }
+            AuthRequest::Authenticate(_) => Err(RequestError::Apply(AuthError::Failed.into())),
+            AuthRequest::UserAdd(mut request) => {
+                let password = std::mem::take(&mut request.password);
+                let has_no_password = request.options.is_some_and(|options| options.no_password);
+                request.hashed_password = if has_no_password {
+                    String::new()
+                } else {
+                    self.hash_password(password).await?
+                };
+                handle.propose_as(auth_info, RequestField::AuthUserAdd, &request).await
+            }
+            AuthRequest::UserChangePassword(mut request) => {
+                let password = std::mem::take(&mut request.password);
+                // With an empty password, keep the hash that the client may have sent instead.
+                if !password.is_empty() {
+                    request.hashed_password = self.hash_password(password).await?;
+                }
+                handle.propose_as(auth_info, RequestField::AuthUserChangePassword, &request).await
+            }
+            AuthRequest::UserDelete(request) => {
+                handle.propose_as(auth_info, RequestField::AuthUserDelete, &request).await
+            }
+            AuthRequest::UserGet(request) => {
+                handle.propose_as(auth_info, RequestField::AuthUserGet, &request).await
+            }
+            AuthRequest::UserGrantRole(request) => {
+                handle.propose_as(auth_info, RequestField::AuthUserGrantRole, &request).await
+            }
+            AuthRequest::UserRevokeRole(request) => {
+                handle.propose_as(auth_info, RequestField::AuthUserRevokeRole, &request).await
+            }
+            AuthRequest::UserList => {
+                handle
+                    .propose_as(auth_info, RequestField::AuthUserList, &pb::AuthUserListRequest {})
+                    .await
+            }
+            AuthRequest::RoleList => {
+                handle
+                    .propose_as(auth_info, RequestField::AuthRoleList, &pb::AuthRoleListRequest {})
+                    .await
+            }
+            AuthRequest::RoleAdd(request) => {
+                handle.propose_as(auth_info, RequestField::AuthRoleAdd, &request).await
+            }
+            AuthRequest::RoleDelete(request) => {
+                handle.propose_as(auth_info, RequestField::AuthRoleDelete, &request).await
+            }
+            AuthRequest::RoleGet(request) => {
+                handle.propose_as(auth_info, RequestField::AuthRoleGet, &request).await
+            }
+            AuthRequest::RoleGrantPermission(request) => {
+                handle.propose_as(auth_info, RequestField::AuthRoleGrantPermission, &request).await
+            }
+            AuthRequest::RoleRevokePermission(request) => {
+                handle.propose_as(auth_info, RequestField::AuthRoleRevokePermission, &request).await
+            }
+        };
+        reply.map_err(IntoStatus::into_status)
+    }
+
+    /// Hashes a password into the format stored in the log: a base64-encoded bcrypt string.
+    async fn hash_password(&self, password: String) -> Result<String, Status> {
+        let hash = self.login.hasher.hash(password).await.map_err(password_error_status)?;
+        let mut encoded_hash = Vec::new();
+        mainstay_types::base64::encode_into(hash.as_bytes(), &mut encoded_hash);
+        Ok(String::from_utf8(encoded_hash).expect("base64 is ASCII"))
+    }
+}
+
+/// Logs a failed login. Rate-limited attempts are skipped, so that they cannot flood the log.
+fn log_refused_login(user: &str, status: &Status) {
+    if *status != errors::AUTH_NOT_ENABLED.status() && status.code != Code::ResourceExhausted {
+        tracing::warn!(user, error = %status, "invalid authentication was requested");
+    }
+}

@@ -1,0 +1,220 @@
+//! Sends a large range response in chunks, so that memory usage does not depend on its size
+//! (docs/design/reads.md).
+//!
+//! A response reserves memory for its chunks once, before it acquires a view. It never waits for
+//! the budget again, because it would be holding memory and pages that others need while it waits.
+//!
+//! A slow client must not pin old database pages. Nor should a compaction fail its read, since that
+//! does not happen in etcd. The read therefore keeps moving to newer views, at the same revision.
+//! Once that revision is compacted, the rest of the response is read into memory.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use mainstay_grpc::{Code, Status};
+use mainstay_limits::Limit;
+use mainstay_limits::memory::{Account, Client, Reservation};
+use mainstay_mvcc::{Estimate, RangePieces};
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_types::limits::{LARGE_RESPONSE_BYTES, RANGE_IN_PIECES_BYTES_MIN, STALL_SECONDS_MAX};
+use tokio::sync::Semaphore;
+
+use super::Services;
+use super::observation::CallObservation;
+use super::range::{encode_range, is_key_order_scan};
+use crate::api::{Call, ChunkSender, IntoStatus, Protocol, ResponsePieces};
+use crate::authz::Authorized;
+use crate::member::{MemberApi, RangeResult};
+
+/// Target size of a chunk. The actual size can differ by up to one value.
+const CHUNK_BYTES: usize = LARGE_RESPONSE_BYTES;
+/// How often a response moves to the newest view while it waits for its client.
+const VIEW_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a response keeps its view after a compaction before it tries to release it.
+const STALE_VIEW_GRACE_PERIOD: Duration = Duration::from_secs(STALL_SECONDS_MAX);
+/// How long a client that keeps reading may pin a stale view, as a multiple of `stall-seconds`.
+/// The database cannot reuse the view's pages during that time.
+const STALE_VIEW_STALL_FACTOR: u32 = 60;
+
+impl<M: MemberApi> Services<M> {
+    /// Appends the header of a large response to `out`, and attaches the remaining chunks to
+    /// `call`. If the response has to be built as a whole instead, returns the request and
+    /// corrects `estimate` where possible.
+    pub(super) async fn start_chunked_response(
+        &self,
+        call: &Call,
+        request: Authorized<pb::RangeRequest>,
+        estimate: &mut Estimate,
+        out: &mut BytesMut,
+        observation: &mut CallObservation<'_, M>,
+    ) -> Result<Option<Authorized<pb::RangeRequest>>, Status> {
+        if estimate.bytes < RANGE_IN_PIECES_BYTES_MIN as u64 {
+            return Ok(Some(request));
+        }
+
+        // The connection buffers two chunks while the next one is being built.
+        let key_list_bytes = if is_key_order_scan(&request) { 0 } else { estimate.lists as usize };
+        let chunk_bytes = CHUNK_BYTES.max(estimate.pair as usize);
+        call.reserve(2 * call.response_memory_bytes(chunk_bytes) + key_list_bytes).await?;
+        let reservation =
+            Arc::new(call.reservation.take().expect("large sizes always get a reservation"));
+
+        let start = Instant::now();
+        let plan_read = move |member: &M| (member.range_in_pieces(&request), request);
+        let (plan, request) = self.member().on_read_pool(plan_read).await?;
+        let Some(plan) = plan.transpose() else { return Ok(Some(request)) };
+        if let Ok((_, chunks)) = &plan
+            && (chunks.bytes_left() < CHUNK_BYTES || call.protocol == Protocol::Converted)
+        {
+            estimate.bytes = chunks.bytes_left() as u64;
+            return Ok(Some(request));
+        }
+
+        self.member().stats().ranges.inc();
+        self.registry().requests.record_range(start, plan.is_ok());
+        let (range_result, chunks) = plan?;
+        observation.key_count = chunks.keys_left() as i64;
+        // The header precedes the key-value pairs; the `more` and `count` fields follow them.
+        encode_range(out, Some(&self.header_at(range_result.revision)), &RangeResult::default());
+        let mut suffix = BytesMut::new();
+        encode_range(&mut suffix, None, &range_result);
+
+        let total_bytes = chunks.bytes_left() + suffix.len();
+        let reader = ChunkReader {
+            member: self.member().clone(),
+            permits: Arc::clone(&self.0.permits.chunks),
+            client: call.client.memory().clone(),
+            memory_factor: call.response_memory_bytes(1) - 1,
+            reservation: Arc::clone(&reservation),
+            view_refresh_time: Instant::now(),
+        };
+        let task = |sender| reader.run(chunks, suffix.freeze(), sender);
+        call.pieces.replace(Some(ResponsePieces::spawn(total_bytes, reservation, task)));
+        Ok(None)
+    }
+}
+
+/// The task that reads the chunks of one response.
+struct ChunkReader<M> {
+    member: M,
+    permits: Arc<Semaphore>,
+    client: Client,
+    /// Memory needed to build a chunk, as a multiple of its length.
+    memory_factor: usize,
+    reservation: Arc<Reservation>,
+    /// The last time that the newest view still contained the revision being read.
+    view_refresh_time: Instant,
+}
+
+impl<M: MemberApi> ChunkReader<M> {
+    /// Sends all key-value pairs, then `suffix`. Stops early on error or if the client disconnects.
+    async fn run(mut self, chunks: RangePieces, suffix: Bytes, sender: ChunkSender) {
+        let mut unread_chunks = Some(chunks);
+        while let Some(chunks) = unread_chunks.take() {
+            let result = match self.read_next_chunk(chunks, &sender).await {
+                Ok((chunk, remaining_chunks)) => {
+                    unread_chunks = remaining_chunks;
+                    Ok(chunk)
+                }
+                Err(status) => Err(status),
+            };
+
+            let has_failed = result.is_err();
+            if sender.send(result).await.is_err() || has_failed {
+                return;
+            }
+        }
+
+        let _ = sender.send(Ok(suffix)).await;
+    }
+
+    /// Reads the next chunk once it can be sent. Also returns `chunks` if any keys remain.
+    async fn read_next_chunk(
+        &mut self,
+        mut chunks: RangePieces,
+        sender: &ChunkSender,
+    ) -> Result<(Bytes, Option<RangePieces>), Status> {
+        self.reservation.set_awaited(true);
+        let remainder_reservation = self.wait_for_send_capacity(&mut chunks, sender).await?;
+        let target_bytes =
+            if remainder_reservation.is_some() { chunks.bytes_left() } else { CHUNK_BYTES };
+
+        let read_chunk = move || {
+            let mut out =
+                BytesMut::with_capacity(chunks.bytes_left().min(target_bytes + target_bytes / 16));
+            while out.len() < target_bytes && chunks.keys_left() > 0 {
+                let kvs = chunks
+                    .read(CHUNK_BYTES.min(target_bytes - out.len()))
+                    .map_err(IntoStatus::into_status)?;
+                encode_range(&mut out, None, &RangeResult { kvs, ..RangeResult::default() });
+            }
+            if let Some(reservation) = &remainder_reservation {
+                reservation.set_awaited(true);
+            }
+            let chunk = crate::api::bytes_with_source(out, remainder_reservation);
+            Ok((chunk, Some(chunks).filter(|chunks| chunks.keys_left() > 0)))
+        };
+
+        // Do not count this time as a client stall: the client may leave its other responses
+        // unread while it waits for this chunk.
+        self.reservation.set_awaited(false);
+        let _guard = MarkAwaitedOnDrop(&self.reservation);
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        let read_with_permit = move || {
+            let _permit = permit;
+            read_chunk()
+        };
+
+        // Skip the queue, or the response would wait for all other reads once per chunk.
+        self.member.first_on_read_pool(read_with_permit).await?
+    }
+
+    /// Waits until the connection has taken the previous chunk, moving to the newest view
+    /// meanwhile. If the view is stale, returns a reservation for the entire rest of the response.
+    async fn wait_for_send_capacity(
+        &mut self,
+        chunks: &mut RangePieces,
+        sender: &ChunkSender,
+    ) -> Result<Option<Reservation>, Status> {
+        // Time spent reading a chunk is not the client's fault, so only fail after a real wait.
+        let mut has_waited = false;
+        loop {
+            if self.member.move_to_newest_view(chunks) {
+                self.view_refresh_time = Instant::now();
+            }
+
+            let view_age = self.view_refresh_time.elapsed();
+            let remainder_bytes = chunks.bytes_left().saturating_mul(self.memory_factor);
+            if view_age > STALE_VIEW_GRACE_PERIOD
+                && let Some(remainder_reservation) =
+                    self.client.try_reserve_first(Account::Responses, remainder_bytes)
+            {
+                return Ok(Some(remainder_reservation));
+            }
+
+            let stall_timeout = Limit::StallSeconds.time().saturating_mul(STALE_VIEW_STALL_FACTOR);
+            if has_waited && view_age.saturating_sub(STALE_VIEW_GRACE_PERIOD) > stall_timeout {
+                Limit::StallSeconds.refuse("");
+                let message = "the response's revision was compacted, and the member has no memory for the \
+                     rest of the response";
+                return Err(Status::new(Code::Unavailable, message));
+            }
+
+            if tokio::time::timeout(VIEW_REFRESH_INTERVAL, sender.reserve()).await.is_ok() {
+                return Ok(None);
+            }
+            has_waited = true;
+        }
+    }
+}
+
+/// Marks a reservation as waiting for the client when dropped. This also covers a canceled call,
+/// which may still hold the reservation through an unsent chunk.
+struct MarkAwaitedOnDrop<'a>(&'a Reservation);
+
+impl Drop for MarkAwaitedOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.set_awaited(true);
+    }
+}
