@@ -1,7 +1,8 @@
 //! Typed cluster events, which `etcdctl events` lists.
 //!
 //! Code that notices an event calls [`emit!`], which logs a line and records the event in the
-//! member's [`Events`]. Programs decide by an event's kind and subject. Its text is only for people.
+//! member's [`Events`]. Code that consumes events must rely on their kind and subject, because the
+//! text is meant for humans. This crate does not know how events are stored or served.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ macro_rules! event_kinds {
                 }
             }
 
-            /// Reverses [`EventKind::name`].
+            /// Parses an [`EventKind::name`]. Unknown names become [`EventKind::Other`].
             pub fn from_name(name: &str) -> EventKind {
                 match name {
                     $($name => EventKind::$kind,)*
@@ -38,7 +39,7 @@ macro_rules! event_kinds {
 event_kinds! {
     /// The member is ready to serve clients.
     Start = "start",
-    /// The member was asked to shut down.
+    /// The member received a request to shut down.
     Stop = "stop",
     /// The subject became the leader.
     Election = "election",
@@ -48,7 +49,7 @@ event_kinds! {
     Peer = "peer",
     /// A sync, a thread or a heartbeat was late.
     Stall = "stall",
-    /// The member lost time. Reports derive these events from its measurements.
+    /// The member was delayed. Reports derive these events from the member's measurements.
     Delay = "delay",
     /// A compaction finished.
     Compaction = "compaction",
@@ -70,7 +71,7 @@ event_kinds! {
     Setting = "setting",
     /// The archive failed, has a gap or damage, or started a timeline.
     Archive = "archive",
-    /// A kind that only a later release knows.
+    /// An unknown kind, introduced by a later release.
     Other = "other",
 }
 
@@ -85,7 +86,7 @@ impl EventKind {
 /// Something that happened to a member or its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterEvent {
-    /// What happened.
+    /// The category of the event.
     pub kind: EventKind,
     /// The member that the event is about, as described for each kind.
     pub subject: Option<MemberId>,
@@ -97,6 +98,7 @@ pub struct ClusterEvent {
 
 /// The destination of one member's events. The default discards them.
 #[derive(Clone, Default)]
+// RENAME Events=EventSink
 pub struct Events(Option<Arc<dyn Fn(ClusterEvent) + Send + Sync>>);
 
 impl Events {
@@ -119,10 +121,11 @@ impl fmt::Debug for Events {
     }
 }
 
+/// Formats log fields as `name=value name=value`. Public only so that [`emit!`] can call it.
 #[doc(hidden)]
 pub fn format_fields(fields: &[(&str, &dyn fmt::Display)]) -> String {
-    let fields = fields.iter().map(|(name, value)| format!("{}={value}", name.trim_matches('"')));
-    fields.collect::<Vec<_>>().join(" ")
+    let pairs = fields.iter().map(|(name, value)| format!("{}={value}", name.trim_matches('"')));
+    pairs.collect::<Vec<_>>().join(" ")
 }
 
 /// Records an event, regardless of the log level, and logs it.
@@ -136,15 +139,15 @@ pub fn format_fields(fields: &[(&str, &dyn fmt::Display)]) -> String {
 #[macro_export]
 macro_rules! emit {
     // The `@fields` rules evaluate one field each, so that the event and the log line can share it.
-    (@fields $head:tt $done:tt $name:tt = %$value:expr, $($rest:tt)+) => {
-        $crate::emit!(@fields $head $done $name = format!("{}", $value), $($rest)+)
+    (@fields $head:tt $evaluated:tt $name:tt = %$value:expr, $($rest:tt)+) => {
+        $crate::emit!(@fields $head $evaluated $name = format!("{}", $value), $($rest)+)
     };
-    (@fields $head:tt $done:tt $name:tt = ?$value:expr, $($rest:tt)+) => {
-        $crate::emit!(@fields $head $done $name = format!("{:?}", $value), $($rest)+)
+    (@fields $head:tt $evaluated:tt $name:tt = ?$value:expr, $($rest:tt)+) => {
+        $crate::emit!(@fields $head $evaluated $name = format!("{:?}", $value), $($rest)+)
     };
-    (@fields $head:tt [$($done:tt)*] $name:tt = $value:expr, $($rest:tt)+) => {{
+    (@fields $head:tt [$($evaluated:tt)*] $name:tt = $value:expr, $($rest:tt)+) => {{
         let value = &$value;
-        $crate::emit!(@fields $head [$($done)* $name value] $($rest)+)
+        $crate::emit!(@fields $head [$($evaluated)* $name value] $($rest)+)
     }};
     (
         @fields ($events:expr, $kind:ident, $subject:expr, $level:ident)
