@@ -1,18 +1,19 @@
-//! Failure points: named places in the code where a test can stop or delay a running member. Names
-//! and terms are those of etcd (gofail), so that etcd's chaos tests work with Mainstay.
+//! Failpoints: named places in the code where a test can crash or delay a running member. They use
+//! the names and term syntax of upstream (gofail), so that etcd's chaos tests work with Mainstay.
+//! Any crate may contain failpoints, so this crate depends on no other.
 //!
-//! [`fail_point!`] marks such a place. With [`fail_value!`], the test can also choose an error.
-//! [`fail_delay!`] is for tasks that must not block their thread. Without the feature `on`, the
-//! macros generate no code. With it, an inactive point costs one atomic load.
+//! [`fail_point!`] marks such a place. With [`fail_value!`], the test can also inject an error.
+//! [`fail_delay!`] is for tasks that must not block their thread. Without the `on` feature, the
+//! macros generate no code. With it, a failpoint costs one atomic load while none is enabled.
 //!
 //! | term | effect |
 //! | --- | --- |
 //! | `off` | none |
-//! | `panic` | ends the process |
-//! | `sleep(100)`, `sleep("1s")` | sleeps for this many milliseconds, or for a duration in Go's notation |
+//! | `panic` | exits the process |
+//! | `sleep(100)`, `sleep("1s")` | sleeps for a number of milliseconds, or for a Go duration |
 //! | `return`, `return("x")` | returns a value to [`fail_value!`] |
 //! | `3*TERM` | applies the term three times, and then the next one in the chain |
-//! | `25%TERM` | applies the term in a quarter of the cases, and otherwise the next one in the chain |
+//! | `25%TERM` | applies the term with 25% probability, and otherwise the next one in the chain |
 //! | `A->B` | a chain: applies B when A no longer applies |
 
 #[cfg(feature = "on")]
@@ -25,25 +26,25 @@ pub use points::{
     FailPointError, NAMES, clear, count, delay, hit, list, set, set_many, suppress_panics, terms,
 };
 
-/// Marks a place where a test can stop or delay the member.
+/// Marks a place where a test can crash or delay the member.
 #[cfg(feature = "on")]
 #[macro_export]
 macro_rules! fail_point {
     ($name:literal) => {{
-        // A `return` has no effect at this kind of point.
+        // A `return` term has no effect on this kind of failpoint.
         let _ = $crate::hit($name);
     }};
 }
 
-/// Marks a place where a test can stop or delay the member. Without the feature `on`, generates no
-/// code.
+/// Marks a place where a test can crash or delay the member. Generates no code without the `on`
+/// feature.
 #[cfg(not(feature = "on"))]
 #[macro_export]
 macro_rules! fail_point {
     ($name:literal) => {{}};
 }
 
-/// Like [`fail_point!`], but a test can also cause an error: the `Option<String>` describes it.
+/// Like [`fail_point!`], but evaluates to an `Option<String>` that describes an injected error.
 #[cfg(feature = "on")]
 #[macro_export]
 macro_rules! fail_value {
@@ -52,7 +53,7 @@ macro_rules! fail_value {
     };
 }
 
-/// Like [`fail_point!`], but returns a value of the test. Without the feature `on`, always `None`.
+/// Like [`fail_point!`], but evaluates to an injected error. Always `None` without feature `on`.
 #[cfg(not(feature = "on"))]
 #[macro_export]
 macro_rules! fail_value {
@@ -61,8 +62,8 @@ macro_rules! fail_value {
     };
 }
 
-/// Like [`fail_point!`], for a task that must not block its thread. The task has to wait for the
-/// `Option<Duration>`.
+/// Like [`fail_point!`], for a task that must not block its thread. Evaluates to an
+/// `Option<Duration>` for which the task must sleep.
 #[cfg(feature = "on")]
 #[macro_export]
 macro_rules! fail_delay {
@@ -71,7 +72,7 @@ macro_rules! fail_delay {
     };
 }
 
-/// Like [`fail_point!`], but returns a delay. Without the feature `on`, always `None`.
+/// Like [`fail_point!`], but evaluates to a delay. Always `None` without feature `on`.
 #[cfg(not(feature = "on"))]
 #[macro_export]
 macro_rules! fail_delay {

@@ -1,13 +1,13 @@
-//! State of all failure points in this process.
+//! The process-wide registry of failpoints.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::terms::{Action, Chain};
+use crate::terms::{Action, TermChain};
 
-/// Names of all points (etcd 3.7).
+/// The names of all failpoints, as in etcd 3.7.
 pub const NAMES: [&str; 39] = [
     "afterCommit",
     "afterStartDBTxn",
@@ -50,14 +50,14 @@ pub const NAMES: [&str; 39] = [
     "raftBeforeWALSaveSnaphot",
 ];
 
-/// Errors when a point is set or queried.
+/// An error from setting or querying a failpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FailPointError {
-    /// The point does not exist.
+    /// No failpoint has this name.
     Unknown(String),
-    /// The point is off.
+    /// The failpoint is disabled.
     Disabled(String),
-    /// The terms are invalid.
+    /// The gofail terms could not be parsed.
     Terms(String),
 }
 
@@ -73,46 +73,51 @@ impl std::fmt::Display for FailPointError {
 
 impl std::error::Error for FailPointError {}
 
-struct Point {
+/// The state of an enabled failpoint.
+struct FailPoint {
+    /// The text from which `chain` was parsed.
     terms: String,
-    chain: Chain,
+    chain: TermChain,
+    /// How often a term has been applied.
     count: u64,
 }
 
-static POINTS: Mutex<BTreeMap<&'static str, Point>> = Mutex::new(BTreeMap::new());
-/// Number of active points. If it is zero, a point returns at once.
+static POINTS: Mutex<BTreeMap<&'static str, FailPoint>> = Mutex::new(BTreeMap::new());
+/// Number of enabled failpoints. While it is zero, reaching a failpoint takes no lock.
 static ACTIVE_POINTS: AtomicUsize = AtomicUsize::new(0);
-/// State of the random number generator, with an arbitrary start.
+/// State of the SplitMix64 random number generator. The seed is arbitrary.
 static RNG_STATE: AtomicU64 = AtomicU64::new(0x9e37_79b9_7f4a_7c15);
-/// Held by tasks that no point may interrupt. See [`quiet`].
+/// Held during work that a `panic` term must not interrupt. See [`suppress_panics`].
 static PANIC_LOCK: Mutex<()> = Mutex::new(());
 
-fn points() -> MutexGuard<'static, BTreeMap<&'static str, Point>> {
+fn lock_points() -> MutexGuard<'static, BTreeMap<&'static str, FailPoint>> {
     POINTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn named(name: &str) -> Result<&'static str, FailPointError> {
-    let found = NAMES.into_iter().find(|known| *known == name);
-    found.ok_or_else(|| FailPointError::Unknown(name.to_owned()))
+fn resolve_name(name: &str) -> Result<&'static str, FailPointError> {
+    NAMES
+        .into_iter()
+        .find(|candidate| *candidate == name)
+        .ok_or_else(|| FailPointError::Unknown(name.to_owned()))
 }
 
-fn next_u64() -> u64 {
+fn next_random() -> u64 {
     let mut mixed = RNG_STATE.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
 }
 
-/// Called when the process reaches the point `name`. Applies the term of the point, and returns the
-/// value of a `return`.
+/// Triggers the failpoint `name` by applying its current term. Returns the value of a `return`
+/// term.
 ///
 /// # Panics
-/// There is no such point.
+/// Panics if `name` is not in [`NAMES`] while any failpoint is enabled.
 pub fn hit(name: &'static str) -> Option<String> {
     match evaluate(name)? {
-        Action::Sleep(time) => {
-            #[expect(clippy::disallowed_methods, reason = "it is there to stop whoever comes by")]
-            std::thread::sleep(time);
+        Action::Sleep(duration) => {
+            #[expect(clippy::disallowed_methods, reason = "a `sleep` term must block the thread")]
+            std::thread::sleep(duration);
             None
         }
         Action::Return(value) => Some(value),
@@ -123,106 +128,108 @@ pub fn hit(name: &'static str) -> Option<String> {
 /// Like [`hit`], but returns the duration of a `sleep` instead of sleeping.
 ///
 /// # Panics
-/// There is no such point.
+/// Panics if `name` is not in [`NAMES`] while any failpoint is enabled.
 pub fn delay(name: &'static str) -> Option<Duration> {
     match evaluate(name)? {
-        Action::Sleep(time) => Some(time),
+        Action::Sleep(duration) => Some(duration),
         Action::Off | Action::Panic | Action::Return(_) => None,
     }
 }
 
-/// Returns the action to apply now. Applies a `panic` itself.
+/// Returns the action that the caller must apply, or exits the process for a `panic` term.
 fn evaluate(name: &'static str) -> Option<Action> {
     if ACTIVE_POINTS.load(Ordering::Acquire) == 0 {
         return None;
     }
-    assert!(NAMES.contains(&name), "{name} is in the list of names");
+    assert!(NAMES.contains(&name), "failpoint {name} is missing from NAMES");
+
     let action = {
-        let mut points = points();
+        let mut points = lock_points();
         let point = points.get_mut(name)?;
-        let action = point.chain.next(next_u64())?;
+        let action = point.chain.next_action(next_random())?;
         point.count += 1;
         action
     };
     if action == Action::Panic { exit_with_panic(name) } else { Some(action) }
 }
 
-/// Ends the process like a panic in Go: at once, with status 2.
+/// Exits immediately with status 2, like a panic in Go.
 fn exit_with_panic(name: &str) -> ! {
     let _guard = suppress_panics();
     eprintln!("panic: failpoint panic: {name}");
     std::process::exit(2)
 }
 
-/// Returns a guard. While it exists, no point ends the process, so that a response can still be
-/// sent.
+/// Prevents failpoints from exiting the process until the returned guard is dropped, so that a
+/// response can still be sent.
 pub fn suppress_panics() -> MutexGuard<'static, ()> {
     PANIC_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Sets the terms of a point, and resets its count.
+/// Enables a failpoint with the given terms, and resets its hit count.
 ///
 /// # Errors
-/// The point does not exist, or the terms are invalid.
+/// Fails if the failpoint does not exist or the terms are invalid.
 pub fn set(name: &str, terms: &str) -> Result<(), FailPointError> {
-    let name = named(name)?;
+    let name = resolve_name(name)?;
     let terms = terms.trim().to_owned();
-    let chain = Chain::parse(&terms).ok_or_else(|| FailPointError::Terms(terms.clone()))?;
-    let mut points = points();
-    points.insert(name, Point { terms, chain, count: 0 });
+    let chain = TermChain::parse(&terms).ok_or_else(|| FailPointError::Terms(terms.clone()))?;
+
+    let mut points = lock_points();
+    points.insert(name, FailPoint { terms, chain, count: 0 });
     ACTIVE_POINTS.store(points.len(), Ordering::Release);
     Ok(())
 }
 
-/// Switches a point off.
+/// Disables a failpoint.
 ///
 /// # Errors
-/// The point does not exist or is already off.
+/// Fails if the failpoint does not exist or is already disabled.
 pub fn clear(name: &str) -> Result<(), FailPointError> {
-    let name = named(name)?;
-    let mut points = points();
-    let there = points.remove(name).is_some();
+    let name = resolve_name(name)?;
+    let mut points = lock_points();
+    let was_enabled = points.remove(name).is_some();
     ACTIVE_POINTS.store(points.len(), Ordering::Release);
-    if there { Ok(()) } else { Err(FailPointError::Disabled(name.to_owned())) }
+    if was_enabled { Ok(()) } else { Err(FailPointError::Disabled(name.to_owned())) }
 }
 
-/// Returns all points with their terms, ordered by name. The terms are empty if the point is off.
+/// Returns all failpoints and their terms, sorted by name. Disabled failpoints have empty terms.
 pub fn list() -> Vec<(&'static str, String)> {
-    let points = points();
+    let points = lock_points();
     let mut names = NAMES;
     names.sort_unstable();
-    let terms = |name| points.get(name).map_or(String::new(), |point| point.terms.clone());
-    names.into_iter().map(|name| (name, terms(name))).collect()
+    let get_terms = |name| points.get(name).map_or(String::new(), |point| point.terms.clone());
+    names.into_iter().map(|name| (name, get_terms(name))).collect()
 }
 
-/// Returns the terms of a point.
+/// Returns the terms with which a failpoint was enabled.
 ///
 /// # Errors
-/// The point does not exist or is off.
+/// Fails if the failpoint does not exist or is disabled.
 pub fn terms(name: &str) -> Result<String, FailPointError> {
-    let name = named(name)?;
-    let disabled = || FailPointError::Disabled(name.to_owned());
-    points().get(name).map(|point| point.terms.clone()).ok_or_else(disabled)
+    let name = resolve_name(name)?;
+    let disabled_error = || FailPointError::Disabled(name.to_owned());
+    lock_points().get(name).map(|point| point.terms.clone()).ok_or_else(disabled_error)
 }
 
-/// Returns how often a point has applied a term since it was set.
+/// Returns how often a failpoint has applied a term since it was enabled.
 ///
 /// # Errors
-/// The point does not exist or is off.
+/// Fails if the failpoint does not exist or is disabled.
 pub fn count(name: &str) -> Result<u64, FailPointError> {
-    let name = named(name)?;
-    let disabled = || FailPointError::Disabled(name.to_owned());
-    points().get(name).map(|point| point.count).ok_or_else(disabled)
+    let name = resolve_name(name)?;
+    let disabled_error = || FailPointError::Disabled(name.to_owned());
+    lock_points().get(name).map(|point| point.count).ok_or_else(disabled_error)
 }
 
-/// Sets several points: `a=terms;b=terms`.
+/// Enables several failpoints from a list of the form `a=terms;b=terms`.
 ///
 /// # Errors
-/// As [`set`]. Points before the invalid one are set.
+/// Fails at the first malformed item or error from [`set`]. Earlier items stay in effect.
 pub fn set_many(text: &str) -> Result<(), FailPointError> {
-    for part in text.split(';').map(str::trim).filter(|part| !part.is_empty()) {
-        let wrong = || FailPointError::Terms(part.to_owned());
-        let (name, terms) = part.split_once('=').ok_or_else(wrong)?;
+    for assignment in text.split(';').map(str::trim).filter(|assignment| !assignment.is_empty()) {
+        let syntax_error = || FailPointError::Terms(assignment.to_owned());
+        let (name, terms) = assignment.split_once('=').ok_or_else(syntax_error)?;
         set(name.trim(), terms)?;
     }
     Ok(())
@@ -233,25 +240,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_point_is_set_counted_and_cleared() {
+    fn failpoint_can_be_set_counted_and_cleared() {
         assert_eq!(hit("beforeCommit"), None);
         set_many("beforeCommit=2*return(\"x\"); afterCommit=off").unwrap();
         assert_eq!(hit("beforeCommit"), Some("x".into()));
         assert_eq!(hit("beforeCommit"), Some("x".into()));
         assert_eq!(hit("beforeCommit"), None);
         assert_eq!(hit("afterCommit"), None);
+
         assert_eq!((count("beforeCommit"), count("afterCommit")), (Ok(2), Ok(1)));
         assert_eq!(terms("beforeCommit"), Ok("2*return(\"x\")".into()));
         assert_eq!(list().iter().filter(|(_, terms)| !terms.is_empty()).count(), 2);
+
         assert_eq!(clear("beforeCommit"), Ok(()));
         assert_eq!(clear("beforeCommit"), Err(FailPointError::Disabled("beforeCommit".into())));
+
         assert_eq!(set("nowhere", "off"), Err(FailPointError::Unknown("nowhere".into())));
         assert_eq!(set("afterCommit", "bang"), Err(FailPointError::Terms("bang".into())));
         assert!(set_many("afterCommit").is_err());
     }
 
     #[test]
-    fn no_name_is_twice_in_the_list() {
+    fn failpoint_names_are_unique() {
         let mut names = NAMES.to_vec();
         names.sort_unstable();
         names.dedup();

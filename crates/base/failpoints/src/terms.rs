@@ -1,4 +1,4 @@
-//! Parser and evaluation of gofail's terms.
+//! Parses and evaluates gofail terms.
 
 use std::time::Duration;
 
@@ -13,51 +13,53 @@ pub(crate) enum Action {
 
 /// Condition for a term to apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum When {
+enum TermCondition {
     Always,
     /// Number of times that the term still applies.
     Times(u64),
-    /// Probability, in parts of 100,000.
+    /// Probability as a fraction of [`CHANCE_SCALE`].
     Chance(u32),
 }
 
 /// One term of a chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ChainStep {
-    when: When,
+    condition: TermCondition,
     action: Action,
 }
 
-/// A chain of terms, of which the first one whose condition holds is applied.
+/// A chain of terms. The first term whose condition holds is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Chain {
+pub(crate) struct TermChain {
     terms: Vec<ChainStep>,
 }
 
-/// Unit of probabilities: `P%` may have three decimals.
+/// The denominator of probabilities, which allows three decimal places in `P%`.
 const CHANCE_SCALE: u32 = 100_000;
 
-impl Chain {
+impl TermChain {
     /// Parses terms. Returns `None` if they are invalid.
-    pub(crate) fn parse(text: &str) -> Option<Chain> {
+    pub(crate) fn parse(text: &str) -> Option<TermChain> {
         let terms: Option<Vec<ChainStep>> =
             text.split("->").map(|term| ChainStep::parse(term.trim())).collect();
-        Some(Chain { terms: terms? })
+        Some(TermChain { terms: terms? })
     }
 
-    /// Returns the action to apply now. `rng` is a random number.
-    pub(crate) fn next(&mut self, rng: u64) -> Option<Action> {
+    /// Returns the action for the next hit. `random_value` decides whether `P%` terms apply.
+    pub(crate) fn next_action(&mut self, random_value: u64) -> Option<Action> {
         for term in &mut self.terms {
-            let wants = match &mut term.when {
-                When::Always => true,
-                When::Times(0) => false,
-                When::Times(left) => {
-                    *left -= 1;
+            let should_apply = match &mut term.condition {
+                TermCondition::Always => true,
+                TermCondition::Times(0) => false,
+                TermCondition::Times(remaining_hits) => {
+                    *remaining_hits -= 1;
                     true
                 }
-                When::Chance(cases) => (rng % u64::from(CHANCE_SCALE)) < u64::from(*cases),
+                TermCondition::Chance(threshold) => {
+                    (random_value % u64::from(CHANCE_SCALE)) < u64::from(*threshold)
+                }
             };
-            if wants {
+            if should_apply {
                 return Some(term.action.clone());
             }
         }
@@ -69,19 +71,20 @@ impl ChainStep {
     fn parse(text: &str) -> Option<ChainStep> {
         // Only the part before the value is searched, because the value may contain `*` or `%` too.
         let head = text.split(['(', '"']).next().unwrap_or("");
-        let (when, action) = if let Some(at) = head.find('*') {
-            (When::Times(head[..at].parse().ok()?), &text[at + 1..])
-        } else if let Some(at) = head.find('%') {
-            let percent: f64 = head[..at].parse().ok()?;
-            let valid = (0.0..=100.0).contains(&percent);
-            (
-                When::Chance(valid.then_some((percent * f64::from(CHANCE_SCALE) / 100.0) as u32)?),
-                &text[at + 1..],
-            )
+        let (condition, action) = if let Some(offset) = head.find('*') {
+            (TermCondition::Times(head[..offset].parse().ok()?), &text[offset + 1..])
+        } else if let Some(offset) = head.find('%') {
+            let percent: f64 = head[..offset].parse().ok()?;
+            if !(0.0..=100.0).contains(&percent) {
+                return None;
+            }
+            let threshold = (percent * f64::from(CHANCE_SCALE) / 100.0) as u32;
+            (TermCondition::Chance(threshold), &text[offset + 1..])
         } else {
-            (When::Always, text)
+            (TermCondition::Always, text)
         };
-        Some(ChainStep { when, action: Action::parse(action)? })
+
+        Some(ChainStep { condition, action: Action::parse(action)? })
     }
 }
 
@@ -91,16 +94,17 @@ impl Action {
             Some((name, rest)) => (name, Some(rest.strip_suffix(')')?)),
             None => (text, None),
         };
-        let quoted = |value: &str| Some(value.strip_prefix('"')?.strip_suffix('"')?.to_owned());
+        let unquote = |value: &str| Some(value.strip_prefix('"')?.strip_suffix('"')?.to_owned());
+
         match (name, value) {
             ("off", None) => Some(Action::Off),
             ("panic", None | Some(_)) => Some(Action::Panic),
             ("return", None | Some("")) => Some(Action::Return(String::new())),
             ("return", Some(value)) => {
-                Some(Action::Return(quoted(value).unwrap_or_else(|| value.to_owned())))
+                Some(Action::Return(unquote(value).unwrap_or_else(|| value.to_owned())))
             }
-            ("sleep", Some(value)) => Some(Action::Sleep(match quoted(value) {
-                Some(text) => go_duration(&text)?,
+            ("sleep", Some(value)) => Some(Action::Sleep(match unquote(value) {
+                Some(text) => parse_go_duration(&text)?,
                 None => Duration::from_millis(value.parse().ok()?),
             })),
             _ => None,
@@ -109,15 +113,16 @@ impl Action {
 }
 
 /// Parses a duration in Go's notation: `1s`, `1.5h`, `2m30s`, `100ms`.
-fn go_duration(text: &str) -> Option<Duration> {
+fn parse_go_duration(text: &str) -> Option<Duration> {
     let mut rest = text;
     let mut total = Duration::ZERO;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..digits].parse().ok()?;
-        let after = &rest[digits..];
-        let end = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
-        let seconds = match &after[..end] {
+        let number_len = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let number: f64 = rest[..number_len].parse().ok()?;
+
+        let suffix = &rest[number_len..];
+        let unit_len = suffix.find(|c: char| c.is_ascii_digit()).unwrap_or(suffix.len());
+        let unit_seconds = match &suffix[..unit_len] {
             "h" => 3600.0,
             "m" => 60.0,
             "s" => 1.0,
@@ -126,8 +131,9 @@ fn go_duration(text: &str) -> Option<Duration> {
             "ns" => 1e-9,
             _ => return None,
         };
-        total += Duration::try_from_secs_f64(number * seconds).ok()?;
-        rest = &after[end..];
+
+        total += Duration::try_from_secs_f64(number * unit_seconds).ok()?;
+        rest = &suffix[unit_len..];
     }
     (!text.is_empty()).then_some(total)
 }
@@ -136,43 +142,45 @@ fn go_duration(text: &str) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    fn actions(text: &str, times: usize) -> Vec<Option<Action>> {
-        let mut chain = Chain::parse(text).unwrap();
-        (0..times).map(|_| chain.next(99_999)).collect()
+    fn evaluate_chain(text: &str, hit_count: usize) -> Vec<Option<Action>> {
+        let mut chain = TermChain::parse(text).unwrap();
+        (0..hit_count).map(|_| chain.next_action(99_999)).collect()
     }
 
     #[test]
-    fn chains_do_one_thing_after_another() {
+    fn failpoint_chain_applies_first_term_whose_condition_holds() {
         let sleep = Some(Action::Sleep(Duration::from_millis(5)));
         let panic = Some(Action::Panic);
         let off = Some(Action::Off);
-        assert_eq!(actions("2*sleep(5)->panic", 3), [sleep.clone(), sleep.clone(), panic]);
-        assert_eq!(actions("1*off->1*sleep(5)", 3), [off, sleep, None]);
-        assert_eq!(actions("1%panic->off", 1), [Some(Action::Off)]);
-        assert_eq!(actions("100%panic", 1), [Some(Action::Panic)]);
-        assert_eq!(Chain::parse("50%panic").unwrap().next(49_999), Some(Action::Panic));
-        let text = Some(Action::Return("a*b%c".into()));
-        assert_eq!(actions("return(\"a*b%c\")", 1), [text]);
-        assert_eq!(actions("return(7)", 1), [Some(Action::Return("7".into()))]);
+        assert_eq!(evaluate_chain("2*sleep(5)->panic", 3), [sleep.clone(), sleep.clone(), panic]);
+        assert_eq!(evaluate_chain("1*off->1*sleep(5)", 3), [off, sleep, None]);
+
+        assert_eq!(evaluate_chain("1%panic->off", 1), [Some(Action::Off)]);
+        assert_eq!(evaluate_chain("100%panic", 1), [Some(Action::Panic)]);
+        assert_eq!(TermChain::parse("50%panic").unwrap().next_action(49_999), Some(Action::Panic));
+
+        let return_action = Some(Action::Return("a*b%c".into()));
+        assert_eq!(evaluate_chain("return(\"a*b%c\")", 1), [return_action]);
+        assert_eq!(evaluate_chain("return(7)", 1), [Some(Action::Return("7".into()))]);
     }
 
     #[test]
-    fn times_as_go_writes_them() {
-        let shown =
+    fn parse_go_duration_accepts_only_numbers_with_units() {
+        let cases =
             [("1s", 1_000), ("100ms", 100), ("1.5s", 1_500), ("2m30s", 150_000), ("1h", 3_600_000)];
-        for (text, millis) in shown {
-            assert_eq!(go_duration(text), Some(Duration::from_millis(millis)), "{text}");
+        for (text, millis) in cases {
+            assert_eq!(parse_go_duration(text), Some(Duration::from_millis(millis)), "{text}");
         }
         for text in ["", "1", "s", "1x", "1.2.3s"] {
-            assert_eq!(go_duration(text), None, "{text}");
+            assert_eq!(parse_go_duration(text), None, "{text}");
         }
     }
 
     #[test]
-    fn invalid_terms_are_refused() {
+    fn parse_rejects_invalid_failpoint_terms() {
         for text in ["", "boom", "x*panic", "101%panic", "sleep", "sleep(x)", "panic->", "sleep(1"]
         {
-            assert_eq!(Chain::parse(text), None, "{text}");
+            assert_eq!(TermChain::parse(text), None, "{text}");
         }
     }
 }
