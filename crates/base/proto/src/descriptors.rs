@@ -1,4 +1,4 @@
-//! The structure of all messages and calls, for code that converts any of them.
+//! Protobuf descriptors of all messages and RPCs, for code that converts them by reflection.
 
 use std::sync::LazyLock;
 
@@ -7,16 +7,21 @@ use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 include!("generated/descriptor_set.rs");
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(DESCRIPTOR_SET).expect("the generator has compiled these files")
+    DescriptorPool::decode(DESCRIPTOR_SET).expect("the generated descriptor set is valid")
 });
 
 /// Returns the descriptor of a message type.
+///
+/// # Panics
+/// Panics if `M` is not defined in this crate's `.proto` files.
+// RENAME of=message_descriptor
 pub fn of<M: prost::Name>() -> MessageDescriptor {
     POOL.get_message_by_name(&M::full_name()).expect("types and descriptors have the same source")
 }
 
-/// Returns the call with the path `/<package>.<Service>/<Method>`.
+/// Returns the descriptor of the RPC with the path `/<package>.<Service>/<Method>`.
+// RENAME call=method_descriptor
 pub fn call(path: &str) -> Option<MethodDescriptor> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
-    POOL.get_service_by_name(service)?.methods().find(|known| known.name() == method)
+    POOL.get_service_by_name(service)?.methods().find(|candidate| candidate.name() == method)
 }

@@ -1,12 +1,12 @@
-//! Protobuf messages of etcd, without gRPC.
+//! etcd's protobuf messages. This crate must not depend on gRPC or any other transport.
 //!
-//! The `.proto` files beside this crate are our own description of etcd's wire format. `cargo xtask
-//! codegen` generates the code in `generated/`, which is checked in. Fields of bytes are
-//! [`bytes::Bytes`], so decoding from a `Bytes` does not copy them.
+//! The `.proto` files are Mainstay's own description of etcd's wire format, and the place to start
+//! reading. `cargo xtask codegen` generates the code in `generated/`, which is checked in. `bytes`
+//! fields have the type [`bytes::Bytes`], so decoding from a `Bytes` does not copy them.
 //!
 //! In proto2 messages (`raftpb`, `walpb`, `snappb`, `Metadata`, `Request`), a field can be absent.
-//! Upstream members before 3.7 always write all scalar fields of these messages. So all scalar
-//! fields must be set explicitly in messages for the disk or for other members.
+//! Upstream members before 3.7 always write all scalar fields of these messages, so every scalar
+//! field must be set explicitly in messages that are written to disk or sent to other members.
 
 pub mod descriptors;
 pub mod lenient;
@@ -15,7 +15,7 @@ pub mod name;
 pub use prost::{self, Message};
 pub use prost_reflect as reflect;
 
-/// The v3 client API, and the content of raft entries.
+/// The v3 client API, and the content of Raft entries.
 pub mod etcdserverpb {
     include!("generated/etcdserverpb.rs");
 }
@@ -55,11 +55,11 @@ pub mod v3lockpb {
 pub mod v3electionpb {
     include!("generated/v3electionpb.rs");
 }
-/// Calls of Mainstay that etcd does not have.
+/// Mainstay's extensions to the etcd API.
 pub mod mainstaypb {
     include!("generated/mainstaypb.rs");
 }
-/// `grpc.health.v1`.
+/// The standard gRPC health service, `grpc.health.v1`.
 pub mod health {
     include!("generated/grpc.health.v1.rs");
 }
@@ -68,5 +68,5 @@ mod rpcs {
     include!("generated/rpcs.rs");
 }
 
-/// Paths of all calls of all services in the `.proto` files.
+/// The paths of all RPCs in the `.proto` files.
 pub use rpcs::RPCS;

@@ -1,49 +1,60 @@
-//! Names of users and roles, which are bytes in the db and text in requests.
+//! Converts user and role names, which are bytes in the database but strings in requests.
 //!
-//! etcd 3.5 and 3.6 accept names that are not UTF-8. In the text of such a name, each invalid byte
-//! is one of the last 128 code points, U+10FF80 to U+10FFFF, which are for private use. The bytes of
-//! these code points themselves are escaped too, so a name has one text and a text one name.
+//! etcd 3.5 and 3.6 accept names that are not UTF-8. To represent such a name as a string, each
+//! invalid byte is escaped as one of the private-use code points U+10FF80 to U+10FFFF. If a name
+//! contains these code points, their bytes are escaped too, so that the conversion is reversible.
 
 use std::borrow::Cow;
 
-/// The code point for a byte is the sum of both.
+/// A byte is escaped as the code point `ESCAPE_BASE + byte`.
 const ESCAPE_BASE: u32 = 0x10_ff00;
 
-fn escaped_byte(letter: char) -> Option<u8> {
-    u8::try_from(u32::from(letter).wrapping_sub(ESCAPE_BASE)).ok().filter(|byte| !byte.is_ascii())
+/// Returns the byte that `character` represents, or `None` if it is not an escape.
+fn unescape_byte(character: char) -> Option<u8> {
+    u8::try_from(u32::from(character).wrapping_sub(ESCAPE_BASE))
+        .ok()
+        .filter(|byte| !byte.is_ascii())
 }
 
-/// Returns whether valid UTF-8 in these bytes may differ from its [`text`].
+/// Returns whether `bytes` may contain valid UTF-8 that nevertheless needs escaping.
 pub fn may_need_escapes(bytes: &[u8]) -> bool {
+    // The UTF-8 encoding of every escape starts with these two bytes.
     bytes.windows(2).any(|pair| pair == [0xf4, 0x8f])
 }
 
-/// Returns the text of a stored name.
+/// Converts a stored name to a string, escaping any invalid UTF-8.
+// RENAME text=escape_name
 pub fn text(name: &[u8]) -> String {
-    let mut text = String::with_capacity(name.len());
+    let mut escaped_name = String::with_capacity(name.len());
     let escape = |byte: &u8| char::from_u32(ESCAPE_BASE + u32::from(*byte));
+
     for chunk in name.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match escaped_byte(letter) {
-                Some(_) => text.extend(letter.to_string().as_bytes().iter().filter_map(escape)),
-                None => text.push(letter),
+        for character in chunk.valid().chars() {
+            match unescape_byte(character) {
+                Some(_) => {
+                    escaped_name.extend(character.to_string().as_bytes().iter().filter_map(escape))
+                }
+                None => escaped_name.push(character),
             }
         }
-        text.extend(chunk.invalid().iter().filter_map(escape));
+        escaped_name.extend(chunk.invalid().iter().filter_map(escape));
     }
-    text
+    escaped_name
 }
 
-/// Returns the stored name of a text. Escapes that [`text`] would not have made stand for themselves.
-pub fn stored(given: &str) -> Cow<'_, [u8]> {
-    if !may_need_escapes(given.as_bytes()) {
-        return given.as_bytes().into();
+/// Reverses [`text`]. A string that it could not have produced is returned unchanged.
+// RENAME stored=unescape_name
+pub fn stored(escaped_name: &str) -> Cow<'_, [u8]> {
+    if !may_need_escapes(escaped_name.as_bytes()) {
+        return escaped_name.as_bytes().into();
     }
-    let bytes = |letter: char| {
-        escaped_byte(letter).map_or_else(|| letter.to_string().into_bytes(), |it| vec![it])
+
+    let unescape_char = |character: char| {
+        unescape_byte(character)
+            .map_or_else(|| character.to_string().into_bytes(), |byte| vec![byte])
     };
-    let name: Vec<u8> = given.chars().flat_map(bytes).collect();
-    if text(&name) == given { name.into() } else { given.as_bytes().into() }
+    let name: Vec<u8> = escaped_name.chars().flat_map(unescape_char).collect();
+    if text(&name) == escaped_name { name.into() } else { escaped_name.as_bytes().into() }
 }
 
 #[cfg(test)]
@@ -51,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_comes_back() {
+    fn name_escaping_round_trips_and_ignores_non_canonical_escapes() {
         for name in [
             &b"root"[..],
             "café".as_bytes(),
@@ -62,6 +73,7 @@ mod tests {
         ] {
             assert_eq!(stored(&text(name)), name);
         }
+
         assert_ne!(*stored("\u{10ff72}oot"), *b"root");
         assert_ne!(*stored("jos\u{10ffc3}\u{10ffa9}"), *"josé".as_bytes());
     }
