@@ -1,4 +1,4 @@
-//! Base64 (RFC 4648). Each decoder accepts the texts that etcd accepts in one place.
+//! Base64 (RFC 4648). Each decoder accepts the same input as one of the decoders that etcd uses.
 
 use std::borrow::Cow;
 
@@ -6,13 +6,16 @@ use base64::engine::general_purpose::{NO_PAD, PAD, STANDARD, URL_SAFE_NO_PAD};
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
 
-/// Decoders of Go, which ignore the unused bits of the last character.
-static GO_STANDARD: GeneralPurpose = go(&alphabet::STANDARD, PAD);
-static GO_STANDARD_RAW: GeneralPurpose = go(&alphabet::STANDARD, NO_PAD);
-static GO_URL: GeneralPurpose = go(&alphabet::URL_SAFE, PAD);
-static GO_URL_RAW: GeneralPurpose = go(&alphabet::URL_SAFE, NO_PAD);
+// These engines behave like Go's decoders, which ignore the unused bits of the last character.
+static GO_STANDARD: GeneralPurpose = go_compatible_engine(&alphabet::STANDARD, PAD);
+static GO_STANDARD_RAW: GeneralPurpose = go_compatible_engine(&alphabet::STANDARD, NO_PAD);
+static GO_URL: GeneralPurpose = go_compatible_engine(&alphabet::URL_SAFE, PAD);
+static GO_URL_RAW: GeneralPurpose = go_compatible_engine(&alphabet::URL_SAFE, NO_PAD);
 
-const fn go(alphabet: &alphabet::Alphabet, padding: GeneralPurposeConfig) -> GeneralPurpose {
+const fn go_compatible_engine(
+    alphabet: &alphabet::Alphabet,
+    padding: GeneralPurposeConfig,
+) -> GeneralPurpose {
     GeneralPurpose::new(alphabet, padding.with_decode_allow_trailing_bits(true))
 }
 
@@ -20,22 +23,22 @@ const fn go(alphabet: &alphabet::Alphabet, padding: GeneralPurposeConfig) -> Gen
 pub fn encode_into(bytes: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + bytes.len().div_ceil(3) * 4, 0);
-    STANDARD.encode_slice(bytes, &mut out[start..]).expect("three bytes take four characters");
+    STANDARD.encode_slice(bytes, &mut out[start..]).expect("the buffer was resized to fit");
 }
 
-/// Returns `bytes` in the standard alphabet, with padding.
+/// Encodes `bytes` in the standard alphabet, with padding.
 pub fn encode(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// Returns `bytes` in the URL alphabet without padding, as in a JWT (RFC 7515).
+/// Encodes `bytes` in the URL alphabet without padding, as in a JWT (RFC 7515).
 pub fn encode_url(bytes: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// Decodes standard base64 like Go: line ends are skipped, and padding is required.
+/// Decodes standard base64 like Go: line breaks are skipped, and padding is required.
 pub fn decode(text: &[u8]) -> Option<Vec<u8>> {
-    GO_STANDARD.decode(without_line_ends(text)).ok()
+    GO_STANDARD.decode(strip_line_breaks(text)).ok()
 }
 
 /// Decodes the URL alphabet without padding. Returns `None` if the text is not canonical.
@@ -46,18 +49,20 @@ pub fn decode_url(text: &str) -> Option<Vec<u8>> {
 /// Decodes `text` like Go's protojson, and appends the bytes to `out`.
 ///
 /// Both alphabets are accepted. Padding is required if the length is a multiple of four, and not
-/// allowed otherwise. Returns `None` if the text is invalid; bytes may have been appended then.
+/// allowed otherwise. Returns `None` if the text is invalid, possibly after appending some bytes.
 pub fn decode_lenient(text: &str, out: &mut Vec<u8>) -> Option<()> {
-    let decoder = match (text.contains(['-', '_']), text.len().is_multiple_of(4)) {
+    let is_url_safe = text.contains(['-', '_']);
+    let is_padded = text.len().is_multiple_of(4);
+    let decoder = match (is_url_safe, is_padded) {
         (false, true) => &GO_STANDARD,
         (false, false) => &GO_STANDARD_RAW,
         (true, true) => &GO_URL,
         (true, false) => &GO_URL_RAW,
     };
-    decoder.decode_vec(without_line_ends(text.as_bytes()), out).ok()
+    decoder.decode_vec(strip_line_breaks(text.as_bytes()), out).ok()
 }
 
-fn without_line_ends(text: &[u8]) -> Cow<'_, [u8]> {
+fn strip_line_breaks(text: &[u8]) -> Cow<'_, [u8]> {
     if !text.contains(&b'\n') && !text.contains(&b'\r') {
         return Cow::Borrowed(text);
     }
@@ -69,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn url_alphabet_round_trips() {
+    fn base64_url_encoding_round_trips() {
         for length in 0..70usize {
             let bytes: Vec<u8> = (0..length).map(|n| (n * 97 + length * 31) as u8).collect();
             assert_eq!(decode_url(&encode_url(&bytes)), Some(bytes));
@@ -79,14 +84,14 @@ mod tests {
     }
 
     #[test]
-    fn non_canonical_text_is_refused() {
+    fn base64_decode_url_rejects_non_canonical_input() {
         for text in ["A", "TWE=", "TW+_", "TW/_", "TWF", "TR", "T WE", "TW\nE", "TWFuA", "é"] {
             assert_eq!(decode_url(text), None, "{text:?}");
         }
     }
 
     #[test]
-    fn base64_is_read_as_go_reads_it() {
+    fn base64_decode_matches_go() {
         for (text, bytes) in [
             ("", Some(&b""[..])),
             ("Zg==", Some(b"f")),
@@ -113,11 +118,11 @@ mod tests {
     }
 
     #[test]
-    fn base64_pads() {
+    fn base64_encode_adds_padding() {
         let cases =
             [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")];
-        for (text, encoded) in cases {
-            assert_eq!(encode(text.as_bytes()), encoded);
+        for (text, expected) in cases {
+            assert_eq!(encode(text.as_bytes()), expected);
         }
     }
 }

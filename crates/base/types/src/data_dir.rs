@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use crate::Index;
 
-const SNAP: &str = "snap";
-const DB: &str = "db";
+const SNAP_DIR_NAME: &str = "snap";
+const DB_FILE_NAME: &str = "db";
 const RECEIVED_DB_SUFFIX: &str = ".snap.db";
 
 /// The paths in a data directory. This type never accesses the disk.
@@ -23,7 +23,7 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Name of the subdirectory that holds a member.
+    /// Name of the subdirectory that holds a member's state.
     pub const MEMBER: &str = "member";
     /// Name of the subdirectory that upstream etcd's v2 proxy used instead.
     pub const PROXY: &str = "proxy";
@@ -34,6 +34,7 @@ impl DataDir {
     }
 
     /// Returns the layout for `--data-dir` and `--wal-dir`. An empty `wal` selects the default.
+    // RENAME at=with_wal_dir
     pub fn at(root: &Path, wal: impl AsRef<Path>) -> DataDir {
         let mut layout = DataDir::new(root);
         if !wal.as_ref().as_os_str().is_empty() {
@@ -44,28 +45,33 @@ impl DataDir {
 
     /// Returns the default layout below a `member` directory.
     pub fn from_member_dir(member: &Path) -> DataDir {
-        let snap = member.join(SNAP);
-        DataDir { member: member.to_owned(), wal: member.join("wal"), db: snap.join(DB), snap }
+        let snap = member.join(SNAP_DIR_NAME);
+        DataDir {
+            member: member.to_owned(),
+            wal: member.join("wal"),
+            db: snap.join(DB_FILE_NAME),
+            snap,
+        }
     }
 
-    /// Returns the default layout around a `snap` directory.
+    /// Derives the default layout from the path of a `snap` directory.
     pub fn from_snap_dir(snap: &Path) -> DataDir {
         let layout = DataDir::from_member_dir(&parent(snap));
-        DataDir { snap: snap.to_owned(), db: snap.join(DB), ..layout }
+        DataDir { snap: snap.to_owned(), db: snap.join(DB_FILE_NAME), ..layout }
     }
 
-    /// Returns the default layout around a database file. If the file is not in a data directory,
-    /// the other paths do not exist.
+    /// Derives the default layout from the path of a database file. If the file is not in a data
+    /// directory, the other paths do not exist.
     pub fn from_db(db: &Path) -> DataDir {
         DataDir { db: db.to_owned(), ..DataDir::from_snap_dir(&parent(db)) }
     }
 
-    /// Returns whether `path` ends like the path of a member's database.
+    /// Returns whether `path` ends in `snap/db`, like a member's database.
     pub fn is_member_db(path: &Path) -> bool {
-        path.ends_with(Path::new(SNAP).join(DB))
+        path.ends_with(Path::new(SNAP_DIR_NAME).join(DB_FILE_NAME))
     }
 
-    /// Returns where the database of a leader's snapshot at `index` waits to be installed.
+    /// Returns where the leader's snapshot at `index` is stored until it is installed.
     pub fn received_db(&self, index: Index) -> PathBuf {
         self.snap.join(received_db_name(index))
     }
@@ -87,27 +93,27 @@ impl DataDir {
         self.mainstay_dir().join("pages")
     }
 
-    /// Returns the checkpoint of the key index.
+    /// Returns the checkpoint file of the key index.
     pub fn index_checkpoint(&self) -> PathBuf {
         self.mainstay_dir().join("index")
     }
 
-    /// Returns the file that reserves space for a full disk.
+    /// Returns the preallocated file whose space is released when the disk is full.
     pub fn reserve(&self) -> PathBuf {
         self.mainstay_dir().join("reserve")
     }
 
-    /// Returns the archive base that awaits upload.
+    /// Returns the base snapshot that is waiting to be uploaded to the archive.
     pub fn archive_base(&self) -> PathBuf {
         self.mainstay_dir().join("base")
     }
 
-    /// Returns the file that names the archive directory previously used.
+    /// Returns the file that records which archive directory was used previously.
     pub fn archive_location(&self) -> PathBuf {
         self.mainstay_dir().join("archive")
     }
 
-    /// Returns the file with events and recent traffic.
+    /// Returns the file that stores cluster events and recent traffic statistics.
     pub fn insight(&self) -> PathBuf {
         self.mainstay_dir().join("insight")
     }

@@ -11,6 +11,9 @@ use serde_json::ser::{Formatter, Serializer};
 
 /// Returns `value` as `json.Marshal` would write it. The type determines the order of the fields
 /// and which ones are omitted.
+///
+/// # Panics
+/// Panics if `value` cannot be represented as JSON.
 pub fn to_vec(value: &impl Serialize) -> Vec<u8> {
     encode(value, GoFormatter { space: "" })
 }
@@ -19,44 +22,45 @@ fn encode(value: &impl Serialize, formatter: GoFormatter) -> Vec<u8> {
     let mut out = Vec::with_capacity(128);
     value
         .serialize(&mut Serializer::with_formatter(&mut out, formatter))
-        .expect("a vector takes every write, and our types have string keys only");
+        .expect("writing to a Vec cannot fail, and all map keys are strings");
     out
 }
 
-/// Returns the same as [`to_vec`], as text.
+/// Like [`to_vec`], but returns a `String`.
 pub fn to_string(value: &impl Serialize) -> String {
-    String::from_utf8(to_vec(value)).expect("JSON is written from strings and ASCII")
+    String::from_utf8(to_vec(value)).expect("JSON output is valid UTF-8")
 }
 
-/// Returns the text with a space behind each comma and colon, as zap's console encoder writes it.
+/// Like [`to_string`], but with a space after each comma and colon, as in zap's console encoder.
 pub fn to_spaced_string(value: &impl Serialize) -> String {
     let bytes = encode(value, GoFormatter { space: " " });
-    String::from_utf8(bytes).expect("JSON is written from strings and ASCII")
+    String::from_utf8(bytes).expect("JSON output is valid UTF-8")
 }
 
 struct GoFormatter {
+    /// Written after each comma and colon.
     space: &'static str,
 }
 
 impl Formatter for GoFormatter {
     fn begin_array_value<W: ?Sized + io::Write>(
         &mut self,
-        to: &mut W,
-        first: bool,
+        writer: &mut W,
+        is_first: bool,
     ) -> io::Result<()> {
-        if first { Ok(()) } else { write!(to, ",{}", self.space) }
+        if is_first { Ok(()) } else { write!(writer, ",{}", self.space) }
     }
 
     fn begin_object_key<W: ?Sized + io::Write>(
         &mut self,
-        to: &mut W,
-        first: bool,
+        writer: &mut W,
+        is_first: bool,
     ) -> io::Result<()> {
-        self.begin_array_value(to, first)
+        self.begin_array_value(writer, is_first)
     }
 
-    fn begin_object_value<W: ?Sized + io::Write>(&mut self, to: &mut W) -> io::Result<()> {
-        write!(to, ":{}", self.space)
+    fn begin_object_value<W: ?Sized + io::Write>(&mut self, writer: &mut W) -> io::Result<()> {
+        write!(writer, ":{}", self.space)
     }
 
     fn write_string_fragment<W: ?Sized + io::Write>(
@@ -65,10 +69,12 @@ impl Formatter for GoFormatter {
         fragment: &str,
     ) -> io::Result<()> {
         let mut rest = fragment;
-        while let Some((at, found)) = rest.char_indices().find(|(_, c)| is_escaped_by_go(*c)) {
-            writer.write_all(&rest.as_bytes()[..at])?;
-            write!(writer, "\\u{:04x}", u32::from(found))?;
-            rest = &rest[at + found.len_utf8()..];
+        while let Some((offset, character)) =
+            rest.char_indices().find(|(_, c)| is_escaped_by_go(*c))
+        {
+            writer.write_all(&rest.as_bytes()[..offset])?;
+            write!(writer, "\\u{:04x}", u32::from(character))?;
+            rest = &rest[offset + character.len_utf8()..];
         }
         writer.write_all(rest.as_bytes())
     }
@@ -83,13 +89,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strings_are_escaped_as_go_does() {
+    fn json_string_escaping_matches_go() {
         // The output of json.Marshal for the same string, Go 1.24.
         let text = "a<b>&c\u{2028}\u{2029}\"\\/\u{8}\u{c}\n\r\t\u{1}\u{7f}é";
-        let want = concat!(
+        let expected = concat!(
             "\"a\\u003cb\\u003e\\u0026c\\u2028\\u2029",
             "\\\"\\\\/\\b\\f\\n\\r\\t\\u0001\u{7f}é\""
         );
-        assert_eq!(to_string(&text), want);
+        assert_eq!(to_string(&text), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Key ranges with the rules of etcd's requests.
+//! Key ranges, as specified by the `key` and `range_end` fields of etcd requests.
 
 use bytes::Bytes;
 
@@ -16,14 +16,14 @@ pub enum RangeEnd {
 /// A set of consecutive keys, in byte order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRange {
-    /// The first key.
+    /// The inclusive lower bound.
     pub start: Bytes,
-    /// The end.
+    /// The exclusive upper bound, if any.
     pub end: RangeEnd,
 }
 
 impl KeyRange {
-    /// Returns the length of the first key and the end together.
+    /// Returns the combined length of the start and end keys, in bytes.
     pub fn key_bytes(&self) -> usize {
         match &self.end {
             RangeEnd::Before(end) => self.start.len() + end.len(),
@@ -31,7 +31,7 @@ impl KeyRange {
         }
     }
 
-    /// Returns the range with a single key.
+    /// Returns the range that contains only `key`.
     pub fn single(key: Bytes) -> KeyRange {
         KeyRange { start: key, end: RangeEnd::Single }
     }
@@ -66,13 +66,13 @@ impl KeyRange {
     }
 }
 
-/// Returns the first key behind all keys with this prefix; a zero byte when every later key has the
-/// prefix.
+/// Returns the `range_end` that selects all keys with this prefix. This is a single zero byte
+/// (unbounded) if the prefix is empty or consists only of `0xff` bytes.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
+    while let Some(last_byte) = end.pop() {
+        if last_byte < 0xff {
+            end.push(last_byte + 1);
             return Bytes::from(end);
         }
     }
@@ -84,13 +84,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wire_forms_mean_what_etcd_means() {
-        let b = |s: &'static [u8]| Bytes::from_static(s);
-        assert!(KeyRange::from_wire(b(b"a"), b(b"")).contains(b"a"));
-        assert!(!KeyRange::from_wire(b(b"a"), b(b"")).contains(b"aa"));
-        assert!(KeyRange::from_wire(b(b"a"), b(b"\0")).contains(b"zz"));
-        assert!(KeyRange::from_wire(b(b"\0"), b(b"\0")).contains(b"\0"));
-        assert!(!KeyRange::from_wire(b(b"a"), b(b"c")).contains(b"c"));
-        assert!(KeyRange::from_wire(b(b"c"), b(b"a")).is_empty());
+    fn key_range_from_wire_follows_etcd_range_end_rules() {
+        let key = Bytes::from_static;
+        assert!(KeyRange::from_wire(key(b"a"), key(b"")).contains(b"a"));
+        assert!(!KeyRange::from_wire(key(b"a"), key(b"")).contains(b"aa"));
+        assert!(KeyRange::from_wire(key(b"a"), key(b"\0")).contains(b"zz"));
+        assert!(KeyRange::from_wire(key(b"\0"), key(b"\0")).contains(b"\0"));
+        assert!(!KeyRange::from_wire(key(b"a"), key(b"c")).contains(b"c"));
+        assert!(KeyRange::from_wire(key(b"c"), key(b"a")).is_empty());
     }
 }

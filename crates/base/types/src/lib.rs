@@ -1,7 +1,8 @@
-//! Basic types that all crates share, and all limits.
+//! Basic types and limits shared by all crates. Performs no I/O and depends on no Mainstay crate.
 //!
-//! Numbers with different meanings have different types, so that a term cannot be confused with an
-//! index. Every limit for data that clients can cause to grow is a constant in [`limits`].
+//! Numbers with different meanings have different types, so that a [`Term`] cannot be confused with
+//! an [`Index`]. Everything that clients can cause to grow is bounded by a constant in [`limits`].
+//! Start with those, [`Revision`] and [`KeyRange`]; the other modules are self-contained helpers.
 
 pub mod base64;
 mod data_dir;

@@ -1,13 +1,14 @@
-//! All limits, with their sources.
+//! All resource limits, and where each value comes from.
 //!
-//! "etcd" means that the number is etcd's, and that clients rely on it. "ours" means that the
-//! number was chosen for Mainstay.
+//! "(etcd)" marks a value taken from upstream, on which clients rely. "(Mainstay)" marks a value
+//! chosen for this project. The name of a size or time limit includes its unit.
 
 use std::time::Duration;
 
 /// Size of a WAL segment before it is cut: 64,000,000 bytes (etcd, `wal.SegmentSizeBytes`).
 pub const WAL_SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
-/// Largest WAL record that is read: a whole segment plus one largest request (ours).
+/// Maximum size of a WAL record when reading, enough for a whole segment plus the
+/// largest request (Mainstay).
 pub const WAL_RECORD_BYTES_MAX: u64 = 512 << 20;
 
 /// Default of `--max-request-bytes` (etcd).
@@ -16,111 +17,117 @@ pub const REQUEST_BYTES_DEFAULT: u64 = 1_572_864;
 pub const GRPC_OVERHEAD_BYTES: u64 = 512 * 1024;
 /// Default of `--max-txn-ops` (etcd).
 pub const TXN_OPS_DEFAULT: usize = 128;
-/// Maximum nesting of transactions (ours). With etcd's default of 128 operations, each transaction
-/// except the last one contains one nested transaction.
+/// Maximum nesting depth of transactions (Mainstay). This allows each of etcd's default 128
+/// operations to be a transaction nested in the previous one.
 pub const TXN_DEPTH_MAX: usize = TXN_OPS_DEFAULT + 1;
 
-/// Largest lease TTL in seconds (etcd).
+/// Maximum lease TTL in seconds (etcd).
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
-/// Leases that are revoked together, by etcd twice per second (etcd, `leaseRevokeRate` / 2).
+/// Maximum number of leases revoked in one run. Upstream does two runs per second (etcd,
+/// `leaseRevokeRate` / 2).
 pub const LEASE_REVOKES_PER_RUN: usize = 500;
-/// Lease checkpoints in one log entry (etcd, `maxLeaseCheckpointBatchSize`).
+/// Maximum number of lease checkpoints in one log entry (etcd, `maxLeaseCheckpointBatchSize`).
 pub const LEASE_CHECKPOINTS_PER_ENTRY: usize = 1000;
-/// Checkpoint entries that a leader proposes in one run of its timer, every half a second. etcd
-/// allows 500 (`leaseCheckpointRate`), but waits for each of them. Here the leader does not wait,
-/// and proposes 1 MiB at most.
+/// Maximum number of checkpoint entries that a leader proposes every half second. Upstream
+/// allows 500 (`leaseCheckpointRate`), but waits for each one. Mainstay does not wait, and
+/// proposes at most 1 MiB.
 pub const LEASE_CHECKPOINT_ENTRIES_PER_RUN: usize = 50;
 
-/// Largest revision that is accepted from a db (ours). Counting never reaches this number, so a
-/// larger one means damage. A larger number would also leave none for later writes.
+/// Maximum revision accepted from a database (Mainstay). Normal operation never reaches it, so a
+/// larger revision indicates corruption, and could overflow on later writes.
 pub const REVISION_MAX: i64 = 1 << 62;
-/// The same for the version of a key (ours): a million puts per second for a thousand years.
+/// Maximum key version accepted from a database (Mainstay). Reaching it would take a million puts
+/// per second for a thousand years.
 pub const KEY_VERSION_MAX: i64 = 1 << 55;
 
 /// Default quota of the backend in bytes (etcd).
 pub const QUOTA_BYTES_DEFAULT: i64 = 2 * 1024 * 1024 * 1024;
 
-/// Applied entries between raft snapshots (etcd 3.6).
+/// Default number of applied entries between Raft snapshots (etcd 3.6).
 pub const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
-/// Applied entries between raft snapshots, in bytes (ours). A start holds them in memory.
+/// Maximum bytes of applied entries between Raft snapshots (Mainstay). Startup must hold
+/// these entries in memory.
 pub const SNAPSHOT_BYTES: u64 = 256 << 20;
-/// Entries that are kept after a snapshot, for slow followers (etcd).
+/// Default number of entries retained for slow followers after a snapshot (etcd).
 pub const SNAPSHOT_CATCHUP_ENTRIES_DEFAULT: u64 = 5_000;
 
-/// Committed entries that may wait to be applied before proposals are refused (etcd,
+/// Maximum number of committed but unapplied entries before proposals are refused (etcd,
 /// `maxGapBetweenApplyAndCommitIndex`).
 pub const APPLY_BACKLOG_ENTRIES_MAX: u64 = 5_000;
-/// Read rounds that a leader may hold unconfirmed before it drops new ones (ours).
+/// Maximum number of unconfirmed ReadIndex rounds before a leader drops new ones (Mainstay).
 pub const READS_UNCONFIRMED_MAX: usize = 65_536;
-/// Proposals that may wait for the consensus thread (ours).
+/// Maximum number of proposals queued for the consensus thread (Mainstay).
 pub const PROPOSALS_WAITING_MAX: usize = 16_384;
 
-/// Memory of a process without clients and keys, in bytes (measured, rounded up).
+/// Memory used by a process with no clients and no keys (measured, rounded up).
 pub const MEMORY_BASE_BYTES: usize = 16 << 20;
-/// Memory of a connection with a few small calls, in bytes (measured, rounded up).
+/// Memory used by a connection with a few small calls (measured, rounded up).
 pub const CONNECTION_BYTES: usize = 48 << 10;
-/// Memory of a call with small messages, in bytes (measured with watch streams that are not read).
+/// Memory used by a call with small messages (measured with unread watch streams).
 pub const CALL_BYTES: usize = 12 << 10;
-/// Memory of a watcher without its keys, in bytes (measured, rounded up).
+/// Memory used by a watcher, excluding its keys (measured, rounded up).
 pub const WATCHER_BYTES: usize = 512;
-/// Length in bytes up to which a message is part of its call, and needs no reservation (ours).
+/// Messages up to this size count as part of their call and need no memory reservation (Mainstay).
 pub const SMALL_MESSAGE_BYTES_MAX: usize = 4 << 10;
-/// Most bytes that are reserved for a message of unknown length (ours). A longer one counts once it
-/// is complete.
+/// Maximum memory reserved for a message of unknown length (Mainstay). A longer message is
+/// accounted for once it is complete.
 pub const UNKNOWN_LENGTH_BYTES_MAX: usize = 8 << 20;
-/// Size in bytes up to which a reservation passes the queue of larger ones (ours).
+/// Memory reservations up to this size may overtake larger ones in the queue (Mainstay).
 pub const SMALL_RESERVATION_BYTES_MAX: usize = 64 << 10;
-/// Bytes that an untrusted connection may send without a reservation until it is idle (ours).
+/// Bytes that an untrusted connection may send without a memory reservation, counted until the
+/// connection becomes idle (Mainstay).
 pub const UNTRUSTED_GUARANTEED_BYTES: usize = 32 << 10;
-/// Calls of a connection that may be reset before the server has seen them (ours). A pause of the
-/// server makes honest clients reset many calls.
+/// Maximum number of calls per connection that may be reset before the server has seen them
+/// (Mainstay). Even well-behaved clients reset many calls when the server pauses.
 pub const RESET_CALLS_MAX: usize = 32_768;
 
-/// Memory of a log entry or a row beside its own bytes (ours). Counted in the limits below.
+/// Memory overhead per log entry or row, which counts toward the limits below (Mainstay).
 pub const ITEM_OVERHEAD_BYTES: u64 = 128;
-/// Unanswered proposals of a member's clients, in bytes (ours). Further clients wait. Proposals of
-/// clients that gave up may wait for raft as well, up to twice as many bytes.
+/// Maximum bytes of in-flight client proposals per member, beyond which clients wait (Mainstay).
+/// Including abandoned proposals, up to twice as many bytes may be queued for Raft.
 pub const PROPOSAL_WINDOW_BYTES: u64 = 64 << 20;
-/// Entries of raft's log that are not applied yet, in bytes, give or take a message (ours). Beyond
-/// that, proposals wait and a follower takes no further entries.
+/// Maximum bytes of unapplied Raft entries, which one message may overshoot (Mainstay). At the
+/// limit, proposals are queued and a follower stops accepting entries.
 pub const RAFT_BACKLOG_BYTES_MAX: u64 = 64 << 20;
-/// Applied entries that are kept in memory for slow followers, in bytes (ours). Older ones are read
-/// from the log files.
+/// Maximum bytes of applied entries kept in memory for slow followers (Mainstay). Older entries
+/// are read from the WAL.
 pub const CATCHUP_BYTES_MAX: u64 = 16 << 20;
-/// Free bytes of the disk below which no segment of the log is kept for a follower or the archive.
+/// Minimum free disk space required to retain WAL segments for a follower or the archive.
 pub const KEPT_LOG_FREE_BYTES_MIN: u64 = 8 * WAL_SEGMENT_BYTES;
-/// Rows that are applied but not in the db file, in bytes, give or take an entry (ours). Beyond
-/// that, the applier waits. More may wait for a full disk, so that alarms and deletions are applied.
+/// Maximum bytes of applied rows not yet written to the database, which one entry may overshoot
+/// (Mainstay). At the limit, the applier waits. More is allowed while the disk is full, so that
+/// alarms and deletions can still be applied.
 pub const OVERLAY_BYTES_MAX: u64 = 64 << 20;
 
-/// Memory of a member from which [`SNAPSHOT_BYTES`], [`PROPOSAL_WINDOW_BYTES`],
-/// [`RAFT_BACKLOG_BYTES_MAX`], [`CATCHUP_BYTES_MAX`], [`OVERLAY_BYTES_MAX`], [`WATCH_QUEUE_BYTES_MAX`]
-/// and [`WATCH_OUTBOXES_BYTES_MAX`] apply in full (ours). With less memory they shrink in proportion.
+/// On a member with less memory than this, the following limits shrink proportionally (Mainstay):
+/// [`SNAPSHOT_BYTES`], [`PROPOSAL_WINDOW_BYTES`], [`RAFT_BACKLOG_BYTES_MAX`],
+/// [`CATCHUP_BYTES_MAX`], [`OVERLAY_BYTES_MAX`], [`WATCH_QUEUE_BYTES_MAX`] and
+/// [`WATCH_OUTBOXES_BYTES_MAX`].
 pub const MEMORY_FOR_FULL_LIMITS_BYTES: u64 = 4 << 30;
-/// Smallest value of these limits, in bytes (ours). Two requests of the default size fit.
+/// Lower bound for the limits that shrink with available memory (Mainstay). It fits two requests of
+/// the default maximum size.
 pub const SHRUNK_LIMIT_BYTES_MIN: u64 = 4 << 20;
 
-/// Responses that may wait in one watch stream before its watchers switch to reading history (ours;
-/// etcd 128).
+/// Maximum number of responses queued in a watch stream before its watchers switch to reading
+/// history (Mainstay; etcd uses 128).
 pub const WATCH_OUTBOX_RESPONSES_MAX: usize = 256;
-/// Bytes that may wait in one watch stream (ours).
+/// Maximum bytes queued in one watch stream (Mainstay).
 pub const WATCH_OUTBOX_BYTES_MAX: usize = 8 << 20;
-/// Bytes that may wait in all watch streams together (ours). Beyond that, streams with waiting
-/// responses switch to reading history. An event counts for each stream in which it waits, although
-/// the streams share it.
+/// Maximum bytes queued across all watch streams (Mainstay). At the limit, streams with queued
+/// responses switch to reading history. A shared event counts once for each stream that queues it.
 pub const WATCH_OUTBOXES_BYTES_MAX: usize = 64 << 20;
-/// Watch streams whose tasks are woken in one go (ours). Responses of other calls may have to wait
-/// for them.
+/// Number of watch stream tasks woken in one batch (Mainstay). Responses to other calls may have to
+/// wait for a whole batch.
 pub const WATCH_WAKES_PER_BATCH: usize = 16;
-/// Distinct revisions in one catch-up response (etcd, `watchBatchMaxRevs`).
+/// Maximum number of distinct revisions in one catch-up response (etcd, `watchBatchMaxRevs`).
 pub const WATCH_CATCHUP_REVISIONS_MAX: usize = 1_000;
 
-/// Bytes of one blob of a snapshot stream (etcd, `snapshotSendBufferSize`).
+/// Size of each blob in a snapshot stream (etcd, `snapshotSendBufferSize`).
 pub const SNAPSHOT_BLOB_BYTES: usize = 32 * 1024;
 
-/// Revisions that are deleted in one step of a compaction (etcd, `--compaction-batch-limit`).
+/// Default number of revisions deleted per compaction step (etcd, `--compaction-batch-limit`).
 pub const COMPACTION_BATCH_DEFAULT: usize = 1_000;
-/// Operations between commits of the backend (etcd, `--backend-batch-limit`).
+/// Default number of operations between backend commits (etcd, `--backend-batch-limit`).
 pub const BACKEND_BATCH_OPS_DEFAULT: usize = 10_000;
 
 /// Key size limit of the bolt format in bytes (bbolt, `MaxKeySize`).
@@ -131,110 +138,114 @@ pub const BOLT_VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 /// Default of `--max-learners` (etcd).
 pub const LEARNERS_DEFAULT: usize = 1;
 
-/// Unread response bytes of one streaming call, including the overhead for storing them. Beyond
-/// that, the handler of the call has to wait (ours).
+/// Maximum bytes of unsent responses per streaming call, including storage overhead. At the limit,
+/// the call's handler waits (Mainstay).
 pub const STREAM_UNSENT_BYTES_MAX: usize = 512 * 1024;
-/// Unread response bytes of all streaming calls of a thread. Beyond that, the limit for each call
-/// is [`STREAM_UNSENT_BYTES_MAX_UNDER_LOAD`] (ours).
+/// Once all streaming calls on a thread have this many unsent bytes in total, the per-call limit
+/// drops to [`STREAM_UNSENT_BYTES_MAX_UNDER_LOAD`] (Mainstay).
 pub const STREAMS_UNSENT_BYTES_THRESHOLD: usize = 4 << 20;
-/// Lower limit for the unread response bytes of one streaming call. See
-/// [`STREAMS_UNSENT_BYTES_THRESHOLD`] (ours).
+/// The reduced per-call limit that applies above [`STREAMS_UNSENT_BYTES_THRESHOLD`] (Mainstay).
 pub const STREAM_UNSENT_BYTES_MAX_UNDER_LOAD: usize = 1024;
-/// Maximum length of stream messages that are combined in one frame (ours).
+/// Stream messages up to this size are coalesced into one frame (Mainstay).
 pub const STREAM_COALESCED_MESSAGE_BYTES_MAX: usize = 2 * 1024;
-/// Size at which a frame of combined messages is sent. Close to the default frame size of HTTP/2,
-/// give or take a message (ours).
+/// Size at which a frame of coalesced messages is sent. One more message brings it close to the
+/// default HTTP/2 frame size (Mainstay).
 pub const STREAM_COALESCED_FRAME_BYTES_MAX: usize = 14 * 1024;
-/// Output that a connection buffers within one poll before it writes to the socket (ours).
+/// Maximum bytes that a connection buffers in one poll before writing to the socket (Mainstay).
 pub const CONNECTION_WRITE_BUFFER_BYTES_MAX: usize = 128 * 1024;
 /// Maximum length of a response in bytes (etcd, `maxSendBytes`).
 pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
-/// Time for which a client may hold memory without progress while others wait for it (ours).
+/// How long a stalled client may hold memory that other clients are waiting for (Mainstay).
 pub const STALL_SECONDS_MAX: u64 = 5;
-/// Bytes that a client must send in that time (ours): one frame of HTTP/2.
+/// A client is stalled unless it sends this many bytes, one HTTP/2 frame, within
+/// [`STALL_SECONDS_MAX`] (Mainstay).
 pub const PROGRESS_BYTES: usize = 16 << 10;
 /// Time limit for a TLS handshake in seconds (etcd 3.7.1, CVE-2026-73500).
 pub const HANDSHAKE_SECONDS_MAX: u64 = 10;
-/// Time limit for the first bytes of a client and for the head of an HTTP/1 request (etcd).
+/// Timeout for a client's first bytes, and for the headers of an HTTP/1 request (etcd).
 pub const HEADER_SECONDS_MAX: u64 = 300;
-/// Fields in the head of an HTTP/1 request (ours; Go limits only the bytes).
+/// Maximum number of header fields in an HTTP/1 request (Mainstay; Go limits only their size).
 pub const HEADER_FIELDS_MAX: usize = 1_024;
-/// Connections that a listener accepts beyond its limit (ours). Probes among them are answered, and
-/// the others wait.
+/// Number of connections that a listener accepts beyond its limit (Mainstay). Health probes among
+/// them are served, while the others wait.
 pub const SPARE_CONNECTIONS: usize = 16;
-/// Connections of the metrics listeners if there are few file descriptors (ours).
+/// Connection limit of the metrics listeners when file descriptors are scarce (Mainstay).
 pub const METRICS_CONNECTIONS_MIN: u64 = 16;
-/// Largest header block of a request in bytes (ours; Go: 1 MiB for HTTP, 16 MiB for gRPC).
+/// Maximum size of a request's headers (Mainstay; Go allows 1 MiB for HTTP and 16 MiB for gRPC).
 pub const HEADER_BYTES_MAX: usize = 64 * 1024;
-/// Unread part of a request body that is read after the response, so that the connection can stay
-/// open, in bytes (Go's `net/http`, `maxPostHandlerReadBytes`).
+/// Maximum bytes of unread request body to drain after responding, so that the connection can stay
+/// open (Go's `net/http`, `maxPostHandlerReadBytes`).
 pub const REQUEST_DRAIN_BYTES_MAX: usize = 256 << 10;
-/// Parts of a path in the v2 API (ours). Each may need a key, and a transaction has up to 128
-/// operations.
+/// Maximum number of path components in the v2 API (Mainstay). Each may need its own key, and a
+/// transaction is limited to 128 operations.
 pub const V2_PATH_DEPTH_MAX: usize = 60;
-/// Different values of `client-api-version` that are counted. Further ones count as `other` (ours).
+/// Maximum number of distinct `client-api-version` values that are counted separately. Any further
+/// value is counted as `other` (Mainstay).
 pub const CLIENT_API_VERSIONS_MAX: usize = 64;
-/// Length of a request from another member in bytes: for `/leases`, `/leases/internal` (etcd,
-/// `maxLeaseHTTPRequestSize`) and `/members/hashkv` (ours).
+/// Maximum size of a peer's request to `/leases`, `/leases/internal` (etcd,
+/// `maxLeaseHTTPRequestSize`) or `/members/hashkv` (Mainstay).
 pub const PEER_REQUEST_BYTES_MAX: usize = 64 * 1024;
-/// File descriptors that client connections must not use (etcd, `reservedInternalFDNum`). They are
-/// for the log, the db, connections to other members, and [`PEER_CONNECTIONS_MIN`] from them.
+/// Number of file descriptors withheld from clients (etcd, `reservedInternalFDNum`). They cover the
+/// WAL, the database, outgoing peer connections and [`PEER_CONNECTIONS_MIN`] incoming ones.
 pub const RESERVED_FDS: u64 = 150;
-/// Connections from other members if there are few file descriptors (ours; etcd has no limit).
-/// Enough for six members, with three connections each for streams and requests, and four for
-/// POSTs. The rest is for connections whose end was not detected yet.
+/// Limit on incoming peer connections when file descriptors are scarce (Mainstay; etcd has no
+/// limit). It allows six peers three connections each for streams and requests, and four for POSTs.
+/// The rest covers dead connections that have not been detected yet.
 pub const PEER_CONNECTIONS_MIN: u64 = 64;
-/// Connections from other members if there are many file descriptors (ours). Each member of etcd
-/// keeps up to 1,024 for the renewals that it forwards.
+/// Limit on incoming peer connections when file descriptors are plentiful (Mainstay). Each upstream
+/// member keeps up to 1,024 connections open to forward lease renewals.
 pub const PEER_CONNECTIONS_MAX: u64 = 8_192;
-/// Most shards, of which there is one for each processor (ours).
+/// Maximum number of shards. Below this limit, there is one per CPU (Mainstay).
 pub const SHARDS_MAX: usize = 16;
-/// Most threads for the TLS handshakes of clients (ours).
+/// Maximum number of threads for client TLS handshakes (Mainstay).
 pub const ACCEPT_THREADS_MAX: usize = 8;
-/// File descriptors of the event loop of a shard or an accept thread.
+/// Number of file descriptors used by the event loop of a shard or an accept thread.
 pub const EVENT_LOOP_FDS: usize = 4;
 
-/// Returns how many connections other members may have to a process with so many file descriptors.
-pub fn peer_connections(descriptors: u64) -> u64 {
-    (descriptors / 16).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX)
+/// Returns the limit on incoming peer connections for the given file descriptor limit.
+// RENAME peer_connections=max_peer_connections
+pub fn peer_connections(fd_limit: u64) -> u64 {
+    (fd_limit / 16).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX)
 }
 
-/// Returns how many connections such a process opens for queries to one member. Six followers then
-/// leave room for raft's streams at their leader.
-pub fn query_connections(descriptors: u64) -> u64 {
-    peer_connections(descriptors) / 8
+/// Returns the limit on outgoing query connections per peer for the given file descriptor limit. It
+/// is low enough that six followers leave their leader spare connections for Raft streams.
+// RENAME query_connections=max_query_connections
+pub fn query_connections(fd_limit: u64) -> u64 {
+    peer_connections(fd_limit) / 8
 }
 
-/// Estimated memory for each byte of compressed headers (ours). One byte can refer to a table
-/// entry, which takes a hundred bytes in a map of headers.
+/// Estimated memory per byte of compressed headers (Mainstay). One byte can refer to an HPACK table
+/// entry that occupies a hundred bytes in a header map.
 pub const UNTRUSTED_HEADERS_FACTOR: usize = 64;
-/// HTTP/2 frames that a connection may send in one poll before other connections are served (ours).
+/// Maximum number of HTTP/2 frames read from a connection before serving others (Mainstay).
 pub const FRAMES_PER_POLL_MAX: usize = 128;
-/// Estimated size of a range response in bytes up to which a shard reads it on its own thread
-/// (ours).
+/// Maximum estimated size of a range response that a shard builds on its own thread (Mainstay).
 pub const SHARD_RANGE_BYTES_MAX: usize = 1 << 20;
-/// Size in bytes from which a response counts as large, and takes a turn to be built (ours).
+/// Building a response of at least this size requires a concurrency permit (Mainstay).
 pub const LARGE_RESPONSE_BYTES: usize = 1 << 20;
-/// Size in bytes from which a range response is read and sent in pieces of
-/// [`LARGE_RESPONSE_BYTES`] (ours).
+/// Range responses of at least this size are read and sent in chunks of
+/// [`LARGE_RESPONSE_BYTES`] (Mainstay).
+// RENAME RANGE_IN_PIECES_BYTES_MIN=CHUNKED_RANGE_BYTES_MIN
 pub const RANGE_IN_PIECES_BYTES_MIN: usize = 4 << 20;
-/// Keys of such a response that are read at once (ours). Each may keep a page in memory.
+/// Maximum number of keys read at a time for a chunked range response (Mainstay). Each key may
+/// keep a page in memory.
+// RENAME RANGE_PIECE_KEYS_MAX=RANGE_CHUNK_KEYS_MAX
 pub const RANGE_PIECE_KEYS_MAX: usize = 2_048;
-/// Number of keys in a range up to which a shard reads it on its own thread (ours).
+/// Maximum number of keys in a range that a shard reads on its own thread (Mainstay).
 pub const SHARD_RANGE_KEYS_MAX: i64 = 1_000;
 
-/// Space in the last log segment that is left to deletions, compactions and alarms, if the log can
-/// neither grow nor use the reserve (ours).
+/// Space in the last WAL segment that is set aside for deletions, compactions and alarms when the
+/// WAL can neither grow nor use the disk reserve (Mainstay).
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
-/// Size of an allocation whose failure makes a disk count as full, in bytes (ours).
+/// A disk is considered full if allocating this many bytes fails (Mainstay).
 pub const DISK_FULL_BYTES: u64 = 1 << 20;
-/// Free bytes that a log without a reserve needs when its last segment is almost full, and that
-/// optional files leave on the disk (ours).
+/// Free disk space that optional files must leave. A WAL without a disk reserve also requires this
+/// much when its last segment is almost full (Mainstay).
 pub const DISK_HEADROOM_BYTES: u64 = 16 << 20;
-/// Largest part of the file system that the reserve may use: one divided by this number (ours).
+/// The disk reserve is at most the file system's size divided by this number (Mainstay).
 pub const RESERVE_DISK_DIVISOR: u64 = 16;
-/// Disk space that a member reserves, in MiB (ours). Enough for a log segment, or for a few commits
-/// of the db.
+/// Default size of the disk reserve: enough for a WAL segment or a few database commits (Mainstay).
 pub const DISK_RESERVE_MIB_DEFAULT: u64 = 64;
 
 const _: () = assert!(PEER_CONNECTIONS_MIN < RESERVED_FDS / 2);
@@ -242,58 +253,63 @@ const _: () = assert!(LOG_RESERVE_BYTES < WAL_SEGMENT_BYTES / 2);
 const _: () = assert!(WAL_RECORD_BYTES_MAX > REQUEST_BYTES_DEFAULT);
 const _: () = assert!(SNAPSHOT_BLOB_BYTES.is_multiple_of(512));
 
-/// Watchers that one read of history serves (etcd, `maxWatchersPerSync`).
+/// Maximum number of watchers served by one history read (etcd, `maxWatchersPerSync`).
 pub const WATCH_CATCHUP_WATCHERS_MAX: usize = 512;
-/// Events in one read of history in bytes, give or take its last revision (ours).
+/// Maximum bytes of events per history read, which its last revision may overshoot (Mainstay).
 pub const WATCH_CATCHUP_BYTES_MAX: usize = 2 << 20;
-/// Concurrent reads of history (ours).
+/// Maximum number of concurrent history reads (Mainstay).
 pub const WATCH_HISTORY_READS_MAX: usize = 4;
-/// Recent revisions that the watch hub keeps in memory while a watcher lags (ours).
+/// Maximum number of recent revisions that the watch hub caches while a watcher lags (Mainstay).
 pub const WATCH_RECENT_REVISIONS_MAX: usize = 4_096;
-/// Events that the watch hub keeps in memory while a watcher lags, in bytes (ours).
+/// Maximum bytes of recent events that the watch hub caches while a watcher lags (Mainstay).
 pub const WATCH_RECENT_BYTES_MAX: usize = 4 << 20;
-/// Requests of one watch stream that may wait for the hub before the stream stops reading (etcd,
-/// `ctrlStreamBufLen`).
+/// Maximum number of requests that a watch stream queues for the hub before it stops reading
+/// (etcd, `ctrlStreamBufLen`).
 pub const WATCH_COMMANDS_WAITING_MAX: usize = 16;
-/// Events that may wait for the hub, in bytes. Beyond that, the hub reads the events from history
-/// (ours).
+/// Maximum bytes of events queued for the watch hub (Mainstay). The hub reads any
+/// further events from history.
 pub const WATCH_QUEUE_BYTES_MAX: usize = 32 << 20;
 
-/// Messages that may wait for one stream to a peer; more are dropped (etcd, `streamBufSize`).
+/// Maximum number of messages queued for a peer stream; more are dropped (etcd, `streamBufSize`).
 pub const PEER_STREAM_QUEUE_MAX: usize = 4_096;
-/// Entries in those messages, in bytes, give or take a message (ours). The connection may have taken
-/// as many. Messages without entries, such as heartbeats, pass a queue that is full of entries.
+/// Maximum bytes of entries queued for a peer stream, which one message may overshoot (Mainstay).
+/// The connection may hold the same amount again. Messages without entries, such as heartbeats, are
+/// exempt from this limit.
 pub const PEER_STREAM_QUEUE_BYTES_MAX: usize = 128 << 20;
-/// Messages that may wait for POSTs to a peer; more are dropped (etcd, `pipelineBufSize`).
+/// Maximum number of messages queued for POSTs to a peer; more are dropped
+/// (etcd, `pipelineBufSize`).
 pub const PEER_PIPELINE_QUEUE_MAX: usize = 64;
-/// Entries in those messages and in running POSTs, in bytes, give or take a message (ours).
+/// Maximum bytes of entries in queued and in-flight POSTs to a peer, which one message
+/// may overshoot (Mainstay).
 pub const PEER_PIPELINE_QUEUE_BYTES_MAX: usize = 64 << 20;
-/// POSTs of messages to one peer at the same time (etcd, `connPerPipeline`).
+/// Number of concurrent message POSTs to one peer (etcd, `connPerPipeline`).
 pub const PEER_PIPELINE_POSTS: usize = 4;
-/// Bytes of one raft message from a peer (etcd, `readBytesLimit`).
+/// Maximum size of a Raft message from a peer (etcd, `readBytesLimit`).
 pub const PEER_MESSAGE_BYTES_MAX: usize = 512 << 20;
-/// Entries in one raft message from a peer (ours). A leader sends about a megabyte at once.
+/// Maximum number of entries in a Raft message from a peer (Mainstay). A leader sends about
+/// one megabyte per message.
 pub const PEER_MESSAGE_ENTRIES_MAX: usize = 1 << 20;
-/// Bytes of the message in front of a snapshot (etcd 3.7.1, `snapshotLimitByte`).
+/// Maximum size of the Raft message that precedes snapshot data (etcd 3.7.1, `snapshotLimitByte`).
 pub const PEER_SNAPSHOT_MESSAGE_BYTES_MAX: usize = 64 << 20;
-/// Snapshots that are received at the same time; more are refused (ours).
+/// Maximum number of snapshots received concurrently; more are refused (Mainstay).
 pub const PEER_SNAPSHOTS_RECEIVED_MAX: usize = 4;
 /// Minimum average rate of a received snapshot in bytes per second, after
-/// [`PEER_SNAPSHOT_GRACE_SECONDS`] (ours). A slower sender would block others.
+/// [`PEER_SNAPSHOT_GRACE_SECONDS`] (Mainstay). A slower sender would block others.
 pub const PEER_SNAPSHOT_BYTES_PER_SECOND_MIN: u64 = 16 << 10;
-/// Time in which a snapshot may arrive at any rate, in seconds (ours).
+/// Initial period of a snapshot transfer during which no minimum rate applies (Mainstay).
 pub const PEER_SNAPSHOT_GRACE_SECONDS: u64 = 60;
-/// Size of one read from the disk when a snapshot is sent, in bytes (ours).
+/// Size of one read from the disk when a snapshot is sent, in bytes (Mainstay).
 pub const PEER_SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
-/// Chunks of a snapshot that may wait between the disk and the network (ours).
+/// Maximum number of snapshot chunks buffered between the disk and the network (Mainstay).
 pub const PEER_SNAPSHOT_CHUNKS_WAITING_MAX: usize = 4;
-/// Size of one write to a peer stream in bytes, give or take a message (ours).
+/// Target size of a write to a peer stream, which one message may overshoot (Mainstay).
 pub const PEER_STREAM_WRITE_BYTES: usize = 256 << 10;
-/// Senders outside the known cluster that get responses (ours; etcd has no limit).
+/// Maximum number of senders outside the known cluster that receive responses
+/// (Mainstay; etcd has no limit).
 pub const PEER_REMOTES_MAX: usize = 64;
-/// Length of a response from a peer in bytes (etcd's limit for `/leases`).
+/// Maximum size of a response from a peer (etcd's limit for `/leases`).
 pub const PEER_RESPONSE_BYTES_MAX: usize = 100 << 20;
-/// Connections to one peer that are being opened for requests at the same time (ours).
+/// Maximum number of concurrent connection attempts for requests to one peer (Mainstay).
 pub const PEER_DIALS_MAX: usize = 8;
 
 /// Maximum length of a password in bytes (etcd). bcrypt ignores further bytes.
@@ -301,137 +317,143 @@ pub const PASSWORD_BYTES_MAX: usize = 72;
 /// Default of `--bcrypt-cost` (etcd).
 pub const BCRYPT_COST_DEFAULT: u32 = 10;
 
-/// Length of a response in bytes that a member accepts before it has a log: a list of members, or
-/// the content of a discovery service (ours).
+/// Maximum size of a member list or discovery response during bootstrap (Mainstay).
 pub const BOOTSTRAP_RESPONSE_BYTES_MAX: usize = 4 << 20;
-/// Members that a discovery service may return (ours).
+/// Maximum number of members that a discovery service may return (Mainstay).
 pub const DISCOVERY_MEMBERS_MAX: usize = 1_024;
-/// Length of a DNS response over UDP in bytes. Truncated responses are requested again over TCP
-/// (ours).
+/// Maximum size of a DNS response over UDP (Mainstay). If a response is truncated, the
+/// query is retried over TCP.
+// RENAME DNS_UDP_ANSWER_BYTES_MAX=DNS_UDP_RESPONSE_BYTES_MAX
 pub const DNS_UDP_ANSWER_BYTES_MAX: usize = 4_096;
-/// Name servers that are used (as in resolv.conf).
+/// Maximum number of name servers to use (as in resolv.conf).
 pub const DNS_SERVERS_MAX: usize = 3;
-/// Search domains that are tried (as in resolv.conf).
+/// Maximum number of search domains to try (as in resolv.conf).
 pub const DNS_SEARCH_MAX: usize = 6;
 
-/// Messages from other members that may wait for the consensus thread, in bytes. Further messages
-/// are dropped, and raft sends them again.
+/// Maximum bytes of peer messages queued for the consensus thread. Further messages are dropped,
+/// and Raft resends them.
 pub const PEER_INBOX_BYTES_MAX: usize = 256 << 20;
 
-/// Proposals of followers that a leader keeps while it transfers leadership or its backlog is full,
-/// in bytes (ours). Enough for the windows of four followers. Further ones are dropped.
+/// Maximum bytes of forwarded proposals that a leader queues during a leadership
+/// transfer or while its backlog is full; more are dropped (Mainstay). It fits the
+/// proposal windows of four followers.
 pub const PROPOSALS_HELD_BYTES_MAX: u64 = 4 * PROPOSAL_WINDOW_BYTES;
 
-/// Different values of one metric label (ours).
+/// Maximum number of distinct values of one metric label (Mainstay).
 pub const METRIC_REASONS_MAX: usize = 32;
 
-/// Part of a snapshot file that a restore keeps in memory, in bytes (ours).
+/// Size of the chunks in which a restore reads a snapshot file (Mainstay).
 pub const RESTORE_CHUNK_BYTES: usize = 1 << 20;
 
-/// Clients that may wait for one defragmentation. Further ones get an error and may try again
-/// (ours).
+/// Maximum number of clients waiting for one defragmentation (Mainstay). Further clients receive
+/// an error and may retry.
 pub const DEFRAGMENTS_WAITING_MAX: usize = 1024;
 
-/// Copies of the db that a member sends at the same time, to members that need a repair (ours).
+/// Maximum number of concurrent database transfers to members that need a repair (Mainstay).
 pub const PEER_DB_TRANSFERS_MAX: usize = 2;
 
-/// Bytes of users and roles, beyond which a member proposes no more of them (ours).
+/// Maximum total size of users and roles before a member refuses to add more (Mainstay).
 pub const AUTH_BYTES_MAX: usize = 256 << 20;
 
-/// Active alarms, beyond which a client can activate no further one (ours). A member has at most
-/// two.
+/// Maximum number of active alarms before clients can no longer activate any (Mainstay). Each
+/// member has at most two.
 pub const ALARMS_MAX: usize = 1024;
 
-/// Simple tokens that a member stores. Beyond that, the least recently used ones are removed
-/// (ours).
+/// Maximum number of simple tokens per member. The least recently used are evicted (Mainstay).
 pub const SIMPLE_TOKENS_MAX: usize = 100_000;
 
-/// Logins that may wait for a check. Beyond that, a login of the origin with the most waiting
-/// logins is refused (ours). As many passwords and tokens may wait to be hashed or signed.
+/// Maximum number of logins queued for a password check (Mainstay). At the limit, a login from the
+/// origin with the most queued logins is refused. The same limit applies to passwords waiting to be
+/// hashed and tokens waiting to be signed.
 pub const PASSWORDS_WAITING_MAX: usize = 65_536;
-/// Most threads that compare passwords, of which there is one for each processor (ours).
+/// Maximum number of password-checking threads. Below this limit, there is one per CPU (Mainstay).
 pub const PASSWORD_THREADS_MAX: usize = 16;
-/// Highest bcrypt cost to which the time of a failed login is padded (ours).
+/// Maximum bcrypt cost to which the duration of a failed login is padded (Mainstay).
 pub const BCRYPT_PADDED_COST_MAX: u32 = 14;
 
-/// Users whose last correct login is cached. Beyond that, the least recently used ones are removed
-/// (ours).
+/// Maximum number of users whose last successful login is cached (Mainstay). The least recently
+/// used entries are evicted.
 pub const LOGINS_CACHED_MAX: usize = 10_000;
-/// Time for which a correct login is cached (ours).
+/// How long a successful login is cached (Mainstay).
+// RENAME LOGIN_CACHED_FOR=LOGIN_CACHE_TTL
 pub const LOGIN_CACHED_FOR: Duration = Duration::from_secs(3_600);
-/// Time after which an unused entry is removed from the cache (ours).
+/// How long an unused entry stays in the login cache (Mainstay).
 pub const LOGIN_IDLE_MAX: Duration = Duration::from_secs(600);
 
-/// Verified tokens that are cached. Beyond that, the cache is cleared (ours).
+/// Maximum number of verified JWTs to cache. At the limit, the cache is cleared (Mainstay).
 pub const JWTS_CACHED_MAX: usize = 4_096;
 
-/// Length of one key in the audit log in bytes (ours).
+/// Maximum length of one key in the audit log (Mainstay).
 pub const AUDIT_KEY_BYTES_MAX: usize = 1024;
-/// Length of all keys in one line of the audit log in bytes (ours).
+/// Maximum total length of the keys in one audit log line (Mainstay).
 pub const AUDIT_KEYS_BYTES_MAX: usize = 8 * 1024;
-/// Records that may wait to be written to the audit log before calls have to wait (ours).
+/// Maximum number of records queued for the audit log before calls have to wait (Mainstay).
 pub const AUDIT_RECORDS_WAITING_MAX: usize = 4096;
-/// Memory of those records in bytes (ours).
+/// Maximum memory used by queued audit records (Mainstay).
 pub const AUDIT_QUEUE_BYTES_MAX: usize = 16 << 20;
-/// Memory that is reserved for a record before its size is known, in bytes (ours). No record is
-/// larger.
+/// Maximum size of an audit record, which is reserved until the actual size is known (Mainstay).
 pub const AUDIT_RECORD_BYTES_MAX: usize = 256 << 10;
-/// Length of a name, a detail or an error text in the audit log in bytes (ours).
+/// Maximum length of a name, detail or error message in the audit log (Mainstay).
 pub const AUDIT_TEXT_BYTES_MAX: usize = 1024;
-/// Refused TLS handshakes that are recorded at once (ours).
+/// Maximum number of rejected TLS handshakes that are audited in one burst (Mainstay).
 pub const AUDIT_REFUSALS_BURST: u32 = 100;
-/// Time after which another refused handshake is recorded (ours). Limits the log to 9,000 such
-/// lines a day.
+/// After a burst, one rejected handshake is audited per interval (Mainstay). This limits the log to
+/// 9,000 such lines a day.
 pub const AUDIT_REFUSALS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Certificates that are tried as issuers in the search for one chain (Go,
+/// Maximum number of candidate issuers tried while building a certificate chain (Go,
 /// `maxChainSignatureChecks`).
 pub const CHAIN_SIGNATURES_MAX: usize = 100;
-/// Weak certificates that are logged (ours). Further ones are not logged.
+/// Maximum number of weak certificates to log (Mainstay).
 pub const WEAK_CERTIFICATES_LOGGED_MAX: usize = 1_000;
 
-/// Bytes of entries at which a log object of an archive is full (ours). One entry may be larger.
+/// Target size of the entries in an archive log object (Mainstay). A single entry may be larger.
 pub const ARCHIVE_OBJECT_BYTES: usize = 4 << 20;
-/// Largest log object of an archive that is read, with or without compression (ours).
+/// Maximum size of an archive log object when reading, both compressed and uncompressed (Mainstay).
 pub const ARCHIVE_OBJECT_BYTES_MAX: u64 = WAL_RECORD_BYTES_MAX + ARCHIVE_OBJECT_BYTES as u64;
-/// The same for a member, beyond its `--max-request-bytes` (ours).
+/// A member reads archive log objects of up to this size plus its `--max-request-bytes` (Mainstay).
 pub const ARCHIVE_MEMBER_BYTES_MAX: u64 = 64 << 20;
-/// Stored bytes of log objects at which a merged object is full (ours).
+/// Target stored size of the log objects that are merged into one (Mainstay).
 pub const ARCHIVE_MERGED_BYTES: u64 = 8 << 20;
-/// Seconds from which the restorable time of an archive counts as old (ours).
+/// An archive is considered to be lagging if its restorable time is older than this (Mainstay).
 pub const ARCHIVE_LAG_SECONDS_MAX: u64 = 60;
-/// Names that are read of one directory of an archive (ours).
+/// Maximum number of names listed from one archive directory (Mainstay).
 pub const ARCHIVE_NAMES_MAX: usize = 1_000_000;
-/// Times of applied entries that wait for the archiver (ours). With more, times get coarser.
+/// Maximum number of timestamps of applied entries queued for the archiver (Mainstay). At the
+/// limit, the timestamps become coarser.
 pub const ARCHIVE_CHECKPOINTS_MAX: usize = 32_768;
 
-/// Sets of tables in which threads count requests (ours). Further threads share them.
+/// Number of stripes: independent sets of tables in which threads count requests (Mainstay). If
+/// there are more threads than stripes, they share.
 pub const INSIGHT_STRIPES: usize = 8;
-/// Rows of each of these tables (ours). A light row gives way to a new one.
+/// Maximum number of rows per traffic table (Mainstay). A new row evicts one with little traffic.
 pub const INSIGHT_TABLE_ROWS: usize = 512;
-/// Length at which keys in traffic and texts of events are cut, in bytes (ours).
+/// Length to which event messages and keys in traffic reports are truncated (Mainstay).
 pub const INSIGHT_NAME_BYTES_MAX: usize = 256;
-/// Length at which keys in other reports are cut, in bytes (ours).
+/// Length to which keys in all other reports are truncated (Mainstay).
 pub const INSIGHT_KEY_BYTES_MAX: usize = 1_024;
-/// Rows of one report (ours).
+/// Maximum number of rows in one report (Mainstay).
 pub const INSIGHT_ROWS_MAX: usize = 1_000;
-/// Clients that have names of their own (ours). Further ones share one.
+/// Maximum number of clients tracked by name (Mainstay). Further clients share one name.
 pub const INSIGHT_CLIENTS_MAX: usize = 4_096;
-/// Revisions whose client is remembered (ours): two minutes at 1,000 writes per second.
+/// Maximum number of revisions for which the writing client is recorded (Mainstay). This covers two
+/// minutes at 1,000 writes per second.
 pub const INSIGHT_WRITERS_MAX: usize = 1 << 17;
-/// The same for one stripe and second (ours).
+/// Maximum number of revisions per second for which a stripe records the writing client (Mainstay).
 pub const INSIGHT_WRITERS_WAITING_MAX: usize = 1 << 12;
-/// Length in seconds and number of the periods that are kept (ours): five minutes, an hour, a day.
+/// Retention tiers as `(period length in seconds, number of periods)` (Mainstay). They cover five
+/// minutes, an hour and a day.
 pub const INSIGHT_TIERS: [(i64, usize); 3] = [(1, 300), (10, 360), (300, 288)];
-/// Bytes of the rows of one period (ours).
+/// Maximum total size of the rows stored for one period (Mainstay).
 pub const INSIGHT_PERIOD_BYTES_MAX: usize = 10 << 10;
-/// Slow requests that are kept (ours).
+/// Maximum number of slow requests to retain (Mainstay).
 pub const INSIGHT_SLOW_MAX: usize = 512;
-/// The same for one second (ours).
+/// Maximum number of slow requests recorded per second (Mainstay).
 pub const INSIGHT_SLOW_PER_SECOND_MAX: usize = 8;
-/// Cluster events and delays that are kept (ours).
+/// Maximum number of cluster events and delays to retain (Mainstay).
 pub const INSIGHT_EVENTS_MAX: usize = 2_048;
-/// Events that wait to be recorded (ours). Further ones are only in the log.
+/// Maximum number of events queued for recording (Mainstay). Further events are only logged.
 pub const INSIGHT_EVENTS_WAITING_MAX: usize = 256;
-/// Traces that wait for the collector (ours, as in OpenTelemetry). Further ones are dropped.
+/// Maximum number of traces queued for the collector; more are dropped
+/// (Mainstay, as in OpenTelemetry).
 pub const TRACES_WAITING_MAX: usize = 2_048;

@@ -6,14 +6,14 @@ use std::fmt;
 /// changes within one request, from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
-    /// Revision of the request. A new store has revision 1, and its first write makes revision 2.
+    /// Revision of the request. A new store is at revision 1, so its first write has revision 2.
     pub main: i64,
-    /// Number of the change within the request.
+    /// Zero-based position of the change within the request.
     pub sub: i64,
 }
 
 impl Revision {
-    /// Makes the revision of change `sub` in request `main`.
+    /// Creates the revision of change `sub` in request `main`.
     pub const fn new(main: i64, sub: i64) -> Revision {
         Revision { main, sub }
     }

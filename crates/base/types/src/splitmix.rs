@@ -1,18 +1,18 @@
 //! Reproducible random numbers.
 
-/// The generator SplitMix64 (Steele, Lea and Flood, 2014). Not for secrets.
+/// The SplitMix64 generator (Steele, Lea and Flood, 2014). Not cryptographically secure.
 ///
-/// Seeds of the simulator and expected outputs of tests depend on the exact sequence.
+/// Simulator seeds and expected test outputs depend on the exact sequence.
 #[derive(Clone, Debug)]
 pub struct SplitMix64(u64);
 
 impl SplitMix64 {
-    /// Returns a generator for a seed. All seeds are equally good.
+    /// Creates a generator. All seeds are equally good.
     pub fn new(seed: u64) -> SplitMix64 {
         SplitMix64(seed)
     }
 
-    /// Returns the next number.
+    /// Returns the next pseudorandom number.
     #[inline]
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -22,12 +22,18 @@ impl SplitMix64 {
         mixed ^ (mixed >> 31)
     }
 
-    /// Returns a number below `bound`, which must not be 0.
+    /// Returns a pseudorandom number in `0..bound`.
+    ///
+    /// # Panics
+    /// Panics if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next_u64() % bound
     }
 
-    /// Returns an index below `len`, which must not be 0.
+    /// Returns a pseudorandom index in `0..len`.
+    ///
+    /// # Panics
+    /// Panics if `len` is 0.
     pub fn index(&mut self, len: usize) -> usize {
         self.below(len as u64) as usize
     }
@@ -38,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seed_zero_gives_the_reference_sequence() {
+    fn splitmix64_matches_reference_sequence_for_seed_zero() {
         let mut rng = SplitMix64::new(0);
         assert_eq!(rng.next_u64(), 0xe220_a839_7b1d_cdaf);
         assert_eq!(rng.next_u64(), 0x6e78_9e6a_a1b9_65f4);

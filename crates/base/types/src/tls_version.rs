@@ -1,10 +1,10 @@
-//! Versions of TLS, which the configuration and the TLS library share.
+//! TLS protocol versions, shared by the configuration and the TLS code.
 
-/// A TLS version, with the name in `--tls-min-version`.
+/// A TLS protocol version, as selected by `--tls-min-version`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsVersion {
-    /// `TLS1.2`.
+    /// Spelled `TLS1.2` in flags.
     Tls12,
-    /// `TLS1.3`.
+    /// Spelled `TLS1.3` in flags.
     Tls13,
 }

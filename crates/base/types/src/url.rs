@@ -1,7 +1,7 @@
-//! URLs of listeners and members, with etcd's rules.
+//! Parses listener and member URLs according to etcd's rules.
 //!
-//! [`Url`] is a validated URL of the configuration. [`Origin`] is the part of a URL that a socket
-//! needs. etcd accepts other texts in other places, so such callers add their rules to
+//! [`Url`] is a validated URL from the configuration. [`Origin`] is the part of a URL that a socket
+//! needs. Where etcd accepts a different syntax, callers build their own parser from
 //! [`Scheme::split`], [`split_authority`] and [`split_host_port`].
 
 use std::fmt;
@@ -9,7 +9,7 @@ use std::fmt;
 /// Scheme of a URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scheme {
-    /// TCP.
+    /// Unencrypted TCP.
     Http,
     /// TLS over TCP.
     Https,
@@ -21,21 +21,22 @@ pub enum Scheme {
 
 /// A URL of the form `http://host:port`, `https://host:port`, `unix://path` or `unixs://path`.
 ///
-/// Has no path after the port, no query and no user. URLs are ordered by their text, as in etcd's
-/// lists.
+/// It has no path after the port, no query and no user. URLs are ordered by their text, as in
+/// etcd's lists.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     /// Full text, with the scheme in lower case.
     text: String,
     scheme: Scheme,
-    /// Host without brackets. Empty for a socket.
+    /// Host without IPv6 brackets. Empty for a unix socket.
     host: String,
-    /// Port. 0 for a socket, and if the system chooses the port.
+    /// 0 for a unix socket, or to let the operating system choose the port.
     port: u16,
 }
 
-/// Reasons why a text is not a valid URL.
+/// An error from [`Url::parse`]. Each variant contains the rejected URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+// RENAME UrlError=ParseUrlError
 pub enum UrlError {
     /// The port is missing or not a number.
     #[error("URL address does not have the form \"host:port\": {0}")]
@@ -54,16 +55,20 @@ pub enum UrlError {
 }
 
 impl Url {
-    /// Parses a URL. Ignores white space around it.
+    /// Parses a URL, ignoring surrounding whitespace.
+    ///
+    /// # Errors
+    /// Fails if `text` does not have one of the forms listed for [`Url`].
     pub fn parse(text: &str) -> Result<Url, UrlError> {
         let text = text.trim();
-        let wrong = |kind: fn(String) -> UrlError| Err(kind(text.to_owned()));
+        let reject = |make_error: fn(String) -> UrlError| Err(make_error(text.to_owned()));
         if text.chars().any(|c| c.is_control() || c == ' ') || text.contains(['?', '#', '@']) {
-            return wrong(UrlError::Text);
+            return reject(UrlError::Text);
         }
-        let Some((scheme, rest)) = text.split_once(':') else { return wrong(UrlError::Scheme) };
+
+        let Some((scheme, rest)) = text.split_once(':') else { return reject(UrlError::Scheme) };
         let Some(scheme) = Scheme::from_name(&scheme.to_ascii_lowercase()) else {
-            return wrong(UrlError::Scheme);
+            return reject(UrlError::Scheme);
         };
         if scheme.is_socket() {
             return Ok(Url {
@@ -73,17 +78,16 @@ impl Url {
                 port: 0,
             });
         }
-        let Some(address) = rest.strip_prefix("//") else { return wrong(UrlError::HostPort) };
-        if let Some((before, _)) = address.split_once('/') {
-            return wrong(if host_and_port_number(before).is_some() {
-                UrlError::Path
-            } else {
-                UrlError::HostPort
-            });
+
+        let Some(address) = rest.strip_prefix("//") else { return reject(UrlError::HostPort) };
+        if let Some((authority, _)) = address.split_once('/') {
+            let has_port = parse_host_port(authority).is_some();
+            return reject(if has_port { UrlError::Path } else { UrlError::HostPort });
         }
-        let Some((host, port)) = host_and_port_number(address) else {
-            return wrong(UrlError::HostPort);
+        let Some((host, port)) = parse_host_port(address) else {
+            return reject(UrlError::HostPort);
         };
+
         Ok(Url {
             text: format!("{}://{address}", scheme.name()),
             scheme,
@@ -92,24 +96,28 @@ impl Url {
         })
     }
 
-    /// Parses a comma-separated list, which is then sorted and without duplicates. An empty text is
-    /// an empty list.
+    /// Parses a comma-separated list of URLs, then sorts and deduplicates it. An empty string
+    /// yields an empty list.
+    ///
+    /// # Errors
+    /// Fails if [`Url::parse`] rejects any of the URLs.
     pub fn parse_list(text: &str) -> Result<Vec<Url>, UrlError> {
         if text.is_empty() {
             return Ok(Vec::new());
         }
+
         let mut urls = text.split(',').map(Url::parse).collect::<Result<Vec<Url>, UrlError>>()?;
         urls.sort();
         urls.dedup();
         Ok(urls)
     }
 
-    /// Returns the URL as text.
+    /// Returns the full URL, with the scheme in lower case.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Returns the scheme.
+    /// Returns the scheme, which selects the transport and whether it uses TLS.
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
@@ -119,12 +127,12 @@ impl Url {
         self.scheme.is_tls()
     }
 
-    /// Returns the host without brackets. Empty for a socket.
+    /// Returns the host without IPv6 brackets, or an empty string for a unix socket.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// Returns the port. 0 for a socket.
+    /// Returns the port, or 0 for a unix socket.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -138,7 +146,7 @@ impl Url {
         Some(rest.strip_prefix("//").unwrap_or(rest))
     }
 
-    /// Normalizes an IP address, which may be written in several ways.
+    /// Returns a copy in which the host, if it is an IP address, is in canonical form.
     pub fn normalized(&self) -> Url {
         match self.host().parse::<std::net::IpAddr>() {
             Ok(address) => self.with_host(&address.to_string()),
@@ -146,10 +154,10 @@ impl Url {
         }
     }
 
-    /// Returns the URL with another host.
+    /// Returns a copy of the URL with its host replaced.
     pub fn with_host(&self, host: &str) -> Url {
-        let shown = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        let text = format!("{}://{shown}:{}", self.scheme.name(), self.port);
+        let url_host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+        let text = format!("{}://{url_host}:{}", self.scheme.name(), self.port);
         Url { text, scheme: self.scheme, host: host.to_owned(), port: self.port }
     }
 }
@@ -163,8 +171,8 @@ impl fmt::Display for Url {
 impl Scheme {
     /// Returns the scheme with this name, which must be in lower case.
     pub fn from_name(name: &str) -> Option<Scheme> {
-        let all = [Scheme::Http, Scheme::Https, Scheme::Unix, Scheme::Unixs];
-        all.into_iter().find(|scheme| scheme.name() == name)
+        let schemes = [Scheme::Http, Scheme::Https, Scheme::Unix, Scheme::Unixs];
+        schemes.into_iter().find(|scheme| scheme.name() == name)
     }
 
     /// Splits `scheme://rest`. Returns `None` if the scheme is unknown or not in lower case.
@@ -194,10 +202,11 @@ impl Scheme {
     }
 }
 
-/// Address of a socket.
+/// The address of a TCP or unix socket.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+// RENAME Address=SocketAddress
 pub enum Address {
-    /// `host:port`.
+    /// A TCP address of the form `host:port`.
     Tcp(String),
     /// Path of a unix socket. etcd writes `unix://localhost:m1` for the file `localhost:m1`.
     Unix(String),
@@ -205,6 +214,7 @@ pub enum Address {
 
 /// Scheme and address of a URL (RFC 6454), to listen on or to dial.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+// RENAME Origin=UrlOrigin
 pub struct Origin {
     /// Whether connections are encrypted.
     pub tls: bool,
@@ -213,27 +223,28 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Makes an origin from a scheme and `host:port` or the path of a socket.
+    /// Creates an origin. Depending on the scheme, `address` is `host:port` or a socket path.
     pub fn new(scheme: Scheme, address: &str) -> Origin {
-        let kind = if scheme.is_socket() { Address::Unix } else { Address::Tcp };
-        Origin { tls: scheme.is_tls(), addr: kind(address.to_owned()) }
+        let make_address = if scheme.is_socket() { Address::Unix } else { Address::Tcp };
+        Origin { tls: scheme.is_tls(), addr: make_address(address.to_owned()) }
     }
 
-    /// Parses a URL and drops a path behind the port. Returns `None` if the scheme is unknown.
+    /// Parses a URL, ignoring any path after the port. Returns `None` if the scheme is unknown.
     pub fn parse(url: &str) -> Option<Origin> {
         let (scheme, rest) = Scheme::split(url)?;
         let address = if scheme.is_socket() { rest } else { rest.split('/').next()? };
         Some(Origin::new(scheme, address))
     }
 
-    /// Returns the value of a request's header `host`.
+    /// Returns the value for the `Host` header of a request.
     pub fn host(&self) -> &str {
         match &self.addr {
             Address::Tcp(address) | Address::Unix(address) => address,
         }
     }
 
-    /// Returns the name that the server's certificate must be for: the host, without brackets.
+    /// Returns the name that the server's certificate must match: the host, without brackets.
+    // RENAME name=server_name
     pub fn name(&self) -> &str {
         let Address::Tcp(address) = &self.addr else { return "localhost" };
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
@@ -251,7 +262,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Splits the text behind `//` into the user, the host with its port, and the rest. The rest is
+/// Splits the text after `//` into the user, the host with its port, and the rest. The rest is
 /// empty, or begins with `/`, `?` or `#`.
 pub fn split_authority(text: &str) -> (Option<&str>, &str, &str) {
     let (authority, rest) = text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()));
@@ -272,8 +283,8 @@ pub fn split_host_port(address: &str) -> Option<(&str, &str)> {
     (!port.contains(':') && !address.contains(['[', ']'])).then_some((host, port))
 }
 
-/// Splits like [`split_host_port`], and requires a port number.
-fn host_and_port_number(address: &str) -> Option<(&str, u16)> {
+/// Like [`split_host_port`], but requires a numeric port.
+fn parse_host_port(address: &str) -> Option<(&str, u16)> {
     let (host, port) = split_host_port(address)?;
     if !port.bytes().all(|b| b.is_ascii_digit()) || host.contains('[') {
         return None;
@@ -286,26 +297,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_four_schemes() {
+    fn origin_parse_accepts_only_http_https_unix_and_unixs() {
         for url in
             ["http://127.0.0.1:0", "https://[::1]:2379", "unix://localhost:m1", "unixs:///run/e"]
         {
-            assert_eq!(Origin::parse(url).expect("known").to_string(), url);
+            assert_eq!(Origin::parse(url).expect("the scheme is supported").to_string(), url);
         }
-        assert_eq!(Origin::parse("http://h:1/").expect("known").to_string(), "http://h:1");
+        assert_eq!(
+            Origin::parse("http://h:1/").expect("the scheme is supported").to_string(),
+            "http://h:1"
+        );
         assert_eq!(Origin::parse("ftp://h:1"), None);
         assert_eq!(Origin::parse("h:1"), None);
     }
 
     #[test]
-    fn authorities_end_before_path_query_and_fragment() {
+    fn split_authority_stops_at_path_or_query() {
         assert_eq!(split_authority("h:1"), (None, "h:1", ""));
         assert_eq!(split_authority("a@b@h:1/p@q"), (Some("a@b"), "h:1", "/p@q"));
         assert_eq!(split_authority("h?a/b"), (None, "h", "?a/b"));
     }
 
     #[test]
-    fn ipv6_hosts_need_brackets() {
+    fn split_host_port_requires_brackets_around_ipv6_host() {
         assert_eq!(split_host_port("[::1]:2"), Some(("::1", "2")));
         assert_eq!(split_host_port(":"), Some(("", "")));
         for address in ["h", "::1:2", "[::1]", "[::1:2", "h]:2"] {

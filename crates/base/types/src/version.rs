@@ -2,11 +2,11 @@
 
 use std::{fmt, str::FromStr};
 
-/// The etcd version whose behaviour Mainstay meets, and which all programs report.
+/// The etcd version that Mainstay is compatible with, and that all its binaries report.
 pub const ETCD_VERSION: Version = Version { major: 3, minor: 7, patch: 5 };
 
-/// First patch release of each minor version that applies entries like 3.7.1. With authentication,
-/// Mainstay does not run beside older ones.
+/// The first patch release of each minor version that applies entries like 3.7.1. When
+/// authentication is enabled, Mainstay does not run in a cluster with older releases.
 pub const MIN_COMPATIBLE_VERSIONS: [Version; 3] = [
     Version { major: 3, minor: 5, patch: 33 },
     Version { major: 3, minor: 6, patch: 14 },
@@ -42,7 +42,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// The text is not `X.Y` or `X.Y.Z` in decimal.
+/// The error for a version that does not have the form `X.Y` or `X.Y.Z`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a version of the form X.Y or X.Y.Z")]
 pub struct ParseVersionError(pub String);
@@ -52,13 +52,13 @@ impl FromStr for Version {
 
     /// Parses `X.Y` or `X.Y.Z`. Ignores a suffix after `-` (a pre-release).
     fn from_str(text: &str) -> Result<Version, ParseVersionError> {
-        let wrong = || ParseVersionError(text.to_owned());
-        let plain = text.split_once('-').map_or(text, |(plain, _)| plain);
-        let parts: Result<Vec<u64>, _> = plain.split('.').map(str::parse).collect();
-        match parts.map_err(|_| wrong())?.as_slice() {
+        let parse_error = || ParseVersionError(text.to_owned());
+        let release = text.split_once('-').map_or(text, |(release, _)| release);
+        let parts: Result<Vec<u64>, _> = release.split('.').map(str::parse).collect();
+        match parts.map_err(|_| parse_error())?.as_slice() {
             [major, minor] => Ok(Version::major_minor(*major, *minor)),
             [major, minor, patch] => Ok(Version { major: *major, minor: *minor, patch: *patch }),
-            _ => Err(wrong()),
+            _ => Err(parse_error()),
         }
     }
 }
@@ -68,7 +68,7 @@ impl FromStr for Version {
 pub struct ServerVersion {
     /// The version without the suffix of a pre-release.
     pub version: Version,
-    /// Released before `version`, and without fixes that releases of older lines may have.
+    /// A pre-release precedes `version`, and may lack fixes that older minor versions have.
     pub is_prerelease: bool,
 }
 
@@ -89,9 +89,12 @@ impl FromStr for ServerVersion {
     type Err = ParseVersionError;
 
     fn from_str(text: &str) -> Result<ServerVersion, ParseVersionError> {
-        // The part after a `+` names the build, and may contain a `-`.
-        let plain = text.split_once('+').map_or(text, |(plain, _)| plain);
-        Ok(ServerVersion { version: plain.parse()?, is_prerelease: plain.contains('-') })
+        // Strip the build metadata after `+` first, because it may contain a `-`.
+        let version_text = text.split_once('+').map_or(text, |(version_text, _)| version_text);
+        Ok(ServerVersion {
+            version: version_text.parse()?,
+            is_prerelease: version_text.contains('-'),
+        })
     }
 }
 
@@ -100,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_etcd_writes() {
+    fn version_parse_accepts_optional_patch_and_prerelease_suffix() {
         assert_eq!("3.5.0".parse(), Ok(Version::major_minor(3, 5)));
         assert_eq!("3.5".parse(), Ok(Version::major_minor(3, 5)));
         assert_eq!("3.8.0-alpha.0".parse(), Ok(Version::major_minor(3, 8)));
@@ -108,8 +111,9 @@ mod tests {
         assert!("three.five".parse::<Version>().is_err());
         assert!(ETCD_VERSION > Version::major_minor(3, 7));
     }
+
     #[test]
-    fn a_server_version_tells_a_prerelease() {
+    fn server_version_parse_detects_prerelease() {
         let version = Version::major_minor(3, 8);
         for (text, is_prerelease) in
             [("3.8.0-alpha.0", true), ("3.8.0", false), ("3.8.0+a-b", false)]

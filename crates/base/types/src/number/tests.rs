@@ -3,17 +3,23 @@
 use super::*;
 
 #[test]
-fn whole_numbers_are_base_zero() {
+fn parse_uint_follows_go_syntax_and_detects_overflow() {
     for (text, value) in
         [("0", 0), ("010", 8), ("0x1F", 31), ("0b11", 3), ("0o17", 15), ("1_000", 1000), ("0_7", 7)]
     {
         assert_eq!(parse_uint(text), Ok(value), "{text}");
     }
+
     for text in ["", "_1", "1_", "1__0", "0x", "-1", "+1", "8a", "09", " 1", "1.5"] {
         assert_eq!(parse_uint(text), Err(NumberError::Syntax), "{text}");
     }
+
     assert_eq!(parse_uint("18446744073709551615"), Ok(u64::MAX));
     assert_eq!(parse_uint("18446744073709551616"), Err(NumberError::Range));
+}
+
+#[test]
+fn parse_int_accepts_sign_and_detects_overflow() {
     assert_eq!(parse_int("-0x10"), Ok(-16));
     assert_eq!(parse_int("+5"), Ok(5));
     assert_eq!(parse_int("-9223372036854775808"), Ok(i64::MIN));
@@ -21,8 +27,8 @@ fn whole_numbers_are_base_zero() {
 }
 
 #[test]
-fn durations_read_and_print_as_in_go() {
-    for (text, nanos, printed) in [
+fn duration_parsing_and_formatting_match_go() {
+    for (text, nanos, canonical_text) in [
         ("0", 0, "0s"),
         ("5s", 5_000_000_000, "5s"),
         ("1m30s", 90_000_000_000, "1m30s"),
@@ -39,8 +45,12 @@ fn durations_read_and_print_as_in_go() {
         ("-9223372036854775808ns", i64::MIN, "-2562047h47m16.854775808s"),
     ] {
         assert_eq!(parse_duration(text), Ok(nanos), "{text}");
-        assert_eq!(format_duration(nanos), printed, "{text}");
+        assert_eq!(format_duration(nanos), canonical_text, "{text}");
     }
+}
+
+#[test]
+fn parse_duration_rejects_invalid_syntax_and_overflow() {
     for text in ["", "3", "-", "s", ".s", "1x", "1s2", "1 s", "--1s"] {
         assert!(parse_duration(text).is_err(), "{text}");
     }
