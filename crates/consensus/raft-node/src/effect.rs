@@ -1,37 +1,37 @@
-//! Effects: the actions that a member requests from its driver.
+//! Effects: the actions that a Raft node requests from the runtime.
 
 use mainstay_raft::{
     Entry, HardState, LogRead, Mark, Message, ProposeError, Role, Snapshot, StepError,
 };
 use mainstay_types::{Index, MemberId, Term};
 
-/// An action for the driver. Effects are executed in the given order, and none waits for another.
-/// Only [`Effect::Persist`] has messages that wait for it.
+/// An action for the runtime. Effects are started in order, without waiting for earlier ones to
+/// finish. Messages that must wait for a write are part of its [`Effect::Persist`].
 #[derive(Debug)]
 pub enum Effect {
-    /// Store the fields in their order, then send `then_send`, then feed
-    /// [`Input::Persisted`](crate::Input::Persisted). Persists are executed in order.
+    /// Store the snapshot, entries and hard state in that order, send `then_send`, and then feed
+    /// [`Input::Persisted`](crate::Input::Persisted). These writes must not be reordered.
     Persist {
-        /// Snapshot that replaces log and state, to be recorded before the entries. The state
-        /// machine loads it before it applies anything further.
+        /// A snapshot that replaces the log and the state. It must be stored before the entries,
+        /// and the state machine must load it before applying anything else.
         snapshot: Option<Box<Snapshot>>,
-        /// The entries. An entry whose index is stored already replaces the stored one, and all
-        /// after it.
+        /// The entries to append. An entry whose index already exists replaces the stored entry
+        /// and all later ones.
         entries: Vec<Entry>,
-        /// The hard state.
+        /// The term, vote and commit index, if they need to be stored.
         hard_state: Option<HardState>,
-        /// Whether the storage must be synced before the mark counts.
+        /// Whether the storage must be synced before the write is reported as persisted.
         must_sync: bool,
-        /// The mark to report.
+        /// Identifies this write in [`Input::Persisted`](crate::Input::Persisted).
         mark: Mark,
-        /// Messages that may leave only after this persist and all before it are durable.
+        /// Messages to send only after this write and all earlier ones are durable.
         then_send: Vec<Message>,
     },
     /// Send these messages now.
     Send(Vec<Message>),
     /// Apply these entries in order. All are committed and durable.
     Apply(Vec<Entry>),
-    /// Reads under `ctx` and all earlier contexts may be served once `index` is applied.
+    /// Reads with context `ctx` or an earlier one may be served once `index` is applied.
     ReadReady {
         /// The context of [`Input::ReadIndex`](crate::Input::ReadIndex).
         ctx: u64,
@@ -40,9 +40,9 @@ pub enum Effect {
     },
     /// A proposal was refused, and will never be applied.
     Refuse {
-        /// The id of the proposal.
+        /// The ID with which the proposal was submitted.
         id: u64,
-        /// The reason.
+        /// Why the proposal was refused.
         reason: RefuseReason,
     },
     /// Take a snapshot of the state, then feed
@@ -51,41 +51,41 @@ pub enum Effect {
         /// The last index applied.
         index: Index,
     },
-    /// Segments of the log on disk that only hold entries up to `to` may be removed.
+    /// WAL segments that contain no entries after `to` may be removed.
     ReleaseLog {
         /// The last index covered by a snapshot.
         to: Index,
     },
-    /// The leader or its term has changed, or there is no leader any more. The member repeats
-    /// unconfirmed reads at the new leader.
+    /// The leader or its term has changed, or the leader was lost. The node resends unconfirmed
+    /// reads to the new leader by itself.
     LeaderChanged {
         /// The leader, if one is known.
         leader: Option<MemberId>,
-        /// The term.
+        /// The current Raft term.
         term: Term,
         /// The role of this member.
         role: Role,
     },
-    /// A follower needs a snapshot: make one and feed
-    /// [`Input::SnapshotReady`](crate::Input::SnapshotReady). In any case, feed
-    /// [`Input::SnapshotSent`](crate::Input::SnapshotSent) at the end.
+    /// A follower needs a snapshot: create one and feed
+    /// [`Input::SnapshotReady`](crate::Input::SnapshotReady). Always finish by feeding
+    /// [`Input::SnapshotSent`](crate::Input::SnapshotSent), even after a failure.
     SendSnapshot {
-        /// The follower.
+        /// The follower that needs the snapshot.
         to: MemberId,
     },
     /// Read entries from the log files, then feed [`Input::LogRead`](crate::Input::LogRead).
     ReadLog(LogRead),
-    /// This leader has held the cluster back, and transfers leadership. The driver should log that.
+    /// This leader is too slow and is transferring leadership. The runtime should log this.
     HandingOver {
-        /// The successor.
+        /// The voter that should become the leader.
         to: MemberId,
     },
-    /// A peer's message was invalid and was ignored. The driver should log the error, and must stop
-    /// the member after [`StepError::CommitBeyondLog`] or [`StepError::Diverged`].
+    /// A peer's message was ignored. The runtime should log the error, and must stop the member
+    /// after [`StepError::CommitBeyondLog`] or [`StepError::Diverged`].
     Ignored {
-        /// The sender.
+        /// The peer that sent the message.
         from: MemberId,
-        /// The error.
+        /// Why the message was ignored.
         error: StepError,
     },
 }
@@ -93,13 +93,13 @@ pub enum Effect {
 /// Why a proposal was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RefuseReason {
-    /// Applying lags too far behind committing.
+    /// Too many entries are waiting to be applied.
     #[error("too many requests: applying lags behind")]
     ApplyBacklog,
-    /// No leader was found in time, or too many proposals wait for one.
+    /// No leader was found in time, or too many proposals are waiting for one.
     #[error("no leader")]
     NoLeader,
-    /// Raft dropped it.
+    /// Raft dropped the proposal.
     #[error("raft proposal dropped: {0}")]
     Dropped(ProposeError),
 }

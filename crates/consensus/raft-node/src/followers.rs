@@ -1,8 +1,8 @@
-//! The reports of followers, and what a leader decides from them: when to give up its office, and
-//! whether a quorum has room on its disks.
+//! Health reports from followers. The leader uses them to decide when to transfer leadership, and
+//! whether a quorum has free disk space.
 //!
-//! A follower reports in two fields of its heartbeat response that etcd neither sets nor reads.
-//! `index` is the first entry that the follower has not applied, and `reject` tells of a full disk.
+//! A report travels in two fields of the heartbeat response that upstream neither sets nor reads:
+//! `index` is the follower's first unapplied entry, and `reject` indicates a full disk.
 
 use std::collections::BTreeMap;
 
@@ -11,138 +11,169 @@ use mainstay_types::{Index, MemberId};
 
 /// Adds this member's report to its heartbeat responses.
 pub(crate) fn add_report(messages: &mut [Message], applied: Index, is_disk_full: bool) {
-    for message in messages.iter_mut().filter(|it| it.kind == MessageKind::HeartbeatResp) {
-        (message.index, message.reject) = (applied.next(), is_disk_full);
+    for message in messages.iter_mut().filter(|message| message.kind == MessageKind::HeartbeatResp)
+    {
+        message.index = applied.next();
+        message.reject = is_disk_full;
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Report {
-    /// `None` from a member of etcd.
+struct FollowerReport {
+    /// The follower's applied index. Upstream members do not report it.
     applied: Option<Index>,
-    /// False from a member of etcd, which exits on a full disk.
+    /// Always `false` for an upstream member, which exits when its disk is full.
     is_disk_full: bool,
-    /// The tick of its arrival.
-    at: u64,
+    /// The tick at which the report arrived.
+    received_at: u64,
 }
 
-/// An entry that the leader has not finished, and the time for which another voter has.
+/// Measures how long another voter has been ahead of the leader's own disk or applier.
 #[derive(Debug, Default)]
-struct Lag {
-    goal: Index,
-    /// An entry that the other voter must have stored. It is raised once, halfway, because storage
-    /// that stalls for all members lets some of them finish one more write.
-    proof: Index,
+struct LeaderLag {
+    /// The entry that the leader must persist, and apply if committed, to count as caught up.
+    target_index: Index,
+    /// The index that a voter must have stored to count as ahead. It is raised once, after half
+    /// an election timeout, because some members may finish one more write when storage stalls
+    /// for all of them.
+    required_match: Index,
+    /// The number of ticks during which a voter was ahead.
     ticks: u64,
 }
 
-/// A leader's knowledge of its followers. Times are ticks.
+/// Tracks the followers' recent reports and the leader's own lag. All times are in ticks.
 #[derive(Debug, Default)]
-pub(crate) struct Followers {
-    election: u64,
+pub(crate) struct FollowerMonitor {
+    election_ticks: u64,
     now: u64,
-    /// The last tick at which this member did not lead.
-    since: u64,
-    reports: BTreeMap<MemberId, Report>,
-    lag: Lag,
-    /// Whether the running transfer might wait for this leader's slow disk. The other voters that
-    /// answer are no quorum, but a silent one may be cut off from this leader only.
-    may_need_disk: bool,
+    /// The last tick at which this member was not the leader.
+    leader_since: u64,
+    reports: BTreeMap<MemberId, FollowerReport>,
+    lag: LeaderLag,
+    /// Whether electing the successor might have to wait for this leader's slow disk, because the
+    /// other responsive voters do not form a quorum. This is not certain: an unresponsive voter
+    /// may be partitioned from this leader only.
+    transfer_may_need_disk: bool,
 }
 
-impl Followers {
-    pub(crate) fn new(election_ticks: u32) -> Followers {
-        Followers { election: election_ticks.into(), ..Followers::default() }
+impl FollowerMonitor {
+    pub(crate) fn new(election_ticks: u32) -> FollowerMonitor {
+        FollowerMonitor { election_ticks: election_ticks.into(), ..FollowerMonitor::default() }
     }
 
     /// Records the report in a heartbeat response of the current term.
     pub(crate) fn record(&mut self, response: &Message) {
         let applied = response.index.0.checked_sub(1).map(Index);
-        let report = Report { applied, is_disk_full: response.reject, at: self.now };
+        let report =
+            FollowerReport { applied, is_disk_full: response.reject, received_at: self.now };
         self.reports.insert(response.from, report);
     }
 
-    /// Advances the time. Returns a successor if this leader has held the cluster back for an
-    /// election timeout: its disk or its applier has not finished an entry, and a voter has.
+    /// Advances the clock by one tick. Returns a successor if this leader's disk or applier has
+    /// lagged behind another voter for an election timeout.
     ///
-    /// Raft waits for neither of the two, so such a leader would stay in office.
+    /// Heartbeats depend on neither the disk nor the applier, so Raft would keep such a leader.
     pub(crate) fn tick(&mut self, raft: &Raft) -> Option<MemberId> {
         self.now += 1;
-        self.reports.retain(|_, report| self.now <= report.at + self.election);
+        self.reports.retain(|_, report| self.now <= report.received_at + self.election_ticks);
+
         let status = raft.status();
-        self.may_need_disk &= status.transferee.is_some();
+        self.transfer_may_need_disk &= status.transferee.is_some();
         if status.role != Role::Leader {
-            (self.since, self.lag) = (self.now, Lag::default());
+            self.leader_since = self.now;
+            self.lag = LeaderLag::default();
             self.reports.clear();
             return None;
         }
-        let goal = self.lag.goal;
-        if status.durable >= goal && status.applied >= goal.min(status.commit) {
-            self.lag = Lag { goal: status.last, proof: status.last, ticks: 0 };
+
+        let target_index = self.lag.target_index;
+        if status.durable >= target_index && status.applied >= target_index.min(status.commit) {
+            self.lag =
+                LeaderLag { target_index: status.last, required_match: status.last, ticks: 0 };
             return None;
         }
-        let successor = self.voter_ahead(raft)?;
+
+        let successor = self.find_successor(raft)?;
         self.lag.ticks += 1;
-        if self.lag.ticks == self.election / 2 {
-            self.lag.proof = status.last;
+        if self.lag.ticks == self.election_ticks / 2 {
+            self.lag.required_match = status.last;
         }
-        // Writes wait during a transfer, so a failed one is not repeated at once.
-        if self.lag.ticks % (2 * self.election) != self.election {
+
+        // Writes are blocked during a transfer, so retry only every other election timeout.
+        if self.lag.ticks % (2 * self.election_ticks) != self.election_ticks {
             return None;
         }
-        let heard = voters(raft).filter(|voter| self.reports.contains_key(&voter.id)).count();
-        self.may_need_disk = status.durable < self.lag.proof && heard <= voters(raft).count() / 2;
+
+        let responsive_voters =
+            voters(raft).filter(|voter| self.reports.contains_key(&voter.id)).count();
+        let is_disk_lagging = status.durable < self.lag.required_match;
+        self.transfer_may_need_disk =
+            is_disk_lagging && responsive_voters <= voters(raft).count() / 2;
         Some(successor)
     }
 
-    /// Tells the successor to ask for pre-votes first, if its election might wait for this leader.
-    pub(crate) fn mark_transfer(&self, messages: &mut [Message]) {
+    /// Makes the successor run a pre-vote first if its election might depend on this leader's
+    /// disk. The request is encoded in the `reject` field of `TimeoutNow`.
+    pub(crate) fn request_pre_vote_on_transfer(&self, messages: &mut [Message]) {
         let is_transfer = |message: &Message| message.kind == MessageKind::TimeoutNow;
-        if self.may_need_disk {
-            // A heartbeat right behind it would end the pre-vote.
+        if self.transfer_may_need_disk {
+            // Send `TimeoutNow` last, because a heartbeat after it would cancel the pre-vote.
             messages.sort_by_key(is_transfer);
-            messages.iter_mut().filter(|it| is_transfer(it)).for_each(|it| it.reject = true);
+            for message in messages.iter_mut().filter(|message| is_transfer(message)) {
+                message.reject = true;
+            }
         }
     }
 
-    /// Returns the fittest voter that has stored the proof, and has applied the goal as far as it
-    /// knows of its commit. A member of etcd is taken to apply what it has.
-    fn voter_ahead(&self, raft: &Raft) -> Option<MemberId> {
-        let applicable = self.lag.goal.min(raft.effective_commit());
-        let ahead = voters(raft).filter_map(|voter| {
+    /// Returns a voter that has stored `required_match` and applied the committed entries up to
+    /// `target_index`. Prefers voters with free disk space, then the longest log. Upstream members
+    /// are assumed to keep up with applying.
+    fn find_successor(&self, raft: &Raft) -> Option<MemberId> {
+        let required_applied_index = self.lag.target_index.min(raft.effective_commit());
+        let candidates = voters(raft).filter_map(|voter| {
             let report = self.reports.get(&voter.id)?;
-            let is_ahead = voter.matched >= self.lag.proof
-                && report.applied.is_none_or(|applied| applied >= applicable);
+            let is_ahead = voter.matched >= self.lag.required_match
+                && report.applied.is_none_or(|applied| applied >= required_applied_index);
             is_ahead.then_some((!report.is_disk_full, voter.matched, voter.id))
         });
-        ahead.max().map(|(.., id)| id)
+        candidates.max().map(|(.., id)| id)
     }
 
-    /// Returns whether the cluster needs the last space of a full disk: the voters that answer and
-    /// have room are no quorum. `None` if this member does not lead, or cannot tell yet.
+    /// Returns whether a quorum depends on a voter whose disk is full, because too few responsive
+    /// voters have free space. Returns `None` if this member is not the leader or cannot tell yet.
     pub(crate) fn needs_full_disk(&self, raft: &Raft, is_disk_full: bool) -> Option<bool> {
-        let me = raft.status().id;
-        let is_full = |voter: PeerStatus| match voter.id == me {
-            true => Some(is_disk_full),
-            false => self.reports.get(&voter.id).map(|report| report.is_disk_full),
+        let local_id = raft.status().id;
+        let has_full_disk = |voter: PeerStatus| {
+            if voter.id == local_id {
+                Some(is_disk_full)
+            } else {
+                self.reports.get(&voter.id).map(|report| report.is_disk_full)
+            }
         };
-        let disks: Vec<Option<bool>> = voters(raft).map(is_full).collect();
-        let count = |state| disks.iter().filter(|disk| **disk == state).count();
-        if count(Some(false)) > disks.len() / 2 {
+        let disks: Vec<Option<bool>> = voters(raft).map(has_full_disk).collect();
+        let count_disks = |state| disks.iter().filter(|disk| **disk == state).count();
+
+        let healthy_count = count_disks(Some(false));
+        if healthy_count > disks.len() / 2 {
             return Some(false);
         }
-        let has_heard_all = count(None) == 0 || self.now > self.since + self.election;
-        (count(Some(true)) > 0 && has_heard_all).then_some(true)
+
+        // A new leader allows one election timeout for missing reports to arrive.
+        let full_count = count_disks(Some(true));
+        let unknown_count = count_disks(None);
+        let is_conclusive =
+            unknown_count == 0 || self.now > self.leader_since + self.election_ticks;
+        (full_count > 0 && is_conclusive).then_some(true)
     }
 }
 
-/// Returns the progress of all voters, the leader included. Empty on members that do not lead.
+/// Returns the progress of all voters, including the leader. Empty except on the leader.
 fn voters(raft: &Raft) -> impl Iterator<Item = PeerStatus> {
     raft.peers().into_iter().filter(|peer| !peer.is_learner)
 }
 
 /// Returns whether a leadership transfer could leave the only other voter without a quorum. This
-/// leader is being removed, and only a leader tells that voter of the commit.
-pub(crate) fn strands_last_voter(raft: &Raft) -> bool {
+/// happens while the leader is being removed: only a leader can announce the removal's commit.
+pub(crate) fn transfer_strands_last_voter(raft: &Raft) -> bool {
     voters(raft).count() == 2 && raft.has_pending_removal()
 }

@@ -1,78 +1,78 @@
-//! Inputs: the events that a driver reports to its member.
+//! Inputs: the events that the runtime reports to a Raft node.
 
 use bytes::Bytes;
 use mainstay_raft::{ConfChange, Entry, LogRead, Mark, Message, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 
-/// An event for the member. Inputs are fed in the order in which they happened.
+/// An event for the Raft node. Inputs must be fed in the order in which they happened.
 #[derive(Debug)]
+// RENAME Input=RaftInput
 pub enum Input {
     /// A heartbeat interval has passed.
     Tick,
-    /// The member was paused for an election timeout, so its leader may be outdated. Proposals wait
-    /// for a tick, in which the messages of a new leader arrive. Otherwise they would be lost.
+    /// The member was paused for an election timeout, so the leader may have changed. Proposals
+    /// are held for a tick to let a new leader's messages arrive, since they could be lost
+    /// otherwise.
     Resumed,
-    /// A peer's message has arrived. For `Snap` the snapshot's bytes are durable already.
+    /// A peer's message has arrived. For `Snap`, the snapshot data must already be durable.
     Peer(Message),
     /// Append `data` to the log.
     Propose {
-        /// Id of the proposal, returned in [`Effect::Refuse`](crate::Effect::Refuse).
+        /// Identifies the proposal in [`Effect::Refuse`](crate::Effect::Refuse).
         id: u64,
-        /// The entry's data.
+        /// The payload of the log entry.
         data: Bytes,
     },
-    /// Append `data` to the log if this member leads in `term`, and otherwise drop it. The proposal
-    /// never waits, and is never forwarded.
+    /// Append `data` to the log if this member is the leader of `term`, and otherwise drop it.
+    /// The proposal is never queued or forwarded.
     ProposeAsLeader {
-        /// Id of the proposal, returned in [`Effect::Refuse`](crate::Effect::Refuse).
+        /// Identifies the proposal in [`Effect::Refuse`](crate::Effect::Refuse).
         id: u64,
-        /// The term.
+        /// The term in which this member must be the leader.
         term: Term,
-        /// The entry's data.
+        /// The payload of the log entry.
         data: Bytes,
     },
-    /// Change the configuration.
+    /// Propose a change to the cluster's membership.
     ProposeConfChange {
-        /// Id of the proposal, returned in [`Effect::Refuse`](crate::Effect::Refuse).
+        /// Identifies the proposal in [`Effect::Refuse`](crate::Effect::Refuse).
         id: u64,
-        /// The change.
+        /// The configuration change to propose.
         change: ConfChange,
     },
-    /// Ask for an index at which reads are linearizable. Contexts grow, and are not
-    /// reused while the member runs.
+    /// Request the index at which a read is linearizable. The value is the read's context, which
+    /// must be positive and strictly increasing over the lifetime of the node.
     ReadIndex(u64),
-    /// Everything up to this mark is durable.
+    /// This write and all earlier ones are durable.
     Persisted(Mark),
     /// The state machine has applied everything up to this index.
     Applied(Index),
-    /// The state machine is applying a configuration change: one input per such
-    /// entry, in order, before the `Applied` that covers it. A refused change comes
-    /// with [`MemberId::NONE`] as its node.
+    /// The state machine has applied a configuration change. Feed one input per such entry, in
+    /// order, before the `Applied` that covers it.
     ConfChangeApplied {
         /// The index of the entry.
         index: Index,
-        /// The change.
+        /// The change, with [`MemberId::NONE`] as its node if the state machine rejected it.
         change: ConfChange,
     },
-    /// The state up to `index` is in a snapshot, so the log on disk may release all entries up to
-    /// there.
+    /// A snapshot now covers the state up to `index`, so the WAL may release those entries.
     SnapshotTaken {
         /// The last index that the snapshot covers.
         index: Index,
     },
     /// The response to [`Effect::SendSnapshot`](crate::Effect::SendSnapshot).
     SnapshotReady {
-        /// The follower.
+        /// The follower that needs the snapshot.
         to: MemberId,
         /// The applied state. A later effect sends it like any other message.
         snapshot: Snapshot,
     },
-    /// A snapshot for `to` has arrived, or could not be made or delivered. Fed once for every
+    /// A snapshot transfer has succeeded or failed. Fed exactly once for every
     /// [`Effect::SendSnapshot`](crate::Effect::SendSnapshot).
     SnapshotSent {
-        /// The follower.
+        /// The follower that the snapshot was meant for.
         to: MemberId,
-        /// Whether it arrived.
+        /// Whether the follower received the snapshot.
         ok: bool,
     },
     /// The response to [`Effect::ReadLog`](crate::Effect::ReadLog): consecutive entries, or none
@@ -80,13 +80,14 @@ pub enum Input {
     LogRead(LogRead, Vec<Entry>),
     /// Whether this member's disk is full.
     DiskFull(bool),
-    /// Proposals for a leader that were never sent, so that no other member has seen them.
+    /// Returns forwarded proposals that were never sent. No other member has seen them, so they
+    /// are safe to retry.
     ReturnUnsent(Message),
-    /// A message to this member was lost, or its connection.
+    /// A message or the connection to the given peer was lost.
     Unreachable(MemberId),
-    /// The host of this member refuses connections: the member's process has ended.
+    /// The given peer's host refuses connections, which means that its process has exited.
     PeerExited(MemberId),
-    /// Transfer leadership to this member.
+    /// Transfer leadership to the given member.
     TransferLeader(MemberId),
     /// Start an election now.
     Campaign,

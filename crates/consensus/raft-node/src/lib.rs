@@ -1,34 +1,37 @@
-//! The member state machine: raft, with queues for proposals and reads that wait for a leader, and
-//! a policy for snapshots.
+//! A member's Raft node. It wraps Raft with a snapshot policy, and with queues for proposals and
+//! reads that are waiting for a leader.
 //!
-//! [`MemberCore`] is pure. Every event is an [`Input`], and every action is an [`Effect`]. A driver
-//! feeds all waiting inputs, then flushes. All proposals of a turn share one [`Effect::Persist`]
-//! and one message per follower.
+//! Start with [`MemberCore`], a pure state machine that must not depend on disks, sockets, clocks
+//! or the contents of client requests. Every event is an [`Input`], and every action is an
+//! [`Effect`]. The runtime feeds all pending inputs and then flushes, so that the proposals among
+//! them share one [`Effect::Persist`] and one message per follower.
 //!
 //! ```
 //! use mainstay_raft_node::{Effect, Input, MemberCore, MemberConfig};
 //! use mainstay_raft::{ConfState, HardState, LogStart};
 //! use mainstay_types::MemberId;
 //!
-//! let me = MemberId(1);
-//! let conf = ConfState { voters: vec![me], ..ConfState::default() };
-//! let config = MemberConfig::new(me);
-//! let mut member =
-//!     MemberCore::new(config, HardState::default(), conf, LogStart::default()).expect("fits");
+//! let id = MemberId(1);
+//! let conf_state = ConfState { voters: vec![id], ..ConfState::default() };
+//! let config = MemberConfig::new(id);
+//! let mut node = MemberCore::new(config, HardState::default(), conf_state, LogStart::default())
+//!     .expect("the initial state is consistent");
+//!
+//! // A lone voter campaigns immediately, and wins once its vote is durable.
 //! let mut effects = Vec::new();
-//! member.flush(&mut effects); // a lone voter campaigns at once
+//! node.flush(&mut effects);
 //! for effect in effects {
 //!     if let Effect::Persist { mark, .. } = effect {
-//!         member.feed(Input::Persisted(mark));
+//!         node.feed(Input::Persisted(mark));
 //!     }
 //! }
-//! assert_eq!(member.status().leader, Some(me));
+//! assert_eq!(node.status().leader, Some(id));
 //! ```
 
 mod effect;
 mod followers;
 mod input;
-mod member;
+mod node;
 mod policy;
 mod proposals;
 mod read_requests;
@@ -36,5 +39,5 @@ mod snapshot_backoff;
 
 pub use effect::{Effect, RefuseReason};
 pub use input::Input;
-pub use member::{MemberCore, Memory};
+pub use node::{MemberCore, Memory};
 pub use policy::MemberConfig;

@@ -1,41 +1,42 @@
-//! Settings of a member, and the policy for snapshots and for compaction of the log in memory.
+//! The node's configuration, and its policy for taking snapshots and compacting the in-memory log.
 
 use std::collections::BTreeMap;
 
 use mainstay_raft::Config;
 use mainstay_types::{Index, MemberId, limits};
 
-/// Applied entries between two compactions of the log in memory (etcd 3.7).
-const COMPACTION_STEP: u64 = 100;
+/// Number of applied entries between compactions of the in-memory log (etcd 3.7).
+const COMPACTION_INTERVAL_ENTRIES: u64 = 100;
 
-/// The settings of a member. Ticks are heartbeat intervals.
+/// The configuration of a Raft node. A tick is one heartbeat interval.
 #[derive(Clone, Debug)]
+// RENAME MemberConfig=RaftNodeConfig
 pub struct MemberConfig {
-    /// Settings of raft.
+    /// The configuration of the Raft algorithm itself.
     pub raft: Config,
     /// The index of the newest snapshot on disk.
     pub last_snapshot: Index,
-    /// Applied entries between snapshots.
+    /// Number of applied entries between snapshots.
     pub snapshot_count: u64,
-    /// Bytes of applied entries between snapshots. A start has to hold these entries in memory.
+    /// Bytes of applied entries between snapshots. Startup must hold these entries in memory.
     pub snapshot_bytes: u64,
-    /// Applied entries that are kept for slow followers.
+    /// Number of applied entries to retain for slow followers.
     pub catchup_entries: u64,
-    /// Most bytes of these entries in memory. Older ones are read from the log files.
+    /// Maximum bytes of applied entries kept in memory. Older entries are read from the WAL.
     pub catchup_bytes: u64,
-    /// Committed entries that may wait for apply before proposals are refused.
+    /// Maximum number of committed but unapplied entries before proposals are refused.
     pub apply_backlog_max: u64,
-    /// Most bytes of proposals that may wait for a leader, or for room in the backlog.
+    /// Maximum bytes of proposals waiting for a leader or for space in the backlog.
     pub proposals_waiting_bytes: u64,
-    /// How long a proposal waits for that.
+    /// How long a proposal may stay queued before it is refused.
     pub proposal_timeout_ticks: u64,
-    /// How long a read may stay unconfirmed before it is repeated (etcd: 500 ms).
+    /// How long a read may stay unconfirmed before it is retried (etcd: 500 ms).
     pub read_retry_ticks: u64,
     /// How long the log is kept for the receiver of a snapshot, which needs the entries
     /// after it (etcd: 30 s).
     pub compaction_hold_ticks: u64,
-    /// Added to read contexts on the wire. Should differ between starts, so that a response to an
-    /// earlier run of this member confirms nothing.
+    /// Offset added to read contexts on the wire. It should change at every startup, so that a
+    /// response meant for an earlier run of this member cannot confirm a read.
     pub read_epoch: u64,
 }
 
@@ -66,7 +67,7 @@ impl MemberConfig {
     }
 }
 
-/// Decides when to take snapshots and when to compact the log in memory.
+/// Decides when to take snapshots and when to compact the in-memory log.
 #[derive(Debug)]
 pub(crate) struct SnapshotPolicy {
     snapshot_count: u64,
@@ -76,13 +77,13 @@ pub(crate) struct SnapshotPolicy {
     catchup_entries: u64,
     hold_ticks: u64,
     last_snapshot: Index,
-    /// Whether a snapshot was requested and not reported yet.
-    taking: bool,
+    /// Whether a requested snapshot has not finished yet.
+    is_taking_snapshot: bool,
     last_compaction: Index,
-    /// Snapshots on their way, by receiver. The log is not compacted until the receivers
-    /// had time to ask for the entries after them. The value is the tick at which that time ends,
-    /// once a snapshot is delivered.
-    sending: BTreeMap<MemberId, Option<u64>>,
+    /// Snapshot recipients, which block compaction until they have had time to fetch the entries
+    /// after the snapshot. The value is the tick at which the hold expires, or `None` while the
+    /// snapshot is still in flight.
+    compaction_holds: BTreeMap<MemberId, Option<u64>>,
 }
 
 impl SnapshotPolicy {
@@ -94,58 +95,62 @@ impl SnapshotPolicy {
             catchup_entries: config.catchup_entries,
             hold_ticks: config.compaction_hold_ticks,
             last_snapshot: config.last_snapshot,
-            taking: false,
+            is_taking_snapshot: false,
             last_compaction: applied,
-            sending: BTreeMap::new(),
+            compaction_holds: BTreeMap::new(),
         }
     }
 
-    /// Returns whether to take a snapshot now, after further entries of `bytes` were applied.
-    pub(crate) fn wants_snapshot(&mut self, applied: Index, bytes: u64) -> bool {
+    /// Counts `bytes` of newly applied entries, and returns whether to start a snapshot now.
+    pub(crate) fn poll_snapshot(&mut self, applied: Index, bytes: u64) -> bool {
         self.bytes_since_snapshot += bytes;
-        let due = applied.0.saturating_sub(self.last_snapshot.0) > self.snapshot_count
+
+        let is_due = applied.0.saturating_sub(self.last_snapshot.0) > self.snapshot_count
             || self.bytes_since_snapshot > self.snapshot_bytes;
-        let wants = due && !self.taking;
-        if wants {
-            (self.taking, self.bytes_since_snapshot) = (true, 0);
+        let should_snapshot = is_due && !self.is_taking_snapshot;
+        if should_snapshot {
+            self.is_taking_snapshot = true;
+            self.bytes_since_snapshot = 0;
         }
-        wants
+        should_snapshot
     }
 
-    pub(crate) fn snapshot_taken(&mut self, index: Index) {
-        self.taking = false;
+    pub(crate) fn on_snapshot_taken(&mut self, index: Index) {
+        self.is_taking_snapshot = false;
         self.last_snapshot = self.last_snapshot.max(index);
     }
 
     /// Records that a leader's snapshot has replaced the log.
-    pub(crate) fn snapshot_installed(&mut self, index: Index) {
+    pub(crate) fn on_snapshot_installed(&mut self, index: Index) {
         self.last_snapshot = self.last_snapshot.max(index);
         self.last_compaction = self.last_compaction.max(index);
         self.bytes_since_snapshot = 0;
     }
 
-    /// Returns the index up to which the log in memory is to be compacted now.
-    pub(crate) fn wants_compaction(&mut self, applied: Index) -> Option<Index> {
-        if applied.0 < self.last_compaction.0 + COMPACTION_STEP || !self.sending.is_empty() {
+    /// If compaction is due, records it as done and returns the index to compact up to.
+    pub(crate) fn poll_compaction(&mut self, applied: Index) -> Option<Index> {
+        if applied.0 < self.last_compaction.0 + COMPACTION_INTERVAL_ENTRIES
+            || !self.compaction_holds.is_empty()
+        {
             return None;
         }
         self.last_compaction = applied;
         applied.0.checked_sub(self.catchup_entries).map(Index)
     }
 
-    pub(crate) fn sending(&mut self, to: MemberId) {
-        self.sending.insert(to, None);
+    pub(crate) fn on_send_started(&mut self, follower: MemberId) {
+        self.compaction_holds.insert(follower, None);
     }
 
-    pub(crate) fn sent(&mut self, to: MemberId, ok: bool, now: u64) {
-        if ok {
-            self.sending.insert(to, Some(now + self.hold_ticks));
+    pub(crate) fn on_send_finished(&mut self, follower: MemberId, is_delivered: bool, now: u64) {
+        if is_delivered {
+            self.compaction_holds.insert(follower, Some(now + self.hold_ticks));
         } else {
-            self.sending.remove(&to);
+            self.compaction_holds.remove(&follower);
         }
     }
 
     pub(crate) fn tick(&mut self, now: u64) {
-        self.sending.retain(|_, until| until.is_none_or(|until| until > now));
+        self.compaction_holds.retain(|_, expiry| expiry.is_none_or(|expiry| expiry > now));
     }
 }

@@ -1,5 +1,5 @@
-//! Proposals that wait: for a leader, for the end of a leadership transfer, or for room in the
-//! backlog of unapplied entries.
+//! Queues for proposals that are waiting for a leader, for a leadership transfer to finish, or for
+//! space in the backlog of unapplied entries.
 
 use std::collections::VecDeque;
 
@@ -21,32 +21,39 @@ impl Proposal {
     }
 }
 
-/// Forwarded proposals: a follower's, or our own that did not reach the leader.
+/// Proposals received from a follower, or local proposals that failed to reach the leader.
 #[derive(Debug)]
-pub(crate) struct Forwarded {
+pub(crate) struct ForwardedProposals {
     pub(crate) message: Message,
-    /// First tick at which the current leader may get them again.
+    /// The earliest tick at which the proposals may be resent to the same leader.
     pub(crate) retry_at: u64,
 }
 
-impl Forwarded {
+impl ForwardedProposals {
     pub(crate) fn memory_bytes(&self) -> u64 {
         ITEM_OVERHEAD_BYTES + self.message.entries.iter().map(Entry::memory_bytes).sum::<u64>()
     }
 }
 
-/// Queue with a limit in bytes, whose items expire in their order.
+#[derive(Debug)]
+struct QueueSlot<T> {
+    item: T,
+    bytes: u64,
+    /// The tick at which the item expires.
+    expires_at: u64,
+}
+
+/// A FIFO queue with a size limit in bytes. Items must be pushed in order of expiry.
 #[derive(Debug)]
 pub(crate) struct WaitQueue<T> {
-    /// Each item with the tick at which it expires, and its bytes.
-    items: VecDeque<(u64, u64, T)>,
+    slots: VecDeque<QueueSlot<T>>,
     bytes: u64,
     bytes_max: u64,
 }
 
 impl<T> WaitQueue<T> {
     pub(crate) fn new(bytes_max: u64) -> WaitQueue<T> {
-        WaitQueue { items: VecDeque::new(), bytes: 0, bytes_max }
+        WaitQueue { slots: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -56,29 +63,29 @@ impl<T> WaitQueue<T> {
     /// Adds an item. Returns `false` if the queue is full.
     #[must_use]
     pub(crate) fn push(&mut self, item: T, bytes: u64, expires_at: u64) -> bool {
-        let has_room = self.bytes < self.bytes_max;
-        if has_room {
+        let has_capacity = self.bytes < self.bytes_max;
+        if has_capacity {
             self.bytes += bytes;
-            self.items.push_back((expires_at, bytes, item));
+            self.slots.push_back(QueueSlot { item, bytes, expires_at });
         }
-        has_room
+        has_capacity
     }
 
     /// Returns the oldest item, with the tick at which it expires.
     pub(crate) fn front(&self) -> Option<(u64, &T)> {
-        self.items.front().map(|(expires_at, _, item)| (*expires_at, item))
+        self.slots.front().map(|slot| (slot.expires_at, &slot.item))
     }
 
-    /// Removes the items for which `is_kept` is false.
-    pub(crate) fn retain(&mut self, is_kept: impl Fn(&T) -> bool) {
-        self.items.retain(|(_, _, item)| is_kept(item));
-        self.bytes = self.items.iter().map(|(_, bytes, _)| bytes).sum();
+    /// Removes the items for which `should_keep` is false.
+    pub(crate) fn retain(&mut self, should_keep: impl Fn(&T) -> bool) {
+        self.slots.retain(|slot| should_keep(&slot.item));
+        self.bytes = self.slots.iter().map(|slot| slot.bytes).sum();
     }
 
-    /// Removes the oldest item if it expires at `tick` or before.
-    pub(crate) fn pop_until(&mut self, tick: u64) -> Option<T> {
-        let (_, bytes, item) = self.items.pop_front_if(|(expires_at, ..)| *expires_at <= tick)?;
-        self.bytes -= bytes;
-        Some(item)
+    /// Removes and returns the oldest item if it expires at or before `tick`.
+    pub(crate) fn pop_expiring_by(&mut self, tick: u64) -> Option<T> {
+        let slot = self.slots.pop_front_if(|slot| slot.expires_at <= tick)?;
+        self.bytes -= slot.bytes;
+        Some(slot.item)
     }
 }

@@ -1,42 +1,49 @@
-//! Numbers for ReadIndex requests, which are their contexts in raft's messages.
+//! Assigns IDs to ReadIndex requests. The IDs serve as the contexts in Raft messages.
 //!
-//! A repeated request needs a new number. A leader of etcd finds requests by their context. So it
-//! would take an old heartbeat response as the confirmation of the repeated request, and of all
-//! reads queued before it (etcd issue 20418).
+//! A retried request needs a new ID. An upstream leader looks requests up by context, so it would
+//! mistake an old heartbeat response for a confirmation of the retry, and of all reads queued
+//! before it (etcd issue 20418).
 
 use std::collections::VecDeque;
 
-/// Most unconfirmed reads that are told apart.
-const READS_MAX: usize = 1_024;
+/// Maximum number of unconfirmed reads that are tracked individually.
+const TRACKED_READS_MAX: usize = 1_024;
 
-/// Maps the numbers of requests to the reads for which they were sent.
+#[derive(Debug)]
+struct UnconfirmedRead {
+    ctx: u64,
+    /// A response to this request, or to any later one, confirms the read.
+    first_request_id: u64,
+}
+
+/// Maps request IDs to the reads for which the requests were sent.
 #[derive(Debug, Default)]
 pub(crate) struct ReadRequests {
-    newest: u64,
-    /// The number of the first request for each unconfirmed read, and that read, in order.
-    first_requests: VecDeque<(u64, u64)>,
+    last_request_id: u64,
+    /// Ordered from oldest to newest.
+    reads: VecDeque<UnconfirmedRead>,
 }
 
 impl ReadRequests {
-    /// Returns the number of a new request for `read`, which must be the newest read.
-    pub(crate) fn next(&mut self, read: u64) -> u64 {
-        self.newest += 1;
-        if self.first_requests.back().is_none_or(|&(_, last)| last != read) {
+    /// Returns a new request ID for the read `ctx`, which must be the newest read.
+    pub(crate) fn start_request(&mut self, ctx: u64) -> u64 {
+        self.last_request_id += 1;
+        if self.reads.back().is_none_or(|read| read.ctx != ctx) {
             // A read that is dropped here is confirmed together with the new one.
-            self.first_requests.truncate(READS_MAX - 1);
-            self.first_requests.push_back((self.newest, read));
+            self.reads.truncate(TRACKED_READS_MAX - 1);
+            self.reads.push_back(UnconfirmedRead { ctx, first_request_id: self.last_request_id });
         }
-        self.newest
+        self.last_request_id
     }
 
-    /// Returns the newest read that began before request `number`, unless it is confirmed already.
-    pub(crate) fn confirm(&mut self, number: u64) -> Option<u64> {
-        // Unknown numbers belong to an earlier run of this member.
-        if number > self.newest {
+    /// Confirms the pending reads that started before the request, and returns the newest one.
+    pub(crate) fn confirm(&mut self, request_id: u64) -> Option<u64> {
+        // Unknown IDs belong to an earlier run of this member.
+        if request_id > self.last_request_id {
             return None;
         }
-        let count = self.first_requests.partition_point(|&(first, _)| first <= number);
-        self.first_requests.drain(..count).next_back().map(|(_, read)| read)
+        let count = self.reads.partition_point(|read| read.first_request_id <= request_id);
+        self.reads.drain(..count).next_back().map(|read| read.ctx)
     }
 }
 
@@ -45,10 +52,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_response_confirms_only_reads_that_began_before_its_request() {
+    fn read_index_response_confirms_only_reads_started_before_request() {
         let mut requests = ReadRequests::default();
-        assert_eq!([7, 7, 8, 8, 9].map(|read| requests.next(read)), [1, 2, 3, 4, 5]);
-        let confirmed = [0, 6, 2, 1, 3, 4, 5].map(|number| requests.confirm(number));
-        assert_eq!(confirmed, [None, None, Some(7), None, Some(8), None, Some(9)]);
+        assert_eq!([7, 7, 8, 8, 9].map(|ctx| requests.start_request(ctx)), [1, 2, 3, 4, 5]);
+        let confirmed_reads = [0, 6, 2, 1, 3, 4, 5].map(|request_id| requests.confirm(request_id));
+        assert_eq!(confirmed_reads, [None, None, Some(7), None, Some(8), None, Some(9)]);
     }
 }

@@ -1,50 +1,58 @@
 //! Delays the next snapshot for a member that keeps failing to receive one.
 //!
 //! Raft sends another snapshot at the first heartbeat after a failure. A member with a full disk
-//! fails for days, and each attempt commits and reads the leader's db.
+//! can fail for days, and each attempt commits and reads the leader's database.
 
 use std::collections::BTreeMap;
 
 use mainstay_types::MemberId;
 
-/// Longest delay, in election timeouts.
-const DELAY_ELECTIONS_MAX: u64 = 8;
+/// Maximum delay, in election timeouts.
+const DELAY_ELECTION_TIMEOUTS_MAX: u64 = 8;
 
-/// The failures of one receiver since its last success.
+/// The backoff for a follower whose last snapshot transfer failed.
 #[derive(Debug, Default)]
-struct Failures {
+struct BackoffState {
     /// Delay after the next failure, in election timeouts.
     next_delay: u64,
-    /// Tick at which raft learns of the last failure.
+    /// The tick at which to report the last failure to Raft.
     report_at: Option<u64>,
 }
 
-/// Failed snapshots, by receiver. Raft sends nothing to a receiver until it learns of the failure.
+/// Backs off by reporting failures late: until then, Raft sends the follower no new snapshot.
 #[derive(Debug, Default)]
-pub(crate) struct SnapshotBackoff(BTreeMap<MemberId, Failures>);
+pub(crate) struct SnapshotBackoff(BTreeMap<MemberId, BackoffState>);
 
 impl SnapshotBackoff {
-    /// Records the outcome of a snapshot, and returns whether raft learns of it now.
-    pub(crate) fn record(&mut self, to: MemberId, ok: bool, now: u64, election: u64) -> bool {
-        if ok {
-            self.0.remove(&to);
+    /// Records the outcome of a transfer, and returns whether to report it to Raft immediately.
+    pub(crate) fn record(
+        &mut self,
+        follower: MemberId,
+        is_delivered: bool,
+        now: u64,
+        election_ticks: u64,
+    ) -> bool {
+        if is_delivered {
+            self.0.remove(&follower);
             return true;
         }
-        let failures = self.0.entry(to).or_default();
-        let delay = failures.next_delay;
-        failures.next_delay = (2 * delay).clamp(1, DELAY_ELECTIONS_MAX);
-        failures.report_at = (delay > 0).then_some(now + delay * election);
+
+        let state = self.0.entry(follower).or_default();
+        let delay = state.next_delay;
+        state.next_delay = (2 * delay).clamp(1, DELAY_ELECTION_TIMEOUTS_MAX);
+        state.report_at = (delay > 0).then_some(now + delay * election_ticks);
         delay == 0
     }
 
-    /// Returns the receivers of whose failures raft learns now.
+    /// Yields each follower whose failure is now due to be reported to Raft, once per failure.
     pub(crate) fn take_due(&mut self, now: u64) -> impl Iterator<Item = MemberId> {
-        self.0.iter_mut().filter_map(move |(to, failures)| {
-            failures.report_at.take_if(|at| *at <= now).map(|_| *to)
+        self.0.iter_mut().filter_map(move |(follower, state)| {
+            state.report_at.take_if(|tick| *tick <= now)?;
+            Some(*follower)
         })
     }
 
-    /// Forgets all failures. A new leader has sent no snapshot yet.
+    /// Resets all backoffs after a leader change, since the new leader has sent no snapshots yet.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }

@@ -1,4 +1,4 @@
-//! Raft, with queues for proposals and reads that wait for a leader.
+//! The Raft node, which turns inputs into calls to Raft, and Raft's output into effects.
 
 use mainstay_raft::{
     ConfChange, ConfState, HardState, InitialVoter, LogStart, Message, MessageKind, NodeStatus,
@@ -6,21 +6,22 @@ use mainstay_raft::{
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
-use crate::followers::{Followers, add_report, strands_last_voter};
+use crate::followers::{FollowerMonitor, add_report, transfer_strands_last_voter};
 use crate::policy::SnapshotPolicy;
-use crate::proposals::{Forwarded, Proposal, WaitQueue};
+use crate::proposals::{ForwardedProposals, Proposal, WaitQueue};
 use crate::read_requests::ReadRequests;
 use crate::snapshot_backoff::SnapshotBackoff;
 use crate::{Effect, Input, MemberConfig, RefuseReason};
 
-/// Memory of a member's entries and proposals, in bytes.
+/// The memory used by a Raft node's entries and proposals, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Memory=RaftMemoryUsage
 pub struct Memory {
     /// Applied entries, which are kept for slow followers.
     pub applied: u64,
     /// Entries that are not applied yet.
     pub unapplied: u64,
-    /// Own proposals that wait for a leader, or for room among the unapplied entries.
+    /// Local proposals that are waiting for a leader or for space in the backlog.
     pub proposals: u64,
 }
 
@@ -28,45 +29,54 @@ pub struct Memory {
 #[derive(Clone, Copy, Debug)]
 struct PendingRead {
     ctx: u64,
+    /// The tick at which the read index was last requested.
     requested_at: u64,
 }
 
-/// The member state machine. See the crate's documentation.
+/// A series of failed attempts to forward proposals to one peer.
+#[derive(Clone, Copy, Debug)]
+struct ForwardFailures {
+    peer: MemberId,
+    first_tick: u64,
+    last_tick: u64,
+}
+
+/// A member's consensus state machine. See the [crate documentation](crate) for an example.
 #[derive(Debug)]
+// RENAME MemberCore=RaftNode
 pub struct MemberCore {
     raft: Raft,
     config: MemberConfig,
     policy: SnapshotPolicy,
-    /// Ticks since the start.
+    /// Ticks since startup.
     now: u64,
     applied: Index,
-    /// New proposals that wait, with their ids.
-    queued: WaitQueue<(u64, Proposal)>,
-    forwarded: WaitQueue<Forwarded>,
-    /// The peer whose host refuses proposals, with the ticks of the first and the last refusal.
-    refusing_peer: Option<(MemberId, u64, u64)>,
+    /// Local proposals that Raft cannot accept yet, with their IDs.
+    local_queue: WaitQueue<(u64, Proposal)>,
+    forwarded_queue: WaitQueue<ForwardedProposals>,
+    forward_failures: Option<ForwardFailures>,
     pending_read: Option<PendingRead>,
-    newest_read: u64,
+    newest_read_ctx: u64,
     read_requests: ReadRequests,
-    followers: Followers,
-    /// Tick before which proposals wait, see [`Input::Resumed`].
+    followers: FollowerMonitor,
+    /// Proposals are queued until this tick. See [`Input::Resumed`].
     proposals_wait_until: u64,
     is_disk_full: bool,
-    /// Whether a leader has shown that this log has lost entries or has diverged. Raft then gets no
-    /// further message: a vote could lose acknowledged writes, and so could a snapshot.
+    /// Whether a leader's message revealed that the local log lost entries or diverged. All later
+    /// messages are dropped, because voting or accepting a snapshot could lose acknowledged writes.
     is_halted: bool,
     snapshot_backoff: SnapshotBackoff,
-    /// Leader and term that were reported last.
+    /// The leader and term of the most recent [`Effect::LeaderChanged`].
     last_reported_leader: Option<(MemberId, Term)>,
     /// Refusals and other effects for the next flush.
     pending_effects: Vec<Effect>,
 }
 
 impl MemberCore {
-    /// Creates a member from its stored state. A lone voter campaigns at once.
+    /// Creates a node from its stored state. A lone voter campaigns immediately.
     ///
     /// # Errors
-    /// When the stored state contradicts itself.
+    /// Fails if the configuration or the stored state is inconsistent.
     pub fn new(
         config: MemberConfig,
         hard_state: HardState,
@@ -77,11 +87,11 @@ impl MemberCore {
         Ok(MemberCore::with_raft(config, raft))
     }
 
-    /// Creates an initial member of a new cluster. `peers` are all initial members, in one order on
-    /// every member.
+    /// Creates the node for an initial member of a new cluster. `peers` must list all initial
+    /// members, in the same order on every member.
     ///
     /// # Errors
-    /// When the settings contradict each other.
+    /// Fails if the configuration is inconsistent.
     pub fn bootstrap(
         config: MemberConfig,
         peers: Vec<InitialVoter>,
@@ -92,70 +102,79 @@ impl MemberCore {
 
     fn with_raft(config: MemberConfig, raft: Raft) -> MemberCore {
         let applied = raft.status().applied;
-        let mut member = MemberCore {
-            policy: SnapshotPolicy::new(&config, applied, raft.log_bytes().0),
-            queued: WaitQueue::new(config.proposals_waiting_bytes),
-            forwarded: WaitQueue::new(limits::PROPOSALS_HELD_BYTES_MAX),
+        let (applied_bytes, _) = raft.log_bytes();
+        let mut node = MemberCore {
+            policy: SnapshotPolicy::new(&config, applied, applied_bytes),
+            local_queue: WaitQueue::new(config.proposals_waiting_bytes),
+            forwarded_queue: WaitQueue::new(limits::PROPOSALS_HELD_BYTES_MAX),
             proposals_wait_until: 0,
-            followers: Followers::new(config.raft.election_tick),
+            followers: FollowerMonitor::new(config.raft.election_tick),
             is_disk_full: false,
             is_halted: false,
             raft,
             config,
             now: 0,
             applied,
-            refusing_peer: None,
+            forward_failures: None,
             pending_read: None,
-            newest_read: 0,
+            newest_read_ctx: 0,
             read_requests: ReadRequests::default(),
             snapshot_backoff: SnapshotBackoff::default(),
             last_reported_leader: None,
             pending_effects: Vec::new(),
         };
-        member.campaign_if_alone();
-        member
+
+        node.campaign_if_alone();
+        node
     }
 
-    /// Feeds one input and flushes. A driver with several inputs at hand feeds them all before it
-    /// flushes, so that they share a write.
+    /// Feeds one input and flushes. If several inputs are pending, feed them all before flushing
+    /// instead, so that they share a disk write.
     pub fn handle(&mut self, input: Input, effects: &mut Vec<Effect>) {
         self.feed(input);
         self.flush(effects);
     }
 
     /// Processes an input. The next [`MemberCore::flush`] returns the resulting effects.
+    ///
+    /// # Panics
+    /// Panics if the context of an [`Input::ReadIndex`] does not increase, or if Raft cannot apply
+    /// the change in an [`Input::ConfChangeApplied`].
     pub fn feed(&mut self, input: Input) {
         match input {
             Input::Tick => self.tick(),
-            // The overdue tick follows at once, and the next one after a heartbeat interval.
+            // Wait two ticks, because the first one is overdue and arrives immediately.
             Input::Resumed if !self.is_lone_leader() => self.proposals_wait_until = self.now + 2,
             Input::Resumed => {}
             Input::Peer(message) => self.step(message),
             Input::Propose { id, data } => self.propose(id, Proposal::Data(data)),
             Input::ProposeAsLeader { id, term, data } => {
                 let status = self.raft.status();
-                let leads = status.role == Role::Leader && status.transferee.is_none();
-                if leads && status.term == term && !self.has_too_many_unapplied() {
+                let is_stable_leader = status.role == Role::Leader && status.transferee.is_none();
+                if is_stable_leader && status.term == term && !self.has_too_many_unapplied() {
                     self.propose_now(id, Proposal::Data(data));
                 }
             }
             Input::ProposeConfChange { id, change } => self.propose(id, Proposal::Change(change)),
-            Input::ReadIndex(ctx) => self.read(ctx),
+            Input::ReadIndex(ctx) => self.start_read(ctx),
             Input::Persisted(mark) => self.raft.persisted(mark),
-            Input::Applied(index) => self.applied(index),
-            Input::ConfChangeApplied { index, change } => self.conf_change_applied(index, change),
+            Input::Applied(index) => self.on_applied(index),
+            Input::ConfChangeApplied { index, change } => {
+                self.on_conf_change_applied(index, change)
+            }
             Input::SnapshotTaken { index } => {
-                self.policy.snapshot_taken(index);
+                self.policy.on_snapshot_taken(index);
                 self.pending_effects.push(Effect::ReleaseLog { to: index });
             }
             Input::SnapshotReady { to, snapshot } => {
-                // Raft may no longer need the snapshot. The driver reports its end in any case.
+                // Raft may no longer need the snapshot. `SnapshotSent` follows either way.
                 self.raft.send_snapshot(to, snapshot);
             }
             Input::SnapshotSent { to, ok } => {
-                self.policy.sent(to, ok, self.now);
-                let election = u64::from(self.config.raft.election_tick);
-                if self.snapshot_backoff.record(to, ok, self.now, election) {
+                self.policy.on_send_finished(to, ok, self.now);
+                let election_ticks = u64::from(self.config.raft.election_tick);
+                let should_report = self.snapshot_backoff.record(to, ok, self.now, election_ticks);
+                if should_report {
                     self.raft.report_snapshot(to, ok);
                 }
             }
@@ -164,13 +183,13 @@ impl MemberCore {
             Input::ReturnUnsent(message) => self.retry_unsent(message),
             Input::Unreachable(peer) => self.raft.report_unreachable(peer),
             Input::PeerExited(peer) => self.raft.report_peer_exited(peer),
-            Input::TransferLeader(_) if strands_last_voter(&self.raft) => {}
+            Input::TransferLeader(_) if transfer_strands_last_voter(&self.raft) => {}
             Input::TransferLeader(to) => self.raft.transfer_leader(to),
             Input::Campaign => self.raft.campaign(),
         }
     }
 
-    /// Appends all effects since the last flush.
+    /// Appends the effects of all inputs since the last flush to `effects`.
     pub fn flush(&mut self, effects: &mut Vec<Effect>) {
         self.propose_queued();
         self.retry_read_index();
@@ -178,6 +197,7 @@ impl MemberCore {
         if !self.raft.has_output() {
             return;
         }
+
         let output = self.raft.take_output();
         if let Some(soft_state) = output.soft_state {
             self.report_leader(soft_state, effects);
@@ -186,17 +206,18 @@ impl MemberCore {
     }
 
     fn push_effects(&mut self, mut output: Output, effects: &mut Vec<Effect>) {
-        let stores = output.wants_storage();
+        let needs_persist = output.wants_storage();
         if !output.messages.is_empty() {
             add_report(&mut output.messages, self.applied, self.is_disk_full);
             self.raft.add_term_start(&mut output.messages);
-            self.followers.mark_transfer(&mut output.messages);
+            self.followers.request_pre_vote_on_transfer(&mut output.messages);
             effects.push(Effect::Send(output.messages));
         }
+
         if let Some(snapshot) = &output.snapshot {
-            self.policy.snapshot_installed(snapshot.index);
+            self.policy.on_snapshot_installed(snapshot.index);
         }
-        if stores {
+        if needs_persist {
             effects.push(Effect::Persist {
                 snapshot: output.snapshot.map(Box::new),
                 entries: output.entries,
@@ -206,15 +227,17 @@ impl MemberCore {
                 then_send: output.after_persist,
             });
         }
+
         if !output.committed.is_empty() {
             effects.push(Effect::Apply(output.committed));
         }
         for state in output.read_states {
-            self.read_confirmed(state.ctx, state.index, effects);
+            self.on_read_confirmed(state.ctx, state.index, effects);
         }
+
         effects.extend(output.reads_wanted.into_iter().map(Effect::ReadLog));
         for to in output.snapshots_wanted {
-            self.policy.sending(to);
+            self.policy.on_send_started(to);
             effects.push(Effect::SendSnapshot { to });
         }
     }
@@ -224,6 +247,7 @@ impl MemberCore {
         if leader == self.last_reported_leader {
             return;
         }
+
         self.last_reported_leader = leader;
         self.snapshot_backoff.clear();
         let SoftState { leader, term, role } = state;
@@ -234,48 +258,56 @@ impl MemberCore {
         self.now += 1;
         self.raft.tick();
         self.policy.tick(self.now);
+
         for to in self.snapshot_backoff.take_due(self.now) {
             self.raft.report_snapshot(to, false);
         }
+
         if let Some(to) = self.followers.tick(&self.raft)
-            && !strands_last_voter(&self.raft)
+            && !transfer_strands_last_voter(&self.raft)
         {
             self.raft.transfer_leader(to);
             self.pending_effects.push(Effect::HandingOver { to });
         }
-        while let Some((id, _)) = self.queued.pop_until(self.now) {
+
+        // Drop the proposals that have timed out.
+        while let Some((id, _)) = self.local_queue.pop_expiring_by(self.now) {
             self.refuse_waiting(id);
         }
-        while self.forwarded.pop_until(self.now).is_some() {}
-        if let Some(reading) = self.pending_read
-            && self.now >= reading.requested_at + self.config.read_retry_ticks
+        while self.forwarded_queue.pop_expiring_by(self.now).is_some() {}
+
+        if let Some(pending_read) = self.pending_read
+            && self.now >= pending_read.requested_at + self.config.read_retry_ticks
         {
-            self.request_read_index(reading.ctx);
+            self.request_read_index(pending_read.ctx);
         }
     }
 
     fn step(&mut self, message: Message) {
-        // If the proposal were dropped, its client would wait in vain after every planned
-        // transfer. A former leader learns of the next one a little after it steps down.
-        if message.kind == MessageKind::Prop && self.must_wait() {
+        // Queue forwarded proposals, or their clients would time out after every leadership
+        // transfer: a former leader learns who succeeded it only shortly after stepping down.
+        if message.kind == MessageKind::Prop && self.must_queue_proposal() {
             return self.queue_forwarded(message, self.now);
         }
+
         if message.kind == MessageKind::HeartbeatResp && message.term == self.raft.status().term {
             self.followers.record(&message);
         }
-        self.step_now(message);
+        self.step_raft(message);
     }
 
-    fn step_now(&mut self, mut message: Message) {
+    fn step_raft(&mut self, mut message: Message) {
         if self.is_halted {
             return;
         }
+
         let from = message.from;
         if message.kind == MessageKind::Prop && self.raft.leader() == Some(from) {
-            // The sender forwarded the proposals before it led. Raft does not return proposals to
-            // their sender, so they are forwarded as our own.
+            // The sender forwarded these proposals before it became the leader. Raft does not send
+            // proposals back to their sender, so forward them under this member's ID.
             message.from = self.config.raft.id;
         }
+
         if let Err(error) = self.raft.step(message) {
             self.is_halted =
                 matches!(error, StepError::CommitBeyondLog { .. } | StepError::Diverged { .. });
@@ -283,65 +315,71 @@ impl MemberCore {
         }
     }
 
-    /// Keeps unsent proposals for the next leader, or for the current one at the next tick. By then
-    /// the current leader may be known to be gone. (etcd drops such proposals, and their clients
-    /// wait for the timeout.)
+    /// Queues unsent proposals until the leader changes or the next tick, by which time the
+    /// leader may be known to be down. Upstream drops such proposals, so their clients time out.
     fn retry_unsent(&mut self, message: Message) {
         if message.kind != MessageKind::Prop || message.from != self.config.raft.id {
             return;
         }
+
         let timeout_ticks = self.config.proposal_timeout_ticks;
         let now = self.now;
-        let first = match self.refusing_peer {
-            Some((to, first, last)) if to == message.to && now <= last + timeout_ticks => first,
-            _ => now,
-        };
-        self.refusing_peer = Some((message.to, first, now));
-        // After that time the clients have given up, and their proposals must not take effect.
-        if now < first + timeout_ticks {
+        let first_tick = self
+            .forward_failures
+            .filter(|failures| failures.peer == message.to)
+            .filter(|failures| now <= failures.last_tick + timeout_ticks)
+            .map_or(now, |failures| failures.first_tick);
+        self.forward_failures =
+            Some(ForwardFailures { peer: message.to, first_tick, last_tick: now });
+
+        // After the timeout, the clients have given up and their proposals must not take effect.
+        if now < first_tick + timeout_ticks {
             self.queue_forwarded(message, now + 1);
         }
     }
 
     fn queue_forwarded(&mut self, message: Message, retry_at: u64) {
         let from = message.from;
-        let held = Forwarded { message, retry_at };
-        let bytes = held.memory_bytes();
-        let until = self.now + self.config.proposal_timeout_ticks;
-        if !self.forwarded.push(held, bytes, until) {
+        let proposals = ForwardedProposals { message, retry_at };
+        let bytes = proposals.memory_bytes();
+        let expires_at = self.now + self.config.proposal_timeout_ticks;
+        if !self.forwarded_queue.push(proposals, bytes, expires_at) {
             let error = ProposeError::TooMuchUncommitted.into();
             self.pending_effects.push(Effect::Ignored { from, error });
         }
     }
 
-    /// Returns whether raft can take a proposal now.
-    fn may_propose(&self) -> bool {
-        self.may_take_forwarded() && !self.raft.is_backlog_full()
+    /// Returns whether Raft can accept a local proposal now.
+    fn can_propose(&self) -> bool {
+        self.can_accept_forwarded() && !self.raft.is_backlog_full()
     }
 
-    /// Returns whether raft can take a follower's proposal now. A former leader only passes that
-    /// on, so its backlog does not matter.
-    fn may_take_forwarded(&self) -> bool {
+    /// Returns whether Raft can accept a forwarded proposal now. The backlog matters only on the
+    /// leader, since any other member just forwards the proposal again.
+    fn can_accept_forwarded(&self) -> bool {
         let is_full = |leader| leader == self.config.raft.id && self.raft.is_backlog_full();
         self.raft.leader().is_some_and(|leader| !is_full(leader))
             && !self.raft.is_transferring()
             && self.now >= self.proposals_wait_until
     }
 
-    /// Returns whether a new proposal has to wait, so that it does not overtake waiting ones
-    /// either.
-    fn must_wait(&self) -> bool {
-        !self.may_propose() || self.queued.front().is_some() || self.next_forwarded().is_some()
+    /// Returns whether a new proposal must be queued, because Raft cannot accept it or because it
+    /// would overtake queued proposals.
+    fn must_queue_proposal(&self) -> bool {
+        !self.can_propose()
+            || self.local_queue.front().is_some()
+            || self.next_forwarded_expiry().is_some()
     }
 
-    /// Returns the tick at which the oldest forwarded proposals expire, if they may be proposed.
-    fn next_forwarded(&self) -> Option<u64> {
-        let (expires_at, held) = self.forwarded.front()?;
-        let is_due = held.retry_at <= self.now || self.raft.leader() != Some(held.message.to);
+    /// Returns the expiry tick of the oldest forwarded proposals, if they are due for a retry.
+    fn next_forwarded_expiry(&self) -> Option<u64> {
+        let (expires_at, proposals) = self.forwarded_queue.front()?;
+        let is_due =
+            proposals.retry_at <= self.now || self.raft.leader() != Some(proposals.message.to);
         is_due.then_some(expires_at)
     }
 
-    /// Returns whether etcd would refuse proposals, because too many entries wait to be applied.
+    /// Returns whether so many committed entries are unapplied that etcd would refuse proposals.
     fn has_too_many_unapplied(&self) -> bool {
         self.raft.commit_index().0.saturating_sub(self.applied.0) > self.config.apply_backlog_max
     }
@@ -350,45 +388,50 @@ impl MemberCore {
         if self.has_too_many_unapplied() {
             return self.refuse(id, RefuseReason::ApplyBacklog);
         }
-        if !self.must_wait() {
+        if !self.must_queue_proposal() {
             return self.propose_now(id, proposal);
         }
+
         let bytes = proposal.memory_bytes();
-        let until = self.now + self.config.proposal_timeout_ticks;
-        if !self.queued.push((id, proposal), bytes, until) {
+        let expires_at = self.now + self.config.proposal_timeout_ticks;
+        if !self.local_queue.push((id, proposal), bytes, expires_at) {
             self.refuse_waiting(id);
         }
     }
 
     fn propose_now(&mut self, id: u64, proposal: Proposal) {
-        let taken = match proposal {
+        let result = match proposal {
             Proposal::Data(data) => self.raft.propose(data),
             Proposal::Change(change) => self.raft.propose_conf_change(&change),
         };
-        match taken {
+        match result {
             Ok(()) => {}
             Err(ProposeError::NoLeader) => self.refuse(id, RefuseReason::NoLeader),
             Err(error) => self.refuse(id, RefuseReason::Dropped(error)),
         }
     }
 
-    /// Gives raft the waiting proposals that it can take, the oldest first.
+    /// Passes queued proposals to Raft, oldest first, for as long as it accepts them.
     fn propose_queued(&mut self) {
-        while self.may_take_forwarded() {
-            let forwarded_until = self.next_forwarded();
-            let until = forwarded_until.unwrap_or(u64::MAX);
-            if self.may_propose()
-                && let Some((id, proposal)) = self.queued.pop_until(until)
+        while self.can_accept_forwarded() {
+            // Both queues use the same timeout, so the proposal that expires first is the oldest.
+            let forwarded_expiry = self.next_forwarded_expiry();
+            let cutoff_tick = forwarded_expiry.unwrap_or(u64::MAX);
+            if self.can_propose()
+                && let Some((id, proposal)) = self.local_queue.pop_expiring_by(cutoff_tick)
             {
                 self.propose_now(id, proposal);
-            } else if let Some(held) = forwarded_until.and_then(|at| self.forwarded.pop_until(at)) {
-                self.step_now(held.message);
+            } else if let Some(expires_at) = forwarded_expiry
+                && let Some(proposals) = self.forwarded_queue.pop_expiring_by(expires_at)
+            {
+                self.step_raft(proposals.message);
             } else {
                 return;
             }
         }
     }
 
+    /// Refuses a proposal that timed out in the queue or did not fit into it.
     fn refuse_waiting(&mut self, id: u64) {
         let is_full = self.raft.is_backlog_full();
         self.refuse(id, if is_full { RefuseReason::ApplyBacklog } else { RefuseReason::NoLeader });
@@ -398,96 +441,102 @@ impl MemberCore {
         self.pending_effects.push(Effect::Refuse { id, reason });
     }
 
-    fn read(&mut self, ctx: u64) {
-        assert!(ctx > self.newest_read, "read contexts grow, from 1");
-        self.newest_read = ctx;
+    fn start_read(&mut self, ctx: u64) {
+        assert!(ctx > self.newest_read_ctx, "read contexts must be positive and increasing");
+        self.newest_read_ctx = ctx;
         self.request_read_index(ctx);
     }
 
-    /// Repeats the newest read at a new leader. The former leader may never answer, and without a
-    /// leader no request was sent.
+    /// Resends the pending read if there is a new leader. The former leader may never respond, and
+    /// if there was no leader, the request was never sent.
     fn retry_read_index(&mut self) {
-        let Some(reading) = self.pending_read else { return };
+        let Some(pending_read) = self.pending_read else { return };
         let status = self.raft.status();
         let leader = status.leader.map(|leader| (leader, status.term));
         if leader.is_some() && leader != self.last_reported_leader {
-            self.request_read_index(reading.ctx);
+            self.request_read_index(pending_read.ctx);
         }
     }
 
     fn request_read_index(&mut self, ctx: u64) {
         self.pending_read = Some(PendingRead { ctx, requested_at: self.now });
-        let number = self.read_requests.next(ctx);
-        // Without a leader the read is repeated later, see `retry_read_index`.
-        let _ = self.raft.read_index(self.config.read_epoch.wrapping_add(number));
+        let request_id = self.read_requests.start_request(ctx);
+        // If there is no leader, `retry_read_index` resends the request later.
+        let _ = self.raft.read_index(self.config.read_epoch.wrapping_add(request_id));
     }
 
-    fn read_confirmed(&mut self, wire: u64, index: Index, effects: &mut Vec<Effect>) {
-        let number = wire.wrapping_sub(self.config.read_epoch);
-        let Some(ctx) = self.read_requests.confirm(number) else { return };
-        if self.pending_read.is_some_and(|reading| reading.ctx <= ctx) {
+    fn on_read_confirmed(&mut self, wire_ctx: u64, index: Index, effects: &mut Vec<Effect>) {
+        let request_id = wire_ctx.wrapping_sub(self.config.read_epoch);
+        let Some(ctx) = self.read_requests.confirm(request_id) else { return };
+        if self.pending_read.is_some_and(|pending_read| pending_read.ctx <= ctx) {
             self.pending_read = None;
         }
         effects.push(Effect::ReadReady { ctx, index });
     }
 
-    fn applied(&mut self, index: Index) {
+    fn on_applied(&mut self, index: Index) {
         if index <= self.applied {
             return;
         }
+
         self.applied = index;
         let (bytes_before, _) = self.raft.log_bytes();
         self.raft.applied(index);
-        if self.policy.wants_snapshot(index, self.raft.log_bytes().0 - bytes_before) {
+        let (bytes_after, _) = self.raft.log_bytes();
+
+        if self.policy.poll_snapshot(index, bytes_after - bytes_before) {
             self.pending_effects.push(Effect::TakeSnapshot { index });
         }
-        if let Some(to) = self.policy.wants_compaction(index) {
+        if let Some(to) = self.policy.poll_compaction(index) {
             self.raft.compact(to);
         }
         self.raft.evict_to_bytes(self.config.catchup_bytes);
+
         self.campaign_if_alone();
     }
 
-    fn conf_change_applied(&mut self, index: Index, change: ConfChange) {
-        // A snapshot has replaced the entry while the state machine lagged. Raft has the snapshot's
-        // configuration, which the change would take back: it could make a learner of a voter.
+    fn on_conf_change_applied(&mut self, index: Index, change: ConfChange) {
+        // Skip the entry if a snapshot replaced it while the applier was lagging. Raft already
+        // has the snapshot's newer configuration, in which the old change could demote a voter.
         if index < self.raft.status().first {
             return;
         }
-        // The state machine checks changes before raft gets them. A change that raft cannot apply
-        // would leave the two with different members for good.
-        if let Err(refusal) = self.raft.apply_conf_change(change) {
-            panic!("a committed configuration change does not fit: {refusal}");
+
+        // The state machine validates changes first. If Raft still cannot apply one, the two would
+        // permanently disagree about the membership.
+        if let Err(error) = self.raft.apply_conf_change(change) {
+            panic!("a committed configuration change does not fit: {error}");
         }
         self.campaign_if_alone();
     }
 
-    /// Campaigns at once if no other member can lead.
+    /// Campaigns immediately if this member is the only voter.
     fn campaign_if_alone(&mut self) {
         if self.raft.is_only_voter() && self.raft.role() == Role::Follower {
             self.raft.campaign();
         }
     }
 
-    /// Returns raft's status. Cheap.
+    /// Returns Raft's current status. This is cheap to call.
     pub fn status(&self) -> NodeStatus {
         self.raft.status()
     }
 
-    /// Returns the memory of entries and proposals.
+    /// Returns the memory used by log entries and queued proposals.
     pub fn memory(&self) -> Memory {
         let (applied, unapplied) = self.raft.log_bytes();
-        Memory { applied, unapplied, proposals: self.queued.bytes() }
+        Memory { applied, unapplied, proposals: self.local_queue.bytes() }
     }
 
-    /// Returns whether this member has no vote yet, because it may have lost promises (see
+    /// Returns whether this member must not vote yet, because it may have lost log data (see
     /// [`Raft::has_lost_promises`]).
     pub fn has_lost_promises(&self) -> bool {
         self.raft.has_lost_promises()
     }
 
-    /// Returns whether the voters with room on their disks are no quorum, beside one whose disk is
-    /// full. `None` if this member does not lead, or cannot tell yet.
+    /// Returns whether a quorum depends on a voter whose disk is full, because too few responsive
+    /// voters have free space. Returns `None` if this member is not the leader or cannot tell yet.
+    // RENAME needs_full_disk=quorum_depends_on_full_disk
     pub fn needs_full_disk(&self) -> Option<bool> {
         self.followers.needs_full_disk(&self.raft, self.is_disk_full)
     }
@@ -497,7 +546,7 @@ impl MemberCore {
         self.raft.oldest_entry_for_followers()
     }
 
-    /// Returns the leader's progress table of all members. On other members the table is empty.
+    /// Returns the replication progress of all members. Empty except on the leader.
     pub fn peers(&self) -> Vec<PeerStatus> {
         self.raft.peers()
     }
@@ -507,18 +556,18 @@ impl MemberCore {
         self.raft.conf_state()
     }
 
-    /// Returns whether proposals of this member wait for a leader, or for room in the backlog.
+    /// Returns whether local proposals are waiting for a leader or for space in the backlog.
     pub fn has_waiting_proposals(&self) -> bool {
-        self.queued.front().is_some()
+        self.local_queue.front().is_some()
     }
 
-    /// Drops the waiting proposals whose ids are abandoned.
+    /// Drops the queued local proposals for whose IDs `is_abandoned` returns `true`.
     pub fn drop_waiting_proposals(&mut self, is_abandoned: impl Fn(u64) -> bool) {
-        self.queued.retain(|(id, _)| !is_abandoned(*id));
+        self.local_queue.retain(|(id, _)| !is_abandoned(*id));
     }
 
-    /// Returns whether this member leads, is a quorum by itself, and has committed in its term.
-    /// Then its commit index covers everything that was ever acknowledged, and reads need no
+    /// Returns whether this member is the leader and only voter, and has committed an entry in its
+    /// term. If so, its commit index covers every acknowledged write, and reads need no
     /// confirmation.
     pub fn is_lone_leader(&self) -> bool {
         self.raft.role() == Role::Leader
@@ -526,13 +575,13 @@ impl MemberCore {
             && self.raft.has_committed_in_term()
     }
 
-    /// Returns whether this member is a lone leader without learners. No other member then learns
-    /// of an entry, so no client can have seen more than this member has applied.
+    /// Returns whether this member is a lone leader without learners. If so, no other member
+    /// receives entries, so no client can have seen more than this member has applied.
     pub fn is_only_member(&self) -> bool {
         self.is_lone_leader() && !self.raft.has_peers()
     }
 
-    /// Returns the term of the entry at `index`, while the entry is in memory or just below.
+    /// Returns the term of the entry at `index`, if it is in the in-memory log or just before it.
     pub fn entry_term(&self, index: Index) -> Option<Term> {
         self.raft.entry_term(index)
     }

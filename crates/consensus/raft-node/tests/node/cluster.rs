@@ -1,0 +1,182 @@
+//! A deterministic cluster of Raft nodes, which executes their effects in place of the runtime.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use mainstay_raft::{ConfChange, Entry, EntryKind, HardState, LogStart, Message, Role, Snapshot};
+use mainstay_raft_node::{Effect, Input, MemberConfig, MemberCore, RefuseReason};
+use mainstay_types::{Index, MemberId, Term};
+
+use crate::voters;
+
+/// Maximum bytes of unapplied entries on each member of a [`TestCluster`].
+pub(crate) const BACKLOG_BYTES_MAX: u64 = 1 << 20;
+
+/// An [`Effect::ReadReady`], and the member that emitted it.
+pub(crate) struct ConfirmedRead {
+    pub(crate) member: MemberId,
+    pub(crate) ctx: u64,
+    pub(crate) index: Index,
+}
+
+/// An in-memory cluster in which tests can stall disks and appliers, and break network links.
+pub(crate) struct TestCluster {
+    pub(crate) members: BTreeMap<MemberId, MemberCore>,
+    pub(crate) in_flight: VecDeque<Message>,
+    /// Members that do not tick, and whose incoming and outgoing messages are dropped.
+    pub(crate) offline_members: Vec<MemberId>,
+    /// Members whose disk writes never complete.
+    pub(crate) stalled_disks: Vec<MemberId>,
+    /// Two members that cannot reach each other.
+    pub(crate) broken_link: Option<[MemberId; 2]>,
+    /// Members whose state machines are paused, with the entries that each has yet to apply.
+    pub(crate) stalled_appliers: BTreeMap<MemberId, Vec<Entry>>,
+    pub(crate) applied: BTreeMap<MemberId, Vec<Entry>>,
+    pub(crate) installed_snapshots: BTreeMap<MemberId, Index>,
+    pub(crate) reads: Vec<ConfirmedRead>,
+    pub(crate) refusals: Vec<(u64, RefuseReason)>,
+    pub(crate) snapshots_sent: usize,
+}
+
+impl TestCluster {
+    pub(crate) fn new(count: u64) -> TestCluster {
+        TestCluster::with_config(count, |_| {})
+    }
+
+    pub(crate) fn with_config(count: u64, configure: impl Fn(&mut MemberConfig)) -> TestCluster {
+        let members = (1..=count).map(|id| {
+            let mut config = MemberConfig::new(MemberId(id));
+            config.catchup_entries = 5;
+            config.snapshot_count = 50;
+            config.raft.max_unapplied_bytes = BACKLOG_BYTES_MAX;
+            config.read_epoch = id << 32;
+            configure(&mut config);
+
+            let conf_state = voters(count);
+            let log_start = LogStart {
+                snapshot_index: Index(1),
+                snapshot_term: Term(1),
+                ..LogStart::default()
+            };
+            let hard_state = HardState { term: Term(1), commit: Index(1), ..HardState::default() };
+            (
+                MemberId(id),
+                MemberCore::new(config, hard_state, conf_state, log_start)
+                    .expect("the initial state is consistent"),
+            )
+        });
+
+        TestCluster {
+            members: members.collect(),
+            in_flight: VecDeque::new(),
+            offline_members: Vec::new(),
+            stalled_disks: Vec::new(),
+            broken_link: None,
+            stalled_appliers: BTreeMap::new(),
+            applied: BTreeMap::new(),
+            installed_snapshots: BTreeMap::new(),
+            reads: Vec::new(),
+            refusals: Vec::new(),
+            snapshots_sent: 0,
+        }
+    }
+
+    pub(crate) fn leader(&self) -> MemberId {
+        let (id, _) = self
+            .members
+            .iter()
+            .find(|(_, member)| member.status().role == Role::Leader)
+            .expect("a leader was elected");
+        *id
+    }
+
+    pub(crate) fn feed(&mut self, id: MemberId, input: Input) {
+        let mut effects = Vec::new();
+        let member = self.members.get_mut(&id).expect("the member exists");
+        member.handle(input, &mut effects);
+        for effect in effects {
+            self.execute_effect(id, effect);
+        }
+    }
+
+    pub(crate) fn execute_effect(&mut self, id: MemberId, effect: Effect) {
+        match effect {
+            Effect::Persist { .. } if self.stalled_disks.contains(&id) => {}
+            Effect::Persist { snapshot, mark, then_send, .. } => {
+                self.in_flight.extend(then_send);
+                self.feed(id, Input::Persisted(mark));
+                if let Some(snapshot) = snapshot {
+                    self.installed_snapshots.insert(id, snapshot.index);
+                    self.applied.remove(&id);
+                    self.feed(id, Input::Applied(snapshot.index));
+                }
+            }
+            Effect::Send(messages) => self.in_flight.extend(messages),
+            Effect::Apply(entries) if self.stalled_appliers.contains_key(&id) => {
+                self.stalled_appliers.entry(id).or_default().extend(entries);
+            }
+            Effect::Apply(entries) => {
+                let last_index = entries.last().expect("apply batches are never empty").index;
+                for entry in entries {
+                    if entry.kind == EntryKind::ConfChange {
+                        let change =
+                            ConfChange::decode(&entry.data).expect("the change is well-formed");
+                        self.feed(id, Input::ConfChangeApplied { index: entry.index, change });
+                    }
+                    self.applied.entry(id).or_default().push(entry);
+                }
+                self.feed(id, Input::Applied(last_index));
+            }
+            Effect::ReadReady { ctx, index } => {
+                self.reads.push(ConfirmedRead { member: id, ctx, index });
+            }
+            Effect::Refuse { id, reason } => self.refusals.push((id, reason)),
+            Effect::TakeSnapshot { index } => self.feed(id, Input::SnapshotTaken { index }),
+            Effect::SendSnapshot { to } => self.send_snapshot(id, to),
+            Effect::ReadLog(read) => {
+                let log_suffix = self.applied[&id].iter().filter(|entry| entry.index >= read.from);
+                let entries = log_suffix.take_while(|entry| entry.index <= read.last.0).take(2);
+                self.feed(id, Input::LogRead(read, entries.cloned().collect()));
+            }
+            Effect::ReleaseLog { .. }
+            | Effect::LeaderChanged { .. }
+            | Effect::HandingOver { .. }
+            | Effect::Ignored { .. } => {}
+        }
+    }
+
+    fn send_snapshot(&mut self, id: MemberId, to: MemberId) {
+        self.snapshots_sent += 1;
+        let member = &self.members[&id];
+        let index = member.status().applied;
+        let term = member.entry_term(index).expect("the applied entry is in the log");
+        let snapshot =
+            Snapshot { data: Bytes::new(), index, term, conf_state: member.conf_state() };
+
+        self.feed(id, Input::SnapshotReady { to, snapshot });
+        self.feed(id, Input::SnapshotSent { to, ok: true });
+    }
+
+    /// Advances the cluster by `ticks`, delivering all messages after each tick.
+    pub(crate) fn run_ticks(&mut self, ticks: usize) {
+        for _ in 0..ticks {
+            let ids: Vec<MemberId> = self.members.keys().copied().collect();
+            for id in ids {
+                if !self.offline_members.contains(&id) {
+                    self.feed(id, Input::Tick);
+                }
+            }
+
+            while let Some(message) = self.in_flight.pop_front() {
+                let endpoints = [message.from, message.to];
+                let is_link_broken = self
+                    .broken_link
+                    .is_some_and(|link| endpoints.iter().all(|id| link.contains(id)));
+                if !is_link_broken && !endpoints.iter().any(|id| self.offline_members.contains(id))
+                {
+                    self.feed(message.to, Input::Peer(message));
+                }
+            }
+        }
+    }
+}

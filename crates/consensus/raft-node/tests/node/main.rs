@@ -1,0 +1,930 @@
+//! Tests of the Raft node, both in isolation and in small clusters.
+
+mod cluster;
+
+use bytes::Bytes;
+use mainstay_raft::{
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, LogStart, Mark, Message,
+    MessageKind, Role, Snapshot,
+};
+use mainstay_raft_node::{Effect, Input, MemberConfig, MemberCore, RefuseReason};
+use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
+use mainstay_types::{Index, MemberId, Term};
+
+use crate::cluster::{BACKLOG_BYTES_MAX, ConfirmedRead, TestCluster};
+
+const LOCAL_ID: MemberId = MemberId(1);
+
+fn voters(count: u64) -> ConfState {
+    ConfState { voters: (1..=count).map(MemberId).collect(), ..ConfState::default() }
+}
+
+fn new_member(voter_count: u64, configure: impl Fn(&mut MemberConfig)) -> MemberCore {
+    let mut config = MemberConfig::new(LOCAL_ID);
+    configure(&mut config);
+    MemberCore::new(config, HardState::default(), voters(voter_count), LogStart::default())
+        .expect("the initial state is consistent")
+}
+
+fn data(text: &str) -> Bytes {
+    Bytes::from(text.to_owned())
+}
+
+/// Completes `Persist` and `Apply` effects until none remain, and returns all other effects.
+fn persist_and_apply(member: &mut MemberCore) -> Vec<Effect> {
+    let mut other_effects = Vec::new();
+    loop {
+        let mut effects = Vec::new();
+        member.flush(&mut effects);
+        if effects.is_empty() {
+            return other_effects;
+        }
+
+        for effect in effects {
+            match effect {
+                Effect::Persist { mark, .. } => member.feed(Input::Persisted(mark)),
+                Effect::Apply(entries) => {
+                    let last_index = entries.last().expect("apply batches are never empty").index;
+                    member.feed(Input::Applied(last_index));
+                }
+                other => other_effects.push(other),
+            }
+        }
+    }
+}
+
+fn new_leader(configure: impl Fn(&mut MemberConfig)) -> MemberCore {
+    let mut member = new_member(1, configure);
+    persist_and_apply(&mut member);
+    assert!(member.is_lone_leader());
+    member
+}
+
+#[test]
+fn sole_voter_becomes_leader_after_first_persist() {
+    let mut member = new_member(1, |_| {});
+    let mut effects = Vec::new();
+    member.flush(&mut effects);
+    let [Effect::LeaderChanged { .. } | Effect::Persist { .. }] = effects.as_slice() else {
+        panic!("{effects:?}");
+    };
+
+    member.feed(Input::Persisted(Mark(1)));
+    assert_eq!(member.status().role, Role::Leader);
+    assert!(!member.is_lone_leader(), "no entry is committed in this term yet");
+
+    let other_effects = persist_and_apply(&mut member);
+    assert!(
+        matches!(other_effects.as_slice(), [Effect::LeaderChanged { leader: Some(LOCAL_ID), .. }]),
+        "{other_effects:?}"
+    );
+    assert!(member.is_lone_leader());
+}
+
+#[test]
+fn proposals_fed_before_flush_share_one_persist() {
+    let mut member = new_leader(|_| {});
+    for id in 0..100 {
+        member.feed(Input::Propose { id, data: data("x") });
+    }
+
+    let mut effects = Vec::new();
+    member.flush(&mut effects);
+    let [Effect::Persist { entries, must_sync: true, mark, .. }] = effects.as_slice() else {
+        panic!("{effects:?}");
+    };
+    assert_eq!(entries.len(), 100);
+
+    member.feed(Input::Persisted(*mark));
+    effects.clear();
+    member.flush(&mut effects);
+    let [Effect::Apply(entries)] = effects.as_slice() else { panic!("{effects:?}") };
+    assert_eq!(entries.len(), 100);
+}
+
+#[test]
+fn snapshots_follow_snapshot_count_and_never_overlap() {
+    let mut member = new_leader(|config| {
+        config.snapshot_count = 10;
+        config.catchup_entries = 5;
+    });
+
+    let mut snapshot_indexes = Vec::new();
+    for id in 0..400 {
+        member.feed(Input::Propose { id, data: data("x") });
+        for effect in persist_and_apply(&mut member) {
+            match effect {
+                Effect::TakeSnapshot { index } => snapshot_indexes.push(index),
+                other => panic!("{other:?}"),
+            }
+        }
+
+        // The first snapshot is reported late.
+        if snapshot_indexes.len() > 1 || id == 30 {
+            let index = *snapshot_indexes.last().expect("a snapshot was requested");
+            member.feed(Input::SnapshotTaken { index });
+            let effects = persist_and_apply(&mut member);
+            assert!(matches!(effects.as_slice(), [Effect::ReleaseLog { to }] if *to == index));
+        }
+    }
+
+    assert_eq!(snapshot_indexes[0], Index(11));
+    assert!(snapshot_indexes[1] > Index(31), "snapshots overlapped: {snapshot_indexes:?}");
+    assert!(
+        snapshot_indexes.windows(2).all(|pair| pair[1].0 >= pair[0].0 + 11),
+        "{snapshot_indexes:?}"
+    );
+    let status = member.status();
+    assert!(status.first > Index(250) && status.last.0 - status.first.0 >= 5, "{status:?}");
+}
+
+#[test]
+fn proposal_is_refused_when_apply_backlog_exceeds_limit() {
+    let mut member = new_leader(|config| config.apply_backlog_max = 10);
+    for id in 0..12 {
+        member.feed(Input::Propose { id, data: data("x") });
+    }
+
+    // Persist and commit the entries without applying them.
+    let mut effects = Vec::new();
+    member.flush(&mut effects);
+    let Some(Effect::Persist { mark, .. }) = effects.first() else { panic!("{effects:?}") };
+    member.feed(Input::Persisted(*mark));
+
+    member.feed(Input::Propose { id: 99, data: data("y") });
+    effects.clear();
+    member.flush(&mut effects);
+    let expected = Effect::Refuse { id: 99, reason: RefuseReason::ApplyBacklog };
+    assert_eq!(format!("{:?}", effects[0]), format!("{expected:?}"));
+}
+
+#[test]
+fn proposals_without_leader_stay_queued_until_timeout_or_election() {
+    let mut member = new_member(3, |config| {
+        config.proposal_timeout_ticks = 3;
+        config.proposals_waiting_bytes = 2 * ITEM_OVERHEAD_BYTES;
+    });
+    for id in 1..=3 {
+        member.feed(Input::Propose { id, data: data("x") });
+    }
+
+    let collect_refused_ids = |effects: Vec<Effect>| -> Vec<u64> {
+        let refused_id = |effect| match effect {
+            Effect::Refuse { id, reason: RefuseReason::NoLeader } => Some(id),
+            _ => None,
+        };
+        effects.into_iter().filter_map(refused_id).collect()
+    };
+    assert_eq!(collect_refused_ids(persist_and_apply(&mut member)), [3], "the queue is full");
+
+    member.feed(Input::Tick);
+    member.feed(Input::Tick);
+    assert!(collect_refused_ids(persist_and_apply(&mut member)).is_empty());
+    member.feed(Input::Tick);
+    assert_eq!(collect_refused_ids(persist_and_apply(&mut member)), [1, 2]);
+
+    // Once there is a leader, waiting proposals are forwarded to it.
+    member.feed(Input::Propose { id: 4, data: data("z") });
+    member.feed(heartbeat(MemberId(2), Term(5)));
+    let messages = take_sent_messages(&mut member);
+    assert!(
+        messages.iter().any(|message| message.entries.iter().any(|entry| entry.data == "z")),
+        "{messages:?}"
+    );
+}
+
+#[test]
+fn invalid_peer_message_is_reported_as_ignored() {
+    let mut member = new_leader(|_| {});
+    let kind = mainstay_raft::MessageKind::Hup;
+    member.feed(Input::Peer(Message { kind, from: MemberId(2), ..Message::default() }));
+    assert!(matches!(persist_and_apply(&mut member).as_slice(), [Effect::Ignored { .. }]));
+}
+
+#[test]
+fn lone_leader_confirms_read_index_immediately() {
+    let mut member = new_leader(|config| config.read_epoch = u64::MAX - 1);
+    member.feed(Input::Propose { id: 1, data: data("x") });
+    persist_and_apply(&mut member);
+
+    member.feed(Input::ReadIndex(7));
+    let effects = persist_and_apply(&mut member);
+    assert!(
+        matches!(effects.as_slice(), [Effect::ReadReady { ctx: 7, index: Index(2) }]),
+        "{effects:?}"
+    );
+}
+
+#[test]
+fn conf_change_takes_effect_only_if_state_machine_accepts_it() {
+    let mut member = new_leader(|_| {});
+    let change = add_learner_change(MemberId(2));
+    member.feed(Input::ProposeConfChange { id: 1, change: change.clone() });
+    persist_and_apply(&mut member);
+
+    // The state machine rejects the change, so Raft receives a no-op.
+    let index = Index(2);
+    let rejected_change = ConfChange { node: MemberId::NONE, ..change.clone() };
+    member.feed(Input::ConfChangeApplied { index, change: rejected_change });
+    assert_eq!(member.conf_state(), voters(1));
+
+    member.feed(Input::ConfChangeApplied { index, change });
+    assert_eq!(member.conf_state().learners, [MemberId(2)]);
+}
+
+#[test]
+fn stale_conf_change_does_not_alter_voters_from_newer_snapshot() {
+    let mut member = new_member(2, |_| {});
+    let index = Index(50);
+    let term = Term(3);
+    let snapshot = Snapshot { index, term, conf_state: voters(3), data: Bytes::new() };
+    member.feed(Input::Peer(Message {
+        kind: MessageKind::Snap,
+        from: MemberId(2),
+        to: LOCAL_ID,
+        term,
+        snapshot: Some(Box::new(snapshot)),
+        ..Message::default()
+    }));
+
+    let change = add_learner_change(MemberId(3));
+    member.feed(Input::ConfChangeApplied { index: Index(7), change });
+    assert_eq!(member.conf_state(), voters(3));
+}
+
+#[test]
+fn proposals_are_queued_without_loss_while_follower_appliers_stall() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let large_payload = Bytes::from(vec![7; 100_000]);
+    cluster.stalled_appliers =
+        (1..=3).map(MemberId).filter(|id| *id != leader).map(|id| (id, vec![])).collect();
+
+    for id in 0..40 {
+        cluster.feed(leader, Input::Propose { id, data: large_payload.clone() });
+        cluster.run_ticks(1);
+    }
+    assert!(
+        cluster.members.values().all(|member| member.memory().unapplied < 2 * BACKLOG_BYTES_MAX)
+    );
+    assert!(cluster.members[&leader].memory().proposals > BACKLOG_BYTES_MAX);
+
+    for (id, entries) in std::mem::take(&mut cluster.stalled_appliers) {
+        cluster.execute_effect(id, Effect::Apply(entries));
+    }
+    cluster.run_ticks(20);
+    assert_eq!(cluster.refusals, []);
+    assert_eq!(
+        cluster.applied[&leader].iter().filter(|entry| entry.data == large_payload).count(),
+        40
+    );
+}
+
+/// A rejection would make the leader send the dropped entries again after every heartbeat.
+#[test]
+fn follower_sends_no_append_rejection_while_backlog_is_full() {
+    let mut member = new_member(3, |config| config.raft.max_unapplied_bytes = 100);
+    let term = Term(1);
+    let append = Message {
+        kind: MessageKind::App,
+        from: MemberId(2),
+        to: LOCAL_ID,
+        term,
+        ..Message::default()
+    };
+    let large_entry =
+        Entry { term, index: Index(1), data: vec![7; 200].into(), ..Entry::default() };
+    member.feed(Input::Peer(Message {
+        entries: vec![large_entry],
+        commit: Index(1),
+        ..append.clone()
+    }));
+
+    let count_rejections = |member: &mut MemberCore| {
+        member.feed(Input::Peer(Message { index: Index(5), log_term: term, ..append.clone() }));
+        let mut effects = Vec::new();
+        member.flush(&mut effects);
+        let messages = effects.into_iter().flat_map(|effect| match effect {
+            Effect::Send(messages) | Effect::Persist { then_send: messages, .. } => messages,
+            _ => Vec::new(),
+        });
+        messages.filter(|message| message.reject).count()
+    };
+    assert_eq!(count_rejections(&mut member), 0);
+
+    member.feed(Input::Persisted(Mark(1)));
+    persist_and_apply(&mut member);
+    assert_eq!(count_rejections(&mut member), 1);
+}
+
+#[test]
+fn applied_entries_beyond_catchup_bytes_are_evicted_from_memory() {
+    let mut member = new_leader(|config| config.catchup_bytes = 10_000);
+    for id in 0..20 {
+        member.feed(Input::Propose { id, data: Bytes::from(vec![7; 4_000]) });
+        persist_and_apply(&mut member);
+    }
+    assert_eq!(member.memory().applied, 2 * (4_000 + ITEM_OVERHEAD_BYTES));
+}
+
+fn add_learner_change(node: MemberId) -> ConfChange {
+    ConfChange { kind: ConfChangeKind::AddLearnerNode, node, ..ConfChange::default() }
+}
+
+fn remove_node_change(node: MemberId) -> ConfChange {
+    ConfChange { kind: ConfChangeKind::RemoveNode, node, ..ConfChange::default() }
+}
+
+/// A removed member shuts down, but a leader that lost the commit in a crash would need its vote.
+#[test]
+fn member_removal_is_not_applied_until_leader_syncs_commit_index() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let removed_id = (1..=3).map(MemberId).find(|id| *id != leader).expect("a follower exists");
+
+    cluster.stalled_disks.push(leader);
+    cluster
+        .feed(leader, Input::ProposeConfChange { id: 5, change: remove_node_change(removed_id) });
+    cluster.run_ticks(8);
+
+    let status = cluster.members[&leader].status();
+    assert_eq!(status.commit, status.last, "the followers form a quorum");
+    assert!(cluster.members.values().all(|member| member.conf_state() == voters(3)));
+}
+
+#[test]
+fn startup_infers_commit_of_first_of_two_conf_changes() {
+    let removal_entry = |index, node| Entry {
+        term: Term(2),
+        index: Index(index),
+        kind: EntryKind::ConfChange,
+        data: remove_node_change(MemberId(node)).encode(),
+    };
+
+    let log_start =
+        LogStart { entries: vec![removal_entry(1, 5), removal_entry(2, 4)], ..LogStart::default() };
+    let hard_state = HardState { term: Term(2), ..HardState::default() };
+    let member = MemberCore::new(MemberConfig::new(LOCAL_ID), hard_state, voters(5), log_start)
+        .expect("the initial state is consistent");
+    assert_eq!(member.status().commit, Index(1));
+}
+
+#[test]
+fn proposal_during_leadership_transfer_is_applied_exactly_once() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    cluster.offline_members.extend((1..=3).map(MemberId).filter(|id| *id != leader));
+    let successor = cluster.offline_members[0];
+
+    cluster.feed(leader, Input::TransferLeader(successor));
+    cluster.feed(leader, Input::Propose { id: 5, data: data("kept") });
+    assert_eq!(cluster.refusals, [], "the proposal should be queued");
+
+    cluster.offline_members.clear();
+    cluster.run_ticks(40);
+    let count_copies =
+        |entries: &Vec<Entry>| entries.iter().filter(|entry| entry.data == data("kept")).count();
+    assert!(
+        cluster.applied.values().all(|entries| count_copies(entries) == 1),
+        "applied once everywhere"
+    );
+}
+
+/// A leader whose disk hangs would delay every write, even if the others have stored it. A member
+/// applies only entries that are in its own log.
+#[test]
+fn leader_transfers_leadership_when_disk_stalls_on_conf_change_commit() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+
+    let change = add_learner_change(MemberId(9));
+    cluster.offline_members.push(MemberId(9));
+    cluster.feed(leader, Input::ProposeConfChange { id: 5, change });
+    cluster.stalled_disks.push(leader);
+    cluster.run_ticks(40);
+
+    assert_ne!(cluster.leader(), leader);
+    assert_eq!(cluster.members[&cluster.leader()].conf_state().learners, [MemberId(9)]);
+}
+
+#[test]
+fn two_voter_leader_ignores_transfer_while_own_removal_is_pending() {
+    let mut cluster = TestCluster::new(2);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+
+    cluster.stalled_appliers.insert(leader, Vec::new());
+    cluster.feed(leader, Input::ProposeConfChange { id: 5, change: remove_node_change(leader) });
+    let follower = MemberId(3 - leader.0);
+    cluster.feed(leader, Input::TransferLeader(follower));
+    assert_eq!(cluster.members[&leader].status().transferee, None);
+
+    cluster.run_ticks(5);
+    assert!(cluster.members[&follower].is_lone_leader());
+}
+
+#[test]
+fn two_voter_leader_allows_transfer_while_learner_addition_is_pending() {
+    let mut cluster = TestCluster::new(2);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+
+    cluster.stalled_appliers.insert(leader, Vec::new());
+    cluster.offline_members.push(MemberId(9));
+    let change = add_learner_change(MemberId(9));
+    cluster.feed(leader, Input::ProposeConfChange { id: 5, change });
+    cluster.run_ticks(5);
+
+    cluster.feed(leader, Input::TransferLeader(MemberId(3 - leader.0)));
+    cluster.run_ticks(5);
+    assert_ne!(cluster.leader(), leader);
+}
+
+/// Returns the other two members of a three-member cluster.
+fn followers(leader: MemberId) -> [MemberId; 2] {
+    [leader.0 % 3 + 1, (leader.0 + 1) % 3 + 1].map(MemberId)
+}
+
+/// Advances the cluster by `ticks`, submitting a proposal to `member` before each tick.
+fn propose_each_tick(cluster: &mut TestCluster, member: MemberId, ticks: u64) {
+    for id in 0..ticks {
+        cluster.feed(member, Input::Propose { id, data: data("x") });
+        cluster.run_ticks(1);
+    }
+}
+
+#[test]
+fn leader_with_stalled_disk_transfers_to_only_reachable_follower() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let [reachable_follower, unreachable_follower] = followers(leader);
+    cluster.broken_link = Some([leader, unreachable_follower]);
+    cluster.run_ticks(30);
+
+    cluster.stalled_disks.push(leader);
+    propose_each_tick(&mut cluster, reachable_follower, 15);
+    assert_eq!(cluster.leader(), reachable_follower);
+    assert_eq!(
+        cluster.applied[&unreachable_follower]
+            .iter()
+            .filter(|entry| entry.data == data("x"))
+            .count(),
+        15
+    );
+}
+
+#[test]
+fn leader_with_stalled_disk_stays_if_successor_needs_its_vote() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let [reachable_follower, unreachable_follower] = followers(leader);
+    let term = cluster.members[&leader].status().term;
+    cluster.offline_members.push(unreachable_follower);
+    cluster.run_ticks(30);
+
+    cluster.stalled_disks.push(leader);
+    propose_each_tick(&mut cluster, reachable_follower, 60);
+    assert_eq!(
+        (cluster.leader(), cluster.members[&reachable_follower].status().term),
+        (leader, term)
+    );
+}
+
+#[test]
+fn resumed_leader_forwards_proposals_to_successor() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let paused_id = cluster.leader();
+
+    cluster.offline_members.push(paused_id);
+    let paused_member = cluster.members.remove(&paused_id).expect("the member exists");
+    cluster.run_ticks(40);
+    cluster.members.insert(paused_id, paused_member);
+    cluster.offline_members.clear();
+
+    cluster.feed(paused_id, Input::Resumed);
+    cluster.feed(paused_id, Input::Propose { id: 1, data: data("x") });
+    cluster.run_ticks(5);
+    assert!(cluster.applied[&paused_id].iter().any(|entry| entry.data == data("x")));
+}
+
+#[test]
+fn follower_with_stalled_disk_does_not_campaign() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let [stalled_follower, _] = followers(leader);
+
+    cluster.stalled_disks.push(stalled_follower);
+    propose_each_tick(&mut cluster, leader, 1);
+
+    cluster.offline_members.push(leader);
+    for _ in 0..40 {
+        cluster.run_ticks(1);
+        assert_eq!(cluster.members[&stalled_follower].status().role, Role::Follower);
+    }
+}
+
+#[test]
+fn leader_stays_when_follower_disks_stall_shortly_after_its_own() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+
+    cluster.stalled_disks.push(leader);
+    propose_each_tick(&mut cluster, leader, 3);
+
+    cluster.stalled_disks.extend(followers(leader));
+    for _ in 0..60 {
+        propose_each_tick(&mut cluster, leader, 1);
+        let status = cluster.members[&leader].status();
+        assert_eq!((status.role, status.transferee), (Role::Leader, None));
+    }
+}
+
+#[test]
+fn leader_with_stalled_applier_transfers_only_to_caught_up_voter() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let [_, fast_follower] = followers(leader);
+
+    cluster.stalled_appliers.extend((1..=3).map(|id| (MemberId(id), Vec::new())));
+    propose_each_tick(&mut cluster, leader, 1);
+    cluster.run_ticks(60);
+    assert_eq!(cluster.leader(), leader, "no other member has applied the entry");
+
+    let entries = cluster.stalled_appliers.remove(&fast_follower).expect("the applier was stalled");
+    cluster.execute_effect(fast_follower, Effect::Apply(entries));
+    cluster.run_ticks(13);
+    assert_eq!(cluster.leader(), fast_follower);
+}
+
+#[test]
+fn only_leader_detects_that_quorum_depends_on_full_disk() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let [full_follower, healthy_follower] = followers(leader);
+    let poll_full_disk_dependency = |cluster: &mut TestCluster| {
+        cluster.run_ticks(12);
+        [leader, full_follower].map(|id| cluster.members[&id].needs_full_disk())
+    };
+
+    cluster.feed(full_follower, Input::DiskFull(true));
+    cluster.broken_link = Some([full_follower, healthy_follower]);
+    assert_eq!(poll_full_disk_dependency(&mut cluster), [Some(false), None]);
+
+    cluster.offline_members.push(healthy_follower);
+    assert_eq!(poll_full_disk_dependency(&mut cluster), [Some(true), None]);
+
+    cluster.feed(full_follower, Input::DiskFull(false));
+    assert_eq!(poll_full_disk_dependency(&mut cluster), [Some(false), None]);
+}
+
+#[test]
+fn member_with_longer_election_timeout_campaigns_later() {
+    let mut cluster = TestCluster::with_config(3, |config| {
+        config.raft.election_tick = if config.raft.id == LOCAL_ID { 15 } else { 10 };
+    });
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+
+    cluster.offline_members.push(leader);
+    for id in followers(leader) {
+        cluster.feed(id, Input::PeerExited(leader));
+    }
+    cluster.run_ticks(3);
+
+    // Members 2 and 3 have the shorter timeout, so one succeeds the other.
+    let expected_leader = MemberId(5 - leader.0);
+    assert_eq!(cluster.members[&LOCAL_ID].status().leader, Some(expected_leader));
+}
+
+#[test]
+fn proposal_is_still_sent_when_leader_exits_before_flush() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let follower = cluster.members.get_mut(&followers(leader)[0]).expect("the member exists");
+
+    follower.feed(Input::Propose { id: 1, data: data("x") });
+    follower.feed(Input::PeerExited(leader));
+    let messages = take_sent_messages(follower);
+    assert!(
+        messages.iter().any(|message| message.kind == MessageKind::Prop && message.to == leader),
+        "{messages:?}"
+    );
+}
+
+#[test]
+fn two_voter_leader_with_stalled_disk_stays_during_own_removal() {
+    let mut cluster = TestCluster::new(2);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+
+    cluster.feed(leader, Input::ProposeConfChange { id: 5, change: remove_node_change(leader) });
+    cluster.stalled_disks.push(leader);
+    cluster.run_ticks(60);
+    assert_eq!(cluster.leader(), leader, "only a leader can announce the removal");
+}
+
+#[test]
+fn former_leader_forwards_proposals_queued_by_full_backlog() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let new_leader = MemberId(leader.0 % 3 + 1);
+
+    cluster.stalled_appliers.insert(leader, Vec::new());
+    cluster
+        .feed(leader, Input::Propose { id: 1, data: vec![7; BACKLOG_BYTES_MAX as usize].into() });
+    cluster.run_ticks(2);
+    cluster.feed(new_leader, Input::Propose { id: 2, data: data("held") });
+    cluster.run_ticks(2);
+    let is_applied = |cluster: &TestCluster| {
+        cluster.applied[&new_leader].iter().any(|entry| entry.data == data("held"))
+    };
+    assert!(!is_applied(&cluster));
+
+    cluster.feed(leader, Input::TransferLeader(new_leader));
+    cluster.run_ticks(5);
+    assert!(is_applied(&cluster));
+}
+
+#[test]
+fn leader_transfers_leadership_after_write_stalls_for_election_timeout() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+
+    cluster.stalled_disks.push(leader);
+    cluster.run_ticks(60);
+    assert_eq!(cluster.leader(), leader, "an idle leader does not need its disk");
+
+    cluster.feed(leader, Input::Propose { id: 5, data: data("slow") });
+    cluster.run_ticks(9);
+    assert_eq!(cluster.leader(), leader, "a short stall is tolerated");
+
+    cluster.run_ticks(3);
+    let new_leader = cluster.leader();
+    assert_ne!(new_leader, leader);
+    let count_copies =
+        |entries: &Vec<Entry>| entries.iter().filter(|entry| entry.data == data("slow")).count();
+    assert_eq!(count_copies(&cluster.applied[&new_leader]), 1);
+}
+
+#[test]
+fn proposal_forwarded_by_successor_during_transfer_is_applied_once() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let successor = *cluster.members.keys().find(|id| **id != leader).expect("a follower exists");
+
+    cluster.feed(leader, Input::TransferLeader(successor));
+    let entries = vec![Entry { data: data("sent"), ..Entry::default() }];
+    let kind = MessageKind::Prop;
+    let proposal = Message { kind, from: successor, to: leader, entries, ..Message::default() };
+    cluster.feed(leader, Input::Peer(proposal));
+    cluster.run_ticks(40);
+
+    assert_eq!(cluster.leader(), successor);
+    let count_copies =
+        |entries: &Vec<Entry>| entries.iter().filter(|entry| entry.data == data("sent")).count();
+    assert!(
+        cluster.applied.values().all(|entries| count_copies(entries) == 1),
+        "applied once everywhere"
+    );
+}
+
+/// Flushes the member and returns the messages from its `Send` effects.
+fn take_sent_messages(member: &mut MemberCore) -> Vec<Message> {
+    let extract_messages =
+        |effect| if let Effect::Send(messages) = effect { messages } else { Vec::new() };
+    persist_and_apply(member).into_iter().flat_map(extract_messages).collect()
+}
+
+/// Builds a heartbeat from `leader` to the local member.
+fn heartbeat(leader: MemberId, term: Term) -> Input {
+    let kind = MessageKind::Heartbeat;
+    Input::Peer(Message { kind, from: leader, to: LOCAL_ID, term, ..Message::default() })
+}
+
+#[test]
+fn read_index_retry_uses_new_context() {
+    let mut member = new_member(3, |_| {});
+    let mut requests = Vec::new();
+    member.feed(Input::ReadIndex(1));
+    for _ in 0..7 {
+        member.feed(heartbeat(MemberId(2), Term(5)));
+        member.feed(Input::Tick);
+        requests.extend(take_sent_messages(&mut member));
+    }
+
+    requests.retain(|message| message.kind == MessageKind::ReadIndex);
+    assert_ne!(requests[0], requests[1]);
+}
+
+#[test]
+fn pending_read_index_is_sent_once_to_each_new_leader() {
+    let read_index_recipients = |messages: Vec<Message>| -> Vec<MemberId> {
+        let reads = messages.into_iter().filter(|message| message.kind == MessageKind::ReadIndex);
+        reads.map(|message| message.to).collect()
+    };
+
+    let mut member = new_member(3, |_| {});
+    member.feed(Input::ReadIndex(1));
+    assert_eq!(read_index_recipients(take_sent_messages(&mut member)), [], "there is no leader");
+
+    let old_leader = MemberId(2);
+    let new_leader = MemberId(3);
+    member.feed(heartbeat(old_leader, Term(5)));
+    assert_eq!(read_index_recipients(take_sent_messages(&mut member)), [old_leader]);
+    member.feed(heartbeat(old_leader, Term(5)));
+    assert_eq!(
+        read_index_recipients(take_sent_messages(&mut member)),
+        [],
+        "the leader is unchanged"
+    );
+
+    member.feed(heartbeat(new_leader, Term(6)));
+    assert_eq!(
+        read_index_recipients(take_sent_messages(&mut member)),
+        [new_leader],
+        "the old leader may never respond"
+    );
+
+    // The member campaigns, and then receives another heartbeat from the same leader.
+    while member.status().leader.is_some() {
+        member.feed(Input::Tick);
+    }
+    persist_and_apply(&mut member);
+    member.feed(heartbeat(new_leader, Term(6)));
+    assert_eq!(read_index_recipients(take_sent_messages(&mut member)), [new_leader]);
+}
+
+#[test]
+fn forwarded_proposals_are_queued_until_new_leader_is_known() {
+    let mut member = new_member(3, |_| {});
+    member.feed(heartbeat(MemberId(2), Term(5)));
+
+    // Another member campaigns, so there is no leader for a while.
+    let term = Term(6);
+    member.feed(Input::Peer(Message {
+        kind: MessageKind::Vote,
+        from: MemberId(3),
+        to: LOCAL_ID,
+        term,
+        context: Bytes::from_static(b"CampaignTransfer"),
+        ..Message::default()
+    }));
+    persist_and_apply(&mut member);
+    assert_eq!(member.status().leader, None);
+
+    let make_proposal = |from, text| {
+        let entries = vec![Entry { data: data(text), ..Entry::default() }];
+        let kind = MessageKind::Prop;
+        Input::Peer(Message { kind, from, to: LOCAL_ID, entries, ..Message::default() })
+    };
+    member.feed(make_proposal(MemberId(2), "early"));
+    assert_eq!(take_sent_messages(&mut member), []);
+
+    member.feed(heartbeat(MemberId(3), term));
+    // The current leader sent this proposal before it was elected.
+    member.feed(make_proposal(MemberId(3), "late"));
+    let forwarded_proposals: Vec<(MemberId, Bytes)> = take_sent_messages(&mut member)
+        .into_iter()
+        .filter(|message| message.kind == MessageKind::Prop)
+        .flat_map(|message| message.entries.into_iter().map(move |entry| (message.to, entry.data)))
+        .collect();
+    assert_eq!(forwarded_proposals, [(MemberId(3), data("early")), (MemberId(3), data("late"))]);
+}
+
+/// Retrying is safe: the proposals were never sent, so no other member can append them.
+#[test]
+fn unsent_proposals_are_retried_until_timeout() {
+    let mut member = new_member(3, |_| {});
+    member.feed(heartbeat(MemberId(2), Term(5)));
+    member.feed(Input::Propose { id: 1, data: data("first") });
+    let take_proposals = |member: &mut MemberCore| {
+        let messages = take_sent_messages(member).into_iter();
+        messages.filter(|message| message.kind == MessageKind::Prop).collect::<Vec<Message>>()
+    };
+
+    let first_attempt = take_proposals(&mut member).remove(0);
+    member.feed(Input::ReturnUnsent(first_attempt.clone()));
+    assert_eq!(take_proposals(&mut member), [], "the retry waits for a tick");
+    member.feed(Input::Tick);
+    let retry = take_proposals(&mut member).remove(0);
+    assert_eq!((retry.to, &retry.entries), (MemberId(2), &first_attempt.entries));
+
+    // A new leader receives the proposal immediately.
+    member.feed(Input::ReturnUnsent(retry));
+    member.feed(heartbeat(MemberId(3), Term(6)));
+    let redirected_attempt = take_proposals(&mut member).remove(0);
+    assert_eq!(
+        (redirected_attempt.to, &redirected_attempt.entries),
+        (MemberId(3), &first_attempt.entries)
+    );
+
+    // Retries stop once the proposal has timed out.
+    let mut retry = redirected_attempt.clone();
+    let mut retry_count = 0;
+    loop {
+        member.feed(Input::ReturnUnsent(retry));
+        member.feed(heartbeat(MemberId(3), Term(6)));
+        member.feed(Input::Tick);
+        let Some(next_retry) = take_proposals(&mut member).pop() else { break };
+        retry = next_retry;
+        retry_count += 1;
+        assert!(retry_count < 100, "the retries never stop");
+    }
+    assert!(retry_count > 50, "{retry_count}");
+
+    // Proposals that came from another member are not retried.
+    member.feed(Input::ReturnUnsent(Message { from: MemberId(2), ..redirected_attempt }));
+    member.feed(Input::Tick);
+    assert_eq!(take_proposals(&mut member), []);
+}
+
+#[test]
+fn cluster_replicates_serves_reads_and_sends_snapshot_to_lagging_member() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let follower = *cluster.members.keys().find(|id| **id != leader).expect("a follower exists");
+    let offline_follower =
+        *cluster.members.keys().rfind(|id| **id != leader).expect("a follower exists");
+
+    cluster.offline_members.push(offline_follower);
+    for id in 0..300 {
+        let proposer = if id % 2 == 0 { leader } else { follower };
+        cluster.feed(proposer, Input::Propose { id, data: data(&format!("p{id}")) });
+    }
+    cluster.run_ticks(5);
+    cluster.feed(follower, Input::ReadIndex(1));
+    cluster.run_ticks(2);
+
+    let count_proposals =
+        |entries: &Vec<Entry>| entries.iter().filter(|entry| !entry.data.is_empty()).count();
+    assert_eq!(count_proposals(&cluster.applied[&follower]), 300);
+    assert_eq!(cluster.applied[&leader], cluster.applied[&follower]);
+    let ConfirmedRead { member, ctx, index } = cluster.reads[0];
+    assert_eq!((member, ctx), (follower, 1));
+    assert!(index.0 >= 302, "the read index must cover all writes: {index}");
+
+    // The follower that was offline needs entries that have been compacted.
+    cluster.offline_members.clear();
+    cluster.run_ticks(10);
+    assert_eq!(cluster.snapshots_sent, 1);
+    assert!(cluster.installed_snapshots[&offline_follower] > Index(290));
+    let applied_indexes: Vec<Index> =
+        cluster.members.values().map(|member| member.status().applied).collect();
+    assert!(
+        applied_indexes.iter().all(|applied| *applied == applied_indexes[0]),
+        "{applied_indexes:?}"
+    );
+}
+
+#[test]
+fn read_index_is_retried_after_request_is_lost() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    let follower = *cluster.members.keys().find(|id| **id != leader).expect("a follower exists");
+
+    cluster.offline_members.push(leader);
+    cluster.feed(follower, Input::ReadIndex(1));
+    cluster.in_flight.clear();
+    cluster.offline_members.clear();
+
+    cluster.run_ticks(4);
+    assert!(cluster.reads.is_empty());
+    cluster.run_ticks(2);
+    assert_eq!(cluster.reads.len(), 1);
+}
+
+#[test]
+fn committed_entry_survives_leader_failover() {
+    let mut cluster = TestCluster::new(3);
+    cluster.run_ticks(40);
+    let leader = cluster.leader();
+    cluster.feed(leader, Input::Propose { id: 1, data: data("kept") });
+    cluster.run_ticks(2);
+
+    cluster.offline_members.push(leader);
+    cluster.run_ticks(60);
+
+    let (new_leader, _) = cluster
+        .members
+        .iter()
+        .find(|(id, member)| **id != leader && member.status().role == Role::Leader)
+        .expect("a new leader was elected");
+    assert!(cluster.applied[new_leader].iter().any(|entry| entry.data == "kept"));
+}
