@@ -1,26 +1,26 @@
-//! Returns freed memory to the system on a separate thread.
+//! The memory allocator (mimalloc), and a thread that returns freed memory to the operating system.
 //!
-//! By default, mimalloc returns memory that was free for a second, during a later allocation. After
-//! a hundred megabytes were freed, one request had to wait 20 ms for that (measured). So the
-//! allocator's own delay is set to its maximum, and this thread returns free memory every second,
-//! or more often under a small memory limit.
+//! By default, mimalloc purges memory that has been free for a second as part of a later
+//! allocation. In a measurement, purging a hundred megabytes delayed one request by 20 ms.
+//! [`start_purge_thread`] therefore disables that behavior and purges in the background instead:
+//! every second, or more often under a small memory limit.
 //!
-//! The unsafe code declares three functions of mimalloc for which mimalloc's crate has no safe
-//! interface.
+//! This crate depends on no other Mainstay crate. Its only unsafe code declares three functions for
+//! which the `mimalloc` crate has no safe wrappers.
 
 use std::ffi::{c_int, c_long};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Functions of the allocator.
+/// The allocator that binaries install with `#[global_allocator]`.
 pub use mimalloc::MiMalloc;
 
-#[expect(unsafe_code, reason = "mimalloc's crate has no safe form of these")]
+#[expect(unsafe_code, reason = "the mimalloc crate has no safe wrappers for these functions")]
 mod ffi {
     use super::{c_int, c_long};
 
-    // SAFETY: the signatures are those of mimalloc.h. All three take plain numbers, check them, and
-    // may be called at any time; the options are only written before there is a second thread.
+    // SAFETY: the signatures match mimalloc.h. All three functions take scalar arguments, validate
+    // them, and may be called at any time. Options are written only before a second thread exists.
     unsafe extern "C" {
         pub(super) safe fn mi_collect(force: bool);
         pub(super) safe fn mi_option_get(option: c_int) -> c_long;
@@ -28,44 +28,47 @@ mod ffi {
     }
 }
 
-/// Index of the option `mi_option_purge_delay` in mimalloc.h, version 3. The option is the time in
-/// milliseconds until an allocation returns freed memory.
-const PURGE_DELAY: c_int = 15;
-/// Default of the option. If the current value is another one, the index may stand for another
-/// option.
-const PURGE_DELAY_DEFAULT: c_long = 1_000;
-/// Two weeks. The allocator multiplies the value and adds it to a clock, so it must not be too
-/// large.
-const NEVER: c_long = 1_200_000_000;
-/// Milliseconds between two returns of memory.
-static INTERVAL_MILLIS: AtomicU64 = AtomicU64::new(1_000);
+/// Index of `mi_option_purge_delay` in mimalloc.h, version 3. The option sets how many milliseconds
+/// memory must be free before an allocation purges it.
+const PURGE_DELAY_OPTION: c_int = 15;
+/// mimalloc's default purge delay. Reading any other value may mean that the index refers to a
+/// different option.
+const PURGE_DELAY_DEFAULT_MS: c_long = 1_000;
+/// Two weeks, which effectively disables automatic purging. The allocator multiplies the delay and
+/// adds it to a timestamp, so it must not be too large.
+const PURGE_DELAY_MAX_MS: c_long = 1_200_000_000;
+/// How long the background thread sleeps between purges.
+static PURGE_INTERVAL_MS: AtomicU64 = AtomicU64::new(1_000);
 
-/// Shortens the interval for a process that may use less than 4 GiB. Within a second, heavy clients
-/// leave 70 MiB of freed memory behind (measured).
-pub fn fit_to_limit(bytes: u64) {
-    INTERVAL_MILLIS.store((bytes >> 22).clamp(50, 1_000), Ordering::Relaxed);
+/// Shortens the purge interval if the memory limit is below 4 GiB. In measurements, heavy load
+/// accumulated 70 MiB of freed memory per second.
+// RENAME fit_to_limit=scale_purge_interval
+pub fn fit_to_limit(memory_limit_bytes: u64) {
+    // One millisecond per 4 MiB.
+    PURGE_INTERVAL_MS.store((memory_limit_bytes >> 22).clamp(50, 1_000), Ordering::Relaxed);
 }
 
-/// Starts the thread. Must be called before any other thread exists. If `MIMALLOC_PURGE_DELAY` is
-/// set, the allocator keeps that delay, and no thread is started.
+/// Starts the purge thread. Must be called before any other thread exists. If
+/// `MIMALLOC_PURGE_DELAY` overrides the default delay, this function does nothing.
 ///
 /// # Errors
-/// The thread could not be started. The allocator then keeps its default.
+/// Fails if the thread cannot be spawned, in which case the allocator keeps its default delay.
 pub fn start_purge_thread() -> std::io::Result<()> {
-    if ffi::mi_option_get(PURGE_DELAY) != PURGE_DELAY_DEFAULT {
+    if ffi::mi_option_get(PURGE_DELAY_OPTION) != PURGE_DELAY_DEFAULT_MS {
         return Ok(());
     }
-    ffi::mi_option_set(PURGE_DELAY, NEVER);
-    let thread = std::thread::Builder::new().name("heap".to_owned()).spawn(purge_loop);
-    if thread.is_err() {
-        ffi::mi_option_set(PURGE_DELAY, PURGE_DELAY_DEFAULT);
+
+    ffi::mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MAX_MS);
+    let spawn_result = std::thread::Builder::new().name("heap".to_owned()).spawn(purge_loop);
+    if spawn_result.is_err() {
+        ffi::mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_DEFAULT_MS);
     }
-    thread.map(drop)
+    spawn_result.map(drop)
 }
 
 fn purge_loop() {
     loop {
-        std::thread::sleep(Duration::from_millis(INTERVAL_MILLIS.load(Ordering::Relaxed)));
+        std::thread::sleep(Duration::from_millis(PURGE_INTERVAL_MS.load(Ordering::Relaxed)));
         ffi::mi_collect(true);
     }
 }
@@ -80,23 +83,29 @@ mod tests {
     static ALLOCATOR: MiMalloc = MiMalloc;
 
     fn resident_mb() -> usize {
-        let statm = std::fs::read_to_string("/proc/self/statm").expect("Linux has it");
+        let statm = std::fs::read_to_string("/proc/self/statm").expect("procfs is mounted");
         let pages = statm.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok());
-        (pages.expect("a number") * rustix::param::page_size()) >> 20
+        (pages.expect("the second field is a page count") * rustix::param::page_size()) >> 20
     }
 
     #[test]
-    fn freed_memory_is_returned_without_further_allocations() {
-        assert_eq!(ffi::mi_option_get(PURGE_DELAY), PURGE_DELAY_DEFAULT, "another mimalloc");
-        start_purge_thread().expect("a thread");
-        assert_eq!(ffi::mi_option_get(PURGE_DELAY), NEVER);
-        let much: Vec<Vec<u8>> = (0..100).map(|n| vec![n + 1; 1 << 20]).collect();
-        let before = resident_mb();
-        assert!(before >= 100, "{before} MB");
-        drop(much);
+    fn purge_thread_releases_freed_memory_without_further_allocations() {
+        assert_eq!(
+            ffi::mi_option_get(PURGE_DELAY_OPTION),
+            PURGE_DELAY_DEFAULT_MS,
+            "unexpected mimalloc version"
+        );
+        start_purge_thread().expect("the purge thread starts");
+        assert_eq!(ffi::mi_option_get(PURGE_DELAY_OPTION), PURGE_DELAY_MAX_MS);
+
+        let allocations: Vec<Vec<u8>> = (0..100).map(|n| vec![n + 1; 1 << 20]).collect();
+        let peak_mb = resident_mb();
+        assert!(peak_mb >= 100, "{peak_mb} MB");
+
+        drop(allocations);
         let deadline = Instant::now() + Duration::from_secs(240);
-        while resident_mb() + 90 > before {
-            assert!(Instant::now() < deadline, "{} MB of {before} are left", resident_mb());
+        while resident_mb() + 90 > peak_mb {
+            assert!(Instant::now() < deadline, "{} of {peak_mb} MB still resident", resident_mb());
             std::thread::sleep(Duration::from_millis(10));
         }
     }
