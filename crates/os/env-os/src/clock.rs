@@ -1,17 +1,17 @@
-//! The machine's clocks.
+//! The operating system's monotonic clock and wall clock.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use mainstay_env::Clock;
 
-/// The machine's clocks. `now` counts from the creation of this value.
+/// The system clock. `now` returns the time elapsed since this value was created.
 #[derive(Clone, Copy, Debug)]
 pub struct OsClock {
     start: Instant,
 }
 
 impl OsClock {
-    /// Makes a clock whose `now` is zero at this moment.
+    /// Creates a clock whose monotonic time starts at zero.
     pub fn new() -> OsClock {
         OsClock { start: Instant::now() }
     }
@@ -29,7 +29,7 @@ impl Clock for OsClock {
     }
 
     fn wall(&self) -> Duration {
-        // A clock before 1970 is treated as 1970, because no stored time is older.
+        // Clamp times before the Unix epoch to zero. No stored timestamp is older than that.
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
 }

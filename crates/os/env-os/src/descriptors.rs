@@ -1,4 +1,4 @@
-//! The limit of open files, and their number.
+//! Manages the file descriptor limit, and counts open descriptors.
 
 use std::process::{Child, Command};
 use std::{fs, io};
@@ -7,21 +7,23 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The soft limit with which the process was started, if it was raised.
-static INHERITED: Mutex<Option<u64>> = Mutex::new(None);
+static INHERITED_SOFT_LIMIT: Mutex<Option<u64>> = Mutex::new(None);
 
-/// Raises the soft limit to one less than the hard limit, which is Go's value. The usual soft limit
-/// of 1,024 only protects programs that call `select`.
+/// Raises the soft limit to one less than the hard limit, as Go does. The usual soft limit of 1,024
+/// only protects programs that call `select`.
 pub(crate) fn raise_limit() {
-    let Rlimit { current: Some(soft), maximum: Some(hard) } = getrlimit(Resource::Nofile) else {
+    let Rlimit { current: Some(soft_limit), maximum: Some(hard_limit) } =
+        getrlimit(Resource::Nofile)
+    else {
         return;
     };
-    if soft < hard.saturating_sub(1) && set_soft_limit(hard - 1).is_ok() {
-        *INHERITED.lock() = Some(soft);
+    if soft_limit < hard_limit.saturating_sub(1) && set_soft_limit(hard_limit - 1).is_ok() {
+        *INHERITED_SOFT_LIMIT.lock() = Some(soft_limit);
     }
 }
 
-fn set_soft_limit(soft: u64) -> rustix::io::Result<()> {
-    setrlimit(Resource::Nofile, Rlimit { current: Some(soft), ..getrlimit(Resource::Nofile) })
+fn set_soft_limit(soft_limit: u64) -> rustix::io::Result<()> {
+    setrlimit(Resource::Nofile, Rlimit { current: Some(soft_limit), ..getrlimit(Resource::Nofile) })
 }
 
 /// Returns the maximum number of open file descriptors.
@@ -32,28 +34,30 @@ pub fn descriptor_limit() -> u64 {
 /// Returns the number of open file descriptors.
 ///
 /// # Errors
-/// There is no `/proc`, or no descriptor is left to list it.
+/// Fails if `/proc` is not mounted, or if no descriptor is available to list it.
+// RENAME open_descriptors=count_open_descriptors
 pub fn open_descriptors() -> io::Result<u64> {
-    const DIRECTORY: &str = "/proc/self/fd";
-    // Since Linux 6.2 the size is the number. A long list takes a second to read.
-    match fs::metadata(DIRECTORY)?.len() {
-        0 => Ok(fs::read_dir(DIRECTORY)?.count() as u64),
+    const FD_DIRECTORY: &str = "/proc/self/fd";
+    // Since Linux 6.2, the directory's size is the descriptor count. Listing it can take a second.
+    match fs::metadata(FD_DIRECTORY)?.len() {
+        0 => Ok(fs::read_dir(FD_DIRECTORY)?.count() as u64),
         count => Ok(count),
     }
 }
 
-/// Starts a program with the limit that this process inherited, because that program may call
-/// `select`. This process has the low limit meanwhile, so a server must not call this.
+/// Spawns a child with the descriptor limit that this process inherited, because the child may call
+/// `select`. This temporarily lowers the caller's own limit, so a server must not use it.
 ///
 /// # Errors
-/// The program cannot be started.
+/// Fails if the child process cannot be spawned.
 pub fn spawn_child(command: &mut Command) -> io::Result<Child> {
-    let inherited = INHERITED.lock();
-    let Some(low) = *inherited else { return command.spawn() };
-    let raised = descriptor_limit();
-    // Both calls fail only if the hard limit was lowered from outside, and that limit then holds.
-    let _ = set_soft_limit(low);
+    let limit_guard = INHERITED_SOFT_LIMIT.lock();
+    let Some(inherited_limit) = *limit_guard else { return command.spawn() };
+    let raised_limit = descriptor_limit();
+
+    // Setting the limit fails only if another process lowered the hard limit, which then applies.
+    let _ = set_soft_limit(inherited_limit);
     let child = command.spawn();
-    let _ = set_soft_limit(raised);
+    let _ = set_soft_limit(raised_limit);
     child
 }

@@ -1,4 +1,4 @@
-//! The machine's file system.
+//! Implements [`Disk`] and [`File`] on the host's file system.
 
 use std::fs;
 use std::io;
@@ -16,16 +16,16 @@ use crate::{gradual_truncate, lock};
 
 /// Alignment of direct I/O, in memory and in the file.
 const BLOCK_BYTES: usize = 4096;
-/// tmpfs and ramfs (statfs(2)).
+/// The magic numbers of tmpfs and ramfs (statfs(2)).
 const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 /// Unit of `st_blocks` (stat(2)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// The machine's file system.
+/// A [`Disk`] backed by the host's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsDisk;
 
-/// An open file.
+/// A [`File`] opened by [`OsDisk`].
 #[derive(Debug)]
 pub struct OsFile {
     file: fs::File,
@@ -34,7 +34,8 @@ pub struct OsFile {
 
 impl Drop for OsFile {
     fn drop(&mut self) {
-        // A child process that another thread is starting shares the file, and would keep its lock.
+        // Unlock explicitly. A child being spawned by another thread shares the open file, and
+        // would keep it locked.
         if *self.is_locked.get_mut() {
             lock::release(&self.file);
         }
@@ -48,7 +49,7 @@ impl OsFile {
 }
 
 impl OsDisk {
-    /// Returns the machine's file system.
+    /// Creates a stateless handle to the host's file system.
     pub fn new() -> OsDisk {
         OsDisk
     }
@@ -67,6 +68,7 @@ impl Disk for OsDisk {
                 options.write(true).create_new(true).mode(FILE_MODE);
             }
         }
+
         let file = options.open(path)?;
         if matches!(mode, OpenMode::CreateNew) {
             inherit_owner(&file);
@@ -87,8 +89,8 @@ impl Disk for OsDisk {
     }
 
     fn remove_in_background(&self, path: &Path) -> io::Result<()> {
-        // The open file keeps its blocks after its name was removed. A file that is not writable is
-        // removed too, but at once.
+        // Holding the file open keeps its blocks allocated after the unlink. If it cannot be opened
+        // for writing, the unlink frees them immediately.
         let file = fs::OpenOptions::new().write(true).open(path);
         fs::remove_file(path)?;
         if let Ok(file) = file {
@@ -104,7 +106,9 @@ impl Disk for OsDisk {
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(path)? {
-            names.extend(entry?.file_name().into_string());
+            if let Ok(name) = entry?.file_name().into_string() {
+                names.push(name);
+            }
         }
         names.sort_unstable();
         Ok(names)
@@ -112,10 +116,10 @@ impl Disk for OsDisk {
 
     fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>> {
         match fs::metadata(path) {
-            Ok(found) => {
-                let is_dir = found.is_dir();
-                let len = if is_dir { 0 } else { found.len() };
-                Ok(Some(Metadata { len, is_dir, mode: found.permissions().mode() & 0o7777 }))
+            Ok(metadata) => {
+                let is_dir = metadata.is_dir();
+                let len = if is_dir { 0 } else { metadata.len() };
+                Ok(Some(Metadata { len, is_dir, mode: metadata.permissions().mode() & 0o7777 }))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -128,9 +132,13 @@ impl Disk for OsDisk {
 
     fn fs_stats(&self, path: &Path) -> io::Result<FsStats> {
         let stats = statvfs(path)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        let to_bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
         let is_in_memory = MEMORY_FILE_SYSTEMS.contains(&(statfs(path)?.f_type as u32));
-        Ok(FsStats { total: bytes(stats.f_blocks), free: bytes(stats.f_bavail), is_in_memory })
+        Ok(FsStats {
+            total: to_bytes(stats.f_blocks),
+            free: to_bytes(stats.f_bavail),
+            is_in_memory,
+        })
     }
 }
 
@@ -139,42 +147,45 @@ impl File for OsFile {
         Ok(self.file.metadata()?.len())
     }
 
-    fn read_at(&self, at: u64, buf: &mut [u8]) -> io::Result<usize> {
-        let mut done = 0;
-        while done < buf.len() {
-            match self.file.read_at(&mut buf[done..], at + done as u64) {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
+        let mut bytes_read = 0;
+        while bytes_read < buf.len() {
+            match self.file.read_at(&mut buf[bytes_read..], offset + bytes_read as u64) {
                 Ok(0) => break,
-                Ok(count) => done += count,
+                Ok(count) => bytes_read += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(done)
+        Ok(bytes_read)
     }
 
-    fn read_uncached_at(&self, at: u64, buf: &mut [u8]) -> io::Result<()> {
-        // The file may have another name by now.
+    fn read_uncached_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        // Reopen through the descriptor, because the file may have been renamed.
         let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         let flags = OFlags::DIRECT.bits().cast_signed();
-        let Ok(direct) = fs::OpenOptions::new().read(true).custom_flags(flags).open(path) else {
-            return self.read_exact_at(at, buf);
+        let Ok(direct_file) = fs::OpenOptions::new().read(true).custom_flags(flags).open(path)
+        else {
+            return self.read_exact_at(offset, buf);
         };
-        let mut memory = vec![0; buf.len() + BLOCK_BYTES];
-        let aligned = memory.as_ptr().align_offset(BLOCK_BYTES);
-        let blocks = &mut memory[aligned..aligned + buf.len()];
-        match direct.read_exact_at(blocks, at) {
+
+        let mut padded_buffer = vec![0; buf.len() + BLOCK_BYTES];
+        let padding = padded_buffer.as_ptr().align_offset(BLOCK_BYTES);
+        let blocks = &mut padded_buffer[padding..padding + buf.len()];
+        match direct_file.read_exact_at(blocks, offset) {
             // The range is not aligned to the disk's blocks.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                return self.read_exact_at(at, buf);
+                return self.read_exact_at(offset, buf);
             }
-            read => read?,
+            result => result?,
         }
+
         buf.copy_from_slice(blocks);
         Ok(())
     }
 
-    fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(buf, at)
+    fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(buf, offset)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -182,18 +193,20 @@ impl File for OsFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        // XFS needs free space for the whole range, also where the file has its blocks already.
+        // Skip the allocated prefix: XFS requires free space for the whole requested range.
         let metadata = self.file.metadata()?;
-        let from = metadata.len().min(metadata.blocks() * STAT_BLOCK_BYTES);
-        if len <= from {
+        let allocated_len = metadata.len().min(metadata.blocks() * STAT_BLOCK_BYTES);
+        if len <= allocated_len {
             return Ok(());
         }
+
         loop {
-            match fallocate(&self.file, FallocateFlags::empty(), from, len - from) {
+            match fallocate(&self.file, FallocateFlags::empty(), allocated_len, len - allocated_len)
+            {
                 Ok(()) => return Ok(()),
                 Err(Errno::INTR) => {}
-                // Some network and overlay file systems cannot reserve blocks. Then only the length
-                // is set, as in etcd.
+                // Some network and overlay file systems cannot reserve blocks. Fall back to setting
+                // the length, as etcd does.
                 Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
                     return if self.len()? < len { self.set_len(len) } else { Ok(()) };
                 }
@@ -207,39 +220,39 @@ impl File for OsFile {
     }
 
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {
-        let is_locked = lock::try_exclusive(&self.file, kind)?;
+        let is_locked = lock::try_lock_exclusive(&self.file, kind)?;
         self.is_locked.fetch_or(is_locked, Ordering::Relaxed);
         Ok(is_locked)
     }
 
-    fn start_writeback(&self, at: u64, len: u64) {
-        // Linux starts to write dirty pages at this advice, and drops only clean ones.
-        self.drop_cache(at, len);
+    fn start_writeback(&self, offset: u64, len: u64) {
+        // On `POSIX_FADV_DONTNEED`, Linux starts writing dirty pages and evicts only clean ones.
+        self.drop_cache(offset, len);
     }
 
-    fn drop_cache(&self, at: u64, len: u64) {
+    fn drop_cache(&self, offset: u64, len: u64) {
         // Only a hint to the kernel, so errors are ignored.
         let len = std::num::NonZeroU64::new(len);
-        let _ = fadvise(&self.file, at, len, Advice::DontNeed);
+        let _ = fadvise(&self.file, offset, len, Advice::DontNeed);
     }
 }
 
-/// Makes the names in a directory durable.
+/// Makes all changes to the entries of a directory durable.
 ///
 /// # Errors
-/// Any failure, including a file system that cannot sync directories.
+/// Fails on any I/O error, including when the file system cannot sync directories.
 pub fn sync_directory(path: impl AsRef<Path>) -> io::Result<()> {
     let directory = match fs::File::open(&path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return sync_file_system(path.as_ref()).unwrap_or(Err(error));
         }
-        opened => opened?,
+        result => result?,
     };
 
-    // fdatasync also syncs the names on all common file systems, but only fsync guarantees it.
+    // fdatasync persists directory entries on common file systems, but only fsync guarantees it.
     directory.sync_all().map_err(|error| {
         if is_unsupported(&error) {
-            io::Error::new(error.kind(), UnsupportedSync(error))
+            io::Error::new(error.kind(), UnsupportedSyncError(error))
         } else {
             error
         }
@@ -251,7 +264,7 @@ pub fn sync_directory(path: impl AsRef<Path>) -> io::Result<()> {
 /// all. Never use it for a member's own files.
 ///
 /// # Errors
-/// Any other error of the operating system.
+/// Fails on I/O errors other than an unsupported sync or a denied permission.
 pub fn sync_directory_if_supported(path: impl AsRef<Path>) -> io::Result<()> {
     match sync_directory(path) {
         Err(error) if is_unsupported(&error) || error.kind() == io::ErrorKind::PermissionDenied => {
@@ -266,7 +279,7 @@ pub fn sync_directory_if_supported(path: impl AsRef<Path>) -> io::Result<()> {
     "{0}: this file system cannot sync directories, so a power failure could lose files; use \
      another one, such as ext4 or XFS"
 )]
-struct UnsupportedSync(io::Error);
+struct UnsupportedSyncError(io::Error);
 
 fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)

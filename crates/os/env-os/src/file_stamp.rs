@@ -1,65 +1,75 @@
-//! Detects changes of a file without reading the file.
+//! Detects changes to a file without reading its contents.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Metadata that changes with a file, even if a symbolic link was replaced.
+/// Metadata that changes when a file is modified or replaced, including through a symbolic link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FileStamp {
     inode: u64,
-    bytes: u64,
-    seconds: i64,
-    nanos: i64,
+    len: u64,
+    mtime_seconds: i64,
+    mtime_nanos: i64,
 }
 
 impl FileStamp {
     /// Returns the stamp of a file, or `None` if its metadata cannot be read.
+    // RENAME of=from_path
     pub fn of(path: &Path) -> Option<FileStamp> {
-        let data = std::fs::metadata(path).ok()?;
-        let inode = data.ino();
-        let bytes = data.size();
-        // A pipe is read once, so a write to it is no change.
-        let (seconds, nanos) =
-            if data.is_file() { (data.mtime(), data.mtime_nsec()) } else { (0, 0) };
-        Some(FileStamp { inode, bytes, seconds, nanos })
+        let metadata = std::fs::metadata(path).ok()?;
+
+        // A pipe is read only once, so writing to it must not count as a change.
+        let is_file = metadata.is_file();
+        Some(FileStamp {
+            inode: metadata.ino(),
+            len: metadata.size(),
+            mtime_seconds: if is_file { metadata.mtime() } else { 0 },
+            mtime_nanos: if is_file { metadata.mtime_nsec() } else { 0 },
+        })
     }
 }
 
-/// Files that are loaded together, and again when one of them changes.
+/// A set of files that are reloaded together whenever one of them changes.
 #[derive(Debug)]
+// RENAME ReloadedFiles=FileReloader
 pub struct ReloadedFiles {
     paths: Vec<PathBuf>,
     /// Stamps from before the last successful load.
-    loaded: Vec<Option<FileStamp>>,
+    loaded_stamps: Vec<Option<FileStamp>>,
     /// Stamps from before the last failed load.
-    failed: Vec<Option<FileStamp>>,
+    failed_stamps: Vec<Option<FileStamp>>,
 }
 
 impl ReloadedFiles {
-    /// Takes the stamps of the files. Call it before their first load.
+    /// Records the current stamps of the files. Call this before loading them for the first time.
     pub fn new(paths: impl IntoIterator<Item = impl Into<PathBuf>>) -> ReloadedFiles {
         let paths: Vec<PathBuf> = paths.into_iter().map(Into::into).collect();
-        ReloadedFiles { loaded: stamps(&paths), paths, failed: Vec::new() }
+        ReloadedFiles { loaded_stamps: read_stamps(&paths), paths, failed_stamps: Vec::new() }
     }
 
-    /// Returns the result of `load` if the files have changed. Each call tries a failed load again,
-    /// because permissions or a disk may recover. Only the first error for a change is returned.
+    /// Calls `load` and returns its result if the files have changed. A failed load is retried on
+    /// every call, since the cause may be temporary, but only the first error per change is
+    /// returned.
     pub fn reload<T, E>(&mut self, load: impl FnOnce() -> Result<T, E>) -> Option<Result<T, E>> {
-        let now = stamps(&self.paths);
-        if now == self.loaded {
+        let current_stamps = read_stamps(&self.paths);
+        if current_stamps == self.loaded_stamps {
             return None;
         }
+
         let result = load();
         match result {
-            Ok(_) => (self.loaded, self.failed) = (now, Vec::new()),
-            Err(_) if now == self.failed => return None,
-            Err(_) => self.failed = now,
+            Ok(_) => {
+                self.loaded_stamps = current_stamps;
+                self.failed_stamps = Vec::new();
+            }
+            Err(_) if current_stamps == self.failed_stamps => return None,
+            Err(_) => self.failed_stamps = current_stamps,
         }
         Some(result)
     }
 }
 
-fn stamps(paths: &[PathBuf]) -> Vec<Option<FileStamp>> {
+fn read_stamps(paths: &[PathBuf]) -> Vec<Option<FileStamp>> {
     paths.iter().map(|path| FileStamp::of(path)).collect()
 }
 
@@ -68,11 +78,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_load_is_tried_again_and_reported_once() {
+    fn failed_file_reload_is_retried_but_reported_only_once() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
         let mut files = ReloadedFiles::new([&path]);
         std::fs::write(&path, "new").unwrap();
+
         let results = [Err(1), Err(2), Ok(3), Ok(4)].map(|result| files.reload(|| result));
         assert_eq!(results, [Some(Err(1)), None, Some(Ok(3)), None]);
     }

@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 const STEP_BYTES: u64 = 4 << 20;
 /// Minimum pause between two steps. Each pause is at least three times as long as the step before
 /// it.
-const PAUSE: Duration = Duration::from_millis(10);
-/// Maximum number of waiting files, each with an open descriptor. Further files are freed at once.
-const WAITING_MAX: usize = 32;
-/// Number of pauses for which other users of a removed file are given time to close it.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// Maximum number of queued files, each holding a descriptor. Further files are freed in one step.
+const QUEUED_FILES_MAX: usize = 32;
+/// How many times to check whether all other handles to a removed file have been closed.
 const CLOSE_CHECKS: usize = 10;
 
 /// A removed file, and its directory.
@@ -28,44 +28,54 @@ type RemovedFile = (File, PathBuf);
 
 /// Channel to the thread that frees files. `None` if the thread could not be started.
 static QUEUE: LazyLock<Option<SyncSender<RemovedFile>>> = LazyLock::new(|| {
-    let (removed, files) = sync_channel::<RemovedFile>(WAITING_MAX);
-    let work =
-        move || files.into_iter().for_each(|(file, dir)| drop(truncate_gradually(&file, &dir)));
-    thread::Builder::new().name("free".into()).spawn(work).ok().map(|_| removed)
+    let (sender, receiver) = sync_channel::<RemovedFile>(QUEUED_FILES_MAX);
+    let truncate_files = move || {
+        for (file, dir) in receiver {
+            // After an error, closing the file frees its remaining blocks.
+            let _ = truncate_gradually(&file, &dir);
+        }
+    };
+
+    thread::Builder::new().name("free".into()).spawn(truncate_files).ok()?;
+    Some(sender)
 });
 
 /// Frees the blocks of a removed file in the background. If that fails, the file system frees them
 /// when the file is closed.
-pub(crate) fn enqueue(removed: File, path: &Path) {
-    if let (Some(freeing), Some(dir)) = (&*QUEUE, path.parent()) {
-        // If the channel is full, the file is closed here, which frees its blocks at once.
-        let _ = freeing.try_send((removed, dir.to_owned()));
+pub(crate) fn enqueue(file: File, path: &Path) {
+    if let (Some(sender), Some(dir)) = (&*QUEUE, path.parent()) {
+        // If the channel is full, the file is closed here, which frees its blocks immediately.
+        let _ = sender.try_send((file, dir.to_owned()));
     }
 }
 
 fn truncate_gradually(file: &File, dir: &Path) -> io::Result<()> {
-    // Without this sync, a power cut could restore the name of a partly freed file.
+    // Without this sync, a power failure could bring back a partly truncated file.
     File::open(dir)?.sync_all()?;
-    let found = file.metadata()?;
-    // A hard link, or the target of a symbolic one, is somebody's copy.
-    let mut len = if found.nlink() == 0 && wait_until_unused(file) { found.len() } else { 0 };
+    // A file that is still linked (a hard link, or a symlink's target) may be someone's backup.
+    let metadata = file.metadata()?;
+    if metadata.nlink() != 0 || !wait_until_unused(file) {
+        return Ok(());
+    }
+
+    let mut len = metadata.len();
     while len > 0 {
         len = len.saturating_sub(STEP_BYTES);
-        let begun = Instant::now();
+        let step_start = Instant::now();
         file.set_len(len)?;
-        thread::sleep(PAUSE.max(3 * begun.elapsed()));
+        thread::sleep(PAUSE_MIN.max(3 * step_start.elapsed()));
     }
     Ok(())
 }
 
-/// Returns whether nobody else has the file open. A reader such as `tar` must get all of it, but
-/// the code that removed the file may just be about to close it.
+/// Waits briefly for all other handles to be closed, and returns whether they were. A reader such
+/// as `tar` must see the whole file, but the code that removed it may be just about to close it.
 fn wait_until_unused(file: &File) -> bool {
     for _ in 0..CLOSE_CHECKS {
         if mainstay_file_lease::is_only_handle(file) {
             return true;
         }
-        thread::sleep(PAUSE);
+        thread::sleep(PAUSE_MIN);
     }
     false
 }
@@ -75,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removed_file_is_not_truncated_while_a_reader_has_it_open() {
+    fn removed_file_is_not_truncated_while_open_for_reading() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("segment");
         std::fs::write(&path, "bytes").unwrap();
@@ -89,16 +99,18 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_another_name_keeps_its_bytes() {
+    fn removed_file_is_not_truncated_while_hard_link_exists() {
         let directory = tempfile::tempdir().unwrap();
-        let [name, link] = ["segment", "backup"].map(|name| directory.path().join(name));
-        std::fs::write(&name, "bytes").unwrap();
-        std::fs::hard_link(&name, &link).unwrap();
-        let file = File::options().write(true).open(&name).unwrap();
-        for (removed, left) in [(name, 5), (link, 0)] {
-            std::fs::remove_file(removed).unwrap();
+        let path = directory.path().join("segment");
+        let link = directory.path().join("backup");
+        std::fs::write(&path, "bytes").unwrap();
+        std::fs::hard_link(&path, &link).unwrap();
+        let file = File::options().write(true).open(&path).unwrap();
+
+        for (path_to_remove, expected_len) in [(path, 5), (link, 0)] {
+            std::fs::remove_file(path_to_remove).unwrap();
             truncate_gradually(&file, directory.path()).unwrap();
-            assert_eq!(file.metadata().unwrap().len(), left);
+            assert_eq!(file.metadata().unwrap().len(), expected_len);
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Implementation of [`mainstay_env`] by the operating system: disk, clocks and random numbers.
+//! Implements the [`mainstay_env`] traits with system calls; see [`OsDisk`], [`OsClock`] and
+//! [`OsRng`]. Also handles signals, panics and resource limits, starting from [`prepare_process`].
 //!
 //! [`File::sync`](mainstay_env::File::sync) is `fdatasync`: it makes the data and the length
-//! durable, but not the times. Files are created with mode 0600 and directories with 0700, as in
-//! etcd. The crate contains no unsafe code.
+//! durable, but not the timestamps. Files are created with mode 0600 and directories with 0700, as
+//! in etcd. The crate contains no unsafe code, and must not know about Raft or storage formats.
 
 mod blocking;
 mod clock;
@@ -34,8 +35,8 @@ pub use rng::OsRng;
 pub use signals::StopSignals;
 pub use yield_to_io::wake_after_io;
 
-/// Sets the process up as Go's runtime does (docs/design/go-runtime.md). Every program calls this
-/// first, before it starts a thread.
+/// Sets up the process the way Go's runtime does (docs/design/go-runtime.md). Every binary must
+/// call this first, before starting any thread.
 pub fn prepare_process() {
     descriptors::raise_limit();
     signals::set_default_actions();

@@ -1,4 +1,4 @@
-//! File locks that are compatible with those of etcd and bbolt.
+//! File locks that are compatible with etcd and bbolt.
 
 use std::fs::File;
 use std::io;
@@ -14,10 +14,10 @@ use rustix::fs::{FlockOperation, flock};
 /// An open-file-description lock needs a file that is open for writing. If the kernel or the file
 /// system does not support these locks, `flock` is used instead, as in etcd
 /// (`client/pkg/fileutil/lock_linux.go`).
-pub(crate) fn try_exclusive(file: &File, kind: LockKind) -> io::Result<bool> {
+pub(crate) fn try_lock_exclusive(file: &File, kind: LockKind) -> io::Result<bool> {
     match kind {
         LockKind::Flock => try_flock(file),
-        LockKind::OpenFileDescription => match set_description_lock(file, libc::F_WRLCK) {
+        LockKind::OpenFileDescription => match set_ofd_lock(file, libc::F_WRLCK) {
             Err(Errno::EINVAL | Errno::ENOSYS | Errno::EOPNOTSUPP) => try_flock(file),
             Err(Errno::EAGAIN | Errno::EACCES) => Ok(false),
             Err(error) => Err(error.into()),
@@ -26,16 +26,17 @@ pub(crate) fn try_exclusive(file: &File, kind: LockKind) -> io::Result<bool> {
     }
 }
 
-/// Releases the locks of both kinds, also for other descriptors of the same open file.
+/// Releases both kinds of lock, even if other descriptors refer to the same open file.
 pub(crate) fn release(file: &File) {
-    // After an error the lock ends when the file is closed.
-    let _ = set_description_lock(file, libc::F_UNLCK);
+    // If unlocking fails, the lock is released when the file is closed.
+    let _ = set_ofd_lock(file, libc::F_UNLCK);
     let _ = flock(file, FlockOperation::Unlock);
 }
 
-fn set_description_lock(file: &File, lock: libc::c_int) -> Result<(), Errno> {
+/// Sets or clears an open-file-description (OFD) lock on the whole file, without blocking.
+fn set_ofd_lock(file: &File, lock_type: libc::c_int) -> Result<(), Errno> {
     let whole_file = libc::flock {
-        l_type: lock as libc::c_short,
+        l_type: lock_type as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,
         l_start: 0,
         l_len: 0, // to the end, however far the file grows

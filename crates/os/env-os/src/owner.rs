@@ -1,4 +1,4 @@
-//! Files that root creates in another user's directory belong to that user.
+//! Transfers ownership of files that root creates in another user's directory to that user.
 //!
 //! Otherwise one command under `sudo` would leave files that the member cannot open.
 
@@ -15,47 +15,57 @@ pub(crate) const FILE_MODE: u32 = 0o600;
 /// Mode of new directories (etcd, `fileutil.PrivateDirMode`).
 const DIRECTORY_MODE: u32 = 0o700;
 
-/// Gives a file or directory that root has just created the owner of the directory that has it.
+/// Changes the owner of a newly created file or directory to the owner of its parent directory.
+/// Does nothing unless the process runs as root.
 pub fn inherit_owner(file: &File) {
-    let inherit = || {
-        // Without this capability, root could no longer open what it has given away.
-        if !capabilities(None)?.effective.contains(CapabilitySet::DAC_OVERRIDE) {
-            return Ok(());
-        }
-        // The path of the descriptor has no symbolic link, by which the other user could have led
-        // the file into a directory of root.
-        let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        let directory = fs::metadata(path.parent().unwrap_or(&path))?;
-        let own = file.metadata()?;
-        if directory.uid() == 0 || own.uid() != 0 || own.is_file() && own.nlink() > 1 {
-            return Ok(());
-        }
-        fchown(file, Some(directory.uid()), Some(directory.gid()))
-    };
     if rustix::process::geteuid().is_root() {
-        // Some file systems have no owners.
-        let _: io::Result<()> = inherit();
+        // Errors are ignored, because some file systems do not support ownership.
+        let _ = chown_to_parent_owner(file);
     }
 }
 
-/// Creates or empties a file for writing. Only its owner may read a new one.
+fn chown_to_parent_owner(file: &File) -> io::Result<()> {
+    // Without this capability, root could no longer open the file after changing its owner.
+    if !capabilities(None)?.effective.contains(CapabilitySet::DAC_OVERRIDE) {
+        return Ok(());
+    }
+
+    // Use the descriptor's resolved path. The other user could have planted a symbolic link in the
+    // original path to redirect the file into a directory that root owns.
+    let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let parent_metadata = fs::metadata(path.parent().unwrap_or(&path))?;
+    let metadata = file.metadata()?;
+    let is_hard_linked = metadata.is_file() && metadata.nlink() > 1;
+    if parent_metadata.uid() == 0 || metadata.uid() != 0 || is_hard_linked {
+        return Ok(());
+    }
+
+    fchown(file, Some(parent_metadata.uid()), Some(parent_metadata.gid()))
+}
+
+/// Creates a file with mode 0600, or truncates an existing one, and opens it for writing.
 ///
 /// # Errors
-/// The system refuses.
+/// Fails if the file cannot be created or opened.
 pub fn create_private_file(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(FILE_MODE);
-    options.open(path).inspect(inherit_owner)
+    let file = options.open(path)?;
+    inherit_owner(&file);
+    Ok(file)
 }
 
-/// Creates a directory and its missing parents, which only their owner may enter.
+/// Creates a directory and its missing parents with mode 0700.
 ///
 /// # Errors
-/// The system refuses.
+/// Fails if one of the directories cannot be created.
 pub fn create_private_directory(path: &Path) -> io::Result<()> {
-    let is_missing = |it: &&Path| !it.as_os_str().is_empty() && !it.exists();
-    let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
+    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let missing_dirs: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
     fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)?;
-    missing.into_iter().rev().flat_map(File::open).for_each(|made| inherit_owner(&made));
+    // Go from the top down, so that each directory inherits its parent's new owner.
+    for directory in missing_dirs.into_iter().rev().flat_map(File::open) {
+        inherit_owner(&directory);
+    }
     Ok(())
 }

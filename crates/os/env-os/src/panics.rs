@@ -1,7 +1,7 @@
-//! What a panic does in a member: it ends the process, unless it happens in an optional part.
+//! Panic handling: a panic exits the process unless it occurs in an optional component.
 //!
-//! After a panic the state of a member may be wrong, and no client may get a reply from it. The
-//! archive, KMS, insight and traces only read that state, so they run within [`contain`].
+//! After a panic, the member's state may be inconsistent and must not be served to clients. The
+//! archive, KMS, insight and tracing only read that state, so they run inside [`contain`].
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,66 +10,74 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Exit code of a Go program that panicked.
 const EXIT_CODE: i32 = 2;
 
-static CONTAINED: AtomicU64 = AtomicU64::new(0);
+static CONTAINED_PANIC_COUNT: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    static IS_OPTIONAL: Cell<bool> = const { Cell::new(false) };
-    /// Place and message of this thread's last contained panic.
-    static LAST: Cell<String> = const { Cell::new(String::new()) };
+    static IN_OPTIONAL_COMPONENT: Cell<bool> = const { Cell::new(false) };
+    /// Location and message of this thread's last contained panic.
+    static LAST_PANIC: Cell<String> = const { Cell::new(String::new()) };
 }
 
-/// An optional part has panicked.
+/// The error returned when an optional component panics.
 #[derive(Debug, thiserror::Error)]
 #[error("internal error in component {part}, please report it: {message}")]
+// RENAME Panicked=ContainedPanic
 pub struct Panicked {
     part: &'static str,
     message: String,
 }
 
-/// Makes a panic outside of [`contain`] end the process, with its text on standard error.
+/// Installs a hook that prints any panic outside [`contain`] to standard error and then exits.
 pub fn exit_on_panic() {
-    let usual = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if !IS_OPTIONAL.get() {
-            usual(panic);
+        if !IN_OPTIONAL_COMPONENT.get() {
+            previous_hook(panic);
             std::process::exit(EXIT_CODE);
         }
-        CONTAINED.fetch_add(1, Ordering::Relaxed);
-        LAST.set(panic.to_string());
+
+        CONTAINED_PANIC_COUNT.fetch_add(1, Ordering::Relaxed);
+        LAST_PANIC.set(panic.to_string());
     }));
 }
 
-/// Runs the work of an optional part. The work must change nothing that the member relies on.
+/// Runs `work` for an optional component, catching any panic. `work` must not modify anything that
+/// the member relies on.
 ///
 /// # Errors
-/// The work has panicked. The caller reports that, and tries again later.
-pub fn contain<T>(part: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
-    let was_optional = IS_OPTIONAL.replace(true);
+/// Fails if `work` panics. The caller should report the error and retry later.
+// RENAME contain=contain_panic
+pub fn contain<T>(component: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
+    let was_optional = IN_OPTIONAL_COMPONENT.replace(true);
     let result = catch_unwind(AssertUnwindSafe(|| {
         #[cfg(debug_assertions)]
-        inject(part);
+        inject_panic(component);
         work()
     }));
-    IS_OPTIONAL.set(was_optional);
-    result.map_err(|_| Panicked { part, message: LAST.take() })
+    IN_OPTIONAL_COMPONENT.set(was_optional);
+
+    result.map_err(|_| Panicked { part: component, message: LAST_PANIC.take() })
 }
 
-/// Marks the current thread as one of an optional part, whose runtime catches panics itself.
+/// Prevents panics on this thread from exiting the process. Meant for the threads of an optional
+/// component whose async runtime catches panics itself.
+// RENAME contain_thread=contain_panics_on_thread
 pub fn contain_thread() {
-    IS_OPTIONAL.set(true);
+    IN_OPTIONAL_COMPONENT.set(true);
 }
 
-/// Returns the number of panics that have not ended this process.
+/// Returns the number of panics that were contained instead of exiting the process.
 pub fn contained_panics() -> u64 {
-    CONTAINED.load(Ordering::Relaxed)
+    CONTAINED_PANIC_COUNT.load(Ordering::Relaxed)
 }
 
-/// Panics while the directory `MAINSTAY_PANICS` has a file with the part's name. Only test builds
-/// have this function.
+/// Panics if the directory `$MAINSTAY_PANICS` contains a file named after the component. Tests use
+/// this to inject panics into debug builds.
 #[cfg(debug_assertions)]
-fn inject(part: &str) {
+fn inject_panic(component: &str) {
     use std::path::PathBuf;
     static DIRECTORY: std::sync::LazyLock<Option<PathBuf>> =
         std::sync::LazyLock::new(|| std::env::var_os("MAINSTAY_PANICS").map(PathBuf::from));
-    assert!(!DIRECTORY.as_ref().is_some_and(|it| it.join(part).exists()), "injected");
+
+    assert!(!DIRECTORY.as_ref().is_some_and(|dir| dir.join(component).exists()), "injected");
 }

@@ -1,4 +1,4 @@
-//! Reads the files that flags name, of which some can be read only once.
+//! Reads files named by command-line flags, including pipes that can be read only once.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,25 +8,27 @@ use std::{fs, io};
 use parking_lot::Mutex;
 
 /// Contents of the pipes that were read, by device and inode: a pipe may have several names.
-static PIPES: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
+static PIPE_CONTENTS: Mutex<BTreeMap<(u64, u64), Vec<u8>>> = Mutex::new(BTreeMap::new());
 
-/// Reads a file. A pipe or a terminal, such as `/dev/stdin` or `<(...)` of a shell, is read once.
-/// Later calls return the same bytes.
+/// Reads a whole file. A pipe or terminal, such as `/dev/stdin` or a shell's `<(...)`, is read only
+/// once, and later calls return the cached contents.
 ///
 /// # Errors
-/// The error of the operating system.
+/// Fails if the file cannot be opened or read.
 pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
-    let found = fs::metadata(path)?;
-    if found.is_file() {
+    let metadata = fs::metadata(path)?;
+    if metadata.is_file() {
         return fs::read(path);
     }
-    // The lock is held during the read, because two readers would each get a part.
-    let mut pipes = PIPES.lock();
-    let identity = (found.dev(), found.ino());
-    if let Some(bytes) = pipes.get(&identity) {
+
+    // Hold the lock while reading, or two concurrent readers would each get part of the data.
+    let mut pipes = PIPE_CONTENTS.lock();
+    let file_id = (metadata.dev(), metadata.ino());
+    if let Some(bytes) = pipes.get(&file_id) {
         return Ok(bytes.clone());
     }
+
     let bytes = fs::read(path)?;
-    pipes.insert(identity, bytes.clone());
+    pipes.insert(file_id, bytes.clone());
     Ok(bytes)
 }

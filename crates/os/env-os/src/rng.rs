@@ -6,34 +6,35 @@ use rustix::rand::{GetRandomFlags, getrandom};
 
 /// Number of values that one call of `getrandom` returns. The kernel does not interrupt requests of
 /// up to 256 bytes (`getrandom(2)`).
-const FETCH: usize = 32;
+const BATCH_LEN: usize = 32;
 
-/// Random numbers of the kernel (`getrandom`), 32 at a time.
+/// A generator that fetches random numbers from the kernel (`getrandom`), 32 at a time.
 #[derive(Debug, Default)]
 pub struct OsRng {
-    waiting: Vec<u64>,
+    buffer: Vec<u64>,
 }
 
 impl OsRng {
-    /// Makes a generator without buffered numbers.
+    /// Creates a generator, which fills its buffer on first use.
     pub fn new() -> OsRng {
         OsRng::default()
     }
 
-    fn fetch(&mut self) {
-        let mut bytes = [0_u8; FETCH * 8];
-        let mut filled = 0;
-        while filled < bytes.len() {
-            match getrandom(&mut bytes[filled..], GetRandomFlags::empty()) {
-                Ok(count) => filled += count,
+    fn refill(&mut self) {
+        let mut bytes = [0_u8; BATCH_LEN * 8];
+        let mut filled_len = 0;
+        while filled_len < bytes.len() {
+            match getrandom(&mut bytes[filled_len..], GetRandomFlags::empty()) {
+                Ok(count) => filled_len += count,
                 Err(Errno::INTR) => {}
                 // Every supported kernel has this call. Without random numbers, ids could collide,
                 // so the process must stop.
                 Err(error) => panic!("the kernel gives no random numbers: {error}"),
             }
         }
-        let numbers = bytes.chunks_exact(8);
-        self.waiting.extend(numbers.map(|chunk| {
+
+        let chunks = bytes.chunks_exact(8);
+        self.buffer.extend(chunks.map(|chunk| {
             u64::from_le_bytes(chunk.try_into().expect("chunks_exact gives eight bytes"))
         }));
     }
@@ -42,10 +43,10 @@ impl OsRng {
 impl Rng for OsRng {
     fn next_u64(&mut self) -> u64 {
         loop {
-            if let Some(number) = self.waiting.pop() {
+            if let Some(number) = self.buffer.pop() {
                 return number;
             }
-            self.fetch();
+            self.refill();
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The effects of signals, as in a Go program.
+//! Signal handling that matches the behavior of a Go program.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,56 +12,67 @@ use nix::sys::signal::{SigSet, Signal};
 use signal_hook::flag::{register, register_conditional_shutdown};
 use tokio::signal::unix::{self, SignalKind};
 
-/// Signals that a Go program ignores, but that would end this process. Scripts send `USR1` after a
-/// rotation of logs. `XFSZ` reports a file that is too large, and the write fails anyway.
-const IGNORED: [i32; 9] =
+/// Signals that Go ignores, but that would terminate this process by default. Scripts send `USR1`
+/// after rotating logs. `XFSZ` reports that a file is too large, and the write fails anyway.
+const IGNORED_SIGNALS: [i32; 9] =
     [SIGUSR1, SIGUSR2, SIGALRM, SIGVTALRM, SIGPROF, SIGIO, SIGPWR, SIGXCPU, SIGXFSZ];
 
-/// First real-time signal that no C library keeps for itself.
-const FIRST_REAL_TIME: i32 = 35;
+/// The first real-time signal that no C library reserves.
+const FIRST_REAL_TIME_SIGNAL: i32 = 35;
 
-/// Exit code of a Go program that a signal ends, if the signal's own action does not.
+/// Go's exit code for a fatal signal when the signal's default action does not kill the process.
 const EXIT_CODE: i32 = 2;
 
-/// Whether `TERM` and `INT` still end the process at once, because no [`StopSignals`] exist.
-static ENDS_AT_ONCE: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+/// Whether `TERM` and `INT` exit immediately. True until a [`StopSignals`] is created.
+static SHOULD_EXIT_IMMEDIATELY: LazyLock<Arc<AtomicBool>> =
+    LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
-/// Sets the actions of signals. Errors are ignored: a system without a signal never sends it.
+/// Installs the signal handlers. Errors are ignored, since an unsupported signal is never sent.
 pub(crate) fn set_default_actions() {
-    // Unlike an ignored signal, a caught one has its usual effect on child processes.
-    for signal in IGNORED.into_iter().chain(FIRST_REAL_TIME..=SIGRTMAX()) {
+    // Install no-op handlers instead of `SIG_IGN`, which child processes would inherit.
+    for signal in IGNORED_SIGNALS.into_iter().chain(FIRST_REAL_TIME_SIGNAL..=SIGRTMAX()) {
         let _ = register(signal, Arc::default());
     }
-    let always = || Arc::new(AtomicBool::new(true));
-    // The usual action writes a core file, with all keys and passwords.
-    let _ = register_conditional_shutdown(SIGQUIT, EXIT_CODE, always());
-    // The kernel drops signals that the first process of a container does not catch.
+
+    let new_true_flag = || Arc::new(AtomicBool::new(true));
+    // The default action would dump core, exposing all keys and passwords.
+    let _ = register_conditional_shutdown(SIGQUIT, EXIT_CODE, new_true_flag());
+
+    // The kernel discards unhandled signals that are sent to a container's PID 1.
     if std::process::id() == 1 {
-        let _ = register_conditional_shutdown(SIGHUP, EXIT_CODE, always());
+        let _ = register_conditional_shutdown(SIGHUP, EXIT_CODE, new_true_flag());
         for signal in [SIGTERM, SIGINT] {
-            let _ = register_conditional_shutdown(signal, EXIT_CODE, Arc::clone(&ENDS_AT_ONCE));
+            let _ = register_conditional_shutdown(
+                signal,
+                EXIT_CODE,
+                Arc::clone(&SHOULD_EXIT_IMMEDIATELY),
+            );
         }
     }
+
     // A process inherits the blocked signals of its parent.
-    let ending = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM];
-    let _ = SigSet::from_iter(ending).thread_unblock();
+    let termination_signals = [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM];
+    let _ = SigSet::from_iter(termination_signals).thread_unblock();
 }
 
-/// Receiver of `TERM` and `INT`. Once it exists, they no longer end the process.
+/// A receiver for `TERM` and `INT`. Once it is created, they no longer terminate the process.
 pub struct StopSignals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
 }
 
 impl StopSignals {
-    /// Starts to catch both signals. Must be called in a tokio runtime.
+    /// Starts listening for both signals.
     ///
     /// # Errors
-    /// The system refuses the handlers.
+    /// Fails if the signal handlers cannot be installed.
+    ///
+    /// # Panics
+    /// Panics if called outside a tokio runtime.
     pub fn listen() -> io::Result<StopSignals> {
         let terminate = unix::signal(SignalKind::terminate())?;
         let interrupt = unix::signal(SignalKind::interrupt())?;
-        ENDS_AT_ONCE.store(false, Ordering::SeqCst);
+        SHOULD_EXIT_IMMEDIATELY.store(false, Ordering::SeqCst);
         Ok(StopSignals { terminate, interrupt })
     }
 

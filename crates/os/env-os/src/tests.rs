@@ -1,4 +1,4 @@
-//! Tests that the implementation satisfies the contracts of the traits.
+//! Tests that the OS implementations satisfy the contracts of the `mainstay_env` traits.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,86 +8,96 @@ use mainstay_env::{Clock, Disk, File, LockKind, OpenMode, Rng};
 use crate::{OsClock, OsDisk, OsFile, OsRng};
 
 /// A directory that is removed at the end of the test.
-pub(crate) struct Scratch(pub(crate) PathBuf);
+pub(crate) struct TestDir {
+    path: PathBuf,
+}
 
-impl Scratch {
-    pub(crate) fn new() -> Scratch {
+impl TestDir {
+    pub(crate) fn new() -> TestDir {
         let path =
             std::env::temp_dir().join(format!("mainstay-env-os-{:x}", OsRng::new().next_u64()));
         OsDisk::new().create_dir_all(&path).unwrap();
-        Scratch(path)
+        TestDir { path }
     }
 
-    pub(crate) fn create(&self, name: &str) -> Box<dyn File> {
-        OsDisk::new().open(&self.0.join(name), OpenMode::CreateNew).unwrap()
+    pub(crate) fn create_file(&self, name: &str) -> Box<dyn File> {
+        OsDisk::new().open(&self.path.join(name), OpenMode::CreateNew).unwrap()
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TestDir {
     fn drop(&mut self) {
-        let _ = OsDisk::new().remove_dir_all(&self.0);
+        let _ = OsDisk::new().remove_dir_all(&self.path);
     }
 }
 
 #[test]
-fn files_are_private_and_made_once() {
-    let scratch = Scratch::new();
+fn disk_creates_private_files_and_enforces_open_mode() {
+    let dir = TestDir::new();
     let disk = OsDisk::new();
-    drop(scratch.create("a"));
-    let found = disk.metadata(&scratch.0.join("a")).unwrap().unwrap();
-    assert_eq!((found.len, found.is_dir, found.mode), (0, false, 0o600));
-    let found = disk.metadata(&scratch.0).unwrap().unwrap();
-    assert_eq!((found.is_dir, found.mode), (true, 0o700));
-    assert_eq!(disk.metadata(&scratch.0.join("b")).unwrap(), None);
-    let again = disk.open(&scratch.0.join("a"), OpenMode::CreateNew).err().unwrap();
-    assert_eq!(again.kind(), io::ErrorKind::AlreadyExists);
-    let absent = disk.open(&scratch.0.join("b"), OpenMode::ReadWrite).err().unwrap();
-    assert_eq!(absent.kind(), io::ErrorKind::NotFound);
+    drop(dir.create_file("a"));
+
+    let metadata = disk.metadata(&dir.path.join("a")).unwrap().unwrap();
+    assert_eq!((metadata.len, metadata.is_dir, metadata.mode), (0, false, 0o600));
+    let metadata = disk.metadata(&dir.path).unwrap().unwrap();
+    assert_eq!((metadata.is_dir, metadata.mode), (true, 0o700));
+    assert_eq!(disk.metadata(&dir.path.join("b")).unwrap(), None);
+
+    let create_error = disk.open(&dir.path.join("a"), OpenMode::CreateNew).err().unwrap();
+    assert_eq!(create_error.kind(), io::ErrorKind::AlreadyExists);
+    let open_error = disk.open(&dir.path.join("b"), OpenMode::ReadWrite).err().unwrap();
+    assert_eq!(open_error.kind(), io::ErrorKind::NotFound);
 }
 
 #[test]
-fn a_file_that_is_removed_gently_is_gone_at_once_and_its_room_comes_back() {
-    let scratch = Scratch::new();
-    scratch.create("a").allocate(9 << 20).unwrap();
+fn remove_in_background_unlinks_immediately_and_frees_space_later() {
+    let dir = TestDir::new();
+    dir.create_file("a").allocate(9 << 20).unwrap();
     // Unlike a reader, this descriptor does not prevent the truncation.
     let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;
-    let file = rustix::fs::open(scratch.0.join("a"), flags, rustix::fs::Mode::empty()).unwrap();
-    OsDisk::new().remove_in_background(&scratch.0.join("a")).unwrap();
-    assert_eq!(OsDisk::new().metadata(&scratch.0.join("a")).unwrap(), None);
-    let begun = std::time::Instant::now();
+    let file = rustix::fs::open(dir.path.join("a"), flags, rustix::fs::Mode::empty()).unwrap();
+
+    OsDisk::new().remove_in_background(&dir.path.join("a")).unwrap();
+    assert_eq!(OsDisk::new().metadata(&dir.path.join("a")).unwrap(), None);
+
+    let start = std::time::Instant::now();
     while rustix::fs::fstat(&file).unwrap().st_size > 0 {
-        assert!(begun.elapsed().as_secs() < 240, "its room does not come back");
+        assert!(start.elapsed().as_secs() < 240, "the file was never truncated");
         std::thread::yield_now();
     }
 }
 
 #[test]
-fn bytes_come_back() {
-    let scratch = Scratch::new();
-    let file = scratch.create("a");
+fn file_reads_reflect_write_allocate_and_truncate() {
+    let dir = TestDir::new();
+    let file = dir.create_file("a");
     file.write_at(3, b"hello").unwrap();
     file.sync().unwrap();
     assert_eq!(file.len().unwrap(), 8);
+
     let mut buf = [9; 16];
     assert_eq!(file.read_at(1, &mut buf).unwrap(), 7);
     assert_eq!(&buf[..7], b"\0\0hello");
-    let short = file.read_exact_at(1, &mut buf).err().unwrap();
-    assert_eq!(short.kind(), io::ErrorKind::UnexpectedEof);
+    let error = file.read_exact_at(1, &mut buf).err().unwrap();
+    assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
+
     file.allocate(4096).unwrap();
     assert_eq!(file.len().unwrap(), 4096);
     file.allocate(16).unwrap();
     assert_eq!(file.len().unwrap(), 4096, "allocating never shrinks");
+
     file.set_len(4).unwrap();
     file.drop_cache(0, 4);
     assert_eq!(file.read_at(0, &mut buf).unwrap(), 4);
 }
 
 #[test]
-fn an_uncached_read_sees_unsynced_writes_at_any_alignment() {
-    let scratch = Scratch::new();
-    let file = scratch.create("a");
+fn uncached_read_sees_unsynced_writes_at_any_alignment() {
+    let dir = TestDir::new();
+    let file = dir.create_file("a");
     let bytes: Vec<u8> = (0..3 * 4096).map(|n| (n % 251) as u8).collect();
     file.write_at(0, &bytes).unwrap();
+
     for range in [4096..3 * 4096, 1024..2048, 3..10] {
         let mut buf = vec![0; range.len()];
         file.read_uncached_at(range.start as u64, &mut buf).unwrap();
@@ -97,64 +107,75 @@ fn an_uncached_read_sees_unsynced_writes_at_any_alignment() {
 }
 
 #[test]
-fn names_change() {
-    let scratch = Scratch::new();
+fn directory_listing_reflects_rename_and_remove() {
+    let dir = TestDir::new();
     let disk = OsDisk::new();
-    drop(scratch.create("b"));
-    drop(scratch.create("a"));
-    disk.rename(&scratch.0.join("b"), &scratch.0.join("c")).unwrap();
-    disk.sync_dir(&scratch.0).unwrap();
-    assert_eq!(disk.list(&scratch.0).unwrap(), ["a", "c"]);
-    disk.remove_file(&scratch.0.join("a")).unwrap();
-    assert_eq!(disk.list(&scratch.0).unwrap(), ["c"]);
-    disk.create_dir_all(&scratch.0.join("x/y")).unwrap();
-    disk.create_dir_all(&scratch.0.join("x/y")).unwrap();
-    disk.remove_dir_all(&scratch.0.join("x")).unwrap();
-    assert_eq!(disk.list(&scratch.0).unwrap(), ["c"]);
+    drop(dir.create_file("b"));
+    drop(dir.create_file("a"));
+
+    disk.rename(&dir.path.join("b"), &dir.path.join("c")).unwrap();
+    disk.sync_dir(&dir.path).unwrap();
+    assert_eq!(disk.list(&dir.path).unwrap(), ["a", "c"]);
+
+    disk.remove_file(&dir.path.join("a")).unwrap();
+    assert_eq!(disk.list(&dir.path).unwrap(), ["c"]);
+
+    disk.create_dir_all(&dir.path.join("x/y")).unwrap();
+    disk.create_dir_all(&dir.path.join("x/y")).unwrap();
+    disk.remove_dir_all(&dir.path.join("x")).unwrap();
+    assert_eq!(disk.list(&dir.path).unwrap(), ["c"]);
 }
 
 #[test]
-fn locks_exclude_each_other_and_end_with_the_file() {
+fn file_lock_is_exclusive_and_released_on_drop() {
     for kind in [LockKind::OpenFileDescription, LockKind::Flock] {
-        let scratch = Scratch::new();
-        let first = scratch.create("a");
-        let open = || OsDisk::new().open(&scratch.0.join("a"), OpenMode::ReadWrite).unwrap();
-        let second = open();
-        assert!(first.try_lock(kind).unwrap());
-        assert!(first.try_lock(kind).unwrap(), "the holder may ask again");
-        assert!(!second.try_lock(kind).unwrap());
-        drop(first);
-        assert!(second.try_lock(kind).unwrap());
-        drop(second);
+        let dir = TestDir::new();
+        let first_handle = dir.create_file("a");
+        let open = || OsDisk::new().open(&dir.path.join("a"), OpenMode::ReadWrite).unwrap();
+        let second_handle = open();
+
+        assert!(first_handle.try_lock(kind).unwrap());
+        assert!(first_handle.try_lock(kind).unwrap(), "the holder can lock again");
+        assert!(!second_handle.try_lock(kind).unwrap());
+
+        drop(first_handle);
+        assert!(second_handle.try_lock(kind).unwrap());
+        drop(second_handle);
         assert!(open().try_lock(kind).unwrap());
     }
 }
 
-/// A child process has a copy of each descriptor until it executes its program.
+/// A forked child holds a duplicate of each descriptor until it calls `exec`.
 #[test]
-fn a_copy_of_a_descriptor_keeps_no_lock() {
+fn drop_releases_file_lock_despite_duplicate_descriptor() {
     for kind in [LockKind::OpenFileDescription, LockKind::Flock] {
-        let scratch = Scratch::new();
-        let other = scratch.create("a");
-        let copy = std::fs::File::options().write(true).open(scratch.0.join("a")).unwrap();
-        let holder = OsFile::new(copy.try_clone().unwrap());
+        let dir = TestDir::new();
+        let other_handle = dir.create_file("a");
+        let duplicate_handle =
+            std::fs::File::options().write(true).open(dir.path.join("a")).unwrap();
+        let holder = OsFile::new(duplicate_handle.try_clone().unwrap());
         assert!(holder.try_lock(kind).unwrap());
+
         drop(holder);
-        assert!(other.try_lock(kind).unwrap());
+        assert!(other_handle.try_lock(kind).unwrap());
     }
 }
 
 #[test]
-fn clock_and_rng_advance() {
+fn os_clock_is_monotonic_and_reports_plausible_wall_time() {
     let clock = OsClock::new();
-    let before = clock.now();
-    assert!(clock.now() >= before);
+    let start = clock.now();
+    assert!(clock.now() >= start);
     assert!(clock.wall().as_secs() > 1_700_000_000);
+}
+
+#[test]
+fn os_rng_returns_distinct_numbers() {
     let mut rng = OsRng::new();
-    let mut rolled: Vec<u64> = (0..200).map(|_| rng.next_u64()).collect();
-    rolled.sort_unstable();
-    rolled.dedup();
-    assert_eq!(rolled.len(), 200);
+    let mut numbers: Vec<u64> = (0..200).map(|_| rng.next_u64()).collect();
+    numbers.sort_unstable();
+    numbers.dedup();
+    assert_eq!(numbers.len(), 200);
 }
 
 #[test]
