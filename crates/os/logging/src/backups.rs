@@ -1,4 +1,4 @@
-//! Rotated log files: names, removal of old ones, and compression.
+//! Names, prunes and compresses rotated log files.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -12,130 +12,147 @@ use flate2::write::GzEncoder;
 use crate::{Rotation, time};
 
 /// Suffix of a compressed file.
-const COMPRESSED: &str = ".gz";
+const COMPRESSED_SUFFIX: &str = ".gz";
 /// Suffix of a compressed file that is incomplete.
-const UNFINISHED: &str = ".gz.tmp";
+const TEMP_SUFFIX: &str = ".gz.tmp";
 
-/// Rotated files with the names of Go's lumberjack: `dir/name-STAMP.ext` and
+/// The rotated files of one log, named as by Go's lumberjack: `dir/name-STAMP.ext` and
 /// `dir/name-STAMP.ext.gz`.
 ///
 /// Files with other names are never touched.
 #[derive(Debug, Clone)]
-pub(crate) struct Backups {
+pub(crate) struct RotatedFiles {
     dir: PathBuf,
     stem: String,
     /// Extension with its dot. Empty if there is none.
     extension: String,
-    local_time: bool,
+    uses_local_time: bool,
 }
 
-impl Backups {
+impl RotatedFiles {
     /// Returns the rotated files of the log file at `path`.
-    pub(crate) fn of(path: &Path, local_time: bool) -> Backups {
-        let text = |part: Option<&std::ffi::OsStr>| {
-            part.map(|p| p.to_string_lossy().into_owned()).unwrap_or_default()
+    pub(crate) fn for_log_file(path: &Path, uses_local_time: bool) -> RotatedFiles {
+        let to_string = |part: Option<&std::ffi::OsStr>| {
+            part.map(|part| part.to_string_lossy().into_owned()).unwrap_or_default()
         };
-        let extension = text(path.extension());
+        let extension = to_string(path.extension());
         let extension = if extension.is_empty() { extension } else { format!(".{extension}") };
         let dir = match path.parent() {
             Some(dir) if !dir.as_os_str().is_empty() => dir,
             _ => Path::new("."),
         };
-        Backups { dir: dir.to_owned(), stem: text(path.file_stem()), extension, local_time }
+
+        RotatedFiles {
+            dir: dir.to_owned(),
+            stem: to_string(path.file_stem()),
+            extension,
+            uses_local_time,
+        }
     }
 
-    /// Returns the path of the file that is rotated at this time.
-    pub(crate) fn path(&self, micros: i64) -> PathBuf {
-        self.named(&self.stamp(micros), "")
+    /// Returns the path for a file that is rotated at the given time.
+    pub(crate) fn path(&self, unix_micros: i64) -> PathBuf {
+        self.path_with_suffix(&self.format_stamp(unix_micros), "")
     }
 
-    /// Returns whether a file of this time exists, compressed or not.
-    pub(crate) fn holds(&self, micros: i64) -> bool {
-        let stamp = self.stamp(micros);
-        ["", COMPRESSED].into_iter().any(|end| self.named(&stamp, end).exists())
+    /// Returns whether a rotated file with this timestamp exists, compressed or not.
+    pub(crate) fn exists_at(&self, unix_micros: i64) -> bool {
+        let stamp = self.format_stamp(unix_micros);
+        ["", COMPRESSED_SUFFIX]
+            .into_iter()
+            .any(|suffix| self.path_with_suffix(&stamp, suffix).exists())
     }
 
-    fn stamp(&self, micros: i64) -> String {
-        let offset = if self.local_time { time::local_offset_micros(micros) } else { 0 };
-        time::file_stamp(micros.saturating_add(offset))
+    fn format_stamp(&self, unix_micros: i64) -> String {
+        let offset = if self.uses_local_time { time::local_offset_micros(unix_micros) } else { 0 };
+        time::file_stamp(unix_micros.saturating_add(offset))
     }
 
-    fn named(&self, stamp: &str, end: &str) -> PathBuf {
-        self.dir.join(format!("{}-{stamp}{}{end}", self.stem, self.extension))
+    fn path_with_suffix(&self, stamp: &str, suffix: &str) -> PathBuf {
+        self.dir.join(format!("{}-{stamp}{}{suffix}", self.stem, self.extension))
     }
 
-    /// Returns the time stamps of all files whose names end in `end`, newest first.
-    fn stamps(&self, end: &str) -> io::Result<Vec<String>> {
-        let end = format!("{}{end}", self.extension);
+    /// Returns the timestamps of all rotated files with the given suffix, newest first.
+    fn list_stamps(&self, suffix: &str) -> io::Result<Vec<String>> {
+        let suffix = format!("{}{suffix}", self.extension);
         let mut stamps: Vec<String> = fs::read_dir(&self.dir)?
             .filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.to_owned()))
             .filter_map(|name| {
-                let stamp = name.strip_prefix(&self.stem)?.strip_prefix('-')?.strip_suffix(&end)?;
-                is_stamp(stamp).then(|| stamp.to_owned())
+                let stamp =
+                    name.strip_prefix(&self.stem)?.strip_prefix('-')?.strip_suffix(&suffix)?;
+                is_timestamp(stamp).then(|| stamp.to_owned())
             })
             .collect();
-        // The order of the texts is that of the times.
+
+        // The timestamp format sorts chronologically.
         stamps.sort_unstable_by(|a, b| b.cmp(a));
         Ok(stamps)
     }
 
     /// Removes the oldest files if there are too many, and files that are too old.
-    pub(crate) fn drop_old(&self, rotation: Rotation, now_micros: i64) -> io::Result<()> {
-        let mut stamps = self.stamps("")?;
-        stamps.extend(self.stamps(COMPRESSED)?);
+    pub(crate) fn prune(&self, rotation: Rotation, now_micros: i64) -> io::Result<()> {
+        let mut stamps = self.list_stamps("")?;
+        stamps.extend(self.list_stamps(COMPRESSED_SUFFIX)?);
         stamps.sort_unstable_by(|a, b| b.cmp(a));
         // During compression, both the plain and the compressed file exist.
         stamps.dedup();
-        let oldest = self.stamp(now_micros - i64::from(rotation.days_max) * 86_400_000_000);
+
+        let cutoff_stamp =
+            self.format_stamp(now_micros - i64::from(rotation.days_max) * 86_400_000_000);
         for (rank, stamp) in stamps.iter().enumerate() {
-            let many = rotation.backups_max > 0 && rank >= rotation.backups_max;
-            let old = rotation.days_max > 0 && *stamp < oldest;
-            if many || old {
-                remove(&self.named(stamp, ""))?;
-                remove(&self.named(stamp, COMPRESSED))?;
+            let exceeds_count = rotation.backups_max > 0 && rank >= rotation.backups_max;
+            let is_expired = rotation.days_max > 0 && *stamp < cutoff_stamp;
+            if exceeds_count || is_expired {
+                remove_if_exists(&self.path_with_suffix(stamp, ""))?;
+                remove_if_exists(&self.path_with_suffix(stamp, COMPRESSED_SUFFIX))?;
             }
         }
         Ok(())
     }
 
-    /// Compresses all files that are not compressed yet. Removes incomplete files of an earlier
-    /// process.
+    /// Compresses all uncompressed files, after removing temporary files left by an earlier run.
     fn compress_all(&self) -> io::Result<()> {
-        for stamp in self.stamps(UNFINISHED)? {
-            remove(&self.named(&stamp, UNFINISHED))?;
+        for stamp in self.list_stamps(TEMP_SUFFIX)? {
+            remove_if_exists(&self.path_with_suffix(&stamp, TEMP_SUFFIX))?;
         }
-        for stamp in self.stamps("")? {
+        for stamp in self.list_stamps("")? {
             self.compress(&stamp)?;
         }
         Ok(())
     }
 
     fn compress(&self, stamp: &str) -> io::Result<()> {
-        let plain = self.named(stamp, "");
-        let unfinished = self.named(stamp, UNFINISHED);
-        let mut from = match File::open(&plain) {
+        let source_path = self.path_with_suffix(stamp, "");
+        let temp_path = self.path_with_suffix(stamp, TEMP_SUFFIX);
+        let mut source = match File::open(&source_path) {
             // The file was removed in the meantime, because it was too old.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            opened => opened?,
+            result => result?,
         };
-        let to = OpenOptions::new().write(true).create(true).truncate(true).open(&unfinished)?;
-        mainstay_env_os::inherit_owner(&to);
-        to.set_permissions(from.metadata()?.permissions())?;
-        let mut encoder = GzEncoder::new(to, Compression::default());
-        io::copy(&mut from, &mut encoder)?;
-        // Syncs before the plain file is removed, so that a power cut cannot lose both.
+
+        let temp_file =
+            OpenOptions::new().write(true).create(true).truncate(true).open(&temp_path)?;
+        mainstay_env_os::inherit_owner(&temp_file);
+        temp_file.set_permissions(source.metadata()?.permissions())?;
+        let mut encoder = GzEncoder::new(temp_file, Compression::default());
+        io::copy(&mut source, &mut encoder)?;
+        // Sync before removing the original, so that a power failure cannot lose both copies.
         encoder.finish()?.sync_all()?;
-        let compressed = self.named(stamp, COMPRESSED);
-        fs::rename(&unfinished, &compressed)?;
-        match fs::remove_file(&plain) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => remove(&compressed),
-            removed => removed,
+
+        let compressed_path = self.path_with_suffix(stamp, COMPRESSED_SUFFIX);
+        fs::rename(&temp_path, &compressed_path)?;
+        match fs::remove_file(&source_path) {
+            // The original was pruned during compression, so remove the compressed copy too.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                remove_if_exists(&compressed_path)
+            }
+            result => result,
         }
     }
 }
 
 /// Removes a file. Succeeds if the file does not exist.
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -143,17 +160,16 @@ fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Returns whether `text` has the form of [`time::file_stamp`].
-fn is_stamp(text: &str) -> bool {
-    let form = b"0000-00-00T00-00-00.000";
-    text.len() == form.len()
-        && text
-            .bytes()
-            .zip(form)
-            .all(|(b, f)| if *f == b'0' { b.is_ascii_digit() } else { b == *f })
+fn is_timestamp(text: &str) -> bool {
+    let pattern = b"0000-00-00T00-00-00.000";
+    text.len() == pattern.len()
+        && text.bytes().zip(pattern).all(|(byte, expected)| {
+            if *expected == b'0' { byte.is_ascii_digit() } else { byte == *expected }
+        })
 }
 
-/// Thread that compresses rotated files. A file of a hundred megabytes takes seconds, which would
-/// block all threads that log.
+/// A background thread that compresses rotated files. Compressing a hundred megabytes takes
+/// seconds, which would otherwise block every thread that logs.
 #[derive(Debug)]
 pub(crate) struct Compressor {
     /// Wakes the thread. One message is enough, because each pass compresses all files.
@@ -162,14 +178,16 @@ pub(crate) struct Compressor {
 }
 
 impl Compressor {
-    /// Starts the thread, which first compresses the files of an earlier process.
+    /// Starts the thread, which first compresses any files left by an earlier run.
     ///
     /// # Errors
-    /// The thread could not be started.
-    pub(crate) fn start(backups: Backups) -> io::Result<Compressor> {
-        let (wakeups, woken) = sync_channel(1);
-        let work = move || compress_on_wakeup(&backups, &woken);
-        let thread = std::thread::Builder::new().name("log-compress".to_owned()).spawn(work)?;
+    /// Fails if the thread cannot be spawned.
+    pub(crate) fn start(backups: RotatedFiles) -> io::Result<Compressor> {
+        let (wakeups, receiver) = sync_channel(1);
+        let run_compressor = move || compress_on_wakeup(&backups, &receiver);
+        let thread =
+            std::thread::Builder::new().name("log-compress".to_owned()).spawn(run_compressor)?;
+
         let compressor = Compressor { wakeups: Some(wakeups), thread: Some(thread) };
         compressor.wake();
         Ok(compressor)
@@ -187,16 +205,17 @@ impl Compressor {
 impl Drop for Compressor {
     /// Waits until all files are compressed.
     fn drop(&mut self) {
+        // Closing the channel makes the thread exit.
         self.wakeups = None;
         if let Some(thread) = self.thread.take() {
-            // A panic was already reported.
+            // If the thread panicked, the panic hook has already reported it.
             let _ = thread.join();
         }
     }
 }
 
-fn compress_on_wakeup(backups: &Backups, woken: &Receiver<()>) {
-    while woken.recv().is_ok() {
+fn compress_on_wakeup(backups: &RotatedFiles, receiver: &Receiver<()>) {
+    while receiver.recv().is_ok() {
         // Errors are not logged, because that would write to the rotating file. The next pass tries
         // again.
         let _ = backups.compress_all();

@@ -1,14 +1,15 @@
-//! Logger with the format of etcd's log: one JSON object per line, as zap writes them.
+//! A logger that writes etcd's log format: one JSON object per line, as produced by zap.
 //!
 //! ```text
-//! {"level":"info","ts":"2026-01-02T15:04:05.000000Z","caller":"driver/boot.rs:7","msg":"ready","name":"m1"}
+//! {"level":"info","ts":"2026-01-02T15:04:05.000000Z","caller":"etcd/main.rs:7","msg":"ready"}
 //! ```
 //!
-//! The logger is a [`tracing::Subscriber`], so other crates log with the macros of `tracing` and do
-//! not depend on this one. Field names may be quoted literals (`"local-member-id" = %id`). Numbers
-//! and booleans are written as such. If the name of a field ends in [`JSON_SUFFIX`], its value is
-//! written as raw JSON, under the name without the suffix. [`json_strings`] makes such values.
-//! Times are in UTC. Spans are ignored.
+//! Start with [`init`], which installs the [`Logger`] as a [`tracing::Subscriber`]. Other crates
+//! log through the `tracing` macros, so they and the logger need not know about each other.
+//!
+//! Field names may be quoted literals (`"local-member-id" = %id`). Numbers and booleans are written
+//! unquoted. If a field name ends in [`JSON_SUFFIX`], the suffix is removed and the value is
+//! written as raw JSON; [`json_strings`] builds such values. Times are in UTC. Spans are ignored.
 
 mod backups;
 mod line;
@@ -32,8 +33,9 @@ pub use sink::{LogFile, Rotation};
 pub use systemd::notify_ready;
 pub use time::push_timestamp;
 
-/// Format of a line.
+/// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+// RENAME Format=LogLineFormat
 pub enum Format {
     /// One JSON object per line.
     #[default]
@@ -42,27 +44,29 @@ pub enum Format {
     Console,
 }
 
-/// Destination of lines.
+/// A destination for log lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Output=LogDestination
 pub enum Output {
     /// Standard error.
     Stderr,
     /// Standard output.
     Stdout,
-    /// systemd's journal, or standard error while the journal takes no lines.
+    /// The systemd journal, falling back to standard error when the journal is unavailable.
     Journal,
     /// A file, which is created if it does not exist. Lines are appended.
     File(PathBuf),
 }
 
-/// Settings of the logger.
+/// Determines what is logged, in which format, and where.
 #[derive(Debug, Clone, PartialEq, Eq)]
+// RENAME Settings=LoggerSettings
 pub struct Settings {
     /// Minimum level. `OFF` corresponds to `panic` and `fatal` in etcd.
     pub level: LevelFilter,
-    /// Format of a line.
+    /// The line format used for all outputs.
     pub format: Format,
-    /// Outputs, each of which gets every line.
+    /// The destinations, each of which receives every line.
     pub outputs: Vec<Output>,
     /// Rotation of log files. `None` disables it.
     pub rotation: Option<Rotation>,
@@ -79,7 +83,8 @@ impl Default for Settings {
     }
 }
 
-/// Returns the level with this name in etcd's `--log-level`, or `None` if the name is unknown.
+/// Parses a value of etcd's `--log-level`. Returns `None` if the name is unknown.
+// RENAME level_named=parse_log_level
 pub fn level_named(name: &str) -> Option<LevelFilter> {
     Some(match name {
         "debug" => LevelFilter::DEBUG,
@@ -94,15 +99,14 @@ pub fn level_named(name: &str) -> Option<LevelFilter> {
 /// Installs a [`Logger`] with these settings for the whole process.
 ///
 /// # Errors
-///
-/// A file cannot be opened (the error contains its path), or the process already has a logger.
+/// Fails if a log file cannot be opened, or if the process already has a logger.
 pub fn init(settings: &Settings) -> io::Result<()> {
     let logger = Logger::open(settings)?;
     tracing::subscriber::set_global_default(logger)
         .map_err(|_| io::Error::other("the process already has a logger"))
 }
 
-/// The levels that [`set_level`] knows.
+/// The levels that [`set_level`] supports.
 const LEVELS: [LevelFilter; 5] = [
     LevelFilter::OFF,
     LevelFilter::ERROR,
@@ -110,17 +114,17 @@ const LEVELS: [LevelFilter; 5] = [
     LevelFilter::INFO,
     LevelFilter::DEBUG,
 ];
-/// Position in [`LEVELS`] of the level that has replaced that of the start.
-static CHANGED_LEVEL: AtomicUsize = AtomicUsize::new(usize::MAX);
+/// Index into [`LEVELS`] of the level set at run time, or `usize::MAX` to use the startup level.
+static LEVEL_OVERRIDE: AtomicUsize = AtomicUsize::new(usize::MAX);
 
 /// Changes the level of the running logger.
 pub fn set_level(level: LevelFilter) {
-    CHANGED_LEVEL
-        .store(LEVELS.iter().position(|it| *it == level).unwrap_or(usize::MAX), Ordering::SeqCst);
+    let index = LEVELS.iter().position(|candidate| *candidate == level).unwrap_or(usize::MAX);
+    LEVEL_OVERRIDE.store(index, Ordering::SeqCst);
     tracing::callsite::rebuild_interest_cache();
 }
 
-/// Writes events as lines.
+/// A `tracing` subscriber that writes each event as one log line.
 pub struct Logger {
     level: LevelFilter,
     format: Format,
@@ -129,11 +133,10 @@ pub struct Logger {
 }
 
 impl Logger {
-    /// Opens the outputs of `settings`.
+    /// Creates a logger and opens all its outputs.
     ///
     /// # Errors
-    ///
-    /// A file cannot be opened. The error contains its path.
+    /// Fails if a log file cannot be opened. The error contains its path.
     pub fn open(settings: &Settings) -> io::Result<Logger> {
         let sinks = settings
             .outputs
@@ -148,7 +151,7 @@ impl Logger {
     }
 
     fn level(&self) -> LevelFilter {
-        LEVELS.get(CHANGED_LEVEL.load(Ordering::Relaxed)).copied().unwrap_or(self.level)
+        LEVELS.get(LEVEL_OVERRIDE.load(Ordering::Relaxed)).copied().unwrap_or(self.level)
     }
 
     fn write(&self, line: &str, level: Level, now_micros: i64) {
@@ -171,18 +174,21 @@ impl Subscriber for Logger {
 
     fn event(&self, event: &Event<'_>) {
         let now = now_micros();
-        if !self.sampler.admits(event.metadata(), now) {
+        if !self.sampler.should_log(event.metadata(), now) {
             return;
         }
-        let fields = line::Fields::of(event);
+
+        let fields = line::EventFields::from_event(event);
         let level = *event.metadata().level();
-        // Takes the buffer out of its cell, because formatting a value may log another line.
-        let mut line = LINE.take();
+
+        // Take the buffer out of its cell, because formatting a value may log another line.
+        let mut line = LINE_BUFFER.take();
         line.clear();
         line::render(&mut line, self.format, event.metadata(), &fields, now);
         self.write(&line, level, now);
-        if line.capacity() <= LINE_BYTES_KEPT {
-            LINE.set(line);
+
+        if line.capacity() <= LINE_BUFFER_BYTES_MAX {
+            LINE_BUFFER.set(line);
         }
     }
 
@@ -196,19 +202,19 @@ impl Subscriber for Logger {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// Returns the microseconds since 1970, or 0 for earlier times.
+/// Returns the current time in microseconds since the Unix epoch, or 0 if the clock is earlier.
 pub fn now_micros() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
+    let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(unix_time.as_micros()).unwrap_or(i64::MAX)
 }
 
 thread_local! {
-    /// Buffer of this thread for the next line, kept to avoid allocations.
-    static LINE: Cell<String> = const { Cell::new(String::new()) };
+    /// This thread's line buffer, which is reused to avoid allocations.
+    static LINE_BUFFER: Cell<String> = const { Cell::new(String::new()) };
 }
 
-/// A larger buffer is freed after its line.
-const LINE_BYTES_KEPT: usize = 16 << 10;
+/// A line buffer that has grown beyond this size is freed instead of reused.
+const LINE_BUFFER_BYTES_MAX: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Formats an event as a line.
+//! Formats a `tracing` event as a log line.
 
 use std::fmt::{self, Write};
 
@@ -10,7 +10,7 @@ use crate::{Format, time};
 /// Suffix of fields whose value is raw JSON. The field is written under the name without the
 /// suffix.
 ///
-/// The name marks the field, and not the value, because values may come from clients.
+/// The marker is part of the name rather than the value, because values may come from clients.
 pub const JSON_SUFFIX: &str = ".json";
 
 /// Returns `text` as a JSON string, including its quotes.
@@ -33,12 +33,12 @@ pub fn json_strings<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String
     out
 }
 
-/// Appends the line of an event, including its newline.
+/// Appends the log line for an event, including its newline.
 pub(crate) fn render(
     out: &mut String,
     format: Format,
     metadata: &Metadata<'_>,
-    fields: &Fields,
+    fields: &EventFields,
     now_micros: i64,
 ) {
     match format {
@@ -48,105 +48,116 @@ pub(crate) fn render(
             out.push_str("\",\"ts\":\"");
             time::push_timestamp(out, now_micros);
             out.push_str("\",\"caller\":");
-            push_quoted(out, &caller(metadata));
+            push_quoted(out, &format_caller(metadata));
             out.push_str(",\"msg\":");
             push_quoted(out, &fields.message);
-            out.push_str(&fields.rest);
+            out.push_str(&fields.json_fields);
             out.push_str("}\n");
         }
         Format::Console => {
             time::push_timestamp(out, now_micros);
             let level = level_name(*metadata.level());
-            let caller = caller(metadata);
-            let _ = write!(out, "\t{level}\t{caller}\t{}", OneLine(&fields.message));
-            if let Some(rest) = fields.rest.strip_prefix(',') {
-                let _ = write!(out, "\t{{{rest}}}");
+            let caller = format_caller(metadata);
+            let _ = write!(out, "\t{level}\t{caller}\t{}", EscapedMessage(&fields.message));
+            if let Some(json_fields) = fields.json_fields.strip_prefix(',') {
+                let _ = write!(out, "\t{{{json_fields}}}");
             }
             out.push('\n');
         }
     }
 }
 
-/// Message and other fields of an event. `rest` contains `,"key":value` for each field.
+/// The formatted message and fields of an event.
 #[derive(Default)]
-pub(crate) struct Fields {
+pub(crate) struct EventFields {
     pub(crate) message: String,
-    pub(crate) rest: String,
+    /// Contains `,"key":value` for each field other than the message.
+    pub(crate) json_fields: String,
 }
 
-impl Fields {
-    pub(crate) fn of(event: &Event<'_>) -> Fields {
-        let mut fields = Fields::default();
+impl EventFields {
+    pub(crate) fn from_event(event: &Event<'_>) -> EventFields {
+        let mut fields = EventFields::default();
         event.record(&mut fields);
         fields
     }
 
-    fn key(&mut self, name: &str) {
-        self.rest.push(',');
-        push_quoted(&mut self.rest, name);
-        self.rest.push(':');
+    fn push_key(&mut self, name: &str) {
+        self.json_fields.push(',');
+        push_quoted(&mut self.json_fields, name);
+        self.json_fields.push(':');
     }
 
-    fn text(&mut self, name: &str, text: &str) {
+    fn push_text(&mut self, name: &str, text: &str) {
         if name == "message" {
             self.message.push_str(text);
             return;
         }
+
         match name.strip_suffix(JSON_SUFFIX) {
             Some(name) => {
-                self.key(name);
+                self.push_key(name);
                 // A newline would end the log line. Between JSON tokens, a space is equivalent.
-                let bare = text.chars().map(|c| if c == '\n' || c == '\r' { ' ' } else { c });
-                self.rest.extend(bare);
+                let single_line =
+                    text.chars().map(|c| if c == '\n' || c == '\r' { ' ' } else { c });
+                self.json_fields.extend(single_line);
             }
             None => {
-                self.key(name);
-                push_quoted(&mut self.rest, text);
+                self.push_key(name);
+                push_quoted(&mut self.json_fields, text);
             }
         }
     }
 
-    fn bare(&mut self, name: &str, value: impl fmt::Display) {
+    fn push_unquoted(&mut self, name: &str, value: impl fmt::Display) {
         if name == "message" {
             let _ = write!(self.message, "{value}");
             return;
         }
-        self.key(name);
-        let _ = write!(self.rest, "{value}");
+        self.push_key(name);
+        let _ = write!(self.json_fields, "{value}");
     }
 }
 
-impl Visit for Fields {
+impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.text(field.name(), &format!("{value:?}"));
+        self.push_text(field.name(), &format!("{value:?}"));
     }
+
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.text(field.name(), value);
+        self.push_text(field.name(), value);
     }
+
     fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        self.text(field.name(), &value.to_string());
+        self.push_text(field.name(), &value.to_string());
     }
+
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.bare(field.name(), value);
+        self.push_unquoted(field.name(), value);
     }
+
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.bare(field.name(), value);
+        self.push_unquoted(field.name(), value);
     }
+
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.bare(field.name(), value);
+        self.push_unquoted(field.name(), value);
     }
+
     fn record_i128(&mut self, field: &Field, value: i128) {
-        self.bare(field.name(), value);
+        self.push_unquoted(field.name(), value);
     }
+
     fn record_u128(&mut self, field: &Field, value: u128) {
-        self.bare(field.name(), value);
+        self.push_unquoted(field.name(), value);
     }
+
     fn record_f64(&mut self, field: &Field, value: f64) {
         if value.is_finite() {
-            self.bare(field.name(), value);
+            self.push_unquoted(field.name(), value);
         } else {
-            // JSON has no such numbers. zap writes them as strings too.
-            self.text(field.name(), &value.to_string());
+            // JSON cannot represent NaN or infinity, so write them as strings, like zap.
+            self.push_text(field.name(), &value.to_string());
         }
     }
 }
@@ -162,7 +173,7 @@ fn level_name(level: Level) -> &'static str {
 }
 
 /// Returns `dir/file.rs:line`: the last two parts of the path, without `src`.
-fn caller(metadata: &Metadata<'_>) -> String {
+fn format_caller(metadata: &Metadata<'_>) -> String {
     let Some(path) = metadata.file() else { return metadata.target().to_owned() };
     let mut parts = path.rsplit(['/', '\\']).filter(|part| *part != "src");
     let file = parts.next().unwrap_or(path);
@@ -173,15 +184,17 @@ fn caller(metadata: &Metadata<'_>) -> String {
     }
 }
 
+/// Appends `text` as a JSON string, copying runs of bytes that need no escaping in bulk.
 fn push_quoted(out: &mut String, text: &str) {
     out.push('"');
-    let mut plain = 0;
-    for (at, byte) in text.bytes().enumerate() {
+    let mut run_start = 0;
+    for (offset, byte) in text.bytes().enumerate() {
         if byte >= 0x20 && byte != b'"' && byte != b'\\' && byte != 0x7f {
             continue;
         }
-        out.push_str(&text[plain..at]);
-        plain = at + 1;
+
+        out.push_str(&text[run_start..offset]);
+        run_start = offset + 1;
         match byte {
             b'"' => out.push_str("\\\""),
             b'\\' => out.push_str("\\\\"),
@@ -193,17 +206,23 @@ fn push_quoted(out: &mut String, text: &str) {
             }
         }
     }
-    out.push_str(&text[plain..]);
+
+    out.push_str(&text[run_start..]);
     out.push('"');
 }
 
-/// Text with escaped control characters.
-struct OneLine<'a>(&'a str);
+/// Displays a message with its control characters escaped, so that it stays on one line.
+struct EscapedMessage<'a>(&'a str);
 
-impl fmt::Display for OneLine<'_> {
+impl fmt::Display for EscapedMessage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.chars().try_for_each(|c| {
-            if c.is_control() { write!(f, "{}", c.escape_default()) } else { f.write_char(c) }
-        })
+        for character in self.0.chars() {
+            if character.is_control() {
+                write!(f, "{}", character.escape_default())?;
+            } else {
+                f.write_char(character)?;
+            }
+        }
+        Ok(())
     }
 }

@@ -9,11 +9,12 @@ use mainstay_env_os::Blocking;
 use tracing::Level;
 
 use crate::Output;
-use crate::backups::{Backups, Compressor};
+use crate::backups::{Compressor, RotatedFiles};
 use crate::systemd::send_to_journal;
 
-/// Settings for the rotation of a file.
+/// Determines when a log file is rotated, and how rotated files are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Rotation=RotationPolicy
 pub struct Rotation {
     /// Maximum size of a file in bytes, at least 1. A line that would exceed it begins a new file.
     pub bytes_max: u64,
@@ -27,7 +28,7 @@ pub struct Rotation {
     pub local_time: bool,
 }
 
-/// One output.
+/// An open log destination.
 pub(crate) enum Sink {
     Writer(Box<dyn Write + Send>),
     File(LogFile),
@@ -42,12 +43,14 @@ impl Sink {
             Output::Stdout => Sink::Writer(Box::new(Blocking(io::stdout()))),
             Output::Journal => Sink::Journal,
             Output::File(path) => {
-                // With rotation etcd makes the directory. After a failure here, `open` names the
-                // path.
-                if let Some(directory) = path.parent().filter(|_| rotation.is_some()) {
+                // Upstream creates the directory only if rotation is enabled. If that fails,
+                // `LogFile::open` returns an error that includes the path.
+                if rotation.is_some()
+                    && let Some(directory) = path.parent()
+                {
                     let _ = fs::create_dir_all(directory);
                 }
-                Sink::File(LogFile::open(path, rotation, SHARED)?)
+                Sink::File(LogFile::open(path, rotation, LOG_FILE_MODE)?)
             }
         })
     }
@@ -67,19 +70,19 @@ impl Sink {
 
 /// Mode of log files, before the umask. Log collectors run as other users and must be able to read
 /// them.
-const SHARED: u32 = 0o666;
+const LOG_FILE_MODE: u32 = 0o666;
 
-/// A file that is appended to, with rotation.
+/// An append-only log file with optional rotation.
 #[derive(Debug)]
 pub struct LogFile {
     path: PathBuf,
     file: File,
-    bytes: u64,
+    file_len: u64,
     rotation: Option<Rotation>,
     mode: u32,
-    backups: Backups,
-    /// Time in the name of the last rotated file.
-    last_stamp: i64,
+    backups: RotatedFiles,
+    /// The timestamp in the name of the most recently rotated file.
+    last_stamp_micros: i64,
     /// Present only with [`Rotation::compress`].
     compressor: Option<Compressor>,
 }
@@ -89,76 +92,92 @@ impl LogFile {
     /// its mode.
     ///
     /// # Errors
-    /// The error of the operating system, with the path.
+    /// Fails if the file cannot be opened (the error contains its path), or if the compression
+    /// thread cannot be spawned.
     pub fn open(path: &Path, rotation: Option<Rotation>, mode: u32) -> io::Result<LogFile> {
-        let named = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
-        let file = append_to(path, mode).map_err(named)?;
-        let bytes = file.metadata().map_err(named)?.len();
-        let backups = Backups::of(path, rotation.is_some_and(|rotation| rotation.local_time));
-        let compresses = rotation.is_some_and(|rotation| rotation.compress);
-        let compressor = compresses.then(|| Compressor::start(backups.clone())).transpose()?;
-        let path = path.to_owned();
-        let last_stamp = i64::MIN;
-        Ok(LogFile { path, file, bytes, rotation, mode, backups, last_stamp, compressor })
+        let add_path_context =
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        let file = open_for_append(path, mode).map_err(add_path_context)?;
+        let file_len = file.metadata().map_err(add_path_context)?.len();
+
+        let backups =
+            RotatedFiles::for_log_file(path, rotation.is_some_and(|rotation| rotation.local_time));
+        let should_compress = rotation.is_some_and(|rotation| rotation.compress);
+        let compressor =
+            if should_compress { Some(Compressor::start(backups.clone())?) } else { None };
+
+        Ok(LogFile {
+            path: path.to_owned(),
+            file,
+            file_len,
+            rotation,
+            mode,
+            backups,
+            last_stamp_micros: i64::MIN,
+            compressor,
+        })
     }
 
     /// Reopens the path if another program, such as logrotate, has moved the file away.
     ///
     /// # Errors
-    /// The error of the operating system. The open file remains in use.
+    /// Fails if the path cannot be inspected or reopened. The open file then remains in use.
     pub fn reopen_if_moved(&mut self) -> io::Result<()> {
-        let there = match fs::metadata(&self.path) {
-            Ok(there) => Some((there.dev(), there.ino())),
+        let file_id_at_path = match fs::metadata(&self.path) {
+            Ok(metadata) => Some((metadata.dev(), metadata.ino())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        let own = self.file.metadata()?;
-        if there != Some((own.dev(), own.ino())) {
-            self.file = append_to(&self.path, self.mode)?;
-            self.bytes = self.file.metadata()?.len();
+
+        let open_metadata = self.file.metadata()?;
+        if file_id_at_path != Some((open_metadata.dev(), open_metadata.ino())) {
+            self.file = open_for_append(&self.path, self.mode)?;
+            self.file_len = self.file.metadata()?.len();
         }
         Ok(())
     }
 
-    /// Appends one or several lines to the file. `now_micros` is the time since 1970, for the name
-    /// of a rotated file.
+    /// Appends one or more lines, rotating the file first if they would not fit. `now_micros` is
+    /// the time since the Unix epoch, which is used to name the rotated file.
     ///
     /// # Errors
-    /// The error of the operating system. A part of the text may have been written.
+    /// Returns any I/O error from the write, in which case the data may be partly written.
     pub fn write(&mut self, line: &[u8], now_micros: i64) -> io::Result<()> {
-        let size = line.len() as u64;
+        let line_len = line.len() as u64;
         if let Some(rotation) = self.rotation
-            && self.bytes > 0
-            && self.bytes + size > rotation.bytes_max
+            && self.file_len > 0
+            && self.file_len + line_len > rotation.bytes_max
         {
             // If the rotation fails, the line is written to the current file.
             let _ = self.rotate(rotation, now_micros);
         }
+
         self.file.write_all(line)?;
-        self.bytes += size;
+        self.file_len += line_len;
         Ok(())
     }
 
     fn rotate(&mut self, rotation: Rotation, now_micros: i64) -> io::Result<()> {
-        // Two rotations within a millisecond would have the same name, so the later one gets the
-        // next free time. The time never goes back, because the newest file would then look like
-        // the oldest.
-        let mut stamp = now_micros.max(self.last_stamp.saturating_add(1000));
-        while self.backups.holds(stamp) {
-            stamp += 1000;
+        // Two rotations within a millisecond would produce the same name, so use the next free
+        // timestamp. Timestamps must never decrease, or the newest file would be pruned first.
+        let mut stamp_micros = now_micros.max(self.last_stamp_micros.saturating_add(1000));
+        while self.backups.exists_at(stamp_micros) {
+            stamp_micros += 1000;
         }
-        fs::rename(&self.path, self.backups.path(stamp))?;
-        self.last_stamp = stamp;
-        self.file = append_to(&self.path, self.mode)?;
-        self.bytes = 0;
+
+        fs::rename(&self.path, self.backups.path(stamp_micros))?;
+        self.last_stamp_micros = stamp_micros;
+        self.file = open_for_append(&self.path, self.mode)?;
+        self.file_len = 0;
+
         if let Some(compressor) = &self.compressor {
             compressor.wake();
         }
-        self.backups.drop_old(rotation, now_micros)
+        self.backups.prune(rotation, now_micros)
     }
 }
 
-fn append_to(path: &Path, mode: u32) -> io::Result<File> {
+fn open_for_append(path: &Path, mode: u32) -> io::Result<File> {
     let is_new = !path.exists();
     let file = OpenOptions::new().append(true).create(true).mode(mode).open(path)?;
     if is_new {

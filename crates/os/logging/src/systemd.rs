@@ -1,4 +1,4 @@
-//! Messages to systemd: lines for its journal, and readiness.
+//! systemd integration: journal logging and readiness notification.
 
 use std::io;
 
@@ -6,7 +6,7 @@ use libsystemd::daemon::{NotifyState, notify};
 use libsystemd::logging::{Priority, journal_send};
 use tracing::Level;
 
-/// Tells the service manager at `NOTIFY_SOCKET`, if there is one, that this program serves.
+/// Notifies the service manager at `NOTIFY_SOCKET`, if any, that this process is ready.
 pub fn notify_ready() {
     if let Err(error) = notify(false, &[NotifyState::Ready]) {
         tracing::warn!(%error, "failed to notify systemd for readiness");

@@ -1,28 +1,29 @@
-//! Formats times as text. All times are in UTC, except for names of rotated files, which may
-//! contain local time.
+//! Formats timestamps. All times are in UTC, except in the names of rotated files, which may use
+//! local time.
 
 use std::fmt::Write as _;
 
 use jiff::Timestamp;
 
-/// Appends a time in microseconds since 1970, in the form `2006-01-02T15:04:05.000000Z`.
-pub fn push_timestamp(out: &mut String, micros: i64) {
+/// Appends microseconds since the Unix epoch in the form `2006-01-02T15:04:05.000000Z`.
+pub fn push_timestamp(out: &mut String, unix_micros: i64) {
     // Writing to a String cannot fail.
-    let _ = write!(out, "{:.6}", timestamp(micros));
+    let _ = write!(out, "{:.6}", timestamp(unix_micros));
 }
 
-/// Returns the time for the name of a rotated file, in the form `2006-01-02T15-04-05.000`.
-pub(crate) fn file_stamp(micros: i64) -> String {
-    timestamp(micros).strftime("%Y-%m-%dT%H-%M-%S%.3f").to_string()
+/// Formats a timestamp for the name of a rotated file, in the form `2006-01-02T15-04-05.000`.
+pub(crate) fn file_stamp(unix_micros: i64) -> String {
+    timestamp(unix_micros).strftime("%Y-%m-%dT%H-%M-%S%.3f").to_string()
 }
 
-/// Returns by how many microseconds the machine's local time is ahead of UTC at this time.
-pub(crate) fn local_offset_micros(micros: i64) -> i64 {
-    i64::from(jiff::tz::TimeZone::system().to_offset(timestamp(micros)).seconds()) * 1_000_000
+/// Returns the local time zone's UTC offset at the given time, in microseconds.
+pub(crate) fn local_offset_micros(unix_micros: i64) -> i64 {
+    let offset = jiff::tz::TimeZone::system().to_offset(timestamp(unix_micros));
+    i64::from(offset.seconds()) * 1_000_000
 }
 
-fn timestamp(micros: i64) -> Timestamp {
-    Timestamp::from_microsecond(micros).unwrap_or(Timestamp::MAX)
+fn timestamp(unix_micros: i64) -> Timestamp {
+    Timestamp::from_microsecond(unix_micros).unwrap_or(Timestamp::MAX)
 }
 
 #[cfg(test)]
@@ -30,8 +31,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn days_fall_where_the_calendar_has_them() {
-        for (micros, text) in [
+    fn timestamp_formatting_handles_leap_years() {
+        for (unix_micros, expected) in [
             (0, "1970-01-01T00:00:00.000000Z"),
             (951_782_400_000_001, "2000-02-29T00:00:00.000001Z"),
             (1_709_251_199_999_999, "2024-02-29T23:59:59.999999Z"),
@@ -40,9 +41,10 @@ mod tests {
             (4_107_542_400_000_000, "2100-03-01T00:00:00.000000Z"),
         ] {
             let mut out = String::new();
-            push_timestamp(&mut out, micros);
-            assert_eq!(out, text);
+            push_timestamp(&mut out, unix_micros);
+            assert_eq!(out, expected);
         }
+
         assert_eq!(file_stamp(951_782_400_012_000), "2000-02-29T00-00-00.012");
     }
 }
