@@ -1,27 +1,30 @@
-//! A histogram that takes no lock.
+//! A lock-free histogram.
 //!
-//! The histogram of `prometheus-client` has a mutex. A thread that stalls within it would stop all
-//! others that record, and the scrape that should show the stall.
+//! The histogram in `prometheus-client` uses a mutex. A thread that stalled while holding it would
+//! block all other recording threads, as well as the scrape that should reveal the stall.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// A Prometheus histogram: counts per bucket, and the sum of all values.
 ///
-/// Bounds are inclusive upper bounds that grow by a constant factor, as etcd's
-/// are: `start * factor^i`.
+/// Each bucket has an inclusive upper bound. As in etcd, the bounds usually grow by a constant
+/// factor: `start * factor^i`.
 #[derive(Debug)]
 pub struct Histogram {
-    /// Upper bounds, growing; values past the last land in one more bucket.
+    /// Upper bounds in ascending order. Larger values are counted in an overflow bucket.
     bounds: Vec<f64>,
-    /// Not cumulative; the reader adds up.
+    /// The number of values in each bucket (not cumulative).
     counts: Vec<AtomicU64>,
-    /// The bits of an f64.
+    /// The sum of all values, stored as the bits of an `f64`.
     sum: AtomicU64,
 }
 
 impl Histogram {
-    /// `count` buckets, the first at `start`, each `factor` times the one before.
+    /// Creates a histogram with `count` upper bounds of the form `start * factor^i`.
+    ///
+    /// # Panics
+    /// Panics if the resulting bounds are not in ascending order.
     pub fn exponential(start: f64, factor: f64, count: usize) -> Histogram {
         let mut bounds = Vec::with_capacity(count);
         let mut bound = start;
@@ -32,9 +35,12 @@ impl Histogram {
         Histogram::with_bounds(bounds)
     }
 
-    /// Buckets with these inclusive upper bounds, which must grow.
+    /// Creates a histogram with the given inclusive upper bounds.
+    ///
+    /// # Panics
+    /// Panics if `bounds` is not in ascending order.
     pub fn with_bounds(bounds: Vec<f64>) -> Histogram {
-        assert!(bounds.is_sorted(), "bucket bounds grow");
+        assert!(bounds.is_sorted(), "bucket bounds must be in ascending order");
         let counts = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
         Histogram { bounds, counts, sum: AtomicU64::new(0f64.to_bits()) }
     }
@@ -48,22 +54,23 @@ impl Histogram {
     pub fn observe_value(&self, value: f64) {
         let bucket = self.bounds.partition_point(|bound| *bound < value);
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
-        let add = |bits| Some((f64::from_bits(bits) + value).to_bits());
-        // The closure always gives a value, so this cannot fail.
-        let _ = self.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+
+        let add_value = |bits| Some((f64::from_bits(bits) + value).to_bits());
+        // The closure always returns `Some`, so the update cannot fail.
+        let _ = self.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_value);
     }
 
-    /// The bucket bounds.
+    /// Returns the inclusive upper bounds of the buckets, in ascending order.
     pub fn bounds(&self) -> &[f64] {
         &self.bounds
     }
 
-    /// Counts per bucket, not cumulative; one more than there are bounds.
+    /// Returns the non-cumulative count of each bucket, ending with the overflow bucket.
     pub fn counts(&self) -> Vec<u64> {
         self.counts.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
-    /// The sum of all values.
+    /// Returns the sum of all recorded values.
     pub fn sum(&self) -> f64 {
         f64::from_bits(self.sum.load(Ordering::Relaxed))
     }
@@ -74,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_on_a_bound_lies_in_its_bucket() {
+    fn histogram_upper_bounds_are_inclusive() {
         let histogram = Histogram::exponential(1.0, 2.0, 3);
         for value in [0.5, 1.0, 1.5, 4.0, 4.1] {
             histogram.observe_value(value);

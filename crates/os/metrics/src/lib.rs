@@ -1,7 +1,8 @@
-//! Metrics for Prometheus, on `prometheus-client`.
+//! Prometheus metrics, built on `prometheus-client`.
 //!
-//! [`declare!`] defines metrics that threads record. A scrape makes a [`Table`], which takes those
-//! and the values that it reads from elsewhere, such as the size of the db.
+//! Start with [`declare!`], which defines metrics that any thread can update. Each scrape builds a
+//! [`Table`] from those metrics and from values read on demand, such as the database size. This
+//! crate defines no metrics of its own, and does not know how they are served.
 
 mod histogram;
 mod table;
@@ -13,8 +14,8 @@ pub use table::{Labels, Metric, Sample, Table, Type};
 
 /// Defines a struct of metrics, its `Default`, and `report`, which adds all of them to a [`Table`].
 ///
-/// Each metric has one line of comment, which is also its help text. The arguments of a histogram
-/// are those of [`Histogram::exponential`]. The caller reports the fields under `others`.
+/// Each metric needs a one-line doc comment, which becomes its help text. A histogram's arguments
+/// are passed to [`Histogram::exponential`]. Fields under `others` must be reported by the caller.
 #[macro_export]
 macro_rules! declare {
     (
@@ -42,7 +43,7 @@ macro_rules! declare {
         }
 
         impl $struct {
-            /// Adds the metrics to the table of a scrape.
+            /// Adds the current values of the declared metrics to `table`.
             $visibility fn report(&self, table: &mut $crate::Table) {
                 $(table.metric($name, $help.trim_start(), &self.$field);)*
             }

@@ -1,4 +1,4 @@
-//! The values of one scrape, and their text in the format 0.0.4.
+//! Collects the values for one scrape, and encodes them in the Prometheus text format 0.0.4.
 
 use std::fmt;
 
@@ -16,16 +16,17 @@ pub type Labels = Vec<(&'static str, String)>;
 
 /// The value of a metric for one set of labels.
 #[derive(Debug)]
+// RENAME Sample=MetricSample
 pub enum Sample {
-    /// Of a counter or a gauge.
+    /// The value of a counter or a gauge.
     Value(Labels, f64),
-    /// Of a histogram.
+    /// The buckets of a histogram.
     Buckets {
         /// Labels besides `le`.
         labels: Labels,
         /// Inclusive upper bounds.
         bounds: Vec<f64>,
-        /// Not cumulative; one more than there are bounds.
+        /// The non-cumulative count of each bucket, ending with the overflow bucket.
         counts: Vec<u64>,
         /// Sum of all values.
         sum: f64,
@@ -33,7 +34,8 @@ pub enum Sample {
 }
 
 impl Sample {
-    /// Reads a metric.
+    /// Reads the current value of `metric`.
+    // RENAME of=from_metric
     pub fn of(labels: Labels, metric: &impl Metric) -> Sample {
         metric.sample(labels)
     }
@@ -41,30 +43,35 @@ impl Sample {
     fn encode(&self, kind: Type, family: &mut MetricEncoder<'_>) -> fmt::Result {
         let (Sample::Value(labels, _) | Sample::Buckets { labels, .. }) = self;
         let mut series = family.encode_family(labels)?;
+
         match self {
             Sample::Buckets { bounds, counts, sum, .. } => {
                 let buckets: Vec<_> = bounds.iter().copied().zip(counts.iter().copied()).collect();
                 series.encode_histogram::<NoLabelSet>(*sum, counts.iter().sum(), &buckets, None)
             }
-            // Scripts compare with `1`, and the library writes that float as `1.0`.
-            Sample::Value(_, value) => match (kind, *value as u64 as f64 == *value) {
-                (Type::Counter, true) => {
-                    series.encode_counter::<NoLabelSet, _, u64>(&(*value as u64), None)
+            Sample::Value(_, value) => {
+                // Encode whole numbers as integers: scripts expect `1`, but a float prints `1.0`.
+                let integer = *value as u64;
+                let is_integer = integer as f64 == *value;
+                match kind {
+                    Type::Counter if is_integer => {
+                        series.encode_counter::<NoLabelSet, _, u64>(&integer, None)
+                    }
+                    Type::Counter => series.encode_counter::<NoLabelSet, _, u64>(value, None),
+                    _ if is_integer => series.encode_gauge(&integer),
+                    _ => series.encode_gauge(value),
                 }
-                (Type::Counter, false) => series.encode_counter::<NoLabelSet, _, u64>(value, None),
-                (_, true) => series.encode_gauge(&(*value as u64)),
-                (_, false) => series.encode_gauge(value),
-            },
+            }
         }
     }
 }
 
-/// Something that threads record in.
+/// A counter, gauge or histogram that a scrape can sample.
 pub trait Metric {
-    /// Type of its family.
+    /// The Prometheus type that is reported for this metric.
     const TYPE: Type;
 
-    /// Reads the present value.
+    /// Reads the current value and attaches `labels` to it.
     fn sample(&self, labels: Labels) -> Sample;
 }
 
@@ -94,9 +101,9 @@ impl Metric for Histogram {
     }
 }
 
-/// One metric with all its sets of labels.
+/// A named metric, with one sample for each set of labels.
 #[derive(Debug)]
-struct Family {
+struct MetricFamily {
     name: &'static str,
     help: &'static str,
     kind: Type,
@@ -105,10 +112,11 @@ struct Family {
 
 /// The metric families of one scrape.
 #[derive(Debug, Default)]
-pub struct Table(Vec<Family>);
+// RENAME Table=MetricsTable
+pub struct Table(Vec<MetricFamily>);
 
 impl Table {
-    /// Adds a family. One without samples is left out, as in Go.
+    /// Adds a metric family. A family without samples is omitted, as in the Go client.
     pub fn add(
         &mut self,
         kind: Type,
@@ -117,7 +125,7 @@ impl Table {
         samples: Vec<Sample>,
     ) {
         if !samples.is_empty() {
-            self.0.push(Family { name, help, kind, samples });
+            self.0.push(MetricFamily { name, help, kind, samples });
         }
     }
 
@@ -126,53 +134,61 @@ impl Table {
         self.add(M::TYPE, name, help, vec![metric.sample(Vec::new())]);
     }
 
-    /// Adds a counter without labels that is kept elsewhere.
+    /// Adds an unlabeled counter whose value the caller tracks.
     pub fn counter(&mut self, name: &'static str, help: &'static str, value: u64) {
         self.add(Type::Counter, name, help, vec![Sample::Value(Vec::new(), value as f64)]);
     }
 
-    /// Adds a gauge without labels that is kept elsewhere.
+    /// Adds an unlabeled gauge whose value the caller tracks.
     pub fn gauge(&mut self, name: &'static str, help: &'static str, value: f64) {
         self.add(Type::Gauge, name, help, vec![Sample::Value(Vec::new(), value)]);
     }
 
-    /// Adds a gauge that is always 1 and has its information in a label.
+    /// Adds an info metric: a gauge that is always 1 and carries its information in a label.
     pub fn info(
         &mut self,
         name: &'static str,
         help: &'static str,
         label: &'static str,
-        is: String,
+        label_value: String,
     ) {
-        self.add(Type::Gauge, name, help, vec![Sample::Value(vec![(label, is)], 1.0)]);
+        self.add(Type::Gauge, name, help, vec![Sample::Value(vec![(label, label_value)], 1.0)]);
     }
 
-    /// Returns the text of all families, sorted by name.
+    /// Encodes all families in the Prometheus text format, sorted by name.
+    // RENAME text=into_text
     pub fn text(mut self) -> String {
         self.0.sort_by_key(|family| family.name);
-        self.0.into_iter().map(Family::text).collect()
+        self.0.into_iter().map(MetricFamily::into_text).collect()
     }
 }
 
-impl Family {
-    fn text(self) -> String {
-        // The library ends each counter with `_total`, which some counters of etcd lack.
+impl MetricFamily {
+    fn into_text(self) -> String {
+        // The library appends `_total` to every counter, but some etcd counters lack that suffix.
         let name = self.name;
         let is_renamed = matches!(self.kind, Type::Counter) && !name.ends_with("_total");
+
         let mut registry = Registry::default();
         let mut text = String::new();
         registry.register_collector(Box::new(self));
-        prometheus_text::encode(&mut text, &registry).expect("a String takes all that is written");
+        prometheus_text::encode(&mut text, &registry).expect("writing to a String cannot fail");
+
         if is_renamed { text.replace(&format!("{name}_total"), name) } else { text }
     }
 }
 
-impl Collector for Family {
+impl Collector for MetricFamily {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let base = self.name.strip_suffix("_total").filter(|_| matches!(self.kind, Type::Counter));
-        let name = base.unwrap_or(self.name);
+        let base_name =
+            self.name.strip_suffix("_total").filter(|_| matches!(self.kind, Type::Counter));
+        let name = base_name.unwrap_or(self.name);
+
         let mut family = encoder.encode_descriptor(name, self.help, None, self.kind)?;
-        self.samples.iter().try_for_each(|sample| sample.encode(self.kind, &mut family))
+        for sample in &self.samples {
+            sample.encode(self.kind, &mut family)?;
+        }
+        Ok(())
     }
 }
 
@@ -181,29 +197,31 @@ mod tests {
     use super::*;
 
     crate::declare! {
-        struct Declared {
+        struct TestMetrics {
             /// First.
-            sizes: Histogram(524_288.0, 2.0, 2) = "a",
+            histogram: Histogram(524_288.0, 2.0, 2) = "a",
             /// Not a counter.
-            open: Gauge = "b_total",
+            gauge: Gauge = "b_total",
             /// Without the suffix.
-            done: Counter = "c",
+            counter: Counter = "c",
         }
         others {}
     }
 
     #[test]
-    fn names_and_labels_are_those_of_go() {
-        let declared = Declared::default();
+    fn metrics_text_format_matches_go_client() {
+        let metrics = TestMetrics::default();
         let mut table = Table::default();
         let labels = vec![("l", "x\"\\\n".to_owned())];
         table.add(Type::Counter, "z_total", "Last.", vec![Sample::Value(labels, 2.5)]);
         table.add(Type::Gauge, "none", "Empty.", Vec::new());
-        declared.sizes.observe_value(0.25);
-        declared.sizes.observe_value(3e6);
-        declared.open.set(7);
-        declared.done.inc();
-        declared.report(&mut table);
+
+        metrics.histogram.observe_value(0.25);
+        metrics.histogram.observe_value(3e6);
+        metrics.gauge.set(7);
+        metrics.counter.inc();
+        metrics.report(&mut table);
+
         let expected = r#"# HELP a First.
 # TYPE a histogram
 a_bucket{le="524288"} 1
