@@ -1,22 +1,26 @@
-//! Temporary directory of a test.
+//! Temporary directories that outlive a failed test.
 
 use std::path::Path;
 
 use tempfile::TempDir;
 
 /// Temporary directory, removed at the end of a test. After a panic it is kept for inspection.
+// RENAME Directory=TestDirectory
 pub struct Directory(TempDir);
 
 impl Directory {
     /// Creates a directory whose name contains `name`, to identify leftovers.
     ///
     /// # Panics
-    /// The file system refuses.
+    /// Panics if the directory cannot be created.
     pub fn new(name: &str) -> Directory {
-        Directory(TempDir::with_prefix(format!("mainstay-{name}-")).expect("a new directory"))
+        Directory(
+            TempDir::with_prefix(format!("mainstay-{name}-"))
+                .expect("failed to create a temporary directory"),
+        )
     }
 
-    /// Returns the path.
+    /// Returns the absolute path of the directory.
     pub fn path(&self) -> &Path {
         self.0.path()
     }

@@ -1,32 +1,34 @@
 //! Simulated hosts on one machine: a network namespace for each, joined by a bridge.
 //!
-//! A cut link behaves as in a real network: packets are lost, and no connection is refused or
-//! closed. The process that creates the hosts reaches all of them through the bridge. Only
-//! unplugged hosts are unreachable for it.
+//! A cut link behaves like a network outage: packets are dropped, and connections are neither
+//! refused nor closed. The test process reaches every host through the bridge, unless that host has
+//! been disconnected.
 
 use std::io;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Prefix of the names of all namespaces and links, followed by the process id.
-const PREFIX: &str = "mainstay-";
-/// Number of networks reserved for benchmarks (RFC 2544).
-const NETWORKS: u32 = 512;
-/// Priority of a host's rules that drop packets from others; see [`Hosts::cut`].
-const RULE_FROM: u32 = 5;
-/// Priority of the rule for a host's own addresses, which must be behind the dropping rules.
-const RULE_LOCAL: u32 = 10;
+/// Prefix of every namespace name. It is followed by the ID of the owning process.
+const NAMESPACE_PREFIX: &str = "mainstay-";
+/// Number of /24 networks in 198.18.0.0/15, the range reserved for benchmarks (RFC 2544).
+const NETWORK_COUNT: u32 = 512;
+/// Priority of the routing rules that drop packets from other hosts; see [`Hosts::cut`].
+const DROP_RULE_PRIORITY: u32 = 5;
+/// Priority of the routing rule for local addresses, which must come after the drop rules.
+const LOCAL_RULE_PRIORITY: u32 = 10;
 
-/// Reason why no hosts can be created.
+/// Error from creating or reconfiguring simulated hosts.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HostsError {
-    /// The program `ip` (package iproute2) is missing.
+    /// The `ip` tool from iproute2 is not installed.
     #[error("ip: {0}")]
+    // RENAME Missing=IpToolMissing
     Missing(io::Error),
-    /// The process may not make network namespaces.
+    /// An `ip` command failed, usually because the process may not create network namespaces.
     #[error("{command}: {output}")]
+    // RENAME Refused=CommandFailed
     Refused {
         /// The command that failed.
         command: String,
@@ -37,10 +39,11 @@ pub enum HostsError {
 
 /// Simulated hosts. Dropping them deletes their namespaces, and disconnects all processes in them.
 #[derive(Debug)]
+// RENAME Hosts=SimulatedHosts
 pub struct Hosts {
-    /// Unique part of the names: the process id and a number.
+    /// Makes namespace and link names unique: the process ID and a serial number.
     tag: String,
-    /// Number of the network in use.
+    /// Index of the /24 network that the hosts share.
     network: u32,
     count: usize,
 }
@@ -49,188 +52,209 @@ impl Hosts {
     /// Creates `count` hosts that can reach one another.
     ///
     /// # Errors
-    /// The program `ip` is missing, or the process lacks the permission.
+    /// Fails if `ip` is not installed or the process lacks the required privileges.
     pub fn new(count: usize) -> Result<Hosts, HostsError> {
-        static SERIAL: AtomicU32 = AtomicU32::new(0);
-        // Another process must not choose the network before its bridge has the address.
-        let lock = std::fs::File::open("/sys/class/net");
-        let _choosing = lock.and_then(|directory| directory.lock().map(|()| directory));
+        static NEXT_SERIAL: AtomicU32 = AtomicU32::new(0);
+
+        // Lock a directory that all processes share, so that none of them picks the same network
+        // before the bridge has claimed its address.
+        let _network_lock = std::fs::File::open("/sys/class/net")
+            .and_then(|directory| directory.lock().map(|()| directory));
         remove_leftovers()?;
         let pid = std::process::id();
-        let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
-        let network = free_network(pid.wrapping_mul(31).wrapping_add(serial))?;
-        // If a step fails, the drop removes all that exists by then.
+        let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
+        let network = find_free_network(pid.wrapping_mul(31).wrapping_add(serial))?;
+
+        // If a step fails, dropping `hosts` removes whatever has been created so far.
         let mut hosts = Hosts { tag: format!("{pid}-{serial}"), network, count: 0 };
-        let bridge = hosts.bridge();
-        ip(&["link", "add", &bridge, "type", "bridge"])?;
-        ip(&["address", "add", &format!("{}/24", hosts.address_of(1)), "dev", &bridge])?;
-        ip(&["link", "set", &bridge, "up"])?;
+        let bridge_name = hosts.bridge_name();
+        run_ip(&["link", "add", &bridge_name, "type", "bridge"])?;
+        run_ip(&[
+            "address",
+            "add",
+            &format!("{}/24", hosts.address_with_octet(1)),
+            "dev",
+            &bridge_name,
+        ])?;
+        run_ip(&["link", "set", &bridge_name, "up"])?;
+
         while hosts.count < count {
             hosts.count += 1;
-            hosts.make(hosts.count - 1)?;
+            hosts.create_host(hosts.count - 1)?;
         }
         Ok(hosts)
     }
 
-    fn make(&self, n: usize) -> Result<(), HostsError> {
-        let space = self.namespace(n);
-        let port = self.link(n);
-        let bridge = self.bridge();
-        let address = format!("{}/24", self.address(n));
-        ip(&["netns", "add", &space])?;
-        ip(&["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &space])?;
-        ip(&["link", "set", &port, "master", &bridge, "up"])?;
-        let local = RULE_LOCAL.to_string();
+    fn create_host(&self, host: usize) -> Result<(), HostsError> {
+        let namespace = self.namespace_name(host);
+        let link_name = self.link_name(host);
+        let bridge_name = self.bridge_name();
+        let address = format!("{}/24", self.address(host));
+
+        run_ip(&["netns", "add", &namespace])?;
+        run_ip(&[
+            "link", "add", &link_name, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
+        ])?;
+        run_ip(&["link", "set", &link_name, "master", &bridge_name, "up"])?;
+
+        let local_priority = LOCAL_RULE_PRIORITY.to_string();
         let steps: [&[&str]; 5] = [
             &["address", "add", &address, "dev", "eth0"],
             &["link", "set", "lo", "up"],
             &["link", "set", "eth0", "up"],
-            // Moves the local rule, so that the dropping rules can precede it.
-            &["rule", "add", "pref", &local, "lookup", "local"],
+            // Move the local rule from priority 0, so that drop rules can precede it.
+            &["rule", "add", "pref", &local_priority, "lookup", "local"],
             &["rule", "del", "pref", "0"],
         ];
-        steps.iter().try_for_each(|step| self.inside(n, step))
+        for step in steps {
+            self.run_ip_on_host(host, step)?;
+        }
+        Ok(())
     }
 
-    /// Returns the address of host `n`, from 0.
-    pub fn address(&self, n: usize) -> String {
+    /// Returns the IP address of `host`. Hosts are numbered from 0.
+    pub fn address(&self, host: usize) -> String {
         // Address 0 is the network, and 1 is the bridge.
-        self.address_of(n + 2)
+        self.address_with_octet(host + 2)
     }
 
-    /// Returns the address of the process that created the hosts, for all of them.
+    /// Returns the IP address at which the hosts can reach the test process.
     pub fn bridge_address(&self) -> String {
-        self.address_of(1)
+        self.address_with_octet(1)
     }
 
-    fn address_of(&self, last: usize) -> String {
-        format!("198.{}.{}.{last}", 18 + self.network / 256, self.network % 256)
+    fn address_with_octet(&self, last_octet: usize) -> String {
+        format!("198.{}.{}.{last_octet}", 18 + self.network / 256, self.network % 256)
     }
 
-    /// Returns a command that runs `program` on host `n`. The command's process becomes the
-    /// program's.
-    pub fn command(&self, n: usize, program: &Path) -> Command {
+    /// Returns a command that runs `program` on `host`. `ip` executes it in place, so the child's
+    /// process ID is the program's.
+    pub fn command(&self, host: usize, program: &Path) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.namespace(n)]).arg(program);
+        command.args(["netns", "exec", &self.namespace_name(host)]).arg(program);
         command
     }
 
-    /// Disconnects host `n` from all others.
+    /// Takes the link of `host` down, which also cuts it off from the test process.
     ///
     /// # Errors
-    /// The command `ip` failed.
-    pub fn disconnect(&self, n: usize) -> Result<(), HostsError> {
-        ip(&["link", "set", &self.link(n), "down"])
+    /// Fails if the `ip` command fails.
+    pub fn disconnect(&self, host: usize) -> Result<(), HostsError> {
+        run_ip(&["link", "set", &self.link_name(host), "down"])
     }
 
-    /// Connects host `n` again.
+    /// Brings the link of `host` back up after [`Hosts::disconnect`].
     ///
     /// # Errors
-    /// The command `ip` failed.
-    pub fn reconnect(&self, n: usize) -> Result<(), HostsError> {
-        ip(&["link", "set", &self.link(n), "up"])
+    /// Fails if the `ip` command fails.
+    pub fn reconnect(&self, host: usize) -> Result<(), HostsError> {
+        run_ip(&["link", "set", &self.link_name(host), "up"])
     }
 
     /// Drops all packets from host `from` to host `to`.
     ///
     /// # Errors
-    /// The command `ip` failed.
+    /// Fails if the `ip` command fails.
     pub fn cut(&self, from: usize, to: usize) -> Result<(), HostsError> {
-        let pref = RULE_FROM.to_string();
+        let priority = DROP_RULE_PRIORITY.to_string();
         let source = self.address(from);
-        self.inside(to, &["rule", "add", "pref", &pref, "from", &source, "blackhole"])
+        self.run_ip_on_host(to, &["rule", "add", "pref", &priority, "from", &source, "blackhole"])
     }
 
-    /// Ends the packet loss between all hosts.
+    /// Undoes every [`Hosts::cut`].
     ///
     /// # Errors
-    /// The command `ip` failed.
+    /// Fails if an `ip` command fails.
     pub fn heal(&self) -> Result<(), HostsError> {
-        for n in 0..self.count {
-            let pref = RULE_FROM.to_string();
-            let output = self.output_inside(n, &["rule", "show", "pref", &pref])?;
+        for host in 0..self.count {
+            let priority = DROP_RULE_PRIORITY.to_string();
+            let output = self.capture_ip_on_host(host, &["rule", "show", "pref", &priority])?;
             for _ in output.lines() {
-                self.inside(n, &["rule", "del", "pref", &pref])?;
+                self.run_ip_on_host(host, &["rule", "del", "pref", &priority])?;
             }
         }
         Ok(())
     }
 
-    fn inside(&self, n: usize, args: &[&str]) -> Result<(), HostsError> {
-        self.output_inside(n, args).map(drop)
+    fn run_ip_on_host(&self, host: usize, args: &[&str]) -> Result<(), HostsError> {
+        self.capture_ip_on_host(host, args).map(drop)
     }
 
-    fn output_inside(&self, n: usize, args: &[&str]) -> Result<String, HostsError> {
-        ip_output(&[&["-n", self.namespace(n).as_str()], args].concat())
+    fn capture_ip_on_host(&self, host: usize, args: &[&str]) -> Result<String, HostsError> {
+        capture_ip(&[&["-n", self.namespace_name(host).as_str()], args].concat())
     }
 
-    fn namespace(&self, n: usize) -> String {
-        format!("{PREFIX}{}-{n}", self.tag)
+    fn namespace_name(&self, host: usize) -> String {
+        format!("{NAMESPACE_PREFIX}{}-{host}", self.tag)
     }
 
-    // Link names have at most 15 characters.
-    fn bridge(&self) -> String {
+    // The prefixes are short because Linux limits interface names to 15 characters.
+    fn bridge_name(&self) -> String {
         format!("mb{}", self.tag)
     }
 
-    fn link(&self, n: usize) -> String {
-        format!("mp{}-{n}", self.tag)
+    fn link_name(&self, host: usize) -> String {
+        format!("mp{}-{host}", self.tag)
     }
 }
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        // The next call of [`Hosts::new`] removes leftovers.
-        for n in 0..self.count {
-            let _ = ip(&["netns", "delete", &self.namespace(n)]);
-            let _ = ip(&["link", "delete", &self.link(n)]);
+        // Errors are ignored: once this process has exited, `Hosts::new` removes its leftovers.
+        for host in 0..self.count {
+            let _ = run_ip(&["netns", "delete", &self.namespace_name(host)]);
+            let _ = run_ip(&["link", "delete", &self.link_name(host)]);
         }
-        let _ = ip(&["link", "delete", &self.bridge()]);
+        let _ = run_ip(&["link", "delete", &self.bridge_name()]);
     }
 }
 
-/// Removes the namespaces and links of killed processes.
+/// Removes namespaces and bridges whose owning process no longer exists.
 fn remove_leftovers() -> Result<(), HostsError> {
-    let gone = |tag: &str| {
+    let is_orphaned = |tag: &str| {
         let pid = tag.split('-').next().unwrap_or_default();
         !pid.is_empty() && !Path::new("/proc").join(pid).exists()
     };
-    for line in ip_output(&["netns", "list"])?.lines() {
+
+    for line in capture_ip(&["netns", "list"])?.lines() {
         let name = line.split_ascii_whitespace().next().unwrap_or_default();
-        if name.strip_prefix(PREFIX).is_some_and(gone) {
+        if name.strip_prefix(NAMESPACE_PREFIX).is_some_and(is_orphaned) {
             // Another process may remove them at the same time.
-            let _ = ip(&["netns", "delete", name]);
+            let _ = run_ip(&["netns", "delete", name]);
         }
     }
-    for line in ip_output(&["-o", "link", "show", "type", "bridge"])?.lines() {
+
+    for line in capture_ip(&["-o", "link", "show", "type", "bridge"])?.lines() {
         let name = line.split([' ', ':']).find(|word| word.starts_with("mb")).unwrap_or_default();
         let tag = name.strip_prefix("mb").filter(|tag| tag.contains('-'));
-        if tag.is_some_and(gone) {
-            let _ = ip(&["link", "delete", name]);
+        if tag.is_some_and(is_orphaned) {
+            let _ = run_ip(&["link", "delete", name]);
         }
     }
     Ok(())
 }
 
-/// Returns a network that no interface of this machine uses. The search starts at `from`.
-fn free_network(from: u32) -> Result<u32, HostsError> {
-    let taken = ip_output(&["-o", "-4", "address", "show"])?;
+/// Returns a network that no interface of this machine uses. The search starts at `search_start`.
+fn find_free_network(search_start: u32) -> Result<u32, HostsError> {
+    let used_addresses = capture_ip(&["-o", "-4", "address", "show"])?;
     let is_free = |network: &u32| {
-        let begin = format!(" 198.{}.{}.", 18 + network / 256, network % 256);
-        !taken.contains(&begin)
+        let address_prefix = format!(" 198.{}.{}.", 18 + network / 256, network % 256);
+        !used_addresses.contains(&address_prefix)
     };
-    let mut all = (0..NETWORKS).map(|n| (from % NETWORKS + n) % NETWORKS);
-    all.find(is_free).ok_or_else(|| HostsError::Refused {
+
+    let mut candidates =
+        (0..NETWORK_COUNT).map(|offset| (search_start % NETWORK_COUNT + offset) % NETWORK_COUNT);
+    candidates.find(is_free).ok_or_else(|| HostsError::Refused {
         command: "ip address".to_owned(),
         output: "all networks for tests are taken".to_owned(),
     })
 }
 
-fn ip(args: &[&str]) -> Result<(), HostsError> {
-    ip_output(args).map(drop)
+fn run_ip(args: &[&str]) -> Result<(), HostsError> {
+    capture_ip(args).map(drop)
 }
 
-fn ip_output(args: &[&str]) -> Result<String, HostsError> {
+fn capture_ip(args: &[&str]) -> Result<String, HostsError> {
     let Output { status, stdout, stderr } =
         Command::new("ip").args(args).output().map_err(HostsError::Missing)?;
     if status.success() {
@@ -246,42 +270,57 @@ fn ip_output(args: &[&str]) -> Result<String, HostsError> {
 mod tests {
     use super::*;
 
-    /// Returns whether the host `to` refuses a connection within `seconds`, which proves that it is
-    /// reachable.
-    fn reaches(hosts: &Hosts, from: usize, to: usize, seconds: u64) -> bool {
-        let connect =
-            format!("exec timeout {seconds} bash -c 'echo > /dev/tcp/{}/9'", hosts.address(to));
-        let output = hosts.command(from, Path::new("bash")).args(["-c", &connect]).output();
-        let output = output.expect("ip runs");
+    /// Returns whether host `to` refuses a connection from host `from` in time, which proves that
+    /// packets get through.
+    fn can_reach(hosts: &Hosts, from: usize, to: usize, timeout_secs: u64) -> bool {
+        let script = format!(
+            "exec timeout {timeout_secs} bash -c 'echo > /dev/tcp/{}/9'",
+            hosts.address(to)
+        );
+        let output = hosts
+            .command(from, Path::new("bash"))
+            .args(["-c", &script])
+            .output()
+            .expect("failed to run ip");
         String::from_utf8_lossy(&output.stderr).contains("refused")
     }
 
     #[test]
-    fn hosts_reach_one_another_until_they_are_cut_off() {
+    fn hosts_are_reachable_unless_cut_or_disconnected() {
         let hosts = match Hosts::new(3) {
             Ok(hosts) => hosts,
-            // The user may lack the permission.
-            Err(why) => return eprintln!("skipped: {why}"),
-        };
-        let check = |hosts: &Hosts, wanted: [bool; 3]| {
-            for ((from, to), reached) in [(0, 1), (1, 2), (2, 0)].into_iter().zip(wanted) {
-                let seconds = if reached { crate::TIMEOUT.as_secs() } else { 1 };
-                assert_eq!(reaches(hosts, from, to, seconds), reached, "{from} of {wanted:?}");
+            // Creating namespaces requires root.
+            Err(error) => {
+                eprintln!("skipped: {error}");
+                return;
             }
         };
-        check(&hosts, [true; 3]);
-        hosts.cut(0, 1).expect("root");
+        let assert_reachability = |hosts: &Hosts, expected: [bool; 3]| {
+            for ((from, to), is_reachable) in [(0, 1), (1, 2), (2, 0)].into_iter().zip(expected) {
+                let timeout_secs = if is_reachable { crate::TIMEOUT.as_secs() } else { 1 };
+                assert_eq!(
+                    can_reach(hosts, from, to, timeout_secs),
+                    is_reachable,
+                    "{from} of {expected:?}"
+                );
+            }
+        };
+        assert_reachability(&hosts, [true; 3]);
+
+        hosts.cut(0, 1).expect("ip succeeds as root");
         // A connection needs both directions.
-        check(&hosts, [false, true, true]);
-        hosts.cut(2, 0).expect("root");
-        check(&hosts, [false, true, false]);
-        hosts.heal().expect("root");
-        hosts.disconnect(2).expect("root");
-        check(&hosts, [true, false, false]);
-        hosts.reconnect(2).expect("root");
-        check(&hosts, [true; 3]);
-        let space = hosts.namespace(0);
+        assert_reachability(&hosts, [false, true, true]);
+        hosts.cut(2, 0).expect("ip succeeds as root");
+        assert_reachability(&hosts, [false, true, false]);
+
+        hosts.heal().expect("ip succeeds as root");
+        hosts.disconnect(2).expect("ip succeeds as root");
+        assert_reachability(&hosts, [true, false, false]);
+        hosts.reconnect(2).expect("ip succeeds as root");
+        assert_reachability(&hosts, [true; 3]);
+
+        let namespace = hosts.namespace_name(0);
         drop(hosts);
-        assert!(!ip_output(&["netns", "list"]).expect("root").contains(&space));
+        assert!(!capture_ip(&["netns", "list"]).expect("ip succeeds as root").contains(&namespace));
     }
 }

@@ -1,7 +1,8 @@
-//! Blocking client for well-formed requests of HTTP/1.1, on ureq.
+//! Blocking HTTP/1.1 client for well-formed requests, built on ureq.
 //!
-//! The caller opens the streams, so it chooses TLS, unix sockets and timeouts. The client uses no
-//! proxy, follows no redirect, and sends no request twice. No status is an error.
+//! The caller opens the connections and therefore controls TLS, Unix sockets and timeouts. The
+//! client does not use proxies, follow redirects or retry. Error statuses are returned as ordinary
+//! responses.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -18,27 +19,29 @@ use ureq::unversioned::transport::{
 
 use crate::wait::TIMEOUT;
 
-/// Longest body that is read. A list of 10,000 Secrets of Kubernetes has 10 MB.
+/// Maximum size of a response body. For scale, a list of 10,000 Kubernetes Secrets is 10 MB.
 const BODY_BYTES_MAX: u64 = 256 << 20;
-/// Size of each buffer of a connection. The longest path must fit.
+/// Size of a connection's input and output buffers. The longest request path must fit.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Names and values of the headers of a request.
+/// Request headers as name-value pairs.
+// RENAME Headers=HttpHeaderPairs
 pub type Headers<'a> = &'a [(&'a str, &'a str)];
 
-/// Response of a server.
+/// An HTTP response whose body has been read completely.
 #[derive(Debug)]
+// RENAME Response=TestHttpResponse
 pub struct Response {
     /// Status code, such as 200.
     pub status: u16,
     /// Headers, with names in lower case.
     pub headers: HeaderMap,
-    /// Body without its transfer encoding.
+    /// Response body, with any chunked transfer encoding removed.
     pub body: Vec<u8>,
 }
 
 impl Response {
-    /// Returns the body as text. Bytes that are no UTF-8 are replaced.
+    /// Returns the body as text, replacing invalid UTF-8.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
@@ -49,7 +52,7 @@ impl Response {
     }
 }
 
-/// Sends one request on a new TCP connection to `host:port`. Each read waits for [`TIMEOUT`].
+/// Sends one request on a new TCP connection to `host:port`, with a read timeout of [`TIMEOUT`].
 ///
 /// # Errors
 /// See [`Client::request`].
@@ -64,16 +67,21 @@ pub fn request(
 }
 
 /// Connection to a server, with or without TLS.
+// RENAME Stream=TestHttpStream
 pub trait Stream: Read + Write + Send + Sync {}
 
 impl<S: Read + Write + Send + Sync> Stream for S {}
 
-/// Client of one server. It uses a connection again until a request fails or a header ends it.
+/// HTTP client for one server. It reuses its connection until a request fails or either side sends
+/// `Connection: close`.
+// RENAME Client=TestHttpClient
 pub struct Client(Agent);
 
 impl Client {
-    /// Returns a client that calls `open` for each new connection, on the thread of the request.
-    pub fn new(open: impl Fn() -> io::Result<Box<dyn Stream>> + Send + Sync + 'static) -> Client {
+    /// Creates a client that calls `connect`, on the requesting thread, for each new connection.
+    pub fn new(
+        connect: impl Fn() -> io::Result<Box<dyn Stream>> + Send + Sync + 'static,
+    ) -> Client {
         let config = Agent::config_builder()
             .proxy(None)
             .http_status_as_error(false)
@@ -84,10 +92,10 @@ impl Client {
             .accept(AutoHeaderValue::None)
             .accept_encoding(AutoHeaderValue::None)
             .build();
-        Client(Agent::with_parts(config, Opener(Box::new(open)), NoResolver))
+        Client(Agent::with_parts(config, CallbackConnector(Box::new(connect)), NoResolver))
     }
 
-    /// Returns a client for plain TCP to `host:port`. Each read waits for `timeout`.
+    /// Creates a client that connects to `host:port` over plain TCP, with a read `timeout`.
     pub fn tcp(address: &str, timeout: Duration) -> Client {
         let address = address.to_owned();
         Client::new(move || {
@@ -97,11 +105,11 @@ impl Client {
         })
     }
 
-    /// Sends a request and reads the whole response. `Host` is `127.0.0.1` unless it is given.
+    /// Sends a request and reads the whole response. The `Host` header defaults to `127.0.0.1`.
     ///
     /// # Errors
-    /// The request is malformed, the server cannot be reached, or its response is no complete HTTP.
-    /// The request may have had its effect.
+    /// Fails if the request is malformed, the server is unreachable, or the response is invalid or
+    /// incomplete. The request may have taken effect nonetheless.
     pub fn request(
         &self,
         method: &str,
@@ -109,18 +117,23 @@ impl Client {
         headers: Headers<'_>,
         body: &[u8],
     ) -> io::Result<Response> {
-        let mut head = Request::builder().method(method).uri(format!("http://127.0.0.1{path}"));
+        let mut builder = Request::builder().method(method).uri(format!("http://127.0.0.1{path}"));
         for (name, value) in headers {
-            head = head.header(*name, *value);
+            builder = builder.header(*name, *value);
         }
+
         let response = if body.is_empty() && matches!(method, "GET" | "HEAD") {
-            self.0.run(head.body(()).map_err(io::Error::other)?)
+            self.0.run(builder.body(()).map_err(io::Error::other)?)
         } else {
-            self.0.run(head.body(body).map_err(io::Error::other)?)
+            self.0.run(builder.body(body).map_err(io::Error::other)?)
         };
+
         let (head, body) = response.map_err(ureq::Error::into_io)?.into_parts();
-        let body = body.into_with_config().limit(BODY_BYTES_MAX).read_to_vec();
-        let body = body.map_err(ureq::Error::into_io)?;
+        let body = body
+            .into_with_config()
+            .limit(BODY_BYTES_MAX)
+            .read_to_vec()
+            .map_err(ureq::Error::into_io)?;
         Ok(Response { status: head.status.as_u16(), headers: head.headers, body })
     }
 
@@ -139,7 +152,7 @@ impl Client {
     }
 }
 
-/// Looks up no name, because the [`Opener`] knows the server.
+/// Resolver that does nothing, because [`CallbackConnector`] already knows where to connect.
 #[derive(Debug)]
 struct NoResolver;
 
@@ -154,65 +167,71 @@ impl Resolver for NoResolver {
     }
 }
 
-/// Gives ureq the streams of the caller.
-struct Opener(Box<dyn Fn() -> io::Result<Box<dyn Stream>> + Send + Sync>);
+/// Opens ureq's connections with the caller's callback.
+struct CallbackConnector(Box<dyn Fn() -> io::Result<Box<dyn Stream>> + Send + Sync>);
 
-impl fmt::Debug for Opener {
+impl fmt::Debug for CallbackConnector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Opener")
     }
 }
 
-impl Connector for Opener {
-    type Out = Open;
+impl Connector for CallbackConnector {
+    type Out = StreamTransport;
 
-    fn connect(&self, _: &ConnectionDetails, _: Option<()>) -> Result<Option<Open>, ureq::Error> {
+    fn connect(
+        &self,
+        _: &ConnectionDetails,
+        _: Option<()>,
+    ) -> Result<Option<StreamTransport>, ureq::Error> {
         let buffers = LazyBuffers::new(BUFFER_BYTES, BUFFER_BYTES);
-        Ok(Some(Open { stream: (self.0)()?, buffers, unsent: Vec::new() }))
+        Ok(Some(StreamTransport { stream: (self.0)()?, buffers, pending_output: Vec::new() }))
     }
 }
 
-/// Open connection. Its only timeouts are those of the stream.
-struct Open {
+/// Adapts the caller's stream to ureq. Only the stream's own timeouts apply.
+struct StreamTransport {
     stream: Box<dyn Stream>,
     buffers: LazyBuffers,
-    unsent: Vec<u8>,
+    pending_output: Vec<u8>,
 }
 
-impl fmt::Debug for Open {
+impl fmt::Debug for StreamTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Open")
     }
 }
 
-impl Transport for Open {
+impl Transport for StreamTransport {
     fn buffers(&mut self) -> &mut dyn Buffers {
         &mut self.buffers
     }
 
     fn transmit_output(&mut self, amount: usize, _: NextTimeout) -> Result<(), ureq::Error> {
-        // A request leaves in one piece, because etcd sometimes closes the connection otherwise.
-        self.unsent.extend_from_slice(&self.buffers.output()[..amount]);
+        // Buffer the request and write it all together. Otherwise etcd sometimes closes the
+        // connection.
+        self.pending_output.extend_from_slice(&self.buffers.output()[..amount]);
         Ok(())
     }
 
     fn await_input(&mut self, _: NextTimeout) -> Result<bool, ureq::Error> {
-        if !self.unsent.is_empty() {
-            self.stream.write_all(&std::mem::take(&mut self.unsent))?;
+        if !self.pending_output.is_empty() {
+            self.stream.write_all(&std::mem::take(&mut self.pending_output))?;
             self.stream.flush()?;
         }
-        let amount = loop {
+
+        let read_len = loop {
             match self.stream.read(self.buffers.input_append_buf()) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                read => break read?,
+                result => break result?,
             }
         };
-        self.buffers.input_appended(amount);
-        Ok(amount > 0)
+        self.buffers.input_appended(read_len);
+        Ok(read_len > 0)
     }
 
     fn is_open(&mut self) -> bool {
-        // A silent new connection would hide from a test that the server closed the old one.
+        // Reconnecting silently would hide from the test that the server closed the connection.
         true
     }
 }
@@ -221,18 +240,18 @@ impl Transport for Open {
 mod tests {
     use super::*;
 
-    /// Server that gives one response to each read, and then ends the connection.
-    struct Script(std::slice::Iter<'static, &'static str>);
+    /// Fake connection that returns one canned response per read, followed by EOF.
+    struct ScriptedServer(std::slice::Iter<'static, &'static str>);
 
-    impl Read for Script {
+    impl Read for ScriptedServer {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
             self.0.next().map_or(Ok(0), |response| response.as_bytes().read(buffer))
         }
     }
 
-    impl Write for Script {
+    impl Write for ScriptedServer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            assert!(bytes.ends_with(b"\r\n\r\nbody"), "a request is one piece");
+            assert!(bytes.ends_with(b"\r\n\r\nbody"), "the request must be sent in a single write");
             Ok(bytes.len())
         }
 
@@ -242,19 +261,20 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_is_used_until_a_request_fails() {
+    fn http_client_reuses_connection_until_request_fails() {
         const RESPONSES: &[&str] = &[
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n1\r\nd\r\n0\r\n\r\n",
             "HTTP/1.1 404 Not Found\r\nContent-Length: 2\r\n\r\nno",
         ];
-        let client = Client::new(|| Ok(Box::new(Script(RESPONSES.iter()))));
-        let ask = || {
+        let client = Client::new(|| Ok(Box::new(ScriptedServer(RESPONSES.iter()))));
+        let send_request = || {
             let response = client.request("POST", "/", &[], b"body").ok()?;
             Some((response.status, response.text()))
         };
-        assert_eq!(ask(), Some((200, "abcd".to_owned())));
-        assert_eq!(ask(), Some((404, "no".to_owned())));
-        assert_eq!(ask(), None);
-        assert_eq!(ask(), Some((200, "abcd".to_owned())));
+
+        assert_eq!(send_request(), Some((200, "abcd".to_owned())));
+        assert_eq!(send_request(), Some((404, "no".to_owned())));
+        assert_eq!(send_request(), None);
+        assert_eq!(send_request(), Some((200, "abcd".to_owned())));
     }
 }

@@ -1,13 +1,16 @@
-//! Helpers that the tests of several crates share: access to optional programs and rights, free
-//! ports, hosts in network namespaces, an HTTP client, and waiting for conditions.
+//! Test helpers shared by several crates: optional tools and privileges, free ports, simulated
+//! hosts, an HTTP client, and polling for conditions.
 //!
-//! Some tests need programs of others, or rights that some machines lack. A test requests them with
-//! [`real_program`], [`tool`] or [`namespace`]. If one is missing, the test, or a part of it, does
-//! not run, and [`missing`] records its name.
+//! This crate must not depend on any other Mainstay crate, so that all of them can use it. Its
+//! modules are independent of each other; start reading with the functions in this file.
 //!
-//! The last program of `cargo test --workspace` prints these records with instructions for the
-//! installation (`xtask/tests/missing.rs`). If `MAINSTAY_REQUIRE_PEERS` is set, a missing program
-//! is a failure.
+//! Some tests need third-party binaries or privileges that not every machine has. They request
+//! them with [`real_program`], [`tool`] or [`namespace`]. If a prerequisite is unavailable, all or
+//! part of the test is skipped, and [`missing`] records its name.
+//!
+//! The last test binary of `cargo test --workspace` (`xtask/tests/missing.rs`) prints the skipped
+//! tests with installation instructions. If `MAINSTAY_REQUIRE_PEERS` is set, a missing prerequisite
+//! fails the test instead.
 
 mod directory;
 mod hosts;
@@ -33,14 +36,16 @@ pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, go_variables, is_soak};
 pub use temp_path::temp_path;
 pub use wait::{TIMEOUT, pause, pause_since, until, until_some};
 
-/// Variable that makes a missing program or right a failure, as in CI.
-const REQUIRE: &str = "MAINSTAY_REQUIRE_PEERS";
+/// Environment variable that turns a missing prerequisite into a test failure. CI sets it.
+const REQUIRE_PEERS_VARIABLE: &str = "MAINSTAY_REQUIRE_PEERS";
 
-/// Version of the real etcd that most tests compare with ours.
+/// Version of upstream etcd that most tests compare Mainstay with.
+// RENAME PEER_VERSION=UPSTREAM_TEST_VERSION
 pub const PEER_VERSION: &str = "3.5.16";
 
-/// A program of the real etcd.
+/// A binary from an upstream etcd release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME RealProgram=UpstreamBinary
 pub enum RealProgram {
     /// `etcd` 3.5.16.
     Etcd,
@@ -48,7 +53,7 @@ pub enum RealProgram {
     Etcdctl,
     /// `etcdutl` 3.5.16, from the directory of `etcdctl`.
     Etcdutl,
-    /// An `etcdutl` of 3.5 that has `check v2store`: 3.5.17 or later.
+    /// `etcdutl` 3.5.17 or a later 3.5, which supports `check v2store`.
     NewerEtcdutl,
     /// `etcdctl` 3.4.
     Etcdctl34,
@@ -57,54 +62,90 @@ pub enum RealProgram {
 }
 
 impl RealProgram {
-    /// Returns how to find a program. The parts are: the variable with a path, the program's name
-    /// if the path is that of its neighbour, the argument that prints the version, and the expected
-    /// text.
-    fn lookup(self) -> (&'static str, Option<&'static str>, &'static str, &'static str) {
+    /// Returns the environment variable that points to this binary, or to one next to it.
+    fn path_variable(self) -> &'static str {
         match self {
-            RealProgram::Etcd => ("MAINSTAY_ETCD_3516", None, "--version", PEER_VERSION),
-            RealProgram::Etcdctl => ("MAINSTAY_ETCDCTL_3516", None, "version", PEER_VERSION),
-            RealProgram::Etcdutl => {
-                ("MAINSTAY_ETCDCTL_3516", Some("etcdutl"), "version", PEER_VERSION)
-            }
-            RealProgram::NewerEtcdutl => ("MAINSTAY_ETCDUTL_35", None, "version", "3.5."),
-            RealProgram::Etcdctl34 => ("MAINSTAY_ETCDCTL_34", None, "version", "3.4."),
-            RealProgram::Etcd34 => ("MAINSTAY_ETCDCTL_34", Some("etcd"), "--version", "3.4."),
+            RealProgram::Etcd => "MAINSTAY_ETCD_3516",
+            RealProgram::Etcdctl | RealProgram::Etcdutl => "MAINSTAY_ETCDCTL_3516",
+            RealProgram::NewerEtcdutl => "MAINSTAY_ETCDUTL_35",
+            RealProgram::Etcdctl34 | RealProgram::Etcd34 => "MAINSTAY_ETCDCTL_34",
+        }
+    }
+
+    /// Returns this binary's file name if its variable points to another binary in its directory.
+    fn sibling_name(self) -> Option<&'static str> {
+        match self {
+            RealProgram::Etcdutl => Some("etcdutl"),
+            RealProgram::Etcd34 => Some("etcd"),
+            _ => None,
+        }
+    }
+
+    /// Returns the argument that makes the binary print its version.
+    fn version_arg(self) -> &'static str {
+        match self {
+            RealProgram::Etcd | RealProgram::Etcd34 => "--version",
+            _ => "version",
+        }
+    }
+
+    /// Returns the string that the first line of the version output must contain.
+    fn expected_version(self) -> &'static str {
+        match self {
+            RealProgram::Etcd | RealProgram::Etcdctl | RealProgram::Etcdutl => PEER_VERSION,
+            RealProgram::NewerEtcdutl => "3.5.",
+            RealProgram::Etcdctl34 | RealProgram::Etcd34 => "3.4.",
         }
     }
 }
 
-/// Returns the path of a program of the real etcd, or `None` after [`missing`] has recorded the
-/// test.
+/// Returns the path of an upstream binary, or records the test as skipped and returns `None`.
 ///
 /// # Panics
-/// The program has an unexpected version.
-pub fn real_program(peer: RealProgram) -> Option<PathBuf> {
-    let (variable, beside, arg, wanted) = peer.lookup();
-    let named = std::env::var_os(variable).map(PathBuf::from);
-    let path = named.map(|path| beside.map_or(path.clone(), |name| path.with_file_name(name)));
+/// Panics if the binary has an unexpected version.
+// RENAME real_program=find_upstream_binary
+pub fn real_program(binary: RealProgram) -> Option<PathBuf> {
+    // Tests call this before every command, and a version check is as slow as most commands.
+    static VERIFIED_BINARIES: Mutex<Vec<RealProgram>> = Mutex::new(Vec::new());
+
+    let variable = binary.path_variable();
+    let expected_version = binary.expected_version();
+    let path =
+        std::env::var_os(variable).map(PathBuf::from).map(|path| match binary.sibling_name() {
+            Some(name) => path.with_file_name(name),
+            None => path,
+        });
     let Some(path) = path.filter(|path| path.is_file()) else {
+        let name = binary.sibling_name().unwrap_or("real etcd");
         missing(
-            &format!("{} {wanted} ({variable})", beside.unwrap_or("real etcd")),
+            &format!("{name} {expected_version} ({variable})"),
             "eval \"$(bash .ci/peers DIRECTORY)\"",
         );
         return None;
     };
-    // Tests ask before each command, and the version costs as much time as most commands.
-    static CHECKED: Mutex<Vec<RealProgram>> = Mutex::new(Vec::new());
-    let mut checked = CHECKED.lock().unwrap_or_else(PoisonError::into_inner);
-    if checked.contains(&peer) {
+
+    let mut verified_binaries = VERIFIED_BINARIES.lock().unwrap_or_else(PoisonError::into_inner);
+    if verified_binaries.contains(&binary) {
         return Some(path);
     }
-    let told = Command::new(&path).arg(arg).env("ETCDCTL_API", "3").output();
-    let told = told.unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-    let first = String::from_utf8_lossy(&told.stdout).lines().next().unwrap_or("").to_owned();
-    assert!(first.contains(wanted), "{variable} is {first:?}, and the tests are about {wanted}");
-    checked.push(peer);
+
+    let output = Command::new(&path)
+        .arg(binary.version_arg())
+        .env("ETCDCTL_API", "3")
+        .output()
+        .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let first_line = stdout.lines().next().unwrap_or("");
+    assert!(
+        first_line.contains(expected_version),
+        "{variable} is {first_line:?}, but the tests require {expected_version}"
+    );
+    verified_binaries.push(binary);
     Some(path)
 }
 
-/// Programs that tests start: name, argument that prints the version, and Debian's packages.
+/// External tools that tests may run: the name, a harmless argument with which to probe for it, and
+/// the Debian packages that provide it.
 const TOOLS: [(&str, &str, &str); 15] = [
     ("bash", "--version", "bash"),
     ("busybox", "true", "busybox"),
@@ -123,50 +164,62 @@ const TOOLS: [(&str, &str, &str); 15] = [
     ("git", "--version", "git"),
 ];
 
-/// Returns the path of a program, or `None` after [`missing`] has recorded the test.
+/// Returns `name` as a path if that tool is installed, or records the test as skipped and returns
+/// `None`.
 ///
 /// # Panics
-/// `TOOLS` has no row for this program.
+/// Panics if the tool is not listed in `TOOLS`.
+// RENAME tool=find_tool
 pub fn tool(name: &str) -> Option<PathBuf> {
-    let known = TOOLS.iter().find(|(tool, ..)| *tool == name);
-    let (_, version, packages) = known.unwrap_or_else(|| panic!("{name} has a row in TOOLS"));
-    let works = Command::new(name).arg(version).output().is_ok_and(|told| told.status.success());
-    if works {
+    let entry = TOOLS.iter().find(|(tool_name, ..)| *tool_name == name);
+    let (_, probe_arg, packages) = entry.unwrap_or_else(|| panic!("{name} is not listed in TOOLS"));
+    let is_installed =
+        Command::new(name).arg(probe_arg).output().is_ok_and(|output| output.status.success());
+    if is_installed {
         return Some(PathBuf::from(name));
     }
+
     missing(name, &format!("apt-get install {packages}"));
     None
 }
 
-/// Returns an `unshare` command with these arguments, or `None` after [`missing`] has recorded the
-/// test. Containers are rarely allowed to create namespaces.
+/// Returns an `unshare` command with `args`. If the process may not create namespaces, as in most
+/// containers, records the test as skipped and returns `None`.
+// RENAME namespace=unshare_command
 pub fn namespace(args: &[&str]) -> Option<Command> {
-    let command = || {
+    let build_command = || {
         let mut command = Command::new("unshare");
         command.args(args);
         command
     };
-    if command().arg("true").output().is_ok_and(|told| told.status.success()) {
-        return Some(command());
+    if build_command().arg("true").output().is_ok_and(|output| output.status.success()) {
+        return Some(build_command());
     }
+
     missing("the right to make namespaces", "run the tests as root outside a container");
     None
 }
 
-/// Returns the variables of `.ci/jitter`, for a program that starts with an empty environment.
+/// Returns the environment variables set by `.ci/jitter`, for passing on to a child process whose
+/// environment is cleared.
+// RENAME jitter_variables=jitter_env_vars
 pub fn jitter_variables() -> impl Iterator<Item = (&'static str, OsString)> {
     ["LD_PRELOAD", "MAINSTAY_JITTER_MS"]
         .into_iter()
         .filter_map(|name| Some((name, std::env::var_os(name)?)))
 }
 
-/// Records that the running test, or a part of it, does not run because `what` is missing. `remedy`
-/// says how to install it.
+/// Records that all or part of the current test is skipped because `prerequisite` is missing.
+/// `remedy` explains how to obtain it.
 ///
 /// # Panics
-/// `MAINSTAY_REQUIRE_PEERS` is set.
-pub fn missing(what: &str, remedy: &str) {
-    assert!(std::env::var_os(REQUIRE).is_none(), "{what} is missing: {remedy}");
-    eprintln!("\n*** DID NOT RUN: {what} is missing: {remedy}\n");
-    skipped::add(what, remedy);
+/// Panics if `MAINSTAY_REQUIRE_PEERS` is set.
+// RENAME missing=report_missing
+pub fn missing(prerequisite: &str, remedy: &str) {
+    assert!(
+        std::env::var_os(REQUIRE_PEERS_VARIABLE).is_none(),
+        "{prerequisite} is missing: {remedy}"
+    );
+    eprintln!("\n*** DID NOT RUN: {prerequisite} is missing: {remedy}\n");
+    skipped::record_current_test(prerequisite, remedy);
 }

@@ -1,40 +1,48 @@
-//! Builds our own programs for tests.
+//! Builds the workspace's binaries for tests that run them.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Builds our `programs` into `directory` (`target/PROFILE`) unless they are up to date. `more` are
-/// additional arguments for `cargo`.
+/// Builds `binaries` into `directory` (`target/PROFILE`) unless they are up to date. `extra_args`
+/// are passed on to Cargo.
 ///
-/// The build selects the features that `cargo test --workspace` does: all that any package or test
-/// needs. With other features, cargo would compile all dependencies again.
+/// The build enables the same features as `cargo test --workspace`: the union of what all packages
+/// and tests need. With any other set, Cargo would recompile the dependencies.
 ///
 /// # Errors
-/// Cargo cannot be run, or the build fails. Cargo prints the reason.
-pub fn build(cargo: &str, directory: &Path, programs: &[&str], more: &[&str]) -> io::Result<()> {
-    let mut build = Command::new(cargo);
-    build.args(["build", "--quiet", "--locked", "--workspace"]);
-    build.args(programs.iter().flat_map(|name| ["--bin", name]));
-    // Cargo includes the features of tests only if it builds a test.
-    build.args(["--test", "raft"]).args(more);
-    // The profile `dev` has the directory `debug`.
+/// Fails if Cargo cannot be run or the build fails. Cargo prints the details.
+pub fn build(
+    cargo: &str,
+    directory: &Path,
+    binaries: &[&str],
+    extra_args: &[&str],
+) -> io::Result<()> {
+    let mut command = Command::new(cargo);
+    command.args(["build", "--quiet", "--locked", "--workspace"]);
+    command.args(binaries.iter().flat_map(|name| ["--bin", name]));
+    // Cargo enables the features of dev-dependencies only when it builds a test.
+    command.args(["--test", "raft"]).args(extra_args);
+
+    // The `dev` profile builds into `debug`; other directories are named after their profile.
     let profile = directory.file_name().filter(|name| *name != "debug");
-    build.arg("--profile").arg(profile.unwrap_or("dev".as_ref()));
-    let target = directory.parent().unwrap_or(directory);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    let status = build.env("CARGO_TARGET_DIR", target).current_dir(root).status()?;
+    command.arg("--profile").arg(profile.unwrap_or("dev".as_ref()));
+
+    let target_dir = directory.parent().unwrap_or(directory);
+    let workspace_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
+    let status =
+        command.env("CARGO_TARGET_DIR", target_dir).current_dir(workspace_root).status()?;
     if status.success() { Ok(()) } else { Err(io::Error::other("our own programs do not build")) }
 }
 
-/// Returns the directory into which this program, or the current test, was built.
+/// Returns the `target/PROFILE` directory of the running binary or test.
 ///
 /// # Errors
-/// The system does not know the path of this program.
+/// Fails if the path of the current executable cannot be determined.
 pub fn build_directory() -> io::Result<PathBuf> {
-    // A test's binary is in target/PROFILE/deps, a program in target/PROFILE.
-    let me = std::env::current_exe()?;
-    let directory = me.parent().unwrap_or(&me);
+    // Test binaries are in `target/PROFILE/deps`, other binaries in `target/PROFILE`.
+    let executable = std::env::current_exe()?;
+    let directory = executable.parent().unwrap_or(&executable);
     let directory = if directory.ends_with("deps") {
         directory.parent().unwrap_or(directory)
     } else {

@@ -1,62 +1,69 @@
-//! Free ports for servers that start a moment later.
+//! Allocates loopback ports for servers that tests are about to start.
 
 use std::net::{TcpStream, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
-/// First port. The ports are below the system's range for outgoing connections, which could
-/// otherwise take a port before its server does.
+/// Lowest port to allocate. All ports are below the ephemeral range, so that an outgoing connection
+/// cannot take one before its server binds it.
 const FIRST_PORT: u16 = 10_000;
-/// Number of ports that a process reserves at once, and number of such blocks.
-const BLOCK_PORTS: u16 = 100;
-const BLOCKS: u16 = 220;
-/// Most blocks of one process. Beyond that, the process gives up its oldest block.
+/// Processes reserve ports in blocks of this size.
+const PORTS_PER_BLOCK: u16 = 100;
+const BLOCK_COUNT: u16 = 220;
+/// Maximum number of blocks per process. Reserving another one releases the oldest.
 const RESERVED_BLOCKS_MAX: usize = 60;
 
-/// Blocks of this process. A UDP socket on the first port of a block keeps other processes away,
-/// also from the ports of a server that is being restarted.
-struct Reservation {
-    sockets: Vec<UdpSocket>,
-    unused: std::ops::Range<u16>,
+/// The port blocks that this process owns.
+///
+/// A UDP socket bound to the first port of a block acts as a lock between processes. It protects
+/// the block's TCP ports even while a server is restarting and has none of them bound.
+struct PortReservation {
+    lock_sockets: Vec<UdpSocket>,
+    unused_ports: std::ops::Range<u16>,
 }
 
-/// Returns a client port and a peer port of loopback that were free a moment ago. Other calls get
-/// other ports, also in other processes.
+/// Returns a client port and a peer port that are currently free on the loopback interface. Other
+/// callers get different ports, even in other processes.
 ///
 /// # Panics
-/// No port is free.
+/// Panics if no port is free.
 pub fn free_ports() -> (u16, u16) {
-    static RESERVED: Mutex<Reservation> = Mutex::new(Reservation::NONE);
-    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
-    (reserved.free_port(), reserved.free_port())
+    static RESERVATION: Mutex<PortReservation> = Mutex::new(PortReservation::EMPTY);
+    let mut reservation = RESERVATION.lock().unwrap_or_else(PoisonError::into_inner);
+    (reservation.allocate_port(), reservation.allocate_port())
 }
 
-impl Reservation {
-    const NONE: Reservation = Reservation { sockets: Vec::new(), unused: 0..0 };
+impl PortReservation {
+    const EMPTY: PortReservation = PortReservation { lock_sockets: Vec::new(), unused_ports: 0..0 };
 
-    fn free_port(&mut self) -> u16 {
-        for _ in 0..BLOCKS {
-            if let Some(port) = self.unused.find(|port| is_free(*port)) {
+    fn allocate_port(&mut self) -> u16 {
+        for _ in 0..BLOCK_COUNT {
+            if let Some(port) = self.unused_ports.find(|port| is_free(*port)) {
                 return port;
             }
             self.reserve_block();
         }
-        panic!("no port of loopback is free");
+        panic!("no loopback port is free");
     }
 
     fn reserve_block(&mut self) {
-        let mut firsts = (0..BLOCKS).map(|block| FIRST_PORT + block * BLOCK_PORTS);
-        let bound = |first| Some((first, UdpSocket::bind(("127.0.0.1", first)).ok()?));
-        let (first, socket) = firsts.find_map(bound).expect("a free block of ports");
-        if self.sockets.len() == RESERVED_BLOCKS_MAX {
-            self.sockets.remove(0);
+        let mut block_starts = (0..BLOCK_COUNT).map(|block| FIRST_PORT + block * PORTS_PER_BLOCK);
+        let try_lock_block =
+            |first_port| Some((first_port, UdpSocket::bind(("127.0.0.1", first_port)).ok()?));
+        let (first_port, socket) =
+            block_starts.find_map(try_lock_block).expect("all port blocks are reserved");
+
+        if self.lock_sockets.len() == RESERVED_BLOCKS_MAX {
+            self.lock_sockets.remove(0);
         }
-        self.sockets.push(socket);
-        self.unused = first..first + BLOCK_PORTS;
+        self.lock_sockets.push(socket);
+        self.unused_ports = first_port..first_port + PORTS_PER_BLOCK;
     }
 }
 
-/// Returns whether no server listens on the port. A listener would be no harmless probe: a child
-/// that another thread is starting holds a copy of it for a moment.
+/// Returns whether nothing is listening on `port`.
+///
+/// Probing with a listener would be racy: a child process that another thread is spawning inherits
+/// the socket until it calls `exec`, which would keep the port in use.
 fn is_free(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_err()
 }
@@ -66,10 +73,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_reservations_share_no_port() {
-        let mut one = Reservation::NONE;
-        let mut other = Reservation::NONE;
-        let ports = (0..150).flat_map(|_| [one.free_port(), other.free_port()]);
+    fn separate_reservations_allocate_distinct_ports() {
+        let mut first_reservation = PortReservation::EMPTY;
+        let mut second_reservation = PortReservation::EMPTY;
+        let ports = (0..150)
+            .flat_map(|_| [first_reservation.allocate_port(), second_reservation.allocate_port()]);
         assert_eq!(ports.collect::<std::collections::BTreeSet<_>>().len(), 300);
     }
 }

@@ -1,4 +1,4 @@
-//! Sends signals to processes that a test has started, without the program `kill`.
+//! Sends signals to child processes without depending on a `kill` binary.
 
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};

@@ -1,26 +1,28 @@
-//! Records of tests that did not run, kept in a file until the last test program prints them.
+//! Records skipped tests in a file, so that the last test binary can print them all.
 //!
-//! All test programs of one `cargo test` are children of one process, whose id names the file. So
-//! concurrent runs have separate files.
+//! The file is named after the ID of the parent process, which all test binaries of one
+//! `cargo test` share. Concurrent runs therefore use separate files.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
 use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
 
-/// Directory of the records in `target/PROFILE`.
+/// Subdirectory of `target/PROFILE` that holds the record files.
 const RECORDS_DIRECTORY: &str = "not-run";
 /// File with the records of the last completed run.
 const LAST_RUN_FILE: &str = "last";
 
-/// Record of a test that did not run, or only in part.
+/// A test that was skipped, entirely or in part.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SkippedTest {
-    /// Missing program or right.
+    /// The binary or privilege that was missing.
+    // RENAME what=prerequisite
     pub what: String,
-    /// Instructions to install it.
+    /// Instructions for obtaining the prerequisite.
     pub remedy: String,
-    /// Name of the test program, without cargo's hash.
+    /// Name of the test binary, without Cargo's hash suffix.
+    // RENAME program=binary
     pub program: String,
     /// Name of the test.
     pub test: String,
@@ -28,68 +30,85 @@ pub struct SkippedTest {
 
 /// Returns the records of this `cargo test`, sorted, and moves them to the file that
 /// [`last_skipped_tests`] reads.
+// RENAME skipped_tests=take_skipped_tests
 pub fn skipped_tests() -> Vec<SkippedTest> {
-    let Some(file) = file() else { return Vec::new() };
-    let text = fs::read_to_string(&file).unwrap_or_default();
-    // A run without a record has no file.
-    let _ = fs::remove_file(&file);
-    let last = file.with_file_name(LAST_RUN_FILE);
-    let written = last.parent().map_or(Ok(()), fs::create_dir_all);
-    if let Err(error) = written.and_then(|()| fs::write(&last, &text)) {
-        eprintln!("{}: {error}", last.display());
+    let Some(path) = records_path() else { return Vec::new() };
+    // The file does not exist if no test was skipped.
+    let contents = fs::read_to_string(&path).unwrap_or_default();
+    let _ = fs::remove_file(&path);
+
+    let last_run_path = path.with_file_name(LAST_RUN_FILE);
+    let write_result =
+        create_parent_directory(&last_run_path).and_then(|()| fs::write(&last_run_path, &contents));
+    if let Err(error) = write_result {
+        eprintln!("{}: {error}", last_run_path.display());
     }
-    sorted(&text)
+    parse_records(&contents)
 }
 
-/// Returns the records of the last complete `cargo test` whose programs are in `directory`
+/// Returns the records of the last complete `cargo test` whose binaries are in `directory`
 /// (`target/PROFILE`).
 ///
 /// # Errors
-/// No run has completed yet.
+/// Fails if the records cannot be read, for example because no run has completed yet.
 pub fn last_skipped_tests(directory: &Path) -> std::io::Result<Vec<SkippedTest>> {
     fs::read_to_string(directory.join(RECORDS_DIRECTORY).join(LAST_RUN_FILE))
-        .map(|text| sorted(&text))
+        .map(|contents| parse_records(&contents))
 }
 
-fn sorted(text: &str) -> Vec<SkippedTest> {
-    let mut notes: Vec<SkippedTest> = text.lines().filter_map(parse).collect();
-    notes.sort();
-    notes.dedup();
-    notes
+/// Parses a record file into a sorted list without duplicates. Incomplete lines are ignored.
+fn parse_records(contents: &str) -> Vec<SkippedTest> {
+    let mut records: Vec<SkippedTest> = contents.lines().filter_map(parse_record).collect();
+    records.sort();
+    records.dedup();
+    records
 }
 
-/// Adds a record of the running test. Each line is a single write, so that threads do not mix their
-/// lines.
-pub(crate) fn add(what: &str, remedy: &str) {
-    let test = std::thread::current().name().unwrap_or("a thread of a test").to_owned();
-    let line = format!("{what}\t{remedy}\t{}\t{test}\n", program());
-    let written = file().map(|file| {
-        if let Some(directory) = file.parent() {
-            fs::create_dir_all(directory)?;
-        }
-        OpenOptions::new().create(true).append(true).open(file)?.write_all(line.as_bytes())
-    });
-    if !matches!(written, Some(Ok(()))) {
-        eprintln!("the list of tests that did not run lacks this one: {written:?}");
+/// Records the current test as skipped.
+pub(crate) fn record_current_test(prerequisite: &str, remedy: &str) {
+    let test_name = std::thread::current().name().unwrap_or("a thread of a test").to_owned();
+    let line = format!("{prerequisite}\t{remedy}\t{}\t{test_name}\n", test_binary_name());
+
+    let write_result = records_path().map(|path| append_line(&path, &line));
+    if !matches!(write_result, Some(Ok(()))) {
+        eprintln!("the list of tests that did not run lacks this one: {write_result:?}");
     }
 }
 
-fn parse(line: &str) -> Option<SkippedTest> {
+/// Appends `line` in a single write, so that the lines of concurrent tests do not interleave.
+fn append_line(path: &Path, line: &str) -> std::io::Result<()> {
+    create_parent_directory(path)?;
+    OpenOptions::new().create(true).append(true).open(path)?.write_all(line.as_bytes())
+}
+
+fn create_parent_directory(path: &Path) -> std::io::Result<()> {
+    match path.parent() {
+        Some(directory) => fs::create_dir_all(directory),
+        None => Ok(()),
+    }
+}
+
+fn parse_record(line: &str) -> Option<SkippedTest> {
     let mut fields = line.split('\t').map(str::to_owned);
-    let mut next = || fields.next();
-    Some(SkippedTest { what: next()?, remedy: next()?, program: next()?, test: next()? })
+    let mut next_field = || fields.next();
+    Some(SkippedTest {
+        what: next_field()?,
+        remedy: next_field()?,
+        program: next_field()?,
+        test: next_field()?,
+    })
 }
 
-/// Returns `target/PROFILE/not-run/PARENT`. Test programs are in `target/PROFILE/deps`.
-fn file() -> Option<PathBuf> {
-    let program = std::env::current_exe().ok()?;
-    Some(program.parent()?.parent()?.join(RECORDS_DIRECTORY).join(parent_id().to_string()))
+/// Returns `target/PROFILE/not-run/<parent PID>`. Test binaries are in `target/PROFILE/deps`.
+fn records_path() -> Option<PathBuf> {
+    let executable = std::env::current_exe().ok()?;
+    Some(executable.parent()?.parent()?.join(RECORDS_DIRECTORY).join(parent_id().to_string()))
 }
 
-/// Returns the name of this test program, without the dash and the hash that cargo appends.
-fn program() -> String {
-    let program = std::env::current_exe().unwrap_or_default();
-    let stem = program.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+/// Returns the name of this test binary, without the hash suffix that Cargo appends.
+fn test_binary_name() -> String {
+    let executable = std::env::current_exe().unwrap_or_default();
+    let stem = executable.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     stem.rsplit_once('-').map_or(stem.clone(), |(name, _)| name.to_owned())
 }
 
@@ -98,13 +117,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_are_sorted_and_told_once() {
-        let text = "zeppelin\tbuild one\tinterop\ta::test\nairship\tbuild one\tinterop\tb::test\n";
-        let read = sorted(&text.repeat(2));
-        let whats: Vec<&str> = read.iter().map(|note| note.what.as_str()).collect();
-        assert_eq!(whats, ["airship", "zeppelin"]);
-        assert_eq!((read[1].program.as_str(), read[1].test.as_str()), ("interop", "a::test"));
-        assert_eq!(sorted("half a line\tof"), []);
-        assert_eq!(program(), "mainstay_testing");
+    fn parse_records_sorts_and_deduplicates() {
+        let contents =
+            "zeppelin\tbuild one\tinterop\ta::test\nairship\tbuild one\tinterop\tb::test\n";
+        let records = parse_records(&contents.repeat(2));
+        let prerequisites: Vec<&str> = records.iter().map(|record| record.what.as_str()).collect();
+        assert_eq!(prerequisites, ["airship", "zeppelin"]);
+        assert_eq!((records[1].program.as_str(), records[1].test.as_str()), ("interop", "a::test"));
+    }
+
+    #[test]
+    fn parse_records_ignores_incomplete_line() {
+        assert_eq!(parse_records("half a line\tof"), []);
+    }
+
+    #[test]
+    fn test_binary_name_omits_cargo_hash() {
+        assert_eq!(test_binary_name(), "mainstay_testing");
     }
 }

@@ -1,52 +1,51 @@
 //! Waits for conditions by polling.
 //!
-//! A wait checks its condition every few milliseconds. Spinning would take CPU time from the
-//! program under test, because tests run concurrently.
+//! Conditions are checked every few milliseconds. Spinning would take CPU time away from the code
+//! under test and from concurrent tests.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Timeout of every wait. The only purpose is to end a hang, so the value suffices even on a slow
-/// and busy machine.
+/// Timeout for every wait. It exists only to detect hangs, so it is long enough even for a slow,
+/// busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Shortest and longest interval between two checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(3);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(3);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// Waits until `holds` returns true. The panic's message names the condition `what`.
+/// Waits until `condition` returns true.
 ///
 /// # Panics
-/// The condition is still false after [`TIMEOUT`].
+/// Panics with `description` if the condition is still false after [`TIMEOUT`].
 #[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    until_some(what, || holds().then_some(()));
+pub fn until(description: &str, mut condition: impl FnMut() -> bool) {
+    until_some(description, || condition().then_some(()));
 }
 
-/// Waits until `look` returns a value, and returns it. The panic's message names the condition
-/// `what`.
+/// Calls `poll` repeatedly until it yields a value, and returns that value.
 ///
 /// # Panics
-/// There is no value after [`TIMEOUT`].
+/// Panics with `description` if there is still no value after [`TIMEOUT`].
 #[track_caller]
-pub fn until_some<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+pub fn until_some<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let start = Instant::now();
     loop {
-        if let Some(found) = look() {
-            return found;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        pause_since(begun);
+        assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {description}");
+        pause_since(start);
     }
 }
 
-/// Sleeps between two checks of a wait that began at `begun`. A check may be expensive, so a long
-/// wait checks less often.
-pub fn pause_since(begun: Instant) {
-    thread::sleep((begun.elapsed() / 10).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
+/// Sleeps between two polls of a wait that began at `start`. Polling can be expensive, so the
+/// interval grows with the time already spent waiting.
+// RENAME pause_since=pause_with_backoff
+pub fn pause_since(start: Instant) {
+    thread::sleep((start.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
 }
 
 /// Sleeps for a moment between two checks of a condition.
 pub fn pause() {
-    thread::sleep(POLL_INTERVAL);
+    thread::sleep(POLL_INTERVAL_MIN);
 }
