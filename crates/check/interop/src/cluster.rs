@@ -1,8 +1,8 @@
-//! Test clusters with members of Mainstay and of the real etcd.
+//! Test clusters that mix Mainstay and upstream members.
 //!
 //! [`Cluster`] owns the processes and sends requests to them. [`Load`] writes, reads and watches
-//! through all members, and checks the results. [`Relays`] relays the connections between peers,
-//! and can block them.
+//! through all members and checks the results. [`Relays`] forwards the traffic between peers and
+//! can block it. Members are identified by their index in [`Cluster::nodes`].
 
 mod implementation;
 mod load;
@@ -31,31 +31,34 @@ use crate::{Directory, missing};
 /// Number of additional hosts, for members that join later.
 const SPARE_HOSTS: usize = 2;
 
-/// Settings of a cluster.
+/// Builder for a test cluster.
 #[derive(Clone, Debug, Default)]
+// RENAME Plan=ClusterSpec
 pub struct Plan {
-    /// Part of the directory's name.
+    /// Label that appears in the name of the cluster's temporary directory.
     pub name: &'static str,
     /// Implementation of each member.
     pub implementations: Vec<Implementation>,
-    /// Replaces the binary of the implementation, until [`Node::binary`] is changed.
+    /// Initial value of [`Node::binary`], which overrides the implementation's default binary.
     pub binary: Option<PathBuf>,
-    /// Flags of every member.
+    /// Command-line flags passed to every member.
     pub flags: Vec<String>,
-    /// Additional flags of Mainstay's members.
+    /// Command-line flags passed only to Mainstay members.
+    // RENAME ours=mainstay_flags
     pub ours: Vec<String>,
-    /// Whether a [`Relays`] relays the connections between peers.
+    /// Whether peer traffic goes through [`Relays`].
     pub with_relays: bool,
-    /// Whether each member has a host of its own.
+    /// Whether each member runs in its own network namespace.
     pub on_hosts: bool,
-    /// Entries that remain in the log behind a snapshot, for slow followers; 0 is the default.
+    /// Number of log entries kept for slow followers after a snapshot, or 0 for etcd's default.
+    // RENAME catch_up=snapshot_catchup_entries
     pub catch_up: u64,
 }
 
 impl Plan {
-    /// Returns settings for members `m1`, `m2`, ... of these implementations.
-    pub fn new(name: &'static str, makes: &[Implementation]) -> Plan {
-        Plan { name, implementations: makes.to_vec(), ..Plan::default() }
+    /// Describes a cluster with one member per implementation, named `m1`, `m2` and so on.
+    pub fn new(name: &'static str, implementations: &[Implementation]) -> Plan {
+        Plan { name, implementations: implementations.to_vec(), ..Plan::default() }
     }
 
     /// Adds a flag for every member.
@@ -65,93 +68,103 @@ impl Plan {
         self
     }
 
-    /// Adds a flag for Mainstay's members.
+    /// Adds a flag that is passed only to Mainstay members.
     #[must_use]
+    // RENAME our_flag=mainstay_flag
     pub fn our_flag(mut self, flag: &str) -> Plan {
         self.ours.push(flag.to_owned());
         self
     }
 
-    /// Adds a [`Relays`] between the members.
+    /// Routes peer traffic through [`Relays`], so that links can be cut.
     #[must_use]
     pub fn with_relays(mut self) -> Plan {
         self.with_relays = true;
         self
     }
 
-    /// Gives each member a network namespace, where the machine allows it.
+    /// Runs each member in its own network namespace, which requires root.
     #[must_use]
     pub fn on_hosts(mut self) -> Plan {
         self.on_hosts = true;
         self
     }
 
-    /// Takes snapshots often, and keeps only few log entries behind them.
+    /// Makes members snapshot often and retain only a few log entries afterwards.
     #[must_use]
+    // RENAME short_logs=with_short_logs
     pub fn short_logs(mut self) -> Plan {
         self.catch_up = 10;
         self.flag("--snapshot-count=100")
     }
 
     /// Starts the cluster and waits until every member is healthy. Returns `None` when a binary is
-    /// missing, or the machine allows no hosts.
+    /// missing or network namespaces are required but unavailable.
     ///
     /// # Panics
-    /// A member ends, or is not healthy in time.
+    /// Panics if a member exits or does not become healthy in time.
     pub fn start(self) -> Option<Cluster> {
-        for make in [Implementation::Ours, Implementation::Go] {
-            if self.implementations.contains(&make) {
-                make.binary()?;
+        for implementation in [Implementation::Ours, Implementation::Go] {
+            if self.implementations.contains(&implementation) {
+                implementation.binary()?;
             }
         }
-        let hosts = match self.on_hosts {
-            true => Some(hosts(self.implementations.len() + SPARE_HOSTS)?),
-            false => None,
+
+        let hosts = if self.on_hosts {
+            Some(create_hosts(self.implementations.len() + SPARE_HOSTS)?)
+        } else {
+            None
         };
         let directory = Directory::new(self.name);
-        let wire = self.with_relays.then(Relays::new).map(Arc::new);
-        // The runtime has its own thread, because connections may close while no test waits for a
-        // reply.
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(1).enable_all().build().expect("an event loop");
+        let relays = self.with_relays.then(Relays::new).map(Arc::new);
+        // A worker thread lets connections close even while the test is not inside `block_on`.
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .expect("failed to build the Tokio runtime");
         let mut cluster = Cluster {
             nodes: Vec::new(),
             failed_go_transfers: Vec::new(),
-            relays: wire,
+            relays,
             login: None,
             hosts,
             runtime,
             plan: self,
             directory,
         };
-        for make in cluster.plan.implementations.clone() {
-            cluster.new_node(make);
+
+        for implementation in cluster.plan.implementations.clone() {
+            cluster.new_node(implementation);
         }
-        let initial = cluster.initial_cluster();
-        for n in 0..cluster.nodes.len() {
-            let mut flags = vec![initial.clone(), "--initial-cluster-state=new".to_owned()];
-            if cluster.nodes[n].implementation == Implementation::Ours {
+
+        let initial_cluster_flag = cluster.initial_cluster();
+        for member in 0..cluster.nodes.len() {
+            let mut flags =
+                vec![initial_cluster_flag.clone(), "--initial-cluster-state=new".to_owned()];
+            if cluster.nodes[member].implementation == Implementation::Ours {
                 let version = RealVersion::of_this_run().cluster_version();
                 flags.push(format!("--initial-cluster-version={version}"));
             }
-            cluster.spawn(n, &flags);
+            cluster.spawn(member, &flags);
         }
+
         cluster.wait_all_healthy();
         cluster.learn_ids();
         Some(cluster)
     }
 }
 
-/// Creates hosts for `count` members. Returns `None` after recording why this is not possible.
-fn hosts(count: usize) -> Option<Arc<Hosts>> {
+/// Creates a host for each of `count` members, or records the test as skipped and returns `None`.
+fn create_hosts(count: usize) -> Option<Arc<Hosts>> {
     match Hosts::new(count) {
         Ok(hosts) => Some(Arc::new(hosts)),
         Err(HostsError::Missing(_)) => {
             missing("ip", "apt-get install iproute2");
             None
         }
-        Err(why) => {
-            let remedy = format!("run the tests as root outside a container ({why})");
+        Err(error) => {
+            let remedy = format!("run the tests as root outside a container ({error})");
             missing("the right to make network namespaces", &remedy);
             None
         }
@@ -159,197 +172,213 @@ fn hosts(count: usize) -> Option<Arc<Hosts>> {
 }
 
 /// Running cluster, whose processes are killed on drop.
+// RENAME Cluster=ProcessCluster
 pub struct Cluster {
     /// Members in the order of their creation, including removed ones.
     pub nodes: Vec<Node>,
-    /// Relays between the members.
+    /// Relays for peer traffic, if the cluster was started with them.
     pub relays: Option<Arc<Relays>>,
     /// Credentials for the requests of [`Cluster::query`].
     pub login: Option<Login>,
-    /// Times of leadership transfers that etcd gave up. Its leader drops all proposals meanwhile.
+    /// Periods in which an upstream leader tried and failed to transfer leadership. It drops all
+    /// proposals while a transfer is pending.
+    // RENAME failed_go_transfers=failed_upstream_transfers
     failed_go_transfers: Vec<std::ops::Range<Instant>>,
     hosts: Option<Arc<Hosts>>,
     runtime: tokio::runtime::Runtime,
     plan: Plan,
-    /// Last field, so that the processes end before their data is removed.
+    /// Declared last, so that the processes are killed before their data is removed.
     directory: Directory,
 }
 
 impl Cluster {
-    /// Creates a member that is neither started nor part of the cluster.
-    pub fn new_node(&mut self, make: Implementation) -> usize {
-        let n = self.nodes.len();
-        let name = format!("m{}", n + 1);
-        let dir = self.directory.path().join(format!("{name}.etcd"));
-        // A member that does not run yet does not hold its ports, so the system may return them
-        // again.
-        let of = |node: &Node| [node.client_port, node.peer_port, node.advertised_peer_port];
-        let mut taken: BTreeSet<u16> = self.nodes.iter().flat_map(of).collect();
+    /// Creates a member and returns its index. The member is not started or added to the cluster.
+    pub fn new_node(&mut self, implementation: Implementation) -> usize {
+        let member = self.nodes.len();
+        let name = format!("m{}", member + 1);
+        let data_dir = self.directory.path().join(format!("{name}.etcd"));
+
+        // A member that has not started yet has not bound its ports, so they could be handed out
+        // a second time.
+        let node_ports =
+            |node: &Node| [node.client_port, node.peer_port, node.advertised_peer_port];
+        let mut used_ports: BTreeSet<u16> = self.nodes.iter().flat_map(node_ports).collect();
         let mut node = loop {
-            let node = Node::new(&name, make, dir.clone(), self.plan.flags.clone());
-            if of(&node).iter().all(|port| !taken.contains(port)) {
+            let node = Node::new(&name, implementation, data_dir.clone(), self.plan.flags.clone());
+            if node_ports(&node).iter().all(|port| !used_ports.contains(port)) {
                 break node;
             }
         };
-        taken.extend(of(&node));
-        node.catch_up = self.plan.catch_up;
+        used_ports.extend(node_ports(&node));
+
+        node.snapshot_catchup_entries = self.plan.catch_up;
         node.binary = self.plan.binary.clone();
-        node.ours = self.plan.ours.clone();
+        node.mainstay_flags = self.plan.ours.clone();
         if let Some(hosts) = &self.hosts {
-            node.on(hosts, n);
+            node.assign_host(hosts, member);
         }
-        if let Some(wire) = &self.relays {
-            node.advertised_peer_port = wire.start_relay(n, node.peer_port, &taken);
+        if let Some(relays) = &self.relays {
+            node.advertised_peer_port = relays.start_relay(member, node.peer_port, &used_ports);
         }
+
         self.nodes.push(node);
-        n
+        member
     }
 
-    /// Returns the directory of the cluster.
+    /// Returns the temporary directory that holds the members' data and logs.
     pub fn directory(&self) -> &std::path::Path {
         self.directory.path()
     }
 
-    /// Returns `--initial-cluster` with all members that were not removed.
+    /// Returns an `--initial-cluster` flag that lists every entry of [`Cluster::nodes`].
     pub fn initial_cluster(&self) -> String {
-        let pair = |node: &Node| format!("{}={}", node.name, node.peer_url());
-        let pairs: Vec<String> = self.nodes.iter().map(pair).collect();
-        format!("--initial-cluster={}", pairs.join(","))
+        let format_peer = |node: &Node| format!("{}={}", node.name, node.peer_url());
+        let peers: Vec<String> = self.nodes.iter().map(format_peer).collect();
+        format!("--initial-cluster={}", peers.join(","))
     }
 
-    /// Starts member `n` with additional flags.
+    /// Starts `member` with additional flags.
     ///
     /// # Panics
-    /// The member runs already, or its binary is missing.
-    pub fn spawn(&mut self, n: usize, flags: &[String]) {
-        self.nodes[n].spawn(flags).expect("the binary was there a moment ago");
-        if let (Some(wire), Some(pid)) = (&self.relays, self.nodes[n].pid()) {
-            wire.record_process(n, pid);
+    /// Panics if the member is already running or its binary is missing.
+    pub fn spawn(&mut self, member: usize, flags: &[String]) {
+        self.nodes[member].spawn(flags).expect("the binary existed when the cluster started");
+        if let (Some(relays), Some(pid)) = (&self.relays, self.nodes[member].pid()) {
+            relays.record_process(member, pid);
         }
     }
 
-    /// Blocks all data from `from` to `to`.
+    /// Blocks traffic from member `from` to member `to`, in that direction only.
     ///
     /// # Panics
-    /// The plan has neither wires nor hosts.
+    /// Panics if the cluster has neither relays nor simulated hosts.
     pub fn cut(&self, from: usize, to: usize) {
         match (&self.relays, &self.hosts) {
-            (Some(wire), _) => wire.cut(from, to),
-            (None, Some(hosts)) => hosts.cut(from, to).expect("it made the hosts"),
-            (None, None) => panic!("nothing lies between the members"),
+            (Some(relays), _) => relays.cut(from, to),
+            (None, Some(hosts)) => hosts.cut(from, to).expect("failed to add the drop rule"),
+            (None, None) => panic!("cutting a link requires relays or simulated hosts"),
         }
     }
 
-    /// Blocks all data between the members of `some` and those of `others`, in both directions.
+    /// Blocks all traffic between two groups of members, in both directions.
     ///
     /// # Panics
-    /// As in [`Cluster::cut`].
-    pub fn partition(&self, some: &[usize], others: &[usize]) {
-        for (a, b) in some.iter().flat_map(|a| others.iter().map(move |b| (*a, *b))) {
-            self.cut(a, b);
-            self.cut(b, a);
+    /// Panics under the same conditions as [`Cluster::cut`].
+    pub fn partition(&self, group: &[usize], other_group: &[usize]) {
+        for &member in group {
+            for &peer in other_group {
+                self.cut(member, peer);
+                self.cut(peer, member);
+            }
         }
     }
 
-    /// Ends all blocks.
+    /// Restores every link that was cut.
     ///
     /// # Panics
-    /// The hosts no longer exist.
+    /// Panics if the simulated hosts no longer exist.
     pub fn heal(&self) {
-        if let Some(wire) = &self.relays {
-            wire.heal();
+        if let Some(relays) = &self.relays {
+            relays.heal();
         }
         if let Some(hosts) = &self.hosts {
-            hosts.heal().expect("it made the hosts");
+            hosts.heal().expect("failed to remove the drop rules");
         }
     }
 
-    /// Restarts member `n` on its data, and waits until it is healthy.
+    /// Restarts `member` with its existing data and waits until it is healthy.
     ///
     /// # Panics
-    /// As in [`Cluster::wait_healthy`].
-    pub fn restart(&mut self, n: usize) {
-        self.spawn(n, &[]);
-        self.wait_healthy(n);
+    /// Panics under the same conditions as [`Cluster::wait_healthy`].
+    pub fn restart(&mut self, member: usize) {
+        self.spawn(member, &[]);
+        self.wait_healthy(member);
     }
 
-    /// Sends SIGTERM, waits for the end, and returns the time it took.
+    /// Stops `member` with SIGTERM and returns how long it took to exit.
     ///
     /// # Panics
-    /// The member does not end.
-    pub fn stop(&mut self, n: usize) -> Duration {
-        let begun = Instant::now();
-        self.nodes[n].signal(Signal::TERM);
-        self.nodes[n].wait_end();
-        begun.elapsed()
+    /// Panics if the member does not exit in time.
+    pub fn stop(&mut self, member: usize) -> Duration {
+        let start = Instant::now();
+        self.nodes[member].signal(Signal::TERM);
+        self.nodes[member].wait_for_exit();
+        start.elapsed()
     }
 
-    /// Waits until member `n` has ended by itself, and returns its exit status.
+    /// Waits for `member` to exit on its own and returns its exit status.
     ///
     /// # Panics
-    /// The member does not end in time.
-    pub fn wait_ended(&mut self, n: usize) -> std::process::ExitStatus {
-        let what = format!("member {} ends by itself", n + 1);
-        self.eventually(&what, |cluster| cluster.nodes[n].ended())
+    /// Panics if the member does not exit in time.
+    // RENAME wait_ended=wait_for_exit
+    pub fn wait_ended(&mut self, member: usize) -> std::process::ExitStatus {
+        let description = format!("member {} exits on its own", member + 1);
+        self.eventually(&description, |cluster| cluster.nodes[member].ended())
     }
 
-    /// Waits until `look` returns a value.
+    /// Calls `poll` repeatedly until it returns a value.
     ///
     /// # Panics
-    /// There is no value in time. The message has the members' last log lines.
+    /// Panics on timeout, with `description` and the last log lines of every member.
     pub fn eventually<T>(
         &mut self,
-        what: &str,
-        mut look: impl FnMut(&mut Cluster) -> Option<T>,
+        description: &str,
+        mut poll: impl FnMut(&mut Cluster) -> Option<T>,
     ) -> T {
-        let begun = Instant::now();
+        let start = Instant::now();
         loop {
-            if let Some(answer) = look(self) {
-                return answer;
+            if let Some(value) = poll(self) {
+                return value;
             }
-            if begun.elapsed() > TIMEOUT {
-                let tails: Vec<String> = (self.nodes.iter())
+
+            if start.elapsed() > TIMEOUT {
+                let log_tails: Vec<String> = self
+                    .nodes
+                    .iter()
                     .map(|node| {
                         format!("--- {} {:?}\n{}", node.name, node.implementation, node.log_tail())
                     })
                     .collect();
-                panic!("not within {TIMEOUT:?}: {what}\n{}", tails.join("\n"));
+                panic!("not within {TIMEOUT:?}: {description}\n{}", log_tails.join("\n"));
             }
-            // A look may start a program, so a long wait looks less often.
-            let pause = (begun.elapsed() / 8).min(Duration::from_millis(250));
+
+            // Each poll may spawn a process, so back off as the wait gets longer.
+            let pause = (start.elapsed() / 8).min(Duration::from_millis(250));
             std::thread::sleep(pause + Duration::from_millis(10));
         }
     }
 
-    /// Waits until member `n` replies to a linearizable read.
+    /// Waits until `member` replies to a linearizable read.
     ///
     /// # Panics
-    /// The member ends, or is not healthy in time.
-    pub fn wait_healthy(&mut self, n: usize) {
-        self.eventually(&format!("member {} is healthy", n + 1), |cluster| {
-            let node = &mut cluster.nodes[n];
+    /// Panics if the member exits or does not become healthy in time.
+    pub fn wait_healthy(&mut self, member: usize) {
+        self.eventually(&format!("member {} is healthy", member + 1), |cluster| {
+            let node = &mut cluster.nodes[member];
             if let Some(status) = node.ended() {
                 let name = &node.name;
-                let make = node.implementation;
-                panic!("{name} ({make:?}) ended with {status}:\n{}", node.log_tail());
+                let implementation = node.implementation;
+                panic!("{name} ({implementation:?}) exited with {status}:\n{}", node.log_tail());
             }
-            cluster.linearizable(n).ok()
+            cluster.linearizable(member).ok()
         });
     }
 
     /// Waits until every running member is healthy.
     ///
     /// # Panics
-    /// As in [`Cluster::wait_healthy`].
+    /// Panics under the same conditions as [`Cluster::wait_healthy`].
     pub fn wait_all_healthy(&mut self) {
-        for n in self.running() {
-            self.wait_healthy(n);
+        for member in self.running() {
+            self.wait_healthy(member);
         }
     }
 
-    /// Returns the members that run and are not paused.
+    /// Returns the indexes of the members that are running and not paused.
+    // RENAME running=running_members
     pub fn running(&self) -> Vec<usize> {
-        let works = |n: &usize| self.nodes[*n].runs() && !self.nodes[*n].paused();
-        (0..self.nodes.len()).filter(works).collect()
+        let is_active =
+            |member: &usize| self.nodes[*member].runs() && !self.nodes[*member].paused();
+        (0..self.nodes.len()).filter(is_active).collect()
     }
 }

@@ -1,69 +1,69 @@
-//! Crash tests: starts a member repeatedly, and ends it with SIGKILL.
+//! Crash tests, which repeatedly start a member and kill it with SIGKILL.
 
 use crate::{Figures, Load, Start};
 
 /// Number of concurrent writers.
 const WRITERS: usize = 16;
 
-/// Data directory whose member is started, put under load and killed. The next start checks the
-/// data.
+/// Repeatedly starts a member on one data directory, puts it under load and kills it. The data is
+/// verified after each restart.
 pub struct CrashLoop {
-    start: Start,
+    spec: Start,
     load: Load,
-    figures: Figures,
+    stats: Figures,
     runtime: tokio::runtime::Runtime,
 }
 
 impl CrashLoop {
-    /// Returns a crash test with the member of `start`. Equal seeds give equal loads.
+    /// Creates a crash loop for the member described by `spec`. The seed determines the load.
     ///
     /// # Panics
-    /// The system refuses an event loop.
-    pub fn new(seed: u64, start: Start) -> CrashLoop {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        CrashLoop {
-            start,
-            load: Load::new(seed, WRITERS),
-            figures: Figures::default(),
-            runtime: runtime.expect("an event loop"),
-        }
+    /// Panics if the Tokio runtime cannot be built.
+    pub fn new(seed: u64, spec: Start) -> CrashLoop {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("failed to build the Tokio runtime");
+        CrashLoop { spec, load: Load::new(seed, WRITERS), stats: Figures::default(), runtime }
     }
 
     /// Starts the member, checks the data of earlier runs, and kills the member after `count` more
     /// acknowledged operations.
     ///
     /// # Errors
-    /// A check has failed.
+    /// Fails if the member is unreachable or its data fails verification.
     ///
     /// # Panics
-    /// The member does not start, or its binary is missing.
+    /// Panics if the member does not start or its binary is missing.
     pub fn run_and_kill(&mut self, count: usize) -> anyhow::Result<()> {
-        let member = self.start.run().expect("the binary is there");
+        let member = self.spec.run().expect("the etcd binary exists");
         let endpoint = member.endpoint();
-        let CrashLoop { load, figures, runtime, .. } = self;
+        let CrashLoop { load, stats, runtime, .. } = self;
         runtime.block_on(async {
-            figures.add(load.verify(&endpoint).await?);
+            stats.add(load.verify(&endpoint).await?);
             load.run(&endpoint, count, || member.kill()).await?;
             Ok(())
         })
     }
 
-    /// Checks the data of the last run, and ends the member with SIGTERM.
+    /// Starts the member once more, verifies the last run and stops the member with SIGTERM.
     ///
     /// # Errors
-    /// A check has failed.
+    /// Fails if the member is unreachable or its data fails verification.
     ///
     /// # Panics
-    /// As in [`CrashLoop::run_and_kill`].
+    /// Panics under the same conditions as [`CrashLoop::run_and_kill`].
     pub fn check_and_stop(&mut self) -> anyhow::Result<()> {
-        let member = self.start.run().expect("the binary is there");
-        self.figures.add(self.runtime.block_on(self.load.verify(&member.endpoint()))?);
+        let member = self.spec.run().expect("the etcd binary exists");
+        let run_stats = self.runtime.block_on(self.load.verify(&member.endpoint()))?;
+        self.stats.add(run_stats);
         member.stop();
         Ok(())
     }
 
-    /// Returns the sums over all checked runs.
+    /// Returns the statistics summed over all verified runs.
+    // RENAME figures=stats
     pub fn figures(&self) -> Figures {
-        self.figures
+        self.stats
     }
 }

@@ -1,9 +1,9 @@
-//! Fake kubelet for a simulated host: starts the pods in the directory of static manifests, and
-//! ends those that are removed from it.
+//! Fake kubelet that runs the static pods of a simulated host.
 //!
-//! The parser supports only the YAML that kubeadm writes. Each container runs as a process of this
-//! machine, with directories of the host in place of mounts. Mainstay's programs are found in the
-//! `PATH`, as in an image.
+//! It starts a pod when its manifest appears, and stops it when the manifest changes or disappears.
+//! Each container runs as a local process, with mount paths in its command rewritten to host
+//! directories. Mainstay's binaries are on the `PATH`, as in the container image. The manifest
+//! parser supports only the subset of YAML that kubeadm writes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,42 +16,49 @@ use std::time::{Duration, Instant};
 use crate::our_program;
 use crate::signal::{self, Signal};
 
-/// Interval at which the directory is read.
-const TICK: Duration = Duration::from_millis(20);
-/// Shortest time between two starts of a container that keeps ending.
+/// How often the manifest directory is scanned.
+const SCAN_INTERVAL: Duration = Duration::from_millis(20);
+/// Minimum time between two starts of a container that keeps exiting.
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
-/// Directory of a host's static manifests.
-const MANIFESTS: &str = "etc/kubernetes/manifests";
+/// Directory of the static pod manifests, relative to the host's root.
+const MANIFEST_DIRECTORY: &str = "etc/kubernetes/manifests";
 
-/// Running fake kubelet, whose containers end when it is dropped.
+/// Handle to a fake kubelet. Dropping it kills all of its containers.
+// RENAME Kubelet=FakeKubelet
 pub struct Kubelet {
-    quit: Option<Sender<()>>,
+    /// Dropped to make the thread exit.
+    stop_sender: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
     directory: PathBuf,
 }
 
 impl Kubelet {
-    /// Watches `ROOT/etc/kubernetes/manifests`. Logs and the list of running containers are in
-    /// `directory`, which is created.
+    /// Starts watching `<root>/etc/kubernetes/manifests`. The containers' logs and PID files are
+    /// written to `directory`, which is created if necessary.
     ///
     /// # Panics
-    /// The directory cannot be created.
+    /// Panics if the directory cannot be created.
     pub fn start(root: &Path, directory: &Path) -> Kubelet {
-        fs::create_dir_all(directory.join("running")).expect("a directory");
-        let (quit, quits) = channel();
-        let host = Host {
+        fs::create_dir_all(directory.join("running")).expect("failed to create the PID directory");
+
+        let (stop_sender, stop_receiver) = channel();
+        let supervisor = PodSupervisor {
             root: root.to_owned(),
             directory: directory.to_owned(),
             pods: BTreeMap::new(),
-            ending: Vec::new(),
+            terminating: Vec::new(),
         };
-        let thread = std::thread::spawn(move || host.run(&quits));
-        Kubelet { quit: Some(quit), thread: Some(thread), directory: directory.to_owned() }
+        let thread = std::thread::spawn(move || supervisor.run(&stop_receiver));
+        Kubelet {
+            stop_sender: Some(stop_sender),
+            thread: Some(thread),
+            directory: directory.to_owned(),
+        }
     }
 
-    /// Returns the process id of a running container.
+    /// Returns the process ID of a running container.
     pub fn pid(&self, container: &str) -> Option<u32> {
-        fs::read_to_string(self.running().join(container)).ok()?.trim().parse().ok()
+        fs::read_to_string(self.pid_directory().join(container)).ok()?.trim().parse().ok()
     }
 
     /// Returns the output of a container.
@@ -63,238 +70,290 @@ impl Kubelet {
     /// with the containers that run here. Returns its path.
     ///
     /// # Panics
-    /// The program cannot be written.
+    /// Panics if the script cannot be written.
+    // RENAME crictl=write_fake_crictl
     pub fn crictl(&self) -> PathBuf {
         let script = format!(
             "#!/bin/sh\nname='*'\nfor word; do case $word in\n\
              io.kubernetes.container.name=*) name=${{word#*=}} ;;\nesac; done\n\
              cd '{}' || exit 1\nfor file in $name; do\n\
              [ ! -e \"$file\" ] || cat \"$file\" 2>/dev/null || true\ndone\n",
-            self.running().display()
+            self.pid_directory().display()
         );
         program(&self.directory.join("crictl"), &script)
     }
 
-    fn running(&self) -> PathBuf {
+    fn pid_directory(&self) -> PathBuf {
         self.directory.join("running")
     }
 }
 
 impl Drop for Kubelet {
     fn drop(&mut self) {
-        self.quit.take();
+        self.stop_sender.take();
         if let Some(thread) = self.thread.take() {
-            // A panic of the thread was already reported.
+            // If the thread panicked, the panic hook has already printed the message.
             let _ = thread.join();
         }
     }
 }
 
-/// Writes an executable script.
+/// Writes `script` to an executable file and returns its path.
 ///
 /// # Panics
-/// The file system refuses.
+/// Panics if the file cannot be written.
+// RENAME program=write_executable_script
 pub fn program(path: &Path, script: &str) -> PathBuf {
     use std::os::unix::fs::PermissionsExt as _;
-    fs::write(path, script).expect("a file");
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("its mode");
+    fs::write(path, script).expect("failed to write the script");
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755))
+        .expect("failed to make the script executable");
     path.to_owned()
 }
 
-/// Process of a container.
-struct Running {
+/// The local process that stands in for a container.
+struct ContainerProcess {
     name: String,
     child: Child,
-    started: Instant,
+    started_at: Instant,
 }
 
-impl Running {
-    fn lives(&mut self) -> bool {
+impl ContainerProcess {
+    fn is_alive(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 }
 
-/// State of the kubelet's thread.
-struct Host {
-    root: PathBuf,
-    directory: PathBuf,
-    /// Text and processes of each manifest, by file name.
-    pods: BTreeMap<String, (String, Vec<Running>)>,
-    /// Processes that have received SIGTERM.
-    ending: Vec<Running>,
+struct RunningPod {
+    /// Contents of the manifest from which the pod was started.
+    manifest: String,
+    processes: Vec<ContainerProcess>,
 }
 
-impl Host {
-    fn run(mut self, quits: &Receiver<()>) {
-        while let Err(RecvTimeoutError::Timeout) = quits.recv_timeout(TICK) {
-            self.tick();
+/// State of the kubelet's thread.
+struct PodSupervisor {
+    root: PathBuf,
+    directory: PathBuf,
+    /// Running pods, keyed by the file name of their manifest.
+    pods: BTreeMap<String, RunningPod>,
+    /// Processes that have received SIGTERM.
+    terminating: Vec<ContainerProcess>,
+}
+
+impl PodSupervisor {
+    fn run(mut self, stop_receiver: &Receiver<()>) {
+        while let Err(RecvTimeoutError::Timeout) = stop_receiver.recv_timeout(SCAN_INTERVAL) {
+            self.reconcile();
         }
-        for mut running in std::mem::take(&mut self.pods).into_values().flat_map(|(_, all)| all) {
-            let _ = running.child.kill();
-            let _ = running.child.wait();
-        }
-        for running in &mut self.ending {
-            let _ = running.child.kill();
-            let _ = running.child.wait();
+
+        let pod_processes = self.pods.into_values().flat_map(|pod| pod.processes);
+        for mut process in pod_processes.chain(self.terminating) {
+            let _ = process.child.kill();
+            let _ = process.child.wait();
         }
     }
 
-    /// Starts and ends containers, so that they match the manifests.
-    fn tick(&mut self) {
-        let wanted = manifests(&self.root.join(MANIFESTS));
-        let gone: Vec<String> = self
+    /// Starts and stops containers so that they match the manifests.
+    fn reconcile(&mut self) {
+        let manifests = read_manifests(&self.root.join(MANIFEST_DIRECTORY));
+        self.terminate_outdated_pods(&manifests);
+        self.reap_terminated_containers();
+        for (name, manifest) in manifests {
+            self.start_missing_containers(name, manifest);
+        }
+    }
+
+    /// Sends SIGTERM to the containers of every pod whose manifest has changed or was removed.
+    fn terminate_outdated_pods(&mut self, manifests: &BTreeMap<String, String>) {
+        let outdated_names: Vec<String> = self
             .pods
             .iter()
-            .filter(|(name, (text, _))| wanted.get(*name) != Some(text))
+            .filter(|(name, pod)| manifests.get(*name) != Some(&pod.manifest))
             .map(|(name, _)| name.clone())
             .collect();
-        for name in gone {
-            let (_, containers) = self.pods.remove(&name).expect("it was listed just now");
-            for mut running in containers {
-                // The id of a process that has ended may belong to another one.
-                if running.lives() {
-                    signal::send(running.child.id(), Signal::TERM);
+
+        for name in outdated_names {
+            let pod = self.pods.remove(&name).expect("the name came from this map");
+            for mut process in pod.processes {
+                // The PID of a process that has exited may have been reused.
+                if process.is_alive() {
+                    signal::send(process.child.id(), Signal::TERM);
                 }
-                self.ending.push(running);
+                self.terminating.push(process);
             }
-        }
-        let running = self.directory.join("running");
-        self.ending.retain_mut(|ended| {
-            let lives = ended.lives();
-            if !lives {
-                let _ = fs::remove_file(running.join(&ended.name));
-            }
-            lives
-        });
-        for (name, text) in wanted {
-            let pod = Pod::read(&text);
-            // Wait until an earlier container of this name has ended.
-            let busy = |c: &Container| self.ending.iter().any(|ended| ended.name == c.name);
-            if !self.pods.contains_key(&name) && pod.containers.iter().any(busy) {
-                continue;
-            }
-            let mut all = self.pods.remove(&name).map_or_else(Vec::new, |(_, all)| all);
-            all.retain_mut(|container| {
-                container.lives() || container.started.elapsed() < RESTART_INTERVAL
-            });
-            for container in &pod.containers {
-                if !all.iter().any(|running| running.name == container.name) {
-                    all.push(self.start(container, &pod.directories));
-                }
-            }
-            self.pods.insert(name, (text, all));
         }
     }
 
-    fn start(&self, container: &Container, directories: &BTreeMap<String, String>) -> Running {
+    fn reap_terminated_containers(&mut self) {
+        let pid_directory = self.directory.join("running");
+        self.terminating.retain_mut(|process| {
+            let is_alive = process.is_alive();
+            if !is_alive {
+                let _ = fs::remove_file(pid_directory.join(&process.name));
+            }
+            is_alive
+        });
+    }
+
+    fn start_missing_containers(&mut self, name: String, manifest: String) {
+        let pod = PodManifest::parse(&manifest);
+
+        // A new pod has to wait until earlier containers with the same names have exited.
+        let is_terminating = |container: &ContainerSpec| {
+            self.terminating.iter().any(|process| process.name == container.name)
+        };
+        if !self.pods.contains_key(&name) && pod.containers.iter().any(is_terminating) {
+            return;
+        }
+
+        // Keeping an exited process in the list delays its restart.
+        let mut processes = self.pods.remove(&name).map_or_else(Vec::new, |pod| pod.processes);
+        processes.retain_mut(|process| {
+            process.is_alive() || process.started_at.elapsed() < RESTART_INTERVAL
+        });
+
+        for container in &pod.containers {
+            if !processes.iter().any(|process| process.name == container.name) {
+                processes.push(self.spawn_container(container, &pod.host_paths));
+            }
+        }
+        self.pods.insert(name, RunningPod { manifest, processes });
+    }
+
+    fn spawn_container(
+        &self,
+        container: &ContainerSpec,
+        host_paths: &BTreeMap<String, String>,
+    ) -> ContainerProcess {
         let mounts: Vec<(String, String)> = container
             .mounts
             .iter()
             .filter_map(|(path, volume)| {
-                let directory = directories.get(volume)?;
+                let directory = host_paths.get(volume)?;
                 Some((path.clone(), format!("{}{directory}", self.root.display())))
             })
             .collect();
-        let mut words = container.command.iter().map(|word| mapped(word, &mounts));
-        let programs =
-            our_program("etcd").parent().expect("a program lies in a directory").to_owned();
-        let search = std::env::var("PATH").unwrap_or_default();
-        let log = self.directory.join(format!("{}.log", container.name));
-        let log = fs::OpenOptions::new().create(true).append(true).open(log).expect("a log");
-        let mut first = words.next().expect("a command");
-        if programs.join(&first).is_file() {
-            first = programs.join(&first).display().to_string();
+        let mut args = container.command.iter().map(|arg| rewrite_mount_paths(arg, &mounts));
+
+        let binary_directory =
+            our_program("etcd").parent().expect("the binary has a parent directory").to_owned();
+        let search_path = std::env::var("PATH").unwrap_or_default();
+        let log_path = self.directory.join(format!("{}.log", container.name));
+        let log_file = fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(log_path)
+            .expect("failed to open the container log");
+
+        let mut executable = args.next().expect("the container has a command");
+        if binary_directory.join(&executable).is_file() {
+            executable = binary_directory.join(&executable).display().to_string();
         }
-        let child = Command::new(&first)
-            .args(words)
-            .env("PATH", format!("{}:{search}", programs.display()))
+        let child = Command::new(&executable)
+            .args(args)
+            .env("PATH", format!("{}:{search_path}", binary_directory.display()))
             .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a log"))
-            .stderr(log)
-            .spawn();
-        let child = child.unwrap_or_else(|e| panic!("{first}: {e}"));
-        let file = self.directory.join("running").join(&container.name);
-        fs::write(file, format!("{}\n", child.id())).expect("a file");
-        Running { name: container.name.clone(), child, started: Instant::now() }
+            .stdout(log_file.try_clone().expect("failed to duplicate the log file handle"))
+            .stderr(log_file)
+            .spawn()
+            .unwrap_or_else(|e| panic!("{executable}: {e}"));
+
+        let pid_file = self.directory.join("running").join(&container.name);
+        fs::write(pid_file, format!("{}\n", child.id())).expect("failed to write the PID file");
+        ContainerProcess { name: container.name.clone(), child, started_at: Instant::now() }
     }
 }
 
-/// Reads the manifests by name. A file that disappears meanwhile is skipped.
-fn manifests(directory: &Path) -> BTreeMap<String, String> {
+/// Reads all manifests, keyed by file name. Files that disappear during the scan are skipped.
+fn read_manifests(directory: &Path) -> BTreeMap<String, String> {
     let files = fs::read_dir(directory).into_iter().flatten().flatten();
-    let named = files.map(|file| (file.file_name().to_string_lossy().into_owned(), file.path()));
-    named
+    files
+        .map(|file| (file.file_name().to_string_lossy().into_owned(), file.path()))
         .filter(|(name, _)| name.ends_with(".yaml") && !name.starts_with('.'))
         .filter_map(|(name, path)| Some((name, fs::read_to_string(path).ok()?)))
         .collect()
 }
 
 #[derive(Debug, Default)]
-struct Container {
+struct ContainerSpec {
     name: String,
     command: Vec<String>,
-    /// Mounts: path in the container, and name of the volume.
+    /// Pairs of mount path and volume name.
     mounts: Vec<(String, String)>,
 }
 
 #[derive(Debug, Default)]
-struct Pod {
-    containers: Vec<Container>,
-    /// Path on the host for each volume's name.
-    directories: BTreeMap<String, String>,
+struct PodManifest {
+    containers: Vec<ContainerSpec>,
+    /// Host path of each volume, keyed by volume name.
+    host_paths: BTreeMap<String, String>,
 }
 
-impl Pod {
-    fn read(text: &str) -> Pod {
-        let mut pod = Pod::default();
-        let mut part = "";
-        let mut list = "";
+impl PodManifest {
+    /// Extracts the containers and volumes, relying on kubeadm's exact indentation.
+    fn parse(yaml: &str) -> PodManifest {
+        let mut pod = PodManifest::default();
+        let mut spec_key = "";
+        let mut container_key = "";
         let mut path = "";
-        let mut block = false;
-        for line in text.lines() {
-            let inner = line.strip_prefix("    ").filter(|rest| !rest.starts_with(' '));
-            if let Some(rest) = line
+        let mut in_block_scalar = false;
+
+        for line in yaml.lines() {
+            let spec_line = line
                 .strip_prefix("  ")
-                .filter(|rest| rest.starts_with(|c: char| c.is_ascii_lowercase()))
-            {
-                (part, list, block) = (rest, "", false);
-            } else if part == "containers:" {
+                .filter(|rest| rest.starts_with(|c: char| c.is_ascii_lowercase()));
+            let container_line = line.strip_prefix("    ").filter(|rest| !rest.starts_with(' '));
+
+            if let Some(key) = spec_line {
+                spec_key = key;
+                container_key = "";
+                in_block_scalar = false;
+            } else if spec_key == "containers:" {
                 if let Some(name) = line.strip_prefix("  - name: ") {
                     pod.containers
-                        .push(Container { name: name.to_owned(), ..Container::default() });
-                    (list, block) = ("", false);
+                        .push(ContainerSpec { name: name.to_owned(), ..ContainerSpec::default() });
+                    container_key = "";
+                    in_block_scalar = false;
                     continue;
                 }
+
                 let Some(container) = pod.containers.last_mut() else { continue };
-                match inner.map(|rest| rest.strip_prefix("- ").ok_or(rest)) {
-                    Some(Ok("|")) if list == "command:" => {
-                        block = true;
+                // `Ok` is a list item, `Err` is a key, and `None` is a line at another depth.
+                match container_line.map(|rest| rest.strip_prefix("- ").ok_or(rest)) {
+                    Some(Ok("|")) if container_key == "command:" => {
+                        in_block_scalar = true;
                         container.command.push(String::new());
                     }
-                    Some(Ok(word)) if list == "command:" => container.command.push(word.to_owned()),
-                    Some(Ok(item)) if list == "volumeMounts:" => {
+                    Some(Ok(arg)) if container_key == "command:" => {
+                        container.command.push(arg.to_owned())
+                    }
+                    Some(Ok(item)) if container_key == "volumeMounts:" => {
                         path = item.strip_prefix("mountPath: ").unwrap_or_default();
                     }
                     Some(Ok(_)) => {}
-                    Some(Err(key)) => (list, block) = (key, false),
-                    None if block => {
-                        let word = container.command.last_mut().expect("the block's own");
-                        word.push_str(line.strip_prefix("      ").unwrap_or_default());
-                        word.push('\n');
+                    Some(Err(key)) => {
+                        container_key = key;
+                        in_block_scalar = false;
+                    }
+                    None if in_block_scalar => {
+                        let arg = container.command.last_mut().expect("`|` added an argument");
+                        arg.push_str(line.strip_prefix("      ").unwrap_or_default());
+                        arg.push('\n');
                     }
                     None => {
-                        if let Some(name) =
-                            line.strip_prefix("      name: ").filter(|_| list == "volumeMounts:")
+                        if let Some(name) = line
+                            .strip_prefix("      name: ")
+                            .filter(|_| container_key == "volumeMounts:")
                         {
                             container.mounts.push((path.to_owned(), name.to_owned()));
                         }
                     }
                 }
-            } else if part == "volumes:" {
-                if let Some(host) = line.strip_prefix("      path: ") {
-                    path = host;
+            } else if spec_key == "volumes:" {
+                if let Some(host_path) = line.strip_prefix("      path: ") {
+                    path = host_path;
                 } else if let Some(name) = line.strip_prefix("    name: ") {
-                    pod.directories.insert(name.to_owned(), path.to_owned());
+                    pod.host_paths.insert(name.to_owned(), path.to_owned());
                 }
             }
         }
@@ -302,40 +361,49 @@ impl Pod {
     }
 }
 
-/// Replaces the paths of mounts by the host's directories.
-fn mapped(text: &str, mounts: &[(String, String)]) -> String {
-    let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    let mut out = String::new();
-    let mut rest = text;
-    while let Some(c) = rest.chars().next() {
-        let whole =
-            |path: &str| rest.strip_prefix(path).is_some_and(|after| !after.starts_with(is_name));
-        let mount = mounts.iter().find(|(path, _)| whole(path));
-        if let Some((path, host)) = mount.filter(|_| !out.ends_with(is_name)) {
-            out.push_str(host);
-            rest = &rest[path.len()..];
+/// Replaces each mount path in `text` with its host directory, matching only whole components.
+fn rewrite_mount_paths(text: &str, mounts: &[(String, String)]) -> String {
+    let is_name_char =
+        |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
+    let mut output = String::new();
+    let mut remaining_text = text;
+
+    while let Some(character) = remaining_text.chars().next() {
+        let starts_with_path = |path: &str| {
+            remaining_text
+                .strip_prefix(path)
+                .is_some_and(|suffix| !suffix.starts_with(is_name_char))
+        };
+        let mount = mounts.iter().find(|(path, _)| starts_with_path(path));
+        if let Some((path, host_path)) = mount.filter(|_| !output.ends_with(is_name_char)) {
+            output.push_str(host_path);
+            remaining_text = &remaining_text[path.len()..];
         } else {
-            out.push(c);
-            rest = &rest[c.len_utf8()..];
+            output.push(character);
+            remaining_text = &remaining_text[character.len_utf8()..];
         }
     }
-    out
+    output
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Pod, mapped};
+    use super::{PodManifest, rewrite_mount_paths};
 
     #[test]
-    fn manifests_are_read_as_they_are_shipped() {
-        let pod = Pod::read(include_str!("../../../../deploy/kubeadm-etcd.yaml"));
+    fn pod_manifest_parses_shipped_kubeadm_manifest() {
+        let pod = PodManifest::parse(include_str!("../../../../deploy/kubeadm-etcd.yaml"));
         let etcd = &pod.containers[0];
         assert_eq!((pod.containers.len(), etcd.name.as_str()), (1, "etcd"));
         assert_eq!(etcd.command[0], "etcd");
-        assert!(etcd.command.iter().skip(1).all(|word| word.starts_with("--")), "{etcd:?}");
+        assert!(etcd.command.iter().skip(1).all(|arg| arg.starts_with("--")), "{etcd:?}");
         assert_eq!(etcd.mounts[0], ("/var/lib/etcd".to_owned(), "etcd-data".to_owned()));
-        assert_eq!(pod.directories["etcd-data"], "/var/lib/etcd");
-        let pod = Pod::read(include_str!("../../../../deploy/restore-etcd-pod.yaml"));
+        assert_eq!(pod.host_paths["etcd-data"], "/var/lib/etcd");
+    }
+
+    #[test]
+    fn pod_manifest_parses_block_scalar_in_restore_manifest() {
+        let pod = PodManifest::parse(include_str!("../../../../deploy/restore-etcd-pod.yaml"));
         let command = &pod.containers[0].command;
         assert_eq!(command[..2], ["/bin/sh", "-c"]);
         assert!(command[2].starts_with("set -eu\n") && command[2].ends_with("peer.key\n"));
@@ -343,11 +411,11 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_paths_are_mapped() {
+    fn rewrite_mount_paths_matches_only_whole_components() {
         let mounts =
             [("/a".to_owned(), "/host/a".to_owned()), ("/a-b".to_owned(), "/c".to_owned())];
         assert_eq!(
-            mapped("--x=/a /a/y /a-b/z /ab q/a", &mounts),
+            rewrite_mount_paths("--x=/a /a/y /a-b/z /ab q/a", &mounts),
             "--x=/host/a /host/a/y /c/z /ab q/a"
         );
     }

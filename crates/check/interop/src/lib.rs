@@ -1,8 +1,12 @@
-//! Tests of Mainstay against the real etcd and real clients, and helpers for them: processes,
-//! ports, directories.
+//! Harness for testing Mainstay's binaries against upstream etcd and third-party clients.
 //!
-//! The crate `mainstay-testing` finds the real programs, and records the tests that did not run
-//! without them.
+//! Members run as child processes. The harness must not rely on their internals, so that the same
+//! test can run against either implementation. `mainstay-testing` locates the upstream binaries
+//! and records the tests that were skipped because one is missing.
+//!
+//! Start reading at [`Start`], which launches a single member. [`cluster`] runs mixed clusters, and
+//! [`differential`] compares the two implementations on random operations. The tests themselves
+//! are in `tests/interop`.
 
 pub mod cluster;
 mod crash_loop;
@@ -30,22 +34,27 @@ pub use mainstay_testing::{
 pub use member::{Kind, Member, Start};
 pub use process::InteractiveProcess;
 
-/// Returns the path of our own program `name`, which is built first if it is not up to date. If
-/// `MAINSTAY_OURS` names a directory, the program in this directory is used unchanged, for long
-/// runs of a release.
+/// Returns the path of the Mainstay binary `name`, building it first if it is out of date.
+///
+/// If `MAINSTAY_OURS` names a directory, the binary is taken from there and nothing is built. This
+/// allows long test runs against a release.
 ///
 /// # Panics
-/// The build fails.
+/// Panics if the build fails.
+// RENAME our_program=mainstay_binary
 pub fn our_program(name: &str) -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    static BUILD_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+
     if let Some(directory) = std::env::var_os("MAINSTAY_OURS") {
         return PathBuf::from(directory).join(name);
     }
-    let directory = BUILT.get_or_init(|| {
-        let directory = own_programs::build_directory().expect("a running test has a path");
-        let programs = ["etcd", "etcdctl", "etcdutl", "mainstay-operator", "xtask"];
-        own_programs::build(env!("CARGO"), &directory, &programs, &[])
-            .expect("our own programs build");
+
+    let directory = BUILD_DIRECTORY.get_or_init(|| {
+        let directory =
+            own_programs::build_directory().expect("the path of the test binary is known");
+        let binaries = ["etcd", "etcdctl", "etcdutl", "mainstay-operator", "xtask"];
+        own_programs::build(env!("CARGO"), &directory, &binaries, &[])
+            .expect("Mainstay's binaries should build");
         directory
     });
     directory.join(name)

@@ -1,15 +1,15 @@
-//! Load on a single member, and the check of its data after a restart.
+//! Generates load on a single member and verifies its data after a restart.
 //!
 //! Several writers, a watcher and a reader run until the member is killed or enough operations are
 //! acknowledged ([`Load::run`]). Afterwards [`Load::verify`] reads the whole history since the last
 //! check from the restarted member, and checks that
 //!
-//! * each acknowledged operation is there exactly once and completely, with its revision, value,
-//!   version, creation and lease;
-//! * each operation without a reply is there completely or not at all;
+//! * each acknowledged operation appears exactly once and in full, with the right revision, value,
+//!   version, create revision and lease;
+//! * each unacknowledged operation appears either in full or not at all;
 //! * there are no other changes, and no revision is missing;
-//! * the results of watcher and reader match the history;
-//! * leases and the compaction are as acknowledged.
+//! * what the watcher and the reader saw matches the history;
+//! * the leases and the compact revision are as acknowledged.
 
 pub(crate) mod model;
 pub(crate) mod observe;
@@ -25,33 +25,35 @@ use mainstay_types::SplitMix64;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, LocalSet};
 
-use model::State;
-use observe::{Observed, read, watch};
+use model::WriterState;
+use observe::{Observations, run_reader, run_watcher};
 use writer::Writer;
 
 pub use verify::Figures;
 
-/// Prefix of all keys of the load.
+/// Prefix of every key that the load writes.
+// RENAME PREFIX=LOAD_KEY_PREFIX
 pub const PREFIX: &str = "load/";
-/// Number of writers that share a connection.
 const WRITERS_PER_CONNECTION: usize = 4;
 
-/// Writers with their state, over all runs of a member.
+/// Workload for a single member, which tracks the expected data across restarts.
+// RENAME Load=DurabilityLoad
 pub struct Load {
     writers: Vec<Writer>,
-    numbers: SplitMix64,
+    rng: SplitMix64,
     /// Revision up to which the history was checked.
-    verified: i64,
+    verified_revision: i64,
     /// State of the writers at the start of the last run.
-    initial_states: Vec<State>,
-    /// Highest acknowledged compaction.
-    compacted: i64,
+    initial_states: Vec<WriterState>,
+    /// Revision of the latest acknowledged compaction.
+    compact_revision: i64,
     /// Results of the watcher and the reader since the last check.
-    seen: Observed,
+    observations: Observations,
 }
 
-/// Summary of a run.
+/// Operation counts of one call to [`Load::run`].
 #[derive(Clone, Copy, Debug)]
+// RENAME RunSummary=LoadRunSummary
 pub struct RunSummary {
     /// Number of acknowledged operations.
     pub acknowledged: usize,
@@ -59,116 +61,136 @@ pub struct RunSummary {
     pub unanswered: usize,
 }
 
-/// Connects, or returns the reason of the failure.
 async fn connect(endpoint: &str) -> anyhow::Result<Client> {
     Client::connect(endpoint, &crate::patient::options()).await.map_err(anyhow::Error::from)
 }
 
 /// Counters that the writers update and the run waits for.
 #[derive(Default)]
-struct Progress {
+struct WriterProgress {
     acknowledged: Cell<usize>,
-    writing: Cell<usize>,
-    quit: Cell<bool>,
-    progressed: Notify,
+    active_writers: Cell<usize>,
+    should_stop: Cell<bool>,
+    changed: Notify,
 }
 
 impl Load {
-    /// Returns a load with `writers` writers. Equal seeds give equal operations.
-    pub fn new(seed: u64, writers: usize) -> Load {
+    /// Creates a load with `writer_count` writers. The same seed yields the same operations.
+    pub fn new(seed: u64, writer_count: usize) -> Load {
         Load {
-            writers: (0..writers).map(|n| Writer::new(n, seed)).collect(),
-            numbers: SplitMix64::new(!seed),
-            verified: 1,
-            initial_states: vec![State::default(); writers],
-            compacted: 0,
-            seen: Observed::default(),
+            writers: (0..writer_count).map(|index| Writer::new(index, seed)).collect(),
+            rng: SplitMix64::new(!seed),
+            verified_revision: 1,
+            initial_states: vec![WriterState::default(); writer_count],
+            compact_revision: 0,
+            observations: Observations::default(),
         }
     }
 
     /// Returns the revision up to which the history was checked.
+    // RENAME verified=verified_revision
     pub fn verified(&self) -> i64 {
-        self.verified
+        self.verified_revision
     }
 
-    /// Writes to `endpoint` until `count` operations are acknowledged, then calls `end`, which may
-    /// kill the member, and waits for the last replies. Ends earlier if all writers fail.
+    /// Writes to `endpoint` until `count` operations are acknowledged or every writer has failed.
+    /// Then calls `on_finish`, which may kill the member, and waits for the outstanding replies.
     ///
     /// # Errors
-    /// Connecting fails.
+    /// Fails if the member is unreachable.
     ///
     /// # Panics
-    /// A writer panics.
+    /// Panics if a writer panics.
     pub async fn run(
         &mut self,
         endpoint: &str,
         count: usize,
-        end: impl FnOnce(),
+        on_finish: impl FnOnce(),
     ) -> anyhow::Result<RunSummary> {
         let mut clients = Vec::new();
         for _ in 0..self.writers.len().div_ceil(WRITERS_PER_CONNECTION) + 1 {
             clients.push(connect(endpoint).await?);
         }
-        let observers = clients.pop().expect("one more than the writers need");
-        let progress = Rc::new(Progress::default());
-        progress.writing.set(self.writers.len());
-        let local = LocalSet::new();
-        let mut writing = JoinSet::new();
+        let observer_client = clients.pop().expect("there is one extra connection");
+
+        let progress = Rc::new(WriterProgress::default());
+        progress.active_writers.set(self.writers.len());
+        let local_set = LocalSet::new();
+        let mut writer_tasks = JoinSet::new();
         for writer in std::mem::take(&mut self.writers) {
-            let client = clients[writer.number / WRITERS_PER_CONNECTION].clone();
-            writing.spawn_local_on(write(writer, client, Rc::clone(&progress)), &local);
+            let client = clients[writer.index / WRITERS_PER_CONNECTION].clone();
+            writer_tasks
+                .spawn_local_on(run_writer(writer, client, Rc::clone(&progress)), &local_set);
         }
-        let seen = Rc::new(RefCell::new(Observed::default()));
-        let at = format!("{PREFIX}{:03}/", self.numbers.below(writing.len() as u64));
-        let looking = [
-            local.spawn_local(watch(observers.clone(), self.verified + 1, Rc::clone(&seen))),
-            local.spawn_local(read(observers.clone(), at, Rc::clone(&seen))),
+
+        let observations = Rc::new(RefCell::new(Observations::default()));
+        let read_prefix = format!("{PREFIX}{:03}/", self.rng.below(writer_tasks.len() as u64));
+        let observer_tasks = [
+            local_set.spawn_local(run_watcher(
+                observer_client.clone(),
+                self.verified_revision + 1,
+                Rc::clone(&observations),
+            )),
+            local_set.spawn_local(run_reader(
+                observer_client.clone(),
+                read_prefix,
+                Rc::clone(&observations),
+            )),
         ];
-        let compact = self.compaction();
-        let compacting = local.spawn_local(compact_to(observers, compact));
-        let writers = local.run_until(async {
-            while progress.acknowledged.get() < count && progress.writing.get() > 0 {
-                progress.progressed.notified().await;
+        let compaction_target = self.pick_compact_revision();
+        let compaction_task = local_set.spawn_local(compact_to(observer_client, compaction_target));
+
+        let workload = local_set.run_until(async {
+            while progress.acknowledged.get() < count && progress.active_writers.get() > 0 {
+                progress.changed.notified().await;
             }
-            end();
-            progress.quit.set(true);
-            let writers = writing.join_all().await;
-            looking.iter().for_each(tokio::task::JoinHandle::abort);
-            let compacted = compacting.await.expect("does not panic");
-            self.compacted = self.compacted.max(compacted);
+            on_finish();
+            progress.should_stop.set(true);
+
+            let writers = writer_tasks.join_all().await;
+            for task in &observer_tasks {
+                task.abort();
+            }
+            let compact_revision = compaction_task.await.expect("the compaction task panicked");
+            self.compact_revision = self.compact_revision.max(compact_revision);
             writers
         });
-        self.writers = writers.await;
-        self.writers.sort_by_key(|writer| writer.number);
-        self.seen = seen.take();
-        let answered = |sent: &&writer::Sent| sent.acknowledged.is_some();
-        let sent = || self.writers.iter().flat_map(|writer| &writer.sent);
+        self.writers = workload.await;
+        self.writers.sort_by_key(|writer| writer.index);
+        self.observations = observations.take();
+
+        let sent_ops = self.writers.iter().flat_map(|writer| &writer.sent_ops);
         Ok(RunSummary {
-            acknowledged: sent().filter(answered).count(),
-            unanswered: sent().filter(|sent| !answered(sent)).count(),
+            acknowledged: sent_ops.clone().filter(|op| op.revision.is_some()).count(),
+            unanswered: sent_ops.filter(|op| op.revision.is_none()).count(),
         })
     }
 
-    /// Returns a revision for a compaction during the run, in about half of the runs. Only checked
-    /// revisions are compacted.
-    fn compaction(&mut self) -> Option<i64> {
-        let to = self.verified - self.numbers.below(50) as i64;
-        let wants = self.numbers.below(2) == 0;
-        (wants && to > self.compacted.max(1)).then_some(to)
+    /// Picks a revision to compact during the run, in about half of all runs. Only history that has
+    /// already been verified is compacted.
+    fn pick_compact_revision(&mut self) -> Option<i64> {
+        let revision = self.verified_revision - self.rng.below(50) as i64;
+        let should_compact = self.rng.below(2) == 0;
+        (should_compact && revision > self.compact_revision.max(1)).then_some(revision)
     }
 }
 
-async fn write(mut writer: Writer, client: Client, progress: Rc<Progress>) -> Writer {
-    while !progress.quit.get() && writer.step(&client).await {
+async fn run_writer(mut writer: Writer, client: Client, progress: Rc<WriterProgress>) -> Writer {
+    while !progress.should_stop.get() {
+        let is_acknowledged = writer.send_next_op(&client).await;
+        if !is_acknowledged {
+            break;
+        }
         progress.acknowledged.set(progress.acknowledged.get() + 1);
-        progress.progressed.notify_one();
+        progress.changed.notify_one();
     }
-    progress.writing.set(progress.writing.get() - 1);
-    progress.progressed.notify_one();
+
+    progress.active_writers.set(progress.active_writers.get() - 1);
+    progress.changed.notify_one();
     writer
 }
 
-/// Compacts, and returns the revision once it is acknowledged; 0 without an acknowledgement.
+/// Compacts to `revision`, if any. Returns the revision if acknowledged, and 0 otherwise.
 async fn compact_to(client: Client, revision: Option<i64>) -> i64 {
     let Some(revision) = revision else { return 0 };
     let request = pb::CompactionRequest { revision, physical: false };

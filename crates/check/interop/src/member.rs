@@ -1,5 +1,6 @@
-//! Starts and stops a single etcd: Mainstay or the real one.
+//! Starts and stops a single-member cluster of either Mainstay or upstream etcd.
 
+use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -11,32 +12,47 @@ use crate::cluster::Implementation;
 use crate::signal::{self, Signal};
 use crate::{our_program, secrets};
 
-/// Implementation of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Which etcd implementation a standalone member runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+// RENAME Kind=EtcdKind
 pub enum Kind {
-    /// Mainstay.
+    /// Mainstay, built from this workspace.
+    // RENAME Ours=Mainstay
     Ours,
-    /// Debian's etcd 3.5.16.
+    /// Upstream etcd: 3.5.16, unless `MAINSTAY_MIXED_WITH` selects another version.
+    // RENAME Real=Upstream
     Real,
 }
 
-/// Settings to start a member.
+/// Writes the label used in file names. Some tests open `<data dir>.Ours.log` by name.
+impl fmt::Debug for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Kind::Ours => "Ours",
+            Kind::Real => "Real",
+        })
+    }
+}
+
+/// Describes how to launch a standalone member.
 #[derive(Clone, Debug)]
+// RENAME Start=LaunchSpec
 pub struct Start {
     /// Implementation of the member.
     pub kind: Kind,
-    /// `--data-dir`.
+    /// Data directory, passed as `--data-dir`.
     pub data_dir: PathBuf,
-    /// Ports for clients and peers; see [`mainstay_testing::free_ports`].
+    /// The client port and the peer port; see [`mainstay_testing::free_ports`].
     pub ports: (u16, u16),
     /// Additional flags.
     pub flags: Vec<String>,
     /// Additional environment variables.
+    // RENAME variables=env_vars
     pub variables: Vec<(String, String)>,
 }
 
 impl Start {
-    /// Returns settings with `data_dir` and free ports.
+    /// Describes a member that stores its data in `data_dir` and listens on free ports.
     pub fn new(kind: Kind, data_dir: &Path) -> Start {
         Start {
             kind,
@@ -47,7 +63,7 @@ impl Start {
         }
     }
 
-    /// Adds a flag.
+    /// Appends a command-line flag.
     #[must_use]
     pub fn flag(mut self, flag: &str) -> Start {
         self.flags.push(flag.to_owned());
@@ -56,35 +72,38 @@ impl Start {
 
     /// Adds an environment variable.
     #[must_use]
+    // RENAME variable=env
     pub fn variable(mut self, name: &str, value: &str) -> Start {
         self.variables.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Returns settings with the same directory and ports for the other implementation, without
-    /// additional flags.
+    /// Returns a copy that runs `kind` on the same directory and ports. The additional flags are
+    /// cleared.
     #[must_use]
     pub fn with_kind(&self, kind: Kind) -> Start {
         Start { kind, flags: Vec::new(), ..self.clone() }
     }
 
-    /// Returns the command without starting it. `None` when the real etcd is missing.
+    /// Builds the command without running it. Returns `None` if upstream etcd is missing.
     pub fn command(&self) -> Option<Command> {
         let binary = match self.kind {
             Kind::Ours => our_program("etcd"),
             Kind::Real => Implementation::Go.binary()?,
         };
-        let client = format!("http://127.0.0.1:{}", self.ports.0);
-        let peer = format!("http://127.0.0.1:{}", self.ports.1);
+        let (client_port, peer_port) = self.ports;
+        let client_url = format!("http://127.0.0.1:{client_port}");
+        let peer_url = format!("http://127.0.0.1:{peer_port}");
+
         let mut command = Command::new(binary);
         command
             .arg("--name=m1")
             .arg(format!("--data-dir={}", self.data_dir.display()))
-            .arg(format!("--listen-client-urls={client}"))
-            .arg(format!("--advertise-client-urls={client}"))
-            .arg(format!("--listen-peer-urls={peer}"))
-            .arg(format!("--initial-advertise-peer-urls={peer}"))
-            .arg(format!("--initial-cluster=m1={peer}"))
+            .arg(format!("--listen-client-urls={client_url}"))
+            .arg(format!("--advertise-client-urls={client_url}"))
+            .arg(format!("--listen-peer-urls={peer_url}"))
+            .arg(format!("--initial-advertise-peer-urls={peer_url}"))
+            .arg(format!("--initial-cluster=m1={peer_url}"))
             .args(&self.flags)
             .envs(mainstay_testing::go_variables())
             .envs(self.variables.iter().cloned())
@@ -92,93 +111,103 @@ impl Start {
         Some(command)
     }
 
-    /// Starts the member and waits until it is healthy. `None` when the real etcd is missing.
+    /// Starts the member and waits until it is healthy. Returns `None` if upstream etcd is missing.
     ///
     /// # Panics
-    /// The member ends, or does not become healthy. The message has its log.
+    /// Panics with the member's log if it exits or does not become healthy in time.
     pub fn run(&self) -> Option<Member> {
-        let log = self.data_dir.with_extension(format!("{:?}.log", self.kind));
-        let file = fs::OpenOptions::new().create(true).append(true).open(&log);
-        let file = file.unwrap_or_else(|e| panic!("{}: {e}", log.display()));
+        let log_path = self.data_dir.with_extension(format!("{:?}.log", self.kind));
+        let log_file = fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&log_path)
+            .unwrap_or_else(|e| panic!("{}: {e}", log_path.display()));
+
         let mut command = self.command()?;
-        let child = command.stdout(Stdio::null()).stderr(file).spawn();
-        let child = child.unwrap_or_else(|e| panic!("{command:?}: {e}"));
-        let mut member = Member { child: Some(child), start: self.clone(), log };
+        command.stdout(Stdio::null()).stderr(log_file);
+        let child = command.spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
+
+        let mut member = Member { child: Some(child), spec: self.clone(), log_path };
         member.wait_healthy();
         Some(member)
     }
 }
 
-/// Running member, killed on drop.
+/// A running standalone member, which is killed on drop.
+// RENAME Member=StandaloneMember
 pub struct Member {
     child: Option<Child>,
-    start: Start,
-    log: PathBuf,
+    spec: Start,
+    log_path: PathBuf,
 }
 
 impl Member {
     /// Returns `host:port` for clients.
     pub fn endpoint(&self) -> String {
-        format!("127.0.0.1:{}", self.start.ports.0)
+        let (client_port, _) = self.spec.ports;
+        format!("127.0.0.1:{client_port}")
     }
 
-    /// Returns the settings of the member.
+    /// Returns the settings with which the member was launched.
+    // RENAME start=spec
     pub fn start(&self) -> &Start {
-        &self.start
+        &self.spec
     }
 
-    /// Returns the process id.
+    /// Returns the process ID.
     ///
     /// # Panics
-    /// The member was stopped.
+    /// Panics if the member has been stopped.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("the member runs").id()
+        self.child.as_ref().expect("the member is running").id()
     }
 
-    /// Returns the processor time of all threads so far, in clock ticks. Unlike a duration, this
-    /// time does not grow while other processes occupy the machine.
+    /// Returns the CPU time that the member has used, in clock ticks. Unlike wall-clock time, it is
+    /// not inflated by other processes on a busy machine.
     ///
     /// # Panics
-    /// The member was stopped.
+    /// Panics if the member has been stopped.
     pub fn cpu_ticks(&self) -> u64 {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid())).expect("it runs");
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid()))
+            .expect("the member is running");
         // proc_pid_stat(5): the name is field 2, and `utime` and `stime` are fields 14 and 15.
-        let (_, fields) = stat.rsplit_once(')').expect("a name in parentheses");
+        let (_, fields) = stat.rsplit_once(')').expect("the name is in parentheses");
         let times = fields.split_whitespace().skip(11).take(2);
-        times.map(|ticks| ticks.parse::<u64>().expect("a number")).sum()
+        times.map(|ticks| ticks.parse::<u64>().expect("CPU times are integers")).sum()
     }
 
-    /// Returns the log so far.
+    /// Returns the member's log, including earlier runs of this implementation on the same data.
     pub fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
+        fs::read_to_string(&self.log_path).unwrap_or_default()
     }
 
     /// Returns the body of an HTTP GET on the client port.
     ///
     /// # Errors
-    /// Connecting fails, or there is no reply.
+    /// Fails if the member is unreachable or does not reply.
     pub fn http_get(&self, path: &str) -> anyhow::Result<String> {
-        http_get(&format!("127.0.0.1:{}", self.start.ports.0), path)
+        http_get(&self.endpoint(), path)
     }
 
-    /// Sends SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits for the member to exit.
     ///
     /// # Panics
-    /// The member does not end.
+    /// Panics if the member does not exit in time.
     pub fn stop(self) {
-        assert!(signal::send(self.pid(), Signal::TERM), "the member runs");
+        assert!(signal::send(self.pid(), Signal::TERM), "failed to signal the member");
         self.ended();
     }
 
-    /// Waits until the member ends by itself, and returns its exit status.
+    /// Waits for the member to exit on its own and returns its exit status.
     ///
     /// # Panics
-    /// The member does not end.
+    /// Panics if the member does not exit in time.
+    // RENAME ended=wait_for_exit
     pub fn ended(mut self) -> ExitStatus {
-        let log = self.log.clone();
-        let child = self.child.as_mut().expect("the member runs");
-        let status = until_some(&format!("an end; the log is {}", log.display()), || {
-            child.try_wait().expect("our own child")
+        let description = format!("the member exits; its log is {}", self.log_path.display());
+        let child = self.child.as_mut().expect("the member is running");
+        let status = until_some(&description, || {
+            child.try_wait().expect("failed to poll the child process")
         });
         self.child = None;
         status
@@ -191,27 +220,29 @@ impl Member {
 
     fn kill_process(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // The process may have ended already.
+            // The process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 
     fn wait_healthy(&mut self) {
-        let begun = Instant::now();
+        let start = Instant::now();
         loop {
-            if let Some(status) = self.child.as_mut().and_then(|c| c.try_wait().ok().flatten()) {
-                panic!("{:?} ended with {status}; it logged:\n{}", self.start.kind, self.log());
-            }
-            // A member with a full disk counts as healthy, because it still serves reads.
-            if self
-                .http_get("/health?exclude=NOSPACE")
-                .is_ok_and(|body| body.contains(r#""health":"true""#))
+            if let Some(status) =
+                self.child.as_mut().and_then(|child| child.try_wait().ok().flatten())
             {
+                panic!("{:?} exited with {status}; it logged:\n{}", self.spec.kind, self.log());
+            }
+
+            // A member with a full disk counts as healthy, because it still serves reads.
+            let health = self.http_get("/health?exclude=NOSPACE");
+            if health.is_ok_and(|body| body.contains(r#""health":"true""#)) {
                 return;
             }
-            assert!(begun.elapsed() < TIMEOUT, "not healthy; it logged:\n{}", self.log());
-            pause_since(begun);
+
+            assert!(start.elapsed() < TIMEOUT, "not healthy; it logged:\n{}", self.log());
+            pause_since(start);
         }
     }
 }
@@ -219,8 +250,8 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         self.kill_process();
-        if self.start.kind == Kind::Ours {
-            secrets::check_log(&self.log);
+        if self.spec.kind == Kind::Ours {
+            secrets::assert_no_password_logged(&self.log_path);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Clients whose timeouts only end a hang. A busy machine misses the default ones.
+//! Client settings with timeouts so long that only a hang triggers them. The default timeouts would
+//! make tests flaky on a busy machine.
 
 use std::ffi::OsStr;
 use std::process::Command;
@@ -6,22 +7,23 @@ use std::process::Command;
 use mainstay_client::Options;
 use mainstay_testing::{TIMEOUT, go_variables};
 
-/// Returns the options of our client library.
+/// Returns options for `mainstay-client` with long dial and keepalive timeouts.
 pub fn options() -> Options {
     Options { dial_timeout: TIMEOUT, keepalive_timeout: TIMEOUT, ..Options::default() }
 }
 
-/// Returns the timeout flags of any etcdctl. A later flag of the same name replaces one of them.
+/// Returns long timeouts as etcdctl flags. Repeating one of the flags later overrides it.
 pub fn flags() -> [String; 3] {
     ["dial", "command", "keepalive"].map(|name| format!("--{name}-timeout={}s", TIMEOUT.as_secs()))
 }
 
-/// Returns a command of this etcdctl with [`flags`].
-pub fn etcdctl(program: impl AsRef<OsStr>) -> Command {
-    let mut command = Command::new(program);
+/// Returns a command that runs the given etcdctl binary with [`flags`].
+pub fn etcdctl(binary: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(binary);
     command.args(flags()).envs(go_variables());
     command
 }
 
-/// Flag for a cluster whose test expects no election. A busy machine stalls a member for seconds.
+/// Member flag for tests that expect no election. A busy machine can stall a member for seconds.
+// RENAME PATIENT_ELECTIONS=LONG_ELECTION_TIMEOUT_FLAG
 pub const PATIENT_ELECTIONS: &str = "--election-timeout=5000";

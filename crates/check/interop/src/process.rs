@@ -1,4 +1,4 @@
-//! Runs a program interactively, with timeouts.
+//! Runs a child process and reads its output line by line, with timeouts.
 
 use std::io::{BufRead as _, BufReader, Read};
 use std::process::{Child, Command, Stdio};
@@ -8,51 +8,55 @@ use std::time::{Duration, Instant};
 use crate::signal::{self, Signal};
 use mainstay_testing::TIMEOUT;
 
-/// Running program whose output lines are read with a timeout. Killed on drop.
+/// A child process whose output can be read while it runs. It is killed on drop.
 pub struct InteractiveProcess {
     child: Child,
     /// The command line, for error messages.
-    what: String,
-    out: Receiver<String>,
-    errors: Receiver<String>,
+    command_line: String,
+    stdout_lines: Receiver<String>,
+    stderr_lines: Receiver<String>,
 }
 
 impl InteractiveProcess {
-    /// Starts the command.
+    /// Spawns `command` and captures its standard output and standard error.
     ///
     /// # Panics
-    /// The command does not start.
+    /// Panics if the process cannot be spawned.
     #[track_caller]
     pub fn start(command: &mut Command) -> InteractiveProcess {
-        let what = format!("{command:?}");
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut child = child.unwrap_or_else(|e| panic!("{what}: {e}"));
-        let out = lines(child.stdout.take().expect("piped"));
-        let errors = lines(child.stderr.take().expect("piped"));
-        InteractiveProcess { child, what, out, errors }
+        let command_line = format!("{command:?}");
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap_or_else(|e| panic!("{command_line}: {e}"));
+
+        let stdout_lines = spawn_line_reader(child.stdout.take().expect("stdout is piped"));
+        let stderr_lines = spawn_line_reader(child.stderr.take().expect("stderr is piped"));
+        InteractiveProcess { child, command_line, stdout_lines, stderr_lines }
     }
 
     /// Returns the next line of standard output.
     ///
     /// # Panics
-    /// There is no line within a minute.
+    /// Panics if the output is closed or no line arrives within [`TIMEOUT`].
     #[track_caller]
+    // RENAME line=next_stdout_line
     pub fn line(&self) -> String {
-        self.next(&self.out)
+        self.receive_line(&self.stdout_lines)
     }
 
-    /// Returns all further lines until the program closes its standard output.
+    /// Returns all remaining lines, up to the point where the process closes its standard output.
     ///
     /// # Panics
-    /// There is no line for a minute.
+    /// Panics if no line arrives within [`TIMEOUT`].
     #[track_caller]
     pub fn remaining_lines(&self) -> Vec<String> {
-        let mut rest = Vec::new();
+        let mut lines = Vec::new();
         loop {
-            match self.out.recv_timeout(TIMEOUT) {
-                Ok(line) => rest.push(line),
-                Err(RecvTimeoutError::Disconnected) => return rest,
-                Err(RecvTimeoutError::Timeout) => panic!("{} goes on behind {rest:?}", self.what),
+            match self.stdout_lines.recv_timeout(TIMEOUT) {
+                Ok(line) => lines.push(line),
+                Err(RecvTimeoutError::Disconnected) => return lines,
+                Err(RecvTimeoutError::Timeout) => {
+                    panic!("{} is still running after printing {lines:?}", self.command_line)
+                }
             }
         }
     }
@@ -60,86 +64,92 @@ impl InteractiveProcess {
     /// Returns the next line of standard error.
     ///
     /// # Panics
-    /// There is no line within a minute.
+    /// Panics if the output is closed or no line arrives within [`TIMEOUT`].
     #[track_caller]
+    // RENAME error=next_stderr_line
     pub fn error(&self) -> String {
-        self.next(&self.errors)
+        self.receive_line(&self.stderr_lines)
     }
 
     #[track_caller]
-    fn next(&self, lines: &Receiver<String>) -> String {
-        let line = lines.recv_timeout(TIMEOUT);
-        line.unwrap_or_else(|e| {
-            let rest: Vec<String> = self.errors.try_iter().collect();
-            panic!("{}: no line more ({e}); on standard error: {rest:?}", self.what)
+    fn receive_line(&self, lines: &Receiver<String>) -> String {
+        lines.recv_timeout(TIMEOUT).unwrap_or_else(|e| {
+            let stderr: Vec<String> = self.stderr_lines.try_iter().collect();
+            panic!("{}: no more output ({e}); on standard error: {stderr:?}", self.command_line)
         })
     }
 
-    /// Reads standard error up to a line with these words. Returns false if the program ends first.
+    /// Reads standard error until a line contains `message`. Returns false if the process exits
+    /// first.
     ///
     /// # Panics
-    /// There is no line for a minute.
+    /// Panics if no line arrives within [`TIMEOUT`].
     #[track_caller]
-    pub fn logs(&self, words: &str) -> bool {
+    // RENAME logs=wait_for_log
+    pub fn logs(&self, message: &str) -> bool {
         loop {
-            match self.errors.recv_timeout(TIMEOUT) {
-                Ok(line) if line.contains(words) => return true,
+            match self.stderr_lines.recv_timeout(TIMEOUT) {
+                Ok(line) if line.contains(message) => return true,
                 Ok(_) => {}
                 Err(RecvTimeoutError::Disconnected) => return false,
-                Err(RecvTimeoutError::Timeout) => panic!("{} does not log {words:?}", self.what),
+                Err(RecvTimeoutError::Timeout) => {
+                    panic!("{} does not log {message:?}", self.command_line)
+                }
             }
         }
     }
 
-    /// Returns the process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Sends a signal to the program.
+    /// Sends `signal` to the process.
     ///
     /// # Panics
-    /// The program has ended.
+    /// Panics if the process no longer exists.
     #[track_caller]
     pub fn signal(&self, signal: Signal) {
-        assert!(signal::send(self.child.id(), signal), "{} runs", self.what);
+        assert!(signal::send(self.child.id(), signal), "failed to signal {}", self.command_line);
     }
 
-    /// Waits for the end, and returns the exit code and the rest of standard error.
+    /// Waits for the process to exit, and returns its exit code and unread standard error.
     ///
     /// # Panics
-    /// The program has not ended within a minute.
+    /// Panics if the process does not exit within [`TIMEOUT`].
     #[track_caller]
+    // RENAME end=wait_for_exit
     pub fn end(mut self) -> (Option<i32>, String) {
-        let begun = Instant::now();
+        let start = Instant::now();
         let status = loop {
-            if let Some(status) = self.child.try_wait().expect("our own child") {
+            if let Some(status) = self.child.try_wait().expect("failed to poll the child process") {
                 break status;
             }
-            assert!(begun.elapsed() < TIMEOUT, "{} does not end", self.what);
+            assert!(start.elapsed() < TIMEOUT, "{} did not exit", self.command_line);
             std::thread::sleep(Duration::from_millis(5));
         };
-        (status.code(), self.errors.iter().map(|line| line + "\n").collect())
+
+        (status.code(), self.stderr_lines.iter().map(|line| line + "\n").collect())
     }
 }
 
 impl Drop for InteractiveProcess {
     fn drop(&mut self) {
-        // The process may have ended already.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Reads the lines of a stream in a thread, which ends with the stream.
-fn lines(stream: impl Read + Send + 'static) -> Receiver<String> {
-    let (say, lines) = channel();
+/// Spawns a thread that forwards the lines of `stream` to the returned channel until EOF.
+fn spawn_line_reader(stream: impl Read + Send + 'static) -> Receiver<String> {
+    let (sender, receiver) = channel();
     std::thread::spawn(move || {
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
-            if say.send(line).is_err() {
+            if sender.send(line).is_err() {
                 return;
             }
         }
     });
-    lines
+    receiver
 }

@@ -1,8 +1,8 @@
-//! `cluster`: runs a mixed cluster of Mainstay and the real etcd under load.
+//! `cluster`: runs a mixed cluster of Mainstay and upstream etcd under load.
 //!
-//! The scene `roll` replaces the members one by one, and back. The scene `rounds` injects N faults
-//! of leaders. Each seed has its own mix of implementations and its own faults, or only the named
-//! one.
+//! The `roll` scenario replaces the members one by one and then rolls them back. The `rounds`
+//! scenario repeatedly injects a fault into the leader. The seed selects the mix of
+//! implementations and, unless `--fault` is given, the faults.
 
 use std::io::Write as _;
 use std::time::Instant;
@@ -12,15 +12,15 @@ use clap::{Parser, ValueEnum};
 use mainstay_interop::cluster::scenarios::{self, Rounds};
 use mainstay_interop::cluster::{Implementation, Report};
 
-/// Duration of a pause or an isolation, in milliseconds.
-const FAULT_DURATION: std::ops::Range<u64> = 3_000..10_000;
+/// Default range for the duration of a pause or a partition, in milliseconds.
+const FAULT_DURATION_MS: std::ops::Range<u64> = 3_000..10_000;
 
 /// Runs a mixed cluster of Mainstay and the real etcd under load.
 #[derive(Parser)]
 #[command(name = "cluster")]
-struct Flags {
+struct ClusterArgs {
     /// What happens to the cluster.
-    scene: Scene,
+    scene: Scenario,
     /// Seed of the mix of implementations, and of the faults.
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -45,41 +45,49 @@ struct Flags {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Scene {
+enum Scenario {
     Roll,
     Rounds,
 }
 
 fn main() -> anyhow::Result<()> {
     mainstay_testing::enable_soak();
-    let Flags { scene, seed, times, writes, size, fault, lasts, hosts } = Flags::parse();
+    let args = ClusterArgs::parse();
     let plan = Rounds {
-        seed,
-        implementations: implementations(seed, size),
-        count: times,
-        duration: lasts.map_or(FAULT_DURATION, |lasts| lasts..lasts + 1),
-        only: fault.map(|name| name.parse()).transpose()?,
-        on_hosts: hosts,
+        seed: args.seed,
+        implementations: alternate_implementations(args.seed, args.size),
+        count: args.times,
+        duration: args.lasts.map_or(FAULT_DURATION_MS, |duration_ms| duration_ms..duration_ms + 1),
+        only: args.fault.map(|name| name.parse()).transpose()?,
+        on_hosts: args.hosts,
     };
-    let begun = Instant::now();
-    let judged = match scene {
-        Scene::Roll => scenarios::roll(seed, size, writes),
-        Scene::Rounds => scenarios::rounds(&plan),
+
+    let start = Instant::now();
+    let report = match args.scene {
+        Scenario::Roll => scenarios::roll(args.seed, args.size, args.writes),
+        Scenario::Rounds => scenarios::rounds(&plan),
     };
-    print_report(scene, seed, &begun, &judged.context("a peer is missing")?)
+    print_report(args.scene, args.seed, &start, &report.context("a peer is missing")?)
 }
 
-/// Returns a mix of implementations that depends on the seed, with at least one of each.
-fn implementations(seed: u64, size: usize) -> Vec<Implementation> {
-    let ours = |n: usize| (n as u64 + seed).is_multiple_of(2);
-    (0..size).map(|n| if ours(n) { Implementation::Ours } else { Implementation::Go }).collect()
+/// Assigns the two implementations to the members in turn. The seed decides which comes first.
+fn alternate_implementations(seed: u64, size: usize) -> Vec<Implementation> {
+    let is_mainstay = |member: usize| (member as u64 + seed).is_multiple_of(2);
+    (0..size)
+        .map(|member| if is_mainstay(member) { Implementation::Ours } else { Implementation::Go })
+        .collect()
 }
 
-fn print_report(scene: Scene, seed: u64, begun: &Instant, report: &Report) -> anyhow::Result<()> {
-    let mut out = std::io::stdout();
-    for (words, count) in &report.failure_texts {
-        writeln!(out, "{count:8} {words}")?;
+fn print_report(
+    scenario: Scenario,
+    seed: u64,
+    start: &Instant,
+    report: &Report,
+) -> anyhow::Result<()> {
+    let mut stdout = std::io::stdout();
+    for (message, count) in &report.failure_texts {
+        writeln!(stdout, "{count:8} {message}")?;
     }
-    writeln!(out, "{scene:?}, seed {seed}, {:?}: {}", begun.elapsed(), report.line())?;
+    writeln!(stdout, "{scenario:?}, seed {seed}, {:?}: {}", start.elapsed(), report.line())?;
     Ok(())
 }

@@ -1,9 +1,10 @@
 //! `differential --ops N --seed S [--pairs P] [--episode E] [--shrink SECONDS]`
 //!
-//! Sends many random operations to pairs of Mainstay and the real etcd, and compares the replies,
-//! until N operations had equal replies or one had not. Several pairs run concurrently.
+//! Sends the same random operations to Mainstay and upstream etcd and compares the replies. The run
+//! stops after N operations or at the first difference. Several pairs of members run concurrently.
 //!
-//! `MAINSTAY_ETCD_3516` must name the real etcd. The exit code is 1 after a difference.
+//! `MAINSTAY_ETCD_3516` must point to the upstream binary. The exit code is 1 if a difference was
+//! found, and 2 if the binary is missing.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -15,7 +16,7 @@ use mainstay_interop::differential::{Pairing, Plan, run};
 /// Compares the responses of Mainstay and the real etcd to random operations.
 #[derive(Parser)]
 #[command(name = "differential")]
-struct Flags {
+struct DifferentialArgs {
     /// Number of operations.
     #[arg(long, default_value_t = 100_000)]
     ops: u64,
@@ -35,18 +36,20 @@ struct Flags {
 
 fn main() -> ExitCode {
     mainstay_testing::enable_soak();
-    let Flags { ops, seed, pairs, episode, shrink } = Flags::parse();
+    let DifferentialArgs { ops, seed, pairs, episode, shrink } = DifferentialArgs::parse();
     let pairing = Pairing::OURS_AND_REAL;
     let shrink_time = Duration::from_secs(shrink);
     let plan = Plan { pairing, seed, ops, episode, pairs, shrink_time };
+
     let Some(report) = run(plan, print_line) else { return ExitCode::from(2) };
+
     print_line(&report.tally.to_string());
-    let last = plan.seed.wrapping_add(report.seeds.saturating_sub(1));
-    print_line(&format!("{report}; seeds {}..={last}, {} each", plan.seed, plan.episode));
+    let last_seed = plan.seed.wrapping_add(report.seeds.saturating_sub(1));
+    print_line(&format!("{report}; seeds {}..={last_seed}, {} each", plan.seed, plan.episode));
     if report.differences.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn print_line(line: &str) {
-    // A closed standard output is ignored.
+    // Unlike `println!`, do not panic if standard output is closed.
     let _ = writeln!(std::io::stdout().lock(), "{line}");
 }

@@ -1,5 +1,5 @@
-//! `kill --times N --seed S [--real]`: kills a member N times under load, and checks
-//! after each restart that all acknowledged operations are there.
+//! `kill --times N --seed S [--real]`: kills a member N times under load, and checks after each
+//! restart that no acknowledged operation was lost.
 
 use std::io::Write as _;
 use std::time::Instant;
@@ -8,12 +8,12 @@ use clap::Parser;
 use mainstay_interop::{CrashLoop, Directory, Kind, Start};
 
 /// Upper limit of the random number of acknowledgements before a kill.
-const COUNT_MAX: u64 = 3_000;
+const OPS_PER_RUN_MAX: u64 = 3_000;
 
 /// Kills a member under load, and checks that it keeps what it has acknowledged.
 #[derive(Parser)]
 #[command(name = "kill")]
-struct Flags {
+struct KillArgs {
     /// Number of kills.
     #[arg(long, default_value_t = 100)]
     times: u64,
@@ -27,25 +27,38 @@ struct Flags {
 
 fn main() -> anyhow::Result<()> {
     mainstay_testing::enable_soak();
-    let Flags { times, seed, real } = Flags::parse();
-    let kind = if real { Kind::Real } else { Kind::Ours };
+    let KillArgs { times, seed, real: use_upstream } = KillArgs::parse();
+    let kind = if use_upstream { Kind::Real } else { Kind::Ours };
     let directory = Directory::new("kill-long");
-    let start = Start::new(kind, &directory.path().join("m.etcd")).flag("--snapshot-count=1000");
-    let mut lives = CrashLoop::new(seed, start);
-    let begun = Instant::now();
-    let mut out = std::io::stdout();
-    for kill in 0..times {
-        let count = 1 + (kill.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ seed) % COUNT_MAX;
-        if let Err(why) = lives.run_and_kill(usize::try_from(count)?) {
-            writeln!(out, "seed {seed}, kill {kill}: {why}")?;
-            // Unwinding keeps the directory.
+    let spec = Start::new(kind, &directory.path().join("m.etcd")).flag("--snapshot-count=1000");
+    let mut crash_loop = CrashLoop::new(seed, spec);
+
+    let start = Instant::now();
+    let mut stdout = std::io::stdout();
+    for round in 0..times {
+        let op_count = 1 + (round.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ seed) % OPS_PER_RUN_MAX;
+        if let Err(error) = crash_loop.run_and_kill(usize::try_from(op_count)?) {
+            writeln!(stdout, "seed {seed}, kill {round}: {error}")?;
+            // Panic instead of returning, so that the data directory is kept for inspection.
             panic!("the member does not hold what it promised");
         }
-        if kill % 20 == 19 {
-            writeln!(out, "{} kills, {:?}, {:?}", kill + 1, begun.elapsed(), lives.figures())?;
+        if round % 20 == 19 {
+            writeln!(
+                stdout,
+                "{} kills, {:?}, {:?}",
+                round + 1,
+                start.elapsed(),
+                crash_loop.figures()
+            )?;
         }
     }
-    lives.check_and_stop()?;
-    writeln!(out, "seed {seed}: {times} kills held, {:?}: {:?}", begun.elapsed(), lives.figures())?;
+
+    crash_loop.check_and_stop()?;
+    writeln!(
+        stdout,
+        "seed {seed}: {times} kills held, {:?}: {:?}",
+        start.elapsed(),
+        crash_loop.figures()
+    )?;
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Implementations of etcd that a test cluster can run.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
@@ -9,25 +10,38 @@ use mainstay_testing::own_programs;
 
 use crate::{RealProgram, missing, our_program, real_program, tool};
 
-/// Variable that selects the version of the real etcd, see [`RealVersion`].
-const VARIABLE: &str = "MAINSTAY_MIXED_WITH";
-/// Variable with the path of the newest etcd 3.5 that the tests support.
-const NEWEST_VARIABLE: &str = "MAINSTAY_ETCD_35";
+/// Environment variable that selects the upstream version; see [`RealVersion`].
+const VERSION_VARIABLE: &str = "MAINSTAY_MIXED_WITH";
+/// Environment variable with the path of the newest etcd 3.5 that the tests support.
+const NEWEST_35_PATH_VARIABLE: &str = "MAINSTAY_ETCD_35";
 
-/// Implementation of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Which etcd implementation a cluster member runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Implementation {
-    /// Mainstay.
+    /// Mainstay, built from this workspace.
+    // RENAME Ours=Mainstay
     Ours,
-    /// The real etcd, in the version of [`RealVersion::of_this_run`].
+    /// Upstream etcd, in the version selected by [`RealVersion::of_this_run`].
+    // RENAME Go=Upstream
     Go,
 }
 
+/// Writes the label used in member logs and progress output.
+impl fmt::Debug for Implementation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Implementation::Ours => "Ours",
+            Implementation::Go => "Go",
+        })
+    }
+}
+
 impl Implementation {
-    /// Returns the program, or `None` after recording that it is missing.
+    /// Returns the path of the `etcd` binary, or `None` after recording that it is missing.
     ///
     /// # Panics
-    /// A program is missing although `MAINSTAY_REQUIRE_PEERS` is set, or has another version.
+    /// Panics if the binary has the wrong version, or is missing while `MAINSTAY_REQUIRE_PEERS` is
+    /// set.
     pub fn binary(self) -> Option<PathBuf> {
         match self {
             Implementation::Ours => Some(our_program("etcd")),
@@ -45,35 +59,37 @@ impl Implementation {
     }
 }
 
-/// Version of the real etcd in this run, selected by `MAINSTAY_MIXED_WITH`.
+/// Version of upstream etcd to test against, selected by `MAINSTAY_MIXED_WITH`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME RealVersion=UpstreamVersion
 pub enum RealVersion {
-    /// 3.5.16, if the variable is not set.
+    /// etcd 3.5.16, the default.
     V3516,
-    /// `newest`: the 3.5 in `MAINSTAY_ETCD_35`.
+    /// `newest`: the etcd 3.5 binary that `MAINSTAY_ETCD_35` points to.
     Newest35,
-    /// `3.6`: built from etcd's Go module of this minor version, on which a Go test depends.
+    /// `3.6`: built from etcd's Go module through the wrapper in `go-member/v36`.
     V36,
-    /// `3.7`: built like 3.6.
+    /// `3.7`: built from etcd's Go module through the wrapper in `go-member/v37`.
     V37,
 }
 
 impl RealVersion {
-    /// Parses the variable.
+    /// Reads the version from `MAINSTAY_MIXED_WITH`.
     ///
     /// # Panics
-    /// The variable has an unknown value.
+    /// Panics if the variable has an unknown value.
+    // RENAME of_this_run=from_env
     pub fn of_this_run() -> RealVersion {
-        match std::env::var(VARIABLE).as_deref() {
+        match std::env::var(VERSION_VARIABLE).as_deref() {
             Err(_) => RealVersion::V3516,
             Ok("newest") => RealVersion::Newest35,
             Ok("3.6") => RealVersion::V36,
             Ok("3.7") => RealVersion::V37,
-            Ok(other) => panic!("{VARIABLE} is {other:?}; newest, 3.6 and 3.7 are known"),
+            Ok(other) => panic!("{VERSION_VARIABLE} is {other:?}; newest, 3.6 and 3.7 are known"),
         }
     }
 
-    /// Returns the cluster version of this etcd: major and minor.
+    /// Returns the cluster version as `major.minor`.
     pub fn cluster_version(self) -> &'static str {
         match self {
             RealVersion::V3516 | RealVersion::Newest35 => "3.5",
@@ -82,64 +98,78 @@ impl RealVersion {
         }
     }
 
-    /// Returns the cluster version as members report it.
+    /// Returns the cluster version as members report it, such as `3.5.0`.
     pub fn reported_cluster_version(self) -> String {
         format!("{}.0", self.cluster_version())
     }
 
     /// Returns whether this version applies some entries differently while authentication is on
     /// (before 3.5.33, 3.6.14 and 3.7.1).
+    // RENAME applies_differently=has_legacy_auth_apply
     pub fn applies_differently(self) -> bool {
         matches!(self, RealVersion::V3516 | RealVersion::Newest35)
     }
 
-    /// Returns the program, or `None` after recording that it is missing.
+    /// Returns the path of the `etcd` binary, or `None` after recording that it is missing.
     ///
     /// # Panics
-    /// As in [`Implementation::binary`].
+    /// Panics under the same conditions as [`Implementation::binary`].
     pub fn binary(self) -> Option<PathBuf> {
         match self {
             RealVersion::V3516 => real_program(RealProgram::Etcd),
-            RealVersion::Newest35 => newest(),
-            RealVersion::V36 => built("v36", "3.6.17"),
-            RealVersion::V37 => built("v37", "3.7.4"),
+            RealVersion::Newest35 => find_newest_35(),
+            RealVersion::V36 => build_upstream_member("v36", "3.6.17"),
+            RealVersion::V37 => build_upstream_member("v37", "3.7.4"),
         }
     }
 }
 
-fn newest() -> Option<PathBuf> {
-    let path = std::env::var_os(NEWEST_VARIABLE).map(PathBuf::from).filter(|p| p.is_file());
+fn find_newest_35() -> Option<PathBuf> {
+    let path =
+        std::env::var_os(NEWEST_35_PATH_VARIABLE).map(PathBuf::from).filter(|path| path.is_file());
     let Some(path) = path else {
-        missing(NEWEST_VARIABLE, "let it name the newest etcd 3.5");
+        missing(NEWEST_35_PATH_VARIABLE, "let it name the newest etcd 3.5");
         return None;
     };
-    check(&path, "3.5.");
+    assert_version(&path, "3.5.");
     Some(path)
 }
 
-/// Builds the Go test that runs a member, as a program in our build directory.
-fn built(module: &str, version: &str) -> Option<PathBuf> {
-    static BUILT: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
+/// Compiles the Go test in `go-member/<module>`, which runs an upstream member, into the Cargo
+/// build directory. Each version is built once per process.
+fn build_upstream_member(module: &str, version: &str) -> Option<PathBuf> {
+    static BUILT_BINARIES: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
+
     let go = tool("go")?;
-    let mut built = BUILT.lock().expect("nobody panics with it but who builds");
-    let path = built.entry(version.to_owned()).or_insert_with(|| {
-        let directory = own_programs::build_directory().expect("a running test has a path");
+    let mut binaries = BUILT_BINARIES.lock().expect("an earlier Go build panicked");
+    let path = binaries.entry(version.to_owned()).or_insert_with(|| {
+        let directory =
+            own_programs::build_directory().expect("the path of the test binary is known");
         let path = directory.join(format!("go-member-{version}"));
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("go-member").join(module);
-        let mut build = Command::new(go);
-        build.args(["test", "-c", "-o"]).arg(&path).current_dir(source);
-        let told = build.output().expect("go starts");
-        assert!(told.status.success(), "{}", String::from_utf8_lossy(&told.stderr));
-        check(&path, version);
+        let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("go-member").join(module);
+
+        let mut command = Command::new(go);
+        command.args(["test", "-c", "-o"]).arg(&path).current_dir(source_dir);
+        let output = command.output().expect("failed to run go");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+        assert_version(&path, version);
         path
     });
     Some(path.clone())
 }
 
-fn check(path: &Path, wanted: &str) {
-    let told = Command::new(path).arg("--version").output();
-    let told = told.unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-    let first = String::from_utf8_lossy(&told.stdout).lines().next().unwrap_or("").to_owned();
-    eprintln!("peer of mixed clusters: {first}");
-    assert!(first.contains(wanted), "{} is {first:?}, and not {wanted}", path.display());
+fn assert_version(path: &Path, expected_version: &str) {
+    let output = Command::new(path)
+        .arg("--version")
+        .output()
+        .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+    let first_line =
+        String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("").to_owned();
+    eprintln!("peer of mixed clusters: {first_line}");
+    assert!(
+        first_line.contains(expected_version),
+        "{} is {first_line:?}, and not {expected_version}",
+        path.display()
+    );
 }

@@ -1,19 +1,18 @@
-//! Load on a whole cluster, and the check of its results.
+//! Generates load on a whole cluster and verifies the results.
 //!
 //! Each member has writers and a reader, and one watcher moves from member to member.
 //! [`Load::finish`] checks that
 //!
-//! * each acknowledged write is in the history exactly once and completely, at its revision;
-//! * each write without a reply is there once or not at all, and the load has no other changes;
-//! * no reply is older than any acknowledgement before its request, and every read matches the
-//!   history at its revision;
-//! * the watcher saw every revision once and in order, and all members have equal histories at the
-//!   end;
-//! * a request fails only through a member that is being stopped (see [`Load::allow_failures`]) or during
-//!   an election.
+//! * each acknowledged write appears in the history exactly once, in full, at its revision;
+//! * each unacknowledged write appears at most once, and nothing else changed the load's keys;
+//! * no reply has a revision below one that was acknowledged before its request was sent;
+//! * every read matches the history at its revision;
+//! * the watcher saw every revision once and in order, and all members end with the same history;
+//! * requests fail only during an election or on a member that is being disrupted (see
+//!   [`Load::allow_failures`]).
 
 mod check;
-mod drive;
+mod clients;
 mod record;
 mod watcher;
 
@@ -25,210 +24,254 @@ use anyhow::anyhow;
 use tokio::sync::mpsc;
 
 use super::{Cluster, TIMEOUT};
-use crate::load::observe::History;
-use record::{Record, ReplyTimes};
+use crate::load::observe::ChangeHistory;
+use record::{LoadRecord, ReplyTimes};
 
 pub use check::Report;
 
-/// Prefix of all keys of the load.
+/// Prefix of every key that the load writes.
 const PREFIX: &str = "load/";
-/// Number of keys of a writer.
-const KEYS: u64 = 16;
-/// Number of writers through each member.
-const WRITERS: usize = 2;
-/// Pause of a writer between two writes, which leaves CPU time for the members.
+const KEYS_PER_WRITER: u64 = 16;
+const WRITERS_PER_MEMBER: usize = 2;
+/// Delay between a writer's requests, which leaves CPU time for the members.
 const WRITE_PAUSE: Duration = Duration::from_millis(4);
-/// Pause of a reader between two reads.
+/// Delay between a reader's requests.
 const READ_PAUSE: Duration = Duration::from_millis(10);
-/// Pause of writers and readers while the test waits for something else than writes. A soak run
-/// never slows down.
+/// Delay between requests while the test is not waiting for writes. Soak runs never slow down.
 const SLOW_PAUSE: Duration = Duration::from_millis(150);
-/// Time of full speed after a wait for writes, in which the test usually injects its next fault.
+/// How long the load stays at full speed after a wait for writes. Tests usually inject their next
+/// fault within this time.
 const FULL_SPEED_TIME: Duration = Duration::from_millis(300);
-/// Timeout of a request.
+/// How long a client waits for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Duration from which a failed request counts as hung.
-const STUCK: Duration = Duration::from_millis(500);
-/// A member that is told to end still replies to requests that are younger than this.
+/// A request that takes longer than this to fail counts as hung.
+const HUNG_THRESHOLD: Duration = Duration::from_millis(500);
+/// A member that is shutting down must still reply to requests sent up to this long before.
 const DRAIN_TIME: Duration = Duration::from_millis(200);
 
 /// Returns whether the connection broke before the reply.
-fn is_lost(message: &str) -> bool {
+fn is_connection_lost(message: &str) -> bool {
     message.contains("transport") || message.contains("http2")
 }
 
-/// Records each member's term, so that an election before the first or after the last reply shows.
-fn record_terms(record: &Mutex<Record>, cluster: &mut Cluster) {
-    for n in cluster.running() {
-        let term = cluster.eventually("a status", |cluster| cluster.status(n).ok()).term;
-        let mut record = record.lock().expect("no thread panics with the lock");
-        let at = record.now();
-        record.replies.entry(n).or_default().push(ReplyTimes { sent: at, at, term });
+/// Records each member's current term, to detect elections before the first or after the last
+/// reply.
+fn record_terms(record: &Mutex<LoadRecord>, cluster: &mut Cluster) {
+    for member in cluster.running() {
+        let term = cluster
+            .eventually("the member reports its status", |cluster| cluster.status(member).ok())
+            .term;
+        let mut record = record.lock().expect("the lock is not poisoned");
+        let now = record.elapsed();
+        record.replies.entry(member).or_default().push(ReplyTimes {
+            sent_at: now,
+            received_at: now,
+            term,
+        });
     }
 }
 
-/// Command for the running load.
-enum LoadCommand {
-    /// Adds writers and a reader for this member.
-    Member(usize, String),
-    /// Ends the writers and readers.
-    Quit,
-    /// Ends the watcher once it has seen this revision.
-    Until(i64),
+/// A member that the load sends requests to.
+#[derive(Clone)]
+struct LoadTarget {
+    member: usize,
+    endpoint: String,
 }
 
-/// Running load.
+impl LoadTarget {
+    fn new(cluster: &Cluster, member: usize) -> LoadTarget {
+        LoadTarget { member, endpoint: cluster.nodes[member].endpoint() }
+    }
+}
+
+/// Command from the test to the load thread.
+enum LoadCommand {
+    /// Starts writers and a reader for this member.
+    AddMember(LoadTarget),
+    /// Stops the writers, the readers and the compaction task.
+    StopClients,
+    /// Stops the watcher once it has seen this revision.
+    StopWatcherAt(i64),
+}
+
+/// Handle to a workload that runs against a cluster on a background thread.
+// RENAME Load=ClusterLoad
 pub struct Load {
-    record: Arc<Mutex<Record>>,
+    record: Arc<Mutex<LoadRecord>>,
     commands: mpsc::UnboundedSender<LoadCommand>,
-    thread: JoinHandle<anyhow::Result<History>>,
-    quiet: mpsc::UnboundedReceiver<()>,
+    thread: JoinHandle<anyhow::Result<ChangeHistory>>,
+    /// Signaled when the load thread has completed [`LoadCommand::StopClients`].
+    clients_stopped: mpsc::UnboundedReceiver<()>,
 }
 
 impl Load {
-    /// Starts a load through all running voters. Equal seeds give equal operations, as far as
-    /// timing allows. With `compacting`, the load also compacts at times.
+    /// Starts a load on all running members, which must be voters. The same seed produces the same
+    /// operations, as far as timing allows. If `should_compact` is set, the load also compacts the
+    /// history periodically.
     ///
     /// # Panics
-    /// No thread can be started, or no member replies.
-    pub fn start(seed: u64, cluster: &mut Cluster, compacting: bool) -> Load {
-        let members: Vec<(usize, String)> =
-            cluster.running().into_iter().map(|n| (n, cluster.nodes[n].endpoint())).collect();
-        let first = members[0].0;
-        let from = cluster.eventually("a first revision", |c| c.linearizable(first).ok());
-        let record = Arc::new(Mutex::new(Record::new(from)));
+    /// Panics if the thread cannot be spawned or a member does not reply.
+    pub fn start(seed: u64, cluster: &mut Cluster, should_compact: bool) -> Load {
+        let members = cluster.running();
+        let first_member = members[0];
+        let initial_revision = cluster.eventually("the initial revision is readable", |cluster| {
+            cluster.linearizable(first_member).ok()
+        });
+        let record = Arc::new(Mutex::new(LoadRecord::new(initial_revision)));
         record_terms(&record, cluster);
-        let (orders, told) = mpsc::unbounded_channel();
-        let (say_quiet, quiet) = mpsc::unbounded_channel();
-        for (n, endpoint) in members {
+
+        let (commands, command_receiver) = mpsc::unbounded_channel();
+        let (stopped_sender, clients_stopped) = mpsc::unbounded_channel();
+        for member in members {
             // Sending cannot fail, because the receiver still exists.
-            let _ = orders.send(LoadCommand::Member(n, endpoint));
+            let _ = commands.send(LoadCommand::AddMember(LoadTarget::new(cluster, member)));
         }
-        let kept = Arc::clone(&record);
+
+        let shared_record = Arc::clone(&record);
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let local = tokio::task::LocalSet::new();
-            let all = drive::run(seed, kept, told, say_quiet, compacting);
-            local.block_on(&runtime.expect("an event loop"), all)
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("failed to build the Tokio runtime");
+            let local_set = tokio::task::LocalSet::new();
+            let workload =
+                clients::run(seed, shared_record, command_receiver, stopped_sender, should_compact);
+            local_set.block_on(&runtime, workload)
         });
-        Load { record, commands: orders, thread, quiet }
+        Load { record, commands, thread, clients_stopped }
     }
 
-    fn record<T>(&self, with: impl FnOnce(&mut Record) -> T) -> T {
-        with(&mut self.record.lock().expect("nobody panics with it"))
+    fn with_record<T>(&self, action: impl FnOnce(&mut LoadRecord) -> T) -> T {
+        action(&mut self.record.lock().expect("the lock is not poisoned"))
     }
 
-    /// Adds writers and a reader for member `n`.
-    pub fn add_member(&self, cluster: &Cluster, n: usize) {
+    /// Adds writers and a reader for `member`.
+    pub fn add_member(&self, cluster: &Cluster, member: usize) {
         // If the load has failed, [`Load::finish`] reports the reason.
-        let _ = self.commands.send(LoadCommand::Member(n, cluster.nodes[n].endpoint()));
+        let _ = self.commands.send(LoadCommand::AddMember(LoadTarget::new(cluster, member)));
     }
 
-    /// Accepts failures of requests through member `n` from now on.
-    pub fn allow_failures(&self, n: usize) {
-        self.record(|record| record.allow_failures(n));
+    /// Tolerates failed requests to `member` until [`Load::forbid_failures`] is called.
+    pub fn allow_failures(&self, member: usize) {
+        self.with_record(|record| record.allow_failures(member));
     }
 
-    /// Accepts no more failures of requests through member `n`.
-    pub fn forbid_failures(&self, n: usize) {
-        self.record(|record| record.forbid_failures(n));
+    /// Treats failed requests to `member` as errors again.
+    pub fn forbid_failures(&self, member: usize) {
+        self.with_record(|record| record.forbid_failures(member));
     }
 
-    /// Ends the load on member `n`, which has left for good.
-    pub fn remove_member(&self, n: usize) {
-        self.record(|record| {
-            record.allow_failures(n);
-            record.removed.insert(n);
+    /// Stops sending requests to `member`, which has left the cluster permanently.
+    pub fn remove_member(&self, member: usize) {
+        self.with_record(|record| {
+            record.allow_failures(member);
+            record.removed_members.insert(member);
         });
     }
 
-    /// Returns the number of requests through member `n` whose connection broke before the reply.
-    pub fn cut_short(&self, n: usize) -> usize {
-        self.record(|record| {
-            let failures = record.failures.iter().filter(|failure| failure.member == n);
-            failures.filter(|failure| is_lost(&failure.message)).count()
+    /// Returns the number of requests to `member` whose connection broke before the reply.
+    // RENAME cut_short=lost_reply_count
+    pub fn cut_short(&self, member: usize) -> usize {
+        self.with_record(|record| {
+            let failures = record.failures.iter().filter(|failure| failure.member == member);
+            failures.filter(|failure| is_connection_lost(&failure.message)).count()
         })
     }
 
-    /// Returns the number of requests through member `n` that hung until the member ended. Requests
-    /// long before the end do not count: a leader of the real etcd drops forwarded requests while
-    /// it transfers leadership.
-    pub fn stuck(&self, n: usize) -> usize {
-        self.record(|record| {
-            let failures = record.failures.iter().filter(|failure| failure.member == n);
-            let hung = failures.filter(|failure| {
-                failure.at - failure.sent > STUCK
-                    && is_lost(&failure.message)
-                    && record.was_ending(n, failure.sent)
+    /// Returns the number of requests to `member` that hung until it exited.
+    ///
+    /// Requests sent long before the shutdown do not count, because an upstream leader drops
+    /// forwarded requests while it transfers leadership.
+    // RENAME stuck=hung_request_count
+    pub fn stuck(&self, member: usize) -> usize {
+        self.with_record(|record| {
+            let failures = record.failures.iter().filter(|failure| failure.member == member);
+            let hung_requests = failures.filter(|failure| {
+                failure.failed_at - failure.sent_at > HUNG_THRESHOLD
+                    && is_connection_lost(&failure.message)
+                    && record.was_shutting_down(member, failure.sent_at)
             });
-            hung.count()
+            hung_requests.count()
         })
     }
 
     /// Returns the number of acknowledged writes.
+    // RENAME acknowledged=acknowledged_writes
     pub fn acknowledged(&self) -> usize {
-        self.record(|record| record.acknowledged)
+        self.with_record(|record| record.acknowledged_writes)
     }
 
     /// Waits until `count` more writes are acknowledged.
     ///
     /// # Panics
-    /// The writes are not acknowledged in time.
+    /// Panics if the writes are not acknowledged in time.
+    // RENAME wait_for=wait_for_writes
     pub fn wait_for(&self, cluster: &mut Cluster, count: usize) {
-        let goal = self.acknowledged() + count;
+        let target_count = self.acknowledged() + count;
         cluster.eventually(&format!("{count} more writes are acknowledged"), |_| {
-            assert!(!self.thread.is_finished(), "the load has ended");
-            self.record(|record| record.speed_up(None));
-            (self.acknowledged() >= goal).then_some(())
+            assert!(!self.thread.is_finished(), "the load thread exited early");
+            self.with_record(|record| record.speed_up(None));
+            (self.acknowledged() >= target_count).then_some(())
         });
     }
 
-    /// Waits until `count` more writes are acknowledged through member `n`.
+    /// Waits until `count` more writes are acknowledged through `member`.
     ///
     /// # Panics
-    /// The writes are not acknowledged in time.
-    pub fn wait_for_member(&self, cluster: &mut Cluster, n: usize, count: usize) {
-        let acknowledged = || self.record(|r| r.by_member.get(&n).copied().unwrap_or(0));
-        let goal = acknowledged() + count;
-        cluster.eventually(&format!("{count} more writes through member {}", n + 1), |_| {
-            assert!(!self.thread.is_finished(), "the load has ended");
-            self.record(|record| record.speed_up(Some(n)));
-            (acknowledged() >= goal).then_some(())
+    /// Panics if the writes are not acknowledged in time.
+    // RENAME wait_for_member=wait_for_writes_via
+    pub fn wait_for_member(&self, cluster: &mut Cluster, member: usize, count: usize) {
+        let count_writes = || {
+            self.with_record(|record| {
+                record.acknowledged_writes_by_member.get(&member).copied().unwrap_or(0)
+            })
+        };
+        let target_count = count_writes() + count;
+        cluster.eventually(&format!("{count} more writes through member {}", member + 1), |_| {
+            assert!(!self.thread.is_finished(), "the load thread exited early");
+            self.with_record(|record| record.speed_up(Some(member)));
+            (count_writes() >= target_count).then_some(())
         });
     }
 
-    /// Ends the load and checks all results. All members must be running and connected.
+    /// Stops the load and verifies its results. All members must be running and connected.
     ///
     /// # Errors
-    /// A check has failed.
+    /// Fails if the history contradicts a reply, or a request failed without an accepted reason.
     ///
     /// # Panics
-    /// The members do not catch up, or their data differs.
+    /// Panics if the members do not catch up or their data differs.
     pub fn finish(mut self, cluster: &mut Cluster) -> anyhow::Result<Report> {
-        // If sending fails, the thread has ended, and its result below has the reason.
-        let _ = self.commands.send(LoadCommand::Quit);
-        let rest = async {
-            let _ = tokio::time::timeout(TIMEOUT, self.quiet.recv()).await;
-        };
-        cluster.runtime.block_on(rest);
-        let revision = cluster.check_equal_hashes();
+        // Sending fails only if the thread has exited, in which case `join` reports the reason.
+        let _ = self.commands.send(LoadCommand::StopClients);
+        cluster.runtime.block_on(async {
+            let _ = tokio::time::timeout(TIMEOUT, self.clients_stopped.recv()).await;
+        });
+
+        let final_revision = cluster.check_equal_hashes();
         record_terms(&self.record, cluster);
-        for time in &cluster.failed_go_transfers {
-            (0..cluster.nodes.len())
-                .for_each(|n| self.record(|r| r.allow_failures_during(n, time)));
+        for period in &cluster.failed_go_transfers {
+            for member in 0..cluster.nodes.len() {
+                self.with_record(|record| record.allow_failures_during(member, period));
+            }
         }
-        let _ = self.commands.send(LoadCommand::Until(revision));
-        let watched = self.thread.join().map_err(|_| anyhow!("the load panicked"))??;
+
+        let _ = self.commands.send(LoadCommand::StopWatcherAt(final_revision));
+        let watched_history = self.thread.join().map_err(|_| anyhow!("the load panicked"))??;
         let record = self.record.lock().map_err(|_| anyhow!("the load panicked"))?;
-        for n in cluster.running() {
-            let endpoint = cluster.nodes[n].endpoint();
-            let told = watcher::read_history(&endpoint, record.compacted + 1, revision);
-            let told = cluster.runtime.block_on(told);
-            let told = told.map_err(|why| anyhow!("history of member {}: {why}", n + 1))?;
-            check::same_history(&watched, &told)
-                .map_err(|why| anyhow!("history of member {}: {why}", n + 1))?;
+
+        for member in cluster.running() {
+            let endpoint = cluster.nodes[member].endpoint();
+            let start_revision = record.compact_revision + 1;
+            let member_history = cluster
+                .runtime
+                .block_on(watcher::read_history(&endpoint, start_revision, final_revision))
+                .map_err(|error| anyhow!("history of member {}: {error}", member + 1))?;
+            check::check_histories_match(&watched_history, &member_history)
+                .map_err(|error| anyhow!("history of member {}: {error}", member + 1))?;
         }
-        check::check(&record, &watched, revision)
+
+        check::check_run(&record, &watched_history, final_revision)
     }
 }

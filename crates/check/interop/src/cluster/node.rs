@@ -1,4 +1,4 @@
-//! Single member of a cluster, which can be started and ended repeatedly.
+//! A single member of a test cluster, which can be started and stopped repeatedly.
 
 use std::fs;
 use std::io::Write as _;
@@ -14,15 +14,16 @@ use super::{Implementation, RealVersion};
 use crate::secrets;
 use crate::signal::{self, Signal};
 
-/// Member with its address, its data, and its process if it runs.
+/// A member's addresses and data directory, and its process while it is running.
+// RENAME Node=ClusterNode
 pub struct Node {
-    /// `--name`.
+    /// Member name, passed as `--name`.
     pub name: String,
-    /// Implementation for the next start.
+    /// Implementation to run the next time the member starts.
     pub implementation: Implementation,
-    /// Replaces the binary of the implementation at the next start.
+    /// Overrides the implementation's default binary the next time the member starts.
     pub binary: Option<PathBuf>,
-    /// Address of both listeners.
+    /// IP address of the client and peer listeners.
     pub address: String,
     /// Port of the client listener.
     pub client_port: u16,
@@ -30,48 +31,53 @@ pub struct Node {
     pub peer_port: u16,
     /// Port in the peer URL. With a relay it differs from `peer_port`.
     pub advertised_peer_port: u16,
-    /// Member id, once known.
+    /// Member ID, or 0 until it is known.
     pub id: u64,
-    pub(super) dir: PathBuf,
+    pub(super) data_dir: PathBuf,
     pub(super) flags: Vec<String>,
-    pub(super) catch_up: u64,
-    /// Flags that only Mainstay has.
-    pub(super) ours: Vec<String>,
-    /// Host of the member, if it has its own.
+    pub(super) snapshot_catchup_entries: u64,
+    /// Flags that are passed only when the member runs Mainstay.
+    pub(super) mainstay_flags: Vec<String>,
+    /// The simulated hosts and this member's index among them, if it has its own host.
     host: Option<(Arc<Hosts>, usize)>,
     child: Option<Child>,
-    stopped: bool,
-    /// Length of the log file at the last start.
-    log_from: u64,
+    is_paused: bool,
+    /// Offset in the log file at which the output of the latest run begins.
+    log_offset: u64,
 }
 
 impl Node {
-    pub(super) fn new(name: &str, make: Implementation, dir: PathBuf, flags: Vec<String>) -> Node {
-        let (client, listens) = crate::free_ports();
+    pub(super) fn new(
+        name: &str,
+        implementation: Implementation,
+        data_dir: PathBuf,
+        flags: Vec<String>,
+    ) -> Node {
+        let (client_port, peer_port) = crate::free_ports();
         Node {
             name: name.to_owned(),
-            implementation: make,
+            implementation,
             binary: None,
             address: "127.0.0.1".to_owned(),
-            client_port: client,
-            peer_port: listens,
-            advertised_peer_port: listens,
+            client_port,
+            peer_port,
+            advertised_peer_port: peer_port,
             id: 0,
-            dir,
+            data_dir,
             flags,
-            catch_up: 0,
-            ours: Vec::new(),
+            snapshot_catchup_entries: 0,
+            mainstay_flags: Vec::new(),
             host: None,
             child: None,
-            stopped: false,
-            log_from: 0,
+            is_paused: false,
+            log_offset: 0,
         }
     }
 
-    /// Moves the member to a host.
-    pub(super) fn on(&mut self, hosts: &Arc<Hosts>, n: usize) {
-        self.address = hosts.address(n);
-        self.host = Some((Arc::clone(hosts), n));
+    /// Makes the member run on one of the simulated hosts.
+    pub(super) fn assign_host(&mut self, hosts: &Arc<Hosts>, host_index: usize) {
+        self.address = hosts.address(host_index);
+        self.host = Some((Arc::clone(hosts), host_index));
     }
 
     /// Returns `host:port` for clients.
@@ -79,85 +85,91 @@ impl Node {
         format!("{}:{}", self.address, self.client_port)
     }
 
-    /// Returns the peer URL.
+    /// Returns the advertised peer URL, which points to the relay if there is one.
     pub fn peer_url(&self) -> String {
         format!("http://{}:{}", self.address, self.advertised_peer_port)
     }
 
     /// Returns the data directory.
+    // RENAME dir=data_dir
     pub fn dir(&self) -> &std::path::Path {
-        &self.dir
+        &self.data_dir
     }
 
-    /// Returns whether there is a process.
+    /// Returns whether the member was started and has not been seen to exit since.
+    // RENAME runs=is_running
     pub fn runs(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Returns the process id while the member runs.
+    /// Returns the process ID while the member runs.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Starts the member with additional flags. `None` when the binary is missing.
-    pub(super) fn spawn(&mut self, more: &[String]) -> Option<()> {
-        assert!(self.child.is_none(), "{} runs", self.name);
-        let mut command = self.command(more)?;
+    /// Starts the member with `extra_flags`. Returns `None` if the binary is missing.
+    pub(super) fn spawn(&mut self, extra_flags: &[String]) -> Option<()> {
+        assert!(self.child.is_none(), "{} is already running", self.name);
+        let mut command = self.command(extra_flags)?;
+
         let path = self.log_path();
-        let file = fs::OpenOptions::new().create(true).append(true).open(&path);
-        let mut file = file.unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-        self.log_from = file.metadata().map_or(0, |m| m.len());
-        // Separates the runs in the log file.
-        let _ = writeln!(file, "=== {:?} {command:?}", self.implementation);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file);
+        let mut log_file = fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+        self.log_offset = log_file.metadata().map_or(0, |metadata| metadata.len());
+        // All runs share one log file, so mark where this one begins.
+        let _ = writeln!(log_file, "=== {:?} {command:?}", self.implementation);
+
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log_file);
         let child = command.spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
         self.child = Some(child);
-        self.stopped = false;
+        self.is_paused = false;
         Some(())
     }
 
-    /// Returns the command that starts the member with additional flags. `None` when the binary is
-    /// missing.
-    pub fn command(&self, more: &[String]) -> Option<Command> {
+    /// Returns the command that starts the member, or `None` if the binary is missing.
+    pub fn command(&self, extra_flags: &[String]) -> Option<Command> {
         let binary = self.binary.clone().or_else(|| self.implementation.binary())?;
-        let client = format!("http://{}", self.endpoint());
+        let client_url = format!("http://{}", self.endpoint());
         let mut command = match &self.host {
             None => Command::new(binary),
-            Some((hosts, n)) => hosts.command(*n, &binary),
+            Some((hosts, host_index)) => hosts.command(*host_index, &binary),
         };
+
         command
             .arg(format!("--name={}", self.name))
-            .arg(format!("--data-dir={}", self.dir.display()))
-            .arg(format!("--listen-client-urls={client}"))
-            .arg(format!("--advertise-client-urls={client}"))
+            .arg(format!("--data-dir={}", self.data_dir.display()))
+            .arg(format!("--listen-client-urls={client_url}"))
+            .arg(format!("--advertise-client-urls={client_url}"))
             .arg(format!("--listen-peer-urls=http://{}:{}", self.address, self.peer_port))
             .arg(format!("--initial-advertise-peer-urls={}", self.peer_url()))
             .args(&self.flags)
-            .args(more)
+            .args(extra_flags)
             .envs(mainstay_testing::go_variables());
         if self.implementation == Implementation::Ours {
-            command.args(&self.ours);
+            command.args(&self.mainstay_flags);
         }
-        let named_as_today = self.implementation == Implementation::Ours
+
+        let has_stable_flag_name = self.implementation == Implementation::Ours
             || RealVersion::of_this_run().cluster_version() > "3.5";
-        match self.implementation {
-            _ if self.catch_up == 0 => {}
-            _ if named_as_today => {
-                command.arg(format!("--snapshot-catchup-entries={}", self.catch_up));
-            }
-            // etcd 3.5's name of the flag.
-            _ => {
-                command.arg(format!("--experimental-snapshot-catchup-entries={}", self.catch_up));
+        let catchup_entries = self.snapshot_catchup_entries;
+        if catchup_entries != 0 {
+            if has_stable_flag_name {
+                command.arg(format!("--snapshot-catchup-entries={catchup_entries}"));
+            } else {
+                command.arg(format!("--experimental-snapshot-catchup-entries={catchup_entries}"));
             }
         }
         Some(command)
     }
 
-    /// Returns the log since the last start.
+    /// Returns everything that the member has logged since it was last started.
     pub fn log(&self) -> String {
-        let all = fs::read(self.log_path()).unwrap_or_default();
-        let from = usize::try_from(self.log_from).unwrap_or(0).min(all.len());
-        String::from_utf8_lossy(&all[from..]).into_owned()
+        let contents = fs::read(self.log_path()).unwrap_or_default();
+        let offset = usize::try_from(self.log_offset).unwrap_or(0).min(contents.len());
+        String::from_utf8_lossy(&contents[offset..]).into_owned()
     }
 
     /// Returns the last lines of [`Node::log`], for error messages.
@@ -168,29 +180,30 @@ impl Node {
     }
 
     fn log_path(&self) -> PathBuf {
-        self.dir.with_extension("log")
+        self.data_dir.with_extension("log")
     }
 
     pub(super) fn signal(&self, signal: Signal) {
-        let pid = self.pid().unwrap_or_else(|| panic!("{} does not run", self.name));
-        assert!(signal::send(pid, signal), "{} runs", self.name);
+        let pid = self.pid().unwrap_or_else(|| panic!("{} is not running", self.name));
+        assert!(signal::send(pid, signal), "failed to signal {}", self.name);
     }
 
-    /// Returns the exit status if the process has ended.
+    /// Returns the exit status if the process has exited. The status is returned only once.
+    // RENAME ended=try_wait
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        let status = self.child.as_mut()?.try_wait().expect("our own child")?;
+        let status = self.child.as_mut()?.try_wait().expect("failed to poll the child process")?;
         self.child = None;
         Some(status)
     }
 
-    /// Waits until the process has ended, and returns its exit status.
-    pub(super) fn wait_end(&mut self) -> ExitStatus {
-        let patience = Instant::now() + TIMEOUT;
+    /// Waits for the process to exit and returns its exit status.
+    pub(super) fn wait_for_exit(&mut self) -> ExitStatus {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = self.ended() {
                 return status;
             }
-            assert!(Instant::now() < patience, "{} does not end:\n{}", self.name, self.log_tail());
+            assert!(Instant::now() < deadline, "{} did not exit:\n{}", self.name, self.log_tail());
             std::thread::sleep(Duration::from_millis(2));
         }
     }
@@ -198,28 +211,29 @@ impl Node {
     /// Pauses the process with SIGSTOP.
     pub fn pause(&mut self) {
         self.signal(Signal::STOP);
-        self.stopped = true;
+        self.is_paused = true;
     }
 
     /// Resumes the process with SIGCONT.
     pub fn resume(&mut self) {
         self.signal(Signal::CONT);
-        self.stopped = false;
+        self.is_paused = false;
     }
 
     /// Returns whether the process is paused.
+    // RENAME paused=is_paused
     pub fn paused(&self) -> bool {
-        self.stopped
+        self.is_paused
     }
 
     /// Kills the process with SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // The process may have ended already.
+            // The process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
-        self.stopped = false;
+        self.is_paused = false;
     }
 }
 
@@ -227,7 +241,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
         if self.implementation == Implementation::Ours {
-            secrets::check_log(&self.log_path());
+            secrets::assert_no_password_logged(&self.log_path());
         }
     }
 }

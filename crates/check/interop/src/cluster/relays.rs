@@ -1,9 +1,9 @@
-//! Relays in front of the peer listeners, which can block the data between any two members, in one
-//! direction or both.
+//! TCP relays in front of the peer listeners, which can block traffic between any two members in
+//! one or both directions.
 //!
-//! A block behaves as in a real network: no connection is refused or closed, and the data continues
-//! after the block. The sender of a connection is found in the system's tables, so the relays do
-//! not change the messages.
+//! A cut link behaves like a network outage: connections are neither refused nor closed, and data
+//! flows again once the link is healed. The relays identify the member that opened a connection
+//! through `/proc`, so they do not need to parse or modify any messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,14 +15,14 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Blocked pairs (from, to).
-type Cuts = BTreeSet<(usize, usize)>;
+/// Blocked links, as `(sender, receiver)` member indexes.
+type CutLinks = BTreeSet<(usize, usize)>;
 
-/// Relays of a cluster.
+/// The relays of one cluster, one per member, and the links that are currently cut.
+// RENAME Relays=PeerRelays
 pub struct Relays {
-    cuts: watch::Sender<Cuts>,
-    /// Members by their process id.
-    pids: Arc<Mutex<BTreeMap<u32, usize>>>,
+    cut_links: watch::Sender<CutLinks>,
+    members_by_pid: Arc<Mutex<BTreeMap<u32, usize>>>,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -33,143 +33,165 @@ impl Default for Relays {
 }
 
 impl Relays {
-    /// Returns an object without relays.
+    /// Creates an empty set of relays with its own runtime.
     ///
     /// # Panics
-    /// The system refuses a thread.
+    /// Panics if the runtime's thread cannot be spawned.
     pub fn new() -> Relays {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let pids = Arc::new(Mutex::new(BTreeMap::new()));
-        Relays { cuts: watch::Sender::new(Cuts::new()), pids, runtime: runtime.expect("a thread") }
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .expect("failed to build the Tokio runtime");
+        let members_by_pid = Arc::new(Mutex::new(BTreeMap::new()));
+        Relays { cut_links: watch::Sender::new(CutLinks::new()), members_by_pid, runtime }
     }
 
-    /// Starts a relay in front of member `n`, which listens on `port`. Returns the relay's port,
-    /// which is not in `taken`.
+    /// Starts a relay that forwards to `member` on `peer_port`. Returns the relay's own port, which
+    /// is never one of `used_ports`.
     ///
     /// # Panics
-    /// The system has no free port.
-    pub fn start_relay(&self, n: usize, port: u16, taken: &BTreeSet<u16>) -> u16 {
-        let mut passed_over = Vec::new();
-        let (listener, known) = loop {
-            let listener = StdListener::bind("127.0.0.1:0").expect("a free port");
-            let known = listener.local_addr().expect("bound").port();
-            if !taken.contains(&known) {
-                break (listener, known);
+    /// Panics if no port is free.
+    pub fn start_relay(&self, member: usize, peer_port: u16, used_ports: &BTreeSet<u16>) -> u16 {
+        let mut rejected_listeners = Vec::new();
+        let (listener, relay_port) = loop {
+            let listener = StdListener::bind("127.0.0.1:0").expect("a loopback port is free");
+            let relay_port = listener.local_addr().expect("the listener is bound").port();
+            if !used_ports.contains(&relay_port) {
+                break (listener, relay_port);
             }
-            // Keep the port in use until another one is found.
-            passed_over.push(listener);
+            // Keep this port bound, so that the next attempt gets a different one.
+            rejected_listeners.push(listener);
         };
-        listener.set_nonblocking(true).expect("a socket can wait");
-        let pids = Arc::clone(&self.pids);
-        let cuts = self.cuts.clone();
+        listener.set_nonblocking(true).expect("sockets support non-blocking mode");
+
+        let members_by_pid = Arc::clone(&self.members_by_pid);
+        let cut_links = self.cut_links.clone();
         self.runtime.spawn(async move {
-            let listener = TcpListener::from_std(listener).expect("inside an event loop");
-            while let Ok((near, from)) = listener.accept().await {
-                let pids = Arc::clone(&pids);
-                let cuts = cuts.subscribe();
+            let listener = TcpListener::from_std(listener).expect("called inside a Tokio runtime");
+            while let Ok((inbound, source_address)) = listener.accept().await {
+                let members_by_pid = Arc::clone(&members_by_pid);
+                let cut_links = cut_links.subscribe();
                 tokio::spawn(async move {
-                    // Peers dial a stopped member all the time, and the system's table is slow.
-                    if TcpStream::connect(("127.0.0.1", port)).await.is_err() {
+                    // Peers keep dialing a stopped member, so skip the slow `/proc` lookup for it.
+                    if TcpStream::connect(("127.0.0.1", peer_port)).await.is_err() {
                         return;
                     }
-                    let from = tokio::task::spawn_blocking(move || {
-                        member_of_port(from.port(), known, &pids)
-                    })
-                    .await;
-                    relay(near, port, from.ok().flatten(), n, cuts).await;
+
+                    let lookup = tokio::task::spawn_blocking(move || {
+                        find_connection_owner(source_address.port(), relay_port, &members_by_pid)
+                    });
+                    let source_member = lookup.await.ok().flatten();
+                    relay_connection(inbound, peer_port, source_member, member, cut_links).await;
                 });
             }
         });
-        known
+
+        relay_port
     }
 
-    /// Records the process of member `n`.
+    /// Records the process ID of `member`, so that its connections can be attributed to it.
     ///
     /// # Panics
-    /// Never.
-    pub fn record_process(&self, n: usize, pid: u32) {
-        let mut pids = self.pids.lock().expect("nobody panics with it");
-        pids.retain(|_, member| *member != n);
-        pids.insert(pid, n);
+    /// Panics if the lock is poisoned.
+    pub fn record_process(&self, member: usize, pid: u32) {
+        let mut members_by_pid = self.members_by_pid.lock().expect("the lock is not poisoned");
+        members_by_pid.retain(|_, owner| *owner != member);
+        members_by_pid.insert(pid, member);
     }
 
-    /// Blocks the data from `from` to `to`.
+    /// Blocks traffic from member `from` to member `to`, in that direction only.
     pub fn cut(&self, from: usize, to: usize) {
-        self.cuts.send_modify(|cuts| cuts.extend([(from, to)]));
+        self.cut_links.send_modify(|cut_links| cut_links.extend([(from, to)]));
     }
 
-    /// Ends all blocks.
+    /// Restores every link that was cut.
     pub fn heal(&self) {
-        self.cuts.send_modify(BTreeSet::clear);
+        self.cut_links.send_modify(BTreeSet::clear);
     }
 }
 
-/// Returns the member whose process has a connection from `port` to the port `relay`.
-fn member_of_port(port: u16, relay: u16, pids: &Mutex<BTreeMap<u32, usize>>) -> Option<usize> {
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let mine = format!("0100007F:{port:04X}");
-    let theirs = format!("0100007F:{relay:04X}");
-    let inode = table.lines().find_map(|line| {
-        let mut words = line.split_ascii_whitespace();
-        (words.nth(1)? == mine && words.next()? == theirs)
-            .then(|| words.nth(6).map(str::to_owned))?
+/// Returns the member whose process owns the connection from `source_port` to `relay_port`.
+fn find_connection_owner(
+    source_port: u16,
+    relay_port: u16,
+    members_by_pid: &Mutex<BTreeMap<u32, usize>>,
+) -> Option<usize> {
+    // Columns 1, 2 and 9 hold the local address, the remote address and the socket's inode.
+    // `0100007F` is 127.0.0.1.
+    let socket_table = fs::read_to_string("/proc/net/tcp").ok()?;
+    let local_address = format!("0100007F:{source_port:04X}");
+    let remote_address = format!("0100007F:{relay_port:04X}");
+    let inode = socket_table.lines().find_map(|line| {
+        let mut columns = line.split_ascii_whitespace();
+        if columns.nth(1)? != local_address || columns.next()? != remote_address {
+            return None;
+        }
+        columns.nth(6).map(str::to_owned)
     })?;
-    let wanted = format!("socket:[{inode}]");
-    let pids = pids.lock().ok()?.clone();
-    pids.into_iter().find_map(|(pid, n)| {
+
+    let socket_link = format!("socket:[{inode}]");
+    let members_by_pid = members_by_pid.lock().ok()?.clone();
+    members_by_pid.into_iter().find_map(|(pid, member)| {
         let mut files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-        let holds = |file: fs::DirEntry| {
-            fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == wanted.as_str())
+        let is_socket = |file: fs::DirEntry| {
+            fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket_link.as_str())
         };
-        files.any(holds).then_some(n)
+        files.any(is_socket).then_some(member)
     })
 }
 
-async fn relay(
-    near: TcpStream,
-    port: u16,
-    from: Option<usize>,
-    to: usize,
-    cuts: watch::Receiver<Cuts>,
+async fn relay_connection(
+    inbound: TcpStream,
+    peer_port: u16,
+    source_member: Option<usize>,
+    target_member: usize,
+    cut_links: watch::Receiver<CutLinks>,
 ) {
-    // The connection comes from outside of the cluster.
-    let from = from.unwrap_or(usize::MAX);
-    let mut before = cuts.clone();
-    open(&mut before, (from, to)).await;
-    let Ok(far) = TcpStream::connect(("127.0.0.1", port)).await else { return };
+    // A connection from outside the cluster gets an index that is never blocked.
+    let source_member = source_member.unwrap_or(usize::MAX);
+    wait_until_unblocked(&mut cut_links.clone(), (source_member, target_member)).await;
+
+    let Ok(outbound) = TcpStream::connect(("127.0.0.1", peer_port)).await else { return };
     // Disable Nagle's algorithm, as members do, so that small messages are not delayed.
-    let _ = (near.set_nodelay(true), far.set_nodelay(true));
-    let (near_read, near_write) = near.into_split();
-    let (far_read, far_write) = far.into_split();
+    let _ = inbound.set_nodelay(true);
+    let _ = outbound.set_nodelay(true);
+
+    let (inbound_reader, inbound_writer) = inbound.into_split();
+    let (outbound_reader, outbound_writer) = outbound.into_split();
     tokio::join!(
-        copy(near_read, far_write, (from, to), cuts.clone()),
-        copy(far_read, near_write, (to, from), cuts),
+        forward_data(
+            inbound_reader,
+            outbound_writer,
+            (source_member, target_member),
+            cut_links.clone()
+        ),
+        forward_data(outbound_reader, inbound_writer, (target_member, source_member), cut_links),
     );
 }
 
-/// Waits until this pair is not blocked.
-async fn open(cuts: &mut watch::Receiver<Cuts>, pair: (usize, usize)) {
+async fn wait_until_unblocked(cut_links: &mut watch::Receiver<CutLinks>, link: (usize, usize)) {
     // An error means that the relays are being dropped.
-    let _ = cuts.wait_for(|cuts| !cuts.contains(&pair)).await;
+    let _ = cut_links.wait_for(|cut_links| !cut_links.contains(&link)).await;
 }
 
-async fn copy(
-    mut read: OwnedReadHalf,
-    mut write: OwnedWriteHalf,
-    pair: (usize, usize),
-    mut cuts: watch::Receiver<Cuts>,
+async fn forward_data(
+    mut reader: OwnedReadHalf,
+    mut writer: OwnedWriteHalf,
+    link: (usize, usize),
+    mut cut_links: watch::Receiver<CutLinks>,
 ) {
-    let mut bytes = vec![0; 64 << 10];
+    let mut buffer = vec![0; 64 << 10];
     loop {
-        let got = read.read(&mut bytes).await;
-        // A block also delays the end of a connection.
-        open(&mut cuts, pair).await;
-        let Ok(len @ 1..) = got else { break };
-        if write.write_all(&bytes[..len]).await.is_err() {
+        let read_result = reader.read(&mut buffer).await;
+        // Wait before looking at the result, so that a cut link also delays EOF.
+        wait_until_unblocked(&mut cut_links, link).await;
+        let Ok(len @ 1..) = read_result else { break };
+        if writer.write_all(&buffer[..len]).await.is_err() {
             break;
         }
     }
-    // Pass the end of the connection on. The reader may already be gone.
-    let _ = write.shutdown().await;
+
+    // Forward the EOF. The other side may already have disconnected.
+    let _ = writer.shutdown().await;
 }

@@ -9,23 +9,27 @@ use mainstay_proto::etcdserverpb as pb;
 
 use super::{Cluster, Node};
 
-/// Timeout of a request, far above that of members. A lost transfer of leadership has no other end.
+/// Client-side timeout, far longer than the members' own. Without it, a `MoveLeader` request whose
+/// transfer was lost would never return.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Status of a member.
+/// The fields of a `Status` response that tests use.
 #[derive(Clone, Debug)]
+// RENAME NodeStatus=ClusterNodeStatus
 pub struct NodeStatus {
-    /// Member id.
+    /// ID of the member that responded.
     pub id: u64,
-    /// Id of the leader, or 0.
+    /// ID of the leader, or 0 if the member knows of none.
     pub leader: u64,
-    /// Raft term.
+    /// Current Raft term.
     pub term: u64,
     /// Revision of the store.
     pub revision: i64,
-    /// Applied index.
+    /// Index of the last applied Raft entry.
+    // RENAME applied=applied_index
     pub applied: u64,
     /// Whether the member is a learner.
+    // RENAME learner=is_learner
     pub learner: bool,
 }
 
@@ -33,245 +37,277 @@ pub struct NodeStatus {
 async fn query<T, F>(
     endpoint: String,
     options: Options,
-    question: impl FnOnce(Client) -> F,
+    send_request: impl FnOnce(Client) -> F,
 ) -> anyhow::Result<T>
 where
     F: Future<Output = Result<T, tonic::Status>>,
 {
-    let asked = async {
+    let call = async {
         let client = Client::connect(&endpoint, &options).await?;
-        question(client).await.map_err(|e| anyhow!("{}", e.message()))
+        send_request(client).await.map_err(|e| anyhow!("{}", e.message()))
     };
-    tokio::time::timeout(REQUEST_TIMEOUT, asked).await.map_err(|_| anyhow!("no answer"))?
+    tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| anyhow!("no answer"))?
 }
 
-fn header(header: Option<pb::ResponseHeader>) -> Result<pb::ResponseHeader, tonic::Status> {
+fn require_header(header: Option<pb::ResponseHeader>) -> Result<pb::ResponseHeader, tonic::Status> {
     header.ok_or_else(|| tonic::Status::internal("an answer without a header"))
 }
 
 impl Cluster {
-    /// Sends a request to member `n`.
+    /// Connects to `member` and passes the client to `send_request`.
     ///
     /// # Errors
-    /// The member's error, or that it does not reply.
-    pub fn query<T, F>(&self, n: usize, question: impl FnOnce(Client) -> F) -> anyhow::Result<T>
+    /// Fails if the member is unreachable, returns an error or does not reply in time.
+    pub fn query<T, F>(
+        &self,
+        member: usize,
+        send_request: impl FnOnce(Client) -> F,
+    ) -> anyhow::Result<T>
     where
         F: Future<Output = Result<T, tonic::Status>>,
     {
         let options = Options { login: self.login.clone(), ..crate::patient::options() };
-        self.runtime.block_on(query(self.nodes[n].endpoint(), options, question))
+        self.runtime.block_on(query(self.nodes[member].endpoint(), options, send_request))
     }
 
-    /// Reads linearizably through member `n`, and returns the revision.
+    /// Sends a linearizable read to `member` and returns the current revision.
     ///
     /// # Errors
-    /// As in [`Cluster::query`].
-    pub fn linearizable(&self, n: usize) -> anyhow::Result<i64> {
-        self.query(n, |client| async move {
+    /// Fails under the same conditions as [`Cluster::query`].
+    // RENAME linearizable=read_linearizable_revision
+    pub fn linearizable(&self, member: usize) -> anyhow::Result<i64> {
+        self.query(member, |client| async move {
             let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
-            Ok(header(client.kv().range(request).await?.into_inner().header)?.revision)
+            let response = client.kv().range(request).await?.into_inner();
+            Ok(require_header(response.header)?.revision)
         })
     }
 
-    /// Returns the status of member `n`.
+    /// Returns the status of `member`.
     ///
     /// # Errors
-    /// As in [`Cluster::query`].
-    pub fn status(&self, n: usize) -> anyhow::Result<NodeStatus> {
-        self.query(n, |client| async move {
-            let told = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
-            let header = header(told.header)?;
+    /// Fails under the same conditions as [`Cluster::query`].
+    pub fn status(&self, member: usize) -> anyhow::Result<NodeStatus> {
+        self.query(member, |client| async move {
+            let response = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
+            let header = require_header(response.header)?;
             Ok(NodeStatus {
                 id: header.member_id,
-                leader: told.leader,
-                term: told.raft_term,
+                leader: response.leader,
+                term: response.raft_term,
                 revision: header.revision,
-                applied: told.raft_applied_index,
-                learner: told.is_learner,
+                applied: response.raft_applied_index,
+                learner: response.is_learner,
             })
         })
     }
 
-    /// Records the ids of the running members.
+    /// Queries each running member for its ID and stores it in [`Node::id`].
+    // RENAME learn_ids=fetch_member_ids
     pub fn learn_ids(&mut self) {
-        for n in self.running() {
-            self.nodes[n].id = self.eventually("a status", |cluster| cluster.status(n).ok()).id;
+        for member in self.running() {
+            let status = self
+                .eventually("the member reports its status", |cluster| cluster.status(member).ok());
+            self.nodes[member].id = status.id;
         }
     }
 
-    /// Returns the leader if all running voters agree on it.
+    /// Returns the index of the leader if all running members currently agree on it.
+    // RENAME leader_now=current_leader
     pub fn leader_now(&self) -> Option<usize> {
-        let mut leader = None;
-        for n in self.running() {
-            let told = self.status(n).ok()?;
-            if told.leader == 0 || leader.is_some_and(|l| l != told.leader) {
+        let mut leader_id = None;
+        for member in self.running() {
+            let status = self.status(member).ok()?;
+            if status.leader == 0 || leader_id.is_some_and(|id| id != status.leader) {
                 return None;
             }
-            leader = Some(told.leader);
+            leader_id = Some(status.leader);
         }
-        self.nodes.iter().position(|node| node.id != 0 && Some(node.id) == leader)
+
+        self.nodes.iter().position(|node| node.id != 0 && Some(node.id) == leader_id)
     }
 
-    /// Waits until all members know the leader, and returns it.
+    /// Waits until all running members agree on a leader, and returns its index.
     ///
     /// # Panics
-    /// There is no leader in time.
+    /// Panics if no leader is elected in time.
+    // RENAME leader=wait_for_leader
     pub fn leader(&mut self) -> usize {
-        self.eventually("a leader", |cluster| cluster.leader_now())
+        self.eventually("all members agree on a leader", |cluster| cluster.leader_now())
     }
 
-    /// Transfers leadership to member `to`, and waits until all members know.
+    /// Transfers leadership to `new_leader` and waits until all running members recognize it.
     ///
     /// # Panics
-    /// The transfer is refused, or does not complete in time.
-    pub fn move_leader(&mut self, to: usize) {
-        let target = self.nodes[to].id;
-        let what = format!("member {} leads", to + 1);
-        self.eventually(&what, |cluster| {
+    /// Panics if the transfer, which is retried on errors, does not complete in time.
+    pub fn move_leader(&mut self, new_leader: usize) {
+        let target_id = self.nodes[new_leader].id;
+        let description = format!("member {} is the leader", new_leader + 1);
+        self.eventually(&description, |cluster| {
             let leader = cluster.leader_now()?;
-            if leader == to {
+            if leader == new_leader {
                 return Some(());
             }
-            let request = pb::MoveLeaderRequest { target_id: target };
-            let begun = std::time::Instant::now();
-            let moved = cluster.query(leader, |client| async move {
+
+            let request = pb::MoveLeaderRequest { target_id };
+            let start = std::time::Instant::now();
+            let result = cluster.query(leader, |client| async move {
                 client.maintenance().move_leader(request).await.map(drop)
             });
-            if let Err(why) = moved {
-                eprintln!("move-leader: {why}");
+            if let Err(error) = result {
+                eprintln!("move-leader: {error}");
                 if cluster.nodes[leader].implementation == super::Implementation::Go {
-                    cluster.failed_go_transfers.push(begun..std::time::Instant::now());
+                    cluster.failed_go_transfers.push(start..std::time::Instant::now());
                 }
             }
             None
         });
     }
 
-    /// Adds member `n` to the cluster through member `via`.
+    /// Adds `member` to the cluster by sending `MemberAdd` to `via_member`.
     ///
     /// # Errors
-    /// The error of `via`.
-    pub fn add(&mut self, via: usize, n: usize, learner: bool) -> anyhow::Result<()> {
-        let request = pb::MemberAddRequest {
-            peer_ur_ls: vec![self.nodes[n].peer_url()],
-            is_learner: learner,
-        };
-        let added = self.query(via, |client| async move {
+    /// Fails if `via_member` rejects the request or does not reply.
+    // RENAME add=add_member
+    pub fn add(
+        &mut self,
+        via_member: usize,
+        member: usize,
+        is_learner: bool,
+    ) -> anyhow::Result<()> {
+        let request =
+            pb::MemberAddRequest { peer_ur_ls: vec![self.nodes[member].peer_url()], is_learner };
+        let response = self.query(via_member, |client| async move {
             Ok(client.cluster().member_add(request).await?.into_inner())
         })?;
-        self.nodes[n].id = added.member.map_or(0, |member| member.id);
+        self.nodes[member].id = response.member.map_or(0, |new_member| new_member.id);
         Ok(())
     }
 
-    /// Starts member `n`, which was added before, to join the members `of`.
-    pub fn join(&mut self, n: usize, of: &[usize]) {
-        let pair = |node: &Node| format!("{}={}", node.name, node.peer_url());
-        let mut pairs: Vec<String> = of.iter().map(|m| pair(&self.nodes[*m])).collect();
-        pairs.push(pair(&self.nodes[n]));
-        let initial = format!("--initial-cluster={}", pairs.join(","));
-        self.spawn(n, &[initial, "--initial-cluster-state=existing".to_owned()]);
+    /// Starts `member`, which must already have been added, so that it joins `existing_members`.
+    pub fn join(&mut self, member: usize, existing_members: &[usize]) {
+        let format_peer = |node: &Node| format!("{}={}", node.name, node.peer_url());
+        let mut peers: Vec<String> =
+            existing_members.iter().map(|peer| format_peer(&self.nodes[*peer])).collect();
+        peers.push(format_peer(&self.nodes[member]));
+        let initial_cluster_flag = format!("--initial-cluster={}", peers.join(","));
+        self.spawn(member, &[initial_cluster_flag, "--initial-cluster-state=existing".to_owned()]);
     }
 
-    /// Promotes learner `n` once it is up to date.
+    /// Promotes the learner `member`, retrying until it has caught up.
     ///
     /// # Panics
-    /// The promotion does not succeed in time.
-    pub fn promote(&mut self, via: usize, n: usize) {
-        let id = self.nodes[n].id;
+    /// Panics if the promotion does not succeed in time.
+    pub fn promote(&mut self, via_member: usize, member: usize) {
+        let id = self.nodes[member].id;
         self.eventually("the learner is promoted", |cluster| {
             let request = pb::MemberPromoteRequest { id };
-            let promoted = cluster.query(via, |client| async move {
+            let result = cluster.query(via_member, |client| async move {
                 client.cluster().member_promote(request).await.map(drop)
             });
-            match promoted {
+            match result {
                 Ok(()) => Some(()),
-                Err(why) if why.to_string().contains("is not a learner") => Some(()),
+                Err(error) if error.to_string().contains("is not a learner") => Some(()),
                 Err(_) => None,
             }
         });
     }
 
-    /// Removes member `n` through member `via`.
+    /// Removes `member` from the cluster by sending `MemberRemove` to `via_member`.
     ///
     /// # Errors
-    /// The error of `via`.
-    pub fn remove(&mut self, via: usize, n: usize) -> anyhow::Result<()> {
-        let request = pb::MemberRemoveRequest { id: self.nodes[n].id };
-        self.query(
-            via,
-            |client| async move { client.cluster().member_remove(request).await.map(drop) },
-        )
+    /// Fails if `via_member` rejects the request or does not reply.
+    // RENAME remove=remove_member
+    pub fn remove(&mut self, via_member: usize, member: usize) -> anyhow::Result<()> {
+        let request = pb::MemberRemoveRequest { id: self.nodes[member].id };
+        self.query(via_member, |client| async move {
+            client.cluster().member_remove(request).await.map(drop)
+        })
     }
 
-    /// Returns member `n`'s list of members, after a linearizable read.
+    /// Returns the result of a linearizable `MemberList` request to `member`.
     ///
     /// # Errors
-    /// As in [`Cluster::query`].
-    pub fn list(&self, n: usize) -> anyhow::Result<Vec<pb::Member>> {
-        self.query(n, |client| async move {
+    /// Fails under the same conditions as [`Cluster::query`].
+    // RENAME list=list_members
+    pub fn list(&self, member: usize) -> anyhow::Result<Vec<pb::Member>> {
+        self.query(member, |client| async move {
             let request = pb::MemberListRequest { linearizable: true };
             Ok(client.cluster().member_list(request).await?.into_inner().members)
         })
     }
 
-    /// Returns the body of an HTTP GET on member `n`'s client port.
+    /// Returns the body of an HTTP GET on `member`'s client port.
     ///
     /// # Errors
-    /// There is no reply.
-    pub fn http_get(&self, n: usize, path: &str) -> anyhow::Result<String> {
-        crate::member::http_get(&self.nodes[n].endpoint(), path)
+    /// Fails if the member is unreachable or does not reply.
+    pub fn http_get(&self, member: usize, path: &str) -> anyhow::Result<String> {
+        crate::member::http_get(&self.nodes[member].endpoint(), path)
     }
 
-    /// Returns the cluster version from member `n`.
-    pub fn cluster_version(&self, n: usize) -> Option<String> {
-        let body = self.http_get(n, "/version").ok()?;
-        let told: serde_json::Value = serde_json::from_str(&body).ok()?;
-        told["etcdcluster"].as_str().map(str::to_owned)
+    /// Returns the cluster version that `member` reports at `/version`.
+    pub fn cluster_version(&self, member: usize) -> Option<String> {
+        let body = self.http_get(member, "/version").ok()?;
+        let versions: serde_json::Value = serde_json::from_str(&body).ok()?;
+        versions["etcdcluster"].as_str().map(str::to_owned)
     }
 
-    /// Waits until all members report the version of this run. etcd's first leader sets 3.0.0 if a
-    /// member has not answered yet, and raises that only while all members run.
+    /// Waits until all members report the cluster version of the upstream release under test.
+    ///
+    /// The first upstream leader sets the version to 3.0.0 if some member has not responded yet,
+    /// and raises it only while all members are running.
     ///
     /// # Panics
-    /// The version is not reported in time.
+    /// Panics if the version is not reported in time.
     pub fn wait_for_cluster_version(&mut self) {
-        let wanted = Some(super::RealVersion::of_this_run().reported_cluster_version());
+        let expected_version = Some(super::RealVersion::of_this_run().reported_cluster_version());
         self.eventually("the cluster version", |cluster| {
-            cluster.running().iter().all(|n| cluster.cluster_version(*n) == wanted).then_some(())
+            cluster
+                .running()
+                .iter()
+                .all(|member| cluster.cluster_version(*member) == expected_version)
+                .then_some(())
         });
     }
 
-    /// Checks that every running member has an equal hash at an equal revision, and returns the
-    /// revision. There must be no writes meanwhile.
+    /// Checks that all running members report the same `HashKV` for the current revision, and
+    /// returns that revision. No writes may be in flight.
     ///
     /// # Panics
-    /// Two hashes differ, or a member does not reach the revision in time.
+    /// Panics if two hashes differ or a member does not reach the revision in time.
     pub fn check_equal_hashes(&mut self) -> i64 {
         let members = self.running();
-        let revision =
-            self.eventually("a revision", |cluster| cluster.linearizable(members[0]).ok());
-        // A compaction has an entry and no revision of its own.
-        let applied =
-            self.eventually("an index", |cluster| cluster.status(members[0]).ok()).applied;
-        let mut first = None;
-        for n in members {
-            let hash = self.eventually(&format!("hash of member {}", n + 1), |cluster| {
-                let told = cluster.status(n).ok()?;
-                (told.revision >= revision && told.applied >= applied).then_some(())?;
-                let hash = cluster.query(n, |client| async move {
+        let revision = self.eventually("a linearizable read succeeds", |cluster| {
+            cluster.linearizable(members[0]).ok()
+        });
+        // A compaction changes the hash but not the revision, so wait for the applied index too.
+        let applied_index = self
+            .eventually("the member reports its status", |cluster| cluster.status(members[0]).ok())
+            .applied;
+
+        let mut reference = None;
+        for member in members {
+            let hash = self.eventually(&format!("hash of member {}", member + 1), |cluster| {
+                let status = cluster.status(member).ok()?;
+                if status.revision < revision || status.applied < applied_index {
+                    return None;
+                }
+
+                let result = cluster.query(member, |client| async move {
                     let request = pb::HashKvRequest { revision };
-                    let told = client.maintenance().hash_kv(request).await?.into_inner();
-                    Ok((told.hash, told.compact_revision))
+                    let response = client.maintenance().hash_kv(request).await?.into_inner();
+                    Ok((response.hash, response.compact_revision))
                 });
-                hash.ok()
+                result.ok()
             });
-            let name = &self.nodes[n].name;
-            let make = self.nodes[n].implementation;
-            let first = first.get_or_insert((hash, n));
+
+            let name = &self.nodes[member].name;
+            let implementation = self.nodes[member].implementation;
+            let (reference_hash, reference_member) = *reference.get_or_insert((hash, member));
             assert_eq!(
-                first.0, hash,
-                "{name} ({make:?}) and member {} differ at revision {revision}",
-                first.1
+                reference_hash, hash,
+                "{name} ({implementation:?}) and member {reference_member} differ at revision \
+                 {revision}"
             );
         }
         revision

@@ -1,4 +1,4 @@
-//! Fault scenarios, which tests run once and the program `cluster` runs for hours.
+//! Fault scenarios, which the tests run briefly and the `cluster` binary runs for hours.
 
 use std::time::{Duration, Instant};
 
@@ -7,27 +7,29 @@ use mainstay_types::SplitMix64;
 
 use super::{Cluster, Implementation, Load, Plan, RealVersion, Report};
 
-/// Fault of a leader.
+/// A fault that is injected into the current leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Fault=ClusterFault
 pub enum Fault {
-    /// SIGKILL, and a restart.
+    /// Kills the leader with SIGKILL and restarts it.
     Kill,
-    /// SIGTERM, and a restart.
+    /// Stops the leader with SIGTERM and restarts it.
     Stop,
-    /// SIGSTOP for a while.
+    /// Pauses the leader with SIGSTOP.
     Pause,
-    /// SIGSTOP of the leader and one more member, so that there is no quorum.
+    /// Pauses the leader and one follower, which leaves three members without a quorum.
     PauseTwo,
-    /// Isolation from all other members.
+    /// Cuts the leader off from all other members.
     Isolate,
-    /// Partition between the members of both implementations.
+    /// Partitions the Mainstay members from the upstream members.
     PartitionImplementations,
-    /// Loss of all data to one other member.
+    /// Blocks the leader's traffic to one follower.
     CutOneLink,
-    /// Loss of all data from other members.
+    /// Blocks all peer traffic to the leader, which can still send.
     CutIncoming,
 }
 
+/// All faults in the order in which they are injected, with their names for `--fault`.
 const FAULTS: [(Fault, &str); 8] = [
     (Fault::Kill, "kill"),
     (Fault::Pause, "pause"),
@@ -43,82 +45,108 @@ impl std::str::FromStr for Fault {
     type Err = anyhow::Error;
 
     fn from_str(name: &str) -> anyhow::Result<Fault> {
-        let found = FAULTS.into_iter().find(|(_, known)| *known == name);
-        let known = || FAULTS.map(|(_, name)| name).join(", ");
-        found.map(|(fault, _)| fault).with_context(|| format!("{name:?} is none of {}", known()))
+        let entry = FAULTS.into_iter().find(|(_, fault_name)| *fault_name == name);
+        let list_names = || FAULTS.map(|(_, name)| name).join(", ");
+        entry
+            .map(|(fault, _)| fault)
+            .with_context(|| format!("{name:?} is none of {}", list_names()))
     }
 }
 
-/// Replaces member `n` by one of the other implementation on the same data, as an operator would,
-/// and waits until it has accepted `writes` writes.
+/// Restarts `member` on the same data with the other implementation, as an operator would, and
+/// waits until it has acknowledged `writes` writes.
+///
+/// If `should_move_leader` is set and the member is the leader, leadership is transferred first.
 ///
 /// # Panics
-/// The member does not start.
-pub fn swap(cluster: &mut Cluster, load: &Load, n: usize, hand_over: bool, writes: usize) {
-    let leads = cluster.leader() == n;
-    if leads && hand_over {
-        let others: Vec<usize> = cluster.running().into_iter().filter(|m| *m != n).collect();
-        cluster.move_leader(others[0]);
+/// Panics if the member does not start or the cluster version changes.
+// RENAME swap=swap_implementation
+pub fn swap(
+    cluster: &mut Cluster,
+    load: &Load,
+    member: usize,
+    should_move_leader: bool,
+    writes: usize,
+) {
+    let is_leader = cluster.leader() == member;
+    if is_leader && should_move_leader {
+        let followers: Vec<usize> =
+            cluster.running().into_iter().filter(|peer| *peer != member).collect();
+        cluster.move_leader(followers[0]);
     }
-    load.allow_failures(n);
-    let before = (load.cut_short(n), load.stuck(n));
-    let took = cluster.stop(n);
-    let old = cluster.nodes[n].implementation;
-    let begun = Instant::now();
-    cluster.nodes[n].implementation = old.other();
-    cluster.restart(n);
-    load.forbid_failures(n);
+
+    load.allow_failures(member);
+    let initial_lost_replies = load.cut_short(member);
+    let initial_hung_requests = load.stuck(member);
+    let shutdown_time = cluster.stop(member);
+
+    let old_implementation = cluster.nodes[member].implementation;
+    let start = Instant::now();
+    cluster.nodes[member].implementation = old_implementation.other();
+    cluster.restart(member);
+    load.forbid_failures(member);
     eprintln!(
-        "member {}: {old:?} (leader: {leads}) ended in {took:?} with {} answers lost, {} of \
-         them after they hung, {:?} healthy in {:?}",
-        n + 1,
-        load.cut_short(n) - before.0,
-        load.stuck(n) - before.1,
-        old.other(),
-        begun.elapsed()
+        "member {}: {old_implementation:?} (leader: {is_leader}) ended in {shutdown_time:?} \
+         with {} answers lost, {} of them after they hung, {:?} healthy in {:?}",
+        member + 1,
+        load.cut_short(member) - initial_lost_replies,
+        load.stuck(member) - initial_hung_requests,
+        old_implementation.other(),
+        start.elapsed()
     );
-    // Only the clock tells a hung request from a late one, so the check needs an idle machine.
-    if old == Implementation::Ours && mainstay_testing::is_soak() {
-        assert_eq!(load.stuck(n), before.1, "what is under way ends before its member does");
+
+    // Only timing distinguishes a hung request from a slow one, so this needs an idle machine.
+    if old_implementation == Implementation::Ours && mainstay_testing::is_soak() {
+        assert_eq!(
+            load.stuck(member),
+            initial_hung_requests,
+            "in-flight requests must complete before the member exits"
+        );
     }
-    load.wait_for_member(cluster, n, writes);
-    for m in cluster.running() {
-        let version = cluster.cluster_version(m);
+
+    load.wait_for_member(cluster, member, writes);
+    for peer in cluster.running() {
+        let version = cluster.cluster_version(peer);
         assert_eq!(
             version,
             Some(RealVersion::of_this_run().reported_cluster_version()),
             "cluster version of member {}",
-            m + 1
+            peer + 1
         );
     }
 }
 
-/// Replaces the members of an etcd cluster under load by Mainstay, one at a time, and back. `None`
-/// when the real etcd is missing.
+/// Migrates an upstream cluster to Mainstay and back under load, one member at a time. Returns
+/// `None` if upstream etcd is missing.
 ///
 /// # Panics
-/// A member does not start or stop, or a check has failed.
+/// Panics if a member does not start or stop, or the load fails verification.
+// RENAME roll=run_rolling_swap
 pub fn roll(seed: u64, size: usize, writes: usize) -> Option<Report> {
     let plan = Plan::new("roll", &vec![Implementation::Go; size]).flag("--snapshot-count=500");
     let mut cluster = plan.start()?;
-    let mut numbers = SplitMix64::new(seed);
+    let mut rng = SplitMix64::new(seed);
     cluster.wait_for_cluster_version();
     let load = Load::start(seed, &mut cluster, true);
     load.wait_for(&mut cluster, writes);
+
     for _ in 0..2 {
-        let mut left: Vec<usize> = (0..size).collect();
-        while !left.is_empty() {
-            let n = left.swap_remove(numbers.below(left.len() as u64) as usize);
-            swap(&mut cluster, &load, n, numbers.below(2) == 0, writes);
+        let mut remaining_members: Vec<usize> = (0..size).collect();
+        while !remaining_members.is_empty() {
+            let member =
+                remaining_members.swap_remove(rng.below(remaining_members.len() as u64) as usize);
+            swap(&mut cluster, &load, member, rng.below(2) == 0, writes);
         }
     }
-    let judged = load.finish(&mut cluster);
-    // Unwinding keeps the data.
-    Some(judged.unwrap_or_else(|why| panic!("seed {seed}: {why}")))
+
+    let result = load.finish(&mut cluster);
+    // Panic instead of returning the error, so that the data is kept for inspection.
+    Some(result.unwrap_or_else(|error| panic!("seed {seed}: {error}")))
 }
 
-/// Sequence of faults, which hit leaders of both implementations in turn.
+/// Settings for a sequence of faults that alternately hit Mainstay and upstream leaders.
 #[derive(Clone, Debug)]
+// RENAME Rounds=FaultRounds
 pub struct Rounds {
     /// Seed that selects the faults, their targets and durations.
     pub seed: u64,
@@ -126,63 +154,86 @@ pub struct Rounds {
     pub implementations: Vec<Implementation>,
     /// Number of faults.
     pub count: usize,
-    /// Duration of a pause or a partition, in milliseconds.
+    /// Range from which the duration of each pause or partition is drawn, in milliseconds.
+    // RENAME duration=duration_ms
     pub duration: std::ops::Range<u64>,
-    /// Injects only this fault.
+    /// If set, every round injects this fault.
+    // RENAME only=fixed_fault
     pub only: Option<Fault>,
-    /// Whether members have hosts of their own, so that packets are lost instead of delayed.
+    /// Whether to use network namespaces, where a cut link drops packets instead of delaying them.
     pub on_hosts: bool,
 }
 
-/// Runs the faults. `None` when the real etcd is missing, or the machine allows no hosts.
+/// Injects one fault per round into a cluster under load. Returns `None` if upstream etcd is
+/// missing, or network namespaces are required but unavailable.
 ///
 /// # Panics
-/// The cluster does not recover, or a check has failed.
-pub fn rounds(rounds: &Rounds) -> Option<Report> {
-    let Rounds { seed, implementations: makes, count, duration: lasts, only, on_hosts } = rounds;
-    let seed = *seed;
-    let count = *count;
-    let plan = Plan::new("rounds", makes).flag("--snapshot-count=2000");
-    let plan = if *on_hosts { plan.on_hosts() } else { plan.with_relays() };
+/// Panics if the cluster does not recover or the load fails verification.
+// RENAME rounds=run_fault_rounds
+pub fn rounds(config: &Rounds) -> Option<Report> {
+    let seed = config.seed;
+    let implementations = &config.implementations;
+    let plan = Plan::new("rounds", implementations).flag("--snapshot-count=2000");
+    let plan = if config.on_hosts { plan.on_hosts() } else { plan.with_relays() };
     let mut cluster = plan.start()?;
-    let mut numbers = SplitMix64::new(seed);
+    let mut rng = SplitMix64::new(seed);
     let load = Load::start(seed, &mut cluster, true);
     load.wait_for(&mut cluster, 100);
-    for round in 0..count {
-        let make = if (round + seed as usize).is_multiple_of(2) {
+
+    for round in 0..config.count {
+        let implementation = if (round + seed as usize).is_multiple_of(2) {
             Implementation::Ours
         } else {
             Implementation::Go
         };
-        let of_make = |n: &usize| makes[*n] == make;
-        let some: Vec<usize> = (0..makes.len()).filter(of_make).collect();
-        let Some(target) = some.get(numbers.below(some.len().max(1) as u64) as usize) else {
+        let candidates: Vec<usize> = (0..implementations.len())
+            .filter(|member| implementations[*member] == implementation)
+            .collect();
+        let index = rng.below(candidates.len().max(1) as u64) as usize;
+        let Some(target) = candidates.get(index) else {
             continue;
         };
         cluster.move_leader(*target);
-        let fault = only.unwrap_or(FAULTS[(round / 2 + seed as usize) % FAULTS.len()].0);
-        let lasts = lasts.start + numbers.below((lasts.end - lasts.start).max(1));
-        let begun = Instant::now();
-        inject_fault(&mut cluster, &load, *target, fault, Duration::from_millis(lasts));
-        let struck = begun.elapsed();
+
+        // Each fault is used for two rounds, so that it hits both implementations.
+        let (scheduled_fault, _) = FAULTS[(round / 2 + seed as usize) % FAULTS.len()];
+        let fault = config.only.unwrap_or(scheduled_fault);
+        let spread_ms = (config.duration.end - config.duration.start).max(1);
+        let duration = Duration::from_millis(config.duration.start + rng.below(spread_ms));
+        let start = Instant::now();
+        inject_fault(&mut cluster, &load, *target, fault, duration);
+        let fault_time = start.elapsed();
+
         cluster.wait_all_healthy();
-        (0..makes.len()).for_each(|n| load.forbid_failures(n));
+        for member in 0..implementations.len() {
+            load.forbid_failures(member);
+        }
         load.wait_for(&mut cluster, 100);
         eprintln!(
-            "round {round}: {fault:?} of {make:?} member {} for {struck:?}, whole after {:?}",
+            "round {round}: {fault:?} of {implementation:?} member {} for {fault_time:?}, \
+             whole after {:?}",
             target + 1,
-            begun.elapsed()
+            start.elapsed()
         );
     }
-    let judged = load.finish(&mut cluster);
-    // Unwinding keeps the data.
-    Some(judged.unwrap_or_else(|why| panic!("seed {seed}: {why}")))
+
+    let result = load.finish(&mut cluster);
+    // Panic instead of returning the error, so that the data is kept for inspection.
+    Some(result.unwrap_or_else(|error| panic!("seed {seed}: {error}")))
 }
 
-/// Injects a fault and repairs it. Members that cannot serve meanwhile may refuse requests.
-fn inject_fault(cluster: &mut Cluster, load: &Load, leader: usize, fault: Fault, lasts: Duration) {
-    let all: Vec<usize> = (0..cluster.nodes.len()).collect();
-    let others: Vec<usize> = all.iter().copied().filter(|n| *n != leader).collect();
+/// Injects a fault and then undoes it. Requests to the affected members are allowed to fail.
+fn inject_fault(
+    cluster: &mut Cluster,
+    load: &Load,
+    leader: usize,
+    fault: Fault,
+    duration: Duration,
+) {
+    let members: Vec<usize> = (0..cluster.nodes.len()).collect();
+    let followers: Vec<usize> =
+        members.iter().copied().filter(|member| *member != leader).collect();
+
     match fault {
         Fault::Kill | Fault::Stop => {
             load.allow_failures(leader);
@@ -197,42 +248,64 @@ fn inject_fault(cluster: &mut Cluster, load: &Load, leader: usize, fault: Fault,
         Fault::Pause => {
             load.allow_failures(leader);
             cluster.nodes[leader].pause();
-            std::thread::sleep(lasts);
+            std::thread::sleep(duration);
             cluster.nodes[leader].resume();
         }
         Fault::PauseTwo => {
-            all.iter().for_each(|n| load.allow_failures(*n));
-            let two = [leader, others[0]];
-            two.iter().for_each(|n| cluster.nodes[*n].pause());
-            std::thread::sleep(lasts);
-            two.iter().for_each(|n| cluster.nodes[*n].resume());
+            for &member in &members {
+                load.allow_failures(member);
+            }
+
+            let paused_members = [leader, followers[0]];
+            for member in paused_members {
+                cluster.nodes[member].pause();
+            }
+            std::thread::sleep(duration);
+            for member in paused_members {
+                cluster.nodes[member].resume();
+            }
         }
-        Fault::Isolate => partition_for(cluster, load, &[leader], &others, lasts),
+        Fault::Isolate => partition_for(cluster, load, &[leader], &followers, duration),
         Fault::PartitionImplementations => {
-            let make = cluster.nodes[leader].implementation;
-            let (some, rest): (Vec<usize>, Vec<usize>) =
-                all.iter().partition(|n| cluster.nodes[**n].implementation == make);
-            let (few, many) = if some.len() < rest.len() { (some, rest) } else { (rest, some) };
-            partition_for(cluster, load, &few, &many, lasts);
+            let implementation = cluster.nodes[leader].implementation;
+            let (leader_group, other_group): (Vec<usize>, Vec<usize>) = members
+                .iter()
+                .partition(|member| cluster.nodes[**member].implementation == implementation);
+            let (minority, majority) = if leader_group.len() < other_group.len() {
+                (leader_group, other_group)
+            } else {
+                (other_group, leader_group)
+            };
+            partition_for(cluster, load, &minority, &majority, duration);
         }
         Fault::CutOneLink => {
-            load.allow_failures(others[0]);
-            cluster.cut(leader, others[0]);
-            std::thread::sleep(lasts);
+            load.allow_failures(followers[0]);
+            cluster.cut(leader, followers[0]);
+            std::thread::sleep(duration);
             cluster.heal();
         }
         Fault::CutIncoming => {
             load.allow_failures(leader);
-            others.iter().for_each(|n| cluster.cut(*n, leader));
-            std::thread::sleep(lasts);
+            for &follower in &followers {
+                cluster.cut(follower, leader);
+            }
+            std::thread::sleep(duration);
             cluster.heal();
         }
     }
 }
 
-fn partition_for(cluster: &Cluster, load: &Load, few: &[usize], many: &[usize], lasts: Duration) {
-    few.iter().for_each(|n| load.allow_failures(*n));
-    cluster.partition(few, many);
-    std::thread::sleep(lasts);
+fn partition_for(
+    cluster: &Cluster,
+    load: &Load,
+    minority: &[usize],
+    majority: &[usize],
+    duration: Duration,
+) {
+    for &member in minority {
+        load.allow_failures(member);
+    }
+    cluster.partition(minority, majority);
+    std::thread::sleep(duration);
     cluster.heal();
 }

@@ -1,35 +1,39 @@
-//! Random operations from a seed. There are few keys, so that operations interact. Every option is
-//! used, and sometimes a value that no client would send.
+//! Generates random operations from a seed.
+//!
+//! The key space is small so that operations interact. Every request option is exercised,
+//! occasionally with a value that no sensible client would send.
 
 use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 use pb::compare::TargetUnion;
 use pb::request_op::Request;
 
-use super::op::{FUTURE_STREAM, Op, STREAMS, relative};
-use super::rng::CaseRng;
+use super::op::{FUTURE_STREAM, Op, STREAM_COUNT, relative_revision};
+use super::rng::EpisodeRng;
 
-/// Ids of leases with a long time to live; one is negative, one is the largest.
-const LEASES: [i64; 8] = [1, 2, 3, 4, 5, 0x7fff, -2, i64::MAX];
+/// IDs of the long-lived leases, including a negative ID and the largest possible one.
+const LEASE_IDS: [i64; 8] = [1, 2, 3, 4, 5, 0x7fff, -2, i64::MAX];
 
-/// Member id of raised alarms, which does not exist.
-const ALARMED: u64 = 7;
+/// ID of the nonexistent member for which alarms are raised.
+const ALARM_MEMBER_ID: u64 = 7;
 
 /// Depth at which transactions contain no further transactions.
-const NO_DEEPER: u32 = 3;
+const TXN_DEPTH_MAX: u32 = 3;
 
-/// Generator for the operations of one episode.
+/// Generates the operations of one episode, in alternating bursts of reads and writes.
 #[derive(Debug)]
+// RENAME Generator=OpGenerator
 pub struct Generator {
-    rng: CaseRng,
+    rng: EpisodeRng,
     keys: Vec<Bytes>,
-    burst: u64,
-    reads: bool,
-    waiting: Vec<(u64, Op)>,
+    remaining_burst_ops: u64,
+    is_read_burst: bool,
+    /// Requests that clear the active alarms, each with the number of operations until it is due.
+    pending_disarms: Vec<(u64, Op)>,
 }
 
 impl Generator {
-    /// Returns the generator of this seed.
+    /// Creates a generator. The same seed always yields the same operations.
     pub fn new(seed: u64) -> Generator {
         let mut keys: Vec<Bytes> = Vec::new();
         for directory in ["a/", "b/", "b/c/"] {
@@ -42,83 +46,97 @@ impl Generator {
             keys.push(Bytes::from_static(key));
         }
         keys.push(Bytes::from(vec![b'k'; 300]));
-        Generator { rng: CaseRng::new(seed), keys, burst: 0, reads: false, waiting: Vec::new() }
+
+        Generator {
+            rng: EpisodeRng::new(seed),
+            keys,
+            remaining_burst_ops: 0,
+            is_read_burst: false,
+            pending_disarms: Vec::new(),
+        }
     }
 
-    /// Returns the next `n` operations.
-    pub fn take(&mut self, n: usize) -> Vec<Op> {
-        (0..n).map(|_| self.op()).collect()
+    /// Returns the next `count` operations.
+    pub fn take(&mut self, count: usize) -> Vec<Op> {
+        (0..count).map(|_| self.next_op()).collect()
     }
 
-    fn op(&mut self) -> Op {
-        for (patience, _) in &mut self.waiting {
-            *patience = patience.saturating_sub(1);
+    fn next_op(&mut self) -> Op {
+        for (delay_ops, _) in &mut self.pending_disarms {
+            *delay_ops = delay_ops.saturating_sub(1);
         }
-        if let Some(at) = self.waiting.iter().position(|(patience, _)| *patience == 0) {
-            return self.waiting.remove(at).1;
+        if let Some(index) = self.pending_disarms.iter().position(|(delay_ops, _)| *delay_ops == 0)
+        {
+            let (_, disarm) = self.pending_disarms.remove(index);
+            return disarm;
         }
-        if self.burst == 0 {
-            self.reads = !self.reads;
-            self.burst = if self.reads { 4 + self.rng.below(16) } else { 1 + self.rng.below(6) };
+
+        if self.remaining_burst_ops == 0 {
+            self.is_read_burst = !self.is_read_burst;
+            self.remaining_burst_ops =
+                if self.is_read_burst { 4 + self.rng.below(16) } else { 1 + self.rng.below(6) };
         }
-        self.burst -= 1;
-        if self.reads { self.read() } else { self.write() }
+        self.remaining_burst_ops -= 1;
+        if self.is_read_burst { self.draw_read() } else { self.draw_write() }
     }
 
-    fn read(&mut self) -> Op {
+    fn draw_read(&mut self) -> Op {
         match self.rng.below(1000) {
-            0..760 => Op::Range(self.range(true)),
-            760..860 => Op::Txn(self.read_txn()),
+            0..760 => Op::Range(self.draw_range(true)),
+            760..860 => Op::Txn(self.draw_read_only_txn()),
             860..920 => Op::TimeToLive(pb::LeaseTimeToLiveRequest {
-                id: self.lease(),
+                id: self.draw_lease_id(),
                 keys: self.rng.chance(2, 3),
             }),
             920..950 => Op::Leases,
-            950..990 => Op::HashKv(pb::HashKvRequest { revision: self.revision() }),
+            950..990 => Op::HashKv(pb::HashKvRequest { revision: self.draw_revision() }),
             _ => Op::Members(pb::MemberListRequest { linearizable: self.rng.chance(1, 2) }),
         }
     }
 
-    fn write(&mut self) -> Op {
+    fn draw_write(&mut self) -> Op {
         match self.rng.below(1000) {
             0..430 => {
-                let careless = true;
-                Op::Put(self.put(careless))
+                let allow_ignore_flags = true;
+                Op::Put(self.draw_put(allow_ignore_flags))
             }
-            430..570 => Op::Delete(self.delete(true)),
-            570..790 => Op::Txn(self.txn()),
-            790..810 => Op::Compact(self.compaction()),
-            810..850 => Op::Grant(pb::LeaseGrantRequest { id: self.lease(), ttl: self.long_ttl() }),
-            850..854 => Op::BriefLease(self.brief_lease()),
-            854..880 => Op::Revoke(pb::LeaseRevokeRequest { id: self.lease_or_none() }),
-            880..915 => Op::KeepAlive(pb::LeaseKeepAliveRequest { id: self.lease_or_none() }),
-            915..930 => self.alarm(),
-            930..965 => self.watch(),
-            965..968 => Op::WatchBeforeAll(self.watch_before_all()),
+            430..570 => Op::Delete(self.draw_delete(true)),
+            570..790 => Op::Txn(self.draw_txn()),
+            790..810 => Op::Compact(self.draw_compaction()),
+            810..850 => Op::Grant(pb::LeaseGrantRequest {
+                id: self.draw_lease_id(),
+                ttl: self.draw_long_ttl(),
+            }),
+            850..854 => Op::BriefLease(self.draw_short_lease()),
+            854..880 => Op::Revoke(pb::LeaseRevokeRequest { id: self.draw_any_lease_id() }),
+            880..915 => Op::KeepAlive(pb::LeaseKeepAliveRequest { id: self.draw_any_lease_id() }),
+            915..930 => self.draw_alarm(),
+            930..965 => self.draw_watch(),
+            965..968 => Op::WatchBeforeAll(self.draw_negative_revision_watch()),
             968..990 => {
                 let id = self.rng.between(-1, 8);
-                Op::CancelWatch(self.stream(), id)
+                Op::CancelWatch(self.draw_stream_index(), id)
             }
-            990..996 => Op::CloseStream(self.stream()),
+            990..996 => Op::CloseStream(self.draw_stream_index()),
             _ => Op::WaitForWatchers,
         }
     }
 
-    fn stream(&mut self) -> usize {
-        usize::try_from(self.rng.below(STREAMS as u64)).expect("a small number")
+    fn draw_stream_index(&mut self) -> usize {
+        usize::try_from(self.rng.below(STREAM_COUNT as u64)).expect("the number is small")
     }
 
-    fn key(&mut self) -> Bytes {
+    fn draw_key(&mut self) -> Bytes {
         if self.rng.chance(1, 120) {
             return Bytes::new();
         }
         self.rng.pick(&self.keys)
     }
 
-    /// Returns a key and a range end: one key, all keys, all from a key on, a prefix, any two keys,
-    /// or an end that is not after the key.
-    fn span(&mut self) -> (Bytes, Bytes) {
-        let key = self.key();
+    /// Returns a key and a range end that select one of: a single key, all keys, all keys from a
+    /// given key, a prefix, an empty range, or the range between two arbitrary keys.
+    fn draw_key_range(&mut self) -> (Bytes, Bytes) {
+        let key = self.draw_key();
         match self.rng.below(16) {
             0..6 => (key, Bytes::new()),
             6 => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
@@ -128,70 +146,81 @@ impl Generator {
                 (Bytes::from_static(start), prefix_end(start))
             }
             12 => (key.clone(), key),
-            _ => (key, self.key()),
+            _ => (key, self.draw_key()),
         }
     }
 
-    fn value(&mut self) -> Bytes {
+    fn draw_value(&mut self) -> Bytes {
         match self.rng.below(4000) {
+            // Just below and just above the default request size limit of 1.5 MiB.
             0 => Bytes::from(vec![b'x'; 1_500_000]),
             1 => Bytes::from(vec![b'x'; 1_600_000]),
             2..12 => {
                 let len = 10_000 + self.rng.below(150_000);
-                Bytes::from(vec![b'y'; usize::try_from(len).expect("a small number")])
+                Bytes::from(vec![b'y'; usize::try_from(len).expect("the number is small")])
             }
             12..300 => Bytes::new(),
             300..1000 => {
-                let raw = self.rng.next().to_be_bytes();
-                Bytes::copy_from_slice(&raw[..usize::from(raw[0] % 8)])
+                let random_bytes = self.rng.next().to_be_bytes();
+                Bytes::copy_from_slice(&random_bytes[..usize::from(random_bytes[0] % 8)])
             }
             _ => Bytes::from(format!("v{}", self.rng.below(6))),
         }
     }
 
-    fn lease(&mut self) -> i64 {
-        self.rng.pick(&LEASES)
+    fn draw_lease_id(&mut self) -> i64 {
+        self.rng.pick(&LEASE_IDS)
     }
 
-    fn lease_or_none(&mut self) -> i64 {
-        if self.rng.chance(1, 12) { self.rng.pick(&[0, 99, i64::MIN]) } else { self.lease() }
+    /// Usually returns one of [`LEASE_IDS`], and occasionally an ID that is never granted.
+    fn draw_any_lease_id(&mut self) -> i64 {
+        if self.rng.chance(1, 12) {
+            self.rng.pick(&[0, 99, i64::MIN])
+        } else {
+            self.draw_lease_id()
+        }
     }
 
-    fn long_ttl(&mut self) -> i64 {
-        let huge = [9_000_000_000, 9_000_000_001, i64::MAX, 1 << 32];
-        if self.rng.chance(1, 8) { self.rng.pick(&huge) } else { self.rng.between(5000, 90_000) }
+    fn draw_long_ttl(&mut self) -> i64 {
+        let extreme_ttls = [9_000_000_000, 9_000_000_001, i64::MAX, 1 << 32];
+        if self.rng.chance(1, 8) {
+            self.rng.pick(&extreme_ttls)
+        } else {
+            self.rng.between(5000, 90_000)
+        }
     }
 
-    fn brief_lease(&mut self) -> pb::LeaseGrantRequest {
+    fn draw_short_lease(&mut self) -> pb::LeaseGrantRequest {
         if self.rng.chance(1, 3) {
-            return pb::LeaseGrantRequest { id: 0, ttl: self.long_ttl() };
+            return pb::LeaseGrantRequest { id: 0, ttl: self.draw_long_ttl() };
         }
         pb::LeaseGrantRequest { id: 777, ttl: self.rng.pick(&[0, 1, 2, -1, i64::MIN]) }
     }
 
-    /// Returns a revision, mostly a recent one, sometimes an old, future or invalid one.
-    fn revision(&mut self) -> i64 {
+    /// Returns a revision that is usually recent, but sometimes old, in the future or invalid.
+    fn draw_revision(&mut self) -> i64 {
         match self.rng.below(20) {
             0..9 => 0,
-            9..15 => relative(-self.rng.between(0, 12)),
-            15..17 => relative(-self.rng.between(0, 200)),
-            17 => relative(self.rng.between(1, 4)),
+            9..15 => relative_revision(-self.rng.between(0, 12)),
+            15..17 => relative_revision(-self.rng.between(0, 200)),
+            17 => relative_revision(self.rng.between(1, 4)),
             18 => self.rng.pick(&[1, 2, 0, i64::MAX]),
             _ => self.rng.pick(&[-1, -7, i64::MIN]),
         }
     }
 
-    fn filter(&mut self) -> i64 {
+    /// Returns a bound such as `min_mod_revision`. Usually 0, which disables the filter.
+    fn draw_revision_filter(&mut self) -> i64 {
         match self.rng.below(24) {
-            0 => relative(-self.rng.between(0, 60)),
+            0 => relative_revision(-self.rng.between(0, 60)),
             1 if self.rng.chance(1, 8) => -1,
             _ => 0,
         }
     }
 
-    fn range(&mut self, any_sort: bool) -> pb::RangeRequest {
-        let (key, range_end) = self.span();
-        let sorted = self.rng.chance(1, 4);
+    fn draw_range(&mut self, allow_invalid_sort: bool) -> pb::RangeRequest {
+        let (key, range_end) = self.draw_key_range();
+        let is_sorted = self.rng.chance(1, 4);
         let mut request = pb::RangeRequest {
             key,
             range_end,
@@ -201,163 +230,183 @@ impl Generator {
                 10 => self.rng.between(5, 30),
                 _ => self.rng.pick(&[-1, i64::MIN, i64::MAX, 1]),
             },
-            revision: if self.rng.chance(1, 2) { self.revision() } else { 0 },
-            sort_order: if sorted { self.rng.pick(&[0, 1, 2]) } else { 0 },
-            sort_target: if sorted { self.rng.pick(&[0, 1, 2, 3, 4]) } else { 0 },
+            revision: if self.rng.chance(1, 2) { self.draw_revision() } else { 0 },
+            sort_order: if is_sorted { self.rng.pick(&[0, 1, 2]) } else { 0 },
+            sort_target: if is_sorted { self.rng.pick(&[0, 1, 2, 3, 4]) } else { 0 },
             serializable: self.rng.chance(1, 3),
             keys_only: self.rng.chance(1, 6),
             count_only: self.rng.chance(1, 8),
-            min_mod_revision: self.filter(),
-            max_mod_revision: self.filter(),
-            min_create_revision: self.filter(),
-            max_create_revision: self.filter(),
+            min_mod_revision: self.draw_revision_filter(),
+            max_mod_revision: self.draw_revision_filter(),
+            min_create_revision: self.draw_revision_filter(),
+            max_create_revision: self.draw_revision_filter(),
         };
-        if any_sort && self.rng.chance(1, 80) {
+
+        if allow_invalid_sort && self.rng.chance(1, 80) {
             request.sort_order = self.rng.pick(&[0, 3, -1, 99]);
             request.sort_target = self.rng.pick(&[0, 5, -1, 99]);
         }
         request
     }
 
-    fn put(&mut self, careless: bool) -> pb::PutRequest {
-        let ignore_value = careless && self.rng.chance(1, 10);
-        let ignore_lease = careless && self.rng.chance(1, 10);
-        let stray = self.rng.chance(1, 10);
-        let leased = self.rng.chance(1, 4) && (!ignore_lease || stray);
+    fn draw_put(&mut self, allow_ignore_flags: bool) -> pb::PutRequest {
+        let ignore_value = allow_ignore_flags && self.rng.chance(1, 10);
+        let ignore_lease = allow_ignore_flags && self.rng.chance(1, 10);
+        // Setting a value or lease together with its `ignore_*` flag makes the request invalid.
+        let allow_conflicting_fields = self.rng.chance(1, 10);
+        let has_lease = self.rng.chance(1, 4) && (!ignore_lease || allow_conflicting_fields);
+
         pb::PutRequest {
-            key: self.key(),
-            value: if ignore_value && !stray { Bytes::new() } else { self.value() },
-            lease: if leased { self.lease() } else { 0 },
+            key: self.draw_key(),
+            value: if ignore_value && !allow_conflicting_fields {
+                Bytes::new()
+            } else {
+                self.draw_value()
+            },
+            lease: if has_lease { self.draw_lease_id() } else { 0 },
             prev_kv: self.rng.chance(1, 3),
             ignore_value,
             ignore_lease,
         }
     }
 
-    fn delete(&mut self, from_key: bool) -> pb::DeleteRangeRequest {
-        let (key, mut range_end) = self.span();
-        if &range_end[..] == b"\0" && (!from_key || self.rng.chance(4, 5)) {
+    fn draw_delete(&mut self, allow_open_range: bool) -> pb::DeleteRangeRequest {
+        let (key, mut range_end) = self.draw_key_range();
+        if &range_end[..] == b"\0" && (!allow_open_range || self.rng.chance(4, 5)) {
             range_end = Bytes::new();
         }
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.rng.chance(1, 3) }
     }
 
-    fn compare(&mut self) -> pb::Compare {
+    fn draw_compare(&mut self) -> pb::Compare {
         let mut target = self.rng.below(5);
-        let given = if self.rng.chance(1, 20) { self.rng.below(6) } else { target };
-        let small = self.rng.between(0, 3);
-        let target_union = match given {
-            0 => Some(TargetUnion::Version(small)),
-            1 => Some(TargetUnion::CreateRevision(self.compared_revision())),
-            2 => Some(TargetUnion::ModRevision(self.compared_revision())),
-            3 => Some(TargetUnion::Value(self.value())),
-            4 => Some(TargetUnion::Lease(self.lease_or_none())),
+        // Occasionally the operand does not match the target, or is missing.
+        let operand_kind = if self.rng.chance(1, 20) { self.rng.below(6) } else { target };
+        let version = self.rng.between(0, 3);
+        let target_union = match operand_kind {
+            0 => Some(TargetUnion::Version(version)),
+            1 => Some(TargetUnion::CreateRevision(self.draw_compared_revision())),
+            2 => Some(TargetUnion::ModRevision(self.draw_compared_revision())),
+            3 => Some(TargetUnion::Value(self.draw_value())),
+            4 => Some(TargetUnion::Lease(self.draw_any_lease_id())),
             _ => None,
         };
-        let mut result = i32::try_from(self.rng.below(4)).expect("a small number");
+
+        let mut result = i32::try_from(self.rng.below(4)).expect("the number is small");
+        // Occasionally use numbers that the protobuf enums do not define.
         if self.rng.chance(1, 60) {
             target = 5 + self.rng.below(3);
         }
         if self.rng.chance(1, 60) {
             result = self.rng.pick(&[4, 17, -1]);
         }
-        let (key, mut range_end) = self.span();
+
+        let (key, mut range_end) = self.draw_key_range();
         if self.rng.chance(2, 3) {
             range_end = Bytes::new();
         }
-        let target = i32::try_from(target).expect("a small number");
+        let target = i32::try_from(target).expect("the number is small");
         pb::Compare { result, target, key, range_end, target_union }
     }
 
-    fn compared_revision(&mut self) -> i64 {
-        if self.rng.chance(1, 3) { 0 } else { relative(-self.rng.between(0, 40)) }
+    fn draw_compared_revision(&mut self) -> i64 {
+        if self.rng.chance(1, 3) { 0 } else { relative_revision(-self.rng.between(0, 40)) }
     }
 
-    fn read_txn(&mut self) -> pb::TxnRequest {
-        let many = |rng: &mut CaseRng| rng.below(4);
-        let compares = many(&mut self.rng);
-        let success = many(&mut self.rng);
-        let failure = many(&mut self.rng);
-        let range = |this: &mut Generator| pb::RequestOp {
-            request: Some(Request::RequestRange(this.range(true))),
+    fn draw_read_only_txn(&mut self) -> pb::TxnRequest {
+        let draw_count = |rng: &mut EpisodeRng| rng.below(4);
+        let compare_count = draw_count(&mut self.rng);
+        let success_count = draw_count(&mut self.rng);
+        let failure_count = draw_count(&mut self.rng);
+        let draw_range_op = |generator: &mut Generator| pb::RequestOp {
+            request: Some(Request::RequestRange(generator.draw_range(true))),
         };
+
         pb::TxnRequest {
-            compare: (0..compares).map(|_| self.compare()).collect(),
-            success: (0..success).map(|_| range(self)).collect(),
-            failure: (0..failure).map(|_| range(self)).collect(),
+            compare: (0..compare_count).map(|_| self.draw_compare()).collect(),
+            success: (0..success_count).map(|_| draw_range_op(self)).collect(),
+            failure: (0..failure_count).map(|_| draw_range_op(self)).collect(),
         }
     }
 
-    fn txn(&mut self) -> pb::TxnRequest {
-        // etcd itself panics at a put with `ignore_value` after a deletion up to the end. The check
-        // for overlaps there does not know that "\0" as a range end is not a key.
-        let careless = self.rng.chance(1, 2);
-        // See `cost-of-nested-puts` among the exceptions.
-        let depth = if self.waiting.is_empty() { 0 } else { NO_DEEPER };
-        self.txn_level(depth, careless)
+    fn draw_txn(&mut self) -> pb::TxnRequest {
+        // Upstream panics on a put with `ignore_value` after an open-ended delete, because its
+        // overlap check treats the range end "\0" as an ordinary key. So a transaction may use
+        // one or the other, but never both.
+        let allow_ignore_flags = self.rng.chance(1, 2);
+        // Do not nest while an alarm is active; see the known difference `cost-of-nested-puts`.
+        let depth = if self.pending_disarms.is_empty() { 0 } else { TXN_DEPTH_MAX };
+        self.draw_txn_at_depth(depth, allow_ignore_flags)
     }
 
-    fn txn_level(&mut self, depth: u32, careless: bool) -> pb::TxnRequest {
+    fn draw_txn_at_depth(&mut self, depth: u32, allow_ignore_flags: bool) -> pb::TxnRequest {
         let mut request = pb::TxnRequest::default();
         for _ in 0..self.rng.below(3) {
-            request.compare.push(self.compare());
+            request.compare.push(self.draw_compare());
         }
         for branch in [&mut request.success, &mut request.failure] {
             for _ in 0..self.rng.below(4) {
-                branch.push(self.request_op(depth, careless));
+                branch.push(self.draw_request_op(depth, allow_ignore_flags));
             }
         }
+
+        // Occasionally probe the default limit of 128 operations per transaction.
         if depth == 0 && self.rng.chance(1, 150) {
-            let op = self.request_op(NO_DEEPER, careless);
+            let op = self.draw_request_op(TXN_DEPTH_MAX, allow_ignore_flags);
             request.success = vec![op; self.rng.pick(&[127, 128, 129])];
         }
         request
     }
 
-    fn request_op(&mut self, depth: u32, careless: bool) -> pb::RequestOp {
+    fn draw_request_op(&mut self, depth: u32, allow_ignore_flags: bool) -> pb::RequestOp {
         let request = match self.rng.below(100) {
             0..2 => None,
-            2..45 => Some(Request::RequestPut(self.put(careless))),
-            45..65 => Some(Request::RequestDeleteRange(self.delete(!careless))),
-            65..85 if depth < NO_DEEPER => {
-                Some(Request::RequestTxn(self.txn_level(depth + 1, careless)))
+            2..45 => Some(Request::RequestPut(self.draw_put(allow_ignore_flags))),
+            45..65 => Some(Request::RequestDeleteRange(self.draw_delete(!allow_ignore_flags))),
+            65..85 if depth < TXN_DEPTH_MAX => {
+                Some(Request::RequestTxn(self.draw_txn_at_depth(depth + 1, allow_ignore_flags)))
             }
-            _ => Some(Request::RequestRange(self.range(false))),
+            _ => Some(Request::RequestRange(self.draw_range(false))),
         };
         pb::RequestOp { request }
     }
 
-    fn compaction(&mut self) -> pb::CompactionRequest {
+    fn draw_compaction(&mut self) -> pb::CompactionRequest {
         let revision = match self.rng.below(12) {
-            0..9 => relative(-self.rng.between(0, 80)),
-            9 => relative(0),
-            10 => relative(self.rng.between(1, 3)),
+            0..9 => relative_revision(-self.rng.between(0, 80)),
+            9 => relative_revision(0),
+            10 => relative_revision(self.rng.between(1, 3)),
             _ => self.rng.pick(&[0, -1, 1, 2]),
         };
         pb::CompactionRequest { revision, physical: self.rng.chance(1, 3) }
     }
 
-    /// Returns an alarm request, mostly a read. A raised alarm is soon cleared.
-    fn alarm(&mut self) -> Op {
-        let request = |action, member_id, alarm| pb::AlarmRequest { action, member_id, alarm };
+    /// Returns an alarm request, usually a `GET`. An activated alarm is disarmed soon afterwards.
+    fn draw_alarm(&mut self) -> Op {
+        // The actions are 0 for `GET`, 1 for `ACTIVATE` and 2 for `DEACTIVATE`.
+        let build_request =
+            |action, member_id, alarm| pb::AlarmRequest { action, member_id, alarm };
         let alarm = self.rng.pick(&[0, 1, 2]);
+
         match self.rng.below(8) {
-            0 => Op::Alarm(request(2, ALARMED, alarm)),
+            0 => Op::Alarm(build_request(2, ALARM_MEMBER_ID, alarm)),
             1 => {
-                let patience = 1 + self.rng.below(12);
-                self.waiting.push((patience, Op::Alarm(request(2, ALARMED, alarm))));
-                Op::Alarm(request(1, ALARMED, alarm))
+                let delay_ops = 1 + self.rng.below(12);
+                self.pending_disarms
+                    .push((delay_ops, Op::Alarm(build_request(2, ALARM_MEMBER_ID, alarm))));
+                Op::Alarm(build_request(1, ALARM_MEMBER_ID, alarm))
             }
-            _ => Op::Alarm(request(0, self.rng.pick(&[0, ALARMED]), alarm)),
+            _ => Op::Alarm(build_request(0, self.rng.pick(&[0, ALARM_MEMBER_ID]), alarm)),
         }
     }
 
-    fn watch_request(&mut self) -> pb::WatchCreateRequest {
-        let (key, range_end) = self.span();
+    fn draw_watch_request(&mut self) -> pb::WatchCreateRequest {
+        let (key, range_end) = self.draw_key_range();
         let mut filters = Vec::new();
         if self.rng.chance(1, 4) {
             filters = self.rng.pick(&[vec![0], vec![1], vec![0, 1], vec![7], vec![1, 1]]);
         }
+
         pb::WatchCreateRequest {
             key,
             range_end,
@@ -370,25 +419,26 @@ impl Generator {
         }
     }
 
-    fn watch(&mut self) -> Op {
-        let stream = self.stream();
-        let mut request = self.watch_request();
+    fn draw_watch(&mut self) -> Op {
+        let stream = self.draw_stream_index();
+        let mut request = self.draw_watch_request();
         request.start_revision = match self.rng.below(10) {
-            _ if stream == FUTURE_STREAM => relative(self.rng.between(1, 15)),
+            _ if stream == FUTURE_STREAM => relative_revision(self.rng.between(1, 15)),
             0..4 => 0,
-            4..8 => relative(-self.rng.between(0, 60)),
-            8 => relative(1),
+            4..8 => relative_revision(-self.rng.between(0, 60)),
+            8 => relative_revision(1),
             _ => self.rng.between(1, 3),
         };
-        // Only watchers of the stream for future revisions may start after the next revision.
-        if stream != FUTURE_STREAM && request.start_revision == relative(1) {
-            request.start_revision = relative(0);
+
+        // Only watchers on `FUTURE_STREAM` may start after the current revision.
+        if stream != FUTURE_STREAM && request.start_revision == relative_revision(1) {
+            request.start_revision = relative_revision(0);
         }
         Op::Watch(stream, request)
     }
 
-    fn watch_before_all(&mut self) -> pb::WatchCreateRequest {
-        let mut request = self.watch_request();
+    fn draw_negative_revision_watch(&mut self) -> pb::WatchCreateRequest {
+        let mut request = self.draw_watch_request();
         request.start_revision = self.rng.pick(&[-1, i64::MIN]);
         request
     }

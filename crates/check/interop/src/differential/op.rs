@@ -1,7 +1,7 @@
-//! Operations with relative revisions, which keep their meaning when a list is shortened.
+//! Operations with relative revisions, which keep their meaning when a list is abbreviate.
 //!
-//! An operation names revisions relative to the newest one of the member. So after other operations
-//! are removed from the list, it still reads "three revisions ago" and not a fixed number.
+//! Revisions are expressed relative to the member's current revision. An operation that reads
+//! "three revisions ago" therefore still does so after shrinking has removed earlier operations.
 
 use std::fmt;
 
@@ -11,30 +11,32 @@ use pb::request_op::Request;
 
 use crate::Kind;
 
-/// Revisions near `NOW`, at most this far away, are relative to the newest one.
-const NOW: i64 = 1 << 40;
-const NOW_REACH: i64 = 1 << 20;
+/// A relative revision is encoded as this base plus its offset from the current revision.
+const RELATIVE_BASE: i64 = 1 << 40;
+/// Numbers further than this from [`RELATIVE_BASE`] are absolute revisions.
+const RELATIVE_OFFSET_MAX: i64 = 1 << 20;
 
 /// Number of watch streams in an episode.
-pub(crate) const STREAMS: usize = 3;
+pub(crate) const STREAM_COUNT: usize = 3;
 
-/// Stream whose watchers all start at a future revision.
+/// Index of the watch stream whose watchers all start at a future revision.
 pub(crate) const FUTURE_STREAM: usize = 2;
 
-/// Returns a revision relative to the newest one at the time of the request.
-pub(crate) fn relative(distance: i64) -> i64 {
-    NOW + distance
+/// Encodes a revision that is `offset` away from the current one when the request is sent.
+pub(crate) fn relative_revision(offset: i64) -> i64 {
+    RELATIVE_BASE + offset
 }
 
-fn absolute(revision: &mut i64, now: i64) {
-    let distance = revision.saturating_sub(NOW);
-    if (-NOW_REACH..NOW_REACH).contains(&distance) {
-        *revision = now.saturating_add(distance);
+fn resolve_revision(revision: &mut i64, current_revision: i64) {
+    let offset = revision.saturating_sub(RELATIVE_BASE);
+    if (-RELATIVE_OFFSET_MAX..RELATIVE_OFFSET_MAX).contains(&offset) {
+        *revision = current_revision.saturating_add(offset);
     }
 }
 
-/// Operation of one or several requests.
+/// One step of an episode, which consists of one or more requests.
 #[derive(Clone, Debug, PartialEq)]
+// RENAME Op=DifferentialOp
 pub enum Op {
     /// `KV/Range`.
     Range(pb::RangeRequest),
@@ -48,8 +50,9 @@ pub enum Op {
     Compact(pb::CompactionRequest),
     /// `Lease/LeaseGrant` of a lease that lasts longer than the episode.
     Grant(pb::LeaseGrantRequest),
-    /// Grants, reads and revokes a lease. Used for leases that could expire within the episode, and
-    /// for ids that the member chooses.
+    /// Grants, reads and immediately revokes a lease. Used for leases that could expire during the
+    /// episode, and for leases whose ID the member assigns.
+    // RENAME BriefLease=ShortLease
     BriefLease(pb::LeaseGrantRequest),
     /// `Lease/LeaseRevoke`.
     Revoke(pb::LeaseRevokeRequest),
@@ -65,49 +68,51 @@ pub enum Op {
     Members(pb::MemberListRequest),
     /// `Maintenance/Alarm`.
     Alarm(pb::AlarmRequest),
-    /// Creates a watcher on one of the streams.
+    /// Creates a watcher on the stream with the given index.
     Watch(usize, pb::WatchCreateRequest),
-    /// Creates a watcher with a negative start revision, on a stream of its own.
+    /// Creates a watcher with a negative start revision, on a separate stream.
+    // RENAME WatchBeforeAll=WatchNegativeRevision
     WatchBeforeAll(pb::WatchCreateRequest),
-    /// Cancels a watcher, after every watcher is up to date.
+    /// Cancels a watcher, given by stream index and watch ID, after every watcher is up to date.
     CancelWatch(usize, i64),
-    /// Closes a stream after every watcher is up to date, and opens a new one.
+    /// Closes a stream after every watcher is up to date. The next watch on it reopens it.
     CloseStream(usize),
     /// Waits until every watcher is up to date.
     WaitForWatchers,
 }
 
 impl Op {
-    /// Returns the operation with absolute revisions, where `now` is the newest one.
+    /// Returns a copy in which relative revisions are resolved against `current_revision`.
     #[must_use]
-    pub(crate) fn at(&self, now: i64) -> Op {
+    pub(crate) fn resolve_revisions(&self, current_revision: i64) -> Op {
         let mut op = self.clone();
         match &mut op {
-            Op::Range(request) => range_at(request, now),
-            Op::Txn(request) => txn_at(request, now),
-            Op::Compact(request) => absolute(&mut request.revision, now),
-            Op::HashKv(request) => absolute(&mut request.revision, now),
+            Op::Range(request) => resolve_range_revisions(request, current_revision),
+            Op::Txn(request) => resolve_txn_revisions(request, current_revision),
+            Op::Compact(request) => resolve_revision(&mut request.revision, current_revision),
+            Op::HashKv(request) => resolve_revision(&mut request.revision, current_revision),
             Op::Watch(stream, request) => {
-                // Negative start revisions are a separate operation, and starts behind the next
-                // revision need their own stream: see `progress-answers`.
-                absolute(&mut request.start_revision, now);
-                let last = if *stream == FUTURE_STREAM { i64::MAX } else { now + 1 };
-                request.start_revision = request.start_revision.clamp(0, last);
+                // Negative start revisions have their own operation, and future ones have their
+                // own stream; see the known difference `progress-answers`.
+                resolve_revision(&mut request.start_revision, current_revision);
+                let max_start_revision =
+                    if *stream == FUTURE_STREAM { i64::MAX } else { current_revision + 1 };
+                request.start_revision = request.start_revision.clamp(0, max_start_revision);
             }
             _ => {}
         }
         op
     }
 
-    /// Returns the operation in the form for a member of this kind; see `unknown-sort-option` in
-    /// [`super::exceptions`].
+    /// Returns the operation as it is sent to a member of this `kind`. Upstream gets no unknown
+    /// sort options; see `unknown-sort-option` in [`super::known_differences`].
     #[must_use]
     pub(crate) fn for_kind(&self, kind: Kind) -> Op {
         let mut op = self.clone();
         if kind == Kind::Real {
             match &mut op {
-                Op::Range(request) => known_sort(request),
-                Op::Txn(request) => txn_ranges(request, &mut known_sort),
+                Op::Range(request) => clear_unknown_sort(request),
+                Op::Txn(request) => visit_txn_ranges(request, &mut clear_unknown_sort),
                 _ => {}
             }
         }
@@ -124,9 +129,9 @@ impl Op {
         match self {
             Op::Range(_) | Op::TimeToLive(_) | Op::Leases | Op::HashKv(_) | Op::Members(_) => true,
             Op::Txn(request) => {
-                let range =
+                let is_range =
                     |op: &pb::RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
-                request.success.iter().chain(&request.failure).all(range)
+                request.success.iter().chain(&request.failure).all(is_range)
             }
             _ => false,
         }
@@ -141,7 +146,7 @@ impl Op {
     }
 }
 
-fn range_at(request: &mut pb::RangeRequest, now: i64) {
+fn resolve_range_revisions(request: &mut pb::RangeRequest, current_revision: i64) {
     for revision in [
         &mut request.revision,
         &mut request.min_mod_revision,
@@ -149,41 +154,42 @@ fn range_at(request: &mut pb::RangeRequest, now: i64) {
         &mut request.min_create_revision,
         &mut request.max_create_revision,
     ] {
-        absolute(revision, now);
+        resolve_revision(revision, current_revision);
     }
 }
 
-fn txn_at(request: &mut pb::TxnRequest, now: i64) {
-    txn_ranges(request, &mut |range| range_at(range, now));
-    txn_compares(request, now);
+fn resolve_txn_revisions(request: &mut pb::TxnRequest, current_revision: i64) {
+    visit_txn_ranges(request, &mut |range| resolve_range_revisions(range, current_revision));
+    resolve_compare_revisions(request, current_revision);
 }
 
-fn txn_compares(request: &mut pb::TxnRequest, now: i64) {
+fn resolve_compare_revisions(request: &mut pb::TxnRequest, current_revision: i64) {
     for compare in &mut request.compare {
         if let Some(TargetUnion::CreateRevision(revision) | TargetUnion::ModRevision(revision)) =
             &mut compare.target_union
         {
-            absolute(revision, now);
+            resolve_revision(revision, current_revision);
         }
     }
+
     for op in request.success.iter_mut().chain(&mut request.failure) {
-        if let Some(Request::RequestTxn(inner)) = &mut op.request {
-            txn_compares(inner, now);
+        if let Some(Request::RequestTxn(nested_txn)) = &mut op.request {
+            resolve_compare_revisions(nested_txn, current_revision);
         }
     }
 }
 
-fn txn_ranges(request: &mut pb::TxnRequest, change: &mut dyn FnMut(&mut pb::RangeRequest)) {
+fn visit_txn_ranges(request: &mut pb::TxnRequest, visit: &mut dyn FnMut(&mut pb::RangeRequest)) {
     for op in request.success.iter_mut().chain(&mut request.failure) {
         match &mut op.request {
-            Some(Request::RequestRange(range)) => change(range),
-            Some(Request::RequestTxn(inner)) => txn_ranges(inner, change),
+            Some(Request::RequestRange(range)) => visit(range),
+            Some(Request::RequestTxn(nested_txn)) => visit_txn_ranges(nested_txn, visit),
             _ => {}
         }
     }
 }
 
-fn known_sort(request: &mut pb::RangeRequest) {
+fn clear_unknown_sort(request: &mut pb::RangeRequest) {
     if pb::range_request::SortOrder::try_from(request.sort_order).is_err() {
         request.sort_order = 0;
     }
@@ -192,26 +198,29 @@ fn known_sort(request: &mut pb::RangeRequest) {
     }
 }
 
-/// Large values are replaced by their length.
+/// Formats the operation like `Debug`, but abbreviates long values.
 impl fmt::Display for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&shortened(&format!("{self:?}")))
+        f.write_str(&abbreviate(&format!("{self:?}")))
     }
 }
 
-/// Returns `text` without the middle of long quoted parts.
-pub(crate) fn shortened(text: &str) -> String {
-    let mut short = String::new();
-    for (at, part) in text.split('"').enumerate() {
-        if at > 0 {
-            short.push('"');
+/// Replaces each overly long section of `text` with its first characters and its length.
+pub(crate) fn abbreviate(text: &str) -> String {
+    let mut output = String::new();
+    for (index, part) in text.split('"').enumerate() {
+        if index > 0 {
+            output.push('"');
         }
-        if part.len() > if at % 2 == 1 { 80 } else { 1500 } {
-            let head: String = part.chars().take(24).collect();
-            short.push_str(&format!("{head}..({} characters)", part.len()));
+
+        let is_quoted = index % 2 == 1;
+        let max_len = if is_quoted { 80 } else { 1500 };
+        if part.len() > max_len {
+            let prefix: String = part.chars().take(24).collect();
+            output.push_str(&format!("{prefix}..({} characters)", part.len()));
         } else {
-            short.push_str(part);
+            output.push_str(part);
         }
     }
-    short
+    output
 }

@@ -1,4 +1,4 @@
-//! Runs many seeds, on several pairs concurrently.
+//! Runs many episodes, on several pairs of members concurrently.
 
 use std::fmt::{self, Write as _};
 use std::sync::Mutex;
@@ -12,8 +12,9 @@ use super::{Generator, Pair, Pairing, Tally, shrink};
 /// Maximum number of operations printed for a difference.
 const PRINTED_OPS_MAX: usize = 40;
 
-/// Settings of a run.
+/// Settings for a differential test run.
 #[derive(Clone, Copy, Debug)]
+// RENAME Plan=DifferentialPlan
 pub struct Plan {
     /// Implementations to compare.
     pub pairing: Pairing,
@@ -21,24 +22,28 @@ pub struct Plan {
     pub seed: u64,
     /// Total number of operations.
     pub ops: u64,
-    /// Number of operations for one pair of members.
+    /// Number of operations per episode. Each episode gets a fresh pair of members.
+    // RENAME episode=ops_per_episode
     pub episode: u64,
-    /// Number of concurrent pairs.
+    /// Number of episodes that run concurrently.
     pub pairs: u64,
-    /// Time limit for shortening a list with a difference.
+    /// Time limit for shrinking an episode that shows a difference.
     pub shrink_time: Duration,
 }
 
-/// Result of a run.
+/// Result of a differential test run.
 #[derive(Clone, Debug)]
+// RENAME Report=DifferentialReport
 pub struct Report {
-    /// Number of operations with a reply from both members.
+    /// Number of operations in the episodes that passed.
     pub ops: u64,
-    /// Number of seeds, from [`Plan::seed`] on.
+    /// Number of consecutive seeds that were used, starting at [`Plan::seed`].
     pub seeds: u64,
-    /// Wall-clock time.
+    /// Wall-clock duration of the run.
+    // RENAME took=elapsed
     pub took: Duration,
     /// Statistics of the replies.
+    // RENAME tally=stats
     pub tally: Tally,
     /// Descriptions of all differences.
     pub differences: Vec<String>,
@@ -48,11 +53,12 @@ pub struct Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.took.as_secs_f64();
-        #[expect(clippy::cast_precision_loss, reason = "a rate for people")]
-        let rate = self.ops as f64 / seconds.max(0.001);
+        #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
+        let ops_per_second = self.ops as f64 / seconds.max(0.001);
         write!(
             f,
-            "{} operations over {} seeds in {seconds:.0} s ({rate:.0} ops/s): {} differences",
+            "{} operations over {} seeds in {seconds:.0} s ({ops_per_second:.0} ops/s): \
+             {} differences",
             self.ops,
             self.seeds,
             self.differences.len()
@@ -60,83 +66,95 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs the plan, and calls `progress` for each episode. Stops at the first difference. `None` when
-/// the real etcd is missing.
+/// Runs the plan until it completes or finds a difference, calling `report_progress` after each
+/// episode. Returns `None` if upstream etcd is missing.
 ///
 /// # Panics
-/// A member does not start.
-pub fn run(plan: Plan, progress: fn(&str)) -> Option<Report> {
-    // Record once that the real etcd is missing.
+/// Panics if a member does not start.
+pub fn run(plan: Plan, report_progress: fn(&str)) -> Option<Report> {
+    // Start a throwaway pair first, so that a missing binary is reported only once.
     drop(Pair::start(plan.pairing)?);
-    let begin = Instant::now();
-    let episodes = plan.ops.div_ceil(plan.episode);
-    let next = AtomicU64::new(0);
-    let done = AtomicU64::new(0);
-    let stop = AtomicBool::new(false);
+
+    let start = Instant::now();
+    let episode_count = plan.ops.div_ceil(plan.episode);
+    let next_episode = AtomicU64::new(0);
+    let completed_ops = AtomicU64::new(0);
+    let should_stop = AtomicBool::new(false);
     let differences = Mutex::new(Vec::new());
-    let tally = Mutex::new(Tally::default());
+    let stats = Mutex::new(Tally::default());
+
     std::thread::scope(|scope| {
         for _ in 0..plan.pairs {
             scope.spawn(|| {
                 loop {
-                    let episode = next.fetch_add(1, Ordering::Relaxed);
-                    if episode >= episodes || stop.load(Ordering::Relaxed) {
+                    let episode = next_episode.fetch_add(1, Ordering::Relaxed);
+                    if episode >= episode_count || should_stop.load(Ordering::Relaxed) {
                         return;
                     }
+
                     let seed = plan.seed.wrapping_add(episode);
-                    let left = plan.ops - episode * plan.episode;
-                    let ops = left.min(plan.episode);
-                    match one(&plan, seed, ops) {
-                        Ok(told) => tally.lock().expect("nobody panics holding it").add(&told),
+                    let remaining_ops = plan.ops - episode * plan.episode;
+                    let op_count = remaining_ops.min(plan.episode);
+                    match run_episode(&plan, seed, op_count) {
+                        Ok(episode_stats) => {
+                            stats.lock().expect("the lock is not poisoned").add(&episode_stats)
+                        }
                         Err(difference) => {
-                            let text = difference.to_string();
-                            progress(&text);
-                            stop.store(true, Ordering::Relaxed);
-                            differences.lock().expect("nobody panics holding it").push(text);
+                            let description = difference.to_string();
+                            report_progress(&description);
+                            should_stop.store(true, Ordering::Relaxed);
+                            differences.lock().expect("the lock is not poisoned").push(description);
                             return;
                         }
                     }
-                    let all = done.fetch_add(ops, Ordering::Relaxed) + ops;
-                    progress(&format!(
-                        "seed {seed}: {ops} the same; {all} in {:.0?}",
-                        begin.elapsed()
+
+                    let total_ops = completed_ops.fetch_add(op_count, Ordering::Relaxed) + op_count;
+                    report_progress(&format!(
+                        "seed {seed}: {op_count} the same; {total_ops} in {:.0?}",
+                        start.elapsed()
                     ));
                 }
             });
         }
     });
+
     Some(Report {
-        ops: done.into_inner(),
-        seeds: next.into_inner().min(episodes),
-        took: begin.elapsed(),
-        tally: tally.into_inner().expect("nobody panics holding it"),
-        differences: differences.into_inner().expect("nobody panics holding it"),
+        ops: completed_ops.into_inner(),
+        seeds: next_episode.into_inner().min(episode_count),
+        took: start.elapsed(),
+        tally: stats.into_inner().expect("the lock is not poisoned"),
+        differences: differences.into_inner().expect("the lock is not poisoned"),
     })
 }
 
 /// Runs one episode. Returns its statistics, or a description of the difference.
-fn one(plan: &Plan, seed: u64, ops: u64) -> anyhow::Result<Tally> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| anyhow!("seed {seed}: no runtime: {error}"))?;
-    let ops = Generator::new(seed).take(usize::try_from(ops).expect("fits in memory"));
+fn run_episode(plan: &Plan, seed: u64, op_count: u64) -> anyhow::Result<Tally> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| anyhow!("seed {seed}: no runtime: {error}"))?;
+    let ops =
+        Generator::new(seed).take(usize::try_from(op_count).expect("an episode fits in memory"));
+
     runtime.block_on(async {
         let pair = Pair::start(plan.pairing).context("the real etcd has gone missing")?;
-        let verdict = pair.run(&ops).await.map_err(|error| anyhow!("seed {seed}: {error}"))?;
-        let Some(difference) = verdict.difference else { return Ok(verdict.tally) };
+        let result = pair.run(&ops).await.map_err(|error| anyhow!("seed {seed}: {error}"))?;
+        let Some(difference) = result.difference else { return Ok(result.tally) };
         drop(pair);
-        let mut text = format!("seed {seed}: DIFFERENCE at {difference}");
-        let shown = &ops[..ops.len().min(difference.at + 1)];
-        match shrink(plan.pairing, shown, plan.shrink_time).await {
-            Ok(Some((fewer, difference))) => {
-                let _ = writeln!(text, "cut down to {} operations:", fewer.len());
-                for op in fewer.iter().take(PRINTED_OPS_MAX) {
-                    let _ = writeln!(text, "  {op}");
+
+        let mut description = format!("seed {seed}: DIFFERENCE at {difference}");
+        let failing_ops = &ops[..ops.len().min(difference.at + 1)];
+        match shrink(plan.pairing, failing_ops, plan.shrink_time).await {
+            Ok(Some((minimal_ops, difference))) => {
+                let _ = writeln!(description, "cut down to {} operations:", minimal_ops.len());
+                for op in minimal_ops.iter().take(PRINTED_OPS_MAX) {
+                    let _ = writeln!(description, "  {op}");
                 }
-                let _ = write!(text, "  {difference}");
+                let _ = write!(description, "  {difference}");
             }
-            Ok(None) => text.push_str("it did not come again on a fresh pair\n"),
-            Err(error) => text.push_str(&error.to_string()),
+            Ok(None) => description.push_str("it did not come again on a fresh pair\n"),
+            Err(error) => description.push_str(&error.to_string()),
         }
-        Err(anyhow!(text))
+        Err(anyhow!(description))
     })
 }

@@ -1,4 +1,4 @@
-//! Reduces a list of operations to the shortest one that still shows a difference.
+//! Shrinks a list of operations to a short one that still reproduces a difference.
 
 use std::time::{Duration, Instant};
 
@@ -6,43 +6,49 @@ use anyhow::Context as _;
 
 use super::{Difference, Op, Pair, Pairing};
 
-/// Removes operations, and tests each shorter list on a new pair, until `time` is over. Returns the
-/// shortest list with its difference, or `None` if the difference does not occur again.
+/// Removes ever smaller chunks of operations, testing each candidate on a fresh pair of members,
+/// until nothing more can be removed or `time_limit` has passed.
+///
+/// Returns the shortest failing list and its difference, or `None` if `ops` does not reproduce one.
 ///
 /// # Errors
-/// Connecting to a member fails.
+/// Fails if a member is unreachable or upstream etcd is missing.
 pub async fn shrink(
     pairing: Pairing,
     ops: &[Op],
-    time: Duration,
+    time_limit: Duration,
 ) -> anyhow::Result<Option<(Vec<Op>, Difference)>> {
-    let end = Instant::now() + time;
+    let deadline = Instant::now() + time_limit;
     let mut ops = ops.to_vec();
-    let Some(mut found) = try_once(pairing, &ops).await? else { return Ok(None) };
-    ops.truncate(found.at + 1);
-    let mut width = ops.len().div_ceil(2);
+    let Some(mut last_difference) = find_difference(pairing, &ops).await? else { return Ok(None) };
+    ops.truncate(last_difference.at + 1);
+
+    let mut chunk_len = ops.len().div_ceil(2);
     loop {
-        let mut at = 0;
-        let mut removed = false;
-        while at < ops.len() && Instant::now() < end {
-            let mut fewer = ops.clone();
-            fewer.drain(at..(at + width).min(ops.len()));
-            match try_once(pairing, &fewer).await? {
+        let mut chunk_start = 0;
+        let mut has_shrunk = false;
+        while chunk_start < ops.len() && Instant::now() < deadline {
+            let mut candidate = ops.clone();
+            candidate.drain(chunk_start..(chunk_start + chunk_len).min(ops.len()));
+            match find_difference(pairing, &candidate).await? {
                 Some(difference) => {
-                    fewer.truncate(difference.at + 1);
-                    (ops, found, removed) = (fewer, difference, true);
+                    candidate.truncate(difference.at + 1);
+                    ops = candidate;
+                    last_difference = difference;
+                    has_shrunk = true;
                 }
-                None => at += width,
+                None => chunk_start += chunk_len,
             }
         }
-        if Instant::now() >= end || (width == 1 && !removed) {
-            return Ok(Some((ops, found)));
+
+        if Instant::now() >= deadline || (chunk_len == 1 && !has_shrunk) {
+            return Ok(Some((ops, last_difference)));
         }
-        width = width.div_ceil(2);
+        chunk_len = chunk_len.div_ceil(2);
     }
 }
 
-async fn try_once(pairing: Pairing, ops: &[Op]) -> anyhow::Result<Option<Difference>> {
+async fn find_difference(pairing: Pairing, ops: &[Op]) -> anyhow::Result<Option<Difference>> {
     let pair = Pair::start(pairing).context("the real etcd has gone missing")?;
     Ok(pair.run(ops).await?.difference)
 }

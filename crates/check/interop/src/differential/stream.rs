@@ -12,252 +12,310 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-/// Part of a watch response, without fields that depend on timing.
+/// Something that a watcher received, without the fields that depend on timing.
 #[derive(Clone, Debug, PartialEq)]
+// RENAME Item=WatchStreamItem
 pub enum Item {
     /// Response to a create request.
     Created(Box<pb::WatchResponse>),
-    /// One event.
+    /// A single event, regardless of how it was batched.
     Event(mvccpb::Event),
-    /// End of the watcher.
+    /// Response that cancels the watcher.
     Canceled(Box<pb::WatchResponse>),
-    /// Invalid response.
+    /// Description of a protocol violation that the client detected.
+    // RENAME Fault=Violation
     Fault(String),
 }
 
+/// What a stream has received so far. All maps and sets are keyed by watch ID.
 #[derive(Debug, Default)]
-struct Log {
+struct StreamState {
     items: BTreeMap<i64, Vec<Item>>,
-    creations: usize,
-    created: Option<pb::WatchResponse>,
-    live: BTreeSet<i64>,
-    compacted: BTreeSet<i64>,
-    events: BTreeMap<i64, usize>,
-    newest: BTreeMap<i64, i64>,
+    create_count: usize,
+    last_create_response: Option<pb::WatchResponse>,
+    live_watchers: BTreeSet<i64>,
+    /// Watchers that hit a compacted revision. They stay live until the client cancels them.
+    compacted_watchers: BTreeSet<i64>,
+    event_counts: BTreeMap<i64, usize>,
+    /// Revision of each watcher's latest event.
+    last_revisions: BTreeMap<i64, i64>,
+    /// Watchers whose latest response was a fragment that will be continued.
     open_fragments: BTreeSet<i64>,
-    in_step_at: i64,
-    ended: Option<String>,
+    /// Highest revision in a progress response for the whole stream.
+    synced_revision: i64,
+    close_reason: Option<String>,
 }
 
+/// State that the reader task updates and the owner of the stream waits on.
+#[derive(Debug, Default)]
+struct SharedStreamState {
+    state: Mutex<StreamState>,
+    changed: Notify,
+}
+
+impl SharedStreamState {
+    fn lock(&self) -> MutexGuard<'_, StreamState> {
+        self.state.lock().expect("the lock is not poisoned")
+    }
+}
+
+/// An open watch stream, with a background task that records its responses.
 #[derive(Debug)]
-pub(crate) struct Stream {
+pub(crate) struct RecordingWatchStream {
     requests: mpsc::UnboundedSender<pb::WatchRequest>,
-    shared: Arc<(Mutex<Log>, Notify)>,
+    shared: Arc<SharedStreamState>,
     reader: AbortHandle,
 }
 
-impl Drop for Stream {
+impl Drop for RecordingWatchStream {
     fn drop(&mut self) {
         self.reader.abort();
     }
 }
 
-impl Stream {
-    pub(crate) fn open(mut client: WatchClient<ClientTransport>) -> Stream {
-        let (requests, outgoing) = mpsc::unbounded_channel();
-        let shared: Arc<(Mutex<Log>, Notify)> = Arc::default();
-        let theirs = Arc::clone(&shared);
-        // The member returns no response header before its first response, so the call runs in a
-        // task.
+impl RecordingWatchStream {
+    pub(crate) fn open(mut client: WatchClient<ClientTransport>) -> RecordingWatchStream {
+        let (requests, request_receiver) = mpsc::unbounded_channel();
+        let shared = Arc::new(SharedStreamState::default());
+        let reader_state = Arc::clone(&shared);
+
+        // The call does not return until the member sends its first response, which requires a
+        // request, so it has to be awaited in the background.
         let reader = tokio::spawn(async move {
-            let end = match client.watch(UnboundedReceiverStream::new(outgoing)).await {
-                Err(status) => status,
-                Ok(answer) => {
-                    let mut responses = answer.into_inner();
-                    loop {
-                        match responses.message().await {
-                            Ok(Some(response)) => {
-                                lock(&theirs).add_response(response);
-                                theirs.1.notify_waiters();
+            let final_status =
+                match client.watch(UnboundedReceiverStream::new(request_receiver)).await {
+                    Err(status) => status,
+                    Ok(call) => {
+                        let mut responses = call.into_inner();
+                        loop {
+                            match responses.message().await {
+                                Ok(Some(response)) => {
+                                    reader_state.lock().add_response(response);
+                                    reader_state.changed.notify_waiters();
+                                }
+                                Ok(None) => break tonic::Status::ok("no more responses"),
+                                Err(status) => break status,
                             }
-                            Ok(None) => break tonic::Status::ok("no more responses"),
-                            Err(status) => break status,
                         }
                     }
-                }
-            };
-            lock(&theirs).ended = Some(format!("{:?}: {}", end.code(), end.message()));
-            theirs.1.notify_waiters();
+                };
+
+            reader_state.lock().close_reason =
+                Some(format!("{:?}: {}", final_status.code(), final_status.message()));
+            reader_state.changed.notify_waiters();
         });
-        Stream { requests, shared, reader: reader.abort_handle() }
+
+        RecordingWatchStream { requests, shared, reader: reader.abort_handle() }
     }
 
     fn send(&self, request: RequestUnion) {
-        // If the stream has ended, the next wait reports it.
+        // If the stream has closed, the next wait reports it.
         let _ = self.requests.send(pb::WatchRequest { request_union: Some(request) });
     }
 
-    /// Waits until `done` returns true. Returns false after `patience`, or when the stream ends.
-    async fn until(&self, patience: Duration, mut done: impl FnMut(&mut Log) -> bool) -> bool {
-        let waited = tokio::time::timeout(patience, async {
+    /// Waits until `condition` holds. Returns false on timeout or if the stream closes first.
+    async fn wait_until(
+        &self,
+        timeout: Duration,
+        mut condition: impl FnMut(&mut StreamState) -> bool,
+    ) -> bool {
+        let timed_wait = tokio::time::timeout(timeout, async {
             loop {
-                let changed = self.shared.1.notified();
-                tokio::pin!(changed);
-                changed.as_mut().enable();
+                // Register before checking, so that no notification is missed.
+                let notification = self.shared.changed.notified();
+                tokio::pin!(notification);
+                notification.as_mut().enable();
                 {
-                    let mut log = lock(&self.shared);
-                    if done(&mut log) {
+                    let mut state = self.shared.lock();
+                    if condition(&mut state) {
                         return true;
                     }
-                    if log.ended.is_some() {
+                    if state.close_reason.is_some() {
                         return false;
                     }
                 }
-                changed.await;
+                notification.await;
             }
         });
-        waited.await.unwrap_or(false)
+        timed_wait.await.unwrap_or(false)
     }
 
-    /// Creates a watcher, and returns the response.
-    pub(crate) async fn create(
+    /// Creates a watcher and returns the response, or `None` if none arrives.
+    pub(crate) async fn create_watcher(
         &self,
         request: pb::WatchCreateRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<pb::WatchResponse> {
-        let before = lock(&self.shared).creations;
+        let previous_count = self.shared.lock().create_count;
         self.send(RequestUnion::CreateRequest(request));
-        if !self.until(patience, |log| log.creations > before).await {
+        if !self.wait_until(timeout, |state| state.create_count > previous_count).await {
             return None;
         }
-        lock(&self.shared).created.clone()
+        self.shared.lock().last_create_response.clone()
     }
 
-    /// Cancels a watcher, and waits for the response if there must be one.
-    pub(crate) async fn cancel(&self, watch_id: i64, patience: Duration) -> bool {
-        let known = lock(&self.shared).live.contains(&watch_id);
+    /// Cancels a watcher. Returns false if it was live and the member did not confirm in time.
+    pub(crate) async fn cancel_watcher(&self, watch_id: i64, timeout: Duration) -> bool {
+        let was_live = self.shared.lock().live_watchers.contains(&watch_id);
         self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
-        !known || self.until(patience, |log| !log.live.contains(&watch_id)).await
+        if !was_live {
+            return true;
+        }
+        self.wait_until(timeout, |state| !state.live_watchers.contains(&watch_id)).await
     }
 
-    /// Waits until every watcher has received all events up to `revision`, by means of progress
-    /// requests, which are answered only then. Watchers that a compaction has ended are canceled
-    /// first, because they prevent replies to progress requests.
-    pub(crate) async fn wait_until_synced(&self, revision: i64, patience: Duration) -> bool {
-        let end = tokio::time::Instant::now() + patience;
-        lock(&self.shared).in_step_at = -1;
-        let mut cancelled = BTreeSet::new();
+    /// Waits until every watcher has received all events up to `revision`.
+    ///
+    /// A member responds to a progress request only if all watchers are synced, so this repeats
+    /// the request until it gets a response. Compacted watchers never sync and are canceled first.
+    pub(crate) async fn wait_until_synced(&self, revision: i64, timeout: Duration) -> bool {
+        let deadline = tokio::time::Instant::now() + timeout;
+        self.shared.lock().synced_revision = -1;
+        let mut canceled_ids = BTreeSet::new();
+
         loop {
-            if lock(&self.shared).live.is_empty() {
+            if self.shared.lock().live_watchers.is_empty() {
                 return true;
             }
+
             self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-            let pause = Duration::from_millis(25);
-            let mut ended = BTreeSet::new();
-            let moved = self.until(pause, |log| {
-                ended = log.compacted.difference(&cancelled).copied().collect();
-                !ended.is_empty() || log.live.is_empty() || log.in_step_at >= revision
+            let retry_interval = Duration::from_millis(25);
+            let mut ids_to_cancel = BTreeSet::new();
+            let progress = self.wait_until(retry_interval, |state| {
+                ids_to_cancel =
+                    state.compacted_watchers.difference(&canceled_ids).copied().collect();
+                !ids_to_cancel.is_empty()
+                    || state.live_watchers.is_empty()
+                    || state.synced_revision >= revision
             });
-            if moved.await && ended.is_empty() {
+            if progress.await && ids_to_cancel.is_empty() {
                 return true;
             }
-            for watch_id in ended {
-                cancelled.insert(watch_id);
+
+            for watch_id in ids_to_cancel {
+                canceled_ids.insert(watch_id);
                 self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
             }
-            if tokio::time::Instant::now() > end || lock(&self.shared).ended.is_some() {
+            if tokio::time::Instant::now() > deadline || self.shared.lock().close_reason.is_some() {
                 return false;
             }
         }
     }
 
-    /// Waits until this watcher has received at least this many events.
+    /// Waits until the watcher has received at least `min_count` events in total.
     pub(crate) async fn wait_for_events(
         &self,
         watch_id: i64,
-        events: usize,
-        patience: Duration,
+        min_count: usize,
+        timeout: Duration,
     ) -> bool {
-        self.until(patience, |log| log.events.get(&watch_id).is_some_and(|n| *n >= events)).await
+        self.wait_until(timeout, |state| {
+            state.event_counts.get(&watch_id).is_some_and(|count| *count >= min_count)
+        })
+        .await
     }
 
-    /// Waits for an event of this revision or a later one.
-    pub(crate) async fn wait_for_revision(&self, revision: i64, patience: Duration) -> bool {
-        self.until(patience, |log| log.newest.values().any(|newest| *newest >= revision)).await
+    /// Waits until some watcher has received an event at or after `revision`.
+    pub(crate) async fn wait_for_revision(&self, revision: i64, timeout: Duration) -> bool {
+        self.wait_until(timeout, |state| {
+            state.last_revisions.values().any(|last_revision| *last_revision >= revision)
+        })
+        .await
     }
 
     pub(crate) fn is_live(&self, watch_id: i64) -> bool {
-        lock(&self.shared).live.contains(&watch_id)
+        self.shared.lock().live_watchers.contains(&watch_id)
     }
 
-    pub(crate) fn ended(&self) -> Option<String> {
-        lock(&self.shared).ended.clone()
+    pub(crate) fn close_reason(&self) -> Option<String> {
+        self.shared.lock().close_reason.clone()
     }
 
-    /// Returns the responses since the last call, by watch id.
+    /// Removes and returns the items received since the last call, keyed by watch ID.
     pub(crate) fn drain(&self) -> BTreeMap<i64, Vec<Item>> {
-        std::mem::take(&mut lock(&self.shared).items)
+        std::mem::take(&mut self.shared.lock().items)
     }
 }
 
-fn lock(shared: &(Mutex<Log>, Notify)) -> MutexGuard<'_, Log> {
-    shared.0.lock().expect("nobody panics while holding it")
-}
-
-impl Log {
+impl StreamState {
     fn add_response(&mut self, mut response: pb::WatchResponse) {
-        let id = response.watch_id;
-        let told = response.header.as_ref().map_or(0, |header| header.revision);
+        let watch_id = response.watch_id;
+        let header_revision = response.header.as_ref().map_or(0, |header| header.revision);
         if let Some(header) = &mut response.header {
             *header = pb::ResponseHeader { revision: header.revision, ..Default::default() };
         }
+
         if response.created {
-            self.creations += 1;
-            self.created = Some(response.clone());
+            self.create_count += 1;
+            self.last_create_response = Some(response.clone());
             if !response.canceled {
-                self.live.insert(id);
-                self.events.insert(id, 0);
-                self.newest.remove(&id);
+                self.live_watchers.insert(watch_id);
+                self.event_counts.insert(watch_id, 0);
+                self.last_revisions.remove(&watch_id);
             }
-            self.push(id, Item::Created(Box::new(response)));
+            self.push(watch_id, Item::Created(Box::new(response)));
         } else if response.canceled {
             if response.compact_revision == 0 {
-                self.live.remove(&id);
-                self.compacted.remove(&id);
+                self.live_watchers.remove(&watch_id);
+                self.compacted_watchers.remove(&watch_id);
             } else {
-                self.compacted.insert(id);
+                self.compacted_watchers.insert(watch_id);
             }
-            self.push(id, Item::Canceled(Box::new(response)));
+            self.push(watch_id, Item::Canceled(Box::new(response)));
         } else if response.events.is_empty() {
-            if id == -1 {
-                self.in_step_at = self.in_step_at.max(told);
-            } else if !self.live.contains(&id) {
-                self.push(id, Item::Fault("progress of a watcher that is not".to_owned()));
+            // A progress response. Watch ID -1 addresses the whole stream.
+            if watch_id == -1 {
+                self.synced_revision = self.synced_revision.max(header_revision);
+            } else if !self.live_watchers.contains(&watch_id) {
+                self.push(watch_id, Item::Fault("progress of a watcher that is not".to_owned()));
             }
         } else {
-            self.add_events(id, told, response);
+            self.add_events(watch_id, header_revision, response);
         }
     }
 
-    fn add_events(&mut self, id: i64, told: i64, response: pb::WatchResponse) {
-        let mut newest = self.newest.get(&id).copied().unwrap_or(0);
-        let first = response.events[0].kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        if first == newest && !self.open_fragments.contains(&id) {
-            self.push(id, Item::Fault(format!("revision {first} comes in two responses")));
+    /// Records the events of a response, along with any violation of etcd's ordering guarantees.
+    fn add_events(&mut self, watch_id: i64, header_revision: i64, response: pb::WatchResponse) {
+        let mut last_revision = self.last_revisions.get(&watch_id).copied().unwrap_or(0);
+        let first_revision = response.events[0].kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        if first_revision == last_revision && !self.open_fragments.contains(&watch_id) {
+            self.push(
+                watch_id,
+                Item::Fault(format!("revision {first_revision} comes in two responses")),
+            );
         }
-        self.open_fragments.remove(&id);
+
+        self.open_fragments.remove(&watch_id);
         if response.fragment {
-            self.open_fragments.insert(id);
+            self.open_fragments.insert(watch_id);
         }
-        if !self.live.contains(&id) {
-            self.push(id, Item::Fault("events of a watcher that is not".to_owned()));
+        if !self.live_watchers.contains(&watch_id) {
+            self.push(watch_id, Item::Fault("events of a watcher that is not".to_owned()));
         }
-        *self.events.entry(id).or_default() += response.events.len();
+
+        *self.event_counts.entry(watch_id).or_default() += response.events.len();
         for event in response.events {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            if revision < newest {
-                self.push(id, Item::Fault(format!("revision {revision} after {newest}")));
+            if revision < last_revision {
+                self.push(
+                    watch_id,
+                    Item::Fault(format!("revision {revision} after {last_revision}")),
+                );
             }
-            newest = revision;
-            self.push(id, Item::Event(event));
+            last_revision = revision;
+            self.push(watch_id, Item::Event(event));
         }
-        if told < newest {
-            self.push(id, Item::Fault(format!("header.revision {told} below {newest}")));
+
+        if header_revision < last_revision {
+            self.push(
+                watch_id,
+                Item::Fault(format!("header.revision {header_revision} below {last_revision}")),
+            );
         }
-        self.newest.insert(id, newest);
+        self.last_revisions.insert(watch_id, last_revision);
     }
 
-    fn push(&mut self, id: i64, item: Item) {
-        self.items.entry(id).or_default().push(item);
+    fn push(&mut self, watch_id: i64, item: Item) {
+        self.items.entry(watch_id).or_default().push(item);
     }
 }

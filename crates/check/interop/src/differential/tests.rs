@@ -1,15 +1,15 @@
-//! Tests of the comparison itself: real differences must be found, and only named ones accepted.
+//! Tests that the comparison reports genuine differences and accepts only the known ones.
 
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 
 use super::*;
 
-fn differs(op: &Op, ours: Outcome, real: Outcome) -> Option<Box<Difference>> {
-    compare(op, ours, real, &mut Tally::default()).err()
+fn find_difference(op: &Op, mainstay: Outcome, upstream: Outcome) -> Option<Box<Difference>> {
+    compare_outcomes(op, mainstay, upstream, &mut Tally::default()).err()
 }
 
-fn outcome(answer: Reply) -> Outcome {
-    Outcome { answer, delivered: Delivered::new(), now: 5 }
+fn outcome(reply: Reply) -> Outcome {
+    Outcome { answer: reply, delivered: Delivered::new(), now: 5 }
 }
 
 fn header(revision: i64) -> Option<pb::ResponseHeader> {
@@ -17,66 +17,85 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
 }
 
 #[test]
-fn one_seed_makes_one_list() {
-    let list = |seed| Generator::new(seed).take(500);
-    assert_eq!(list(1), list(1));
-    assert_ne!(list(1), list(2));
+fn generated_ops_are_determined_by_seed() {
+    let generate_ops = |seed| Generator::new(seed).take(500);
+    assert_eq!(generate_ops(1), generate_ops(1));
+    assert_ne!(generate_ops(1), generate_ops(2));
 }
 
 #[test]
-fn a_revision_of_the_header_is_no_exception_and_ids_are() {
+fn comparison_ignores_member_id_but_not_header_revision() {
     let op = Op::Put(pb::PutRequest::default());
-    let put = |revision, member_id| {
-        let mut header = header(revision).expect("a header");
+    let put_outcome = |revision, member_id| {
+        let mut header = header(revision).expect("the fixture has a header");
         header.member_id = member_id;
         outcome(Reply::Put(pb::PutResponse { header: Some(header), prev_kv: None }))
     };
-    assert!(differs(&op, put(7, 3), put(7, 4)).is_none());
-    assert!(differs(&op, put(7, 3), put(7, 0)).is_some(), "no id at all is no id");
-    let found = differs(&op, put(7, 3), put(8, 3)).expect("another revision");
+
+    assert!(find_difference(&op, put_outcome(7, 3), put_outcome(7, 4)).is_none());
     assert!(
-        found.lines.iter().any(
+        find_difference(&op, put_outcome(7, 3), put_outcome(7, 0)).is_some(),
+        "a missing member ID is a difference"
+    );
+
+    let difference =
+        find_difference(&op, put_outcome(7, 3), put_outcome(8, 3)).expect("the revisions differ");
+    assert!(
+        difference.lines.iter().any(
             |line| line.contains("header.ResponseHeader.revision: ") || line.contains("header")
         ),
-        "{found}"
+        "{difference}"
     );
 }
 
 #[test]
-fn a_text_that_differs_in_one_letter_is_found() {
+fn comparison_of_error_messages_is_case_sensitive() {
     let op = Op::Leases;
-    let failed = |message: &str| outcome(Reply::Failed { code: 5, message: message.to_owned() });
-    assert!(differs(&op, failed("not found"), failed("not Found")).is_some());
+    let error_outcome =
+        |message: &str| outcome(Reply::Failed { code: 5, message: message.to_owned() });
+    assert!(find_difference(&op, error_outcome("not found"), error_outcome("not Found")).is_some());
 }
 
 #[test]
-fn only_ties_of_long_sorted_lists_may_change_places() {
+fn comparison_ignores_tie_order_only_in_sorted_ranges_over_12_keys() {
     let kv = |key: &'static str, version| mvccpb::KeyValue {
         key: key.into(),
         version,
         ..mvccpb::KeyValue::default()
     };
-    let answer = |kvs: &[mvccpb::KeyValue], count| {
+    let range_outcome = |kvs: &[mvccpb::KeyValue], count| {
         let kvs = kvs.to_vec();
         outcome(Reply::Range(pb::RangeResponse { header: header(5), kvs, more: false, count }))
     };
-    let a = kv("a", 1);
-    let b = kv("b", 1);
-    let c = kv("c", 2);
-    let one = [a.clone(), b.clone(), c.clone()];
-    let two = [b, a, c];
+    let ordered_kvs = [kv("a", 1), kv("b", 1), kv("c", 2)];
+    let swapped_kvs = [kv("b", 1), kv("a", 1), kv("c", 2)];
+
     let mut request = pb::RangeRequest { sort_target: 1, sort_order: 1, ..Default::default() };
     let op = Op::Range(request.clone());
-    assert!(differs(&op, answer(&one, 13), answer(&two, 13)).is_none());
-    assert!(differs(&op, answer(&one, 12), answer(&two, 12)).is_some());
+    assert!(
+        find_difference(&op, range_outcome(&ordered_kvs, 13), range_outcome(&swapped_kvs, 13))
+            .is_none()
+    );
+    assert!(
+        find_difference(&op, range_outcome(&ordered_kvs, 12), range_outcome(&swapped_kvs, 12))
+            .is_some()
+    );
+
     request.sort_target = 0;
-    assert!(differs(&Op::Range(request), answer(&one, 13), answer(&two, 13)).is_some());
+    assert!(
+        find_difference(
+            &Op::Range(request),
+            range_outcome(&ordered_kvs, 13),
+            range_outcome(&swapped_kvs, 13)
+        )
+        .is_some()
+    );
 }
 
 #[test]
-fn the_hash_of_a_compaction_is_not_excused() {
+fn comparison_reports_hash_kv_mismatch_at_compact_revision() {
     let op = Op::HashKv(pb::HashKvRequest { revision: 4 });
-    let hash = |hash, compact_revision| {
+    let hash_outcome = |hash, compact_revision| {
         let header = header(5);
         outcome(Reply::HashKv(pb::HashKvResponse {
             header,
@@ -85,16 +104,17 @@ fn the_hash_of_a_compaction_is_not_excused() {
             hash_revision: 0,
         }))
     };
-    assert!(differs(&op, hash(7, 4), hash(8, -1)).is_some());
-    assert!(differs(&op, hash(7, 4), hash(8, 4)).is_some());
-    assert!(differs(&op, hash(7, 4), hash(7, 4)).is_none());
+
+    assert!(find_difference(&op, hash_outcome(7, 4), hash_outcome(8, -1)).is_some());
+    assert!(find_difference(&op, hash_outcome(7, 4), hash_outcome(8, 4)).is_some());
+    assert!(find_difference(&op, hash_outcome(7, 4), hash_outcome(7, 4)).is_none());
 }
 
 #[test]
-fn every_exception_has_a_name_of_its_own_and_a_reason() {
-    let mut names: Vec<_> = EXCEPTIONS.iter().map(|exception| exception.name).collect();
+fn known_differences_have_unique_names_and_nontrivial_reasons() {
+    let mut names: Vec<_> = EXCEPTIONS.iter().map(|difference| difference.name).collect();
     names.sort_unstable();
     names.dedup();
     assert_eq!(names.len(), EXCEPTIONS.len());
-    assert!(EXCEPTIONS.iter().all(|exception| exception.reason.len() > 20));
+    assert!(EXCEPTIONS.iter().all(|difference| difference.reason.len() > 20));
 }

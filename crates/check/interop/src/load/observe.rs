@@ -1,4 +1,4 @@
-//! Watcher and reader beside the writers, and reads of a member's history.
+//! The watcher and reader that run alongside the writers, and helpers that fetch a member's data.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,82 +15,101 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::PREFIX;
-use super::model::{Change, Row};
+use super::model::{KeyChange, Row};
 
-/// Changes by their revision.
-pub(crate) type History = BTreeMap<i64, Vec<Change>>;
+/// Key changes, grouped by revision.
+pub(crate) type ChangeHistory = BTreeMap<i64, Vec<KeyChange>>;
 
-/// Reply to a reader: revision, prefix, and the rows.
-pub(crate) type Answer = (i64, String, Vec<(Bytes, Row)>);
+/// All keys under a prefix, as read at one revision.
+#[derive(Debug)]
+pub(crate) struct PrefixRead {
+    pub(crate) revision: i64,
+    pub(crate) prefix: String,
+    pub(crate) rows: Vec<(Bytes, Row)>,
+}
 
-/// Results of the watcher and the reader in one run.
+/// What the watcher and the reader saw during one run.
 #[derive(Debug, Default)]
-pub(crate) struct Observed {
-    pub(crate) watched: History,
-    /// Newest reply to the reader.
-    pub(crate) read: Option<Answer>,
+pub(crate) struct Observations {
+    pub(crate) watched_history: ChangeHistory,
+    pub(crate) last_read: Option<PrefixRead>,
 }
 
 /// Returns the range end for `prefix`, which must end with `/`.
 pub(crate) fn prefix_end(prefix: &str) -> Bytes {
-    let body = prefix.strip_suffix('/').expect("prefixes end in a slash");
-    format!("{body}0").into()
+    let stem = prefix.strip_suffix('/').expect("prefixes end in a slash");
+    format!("{stem}0").into()
 }
 
-/// Opens a watch on all keys of the load. The stream lasts as long as the sender.
+/// Watches all keys of the load. The stream stays open until the returned sender is dropped.
 async fn open_watch(
     client: &Client,
-    from: i64,
+    start_revision: i64,
 ) -> anyhow::Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)> {
-    let (requests, stream) = mpsc::channel(1);
-    let create = pb::WatchCreateRequest {
+    let (request_sender, request_receiver) = mpsc::channel(1);
+    let create_request = pb::WatchCreateRequest {
         key: PREFIX.into(),
         range_end: prefix_end(PREFIX),
-        start_revision: from,
+        start_revision,
         ..Default::default()
     };
-    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    requests.try_send(create)?;
-    let answers = client.watch().watch(ReceiverStream::new(stream)).await;
-    Ok((requests, answers?.into_inner()))
+    request_sender.try_send(pb::WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create_request)),
+    })?;
+
+    let responses = client.watch().watch(ReceiverStream::new(request_receiver)).await?;
+    Ok((request_sender, responses.into_inner()))
 }
 
-/// Adds the events of a response.
+/// Appends the events of `response` to `history`. Fails if the watch was canceled.
 pub(crate) fn add_response(
-    history: &mut History,
-    answer: &pb::WatchResponse,
+    history: &mut ChangeHistory,
+    response: &pb::WatchResponse,
 ) -> anyhow::Result<()> {
-    if answer.canceled {
-        bail!("the watch was canceled: {answer:?}");
+    if response.canceled {
+        bail!("the watch was canceled: {response:?}");
     }
-    for event in &answer.events {
+
+    for event in &response.events {
         let kv = event.kv.as_ref().context("an event without a key")?;
-        let deleted = event.r#type == mvccpb::event::EventType::Delete as i32;
-        let change = Change { key: kv.key.clone(), row: (!deleted).then(|| Row::of(kv)) };
+        let is_delete = event.r#type == mvccpb::event::EventType::Delete as i32;
+        let change =
+            KeyChange { key: kv.key.clone(), row: (!is_delete).then(|| Row::from_key_value(kv)) };
         history.entry(kv.mod_revision).or_default().push(change);
     }
     Ok(())
 }
 
-/// Watches until the member ends.
-pub(crate) async fn watch(client: Client, from: i64, seen: Rc<RefCell<Observed>>) {
-    let Ok((_open, mut answers)) = open_watch(&client, from).await else { return };
-    while let Ok(Some(answer)) = answers.message().await {
-        if add_response(&mut seen.borrow_mut().watched, &answer).is_err() {
+/// Records watch events until the stream fails, usually because the member was killed.
+pub(crate) async fn run_watcher(
+    client: Client,
+    start_revision: i64,
+    observations: Rc<RefCell<Observations>>,
+) {
+    let Ok((_request_sender, mut responses)) = open_watch(&client, start_revision).await else {
+        return;
+    };
+    while let Ok(Some(response)) = responses.message().await {
+        if add_response(&mut observations.borrow_mut().watched_history, &response).is_err() {
             return;
         }
     }
 }
 
-/// Reads one writer's keys repeatedly until the member ends.
-pub(crate) async fn read(client: Client, prefix: String, seen: Rc<RefCell<Observed>>) {
-    while let Ok((revision, rows)) = rows(&client, &prefix).await {
-        seen.borrow_mut().read = Some((revision, prefix.clone(), rows));
+/// Repeatedly reads one writer's keys until a request fails, and keeps the latest result.
+pub(crate) async fn run_reader(
+    client: Client,
+    prefix: String,
+    observations: Rc<RefCell<Observations>>,
+) {
+    while let Ok((revision, rows)) = read_rows(&client, &prefix).await {
+        observations.borrow_mut().last_read =
+            Some(PrefixRead { revision, prefix: prefix.clone(), rows });
     }
 }
 
-/// Returns the current rows of a prefix, with the revision.
-pub(crate) async fn rows(
+/// Returns the current revision and all rows under `prefix`.
+pub(crate) async fn read_rows(
     client: &Client,
     prefix: &str,
 ) -> anyhow::Result<(i64, Vec<(Bytes, Row)>)> {
@@ -99,23 +118,31 @@ pub(crate) async fn rows(
         range_end: prefix_end(prefix),
         ..Default::default()
     };
-    let answer = client.kv().range(request).await?.into_inner();
-    let revision = answer.header.as_ref().context("no header")?.revision;
-    Ok((revision, answer.kvs.iter().map(|kv| (kv.key.clone(), Row::of(kv))).collect()))
+    let response = client.kv().range(request).await?.into_inner();
+    let revision = response.header.as_ref().context("no header")?.revision;
+    Ok((
+        revision,
+        response.kvs.iter().map(|kv| (kv.key.clone(), Row::from_key_value(kv))).collect(),
+    ))
 }
 
-/// Returns all changes from revision `from` to `to`, read by a watch.
-pub(crate) async fn history(client: &Client, from: i64, to: i64) -> anyhow::Result<History> {
-    let mut history = History::new();
-    if from > to {
+/// Uses a watch to read all changes from `start_revision` to `end_revision`, inclusive.
+pub(crate) async fn read_history(
+    client: &Client,
+    start_revision: i64,
+    end_revision: i64,
+) -> anyhow::Result<ChangeHistory> {
+    let mut history = ChangeHistory::new();
+    if start_revision > end_revision {
         return Ok(history);
     }
-    let (_open, mut answers) = open_watch(client, from).await?;
-    // Only the load writes, so every revision has an event here. A missing one would block until
-    // the timeout.
-    while history.last_key_value().is_none_or(|(revision, _)| *revision < to) {
-        let answer = answers.message().await?;
-        add_response(&mut history, &answer.context("the watch ended")?)?;
+
+    let (_request_sender, mut responses) = open_watch(client, start_revision).await?;
+    // The load is the only writer, so every revision has an event under its prefix. If the last
+    // one is missing, this loop waits until the caller's timeout.
+    while history.last_key_value().is_none_or(|(revision, _)| *revision < end_revision) {
+        let response = responses.message().await?;
+        add_response(&mut history, &response.context("the watch ended")?)?;
     }
     Ok(history)
 }

@@ -8,12 +8,14 @@ use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
-use super::model::{Change, Op, Row, State};
-use super::observe::{History, Observed, history, prefix_end, rows};
+use super::model::{KeyChange, Row, WriterOp, WriterState};
+use super::observe::{
+    ChangeHistory, Observations, PrefixRead, prefix_end, read_history, read_rows,
+};
 use super::writer::Writer;
 use super::{Load, PREFIX, connect};
 
-/// Statistics of a check.
+/// Counts of what [`Load::verify`] checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
     /// Number of acknowledged operations.
@@ -40,196 +42,266 @@ impl Figures {
 }
 
 impl Load {
-    /// Checks that the member at `endpoint` has all acknowledged data of the last run; the list is
-    /// in the module documentation of [`Load`]. The next run continues from this state.
+    /// Checks that the member at `endpoint` has retained everything it acknowledged in the last
+    /// run, and contains no unexplained changes. The next run continues from the verified state.
     ///
     /// # Errors
-    /// A check has failed.
+    /// Fails if a request fails, or the member's keys, history, leases or compact revision do not
+    /// match what the clients observed.
     pub async fn verify(&mut self, endpoint: &str) -> anyhow::Result<Figures> {
         let client = connect(endpoint).await?;
-        let (revision, found) = rows(&client, PREFIX).await?;
-        if revision < self.verified {
-            bail!("revision {revision}, and it was {} before", self.verified);
+        let (revision, actual_rows) = read_rows(&client, PREFIX).await?;
+        if revision < self.verified_revision {
+            bail!("revision {revision}, and it was {} before", self.verified_revision);
         }
-        let told = tokio::time::timeout(TIMEOUT, history(&client, self.verified + 1, revision));
-        let told = told.await.map_err(|_| anyhow!("no history up to revision {revision}"))??;
-        check_gapless(&told, self.verified, revision)?;
-        let leases = leases(&client).await?;
-        let mut figures = Figures { revisions: told.len(), ..Figures::default() };
-        let mut left = told.clone();
-        let before: Vec<State> = self.initial_states.clone();
-        for (writer, base) in self.writers.iter_mut().zip(&before) {
-            replay(writer, base, &mut left, &leases, &mut figures)
-                .map_err(|why| anyhow!("writer {}: {why}", writer.number))?;
+
+        let history = tokio::time::timeout(
+            TIMEOUT,
+            read_history(&client, self.verified_revision + 1, revision),
+        )
+        .await
+        .map_err(|_| anyhow!("no history up to revision {revision}"))??;
+        check_gapless(&history, self.verified_revision, revision)?;
+        let leases = list_leases(&client).await?;
+
+        let mut stats = Figures { revisions: history.len(), ..Figures::default() };
+        let mut unexplained_changes = history.clone();
+        let initial_states: Vec<WriterState> = self.initial_states.clone();
+        for (writer, initial_state) in self.writers.iter_mut().zip(&initial_states) {
+            replay_writer(writer, initial_state, &mut unexplained_changes, &leases, &mut stats)
+                .map_err(|error| anyhow!("writer {}: {error}", writer.index))?;
         }
-        if let Some((revision, changes)) = left.first_key_value() {
+        if let Some((revision, changes)) = unexplained_changes.first_key_value() {
             bail!("nobody did what revision {revision} did: {changes:?}");
         }
-        check_rows(&self.writers, &found)?;
+
+        check_rows(&self.writers, &actual_rows)?;
         check_leases(&self.writers, &leases)?;
-        figures.watched = check_seen(&self.seen, &told, &before, revision)?;
+        stats.watched =
+            check_observations(&self.observations, &history, &initial_states, revision)?;
         self.check_compaction(&client).await?;
-        self.verified = revision;
-        self.seen = Observed::default();
+
+        self.verified_revision = revision;
+        self.observations = Observations::default();
         self.initial_states = self.writers.iter().map(|writer| writer.state.clone()).collect();
-        Ok(figures)
+        Ok(stats)
     }
 
-    /// Checks that revisions below the acknowledged compaction are still refused.
+    /// Checks that reads below the acknowledged compact revision are still rejected.
     async fn check_compaction(&self, client: &Client) -> anyhow::Result<()> {
-        if self.compacted < 2 {
+        if self.compact_revision < 2 {
             return Ok(());
         }
+
         let request = pb::RangeRequest {
             key: PREFIX.into(),
-            revision: self.compacted - 1,
+            revision: self.compact_revision - 1,
             ..Default::default()
         };
         match client.kv().range(request).await {
             Err(status) if status.message().contains("has been compacted") => Ok(()),
-            other => Err(anyhow!("compacted to {}, and {other:?} below it", self.compacted)),
+            other => Err(anyhow!("compacted to {}, and {other:?} below it", self.compact_revision)),
         }
     }
 }
 
-/// Checks that every revision has changes. All of them come from the load.
-fn check_gapless(told: &History, from: i64, to: i64) -> anyhow::Result<()> {
-    let expected: Vec<i64> = (from + 1..=to).collect();
-    let found: Vec<i64> = told.keys().copied().collect();
-    if found == expected {
+/// Checks that `history` contains exactly the revisions after `verified_revision`, up to and
+/// including `current_revision`.
+fn check_gapless(
+    history: &ChangeHistory,
+    verified_revision: i64,
+    current_revision: i64,
+) -> anyhow::Result<()> {
+    let expected_revisions: Vec<i64> = (verified_revision + 1..=current_revision).collect();
+    let actual_revisions: Vec<i64> = history.keys().copied().collect();
+    if actual_revisions == expected_revisions {
         return Ok(());
     }
-    let missing: Vec<&i64> = expected.iter().filter(|r| !told.contains_key(r)).take(5).collect();
-    Err(anyhow!("of the revisions {} to {to}, {missing:?} are missing", from + 1))
+
+    let missing_revisions: Vec<&i64> = expected_revisions
+        .iter()
+        .filter(|revision| !history.contains_key(revision))
+        .take(5)
+        .collect();
+    Err(anyhow!(
+        "of the revisions {} to {current_revision}, {missing_revisions:?} are missing",
+        verified_revision + 1
+    ))
 }
 
-/// Replays a writer's operations on its initial state, and removes the explained changes from
-/// `left`.
-fn replay(
+/// Replays a writer's operations on its initial state, and removes the changes that they account
+/// for from `unexplained_changes`.
+fn replay_writer(
     writer: &mut Writer,
-    base: &State,
-    left: &mut History,
+    initial_state: &WriterState,
+    unexplained_changes: &mut ChangeHistory,
     leases: &BTreeSet<i64>,
-    figures: &mut Figures,
+    stats: &mut Figures,
 ) -> anyhow::Result<()> {
-    let mut state = base.clone();
+    let mut state = initial_state.clone();
     let prefix = writer.prefix();
-    for sent in std::mem::take(&mut writer.sent) {
-        let happened = match sent.acknowledged {
+
+    for sent_op in std::mem::take(&mut writer.sent_ops) {
+        // Only a writer's last operation can be unacknowledged, so any remaining change to its keys
+        // must come from that operation. One that changes only leases needs no revision.
+        let applied_revision = match sent_op.revision {
             Some(revision) => Some(revision),
-            None => left
+            None => unexplained_changes
                 .iter()
-                .find(|(_, changes)| changes.iter().any(|c| c.key.starts_with(prefix.as_bytes())))
+                .find(|(_, changes)| {
+                    changes.iter().any(|change| change.key.starts_with(prefix.as_bytes()))
+                })
                 .map(|(revision, _)| *revision)
-                .or_else(|| has_taken_effect(&state, &sent.op, leases).then_some(0)),
+                .or_else(|| has_taken_effect(&state, &sent_op.op, leases).then_some(0)),
         };
-        let Some(revision) = happened else {
-            figures.unanswered_lost += 1;
+        let Some(revision) = applied_revision else {
+            stats.unanswered_lost += 1;
             continue;
         };
-        let expected = state.apply(&sent.op, revision);
-        if !expected.is_empty() {
-            let found = left.remove(&revision).unwrap_or_default();
-            compare(&sent.op, revision, &expected, &found)?;
+
+        let expected_changes = state.apply(&sent_op.op, revision);
+        if !expected_changes.is_empty() {
+            let actual_changes = unexplained_changes.remove(&revision).unwrap_or_default();
+            check_changes(&sent_op.op, revision, &expected_changes, &actual_changes)?;
         }
-        match sent.acknowledged {
-            Some(_) => figures.acknowledged += 1,
-            None => figures.unanswered_applied += 1,
+        match sent_op.revision {
+            Some(_) => stats.acknowledged += 1,
+            None => stats.unanswered_applied += 1,
         }
     }
+
     writer.state = state;
     Ok(())
 }
 
 /// Returns whether an operation without key changes has taken effect on the leases.
-fn has_taken_effect(state: &State, op: &Op, leases: &BTreeSet<i64>) -> bool {
+fn has_taken_effect(state: &WriterState, op: &WriterOp, leases: &BTreeSet<i64>) -> bool {
     match op {
-        Op::Grant(id) => leases.contains(id),
-        Op::Revoke(id) => {
-            let holds = state.rows.values().any(|row| row.lease == *id);
-            !holds && !leases.contains(id)
+        WriterOp::Grant(id) => leases.contains(id),
+        WriterOp::Revoke(id) => {
+            let has_attached_keys = state.rows.values().any(|row| row.lease == *id);
+            !has_attached_keys && !leases.contains(id)
         }
-        Op::Put(_) | Op::Delete(_) | Op::Txn(_) => false,
+        WriterOp::Put(_) | WriterOp::Delete(_) | WriterOp::Txn(_) => false,
     }
 }
 
-fn compare(op: &Op, revision: i64, expected: &[Change], found: &[Change]) -> anyhow::Result<()> {
-    if expected == found {
+fn check_changes(
+    op: &WriterOp,
+    revision: i64,
+    expected: &[KeyChange],
+    actual: &[KeyChange],
+) -> anyhow::Result<()> {
+    if expected == actual {
         return Ok(());
     }
-    Err(shortened(&format!("{op:?} at {revision} should be {expected:?} and is {found:?}")))
+    Err(abbreviated_error(&format!(
+        "{op:?} at {revision} should be {expected:?} and is {actual:?}"
+    )))
 }
 
-/// Shortens large values, which would make a message unreadable.
-fn shortened(text: &str) -> anyhow::Error {
-    anyhow!(text.replace("xxxxxxxxxxxxxxxx", ""))
+/// Builds an error from `message`, without the padding of large values.
+fn abbreviated_error(message: &str) -> anyhow::Error {
+    anyhow!(message.replace("xxxxxxxxxxxxxxxx", ""))
 }
 
-/// Checks that the current rows match the history.
-fn check_rows(writers: &[Writer], found: &[(Bytes, Row)]) -> anyhow::Result<()> {
-    let expected: BTreeMap<&Bytes, &Row> =
+/// Checks that the member's current rows match the writers' models.
+fn check_rows(writers: &[Writer], actual_rows: &[(Bytes, Row)]) -> anyhow::Result<()> {
+    let expected_rows: BTreeMap<&Bytes, &Row> =
         writers.iter().flat_map(|writer| &writer.state.rows).collect();
-    let found: BTreeMap<&Bytes, &Row> = found.iter().map(|(key, row)| (key, row)).collect();
-    for key in expected.keys().chain(found.keys()) {
-        let wanted = expected.get(key);
-        let is = found.get(key);
-        if wanted != is {
-            return Err(shortened(&format!("{key:?} should be {wanted:?} and is {is:?}")));
+    let actual_rows: BTreeMap<&Bytes, &Row> =
+        actual_rows.iter().map(|(key, row)| (key, row)).collect();
+
+    for key in expected_rows.keys().chain(actual_rows.keys()) {
+        let expected_row = expected_rows.get(key);
+        let actual_row = actual_rows.get(key);
+        if expected_row != actual_row {
+            return Err(abbreviated_error(&format!(
+                "{key:?} should be {expected_row:?} and is {actual_row:?}"
+            )));
         }
     }
     Ok(())
 }
 
-async fn leases(client: &Client) -> anyhow::Result<BTreeSet<i64>> {
-    let answer = client.lease().lease_leases(pb::LeaseLeasesRequest {}).await;
-    let answer = answer?.into_inner();
-    Ok(answer.leases.iter().map(|lease| lease.id).collect())
+async fn list_leases(client: &Client) -> anyhow::Result<BTreeSet<i64>> {
+    let response = client.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner();
+    Ok(response.leases.iter().map(|lease| lease.id).collect())
 }
 
-fn check_leases(writers: &[Writer], found: &BTreeSet<i64>) -> anyhow::Result<()> {
-    let expected: BTreeSet<i64> =
+fn check_leases(writers: &[Writer], actual_ids: &BTreeSet<i64>) -> anyhow::Result<()> {
+    let expected_ids: BTreeSet<i64> =
         writers.iter().flat_map(|writer| writer.state.leases.iter().copied()).collect();
-    if expected == *found {
+    if expected_ids == *actual_ids {
         return Ok(());
     }
-    let lost: Vec<_> = expected.difference(found).collect();
-    let more: Vec<_> = found.difference(&expected).collect();
-    Err(anyhow!("leases {lost:?} are lost, and {more:?} are nobody's"))
+
+    let lost_ids: Vec<_> = expected_ids.difference(actual_ids).collect();
+    let unexpected_ids: Vec<_> = actual_ids.difference(&expected_ids).collect();
+    Err(anyhow!("leases {lost_ids:?} are lost, and {unexpected_ids:?} are nobody's"))
 }
 
-/// Checks that the results of watcher and reader match the history after the restart.
-fn check_seen(
-    seen: &Observed,
-    told: &History,
-    before: &[State],
-    revision: i64,
+/// Checks what the watcher and the reader saw against the history after the restart. Returns the
+/// number of revisions that the watcher saw.
+fn check_observations(
+    observations: &Observations,
+    history: &ChangeHistory,
+    initial_states: &[WriterState],
+    current_revision: i64,
 ) -> anyhow::Result<usize> {
-    for ((seen_at, seen), (at, changes)) in seen.watched.iter().zip(told) {
-        if (seen_at, seen) != (at, changes) {
-            let why = format!("watched {seen:?} at {seen_at}, and {at} is {changes:?} now");
-            return Err(shortened(&why));
+    let watched_history = &observations.watched_history;
+    for ((watched_revision, watched_changes), (revision, changes)) in
+        watched_history.iter().zip(history)
+    {
+        if watched_revision != revision || watched_changes != changes {
+            return Err(abbreviated_error(&format!(
+                "watched {watched_changes:?} at {watched_revision}, and {revision} is \
+                     {changes:?} now"
+            )));
         }
     }
-    if seen.watched.len() > told.len() {
+    if watched_history.len() > history.len() {
         bail!("a watcher saw more than there is now");
     }
-    let Some((at, prefix, rows)) = &seen.read else { return Ok(seen.watched.len()) };
-    if *at > revision {
-        bail!("a reader was at revision {at}, and it is {revision} now");
+
+    if let Some(read) = &observations.last_read {
+        check_read(read, history, initial_states, current_revision)?;
     }
-    let inside = |key: &Bytes| *key >= prefix.as_bytes() && *key < prefix_end(prefix);
-    let mut expected: BTreeMap<&Bytes, &Row> =
-        before.iter().flat_map(|state| &state.rows).filter(|(key, _)| inside(key)).collect();
-    for change in told.range(..=at).flat_map(|(_, changes)| changes) {
-        match &change.row {
-            _ if !inside(&change.key) => {}
-            Some(row) => drop(expected.insert(&change.key, row)),
-            None => drop(expected.remove(&change.key)),
+    Ok(watched_history.len())
+}
+
+/// Checks that `read` returned the rows that existed at its revision according to `history`.
+fn check_read(
+    read: &PrefixRead,
+    history: &ChangeHistory,
+    initial_states: &[WriterState],
+    current_revision: i64,
+) -> anyhow::Result<()> {
+    let PrefixRead { revision, prefix, rows } = read;
+    if *revision > current_revision {
+        bail!("a reader was at revision {revision}, and it is {current_revision} now");
+    }
+
+    let has_prefix = |key: &Bytes| *key >= prefix.as_bytes() && *key < prefix_end(prefix);
+    let mut expected_rows: BTreeMap<&Bytes, &Row> = initial_states
+        .iter()
+        .flat_map(|state| &state.rows)
+        .filter(|(key, _)| has_prefix(key))
+        .collect();
+    let changes = history.range(..=revision).flat_map(|(_, changes)| changes);
+    for change in changes.filter(|change| has_prefix(&change.key)) {
+        if let Some(row) = &change.row {
+            expected_rows.insert(&change.key, row);
+        } else {
+            expected_rows.remove(&change.key);
         }
     }
-    let read: BTreeMap<&Bytes, &Row> = rows.iter().map(|(key, row)| (key, row)).collect();
-    if read != expected {
-        return Err(shortened(&format!("a reader saw {read:?} at {at}, where {expected:?} was")));
+
+    let actual_rows: BTreeMap<&Bytes, &Row> = rows.iter().map(|(key, row)| (key, row)).collect();
+    if actual_rows != expected_rows {
+        return Err(abbreviated_error(&format!(
+            "a reader saw {actual_rows:?} at {revision}, where {expected_rows:?} was"
+        )));
     }
-    Ok(seen.watched.len())
+    Ok(())
 }

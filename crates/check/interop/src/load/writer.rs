@@ -1,4 +1,4 @@
-//! Sequential writer: draws operations, and records their results.
+//! A writer that sends random operations one at a time and records their results.
 
 use bytes::Bytes;
 use mainstay_client::Client;
@@ -7,129 +7,137 @@ use mainstay_types::SplitMix64;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 
-use super::model::{Op, State};
+use super::model::{WriterOp, WriterState};
 
-/// Number of keys of a writer.
-const KEYS: u64 = 24;
-/// Time to live of leases, longer than any test.
-const LEASE_SECONDS: i64 = 36_000;
-/// Maximum number of leases of a writer.
-const LEASES: usize = 4;
+const KEYS_PER_WRITER: u64 = 24;
+/// Long enough that no lease expires during a test.
+const LEASE_TTL_SECONDS: i64 = 36_000;
+const LEASES_PER_WRITER_MAX: usize = 4;
 
 /// Operation that was sent, and its revision if acknowledged.
 #[derive(Clone, Debug)]
-pub(crate) struct Sent {
-    pub(crate) op: Op,
-    /// `None` without a reply: the operation may have taken effect or not.
-    pub(crate) acknowledged: Option<i64>,
+pub(crate) struct SentOp {
+    pub(crate) op: WriterOp,
+    /// `None` if no reply arrived, in which case the operation may or may not have taken effect.
+    pub(crate) revision: Option<i64>,
 }
 
 /// Client that sends one operation at a time.
 #[derive(Clone, Debug)]
 pub(crate) struct Writer {
-    pub(crate) number: usize,
-    pub(crate) state: State,
-    pub(crate) sent: Vec<Sent>,
-    numbers: SplitMix64,
+    pub(crate) index: usize,
+    pub(crate) state: WriterState,
+    pub(crate) sent_ops: Vec<SentOp>,
+    rng: SplitMix64,
     sequence: u64,
 }
 
 impl Writer {
-    pub(crate) fn new(number: usize, seed: u64) -> Writer {
-        let numbers = SplitMix64::new(seed ^ (number as u64) << 32);
-        Writer { number, state: State::default(), sent: Vec::new(), numbers, sequence: 0 }
+    pub(crate) fn new(index: usize, seed: u64) -> Writer {
+        let rng = SplitMix64::new(seed ^ (index as u64) << 32);
+        Writer { index, state: WriterState::default(), sent_ops: Vec::new(), rng, sequence: 0 }
     }
 
     /// Returns the prefix of the writer's keys.
     pub(crate) fn prefix(&self) -> String {
-        format!("{}{:03}/", super::PREFIX, self.number)
+        format!("{}{:03}/", super::PREFIX, self.index)
     }
 
-    /// Returns the range end of the prefix, which ends with `/`.
+    /// Returns the range end that covers all of the writer's keys.
     fn prefix_end(&self) -> String {
-        format!("{}{:03}0", super::PREFIX, self.number)
+        format!("{}{:03}0", super::PREFIX, self.index)
     }
 
-    /// Draws the next operation. The state includes all acknowledged operations.
-    pub(crate) fn next_op(&mut self) -> Op {
+    /// Draws an operation that is valid given all operations acknowledged so far.
+    pub(crate) fn next_op(&mut self) -> WriterOp {
         self.sequence += 1;
-        match self.numbers.below(100) {
-            0..60 => Op::Put(self.put()),
-            60..70 => Op::Delete(pb::DeleteRangeRequest { key: self.key(), ..Default::default() }),
-            70..72 => Op::Delete(pb::DeleteRangeRequest {
-                key: self.key(),
+        match self.rng.below(100) {
+            0..60 => WriterOp::Put(self.draw_put()),
+            60..70 => WriterOp::Delete(pb::DeleteRangeRequest {
+                key: self.draw_key(),
+                ..Default::default()
+            }),
+            70..72 => WriterOp::Delete(pb::DeleteRangeRequest {
+                key: self.draw_key(),
                 range_end: self.prefix_end().into(),
                 ..Default::default()
             }),
-            72..88 => Op::Txn(self.txn()),
-            88..95 if self.state.leases.len() < LEASES => Op::Grant(self.lease_id()),
-            95..100 if !self.state.leases.is_empty() => Op::Revoke(self.some_lease()),
-            _ => Op::Put(self.put()),
+            72..88 => WriterOp::Txn(self.draw_txn()),
+            88..95 if self.state.leases.len() < LEASES_PER_WRITER_MAX => {
+                WriterOp::Grant(self.new_lease_id())
+            }
+            95..100 if !self.state.leases.is_empty() => WriterOp::Revoke(self.pick_lease()),
+            _ => WriterOp::Put(self.draw_put()),
         }
     }
 
-    fn key(&mut self) -> Bytes {
-        format!("{}{:02}", self.prefix(), self.numbers.below(KEYS)).into()
+    fn draw_key(&mut self) -> Bytes {
+        format!("{}{:02}", self.prefix(), self.rng.below(KEYS_PER_WRITER)).into()
     }
 
-    /// Returns a unique value with the numbers of the writer and the operation, which is sometimes
-    /// large.
-    fn value(&mut self) -> Bytes {
-        let mut value = format!("{}-{}-", self.number, self.sequence).into_bytes();
-        let size = match self.numbers.below(100) {
+    /// Returns a unique value, made of the writer's index, the sequence number and random padding.
+    fn draw_value(&mut self) -> Bytes {
+        let mut value = format!("{}-{}-", self.index, self.sequence).into_bytes();
+        let max_padding = match self.rng.below(100) {
             0..2 => 60_000,
             2..10 => 4_000,
             _ => 40,
         };
-        let len = self.numbers.below(size) as usize;
-        value.resize(value.len() + len, b'x');
+        let padding_len = self.rng.below(max_padding) as usize;
+        value.resize(value.len() + padding_len, b'x');
         value.into()
     }
 
-    fn lease_id(&self) -> i64 {
-        ((self.number as i64 + 1) << 40) | self.sequence as i64
+    fn new_lease_id(&self) -> i64 {
+        ((self.index as i64 + 1) << 40) | self.sequence as i64
     }
 
-    fn some_lease(&mut self) -> i64 {
-        let held = self.state.leases.len() as u64;
-        self.state.leases[self.numbers.below(held) as usize]
+    fn pick_lease(&mut self) -> i64 {
+        let lease_count = self.state.leases.len() as u64;
+        self.state.leases[self.rng.below(lease_count) as usize]
     }
 
-    fn put(&mut self) -> pb::PutRequest {
-        let leased = !self.state.leases.is_empty() && self.numbers.below(5) == 0;
-        let lease = if leased { self.some_lease() } else { 0 };
-        pb::PutRequest { key: self.key(), value: self.value(), lease, ..Default::default() }
+    fn draw_put(&mut self) -> pb::PutRequest {
+        let has_lease = !self.state.leases.is_empty() && self.rng.below(5) == 0;
+        let lease = if has_lease { self.pick_lease() } else { 0 };
+        pb::PutRequest {
+            key: self.draw_key(),
+            value: self.draw_value(),
+            lease,
+            ..Default::default()
+        }
     }
 
-    /// Returns a transaction that compares one key's version, with the correct or with a wrong
-    /// number.
-    fn txn(&mut self) -> pb::TxnRequest {
-        let key = self.key();
+    /// Returns a transaction that compares one key's version. One in four comparisons fails.
+    fn draw_txn(&mut self) -> pb::TxnRequest {
+        let key = self.draw_key();
         let version = self.state.rows.get(&key).map_or(0, |row| row.version);
-        let expected = if self.numbers.below(4) == 0 { version + 1 } else { version };
+        let compared_version = if self.rng.below(4) == 0 { version + 1 } else { version };
         let compare = pb::Compare {
             result: CompareResult::Equal as i32,
             target: CompareTarget::Version as i32,
             key,
-            target_union: Some(TargetUnion::Version(expected)),
+            target_union: Some(TargetUnion::Version(compared_version)),
             ..Default::default()
         };
-        let success = self.txn_ops();
-        let failure = self.txn_ops();
+
+        let success = self.draw_txn_branch();
+        let failure = self.draw_txn_branch();
         pb::TxnRequest { compare: vec![compare], success, failure }
     }
 
-    /// Returns a deletion and some puts, of different keys.
-    fn txn_ops(&mut self) -> Vec<pb::RequestOp> {
-        let mut keys: Vec<Bytes> = (0..self.numbers.below(5)).map(|_| self.key()).collect();
+    /// Returns up to four operations on distinct keys: a delete followed by puts.
+    fn draw_txn_branch(&mut self) -> Vec<pb::RequestOp> {
+        let mut keys: Vec<Bytes> = (0..self.rng.below(5)).map(|_| self.draw_key()).collect();
         keys.sort_unstable();
         keys.dedup();
+
         let mut ops = Vec::new();
-        for (at, key) in keys.into_iter().enumerate() {
-            let request = if at == 0 {
+        for (position, key) in keys.into_iter().enumerate() {
+            let request = if position == 0 {
                 Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
             } else {
-                Request::RequestPut(pb::PutRequest { key, ..self.put() })
+                Request::RequestPut(pb::PutRequest { key, ..self.draw_put() })
             };
             ops.push(pb::RequestOp { request: Some(request) });
         }
@@ -138,28 +146,30 @@ impl Writer {
 
     /// Sends one operation and records the result. Returns `false` without a reply: the effect is
     /// then unknown, and the writer must stop.
-    pub(crate) async fn step(&mut self, client: &Client) -> bool {
+    pub(crate) async fn send_next_op(&mut self, client: &Client) -> bool {
         let op = self.next_op();
-        let answer = send(client, &op).await;
-        if let Ok(revision) = &answer {
+        let result = send_op(client, &op).await;
+        if let Ok(revision) = &result {
             self.state.apply(&op, *revision);
         }
-        let acknowledged = answer.ok();
-        self.sent.push(Sent { op, acknowledged });
-        acknowledged.is_some()
+
+        let revision = result.ok();
+        self.sent_ops.push(SentOp { op, revision });
+        revision.is_some()
     }
 }
 
-async fn send(client: &Client, op: &Op) -> Result<i64, tonic::Status> {
+/// Sends `op` and returns the revision in the response header.
+async fn send_op(client: &Client, op: &WriterOp) -> Result<i64, tonic::Status> {
     let header = match op.clone() {
-        Op::Put(put) => client.kv().put(put).await?.into_inner().header,
-        Op::Delete(delete) => client.kv().delete_range(delete).await?.into_inner().header,
-        Op::Txn(txn) => client.kv().txn(txn).await?.into_inner().header,
-        Op::Grant(id) => {
-            let grant = pb::LeaseGrantRequest { id, ttl: LEASE_SECONDS };
+        WriterOp::Put(put) => client.kv().put(put).await?.into_inner().header,
+        WriterOp::Delete(delete) => client.kv().delete_range(delete).await?.into_inner().header,
+        WriterOp::Txn(txn) => client.kv().txn(txn).await?.into_inner().header,
+        WriterOp::Grant(id) => {
+            let grant = pb::LeaseGrantRequest { id, ttl: LEASE_TTL_SECONDS };
             client.lease().lease_grant(grant).await?.into_inner().header
         }
-        Op::Revoke(id) => {
+        WriterOp::Revoke(id) => {
             client.lease().lease_revoke(pb::LeaseRevokeRequest { id }).await?.into_inner().header
         }
     };

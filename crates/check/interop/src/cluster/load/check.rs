@@ -5,20 +5,21 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 
-use super::record::{Failure, Read, Record, ReplyTimes, Write};
-use super::{PREFIX, STUCK};
-use crate::load::model::{Change, Row};
-use crate::load::observe::History;
+use super::record::{LoadRecord, RecordedFailure, RecordedRead, RecordedWrite, ReplyTimes};
+use super::{HUNG_THRESHOLD, PREFIX};
+use crate::load::model::{KeyChange, Row};
+use crate::load::observe::ChangeHistory;
 
-/// Maximum delay between the first member's notice of a new leader and that of any other.
+/// Maximum delay between the first and the last member learning of a new leader.
 const LEADER_NOTICE_TIME: Duration = Duration::from_millis(500);
-/// Least time without a reply before a pre-vote: half of the default election timeout.
-const SILENCE_MIN: Duration = Duration::from_millis(500);
+/// Minimum time without a reply that can explain a pre-vote: half the default election timeout.
+const PRE_VOTE_SILENCE_MIN: Duration = Duration::from_millis(500);
 /// Maximum duration of an election on a busy machine.
-const ELECTION: Duration = Duration::from_secs(3);
+const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Statistics of a checked load.
+/// Statistics of a cluster load that passed verification.
 #[derive(Clone, Debug, Default)]
+// RENAME Report=ClusterLoadReport
 pub struct Report {
     /// Acknowledged writes, all of which are in the history.
     pub acknowledged: usize,
@@ -31,17 +32,22 @@ pub struct Report {
     /// Revisions that the watcher saw.
     pub revisions: usize,
     /// Number of times that the watcher resumed at another member.
+    // RENAME resumed=watch_resumptions
     pub resumed: usize,
     /// Requests that failed through a member that was being stopped.
+    // RENAME failed_stopping=failures_while_stopping
     pub failed_stopping: usize,
     /// Requests that failed during an election.
+    // RENAME failed_electing=failures_during_elections
     pub failed_electing: usize,
-    /// Texts of the failures, with their numbers.
+    /// Number of failed requests for each distinct error message.
+    // RENAME failure_texts=failure_counts
     pub failure_texts: BTreeMap<String, usize>,
 }
 
 impl Report {
     /// Formats the statistics on one line.
+    // RENAME line=summary_line
     pub fn line(&self) -> String {
         format!(
             "{} acknowledged writes all there, {} of {} unanswered happened, {} linearizable \
@@ -59,230 +65,280 @@ impl Report {
     }
 }
 
-/// Checks that two histories are equal in all revisions that both have.
-pub(super) fn same_history(watched: &History, told: &History) -> anyhow::Result<()> {
-    for (revision, changes) in told {
-        if let Some(seen) = watched.get(revision)
-            && seen != changes
+/// Checks that two histories agree on every revision that they share.
+pub(super) fn check_histories_match(
+    watched_history: &ChangeHistory,
+    member_history: &ChangeHistory,
+) -> anyhow::Result<()> {
+    for (revision, changes) in member_history {
+        if let Some(watched_changes) = watched_history.get(revision)
+            && watched_changes != changes
         {
-            return Err(shortened(&format!("revision {revision} is {changes:?} and was {seen:?}")));
+            return Err(abbreviated_error(&format!(
+                "revision {revision} is {changes:?} and was {watched_changes:?}"
+            )));
         }
     }
     Ok(())
 }
 
-/// Checks a whole run.
-pub(super) fn check(record: &Record, watched: &History, revision: i64) -> anyhow::Result<Report> {
+/// Checks the recorded requests against the watcher's history, which must have no gaps.
+pub(super) fn check_run(
+    record: &LoadRecord,
+    watched_history: &ChangeHistory,
+    final_revision: i64,
+) -> anyhow::Result<Report> {
     let mut report = Report {
         reads: record.reads.len(),
-        revisions: watched.len(),
-        resumed: record.resumed,
+        revisions: watched_history.len(),
+        resumed: record.watch_resumptions,
         ..Report::default()
     };
-    let expected = record.from + 1..=revision;
-    if !watched.keys().copied().eq(expected.clone()) {
-        bail!("watched {} revisions of {expected:?}", watched.len());
+
+    let expected_revisions = record.initial_revision + 1..=final_revision;
+    if !watched_history.keys().copied().eq(expected_revisions.clone()) {
+        bail!("watched {} revisions of {expected_revisions:?}", watched_history.len());
     }
-    let happened = check_history(record, watched, &mut report)?;
-    check_failures(record, &happened, &mut report)?;
+
+    let unacknowledged_commits = check_history(record, watched_history, &mut report)?;
+    check_failures(record, &unacknowledged_commits, &mut report)?;
     Ok(report)
 }
 
-/// Matches every change in the history with a write of the load. Returns the writes without a reply
-/// that took effect, by member and time.
+/// Matches every change in the history to a recorded write, and checks every read along the way.
+///
+/// Returns the member and send time of each write that took effect without being acknowledged.
 fn check_history(
-    record: &Record,
-    watched: &History,
+    record: &LoadRecord,
+    watched_history: &ChangeHistory,
     report: &mut Report,
 ) -> anyhow::Result<BTreeSet<(usize, Duration)>> {
-    let mut happened = BTreeSet::new();
-    let mut by_value: BTreeMap<&str, &Write> =
-        record.writes.iter().map(|write| (write.puts[0].1.as_str(), write)).collect();
-    let mut reads: Vec<&Read> = record.reads.iter().collect();
+    let mut unacknowledged_commits = BTreeSet::new();
+    let mut writes_by_value: BTreeMap<&str, &RecordedWrite> =
+        record.writes.iter().map(|write| (write.unique_value(), write)).collect();
+    let mut reads: Vec<&RecordedRead> = record.reads.iter().collect();
     reads.sort_by_key(|read| read.revision);
     let mut reads = reads.into_iter().peekable();
     let mut rows: BTreeMap<String, Row> = BTreeMap::new();
-    // Include the revision before the first write, at which reads may have happened.
-    for (revision, changes) in
-        [(record.from, Vec::new())].iter().map(|(r, c)| (r, c)).chain(watched)
-    {
-        let ours: Vec<&Change> =
+
+    // Start with the revision before the first write, because reads may have happened there.
+    let no_changes = Vec::new();
+    let initial_entry = (&record.initial_revision, &no_changes);
+    for (revision, changes) in std::iter::once(initial_entry).chain(watched_history) {
+        let load_changes: Vec<&KeyChange> =
             changes.iter().filter(|change| change.key.starts_with(PREFIX.as_bytes())).collect();
-        if !ours.is_empty() {
-            let write = explain(&mut by_value, &ours, *revision)?;
+        if !load_changes.is_empty() {
+            let write = take_matching_write(&mut writes_by_value, &load_changes, *revision)?;
             if write.revision.is_some() {
                 report.acknowledged += 1;
             } else {
                 report.unanswered_applied += 1;
-                happened.insert((write.member, write.sent));
+                unacknowledged_commits.insert((write.member, write.sent_at));
             }
-            apply(&mut rows, write, &ours, *revision)?;
+            apply_and_compare(&mut rows, write, &load_changes, *revision)?;
         }
+
         while let Some(read) = reads.next_if(|read| read.revision <= *revision) {
-            let found = rows
+            let expected_entry = rows
                 .get(&read.key)
-                .map(|row| (String::from_utf8_lossy(&row.value).into_owned(), row.modified));
-            if found != read.found {
-                return Err(shortened(&format!("{read:?}, and the history says {found:?}")));
+                .map(|row| (String::from_utf8_lossy(&row.value).into_owned(), row.mod_revision));
+            if expected_entry != read.entry {
+                return Err(abbreviated_error(&format!(
+                    "{read:?}, and the history says {expected_entry:?}"
+                )));
             }
         }
     }
+
     if let Some(read) = reads.next() {
-        return Err(shortened(&format!("{read:?} is of the future")));
+        return Err(abbreviated_error(&format!("{read:?} is of the future")));
     }
-    for write in by_value.values() {
+
+    for write in writes_by_value.values() {
         if write.revision.is_some() {
-            return Err(shortened(&format!("acknowledged and lost: {write:?}")));
+            return Err(abbreviated_error(&format!("acknowledged and lost: {write:?}")));
         }
         report.unanswered_lost += 1;
     }
-    Ok(happened)
+    Ok(unacknowledged_commits)
 }
 
-/// Finds the write that made these changes. Each write matches only once.
-fn explain<'a>(
-    by_value: &mut BTreeMap<&str, &'a Write>,
-    changes: &[&Change],
+/// Removes and returns the write that made `changes`, so that no write can match twice.
+fn take_matching_write<'a>(
+    writes_by_value: &mut BTreeMap<&str, &'a RecordedWrite>,
+    changes: &[&KeyChange],
     revision: i64,
-) -> anyhow::Result<&'a Write> {
-    let value = changes.iter().find_map(|change| change.row.as_ref()).map(|row| &row.value);
-    let value = value.and_then(|value| std::str::from_utf8(value).ok()).unwrap_or_default();
-    let Some(write) = by_value.remove(value) else {
-        return Err(shortened(&format!("revision {revision} is nobody's, or again: {changes:?}")));
+) -> anyhow::Result<&'a RecordedWrite> {
+    let first_row = changes.iter().find_map(|change| change.row.as_ref());
+    let value = first_row.and_then(|row| std::str::from_utf8(&row.value).ok()).unwrap_or_default();
+    let Some(write) = writes_by_value.remove(value) else {
+        return Err(abbreviated_error(&format!(
+            "revision {revision} is nobody's, or again: {changes:?}"
+        )));
     };
+
     match write.revision {
-        Some(acknowledged) if acknowledged != revision => {
-            Err(shortened(&format!("{write:?} is at revision {revision}")))
+        Some(acknowledged_revision) if acknowledged_revision != revision => {
+            Err(abbreviated_error(&format!("{write:?} is at revision {revision}")))
         }
         _ => Ok(write),
     }
 }
 
-/// Applies the write to the model, and compares the expected changes with the real ones.
-fn apply(
+/// Applies `write` to the model in `rows` and checks that it yields `actual_changes`.
+fn apply_and_compare(
     rows: &mut BTreeMap<String, Row>,
-    write: &Write,
-    found: &[&Change],
+    write: &RecordedWrite,
+    actual_changes: &[&KeyChange],
     revision: i64,
 ) -> anyhow::Result<()> {
-    let mut expected = Vec::new();
+    let mut expected_changes = Vec::new();
     for (key, value) in &write.puts {
-        let before = rows.get(key);
+        let previous_row = rows.get(key);
         let row = Row {
             value: value.clone().into(),
-            created: before.map_or(revision, |row| row.created),
-            modified: revision,
-            version: before.map_or(0, |row| row.version) + 1,
+            create_revision: previous_row.map_or(revision, |row| row.create_revision),
+            mod_revision: revision,
+            version: previous_row.map_or(0, |row| row.version) + 1,
             lease: 0,
         };
         rows.insert(key.clone(), row.clone());
-        expected.push(Change { key: key.clone().into(), row: Some(row) });
+        expected_changes.push(KeyChange { key: key.clone().into(), row: Some(row) });
     }
-    if let Some(key) = &write.deletes
-        && rows.remove(key).is_some()
-    {
-        expected.push(Change { key: key.clone().into(), row: None });
+
+    if let Some(key) = &write.deleted_key {
+        let deleted_row = rows.remove(key);
+        if deleted_row.is_some() {
+            expected_changes.push(KeyChange { key: key.clone().into(), row: None });
+        }
     }
-    if expected.iter().eq(found.iter().copied()) {
+
+    if expected_changes.iter().eq(actual_changes.iter().copied()) {
         return Ok(());
     }
-    Err(shortened(&format!("revision {revision} should be {expected:?} and is {found:?}")))
+    Err(abbreviated_error(&format!(
+        "revision {revision} should be {expected_changes:?} and is {actual_changes:?}"
+    )))
 }
 
 /// Checks that every failure has an accepted reason.
 fn check_failures(
-    record: &Record,
-    happened: &BTreeSet<(usize, Duration)>,
+    record: &LoadRecord,
+    unacknowledged_commits: &BTreeSet<(usize, Duration)>,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let mut inexcusable = Vec::new();
+    let mut unexplained_failures = Vec::new();
     for failure in &record.failures {
-        let why = if is_stopping(record, failure) {
+        let reason = if is_in_failure_window(record, failure) {
             report.failed_stopping += 1;
             "stopping"
-        } else if is_electing(record, failure) || is_pre_voting(record, failure) {
+        } else if is_near_election(record, failure) || is_explained_by_pre_vote(record, failure) {
             report.failed_electing += 1;
             "electing"
         } else {
-            inexcusable.push(failure);
+            unexplained_failures.push(failure);
             continue;
         };
-        let after = match happened.contains(&(failure.member, failure.sent)) {
-            true if failure.what == "write" => " (it happened)",
-            _ => "",
-        };
-        let long = if failure.at - failure.sent > STUCK { " (after long)" } else { "" };
-        let words = format!("{why}: {}: {}{after}{long}", failure.what, failure.message);
-        *report.failure_texts.entry(words).or_default() += 1;
+
+        let was_applied = failure.request_kind == "write"
+            && unacknowledged_commits.contains(&(failure.member, failure.sent_at));
+        let applied_suffix = if was_applied { " (it happened)" } else { "" };
+        let hung_suffix =
+            if failure.failed_at - failure.sent_at > HUNG_THRESHOLD { " (after long)" } else { "" };
+        let description = format!(
+            "{reason}: {}: {}{applied_suffix}{hung_suffix}",
+            failure.request_kind, failure.message
+        );
+        *report.failure_texts.entry(description).or_default() += 1;
     }
-    if inexcusable.is_empty() {
+
+    if unexplained_failures.is_empty() {
         return Ok(());
     }
-    let some: Vec<String> =
-        inexcusable.iter().take(5).map(|failure| explain_failure(record, failure)).collect();
-    Err(anyhow!("{} requests failed without an excuse:\n{}", inexcusable.len(), some.join("\n")))
+    let examples: Vec<String> = unexplained_failures
+        .iter()
+        .take(5)
+        .map(|failure| describe_failure(record, failure))
+        .collect();
+    Err(anyhow!(
+        "{} requests failed without an excuse:\n{}",
+        unexplained_failures.len(),
+        examples.join("\n")
+    ))
 }
 
-fn explain_failure(record: &Record, failure: &Failure) -> String {
-    let answers = record.replies.get(&failure.member);
-    let (before, after) = surrounding_replies(record, failure);
+fn describe_failure(record: &LoadRecord, failure: &RecordedFailure) -> String {
+    let replies = record.replies.get(&failure.member);
+    let (previous_reply, next_reply) = surrounding_replies(record, failure);
     format!(
-        "{failure:?}; of {} answers of the member the last before is {before:?} and the first \
-         after is {after:?}; excused {:?}",
-        answers.map_or(0, Vec::len),
-        record.failures_allowed
+        "{failure:?}; of {} answers of the member the last before is {previous_reply:?} and the \
+         first after is {next_reply:?}; excused {:?}",
+        replies.map_or(0, Vec::len),
+        record.failure_windows
     )
 }
 
 /// Returns the member's last reply before the failed request, and its first one after the failure.
 fn surrounding_replies<'a>(
-    record: &'a Record,
-    failure: &Failure,
+    record: &'a LoadRecord,
+    failure: &RecordedFailure,
 ) -> (Option<&'a ReplyTimes>, Option<&'a ReplyTimes>) {
-    let answers = record.replies.get(&failure.member).map_or(&[][..], Vec::as_slice);
-    let before = answers.iter().rfind(|answer| answer.at <= failure.sent);
-    let after = answers.iter().find(|answer| answer.sent >= failure.at);
-    (before, after)
+    let replies = record.replies.get(&failure.member).map_or(&[][..], Vec::as_slice);
+    let previous_reply = replies.iter().rfind(|reply| reply.received_at <= failure.sent_at);
+    let next_reply = replies.iter().find(|reply| reply.sent_at >= failure.failed_at);
+    (previous_reply, next_reply)
 }
 
-fn is_stopping(record: &Record, failure: &Failure) -> bool {
-    record.failures_allowed.iter().any(|(n, from, to)| {
-        *n == failure.member && *from <= failure.at && to.is_none_or(|to| failure.sent <= to)
+fn is_in_failure_window(record: &LoadRecord, failure: &RecordedFailure) -> bool {
+    record.failure_windows.iter().any(|window| {
+        window.member == failure.member
+            && window.start <= failure.failed_at
+            && window.end.is_none_or(|end| failure.sent_at <= end)
     })
 }
 
 /// Returns whether a new term began near the failure: while the request was in progress, soon after
 /// it had failed, or just before it was sent.
-fn is_electing(record: &Record, failure: &Failure) -> bool {
-    // The terms of a member's replies show an election of any duration. A soak run limits it.
-    if let (Some(before), Some(after)) = surrounding_replies(record, failure)
-        && before.term < after.term
+fn is_near_election(record: &LoadRecord, failure: &RecordedFailure) -> bool {
+    // A term change between the surrounding replies proves an election, however long it took.
+    // Soak runs accept only elections within the time limits below.
+    if let (Some(previous_reply), Some(next_reply)) = surrounding_replies(record, failure)
+        && previous_reply.term < next_reply.term
         && !mainstay_testing::is_soak()
     {
         return true;
     }
-    let mut began: BTreeMap<u64, Duration> = BTreeMap::new();
-    for answer in record.replies.values().flatten() {
-        let first = began.entry(answer.term).or_insert(answer.at);
-        *first = answer.at.min(*first);
+
+    let mut term_starts: BTreeMap<u64, Duration> = BTreeMap::new();
+    for reply in record.replies.values().flatten() {
+        let term_start = term_starts.entry(reply.term).or_insert(reply.received_at);
+        *term_start = reply.received_at.min(*term_start);
     }
-    // The first term was there from the start.
-    let mut new = began.values().skip(1);
-    new.any(|led| failure.sent <= *led + LEADER_NOTICE_TIME && *led <= failure.at + ELECTION)
+
+    // Skip the first term, which began before the load did.
+    let mut election_times = term_starts.values().skip(1);
+    election_times.any(|elected_at| {
+        failure.sent_at <= *elected_at + LEADER_NOTICE_TIME
+            && *elected_at <= failure.failed_at + ELECTION_TIME_MAX
+    })
 }
 
-/// Returns whether the member heard nothing from a stalled leader, and began a pre-vote. Waiting
-/// reads fail then, although the leader stays and no term begins. A soak run allows no such stall.
-fn is_pre_voting(record: &Record, failure: &Failure) -> bool {
-    let (before, _) = surrounding_replies(record, failure);
+/// Returns whether the member appears to have started a pre-vote because its leader stalled.
+///
+/// A pre-vote fails pending reads even if the leader and the term stay the same. Soak runs do not
+/// tolerate such stalls.
+fn is_explained_by_pre_vote(record: &LoadRecord, failure: &RecordedFailure) -> bool {
+    let (previous_reply, _) = surrounding_replies(record, failure);
     failure.message.contains("leader changed")
-        && before.is_some_and(|before| before.at + SILENCE_MIN <= failure.at)
+        && previous_reply.is_some_and(|previous_reply| {
+            previous_reply.received_at + PRE_VOTE_SILENCE_MIN <= failure.failed_at
+        })
         && !mainstay_testing::is_soak()
 }
 
-/// Shortens large values, which would make a message unreadable.
-fn shortened(text: &str) -> anyhow::Error {
-    anyhow!(text.replace("xxxxxxxx", "").chars().take(1_500).collect::<String>())
+/// Builds an error from `message`, truncated and without the padding of large values.
+fn abbreviated_error(message: &str) -> anyhow::Error {
+    anyhow!(message.replace("xxxxxxxx", "").chars().take(1_500).collect::<String>())
 }
 
 #[cfg(test)]
@@ -290,17 +346,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_long_silence_excuses_a_lost_leader_within_a_term() {
+    fn leader_changed_error_within_term_is_tolerated_only_after_long_silence() {
         let ms = Duration::from_millis;
-        let mut record = Record::new(1);
-        record.replies.insert(0, vec![ReplyTimes { sent: ms(90), at: ms(100), term: 5 }]);
-        let is_excused = |at, message: &str| {
+        let mut record = LoadRecord::new(1);
+        record
+            .replies
+            .insert(0, vec![ReplyTimes { sent_at: ms(90), received_at: ms(100), term: 5 }]);
+        let is_tolerated = |failed_at_ms, message: &str| {
             let message = message.to_owned();
-            let failure = Failure { member: 0, sent: ms(110), at: ms(at), what: "read", message };
-            is_pre_voting(&record, &failure)
+            let failure = RecordedFailure {
+                member: 0,
+                sent_at: ms(110),
+                failed_at: ms(failed_at_ms),
+                request_kind: "read",
+                message,
+            };
+            is_explained_by_pre_vote(&record, &failure)
         };
-        assert_eq!(is_excused(1_700, "etcdserver: leader changed"), !mainstay_testing::is_soak());
-        assert!(!is_excused(200, "etcdserver: leader changed"));
-        assert!(!is_excused(1_700, "etcdserver: request timed out"));
+
+        assert_eq!(is_tolerated(1_700, "etcdserver: leader changed"), !mainstay_testing::is_soak());
+        assert!(!is_tolerated(200, "etcdserver: leader changed"));
+        assert!(!is_tolerated(1_700, "etcdserver: request timed out"));
     }
 }

@@ -1,163 +1,203 @@
-//! Recorded requests and replies of a load.
+//! Records the requests and replies of a cluster load.
+//!
+//! Timestamps are durations since the start of the load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use mainstay_proto::etcdserverpb as pb;
 
-/// Write and its result.
+/// A write that was sent, whether or not it was acknowledged.
 #[derive(Clone, Debug)]
-pub(super) struct Write {
+pub(super) struct RecordedWrite {
     /// Member that received the request.
     pub(super) member: usize,
     /// Keys and values. The first value is unique.
     pub(super) puts: Vec<(String, String)>,
-    pub(super) deletes: Option<String>,
-    pub(super) sent: Duration,
-    /// Revision of the write; `None` without a reply.
+    pub(super) deleted_key: Option<String>,
+    pub(super) sent_at: Duration,
+    /// Revision of the write, or `None` if it was not acknowledged.
     pub(super) revision: Option<i64>,
+}
+
+impl RecordedWrite {
+    /// Returns the value that identifies this write in the history.
+    pub(super) fn unique_value(&self) -> &str {
+        let (_, value) = &self.puts[0];
+        value
+    }
 }
 
 /// Successful linearizable read of a key.
 #[derive(Clone, Debug)]
-#[expect(dead_code, reason = "some of it is for the message of a failure only")]
-pub(super) struct Read {
+#[expect(dead_code, reason = "`member` is read only by `Debug`, for failure messages")]
+pub(super) struct RecordedRead {
     pub(super) member: usize,
     pub(super) key: String,
     pub(super) revision: i64,
-    /// Value and mod revision of the key.
-    pub(super) found: Option<(String, i64)>,
+    /// Value and mod revision of the key, if it existed.
+    pub(super) entry: Option<(String, i64)>,
 }
 
-/// Failed request.
+/// A request that returned an error or timed out.
 #[derive(Clone, Debug)]
-pub(super) struct Failure {
+pub(super) struct RecordedFailure {
     pub(super) member: usize,
-    pub(super) sent: Duration,
-    pub(super) at: Duration,
-    pub(super) what: &'static str,
+    pub(super) sent_at: Duration,
+    pub(super) failed_at: Duration,
+    /// Either `"read"` or `"write"`.
+    pub(super) request_kind: &'static str,
     pub(super) message: String,
 }
 
-/// Reply: time of the request, time of the reply, and the term in its header.
+/// Timestamps of a successful request and the Raft term of its reply, used to detect elections.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplyTimes {
-    pub(super) sent: Duration,
-    pub(super) at: Duration,
+    pub(super) sent_at: Duration,
+    pub(super) received_at: Duration,
     pub(super) term: u64,
+}
+
+/// Period during which requests to a member are allowed to fail.
+#[derive(Debug)]
+pub(super) struct FailureWindow {
+    pub(super) member: usize,
+    pub(super) start: Duration,
+    /// `None` while the window is still open.
+    pub(super) end: Option<Duration>,
+}
+
+impl FailureWindow {
+    fn is_open_for(&self, member: usize) -> bool {
+        self.member == member && self.end.is_none()
+    }
 }
 
 /// All requests and replies of a load.
 #[derive(Debug)]
-pub(super) struct Record {
-    began: Instant,
+pub(super) struct LoadRecord {
+    start_time: Instant,
     /// Revision before the first write.
-    pub(super) from: i64,
-    pub(super) writes: Vec<Write>,
-    pub(super) reads: Vec<Read>,
-    pub(super) failures: Vec<Failure>,
+    pub(super) initial_revision: i64,
+    pub(super) writes: Vec<RecordedWrite>,
+    pub(super) reads: Vec<RecordedRead>,
+    pub(super) failures: Vec<RecordedFailure>,
+    /// Successful replies from each member, in order of arrival.
     pub(super) replies: BTreeMap<usize, Vec<ReplyTimes>>,
-    /// Times during which requests through a member may fail.
-    pub(super) failures_allowed: Vec<(usize, Duration, Option<Duration>)>,
-    pub(super) removed: BTreeSet<usize>,
-    pub(super) acknowledged: usize,
-    pub(super) by_member: BTreeMap<usize, usize>,
+    pub(super) failure_windows: Vec<FailureWindow>,
+    pub(super) removed_members: BTreeSet<usize>,
+    pub(super) acknowledged_writes: usize,
+    pub(super) acknowledged_writes_by_member: BTreeMap<usize, usize>,
     /// Highest acknowledged revision. Replies to later requests must not be older.
-    pub(super) floor: i64,
-    pub(super) compacted: i64,
+    pub(super) acknowledged_revision: i64,
+    pub(super) compact_revision: i64,
     /// Revision up to which the watcher has seen all changes.
-    pub(super) watched: i64,
-    pub(super) resumed: usize,
-    /// End of the load at full speed, and its member; `None` means all.
-    full_speed: (Duration, Option<usize>),
+    pub(super) watched_revision: i64,
+    pub(super) watch_resumptions: usize,
+    full_speed_until: Duration,
+    /// The only member whose load runs at full speed, or `None` for all members.
+    full_speed_member: Option<usize>,
 }
 
-impl Record {
-    pub(super) fn new(from: i64) -> Record {
-        Record {
-            began: Instant::now(),
-            from,
+impl LoadRecord {
+    pub(super) fn new(initial_revision: i64) -> LoadRecord {
+        LoadRecord {
+            start_time: Instant::now(),
+            initial_revision,
             writes: Vec::new(),
             reads: Vec::new(),
             failures: Vec::new(),
             replies: BTreeMap::new(),
-            failures_allowed: Vec::new(),
-            removed: BTreeSet::new(),
-            acknowledged: 0,
-            by_member: BTreeMap::new(),
-            floor: from,
-            compacted: from,
-            watched: from,
-            resumed: 0,
-            full_speed: (Duration::ZERO, None),
+            failure_windows: Vec::new(),
+            removed_members: BTreeSet::new(),
+            acknowledged_writes: 0,
+            acknowledged_writes_by_member: BTreeMap::new(),
+            acknowledged_revision: initial_revision,
+            compact_revision: initial_revision,
+            watched_revision: initial_revision,
+            watch_resumptions: 0,
+            full_speed_until: Duration::ZERO,
+            full_speed_member: None,
         }
     }
 
-    /// Returns the time since the start.
-    pub(super) fn now(&self) -> Duration {
-        self.began.elapsed()
+    /// Returns the time since the load started.
+    pub(super) fn elapsed(&self) -> Duration {
+        self.start_time.elapsed()
     }
 
-    /// Lets the load through one member, or through all, run at full speed for a moment.
+    /// Briefly runs the load at full speed on `member`, or on all members if it is `None`.
     pub(super) fn speed_up(&mut self, member: Option<usize>) {
-        self.full_speed = (self.now() + super::FULL_SPEED_TIME, member);
+        self.full_speed_until = self.elapsed() + super::FULL_SPEED_TIME;
+        self.full_speed_member = member;
     }
 
-    /// Returns the pause before the next request through `member`: `shortest` at full speed.
-    pub(super) fn pause(&self, member: usize, shortest: Duration) -> Duration {
-        let (until, only) = self.full_speed;
-        let is_awaited = self.now() < until && only.is_none_or(|only| only == member);
-        if is_awaited || mainstay_testing::is_soak() { shortest } else { super::SLOW_PAUSE }
+    /// Returns the delay before the next request to `member`, which is `min_pause` at full speed.
+    pub(super) fn next_pause(&self, member: usize, min_pause: Duration) -> Duration {
+        let is_full_speed = self.elapsed() < self.full_speed_until
+            && self.full_speed_member.is_none_or(|fast_member| fast_member == member);
+        if is_full_speed || mainstay_testing::is_soak() { min_pause } else { super::SLOW_PAUSE }
     }
 
-    pub(super) fn allow_failures(&mut self, n: usize) {
-        if !self.may_fail(n) {
-            let now = self.now();
-            self.failures_allowed.push((n, now, None));
+    pub(super) fn allow_failures(&mut self, member: usize) {
+        if !self.may_fail(member) {
+            self.failure_windows.push(FailureWindow { member, start: self.elapsed(), end: None });
         }
     }
 
-    pub(super) fn allow_failures_during(&mut self, n: usize, time: &std::ops::Range<Instant>) {
-        let since = |at: Instant| at.saturating_duration_since(self.began);
-        self.failures_allowed.push((n, since(time.start), Some(since(time.end))));
+    pub(super) fn allow_failures_during(
+        &mut self,
+        member: usize,
+        period: &std::ops::Range<Instant>,
+    ) {
+        let to_timestamp = |instant: Instant| instant.saturating_duration_since(self.start_time);
+        self.failure_windows.push(FailureWindow {
+            member,
+            start: to_timestamp(period.start),
+            end: Some(to_timestamp(period.end)),
+        });
     }
 
-    pub(super) fn forbid_failures(&mut self, n: usize) {
-        let now = self.now();
-        for window in self.failures_allowed.iter_mut().filter(|w| w.0 == n && w.2.is_none()) {
-            window.2 = Some(now);
+    pub(super) fn forbid_failures(&mut self, member: usize) {
+        let now = self.elapsed();
+        for window in self.failure_windows.iter_mut().filter(|window| window.is_open_for(member)) {
+            window.end = Some(now);
         }
     }
 
-    pub(super) fn may_fail(&self, n: usize) -> bool {
-        self.failures_allowed.iter().any(|window| window.0 == n && window.2.is_none())
+    pub(super) fn may_fail(&self, member: usize) -> bool {
+        self.failure_windows.iter().any(|window| window.is_open_for(member))
     }
 
-    /// Returns whether a request was sent after member `n` was told to end, or shortly before.
-    pub(super) fn was_ending(&self, n: usize, sent: Duration) -> bool {
-        self.failures_allowed.iter().any(|(member, from, to)| {
-            let early = sent + super::DRAIN_TIME < *from;
-            *member == n && !early && to.is_none_or(|to| sent <= to)
+    /// Returns whether `member` was shutting down at `sent_at`, or began to shortly afterwards.
+    pub(super) fn was_shutting_down(&self, member: usize, sent_at: Duration) -> bool {
+        self.failure_windows.iter().any(|window| {
+            let is_too_early = sent_at + super::DRAIN_TIME < window.start;
+            window.member == member && !is_too_early && window.end.is_none_or(|end| sent_at <= end)
         })
     }
 
-    /// Records a reply, and checks that it is not older than an acknowledgement before its request.
+    /// Records a reply. Fails if its revision is below `min_revision`, which makes it stale.
     pub(super) fn record_reply(
         &mut self,
         member: usize,
-        sent: Duration,
-        floor: i64,
-        (revision, term): (i64, u64),
+        sent_at: Duration,
+        min_revision: i64,
+        header: &pb::ResponseHeader,
     ) -> anyhow::Result<()> {
-        if revision < floor {
+        let revision = header.revision;
+        if revision < min_revision {
             bail!(
-                "member {} answered at revision {revision}, and {floor} was acknowledged before",
+                "member {} answered at revision {revision}, and {min_revision} was acknowledged \
+                 before",
                 member + 1
             );
         }
-        self.floor = self.floor.max(revision);
-        let at = self.now();
-        self.replies.entry(member).or_default().push(ReplyTimes { sent, at, term });
+
+        self.acknowledged_revision = self.acknowledged_revision.max(revision);
+        let reply = ReplyTimes { sent_at, received_at: self.elapsed(), term: header.raft_term };
+        self.replies.entry(member).or_default().push(reply);
         Ok(())
     }
 }

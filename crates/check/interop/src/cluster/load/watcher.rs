@@ -1,4 +1,4 @@
-//! Watcher that moves from member to member, and must miss no revision.
+//! Watcher that moves from member to member and checks that it never misses a revision.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,144 +13,175 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::drive::Shared;
-use crate::load::observe::{History, add_response};
+use super::LoadTarget;
+use super::clients::SharedLoadState;
+use crate::load::observe::{ChangeHistory, add_response};
 
-/// Time that the watcher stays at a member.
-const STAY_TIME: Duration = Duration::from_secs(4);
-/// Time without events after which the watcher leaves a member earlier.
+/// How long the watcher stays connected to one member.
+const TIME_PER_MEMBER: Duration = Duration::from_secs(4);
+/// The watcher moves on early if a member sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
 
-type Stream = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>);
+type WatchChannels = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>);
 
-/// Opens a watch on all keys from a revision on. The stream lasts as long as the sender.
-async fn open(endpoint: &str, from: i64) -> anyhow::Result<Stream> {
+/// Watches all keys from `start_revision`. The stream stays open until the sender is dropped.
+async fn open_watch(endpoint: &str, start_revision: i64) -> anyhow::Result<WatchChannels> {
     let options = crate::patient::options();
     let client = Client::connect(endpoint, &options).await?;
-    let (requests, stream) = mpsc::channel(1);
-    let create = pb::WatchCreateRequest {
+
+    let (request_sender, request_receiver) = mpsc::channel(1);
+    let create_request = pb::WatchCreateRequest {
         key: "\0".into(),
         range_end: "\0".into(),
-        start_revision: from,
+        start_revision,
         ..Default::default()
     };
-    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    requests.try_send(create)?;
-    let answers = client.watch().watch(ReceiverStream::new(stream)).await;
-    let answers = answers?;
-    Ok((requests, answers.into_inner()))
+    request_sender.try_send(pb::WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create_request)),
+    })?;
+
+    let responses = client.watch().watch(ReceiverStream::new(request_receiver)).await?;
+    Ok((request_sender, responses.into_inner()))
 }
 
 /// Adds the events of a response. Their revisions must continue the history without a gap.
 fn add_next_response(
-    history: &mut History,
-    from: i64,
-    answer: &pb::WatchResponse,
+    history: &mut ChangeHistory,
+    start_revision: i64,
+    response: &pb::WatchResponse,
 ) -> anyhow::Result<()> {
-    let before = history.last_key_value().map_or(from - 1, |(revision, _)| *revision);
-    let mut last = before;
-    for event in &answer.events {
+    let history_end =
+        history.last_key_value().map_or(start_revision - 1, |(revision, _)| *revision);
+    let mut last_revision = history_end;
+    for event in &response.events {
         let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-        if revision != last + 1 && (revision != last || last == before) {
-            bail!("revision {revision} comes after {last} (answer after {before})");
+        // Events may share a revision, but only within one response.
+        let is_next_revision = revision == last_revision + 1;
+        let continues_revision = revision == last_revision && last_revision != history_end;
+        if !is_next_revision && !continues_revision {
+            bail!("revision {revision} comes after {last_revision} (answer after {history_end})");
         }
-        last = revision;
+        last_revision = revision;
     }
-    add_response(history, answer)
+
+    add_response(history, response)
 }
 
-/// Watches until the last revision, which is set at the end of the load.
-pub(super) async fn watch(shared: Rc<Shared>) -> anyhow::Result<History> {
-    let from = shared.with(|record| record.from) + 1;
-    let mut history = History::new();
-    let mut turn = 0;
-    let mut end: Option<Instant> = None;
+/// Collects the history up to the final revision, which is set when the load stops.
+pub(super) async fn watch(shared: Rc<SharedLoadState>) -> anyhow::Result<ChangeHistory> {
+    let start_revision = shared.with_record(|record| record.initial_revision) + 1;
+    let mut history = ChangeHistory::new();
+    let mut round = 0;
+    let mut deadline: Option<Instant> = None;
+
     loop {
         if shared.has_failed() {
             bail!("failed");
         }
-        let seen = history.last_key_value().map_or(from - 1, |(revision, _)| *revision);
-        if let Some(until) = shared.until.get() {
-            if seen >= until {
+
+        let last_revision =
+            history.last_key_value().map_or(start_revision - 1, |(revision, _)| *revision);
+        if let Some(final_revision) = shared.final_revision.get() {
+            if last_revision >= final_revision {
                 return Ok(history);
             }
-            let end = end.get_or_insert_with(|| Instant::now() + TIMEOUT);
-            if Instant::now() > *end {
-                bail!("watched up to {seen}, and the end is {until}");
+            let deadline = deadline.get_or_insert_with(|| Instant::now() + TIMEOUT);
+            if Instant::now() > *deadline {
+                bail!("watched up to {last_revision}, and the end is {final_revision}");
             }
         }
-        turn += 1;
-        let Some((n, endpoint)) = next_member(&shared, turn) else {
+
+        round += 1;
+        let Some(LoadTarget { member, endpoint }) = pick_target(&shared, round) else {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
-        let mut stream = match timeout(SILENCE_MAX, open(&endpoint, seen + 1)).await {
+        let mut stream = match timeout(SILENCE_MAX, open_watch(&endpoint, last_revision + 1)).await
+        {
             Ok(Ok(stream)) => stream,
             _ => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 continue;
             }
         };
-        read_stream(&shared, &mut stream, &mut history, from)
-            .await
-            .map_err(|why| anyhow!("watching member {} from {}: {why}", n + 1, seen + 1))
-            .inspect_err(|why| shared.fail(anyhow!("{why}")))?;
-        shared.with(|record| record.resumed += 1);
+
+        if let Err(cause) = read_stream(&shared, &mut stream, &mut history, start_revision).await {
+            let error =
+                anyhow!("watching member {} from {}: {cause}", member + 1, last_revision + 1);
+            shared.fail(anyhow!("{error}"));
+            return Err(error);
+        }
+        shared.with_record(|record| record.watch_resumptions += 1);
     }
 }
 
-/// Reads one member's stream for a while. The end of the stream is no error.
+/// Reads one member's stream until it is time to move on. A closed stream is not an error.
 async fn read_stream(
-    shared: &Shared,
-    (_open, answers): &mut Stream,
-    history: &mut History,
-    from: i64,
+    shared: &SharedLoadState,
+    (_request_sender, responses): &mut WatchChannels,
+    history: &mut ChangeHistory,
+    start_revision: i64,
 ) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    while begun.elapsed() < STAY_TIME {
-        let seen = history.last_key_value().map_or(0, |(revision, _)| *revision);
-        if shared.until.get().is_some_and(|until| seen >= until) {
+    let start = Instant::now();
+    while start.elapsed() < TIME_PER_MEMBER {
+        let last_revision = history.last_key_value().map_or(0, |(revision, _)| *revision);
+        if shared.final_revision.get().is_some_and(|final_revision| last_revision >= final_revision)
+        {
             return Ok(());
         }
-        let Ok(Ok(Some(answer))) = timeout(SILENCE_MAX, answers.message()).await else {
+
+        let Ok(Ok(Some(response))) = timeout(SILENCE_MAX, responses.message()).await else {
             return Ok(());
         };
-        if answer.canceled && answer.compact_revision == 0 {
+        if response.canceled && response.compact_revision == 0 {
             return Ok(());
         }
-        add_next_response(history, from, &answer)?;
+
+        add_next_response(history, start_revision, &response)?;
         if let Some((revision, _)) = history.last_key_value() {
-            shared.with(|record| record.watched = *revision);
+            shared.with_record(|record| record.watched_revision = *revision);
         }
     }
     Ok(())
 }
 
-/// Returns the next member that is not being stopped, or any member if all are.
-fn next_member(shared: &Shared, turn: usize) -> Option<(usize, String)> {
-    let members = shared.members.borrow();
-    let there = |n: &usize| !shared.with(|record| record.removed.contains(n));
-    let calm = |n: &usize| !shared.with(|record| record.may_fail(*n));
-    let there: Vec<&(usize, String)> = members.iter().filter(|(n, _)| there(n)).collect();
-    let calm: Vec<&(usize, String)> = there.iter().filter(|(n, _)| calm(n)).copied().collect();
-    let some = if calm.is_empty() { there } else { calm };
-    (!some.is_empty()).then(|| some[turn % some.len()].clone())
+/// Picks a member round-robin, preferring members that are not currently allowed to fail.
+fn pick_target(shared: &SharedLoadState, round: usize) -> Option<LoadTarget> {
+    let is_removed = |member| shared.with_record(|record| record.removed_members.contains(&member));
+    let may_fail = |member| shared.with_record(|record| record.may_fail(member));
+
+    let targets = shared.targets.borrow();
+    let current_targets: Vec<&LoadTarget> =
+        targets.iter().filter(|target| !is_removed(target.member)).collect();
+    let healthy_targets: Vec<&LoadTarget> =
+        current_targets.iter().filter(|target| !may_fail(target.member)).copied().collect();
+
+    let candidates = if healthy_targets.is_empty() { current_targets } else { healthy_targets };
+    if candidates.is_empty() {
+        return None;
+    }
+    Some(candidates[round % candidates.len()].clone())
 }
 
-/// Reads all changes from revision `from` to `to` from one member.
-pub(super) async fn read_history(endpoint: &str, from: i64, to: i64) -> anyhow::Result<History> {
-    let mut history = History::new();
-    let all = async {
-        if from > to {
+/// Reads one member's changes from `start_revision` to `end_revision`, inclusive.
+pub(super) async fn read_history(
+    endpoint: &str,
+    start_revision: i64,
+    end_revision: i64,
+) -> anyhow::Result<ChangeHistory> {
+    let mut history = ChangeHistory::new();
+    let read_changes = async {
+        if start_revision > end_revision {
             return Ok(());
         }
-        let (_open, mut answers) = open(endpoint, from).await?;
-        while history.last_key_value().is_none_or(|(revision, _)| *revision < to) {
-            let answer = answers.message().await?;
-            add_next_response(&mut history, from, &answer.context("the watch ended")?)?;
+        let (_request_sender, mut responses) = open_watch(endpoint, start_revision).await?;
+        while history.last_key_value().is_none_or(|(revision, _)| *revision < end_revision) {
+            let response = responses.message().await?;
+            add_next_response(&mut history, start_revision, &response.context("the watch ended")?)?;
         }
         anyhow::Ok(())
     };
-    timeout(TIMEOUT, all).await.map_err(|_| anyhow!("it does not come"))??;
+
+    timeout(TIMEOUT, read_changes).await.map_err(|_| anyhow!("it does not come"))??;
     Ok(history)
 }

@@ -1,20 +1,21 @@
-//! Replies of both members, and their differences.
+//! The result of an operation on one member, and a field-by-field diff of two results.
 
 use std::collections::BTreeMap;
 
 use mainstay_proto::etcdserverpb as pb;
 
-use super::op::shortened;
+use super::op::abbreviate;
 use super::stream::Item;
 
 /// Reply to one operation.
 #[derive(Clone, Debug, PartialEq)]
+// RENAME Reply=OpReply
 pub enum Reply {
-    /// gRPC status other than OK.
+    /// The request failed with a gRPC status.
     Failed {
         /// The gRPC code.
         code: i32,
-        /// Text, which clients may compare.
+        /// The status message, which clients may match on.
         message: String,
     },
     /// Reply to `Range`.
@@ -35,7 +36,7 @@ pub enum Reply {
     TimeToLive(pb::LeaseTimeToLiveResponse),
     /// Reply to `LeaseLeases`.
     Leases(pb::LeaseLeasesResponse),
-    /// Reply to `LeaseKeepAlive`; `None` when the stream ended without one.
+    /// Reply to `LeaseKeepAlive`, or `None` if the stream closed without one.
     KeepAlive(Option<pb::LeaseKeepAliveResponse>),
     /// Reply to `HashKV`.
     HashKv(pb::HashKvResponse),
@@ -43,28 +44,34 @@ pub enum Reply {
     Members(pb::MemberListResponse),
     /// Reply to `Alarm`.
     Alarm(pb::AlarmResponse),
-    /// Reply to a watch request that was refused.
+    /// Reply to a watch request that is expected to be rejected.
     Watch(Box<pb::WatchResponse>),
-    /// Replies of an operation with several requests.
+    /// Replies to an operation that consists of several requests.
+    // RENAME Several=Multiple
     Several(Vec<Reply>),
-    /// The results of the operation appear later, in [`Outcome::delivered`].
+    /// The operation has no direct reply. Its effects show up in a later [`Outcome::delivered`].
     Done,
-    /// No reply, with the reason.
+    /// No reply arrived, for the given reason.
     Missing(String),
 }
 
-/// Watch responses between two moments at which all watchers were up to date, by stream and watch
-/// id.
+/// What each watcher received since the watchers were last synced, keyed by stream index and watch
+/// ID.
+// RENAME Delivered=WatchDeliveries
 pub type Delivered = BTreeMap<(usize, i64), Vec<Item>>;
 
-/// All results of an operation.
+/// Everything that is compared between the two members for one operation.
 #[derive(Clone, Debug, PartialEq)]
+// RENAME Outcome=OpOutcome
 pub struct Outcome {
     /// Reply to the operation.
+    // RENAME answer=reply
     pub answer: Reply,
-    /// Watch responses before the operation, if it waits for the watchers.
+    /// Watch responses collected before the operation. Empty unless it syncs the watchers.
+    // RENAME delivered=deliveries
     pub delivered: Delivered,
     /// Newest known revision when the operation was sent.
+    // RENAME now=current_revision
     pub now: i64,
 }
 
@@ -90,32 +97,35 @@ impl Reply {
         }
     }
 
-    /// Returns the single replies that this one consists of.
+    /// Returns the individual replies in a [`Reply::Several`], or else just this reply.
     pub(crate) fn parts_mut(&mut self) -> Vec<&mut Reply> {
         match self {
             Reply::Several(parts) => parts.iter_mut().collect(),
-            whole => vec![whole],
+            reply => vec![reply],
         }
     }
 
-    pub(crate) fn failed(status: &tonic::Status) -> Reply {
+    pub(crate) fn from_status(status: &tonic::Status) -> Reply {
         Reply::Failed { code: status.code().into(), message: status.message().to_owned() }
     }
 }
 
-/// Lists the fields in which two results differ, each with its path.
-pub fn differences(ours: &Outcome, real: &Outcome) -> Vec<String> {
-    let ours = leaves(ours);
-    let real = leaves(real);
+/// Lists the first few fields in which two outcomes differ, each with its path.
+// RENAME differences=diff_outcomes
+pub fn differences(mainstay: &Outcome, upstream: &Outcome) -> Vec<String> {
+    let mainstay_fields = flatten_fields(mainstay);
+    let upstream_fields = flatten_fields(upstream);
+
     let mut lines = Vec::new();
-    for at in 0..ours.len().max(real.len()) {
-        let nothing = "(nothing)".to_owned();
-        let left = ours.get(at).unwrap_or(&nothing);
-        let right = real.get(at).unwrap_or(&nothing);
-        if left != right {
-            lines.push(format!("ours {left}"));
-            lines.push(format!("real {right}"));
+    for index in 0..mainstay_fields.len().max(upstream_fields.len()) {
+        let placeholder = "(nothing)".to_owned();
+        let mainstay_field = mainstay_fields.get(index).unwrap_or(&placeholder);
+        let upstream_field = upstream_fields.get(index).unwrap_or(&placeholder);
+        if mainstay_field != upstream_field {
+            lines.push(format!("ours {mainstay_field}"));
+            lines.push(format!("real {upstream_field}"));
         }
+
         if lines.len() >= 12 {
             lines.push("and so on".to_owned());
             break;
@@ -124,22 +134,24 @@ pub fn differences(ours: &Outcome, real: &Outcome) -> Vec<String> {
     lines
 }
 
-/// Returns every value of the formatted result, with the names of its fields.
-fn leaves(outcome: &Outcome) -> Vec<String> {
+/// Flattens an outcome into `path: value` lines by parsing its pretty-printed `Debug` output.
+fn flatten_fields(outcome: &Outcome) -> Vec<String> {
     let mut path: Vec<&str> = Vec::new();
-    let mut found = Vec::new();
-    let text = format!("{outcome:#?}");
-    for line in text.lines() {
+    let mut fields = Vec::new();
+    let debug_output = format!("{outcome:#?}");
+
+    for line in debug_output.lines() {
         let depth = (line.len() - line.trim_start().len()) / 4;
         let line = line.trim();
         path.truncate(depth);
-        if let Some(opened) = line.strip_suffix(['{', '(', '[']) {
+
+        if let Some(block_header) = line.strip_suffix(['{', '(', '[']) {
             path.resize(depth, "");
-            path.push(opened.split([':', ' ']).next().unwrap_or(opened));
+            path.push(block_header.split([':', ' ']).next().unwrap_or(block_header));
         } else if !line.starts_with(['}', ')', ']']) {
             let names: Vec<&str> = path.iter().copied().filter(|name| !name.is_empty()).collect();
-            found.push(format!("{}: {}", names.join("."), shortened(line.trim_end_matches(','))));
+            fields.push(format!("{}: {}", names.join("."), abbreviate(line.trim_end_matches(','))));
         }
     }
-    found
+    fields
 }

@@ -1,0 +1,394 @@
+//! Client that sends the operations to one member.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow};
+use mainstay_client::stubs::etcdserverpb as stubs;
+use mainstay_client::{Client, ClientTransport, Options};
+use mainstay_proto::{etcdserverpb as pb, mvccpb};
+use mainstay_testing::TIMEOUT;
+
+use super::op::{FUTURE_STREAM, Op, STREAM_COUNT};
+use super::reply::{Delivered, Outcome, Reply};
+use super::stream::{Item, RecordingWatchStream};
+use crate::{Kind, Member};
+
+/// If a short-lease operation takes longer than this, its lease (whose TTL is at least two seconds)
+/// may have expired, so only the grant is compared.
+const SHORT_LEASE_TIME_MAX: Duration = Duration::from_millis(1200);
+
+/// Index of the stream that watches all keys.
+const ALL_KEYS_STREAM: usize = STREAM_COUNT;
+
+/// The gRPC clients for all services of one member.
+#[derive(Clone)]
+pub(crate) struct ServiceStubs {
+    kv: stubs::kv_client::KvClient<ClientTransport>,
+    lease: stubs::lease_client::LeaseClient<ClientTransport>,
+    cluster: stubs::cluster_client::ClusterClient<ClientTransport>,
+    maintenance: stubs::maintenance_client::MaintenanceClient<ClientTransport>,
+    watch: stubs::watch_client::WatchClient<ClientTransport>,
+}
+
+/// A watcher on [`FUTURE_STREAM`]. Progress requests cannot show that it is synced, so the client
+/// computes how many events it must receive.
+struct FutureWatcher {
+    watch_id: i64,
+    request: pb::WatchCreateRequest,
+    expected_event_count: usize,
+    /// Number of history events that `expected_event_count` already accounts for.
+    scanned_history_len: usize,
+}
+
+/// Connection to one member, with its watch streams and the history observed so far.
+pub(crate) struct MemberConnection {
+    kind: Kind,
+    stubs: ServiceStubs,
+    /// Highest revision in any response header so far.
+    revision: i64,
+    streams: [Option<RecordingWatchStream>; STREAM_COUNT],
+    all_keys_stream: RecordingWatchStream,
+    /// Every event from `all_keys_stream`, with its revision.
+    history: Vec<(i64, mvccpb::Event)>,
+    future_watchers: Vec<FutureWatcher>,
+}
+
+impl MemberConnection {
+    /// Connects to a member, which must have no other clients.
+    pub(crate) async fn connect(member: &Member) -> anyhow::Result<MemberConnection> {
+        let options = Options { send_bytes_max: 64 << 20, ..crate::patient::options() };
+        let endpoint = member.endpoint();
+        let client =
+            Client::connect(&endpoint, &options).await.map_err(|e| anyhow!("{endpoint}: {e}"))?;
+        let stubs = ServiceStubs {
+            kv: client.kv(),
+            lease: client.lease(),
+            cluster: client.cluster(),
+            maintenance: client.maintenance(),
+            watch: client.watch(),
+        };
+
+        let all_keys_stream = RecordingWatchStream::open(stubs.watch.clone());
+        let request = pb::WatchCreateRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            ..pb::WatchCreateRequest::default()
+        };
+        let response = all_keys_stream.create_watcher(request, TIMEOUT).await;
+        let header = response.and_then(|response| response.header);
+        let revision = header.context("no watcher on everything")?.revision;
+
+        Ok(MemberConnection {
+            kind: member.start().kind,
+            stubs,
+            revision,
+            streams: [const { None }; STREAM_COUNT],
+            all_keys_stream,
+            history: Vec::new(),
+            future_watchers: Vec::new(),
+        })
+    }
+
+    /// Executes `ops` in order and returns their outcomes. Consecutive reads run concurrently.
+    pub(crate) async fn execute_all(&mut self, ops: &[Op]) -> Vec<Outcome> {
+        let mut outcomes = Vec::with_capacity(ops.len());
+        let mut remaining_ops = ops;
+        while let Some(op) = remaining_ops.first() {
+            let read_count = remaining_ops.iter().take(32).take_while(|op| op.is_read()).count();
+            if read_count > 1 {
+                let (reads, later_ops) = remaining_ops.split_at(read_count);
+                outcomes.extend(self.read_concurrently(reads).await);
+                remaining_ops = later_ops;
+                continue;
+            }
+
+            outcomes.push(self.execute(op).await);
+            remaining_ops = &remaining_ops[1..];
+        }
+        outcomes
+    }
+
+    async fn read_concurrently(&mut self, ops: &[Op]) -> Vec<Outcome> {
+        let current_revision = self.revision;
+        let tasks: Vec<_> = ops
+            .iter()
+            .map(|op| {
+                tokio::spawn(send_with_timeout(
+                    self.stubs.clone(),
+                    op.resolve_revisions(current_revision).for_kind(self.kind),
+                ))
+            })
+            .collect();
+
+        let mut outcomes = Vec::with_capacity(ops.len());
+        for task in tasks {
+            let reply = task.await.unwrap_or_else(|e| Reply::Missing(e.to_string()));
+            outcomes.push(Outcome {
+                answer: reply,
+                delivered: Delivered::new(),
+                now: current_revision,
+            });
+        }
+        outcomes
+    }
+
+    async fn execute(&mut self, op: &Op) -> Outcome {
+        let current_revision = self.revision;
+        let deliveries = if op.needs_synced_watchers() {
+            self.wait_for_watchers().await
+        } else {
+            Delivered::new()
+        };
+
+        let resolved_op = op.resolve_revisions(current_revision).for_kind(self.kind);
+        let mut reply = match resolved_op {
+            Op::Watch(stream, request) => self.create_watcher(stream, request).await,
+            Op::WatchBeforeAll(request) => self.watch_negative_revision(request).await,
+            Op::CancelWatch(stream, watch_id) => self.cancel_watcher(stream, watch_id).await,
+            Op::CloseStream(stream) => {
+                self.streams[stream] = None;
+                if stream == FUTURE_STREAM {
+                    self.future_watchers.clear();
+                }
+                Reply::Done
+            }
+            Op::WaitForWatchers => Reply::Done,
+            Op::BriefLease(request) => self.exercise_short_lease(request).await,
+            Op::Compact(request) => self.compact(request).await,
+            stateless_op => send_with_timeout(self.stubs.clone(), stateless_op).await,
+        };
+
+        for part in reply.parts_mut() {
+            if let Some(header) = part.header_mut() {
+                self.revision = self.revision.max(header.revision);
+            }
+        }
+        Outcome { answer: reply, delivered: deliveries, now: current_revision }
+    }
+
+    async fn create_watcher(
+        &mut self,
+        stream_index: usize,
+        request: pb::WatchCreateRequest,
+    ) -> Reply {
+        let client = &self.stubs.watch;
+        let stream = self.streams[stream_index]
+            .get_or_insert_with(|| RecordingWatchStream::open(client.clone()));
+        let Some(response) = stream.create_watcher(request.clone(), TIMEOUT).await else {
+            return Reply::Missing(format!("no watcher; the stream: {:?}", stream.close_reason()));
+        };
+
+        if stream_index == FUTURE_STREAM && !response.canceled {
+            let watch_id = response.watch_id;
+            self.future_watchers.retain(|watcher| watcher.watch_id != watch_id);
+            self.future_watchers.push(FutureWatcher {
+                watch_id,
+                request,
+                expected_event_count: 0,
+                scanned_history_len: self.history.len(),
+            });
+        }
+        Reply::Done
+    }
+
+    /// Checks how Mainstay rejects a negative start revision. Upstream 3.5 would accept it, so its
+    /// reply is replaced by the one that 3.7 gives; see `negative-watch-start`.
+    async fn watch_negative_revision(&mut self, request: pb::WatchCreateRequest) -> Reply {
+        let rejection = pb::WatchResponse {
+            header: Some(pb::ResponseHeader { revision: self.revision, ..Default::default() }),
+            watch_id: -1,
+            created: true,
+            canceled: true,
+            cancel_reason: "etcdserver: mvcc: required revision has been compacted".to_owned(),
+            ..pb::WatchResponse::default()
+        };
+        if self.kind == Kind::Real {
+            return Reply::Watch(Box::new(rejection));
+        }
+
+        let stream = RecordingWatchStream::open(self.stubs.watch.clone());
+        match stream.create_watcher(request, TIMEOUT).await {
+            Some(mut response) => {
+                if let Some(header) = &mut response.header {
+                    *header =
+                        pb::ResponseHeader { revision: header.revision, ..Default::default() };
+                }
+                Reply::Watch(Box::new(response))
+            }
+            None => Reply::Missing("no answer to a negative start".to_owned()),
+        }
+    }
+
+    async fn cancel_watcher(&mut self, stream_index: usize, watch_id: i64) -> Reply {
+        let Some(stream) = &self.streams[stream_index] else { return Reply::Done };
+        let is_confirmed = stream.cancel_watcher(watch_id, TIMEOUT).await;
+        if stream_index == FUTURE_STREAM {
+            self.future_watchers.retain(|watcher| watcher.watch_id != watch_id);
+        }
+        if is_confirmed { Reply::Done } else { Reply::Missing("no end of a watcher".to_owned()) }
+    }
+
+    /// Compacts and waits until the old revisions are deleted; see `hash-while-compacting`.
+    async fn compact(&mut self, request: pb::CompactionRequest) -> Reply {
+        let reply = send_with_timeout(self.stubs.clone(), Op::Compact(request)).await;
+        if matches!(reply, Reply::Compact(_)) && !request.physical {
+            let physical_request = pb::CompactionRequest { physical: true, ..request };
+            // The member rejects this as already compacted, but only once the deletion is complete.
+            send_with_timeout(self.stubs.clone(), Op::Compact(physical_request)).await;
+        }
+        reply
+    }
+
+    async fn exercise_short_lease(&mut self, request: pb::LeaseGrantRequest) -> Reply {
+        let start = Instant::now();
+        let grant_reply = send_with_timeout(self.stubs.clone(), Op::Grant(request)).await;
+        let id = if let Reply::Grant(grant) = &grant_reply { grant.id } else { request.id };
+
+        let ttl_request = pb::LeaseTimeToLiveRequest { id, keys: true };
+        let ttl_reply = send_with_timeout(self.stubs.clone(), Op::TimeToLive(ttl_request)).await;
+        let revoke_op = Op::Revoke(pb::LeaseRevokeRequest { id });
+        let revoke_reply = send_with_timeout(self.stubs.clone(), revoke_op).await;
+
+        if start.elapsed() > SHORT_LEASE_TIME_MAX {
+            return Reply::Several(vec![
+                grant_reply,
+                Reply::Missing(SHORT_LEASE_EXPIRED.to_owned()),
+            ]);
+        }
+        Reply::Several(vec![grant_reply, ttl_reply, revoke_reply])
+    }
+
+    /// Waits until every watcher has received all of its events, and returns the responses.
+    async fn wait_for_watchers(&mut self) -> Delivered {
+        let mut deliveries = Delivered::new();
+        // Pairs of stream index and watch ID, where -1 stands for the whole stream.
+        let mut lagging_watchers = Vec::new();
+
+        // At revision 1 nothing has been written yet, so there is no event to wait for.
+        if self.revision > 1
+            && !self.all_keys_stream.wait_for_revision(self.revision, TIMEOUT).await
+        {
+            lagging_watchers.push((ALL_KEYS_STREAM, 0));
+        }
+        for (stream_index, stream) in self.streams.iter().enumerate() {
+            let Some(stream) = stream else { continue };
+            if stream_index != FUTURE_STREAM
+                && !stream.wait_until_synced(self.revision, TIMEOUT).await
+            {
+                lagging_watchers.push((stream_index, -1));
+            }
+        }
+
+        add_deliveries(&mut deliveries, ALL_KEYS_STREAM, self.all_keys_stream.drain());
+        self.extend_history(&deliveries);
+
+        if let Some(stream) = &self.streams[FUTURE_STREAM] {
+            for watcher in &mut self.future_watchers {
+                let new_events = &self.history[watcher.scanned_history_len..];
+                watcher.expected_event_count +=
+                    new_events.iter().filter(|event| must_deliver(&watcher.request, event)).count();
+                watcher.scanned_history_len = self.history.len();
+
+                let is_live = stream.is_live(watcher.watch_id);
+                if is_live
+                    && !stream
+                        .wait_for_events(watcher.watch_id, watcher.expected_event_count, TIMEOUT)
+                        .await
+                {
+                    lagging_watchers.push((FUTURE_STREAM, watcher.watch_id));
+                }
+            }
+        }
+
+        for (stream_index, stream) in self.streams.iter().enumerate() {
+            let Some(stream) = stream else { continue };
+            add_deliveries(&mut deliveries, stream_index, stream.drain());
+            if let Some(reason) = stream.close_reason() {
+                let fault = Item::Fault(format!("the stream ended: {reason}"));
+                deliveries.entry((stream_index, -1)).or_default().push(fault);
+            }
+        }
+
+        for watcher_key in lagging_watchers {
+            let fault = Item::Fault("not in step in time".to_owned());
+            deliveries.entry(watcher_key).or_default().push(fault);
+        }
+        deliveries
+    }
+
+    fn extend_history(&mut self, deliveries: &Delivered) {
+        for item in deliveries.values().flatten() {
+            if let Item::Event(event) = item {
+                let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+                self.history.push((revision, event.clone()));
+            }
+        }
+    }
+}
+
+fn add_deliveries(
+    deliveries: &mut Delivered,
+    stream_index: usize,
+    items: BTreeMap<i64, Vec<Item>>,
+) {
+    deliveries.extend(items.into_iter().map(|(id, items)| ((stream_index, id), items)));
+}
+
+/// Reason in [`Reply::Missing`] when a short lease may have expired before it was revoked.
+pub(crate) const SHORT_LEASE_EXPIRED: &str = "too slow to say";
+
+/// Returns whether a watcher created by `request` must receive this event.
+fn must_deliver(
+    request: &pb::WatchCreateRequest,
+    (revision, event): &(i64, mvccpb::Event),
+) -> bool {
+    let Some(kv) = &event.kv else { return false };
+    let key = if request.key.is_empty() { &b"\0"[..] } else { &request.key[..] };
+    let is_in_range = match &request.range_end[..] {
+        b"" => kv.key == key,
+        b"\0" => &kv.key[..] >= key,
+        end => &kv.key[..] >= key && &kv.key[..] < end,
+    };
+    is_in_range && *revision >= request.start_revision && !request.filters.contains(&event.r#type)
+}
+
+/// Sends a request that does not need the watch streams.
+pub(crate) async fn send_with_timeout(stubs: ServiceStubs, op: Op) -> Reply {
+    match tokio::time::timeout(TIMEOUT, send_request(stubs, op)).await {
+        Ok(Ok(reply)) => reply,
+        Ok(Err(status)) => Reply::from_status(&status),
+        Err(_) => Reply::Missing(format!("no answer in {TIMEOUT:?}")),
+    }
+}
+
+async fn send_request(mut stubs: ServiceStubs, op: Op) -> Result<Reply, tonic::Status> {
+    Ok(match op {
+        Op::Range(request) => Reply::Range(stubs.kv.range(request).await?.into_inner()),
+        Op::Put(request) => Reply::Put(stubs.kv.put(request).await?.into_inner()),
+        Op::Delete(request) => Reply::Delete(stubs.kv.delete_range(request).await?.into_inner()),
+        Op::Txn(request) => Reply::Txn(stubs.kv.txn(request).await?.into_inner()),
+        Op::Compact(request) => Reply::Compact(stubs.kv.compact(request).await?.into_inner()),
+        Op::Grant(request) => Reply::Grant(stubs.lease.lease_grant(request).await?.into_inner()),
+        Op::Revoke(request) => Reply::Revoke(stubs.lease.lease_revoke(request).await?.into_inner()),
+        Op::TimeToLive(request) => {
+            Reply::TimeToLive(stubs.lease.lease_time_to_live(request).await?.into_inner())
+        }
+        Op::Leases => {
+            let request = pb::LeaseLeasesRequest {};
+            Reply::Leases(stubs.lease.lease_leases(request).await?.into_inner())
+        }
+        Op::KeepAlive(request) => {
+            let mut responses = stubs.lease.lease_keep_alive(tokio_stream::once(request)).await?;
+            Reply::KeepAlive(responses.get_mut().message().await?)
+        }
+        Op::HashKv(request) => {
+            Reply::HashKv(stubs.maintenance.hash_kv(request).await?.into_inner())
+        }
+        Op::Members(request) => {
+            Reply::Members(stubs.cluster.member_list(request).await?.into_inner())
+        }
+        Op::Alarm(request) => Reply::Alarm(stubs.maintenance.alarm(request).await?.into_inner()),
+        other => Reply::Missing(format!("{other} is no plain request")),
+    })
+}

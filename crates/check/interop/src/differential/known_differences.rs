@@ -1,0 +1,427 @@
+//! Known differences between Mainstay and upstream etcd, and why each is accepted.
+//!
+//! The test runs against etcd 3.5.16 whereas Mainstay follows 3.7.1, so some differences are
+//! intentional. Any difference that is not listed here is a bug.
+//!
+//! Throughout this file, `left` is part of Mainstay's reply and `right` is its upstream
+//! counterpart.
+
+use mainstay_proto::{etcdserverpb as pb, mvccpb};
+use pb::request_op::Request;
+use pb::response_op::Response;
+
+use super::connection::SHORT_LEASE_EXPIRED;
+use super::op::Op;
+use super::reply::{Outcome, Reply};
+
+/// A difference between the two implementations that the comparison accepts.
+#[derive(Clone, Copy)]
+// RENAME Exception=KnownDifference
+pub struct Exception {
+    /// Short identifier, used in the statistics and in comments.
+    pub name: &'static str,
+    /// Reason why the difference is accepted.
+    pub reason: &'static str,
+    mitigation: Mitigation,
+}
+
+/// How a known difference is kept from failing the comparison.
+#[derive(Clone, Copy)]
+enum Mitigation {
+    /// Rewrites both outcomes so that they are equal wherever they are allowed to differ.
+    Normalize(fn(&Op, &mut Outcome, &mut Outcome)),
+    /// The generator or the client avoids the difference, so the comparison never sees it.
+    AvoidedByClient,
+}
+
+/// All known differences, in the order in which they are normalized.
+// RENAME EXCEPTIONS=KNOWN_DIFFERENCES
+pub const EXCEPTIONS: &[Exception] = &[
+    Exception {
+        name: "identity",
+        reason: "header.cluster_id and member_id, and the ids and ports in a member list, come \
+                 from the URLs; both sides must have some",
+        mitigation: Mitigation::Normalize(normalize_identity),
+    },
+    Exception {
+        name: "raft-term",
+        reason: "how many elections a start takes is a matter of time; both sides must have one",
+        mitigation: Mitigation::Normalize(normalize_raft_term),
+    },
+    Exception {
+        name: "remaining-ttl",
+        reason: "the seconds a lease has left depend on when it is asked for; within 120 of each \
+                 other, or of the most that the lease may have",
+        mitigation: Mitigation::Normalize(normalize_remaining_ttl),
+    },
+    Exception {
+        name: "order-of-lease-keys",
+        reason: "LeaseTimeToLive lists keys in the order of a Go map",
+        mitigation: Mitigation::Normalize(sort_lease_keys),
+    },
+    Exception {
+        name: "order-of-leases",
+        reason: "LeaseLeases sorts by the moment of expiry, and two leases may be granted or \
+                 renewed closer to each other than the clocks tell",
+        mitigation: Mitigation::Normalize(sort_leases),
+    },
+    Exception {
+        name: "chosen-lease-id",
+        reason: "an id that the member chooses holds its own id and the time; both must choose one",
+        mitigation: Mitigation::Normalize(normalize_assigned_lease_id),
+    },
+    Exception {
+        name: "brief-lease",
+        reason: "a lease of two seconds may have ended by itself when the machine was slow",
+        mitigation: Mitigation::Normalize(normalize_expired_short_lease),
+    },
+    Exception {
+        name: "keys-only-lease",
+        reason: "3.7 answers keys_only from the index, which does not know leases; 3.5 tells them",
+        mitigation: Mitigation::Normalize(normalize_keys_only_lease),
+    },
+    Exception {
+        name: "hash-revision",
+        reason: "HashKVResponse.hash_revision is new in 3.6",
+        mitigation: Mitigation::Normalize(normalize_hash_revision),
+    },
+    Exception {
+        name: "unknown-sort-option",
+        reason: "3.7 refuses sort orders and targets without a name; 3.5 takes the orders and \
+                 stops with a panic at a target, so it is asked without them",
+        mitigation: Mitigation::Normalize(normalize_unknown_sort_option),
+    },
+    Exception {
+        name: "ties",
+        reason: "Go's sort is not stable above twelve elements: the order among equal versions or \
+                 values, and which of them a limit cuts off, is not specified",
+        mitigation: Mitigation::Normalize(normalize_sort_ties),
+    },
+    Exception {
+        name: "order-of-txn-checks",
+        reason: "when several operations of a txn are refused at apply, 3.5 tells the first put's \
+                 reason (key before lease) before a range's; 3.7 goes in order, lease before key",
+        mitigation: Mitigation::Normalize(normalize_txn_check_order),
+    },
+    Exception {
+        name: "hash-while-compacting",
+        reason: "when no key is left at the revision, etcd's HashKV takes in every row that the \
+                 compaction behind the scenes has not deleted yet; so each side is given the \
+                 time to finish it",
+        mitigation: Mitigation::AvoidedByClient,
+    },
+    Exception {
+        name: "cost-of-nested-puts",
+        reason: "under a NOSPACE alarm 3.7 refuses a txn for puts in a txn inside it, 3.5 only \
+                 for its own, and then both hold different keys; no such txn is sent while an \
+                 alarm is up",
+        mitigation: Mitigation::AvoidedByClient,
+    },
+    Exception {
+        name: "negative-watch-start",
+        reason: "3.7 refuses a watcher with a negative start; 3.5 makes one and treats it as \
+                 compacted or as from the beginning, so only ours is asked",
+        mitigation: Mitigation::AvoidedByClient,
+    },
+    Exception {
+        name: "event-batches",
+        reason: "how many revisions come in one response, and the revision in its header, depend \
+                 on when the catch-up loop ran; each response is checked by itself instead",
+        mitigation: Mitigation::AvoidedByClient,
+    },
+    Exception {
+        name: "progress-answers",
+        reason: "a progress request is not answered while a watcher lags, so it is repeated, and \
+                 how often is a matter of time; 3.5 answers despite a watcher that starts in the \
+                 future, so streams with such watchers are never asked",
+        mitigation: Mitigation::AvoidedByClient,
+    },
+];
+
+impl std::fmt::Debug for Exception {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+/// Removes the known differences from both outcomes, one after another, until they are equal.
+///
+/// Returns the name of the last one removed, or `None` if the outcomes still differ.
+pub(crate) fn normalize_until_equal(
+    op: &Op,
+    mainstay: &mut Outcome,
+    upstream: &mut Outcome,
+) -> Option<&'static str> {
+    for known_difference in EXCEPTIONS {
+        if let Mitigation::Normalize(normalize) = known_difference.mitigation {
+            normalize(op, mainstay, upstream);
+            if mainstay == upstream {
+                return Some(known_difference.name);
+            }
+        }
+    }
+    None
+}
+
+fn zip_replies<'a>(
+    mainstay: &'a mut Outcome,
+    upstream: &'a mut Outcome,
+) -> Vec<(&'a mut Reply, &'a mut Reply)> {
+    mainstay.answer.parts_mut().into_iter().zip(upstream.answer.parts_mut()).collect()
+}
+
+fn clear_if_both_set<T: PartialEq + Default>(left: &mut T, right: &mut T) {
+    if *left != T::default() && *right != T::default() {
+        *left = T::default();
+        *right = T::default();
+    }
+}
+
+fn normalize_identity(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    for (left, right) in zip_replies(mainstay, upstream) {
+        if let (Some(left), Some(right)) = (left.header_mut(), right.header_mut()) {
+            clear_if_both_set(&mut left.cluster_id, &mut right.cluster_id);
+            clear_if_both_set(&mut left.member_id, &mut right.member_id);
+        }
+
+        if let (Reply::Members(left), Reply::Members(right)) = (left, right) {
+            for (left, right) in left.members.iter_mut().zip(&mut right.members) {
+                clear_if_both_set(&mut left.id, &mut right.id);
+            }
+            for member in left.members.iter_mut().chain(&mut right.members) {
+                for url in member.peer_ur_ls.iter_mut().chain(&mut member.client_ur_ls) {
+                    // Strip the port.
+                    *url = url.trim_end_matches(|c: char| c.is_ascii_digit()).to_owned();
+                }
+            }
+        }
+    }
+}
+
+fn normalize_raft_term(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    for (left, right) in zip_replies(mainstay, upstream) {
+        if let (Some(left), Some(right)) = (left.header_mut(), right.header_mut()) {
+            clear_if_both_set(&mut left.raft_term, &mut right.raft_term);
+        }
+    }
+}
+
+fn normalize_remaining_ttl(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    for (left, right) in zip_replies(mainstay, upstream) {
+        if let (Reply::TimeToLive(left), Reply::TimeToLive(right)) = (left, right) {
+            let both_are_alive =
+                left.ttl >= 0 && right.ttl >= 0 && left.granted_ttl == right.granted_ttl;
+            if both_are_alive && left.ttl.abs_diff(right.ttl) <= 120 && left.ttl <= left.granted_ttl
+            {
+                right.ttl = left.ttl;
+            }
+        }
+    }
+}
+
+fn sort_lease_keys(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    for (left, right) in zip_replies(mainstay, upstream) {
+        if let (Reply::TimeToLive(left), Reply::TimeToLive(right)) = (left, right) {
+            left.keys.sort();
+            right.keys.sort();
+        }
+    }
+}
+
+fn sort_leases(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    if let (Reply::Leases(left), Reply::Leases(right)) =
+        (&mut mainstay.answer, &mut upstream.answer)
+    {
+        left.leases.sort_by_key(|lease| lease.id);
+        right.leases.sort_by_key(|lease| lease.id);
+    }
+}
+
+fn normalize_assigned_lease_id(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    if !matches!(op, Op::BriefLease(request) if request.id == 0) {
+        return;
+    }
+
+    for (left, right) in zip_replies(mainstay, upstream) {
+        match (left, right) {
+            (Reply::Grant(left), Reply::Grant(right)) if left.id > 0 && right.id > 0 => {
+                clear_if_both_set(&mut left.id, &mut right.id);
+            }
+            (Reply::TimeToLive(left), Reply::TimeToLive(right)) => {
+                clear_if_both_set(&mut left.id, &mut right.id);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn normalize_expired_short_lease(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    if !matches!(op, Op::BriefLease(_)) {
+        return;
+    }
+
+    if let (Reply::Several(left), Reply::Several(right)) =
+        (&mut mainstay.answer, &mut upstream.answer)
+    {
+        let expiry_marker = Reply::Missing(SHORT_LEASE_EXPIRED.to_owned());
+        if left.last() == Some(&expiry_marker) || right.last() == Some(&expiry_marker) {
+            left.truncate(1);
+            right.truncate(1);
+        }
+    }
+}
+
+/// Calls `normalize` with every range request in `op` and the two responses to it.
+fn visit_ranges(
+    op: &Op,
+    mainstay: &mut Outcome,
+    upstream: &mut Outcome,
+    normalize: fn(&pb::RangeRequest, &mut pb::RangeResponse, &mut pb::RangeResponse),
+) {
+    match (op, &mut mainstay.answer, &mut upstream.answer) {
+        (Op::Range(request), Reply::Range(left), Reply::Range(right)) => {
+            normalize(request, left, right);
+        }
+        (Op::Txn(request), Reply::Txn(left), Reply::Txn(right)) => {
+            visit_txn_ranges(request, left, right, normalize);
+        }
+        _ => {}
+    }
+}
+
+fn visit_txn_ranges(
+    request: &pb::TxnRequest,
+    mainstay: &mut pb::TxnResponse,
+    upstream: &mut pb::TxnResponse,
+    normalize: fn(&pb::RangeRequest, &mut pb::RangeResponse, &mut pb::RangeResponse),
+) {
+    if mainstay.succeeded != upstream.succeeded {
+        return;
+    }
+
+    let branch = if mainstay.succeeded { &request.success } else { &request.failure };
+    for ((op, left), right) in
+        branch.iter().zip(&mut mainstay.responses).zip(&mut upstream.responses)
+    {
+        match (&op.request, &mut left.response, &mut right.response) {
+            (
+                Some(Request::RequestRange(request)),
+                Some(Response::ResponseRange(left)),
+                Some(Response::ResponseRange(right)),
+            ) => normalize(request, left, right),
+            (
+                Some(Request::RequestTxn(request)),
+                Some(Response::ResponseTxn(left)),
+                Some(Response::ResponseTxn(right)),
+            ) => visit_txn_ranges(request, left, right, normalize),
+            _ => {}
+        }
+    }
+}
+
+fn normalize_keys_only_lease(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    visit_ranges(op, mainstay, upstream, |request, left, right| {
+        let value_target = pb::range_request::SortTarget::Value as i32;
+        if request.keys_only && request.sort_target != value_target {
+            for (left, right) in left.kvs.iter().zip(&mut right.kvs) {
+                if left.lease == 0 {
+                    right.lease = 0;
+                }
+            }
+        }
+    });
+}
+
+fn normalize_hash_revision(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    let Op::HashKv(request) = op else { return };
+    if let (Reply::HashKv(left), Reply::HashKv(right)) =
+        (&mut mainstay.answer, &mut upstream.answer)
+    {
+        let current_revision = left.header.as_ref().map_or(0, |header| header.revision);
+        let expected_revision =
+            if request.revision == 0 { current_revision } else { request.revision };
+        if right.hash_revision == 0 && left.hash_revision == expected_revision {
+            left.hash_revision = 0;
+        }
+    }
+}
+
+fn normalize_unknown_sort_option(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    if !op.has_unknown_sort() {
+        return;
+    }
+
+    let rejection = Reply::Failed {
+        code: tonic::Code::InvalidArgument.into(),
+        message: "etcdserver: invalid sort option".to_owned(),
+    };
+    // Upstream was sent the request without the invalid option, so its reply is irrelevant.
+    if mainstay.answer == rejection {
+        upstream.answer = rejection;
+    }
+}
+
+fn normalize_sort_ties(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    visit_ranges(op, mainstay, upstream, |request, left, right| {
+        if request.sort_target == 0 || left.count <= 12 || left.kvs.len() != right.kvs.len() {
+            return;
+        }
+        for response in [left, right] {
+            canonicalize_tied_keys(request, response);
+        }
+    });
+}
+
+/// Makes a response independent of how the member ordered entries with equal sort keys.
+fn canonicalize_tied_keys(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
+    let target = request.sort_target;
+    for tied_kvs in response.kvs.chunk_by_mut(|a, b| sort_key(target, a) == sort_key(target, b)) {
+        tied_kvs.sort_by(|a, b| a.key.cmp(&b.key));
+    }
+
+    // If the limit cut through the last group of ties, the members may have returned different
+    // keys from it. Keep only the field that they were sorted by.
+    let Some(last_kv) = response.kvs.last().cloned().filter(|_| response.more) else { return };
+    for kv in &mut response.kvs {
+        if sort_key(target, kv) == sort_key(target, &last_kv) {
+            let original_kv = std::mem::take(kv);
+            match target {
+                1 => kv.version = original_kv.version,
+                2 => kv.create_revision = original_kv.create_revision,
+                3 => kv.mod_revision = original_kv.mod_revision,
+                _ => kv.value = original_kv.value,
+            }
+        }
+    }
+}
+
+/// Returns the field of `kv` that the `SortTarget` number `target` selects. Even revisions can tie,
+/// because all keys written by one transaction share a revision.
+fn sort_key(target: i32, kv: &mvccpb::KeyValue) -> (i64, &[u8]) {
+    match target {
+        1 => (kv.version, b""),
+        2 => (kv.create_revision, b""),
+        3 => (kv.mod_revision, b""),
+        _ => (0, &kv.value),
+    }
+}
+
+fn normalize_txn_check_order(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+    let apply_errors = [
+        "etcdserver: requested lease not found",
+        "etcdserver: key not found",
+        "etcdserver: mvcc: required revision has been compacted",
+        "etcdserver: mvcc: required revision is a future revision",
+    ];
+    let is_apply_error = |reply: &Reply| match reply {
+        Reply::Failed { message, .. } => apply_errors.contains(&message.as_str()),
+        _ => false,
+    };
+
+    if matches!(op, Op::Txn(_))
+        && is_apply_error(&mainstay.answer)
+        && is_apply_error(&upstream.answer)
+    {
+        upstream.answer = mainstay.answer.clone();
+    }
+}

@@ -1,0 +1,108 @@
+//! Statistics that show what a run without differences actually exercised.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::{Item, Op, Outcome, Reply};
+
+/// Counters for the operations of one or more runs.
+#[derive(Clone, Debug, Default, PartialEq)]
+// RENAME Tally=DifferentialStats
+pub struct Tally {
+    replies_by_op: BTreeMap<&'static str, ReplyCounts>,
+    known_differences: BTreeMap<&'static str, u64>,
+    events: u64,
+    canceled_watchers: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+struct ReplyCounts {
+    successes: u64,
+    errors_by_message: BTreeMap<String, u64>,
+}
+
+impl Tally {
+    /// Counts an operation on which both members agreed.
+    pub(crate) fn record_outcome(&mut self, op: &Op, outcome: &Outcome) {
+        let counts = self.replies_by_op.entry(op_label(op)).or_default();
+        match &outcome.answer {
+            Reply::Failed { message, .. } => {
+                // Strip digits, so that messages that differ only in a size are counted together.
+                let message: String = message.chars().filter(|c| !c.is_ascii_digit()).collect();
+                *counts.errors_by_message.entry(message).or_default() += 1;
+            }
+            _ => counts.successes += 1,
+        }
+
+        for item in outcome.delivered.values().flatten() {
+            match item {
+                Item::Event(_) => self.events += 1,
+                Item::Canceled(_) => self.canceled_watchers += 1,
+                Item::Created(_) | Item::Fault(_) => {}
+            }
+        }
+    }
+
+    /// Counts a reply that matched only after the known difference `name` was normalized.
+    pub(crate) fn record_known_difference(&mut self, name: &'static str) {
+        *self.known_differences.entry(name).or_default() += 1;
+    }
+
+    /// Adds the counters of another run.
+    pub fn add(&mut self, other: &Tally) {
+        for (label, other_counts) in &other.replies_by_op {
+            let counts = self.replies_by_op.entry(label).or_default();
+            counts.successes += other_counts.successes;
+            for (message, count) in &other_counts.errors_by_message {
+                *counts.errors_by_message.entry(message.clone()).or_default() += count;
+            }
+        }
+
+        for (name, count) in &other.known_differences {
+            *self.known_differences.entry(name).or_default() += count;
+        }
+        self.events += other.events;
+        self.canceled_watchers += other.canceled_watchers;
+    }
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (label, counts) in &self.replies_by_op {
+            writeln!(f, "{label}: {} answered", counts.successes)?;
+            for (message, count) in &counts.errors_by_message {
+                writeln!(f, "    {count} {message}")?;
+            }
+        }
+
+        writeln!(f, "events: {} told, {} watchers ended", self.events, self.canceled_watchers)?;
+        for (name, count) in &self.known_differences {
+            writeln!(f, "excused by {name}: {count}")?;
+        }
+        Ok(())
+    }
+}
+
+fn op_label(op: &Op) -> &'static str {
+    match op {
+        Op::Range(_) => "range",
+        Op::Put(_) => "put",
+        Op::Delete(_) => "delete",
+        Op::Txn(_) if op.is_read() => "txn of ranges",
+        Op::Txn(_) => "txn",
+        Op::Compact(_) => "compact",
+        Op::Grant(_) => "grant",
+        Op::BriefLease(_) => "brief lease",
+        Op::Revoke(_) => "revoke",
+        Op::TimeToLive(_) => "time to live",
+        Op::Leases => "leases",
+        Op::KeepAlive(_) => "keep alive",
+        Op::HashKv(_) => "hash",
+        Op::Members(_) => "members",
+        Op::Alarm(_) => "alarm",
+        Op::Watch(..) | Op::WatchBeforeAll(_) => "watch",
+        Op::CancelWatch(..) => "cancel a watcher",
+        Op::CloseStream(_) => "close a watch stream",
+        Op::WaitForWatchers => "settle",
+    }
+}
