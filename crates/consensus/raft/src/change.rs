@@ -1,12 +1,12 @@
-//! Cluster configurations and the changes between them. Pure functions: from a configuration with
-//! its members' progress to the next one.
+//! Cluster configurations and the transitions between them. Each transition is a pure function from
+//! one configuration, including the progress of its members, to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_types::{Index, MemberId};
 
 use crate::progress::{Inflights, Progress};
-use crate::quorum::{VoteResult, joint_vote, majority_reached, majority_vote};
+use crate::quorum::{VoteResult, joint_vote, majority_index, majority_vote};
 use crate::{ConfChangeKind, ConfChangeSingle, ConfChangeV2, ConfState};
 
 /// The voters and learners of a cluster. The configuration is joint while `outgoing` is not empty.
@@ -25,7 +25,7 @@ impl Configuration {
         !self.outgoing.is_empty()
     }
 
-    /// Everyone with a vote, in ascending order.
+    /// Returns the incoming and outgoing voters in ascending order.
     pub(crate) fn all_voters(&self) -> impl Iterator<Item = MemberId> {
         self.voters.union(&self.outgoing).copied()
     }
@@ -39,9 +39,11 @@ impl Configuration {
         self.voters.len() == 1 && self.voters.contains(&id) && self.outgoing.is_empty()
     }
 
-    /// The highest index that a quorum has reached.
-    pub(crate) fn reached(&self, reached: impl Fn(MemberId) -> u64) -> u64 {
-        majority_reached(&self.voters, &reached).min(majority_reached(&self.outgoing, &reached))
+    /// Returns the highest index that a quorum has acknowledged.
+    pub(crate) fn quorum_index(&self, acked_index: impl Fn(MemberId) -> u64) -> u64 {
+        let incoming_index = majority_index(&self.voters, &acked_index);
+        let outgoing_index = majority_index(&self.outgoing, &acked_index);
+        incoming_index.min(outgoing_index)
     }
 
     pub(crate) fn vote_result(&self, votes: &BTreeMap<MemberId, bool>) -> VoteResult {
@@ -49,12 +51,12 @@ impl Configuration {
     }
 
     pub(crate) fn conf_state(&self) -> ConfState {
-        let list = |ids: &BTreeSet<MemberId>| ids.iter().copied().collect();
+        let to_vec = |ids: &BTreeSet<MemberId>| ids.iter().copied().collect();
         ConfState {
-            voters: list(&self.voters),
-            learners: list(&self.learners),
-            voters_outgoing: list(&self.outgoing),
-            learners_next: list(&self.learners_next),
+            voters: to_vec(&self.voters),
+            learners: to_vec(&self.learners),
+            voters_outgoing: to_vec(&self.outgoing),
+            learners_next: to_vec(&self.learners_next),
             auto_leave: self.auto_leave,
         }
     }
@@ -65,49 +67,53 @@ impl Configuration {
 pub(crate) struct ProgressTracker {
     pub(crate) conf: Configuration,
     pub(crate) progress: BTreeMap<MemberId, Progress>,
-    /// An empty window, cloned for new members.
+    /// An empty flow control window, which is cloned for each new member.
     pub(crate) window: Inflights,
 }
 
 /// The reason why a change is invalid.
-pub(crate) type Refusal = &'static str;
+pub(crate) type ConfChangeError = &'static str;
 
 impl ProgressTracker {
     pub(crate) fn new(window: Inflights) -> ProgressTracker {
         ProgressTracker { conf: Configuration::default(), progress: BTreeMap::new(), window }
     }
 
-    /// Builds the configuration in `state`, without knowledge about any member's log.
+    /// Builds a tracker for the configuration in `state`, assuming nothing about the members' logs.
     pub(crate) fn restore(
         window: Inflights,
         state: &ConfState,
-        last: Index,
-    ) -> Result<ProgressTracker, Refusal> {
-        let mut members = ProgressTracker::new(window);
-        // The outgoing voters first, then the changes that lead to the joint configuration. In this
-        // order `learners_next` is filled correctly.
+        last_index: Index,
+    ) -> Result<ProgressTracker, ConfChangeError> {
+        let mut tracker = ProgressTracker::new(window);
+
+        // Add the outgoing voters first, then replay the changes that lead to the joint
+        // configuration. Only this order fills `learners_next` correctly.
         for id in &state.voters_outgoing {
-            members.make_voter(*id, last);
+            tracker.make_voter(*id, last_index);
         }
         if !state.voters_outgoing.is_empty() {
-            members.conf.outgoing = std::mem::take(&mut members.conf.voters);
-            members.conf.auto_leave = state.auto_leave;
+            tracker.conf.outgoing = std::mem::take(&mut tracker.conf.voters);
+            tracker.conf.auto_leave = state.auto_leave;
         }
+
         for id in &state.voters {
-            members.make_voter(*id, last);
+            tracker.make_voter(*id, last_index);
         }
         for id in state.learners.iter().chain(&state.learners_next) {
-            members.make_learner(*id, last);
+            tracker.make_learner(*id, last_index);
         }
-        if members.conf.voters.is_empty() && !members.progress.is_empty() {
+
+        if tracker.conf.voters.is_empty() && !tracker.progress.is_empty() {
             return Err("the configuration has no voters");
         }
-        if members.progress.contains_key(&MemberId::NONE) {
+        if tracker.progress.contains_key(&MemberId::NONE) {
             return Err("a member has no id");
         }
-        members.check();
-        if members.conf.conf_state().is_equivalent(state) {
-            Ok(members)
+
+        tracker.assert_invariants();
+        if tracker.conf.conf_state().is_equivalent(state) {
+            Ok(tracker)
         } else {
             Err("a member has two roles")
         }
@@ -117,42 +123,45 @@ impl ProgressTracker {
     pub(crate) fn with_change(
         &self,
         change: &ConfChangeV2,
-        last: Index,
-    ) -> Result<ProgressTracker, Refusal> {
-        let mut next = self.clone();
+        last_index: Index,
+    ) -> Result<ProgressTracker, ConfChangeError> {
+        let mut tracker = self.clone();
         if change.leaves_joint() {
-            next.leave_joint()?;
+            tracker.leave_joint()?;
         } else if let Some(auto_leave) = change.enters_joint() {
-            next.enter_joint(auto_leave, &change.changes, last)?;
+            tracker.enter_joint(auto_leave, &change.changes, last_index)?;
         } else {
-            next.apply_simple(&change.changes, last)?;
+            tracker.apply_simple(&change.changes, last_index)?;
         }
-        next.check();
-        Ok(next)
+
+        tracker.assert_invariants();
+        Ok(tracker)
     }
 
     fn enter_joint(
         &mut self,
         auto_leave: bool,
         changes: &[ConfChangeSingle],
-        last: Index,
-    ) -> Result<(), Refusal> {
+        last_index: Index,
+    ) -> Result<(), ConfChangeError> {
         if self.conf.is_joint() {
             return Err("the configuration is already joint");
         }
         if self.conf.voters.is_empty() {
             return Err("a configuration without voters cannot be made joint");
         }
+
         self.conf.outgoing = self.conf.voters.clone();
-        self.apply(changes, last)?;
+        self.apply_changes(changes, last_index)?;
         self.conf.auto_leave = auto_leave;
         Ok(())
     }
 
-    fn leave_joint(&mut self) -> Result<(), Refusal> {
+    fn leave_joint(&mut self) -> Result<(), ConfChangeError> {
         if !self.conf.is_joint() {
             return Err("the configuration is not joint");
         }
+
         for id in std::mem::take(&mut self.conf.learners_next) {
             self.conf.learners.insert(id);
             self.progress_mut(id).is_learner = true;
@@ -162,56 +171,68 @@ impl ProgressTracker {
                 self.progress.remove(&id);
             }
         }
+
         self.conf.auto_leave = false;
         Ok(())
     }
 
-    fn apply_simple(&mut self, changes: &[ConfChangeSingle], last: Index) -> Result<(), Refusal> {
+    fn apply_simple(
+        &mut self,
+        changes: &[ConfChangeSingle],
+        last_index: Index,
+    ) -> Result<(), ConfChangeError> {
         if self.conf.is_joint() {
             return Err("the joint configuration must be left first");
         }
-        let before = self.conf.voters.clone();
-        self.apply(changes, last)?;
-        if before.symmetric_difference(&self.conf.voters).count() > 1 {
+
+        let old_voters = self.conf.voters.clone();
+        self.apply_changes(changes, last_index)?;
+        if old_voters.symmetric_difference(&self.conf.voters).count() > 1 {
             return Err("more than one voter changes outside a joint configuration");
         }
         Ok(())
     }
 
-    fn apply(&mut self, changes: &[ConfChangeSingle], last: Index) -> Result<(), Refusal> {
+    fn apply_changes(
+        &mut self,
+        changes: &[ConfChangeSingle],
+        last_index: Index,
+    ) -> Result<(), ConfChangeError> {
         for change in changes {
-            // A change that the state machine refused has no node and does nothing.
+            // The state machine cancels a change by clearing its member id.
             if change.node == MemberId::NONE {
                 continue;
             }
             match change.kind {
-                ConfChangeKind::AddNode => self.make_voter(change.node, last),
-                ConfChangeKind::AddLearnerNode => self.make_learner(change.node, last),
+                ConfChangeKind::AddNode => self.make_voter(change.node, last_index),
+                ConfChangeKind::AddLearnerNode => self.make_learner(change.node, last_index),
                 ConfChangeKind::RemoveNode => self.remove(change.node),
                 ConfChangeKind::UpdateNode => {}
             }
         }
+
         if self.conf.voters.is_empty() { Err("no voter would be left") } else { Ok(()) }
     }
 
-    fn make_voter(&mut self, id: MemberId, last: Index) {
+    fn make_voter(&mut self, id: MemberId, last_index: Index) {
         self.conf.voters.insert(id);
         self.conf.learners.remove(&id);
         self.conf.learners_next.remove(&id);
-        self.join(id, false, last);
+        self.set_progress_role(id, false, last_index);
     }
 
-    fn make_learner(&mut self, id: MemberId, last: Index) {
+    fn make_learner(&mut self, id: MemberId, last_index: Index) {
         if self.progress.get(&id).is_some_and(|progress| progress.is_learner) {
             return;
         }
+
         self.conf.voters.remove(&id);
         self.conf.learners_next.remove(&id);
         if self.conf.outgoing.contains(&id) {
             self.conf.learners_next.insert(id);
         } else {
             self.conf.learners.insert(id);
-            self.join(id, true, last);
+            self.set_progress_role(id, true, last_index);
         }
     }
 
@@ -224,13 +245,13 @@ impl ProgressTracker {
         }
     }
 
-    /// Gives `id` this role. An existing progress is kept.
-    fn join(&mut self, id: MemberId, is_learner: bool, last: Index) {
+    /// Marks `id` as a learner or a voter, creating its progress record if necessary.
+    fn set_progress_role(&mut self, id: MemberId, is_learner: bool, last_index: Index) {
         let window = &self.window;
         let progress = self.progress.entry(id).or_insert_with(|| {
             // Probing starts at the last entry. A new member counts as active, or a quorum check
             // right after the change could depose the leader.
-            let mut progress = Progress::new(last.max(Index(1)), window.clone(), is_learner);
+            let mut progress = Progress::new(last_index.max(Index(1)), window.clone(), is_learner);
             progress.recent_active = true;
             progress
         });
@@ -238,19 +259,21 @@ impl ProgressTracker {
     }
 
     fn progress_mut(&mut self, id: MemberId) -> &mut Progress {
-        self.progress.get_mut(&id).expect("every member of a configuration has a progress")
+        self.progress.get_mut(&id).expect("every member has a progress record")
     }
 
     /// Asserts the invariants of configurations (raft/confchange, `checkInvariants`).
-    fn check(&self) {
+    fn assert_invariants(&self) {
         let conf = &self.conf;
-        let members = conf.all_voters().chain(conf.learners.iter().copied());
+        let mut members = conf
+            .all_voters()
+            .chain(conf.learners.iter().copied())
+            .chain(conf.learners_next.iter().copied());
         assert!(
-            members
-                .chain(conf.learners_next.iter().copied())
-                .all(|id| self.progress.contains_key(&id)),
-            "every member of a configuration has a progress"
+            members.all(|id| self.progress.contains_key(&id)),
+            "every member must have a progress record"
         );
+
         for id in &conf.learners_next {
             assert!(conf.outgoing.contains(id), "a future learner is an outgoing voter");
             assert!(!self.progress[id].is_learner, "a future learner still votes");
@@ -259,9 +282,10 @@ impl ProgressTracker {
             assert!(!conf.is_voter(*id), "a learner does not vote");
             assert!(self.progress[id].is_learner, "a learner is marked as one");
         }
+
         assert!(
             conf.is_joint() || (conf.learners_next.is_empty() && !conf.auto_leave),
-            "only a joint configuration has something left to do"
+            "learners_next and auto_leave require a joint configuration"
         );
     }
 }

@@ -1,8 +1,8 @@
 //! Protobuf encoding of configuration changes.
 //!
-//! Raft reads only these entries: a leader must know whether a forwarded change enters or leaves a
-//! joint configuration. The two messages are small (raftpb.ConfChange and ConfChangeV2), so this
-//! module encodes them by hand and the core does not depend on protobuf.
+//! These are the only entries that Raft decodes: a leader must know whether a forwarded change
+//! enters or leaves a joint configuration. Both messages (raftpb.ConfChange and ConfChangeV2) are
+//! small, so they are encoded by hand, which avoids a dependency on a protobuf library.
 
 use bytes::Bytes;
 use mainstay_types::MemberId;
@@ -12,41 +12,42 @@ use crate::{
     EntryKind,
 };
 
-/// The bytes are not a configuration change.
+/// An error returned when bytes cannot be decoded as a configuration change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid configuration change: {what} at offset {at}")]
+#[error("invalid configuration change: {reason} at offset {offset}")]
+// RENAME DecodeError=ConfChangeDecodeError
 pub struct DecodeError {
-    what: &'static str,
-    at: usize,
+    reason: &'static str,
+    offset: usize,
 }
 
 impl ConfChange {
     /// Encodes the data of an entry of kind [`EntryKind::ConfChange`]. All scalars are written, as
     /// etcd 3.5 does.
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(32 + self.context.len());
-        put_number(&mut out, 1, self.id);
-        put_number(&mut out, 2, kind_number(self.kind));
-        put_number(&mut out, 3, self.node.0);
+        let mut buffer = Vec::with_capacity(32 + self.context.len());
+        put_varint_field(&mut buffer, 1, self.id);
+        put_varint_field(&mut buffer, 2, kind_number(self.kind));
+        put_varint_field(&mut buffer, 3, self.node.0);
         if !self.context.is_empty() {
-            put_bytes(&mut out, 4, &self.context);
+            put_bytes_field(&mut buffer, 4, &self.context);
         }
-        Bytes::from(out)
+        Bytes::from(buffer)
     }
 
     /// Decodes the data of an entry of kind [`EntryKind::ConfChange`].
     ///
     /// # Errors
-    /// When the bytes are not such a message.
+    /// Fails if `data` is not a valid raftpb.ConfChange message.
     pub fn decode(data: &Bytes) -> Result<ConfChange, DecodeError> {
         let mut change = ConfChange::default();
-        let mut reader = Reader { data, at: 0 };
-        while let Some(field) = reader.field()? {
+        let mut reader = FieldReader { data, offset: 0 };
+        while let Some(field) = reader.read_field()? {
             match field {
-                (1, Value::Number(id)) => change.id = id,
-                (2, Value::Number(kind)) => change.kind = reader.kind(kind)?,
-                (3, Value::Number(node)) => change.node = MemberId(node),
-                (4, Value::Bytes(context)) => change.context = context,
+                (1, FieldValue::Varint(id)) => change.id = id,
+                (2, FieldValue::Varint(kind)) => change.kind = reader.decode_change_kind(kind)?,
+                (3, FieldValue::Varint(node)) => change.node = MemberId(node),
+                (4, FieldValue::Bytes(context)) => change.context = context,
                 _ => {}
             }
         }
@@ -57,37 +58,41 @@ impl ConfChange {
 impl ConfChangeV2 {
     /// Encodes the data of an entry of kind [`EntryKind::ConfChangeV2`].
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::new();
+        let mut buffer = Vec::new();
         if self.transition != ConfChangeTransition::Auto {
-            put_number(&mut out, 1, transition_number(self.transition));
+            put_varint_field(&mut buffer, 1, transition_number(self.transition));
         }
+
         for change in &self.changes {
-            let mut inner = Vec::with_capacity(16);
-            put_number(&mut inner, 1, kind_number(change.kind));
-            put_number(&mut inner, 2, change.node.0);
-            put_bytes(&mut out, 2, &inner);
+            let mut encoded_change = Vec::with_capacity(16);
+            put_varint_field(&mut encoded_change, 1, kind_number(change.kind));
+            put_varint_field(&mut encoded_change, 2, change.node.0);
+            put_bytes_field(&mut buffer, 2, &encoded_change);
         }
+
         if !self.context.is_empty() {
-            put_bytes(&mut out, 3, &self.context);
+            put_bytes_field(&mut buffer, 3, &self.context);
         }
-        Bytes::from(out)
+        Bytes::from(buffer)
     }
 
     /// Decodes the data of an entry of kind [`EntryKind::ConfChangeV2`].
     ///
     /// # Errors
-    /// When the bytes are not such a message.
+    /// Fails if `data` is not a valid raftpb.ConfChangeV2 message.
     pub fn decode(data: &Bytes) -> Result<ConfChangeV2, DecodeError> {
         let mut change = ConfChangeV2::default();
-        let mut reader = Reader { data, at: 0 };
-        while let Some(field) = reader.field()? {
+        let mut reader = FieldReader { data, offset: 0 };
+        while let Some(field) = reader.read_field()? {
             match field {
-                (1, Value::Number(number)) => {
-                    change.transition = transition_from(number)
-                        .ok_or_else(|| reader.wrong("an unknown transition"))?;
+                (1, FieldValue::Varint(number)) => {
+                    change.transition = transition_from_number(number)
+                        .ok_or_else(|| reader.error_at_offset("an unknown transition"))?;
                 }
-                (2, Value::Bytes(inner)) => change.changes.push(decode_single(&inner)?),
-                (3, Value::Bytes(context)) => change.context = context,
+                (2, FieldValue::Bytes(encoded_change)) => {
+                    change.changes.push(decode_single_change(&encoded_change)?)
+                }
+                (3, FieldValue::Bytes(context)) => change.context = context,
                 _ => {}
             }
         }
@@ -98,7 +103,8 @@ impl ConfChangeV2 {
     /// entry.
     ///
     /// # Errors
-    /// When the entry's data does not fit its kind.
+    /// Fails if the entry's data is not a valid message of the entry's kind.
+    // RENAME of_entry=from_entry
     pub fn of_entry(entry: &Entry) -> Result<Option<ConfChangeV2>, DecodeError> {
         match entry.kind {
             EntryKind::Normal => Ok(None),
@@ -110,13 +116,13 @@ impl ConfChangeV2 {
     }
 }
 
-fn decode_single(data: &Bytes) -> Result<ConfChangeSingle, DecodeError> {
+fn decode_single_change(data: &Bytes) -> Result<ConfChangeSingle, DecodeError> {
     let mut change = ConfChangeSingle::default();
-    let mut reader = Reader { data, at: 0 };
-    while let Some(field) = reader.field()? {
+    let mut reader = FieldReader { data, offset: 0 };
+    while let Some(field) = reader.read_field()? {
         match field {
-            (1, Value::Number(kind)) => change.kind = reader.kind(kind)?,
-            (2, Value::Number(node)) => change.node = MemberId(node),
+            (1, FieldValue::Varint(kind)) => change.kind = reader.decode_change_kind(kind)?,
+            (2, FieldValue::Varint(node)) => change.node = MemberId(node),
             _ => {}
         }
     }
@@ -140,7 +146,7 @@ fn transition_number(transition: ConfChangeTransition) -> u64 {
     }
 }
 
-fn transition_from(number: u64) -> Option<ConfChangeTransition> {
+fn transition_from_number(number: u64) -> Option<ConfChangeTransition> {
     match number {
         0 => Some(ConfChangeTransition::Auto),
         1 => Some(ConfChangeTransition::JointImplicit),
@@ -149,92 +155,99 @@ fn transition_from(number: u64) -> Option<ConfChangeTransition> {
     }
 }
 
-fn put_number(out: &mut Vec<u8>, field: u8, value: u64) {
-    out.push(field << 3);
-    put_varint(out, value);
+fn put_varint_field(buffer: &mut Vec<u8>, field: u8, value: u64) {
+    buffer.push(field << 3);
+    put_varint(buffer, value);
 }
 
-fn put_bytes(out: &mut Vec<u8>, field: u8, value: &[u8]) {
-    out.push(field << 3 | 2);
-    put_varint(out, value.len() as u64);
-    out.extend_from_slice(value);
+fn put_bytes_field(buffer: &mut Vec<u8>, field: u8, value: &[u8]) {
+    buffer.push(field << 3 | 2);
+    put_varint(buffer, value.len() as u64);
+    buffer.extend_from_slice(value);
 }
 
-fn put_varint(out: &mut Vec<u8>, mut value: u64) {
+fn put_varint(buffer: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
-        out.push((value & 0x7f) as u8 | 0x80);
+        buffer.push((value & 0x7f) as u8 | 0x80);
         value >>= 7;
     }
-    out.push(value as u8);
+    buffer.push(value as u8);
 }
 
-enum Value {
-    Number(u64),
+enum FieldValue {
+    Varint(u64),
     Bytes(Bytes),
-    /// A fixed-width field: no message here has one, so its value is skipped.
+    /// A fixed-width field. Neither message defines one, so its value is skipped.
     Skipped,
 }
 
-struct Reader<'a> {
+struct FieldReader<'a> {
     data: &'a Bytes,
-    at: usize,
+    offset: usize,
 }
 
-impl Reader<'_> {
-    fn field(&mut self) -> Result<Option<(u64, Value)>, DecodeError> {
-        if self.at == self.data.len() {
+impl FieldReader<'_> {
+    /// Reads the next field's number and value. Returns `None` at the end of the message.
+    fn read_field(&mut self) -> Result<Option<(u64, FieldValue)>, DecodeError> {
+        if self.offset == self.data.len() {
             return Ok(None);
         }
-        let tag = self.varint()?;
-        let value = match tag & 7 {
-            0 => Value::Number(self.varint()?),
-            1 => self.take(8).map(|_| Value::Skipped)?,
+
+        let tag = self.read_varint()?;
+        let wire_type = tag & 7;
+        let value = match wire_type {
+            0 => FieldValue::Varint(self.read_varint()?),
+            1 => self.read_bytes(8).map(|_| FieldValue::Skipped)?,
             2 => {
-                let len = self.varint()?;
-                Value::Bytes(self.take(len)?)
+                let len = self.read_varint()?;
+                FieldValue::Bytes(self.read_bytes(len)?)
             }
-            5 => self.take(4).map(|_| Value::Skipped)?,
-            _ => return Err(self.wrong("an unknown wire type")),
+            5 => self.read_bytes(4).map(|_| FieldValue::Skipped)?,
+            _ => return Err(self.error_at_offset("an unknown wire type")),
         };
         Ok(Some((tag >> 3, value)))
     }
 
-    fn varint(&mut self) -> Result<u64, DecodeError> {
+    fn read_varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
-            let byte = *self.data.get(self.at).ok_or_else(|| self.wrong("a truncated number"))?;
-            self.at += 1;
+            let byte = *self
+                .data
+                .get(self.offset)
+                .ok_or_else(|| self.error_at_offset("a truncated number"))?;
+            self.offset += 1;
             value |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 return Ok(value);
             }
         }
-        Err(self.wrong("a number of more than 64 bits"))
+        Err(self.error_at_offset("a number of more than 64 bits"))
     }
 
-    fn take(&mut self, len: u64) -> Result<Bytes, DecodeError> {
-        let left = (self.data.len() - self.at) as u64;
-        if len > left {
-            return Err(self.wrong("a length past the end"));
+    fn read_bytes(&mut self, len: u64) -> Result<Bytes, DecodeError> {
+        let remaining_bytes = (self.data.len() - self.offset) as u64;
+        if len > remaining_bytes {
+            return Err(self.error_at_offset("a length past the end"));
         }
-        let end = self.at + len as usize;
-        let bytes = self.data.slice(self.at..end);
-        self.at = end;
+
+        let end = self.offset + len as usize;
+        let bytes = self.data.slice(self.offset..end);
+        self.offset = end;
         Ok(bytes)
     }
 
-    fn kind(&self, number: u64) -> Result<ConfChangeKind, DecodeError> {
+    fn decode_change_kind(&self, number: u64) -> Result<ConfChangeKind, DecodeError> {
         match number {
             0 => Ok(ConfChangeKind::AddNode),
             1 => Ok(ConfChangeKind::RemoveNode),
             2 => Ok(ConfChangeKind::UpdateNode),
             3 => Ok(ConfChangeKind::AddLearnerNode),
-            _ => Err(self.wrong("an unknown kind")),
+            _ => Err(self.error_at_offset("an unknown kind")),
         }
     }
 
-    fn wrong(&self, what: &'static str) -> DecodeError {
-        DecodeError { what, at: self.at }
+    fn error_at_offset(&self, reason: &'static str) -> DecodeError {
+        DecodeError { reason, offset: self.offset }
     }
 }
 

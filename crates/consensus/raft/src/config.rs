@@ -1,10 +1,11 @@
-//! Settings of a raft member, and the errors of a start.
+//! The settings of a Raft member, and its startup errors.
 
 use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
 
 /// The settings of one member. Ticks are the caller's unit of time.
 #[derive(Clone, Debug)]
+// RENAME Config=RaftConfig
 pub struct Config {
     /// The member's id; never [`MemberId::NONE`].
     pub id: MemberId,
@@ -16,7 +17,7 @@ pub struct Config {
     /// The last index that the state machine has applied. Entries up to here are not handed out
     /// again.
     pub applied: Index,
-    /// Maximum number of bytes of entries in one append. One entry always fits.
+    /// Maximum size of the entries in one append, in bytes. A single entry may exceed it.
     pub max_size_per_message: u64,
     /// Maximum number of unacknowledged appends to one follower, at least 1.
     pub max_inflight_messages: usize,
@@ -24,22 +25,23 @@ pub struct Config {
     pub max_inflight_bytes: u64,
     /// Maximum number of uncommitted payload bytes before a leader refuses proposals.
     pub max_uncommitted_bytes: u64,
-    /// Bytes of unapplied entries beyond which a follower drops appends, as if they were lost. So
-    /// a slow disk or state machine slows the leader down, if a quorum needs that follower.
+    /// Size of the unapplied entries, in bytes, above which a follower silently drops appends. A
+    /// slow disk or state machine therefore throttles the leader if a quorum needs that follower.
     pub max_unapplied_bytes: u64,
-    /// A leader that does not hear a quorum for an election timeout steps down.
+    /// Whether a leader steps down if it has not heard from a quorum for an election timeout.
     pub check_quorum: bool,
-    /// A member starts an election only after a quorum has granted pre-votes (raft thesis, 9.6).
+    /// Whether an election requires pre-votes from a quorum first (Raft thesis, 9.6).
     pub pre_vote: bool,
-    /// A leader that is removed or made a learner steps down when the change is applied. Without
-    /// this setting it leads on until it is stopped, and does not count itself in quorums. etcd
-    /// does so, because the other members need time to learn their new configuration.
+    /// Whether a leader steps down when it applies its own removal or demotion to learner.
+    /// Otherwise it remains the leader until it is stopped, without counting itself in quorums.
+    /// etcd does the latter, because the other members need time to learn the new configuration.
     pub step_down_on_removal: bool,
-    /// A leader answers a forwarded read at once if it forms a quorum with the voter that reads.
-    /// etcd first sends a heartbeat to every member. docs/design/reads.md has the proof.
+    /// Whether a leader responds to a forwarded read immediately if it forms a quorum with the
+    /// requesting voter. etcd first sends a heartbeat to every member. See docs/design/reads.md for
+    /// the proof.
     pub count_reading_voter: bool,
-    /// Failed elections are retried within ticks. etcd waits for another election timeout, and the
-    /// cluster has no leader meanwhile.
+    /// Whether failed elections are retried within a few ticks. etcd waits for another election
+    /// timeout, during which the cluster has no leader.
     ///
     /// - After pre-votes without a majority, a member retries after as many ticks as there are
     ///   voters.
@@ -47,17 +49,17 @@ pub struct Config {
     ///   smaller id.
     /// - A member that gets a pre-vote request from a member with a shorter log starts its own
     ///   pre-vote at the next tick.
-    /// - The timeout is shorter. In return it does not run while the own vote is written, and a
-    ///   candidate doubles it after each election that has timed out.
-    /// - A member whose own vote was slow waits several times as long for a leader. A candidate
-    ///   then does not retry early.
+    /// - The election timeout is shorter. To compensate, it is paused while the member persists its
+    ///   vote, and a candidate doubles it after each election that times out.
+    /// - A member whose vote was slow to persist waits several times that long for a leader. A
+    ///   candidate then does not retry early.
     ///
-    /// All but the rules for the own vote need `pre_vote`: pre-votes change no term, and members
-    /// that hear a leader ignore them.
+    /// Except for the rules about persisting the vote, these require `pre_vote`: pre-votes do not
+    /// change the term, and members with an active leader ignore them.
     pub retry_elections_early: bool,
-    /// The commit of a configuration change is synced before the change is applied, and before a
-    /// leader tells its followers. A removed member stops, so a member that forgot the commit in a
-    /// crash might never get the votes of the old configuration.
+    /// Whether the commit of a configuration change is synced before the change is applied, and
+    /// before a leader announces it to its followers. A removed member stops, so a member that lost
+    /// the commit in a crash might never get a quorum of the old configuration.
     pub sync_change_commits: bool,
     /// The last term in which this member may have lost votes or acknowledged entries, because its
     /// log was damaged; 0 if nothing was lost. The member neither votes nor campaigns until its log
@@ -93,39 +95,41 @@ impl Config {
         }
     }
 
-    pub(crate) fn check(&self) -> Result<(), StartError> {
-        let wrong = |what| Err(StartError::Config(what));
+    pub(crate) fn validate(&self) -> Result<(), StartError> {
+        let invalid_config = |reason| Err(StartError::Config(reason));
+
         if self.id == MemberId::NONE {
-            return wrong("a member needs an id");
+            return invalid_config("a member needs an id");
         }
         if self.heartbeat_tick == 0 {
-            return wrong("the heartbeat interval is at least one tick");
+            return invalid_config("the heartbeat interval is at least one tick");
         }
         if self.election_tick <= self.heartbeat_tick {
-            return wrong("the election timeout exceeds the heartbeat interval");
+            return invalid_config("the election timeout exceeds the heartbeat interval");
         }
         if self.max_inflight_messages == 0 {
-            return wrong("at least one message must be allowed in flight");
+            return invalid_config("at least one message must be allowed in flight");
         }
         Ok(())
     }
 }
 
-/// Error of a member that cannot start from its settings or its stored state.
+/// An error returned when a member's settings or stored state are invalid at startup.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME StartError=RaftStartError
 pub enum StartError {
     /// The settings contradict each other.
     #[error("invalid raft configuration: {0}")]
     Config(&'static str),
-    /// Entries are missing or their terms fall: the log is damaged.
+    /// The log is damaged: entries are missing or their terms decrease.
     #[error("the log has entry {found} after entry {after}")]
     Gap {
-        /// The last good index.
+        /// The index of the last valid entry.
         after: Index,
         /// The index of the entry after the gap.
         found: Index,
     },
-    /// Committed or applied entries are missing in the log, which was cut or lost.
+    /// Committed or applied entries are missing because the log was truncated or lost.
     #[error("entries up to {commit} are committed, but the log ends at {last}")]
     CommitBeyondLog {
         /// The commit or applied index.
@@ -133,25 +137,26 @@ pub enum StartError {
         /// The end of the log.
         last: Index,
     },
-    /// The configuration contradicts itself.
+    /// The set of voters and learners is invalid.
     #[error("invalid configuration: {0}")]
     Conf(&'static str),
 }
 
 impl Config {
-    /// Draws an election timeout of at least `election_tick`, because peers refuse their vote for
-    /// so long after they heard a leader.
+    /// Draws a random election timeout. It is at least `election_tick`, because peers withhold
+    /// their votes for that long after they last heard from a leader.
     ///
-    /// With pre-vote, two elections at the same time cost no term. Therefore half the spread of the
-    /// raft paper (9.3) is enough, and clients wait less for a new leader. A quarter is enough if
-    /// failed elections are retried within ticks.
+    /// With pre-vote, simultaneous campaigns do not waste a term. Half the spread used in the Raft
+    /// paper (section 9.3) is therefore enough, which shortens the wait for a new leader. A quarter
+    /// is enough if failed elections are retried early.
     pub(crate) fn draw_election_timeout(&self, rng: &mut SplitMix64) -> u32 {
-        let mut below = |bound: u32| rng.below(u64::from(bound)) as u32;
+        let mut random_below = |bound: u32| rng.below(u64::from(bound)) as u32;
         let timeout = self.election_tick;
         if self.pre_vote {
-            timeout + 1 + below(timeout.div_ceil(if self.retry_elections_early { 4 } else { 2 }))
+            let spread_divisor = if self.retry_elections_early { 4 } else { 2 };
+            timeout + 1 + random_below(timeout.div_ceil(spread_divisor))
         } else {
-            timeout + below(timeout)
+            timeout + random_below(timeout)
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Terms, votes and elections (raft paper, 5.2 and 5.4.1; PreVote and CheckQuorum:
-//! raft thesis, 9.6 and 6.2).
+//! Terms, votes and elections (Raft paper, 5.2 and 5.4.1; PreVote and CheckQuorum:
+//! Raft thesis, 9.6 and 6.2).
 
 use bytes::Bytes;
 use mainstay_types::{Index, MemberId, Term};
@@ -12,56 +12,65 @@ use crate::raft::Raft;
 use crate::read::ReadRounds;
 use crate::{EntryKind, Message, MessageKind, Role};
 
-/// Most times that a candidate doubles its wait for votes.
-const DOUBLINGS_MAX: u32 = 3;
-/// Most ticks that pass while a fast disk writes a vote. Even the fastest sync may span one.
+/// Maximum number of times that a candidate doubles its election timeout.
+const TIMEOUT_DOUBLINGS_MAX: u32 = 3;
+/// Maximum duration of a vote sync that counts as fast. Even the fastest sync may span one tick.
 const FAST_VOTE_TICKS_MAX: u32 = 1;
-/// Most election timeouts of the own vote that prolong the wait for a leader. A disk that has hung once
-/// must not delay the next election by minutes.
-const SLOW_VOTE_ELECTIONS_MAX: u32 = 2;
+/// Cap on the measured duration of a vote sync, in election timeouts. A disk that stalled once must
+/// not delay the next election by minutes.
+const SLOW_VOTE_TIMEOUTS_MAX: u32 = 2;
 
 /// etcd's default election timeout, in ticks.
-const USUAL_ELECTION_TICKS: u32 = 10;
+const DEFAULT_ELECTION_TICKS: u32 = 10;
 
-/// The kinds of elections.
+/// The phase or cause of a campaign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CampaignType {
     PreElection,
     Election,
-    /// An election that the leader requested. Voters grant it although they still hear the leader.
+    /// An election requested by the leader. Voters take part even though the leader is active.
     Transfer,
 }
 
 impl Raft {
     /// Advances the clock by one tick.
     pub fn tick(&mut self) {
-        self.outbox.commit_due = true;
+        self.outbox.is_commit_write_due = true;
         if self.leader != MemberId::NONE {
-            (self.timed_out_elections, self.vote_ticks, self.slow_vote_wait) = (0, 0, 0);
+            self.timed_out_elections = 0;
+            self.vote_sync_ticks = 0;
+            self.slow_vote_delay_ticks = 0;
         }
-        if self.waits_for_own_vote() {
-            self.vote_ticks = self.vote_ticks.saturating_add(1);
+
+        if self.is_waiting_for_vote_sync() {
+            self.vote_sync_ticks = self.vote_sync_ticks.saturating_add(1);
         } else {
             self.election_elapsed += 1;
-            if self.was_vote_slow() && self.slow_vote_wait == 0 {
-                self.slow_vote_wait = self.draw_slow_vote_wait();
+            if self.was_vote_slow() && self.slow_vote_delay_ticks == 0 {
+                self.slow_vote_delay_ticks = self.draw_slow_vote_delay();
             }
         }
+
         match self.role {
             Role::Leader => self.tick_leader(),
-            Role::Follower | Role::PreCandidate | Role::Candidate => {
-                self.tick_early_campaign();
-                let is_due = self.election_elapsed >= self.ticks_until_campaign();
-                if is_due && self.is_promotable() && !self.waits_for_own_entries() {
-                    self.election_elapsed = 0;
-                    if self.role == Role::Candidate && self.has_short_timeouts() {
-                        self.timed_out_elections = DOUBLINGS_MAX.min(self.timed_out_elections + 1);
-                    }
-                    self.campaign();
-                    if self.config.retry_elections_early {
-                        self.schedule_campaign_retry();
-                    }
-                }
+            Role::Follower | Role::PreCandidate | Role::Candidate => self.tick_election(),
+        }
+    }
+
+    /// Starts a campaign if one was scheduled for this tick or the election timeout has expired.
+    fn tick_election(&mut self) {
+        self.tick_early_campaign();
+
+        let has_timed_out = self.election_elapsed >= self.ticks_until_campaign();
+        if has_timed_out && self.is_promotable() && !self.is_waiting_for_log_sync() {
+            self.election_elapsed = 0;
+            if self.role == Role::Candidate && self.has_short_timeouts() {
+                self.timed_out_elections = TIMEOUT_DOUBLINGS_MAX.min(self.timed_out_elections + 1);
+            }
+
+            self.campaign();
+            if self.config.retry_elections_early {
+                self.schedule_campaign_retry();
             }
         }
     }
@@ -70,88 +79,94 @@ impl Raft {
         self.config.pre_vote && self.config.retry_elections_early
     }
 
-    /// Whether the election waits for this member's disk. That time does not count, as in etcd,
-    /// whose ticks wait for the disk. A new campaign would void the vote before anybody has it.
-    fn waits_for_own_vote(&self) -> bool {
+    /// Whether this member's vote is not durable yet. The election timer is paused meanwhile, as in
+    /// etcd, whose ticks block on the disk. A new campaign would void the vote before it is sent.
+    fn is_waiting_for_vote_sync(&self) -> bool {
         self.config.retry_elections_early
             && self.leader == MemberId::NONE
             && self.vote != MemberId::NONE
             && self.outbox.durable_vote != (self.term, self.vote)
     }
 
-    /// Whether entries wait for this member's disk. As in etcd, it does not campaign meanwhile: its
-    /// vote would wait as well, and then split the votes with a faster member.
-    fn waits_for_own_entries(&self) -> bool {
-        self.config.retry_elections_early && self.log.durable() < self.log.last()
+    /// Whether some entries are not durable yet. As in etcd, the member does not campaign
+    /// meanwhile: its vote would be delayed too, and then cause a split vote with a faster member.
+    fn is_waiting_for_log_sync(&self) -> bool {
+        self.config.retry_elections_early && self.log.durable_index() < self.log.last_index()
     }
 
-    /// A candidate waits longer after each election that has timed out, because the disk of a voter
-    /// that it needs may be slower than the timeout.
+    /// Returns the effective election timeout. A candidate backs off after each election that times
+    /// out, because a voter that it needs may take longer than the timeout to sync.
     fn ticks_until_campaign(&self) -> u32 {
         let doublings = if self.role == Role::Candidate { self.timed_out_elections } else { 0 };
-        self.election_timeout.saturating_mul(1 << doublings).saturating_add(self.slow_vote_wait)
+        self.election_timeout
+            .saturating_mul(1 << doublings)
+            .saturating_add(self.slow_vote_delay_ticks)
     }
 
     fn was_vote_slow(&self) -> bool {
-        self.vote_ticks > FAST_VOTE_TICKS_MAX
+        self.vote_sync_ticks > FAST_VOTE_TICKS_MAX
     }
 
-    /// Returns the ticks that a member adds to its timeout after its own vote was slow: two to
-    /// six times as many as that vote took. Disks are often slow together. The other votes then take
-    /// as long, and only campaigns that begin more than one sync apart avoid a split vote.
-    fn draw_slow_vote_wait(&mut self) -> u32 {
-        let longest = self.config.election_tick.saturating_mul(SLOW_VOTE_ELECTIONS_MAX);
-        let sync = u64::from(self.vote_ticks.min(longest));
-        u32::try_from(2 * sync + self.rng.below(4 * sync)).unwrap_or(u32::MAX)
+    /// Draws the number of ticks to add to the election timeout after a slow vote sync: two to six
+    /// times the duration of that sync. Disks are often slow together, so the other votes take just
+    /// as long, and only campaigns that start more than one sync apart avoid a split vote.
+    fn draw_slow_vote_delay(&mut self) -> u32 {
+        let max_sync_ticks = self.config.election_tick.saturating_mul(SLOW_VOTE_TIMEOUTS_MAX);
+        let sync_ticks = u64::from(self.vote_sync_ticks.min(max_sync_ticks));
+        u32::try_from(2 * sync_ticks + self.rng.below(4 * sync_ticks)).unwrap_or(u32::MAX)
     }
 
-    /// Reports that `peer`'s process has exited. If `peer` led, this member forgets its leader and
-    /// therefore grants pre-votes at once (etcd's raft: `MsgForgetLeader`).
+    /// Reports that `peer`'s process has exited. If `peer` was the leader, this member forgets it
+    /// and can therefore grant pre-votes immediately (`MsgForgetLeader` in etcd's Raft library).
     ///
-    /// The member also starts a pre-vote within ticks: the voter with the smallest id first, each
-    /// other voter one tick later. If the report was wrong, the leader's next heartbeat restores
-    /// it. No term changes until a quorum has lost the leader.
+    /// The member also schedules a pre-vote: the voter with the smallest id goes first, and the
+    /// others follow one tick apart. If the report was wrong, the next heartbeat restores the
+    /// leader. The term does not change until a quorum has lost the leader.
     pub fn report_peer_exited(&mut self, peer: MemberId) {
         if self.role != Role::Follower || self.leader != peer || !self.config.pre_vote {
             return;
         }
+
         self.forget_leader();
         self.schedule_early_campaign(peer);
     }
 
-    /// Schedules a pre-vote: at the next tick on the voter with the smallest id, one tick later on
-    /// each following voter. The voter `away` does not count.
-    fn schedule_early_campaign(&mut self, away: MemberId) {
-        let me = self.config.id;
-        let before = self.tracker.conf.all_voters().filter(|id| *id != away && *id < me).count();
-        let before = u32::try_from(before).unwrap_or(u32::MAX);
-        self.early_campaign_in = self.ticks_until_early_campaign().saturating_add(before);
+    /// Schedules a pre-vote, staggered by one tick for each voter with a smaller id, not counting
+    /// `excluded_voter`.
+    fn schedule_early_campaign(&mut self, excluded_voter: MemberId) {
+        let local_id = self.config.id;
+        let preceding_voters =
+            self.tracker.conf.all_voters().filter(|id| *id != excluded_voter && *id < local_id);
+        let stagger_ticks = u32::try_from(preceding_voters.count()).unwrap_or(u32::MAX);
+        self.early_campaign_countdown =
+            self.ticks_until_early_campaign().saturating_add(stagger_ticks);
     }
 
-    /// A member whose timeout is longer than the usual one campaigns later by the difference. A long
-    /// timeout is how operators keep a weak member from leading (etcd#7566).
+    /// Returns one tick, plus the amount by which the election timeout exceeds the default.
+    /// Operators use a long timeout to keep a weak member from becoming the leader (etcd#7566).
     fn ticks_until_early_campaign(&self) -> u32 {
-        1 + self.config.election_tick.saturating_sub(USUAL_ELECTION_TICKS)
+        1 + self.config.election_tick.saturating_sub(DEFAULT_ELECTION_TICKS)
     }
 
     /// Schedules another pre-vote, because peers may not have waited long enough yet or may not
     /// have been reached.
     fn schedule_campaign_retry(&mut self) {
         if self.role == Role::PreCandidate {
-            let voters = self.tracker.conf.all_voters().count();
-            self.early_campaign_in = u32::try_from(voters).unwrap_or(u32::MAX);
+            let voter_count = self.tracker.conf.all_voters().count();
+            self.early_campaign_countdown = u32::try_from(voter_count).unwrap_or(u32::MAX);
         }
     }
 
     fn tick_early_campaign(&mut self) {
-        if self.early_campaign_in == 0 {
+        if self.early_campaign_countdown == 0 {
             return;
         }
-        self.early_campaign_in -= 1;
-        let has_leader = self.leader != MemberId::NONE || self.role == Role::Candidate;
-        if has_leader {
-            self.early_campaign_in = 0;
-        } else if self.early_campaign_in == 0 {
+
+        self.early_campaign_countdown -= 1;
+        let should_cancel = self.leader != MemberId::NONE || self.role == Role::Candidate;
+        if should_cancel {
+            self.early_campaign_countdown = 0;
+        } else if self.early_campaign_countdown == 0 {
             // `election_elapsed` is not reset: members that still wait for the old leader ignore
             // pre-votes.
             self.start_election(CampaignType::PreElection);
@@ -166,39 +181,50 @@ impl Raft {
             if self.config.check_quorum {
                 self.check_quorum();
             }
-            // The transfer target had a whole election timeout to take over.
+            // Abort any leadership transfer: its target had a whole election timeout to take over.
             self.transferee = MemberId::NONE;
         }
+
         if self.role == Role::Leader && self.heartbeat_elapsed >= self.config.heartbeat_tick {
             self.heartbeat_elapsed = 0;
-            self.heartbeat_due = true;
+            self.is_heartbeat_due = true;
         }
     }
 
+    /// Steps down unless a quorum has responded since the previous check.
     fn check_quorum(&mut self) {
-        let active = self.tracker.progress.iter().filter(|(_, progress)| !progress.is_learner);
-        let active = active.map(|(id, progress)| (*id, progress.recent_active)).collect();
-        if self.tracker.conf.vote_result(&active) != VoteResult::Won {
+        let voter_activity = self
+            .tracker
+            .progress
+            .iter()
+            .filter(|(_, progress)| !progress.is_learner)
+            .map(|(id, progress)| (*id, progress.recent_active))
+            .collect();
+        if self.tracker.conf.vote_result(&voter_activity) != VoteResult::Won {
             self.become_follower(self.term, MemberId::NONE);
         }
-        let me = self.config.id;
-        for (_, progress) in self.tracker.progress.iter_mut().filter(|(id, _)| **id != me) {
+
+        let local_id = self.config.id;
+        for (_, progress) in self.tracker.progress.iter_mut().filter(|(id, _)| **id != local_id) {
             progress.recent_active = false;
         }
     }
 
-    /// Starts an election now, if this member may lead.
+    /// Starts an election immediately, if this member is eligible to become the leader.
     pub fn campaign(&mut self) {
         let kind =
             if self.config.pre_vote { CampaignType::PreElection } else { CampaignType::Election };
         self.start_election(kind);
     }
 
-    /// Starts an election at the leader's request. With `asks_first`, which etcd never sets, pre-votes
-    /// come first: the leader grants none, so the election begins only if it does not need the leader.
-    pub(crate) fn handle_timeout_now(&mut self, asks_first: bool) {
+    /// Starts an election at the leader's request.
+    ///
+    /// Upstream etcd never sets `needs_pre_vote`. The leader does not grant such a pre-vote, so the
+    /// election starts only if it can be won without the leader.
+    pub(crate) fn handle_timeout_now(&mut self, needs_pre_vote: bool) {
         if self.role == Role::Follower {
-            let kind = if asks_first { CampaignType::PreElection } else { CampaignType::Transfer };
+            let kind =
+                if needs_pre_vote { CampaignType::PreElection } else { CampaignType::Transfer };
             self.start_election(kind);
         }
     }
@@ -212,9 +238,9 @@ impl Raft {
     }
 
     fn is_promotable(&self) -> bool {
-        let own = self.tracker.progress.get(&self.config.id);
-        own.is_some_and(|progress| !progress.is_learner)
-            && !self.log.snapshot_pending()
+        let local_progress = self.tracker.progress.get(&self.config.id);
+        local_progress.is_some_and(|progress| !progress.is_learner)
+            && !self.log.is_snapshot_pending()
             && !self.has_lost_promises()
     }
 
@@ -223,7 +249,7 @@ impl Raft {
     /// lack committed entries that it had acknowledged, and a vote could be its second one in a
     /// term.
     ///
-    /// Let F be the last term with lost promises. The member gives no votes, so a quorum of other
+    /// Let F be the last term with lost promises. The member does not vote, so a quorum of other
     /// members elects each leader of a later term. Every entry committed in terms up to F is also
     /// held by a quorum. The two quorums share a member other than this one, so the new leader has
     /// all these entries.
@@ -237,12 +263,13 @@ impl Raft {
     }
 
     fn has_unapplied_conf_change(&self) -> bool {
-        let mut unapplied = self.log.between(self.log.applied(), self.log.committed());
-        unapplied.any(|entry| entry.kind != EntryKind::Normal)
+        let mut unapplied_entries =
+            self.log.entries_between(self.log.applied_index(), self.log.committed_index());
+        unapplied_entries.any(|entry| entry.kind != EntryKind::Normal)
     }
 
     fn request_votes(&mut self, kind: CampaignType) {
-        let (request, term) = match kind {
+        let (request_kind, term) = match kind {
             CampaignType::PreElection => {
                 self.become_pre_candidate();
                 (MessageKind::PreVote, Term(self.term.0 + 1))
@@ -256,65 +283,74 @@ impl Raft {
             CampaignType::Transfer => Bytes::from_static(CAMPAIGN_TRANSFER),
             CampaignType::PreElection | CampaignType::Election => Bytes::new(),
         };
-        let last = self.log.last_id();
-        let me = self.config.id;
-        let voters: Vec<MemberId> = self.tracker.conf.all_voters().filter(|id| *id != me).collect();
+
+        let last_id = self.log.last_id();
+        let local_id = self.config.id;
+        let voters: Vec<MemberId> =
+            self.tracker.conf.all_voters().filter(|id| *id != local_id).collect();
         for to in voters {
-            let ask = Message {
-                kind: request,
+            let request = Message {
+                kind: request_kind,
                 to,
                 term,
-                index: last.index,
-                log_term: last.term,
+                index: last_id.index,
+                log_term: last_id.term,
                 context: context.clone(),
                 ..Message::default()
             };
             match kind {
                 // A pre-vote promises nothing, so nothing has to be durable first.
-                CampaignType::PreElection => self.send(ask),
+                CampaignType::PreElection => self.send(request),
                 // A candidate that crashed before its vote is durable could win the same term
                 // twice.
-                CampaignType::Election | CampaignType::Transfer => self.send_after_persist(ask),
+                CampaignType::Election | CampaignType::Transfer => self.send_after_persist(request),
             }
         }
+
         if kind == CampaignType::PreElection {
-            self.count_vote(me, true);
+            self.count_vote(local_id, true);
         }
     }
 
     /// Counts the candidate's own vote once it is durable.
-    pub(crate) fn own_vote_is_durable(&mut self) {
-        assert!(self.role == Role::Candidate, "only a candidate waits for its vote");
-        let me = self.config.id;
-        if self.outbox.durable_vote == (self.term, me) && !self.votes.contains_key(&me) {
-            self.count_vote(me, true);
+    pub(crate) fn count_own_vote_if_durable(&mut self) {
+        assert!(self.role == Role::Candidate, "only a candidate counts its own vote");
+        let local_id = self.config.id;
+        if self.outbox.durable_vote == (self.term, local_id) && !self.votes.contains_key(&local_id)
+        {
+            self.count_vote(local_id, true);
         }
     }
 
-    /// Handles the response to a vote request.
+    /// Counts a vote or pre-vote if it belongs to the current phase of this member's campaign.
     pub(crate) fn handle_vote_response(&mut self, message: &Message) {
-        let awaited = match self.role {
+        let is_expected = match self.role {
             Role::PreCandidate => message.kind == MessageKind::PreVoteResp,
             Role::Candidate => message.kind == MessageKind::VoteResp,
             Role::Follower | Role::Leader => false,
         };
-        if awaited {
+        if is_expected {
             self.count_vote(message.from, !message.reject);
         }
     }
 
-    fn count_vote(&mut self, from: MemberId, granted: bool) {
-        self.votes.entry(from).or_insert(granted);
+    fn count_vote(&mut self, from: MemberId, is_granted: bool) {
+        self.votes.entry(from).or_insert(is_granted);
+
         match (self.tracker.conf.vote_result(&self.votes), self.role) {
-            // With slow disks, the deciding vote may be on its way. Quick retries would also begin
-            // within one sync of each other, and split the votes again and again.
+            // With slow disks, the deciding vote may still arrive. Early retries would also start
+            // within one sync of each other and keep splitting the vote.
             (VoteResult::Pending | VoteResult::Lost, Role::Candidate) if self.was_vote_slow() => {}
-            (VoteResult::Pending, _) if self.cannot_win() => self.lose_election(),
+            (VoteResult::Pending, _) if self.is_split_vote() => self.lose_election(),
             (VoteResult::Pending, _) => {}
             (VoteResult::Lost, _) => self.lose_election(),
             (VoteResult::Won, Role::PreCandidate) => {
-                let granted = self.votes.iter().filter(|(_, granted)| **granted);
-                let supporters = granted.map(|(id, _)| *id).collect();
+                let supporters = self
+                    .votes
+                    .iter()
+                    .filter(|(_, is_granted)| **is_granted)
+                    .map(|(id, _)| *id)
+                    .collect();
                 self.request_votes(CampaignType::Election);
                 self.pre_vote_grants = supporters;
             }
@@ -324,8 +360,8 @@ impl Raft {
 
     /// Whether all members that granted the pre-vote have responded without electing this
     /// candidate. Two candidates have then split the votes. The remaining members did not respond
-    /// to the pre-vote and will hardly respond now.
-    fn cannot_win(&self) -> bool {
+    /// to the pre-vote and are unlikely to respond now.
+    fn is_split_vote(&self) -> bool {
         self.config.retry_elections_early
             && self.role == Role::Candidate
             && !self.pre_vote_grants.is_empty()
@@ -333,57 +369,61 @@ impl Raft {
     }
 
     fn lose_election(&mut self) {
-        let had_begun = self.role == Role::Candidate;
+        let was_candidate = self.role == Role::Candidate;
         self.become_follower(self.term, MemberId::NONE);
-        if had_begun && self.config.retry_elections_early && self.config.pre_vote {
+        if was_candidate && self.config.retry_elections_early && self.config.pre_vote {
             self.schedule_early_campaign(MemberId::NONE);
         }
     }
 
     /// Responds to a vote or pre-vote request.
-    pub(crate) fn handle_vote_request(&mut self, ask: &Message) {
-        let is_real = ask.kind == MessageKind::Vote;
-        let may_vote = self.vote == ask.from
+    pub(crate) fn handle_vote_request(&mut self, request: &Message) {
+        let is_binding_vote = request.kind == MessageKind::Vote;
+        let may_vote = self.vote == request.from
             || (self.vote == MemberId::NONE && self.leader == MemberId::NONE)
-            || (!is_real && ask.term > self.term);
-        let theirs = EntryId { term: ask.log_term, index: ask.index };
-        let granted = may_vote && theirs >= self.log.last_id() && !self.has_lost_promises();
-        if granted && is_real {
+            || (!is_binding_vote && request.term > self.term);
+        let candidate_last_id = EntryId { term: request.log_term, index: request.index };
+        let is_granted =
+            may_vote && candidate_last_id >= self.log.last_id() && !self.has_lost_promises();
+
+        if is_granted && is_binding_vote {
             self.election_elapsed = 0;
-            self.vote = ask.from;
+            self.vote = request.from;
         }
-        if theirs < self.log.last_id() {
-            self.campaign_instead(is_real);
+        if candidate_last_id < self.log.last_id() {
+            self.preempt_outdated_candidate(is_binding_vote);
         }
+
         self.send_after_persist(Message {
-            kind: if is_real { MessageKind::VoteResp } else { MessageKind::PreVoteResp },
-            to: ask.from,
+            kind: if is_binding_vote { MessageKind::VoteResp } else { MessageKind::PreVoteResp },
+            to: request.from,
             // A granted pre-vote carries the future term of the request.
-            term: if granted { ask.term } else { self.term },
-            reject: !granted,
+            term: if is_granted { request.term } else { self.term },
+            reject: !is_granted,
             ..Message::default()
         });
     }
 
     /// Schedules a pre-vote for the next tick, after a member with a shorter log has requested one.
     /// The other member cannot win while this member's vote is needed.
-    fn campaign_instead(&mut self, is_real: bool) {
-        let waits = self.early_campaign_in == 0 && self.role == Role::Follower;
-        let is_silent =
+    fn preempt_outdated_candidate(&mut self, is_binding_vote: bool) {
+        let is_idle_follower = self.early_campaign_countdown == 0 && self.role == Role::Follower;
+        let has_active_leader =
             self.leader != MemberId::NONE && self.election_elapsed < self.config.election_tick;
+
         if self.config.retry_elections_early
             && self.config.pre_vote
-            && waits
-            && !is_silent
-            && !is_real
+            && is_idle_follower
+            && !has_active_leader
+            && !is_binding_vote
         {
             self.forget_leader();
-            self.early_campaign_in = self.ticks_until_early_campaign();
+            self.early_campaign_countdown = self.ticks_until_early_campaign();
         }
     }
 
-    /// Compares the message's term with ours, and adopts a newer one. Returns `false` if the
-    /// message needs no further handling.
+    /// Compares the message's term with the local term, and adopts it if it is newer. Returns
+    /// `false` if the message needs no further handling.
     pub(crate) fn reconcile_term(&mut self, message: &Message) -> bool {
         if message.term == self.term {
             return true;
@@ -392,15 +432,17 @@ impl Raft {
             self.handle_stale_message(message);
             return false;
         }
+
         if matches!(message.kind, MessageKind::Vote | MessageKind::PreVote) {
-            let asked_by_leader = message.context == CAMPAIGN_TRANSFER;
+            let is_leadership_transfer = message.context == CAMPAIGN_TRANSFER;
             let has_active_leader = self.config.check_quorum
                 && self.leader != MemberId::NONE
                 && self.election_elapsed < self.config.election_tick;
-            if has_active_leader && !asked_by_leader {
+            if has_active_leader && !is_leadership_transfer {
                 return false;
             }
         }
+
         match message.kind {
             // Neither a pre-vote request nor a granted pre-vote changes the term.
             MessageKind::PreVote => {}
@@ -415,7 +457,7 @@ impl Raft {
 
     fn handle_stale_message(&mut self, message: &Message) {
         match message.kind {
-            // Any response tells an old leader the newer term. Without the response, a member that
+            // Respond so that the stale leader learns the newer term. Otherwise a member that
             // returned with a higher term could never rejoin, because CheckQuorum makes the others
             // ignore its campaigns.
             MessageKind::App | MessageKind::Heartbeat
@@ -427,8 +469,8 @@ impl Raft {
                     ..Message::default()
                 });
             }
-            // A candidate without pre-vote, in an old term, may block progress. The rejection tells
-            // it the newer term.
+            // A candidate that is stuck in an old term may block progress. It learns the newer term
+            // from the rejection.
             MessageKind::PreVote => self.send_after_persist(Message {
                 kind: MessageKind::PreVoteResp,
                 to: message.from,
@@ -453,7 +495,7 @@ impl Raft {
 
     fn become_pre_candidate(&mut self) {
         assert!(self.role != Role::Leader, "a leader does not campaign");
-        // Neither term nor vote change.
+        // A pre-vote changes neither the term nor the vote.
         self.votes.clear();
         self.leader = MemberId::NONE;
         self.role = Role::PreCandidate;
@@ -467,45 +509,53 @@ impl Raft {
     }
 
     fn become_leader(&mut self) {
-        assert!(self.role == Role::Candidate, "only a candidate wins");
+        assert!(self.role == Role::Candidate, "only a candidate can become the leader");
         self.reset(self.term);
         self.leader = self.config.id;
         self.role = Role::Leader;
-        let own = self.tracker.progress.get_mut(&self.config.id).expect("a candidate is a member");
-        own.become_replicate();
-        own.recent_active = true;
+
+        let local_progress =
+            self.tracker.progress.get_mut(&self.config.id).expect("a candidate is a member");
+        local_progress.become_replicate();
+        local_progress.recent_active = true;
+
         // The uncommitted entries may contain a configuration change, so a new one waits until all
         // are applied.
-        self.pending_conf = self.log.last();
+        self.pending_conf_index = self.log.last_index();
         self.append_first_entry();
     }
 
+    /// Moves to `term` and clears all state that belongs to the previous role.
     fn reset(&mut self, term: Term) {
         if self.term != term {
-            assert!(term > self.term, "terms never fall");
+            assert!(term > self.term, "the term must not decrease");
             self.term = term;
             self.vote = MemberId::NONE;
         }
+
         self.leader = MemberId::NONE;
         self.election_elapsed = 0;
-        (self.vote_ticks, self.slow_vote_wait) = (0, 0);
+        self.vote_sync_ticks = 0;
+        self.slow_vote_delay_ticks = 0;
         self.heartbeat_elapsed = 0;
         self.election_timeout = self.config.draw_election_timeout(&mut self.rng);
-        self.early_campaign_in = 0;
+        self.early_campaign_countdown = 0;
         self.pre_vote_grants.clear();
         self.transferee = MemberId::NONE;
         self.votes.clear();
-        self.pending_conf = Index(0);
+
+        self.pending_conf_index = Index(0);
         self.uncommitted_bytes = 0;
         self.reads = ReadRounds::default();
-        self.append_due = false;
-        self.heartbeat_due = false;
-        let next = self.log.last().next();
+        self.is_append_due = false;
+        self.is_heartbeat_due = false;
+
+        let next_index = self.log.last_index().next();
         for (id, progress) in &mut self.tracker.progress {
             let is_learner = progress.is_learner;
-            *progress = Progress::new(next, self.tracker.window.clone(), is_learner);
+            *progress = Progress::new(next_index, self.tracker.window.clone(), is_learner);
             if *id == self.config.id {
-                progress.matched = self.log.durable();
+                progress.matched = self.log.durable_index();
             }
         }
     }

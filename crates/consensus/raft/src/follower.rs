@@ -1,4 +1,4 @@
-//! Follower: handles appends, heartbeats and snapshots from the leader (raft paper, 5.3 and 7).
+//! Follower: handles appends, heartbeats and snapshots from the leader (Raft paper, 5.3 and 7).
 
 use mainstay_types::{Index, MemberId, Term};
 
@@ -9,39 +9,49 @@ use crate::{Entry, Message, MessageKind, Role, Snapshot, StepError};
 
 impl Raft {
     pub(crate) fn handle_append(&mut self, message: Message) -> Result<(), StepError> {
-        check_entries(&message)?;
+        validate_append_entries(&message)?;
         self.accept_leader(&message)?;
-        let before = EntryId { term: message.log_term, index: message.index };
-        self.check_history(before, &message.entries)?;
-        if message.index < self.log.committed() {
+        let prev_id = EntryId { term: message.log_term, index: message.index };
+        self.check_for_divergence(prev_id, &message.entries)?;
+
+        if message.index < self.log.committed_index() {
             // An outdated append. Committed entries match every leader's log.
-            self.acknowledge(message.from, self.log.committed());
+            self.acknowledge_append(message.from, self.log.committed_index());
             return Ok(());
         }
-        if self.waits_for_backlog() && (!message.entries.is_empty() || !self.log.matches(before)) {
-            // Heartbeats bring the commit index meanwhile. The rejection comes when there is room,
-            // because a leader repeats its probe after every heartbeat, also after that of a read.
+        if self.is_throttled_by_backlog()
+            && (!message.entries.is_empty() || !self.log.matches(prev_id))
+        {
+            // Drop the append; heartbeats still advance the commit index. A rejection is also
+            // withheld until the backlog drains, because the leader repeats its probe after every
+            // heartbeat, including the heartbeats sent for reads.
             return Ok(());
         }
-        if !self.log.matches(before) {
+        if !self.log.matches(prev_id) {
             self.reject_append(&message);
             return Ok(());
         }
-        if let Some(at) = self.log.first_conflict(&message.entries) {
-            self.log.append(&message.entries[at..]);
+
+        if let Some(position) = self.log.first_conflict(&message.entries) {
+            self.log.append(&message.entries[position..]);
         }
-        let last_new = Index(message.index.0 + message.entries.len() as u64);
-        let fits = self.log.commit_to(message.commit.min(last_new));
-        assert!(fits, "the log reaches to what was appended");
-        self.acknowledge(message.from, last_new);
+
+        let last_new_index = Index(message.index.0 + message.entries.len() as u64);
+        let is_within_log = self.log.commit_to(message.commit.min(last_new_index));
+        assert!(is_within_log, "the log must contain the appended entries");
+        self.acknowledge_append(message.from, last_new_index);
         Ok(())
     }
 
-    /// Checks that a leader whose log contains `known` and `entries` can also have every entry that
-    /// is committed here (raft paper, 5.4.3). This fails only if voters have lost durable state.
+    /// Checks that a leader whose log contains `leader_entry` and `entries` can also have every
+    /// locally committed entry (Raft paper, 5.4.3). Fails only if voters have lost durable state.
     ///
     /// A delayed message passes, because a leader's log only grows during its term.
-    fn check_history(&self, known: EntryId, entries: &[Entry]) -> Result<(), StepError> {
+    fn check_for_divergence(
+        &self,
+        leader_entry: EntryId,
+        entries: &[Entry],
+    ) -> Result<(), StepError> {
         // A power failure can keep entries and lose the term that was written with them. A deposed
         // leader then looks current, and need not have what its successors committed.
         if self.term < self.log.last_id().term {
@@ -50,40 +60,45 @@ impl Raft {
 
         let is_conflict = |entry: &Entry| {
             self.log.contradicts_committed(EntryId { term: entry.term, index: entry.index })
-                || self.log.has_other_content(entry)
+                || self.log.has_conflicting_content(entry)
         };
-        // Term 0 means that the message names no entry.
-        let is_known_conflict = known.term > Term(0) && self.log.contradicts_committed(known);
-        if is_known_conflict || entries.iter().any(is_conflict) {
-            return Err(StepError::Diverged { commit: self.log.committed() });
+        // Term 0 means that the message does not refer to an entry.
+        let has_conflicting_id =
+            leader_entry.term > Term(0) && self.log.contradicts_committed(leader_entry);
+        if has_conflicting_id || entries.iter().any(is_conflict) {
+            return Err(StepError::Diverged { commit: self.log.committed_index() });
         }
         Ok(())
     }
 
-    /// Whether the backlog is full, and the disk or the state machine works on it. A backlog that
-    /// only waits for its commit must not keep out the first entry of a new leader, which commits it.
-    fn waits_for_backlog(&self) -> bool {
+    /// Whether the backlog is full and the disk or the state machine is still draining it.
+    ///
+    /// A backlog that is merely uncommitted must not block appends, because it takes the first
+    /// entry of a new leader to commit it.
+    fn is_throttled_by_backlog(&self) -> bool {
         let log = &self.log;
-        self.is_backlog_full() && (log.applied() < log.committed() || log.durable() < log.last())
+        self.is_backlog_full()
+            && (log.applied_index() < log.committed_index()
+                || log.durable_index() < log.last_index())
     }
 
-    /// Rejects an append, with the highest position where the logs may match. The leader then skips
-    /// a whole term per probe.
+    /// Rejects an append and hints at the highest index where the logs may match. This lets the
+    /// leader skip a whole term per probe.
     fn reject_append(&mut self, message: &Message) {
-        let hint = message.index.min(self.log.last());
-        let common = self.log.find_conflict_by_term(hint, message.log_term);
+        let max_index = message.index.min(self.log.last_index());
+        let hint = self.log.find_conflict_by_term(max_index, message.log_term);
         self.send_after_persist(Message {
             kind: MessageKind::AppResp,
             to: message.from,
             index: message.index,
             reject: true,
-            reject_hint: common.index,
-            log_term: common.term,
+            reject_hint: hint.index,
+            log_term: hint.term,
             ..Message::default()
         });
     }
 
-    fn acknowledge(&mut self, to: MemberId, index: Index) {
+    fn acknowledge_append(&mut self, to: MemberId, index: Index) {
         self.send_after_persist(Message {
             kind: MessageKind::AppResp,
             to,
@@ -94,16 +109,18 @@ impl Raft {
 
     pub(crate) fn handle_heartbeat(&mut self, message: Message) -> Result<(), StepError> {
         self.accept_leader(&message)?;
+
         // Upstream etcd leaves `reject`, `log_term` and `index` unset in heartbeats.
         if message.reject {
-            return Err(StepError::Diverged { commit: self.log.committed() });
+            return Err(StepError::Diverged { commit: self.log.committed_index() });
         }
-        self.check_history(EntryId { term: message.log_term, index: message.index }, &[])?;
+        self.check_for_divergence(EntryId { term: message.log_term, index: message.index }, &[])?;
 
         if !self.log.commit_to(message.commit) {
-            let last = self.log.last();
-            return Err(StepError::CommitBeyondLog { commit: message.commit, last });
+            let last_index = self.log.last_index();
+            return Err(StepError::CommitBeyondLog { commit: message.commit, last: last_index });
         }
+
         self.send(Message {
             kind: MessageKind::HeartbeatResp,
             to: message.from,
@@ -116,38 +133,44 @@ impl Raft {
     pub(crate) fn handle_snapshot(&mut self, message: Message) -> Result<(), StepError> {
         let from = message.from;
         self.accept_leader(&message)?;
-        let malformed = |what| StepError::Malformed(MessageKind::Snap, what);
-        let snapshot = *message.snapshot.ok_or_else(|| malformed("no snapshot"))?;
+
+        let malformed_error = |reason| StepError::Malformed(MessageKind::Snap, reason);
+        let snapshot = *message.snapshot.ok_or_else(|| malformed_error("no snapshot"))?;
         if snapshot.term > self.term {
-            return Err(malformed("a term beyond the leader's"));
+            return Err(malformed_error("a term beyond the leader's"));
         }
-        self.check_history(EntryId { term: snapshot.term, index: snapshot.index }, &[])?;
-        let restored = self.restore(snapshot).map_err(malformed)?;
-        let reached = if restored { self.log.last() } else { self.log.committed() };
-        self.acknowledge(from, reached);
+        self.check_for_divergence(EntryId { term: snapshot.term, index: snapshot.index }, &[])?;
+
+        let was_restored = self.restore_snapshot(snapshot).map_err(malformed_error)?;
+        let acked_index =
+            if was_restored { self.log.last_index() } else { self.log.committed_index() };
+        self.acknowledge_append(from, acked_index);
         Ok(())
     }
 
     /// Restores a snapshot. Returns `false` if the log already contains the snapshot's last entry,
     /// or if this member is not in the snapshot's configuration.
-    fn restore(&mut self, snapshot: Snapshot) -> Result<bool, &'static str> {
-        if snapshot.index <= self.log.committed() {
+    fn restore_snapshot(&mut self, snapshot: Snapshot) -> Result<bool, &'static str> {
+        if snapshot.index <= self.log.committed_index() {
             return Ok(false);
         }
+
         let conf = &snapshot.conf_state;
-        let mut all = conf.voters.iter().chain(&conf.learners).chain(&conf.voters_outgoing);
-        if !all.any(|id| *id == self.config.id) {
+        let mut member_ids = conf.voters.iter().chain(&conf.learners).chain(&conf.voters_outgoing);
+        if !member_ids.any(|id| *id == self.config.id) {
             return Ok(false);
         }
+
         if self.log.matches(EntryId { term: snapshot.term, index: snapshot.index }) {
-            let fits = self.log.commit_to(snapshot.index);
-            assert!(fits, "the log has the entry");
+            let is_within_log = self.log.commit_to(snapshot.index);
+            assert!(is_within_log, "the log must contain the snapshot's last entry");
             return Ok(false);
         }
+
         let window = self.tracker.window.clone();
-        let members = ProgressTracker::restore(window, conf, snapshot.index)?;
+        let tracker = ProgressTracker::restore(window, conf, snapshot.index)?;
         self.log.restore(snapshot);
-        self.tracker = members;
+        self.tracker = tracker;
         Ok(true)
     }
 
@@ -155,16 +178,14 @@ impl Raft {
     fn accept_leader(&mut self, message: &Message) -> Result<(), StepError> {
         match self.role {
             Role::Leader => {
-                let me = self.config.id;
-                return Err(StepError::TwoLeaders(message.from, self.term, me));
+                return Err(StepError::TwoLeaders(message.from, self.term, self.config.id));
             }
             Role::PreCandidate | Role::Candidate => {
                 self.become_follower(self.term, message.from);
             }
             Role::Follower => {
                 if self.leader != MemberId::NONE && self.leader != message.from {
-                    let known = self.leader;
-                    return Err(StepError::TwoLeaders(message.from, self.term, known));
+                    return Err(StepError::TwoLeaders(message.from, self.term, self.leader));
                 }
                 self.election_elapsed = 0;
                 self.leader = message.from;
@@ -175,62 +196,66 @@ impl Raft {
 
     /// Queues proposals for the leader, which must be known.
     pub(crate) fn queue_for_leader(&mut self, entries: Vec<Entry>) {
-        self.forwarding.extend(entries);
-        self.forwarding_to = self.leader;
+        self.proposals_to_forward.extend(entries);
+        self.forwarding_target = self.leader;
     }
 
     /// Sends the queued proposals to the leader, in as few messages as the size limit allows.
     pub(crate) fn forward_proposals(&mut self) {
-        if self.forwarding.is_empty() {
+        if self.proposals_to_forward.is_empty() {
             return;
         }
-        let entries = std::mem::take(&mut self.forwarding);
+
+        let entries = std::mem::take(&mut self.proposals_to_forward);
         if self.role == Role::Leader {
-            // A refused proposal is dropped, as any forwarded proposal may be.
+            // Forwarding is best effort, so a rejected proposal is dropped.
             let _ = self.append_proposals(entries);
             return;
         }
+
         let mut batch = Vec::new();
-        let mut bytes = 0;
+        let mut batch_bytes = 0;
         for entry in entries {
-            let size = entry.encoded_len();
-            if !batch.is_empty() && bytes + size > self.config.max_size_per_message {
-                self.forward(std::mem::take(&mut batch));
-                bytes = 0;
+            let entry_bytes = entry.encoded_len();
+            if !batch.is_empty() && batch_bytes + entry_bytes > self.config.max_size_per_message {
+                self.forward_batch(std::mem::take(&mut batch));
+                batch_bytes = 0;
             }
-            bytes += size;
+            batch_bytes += entry_bytes;
             batch.push(entry);
         }
-        self.forward(batch);
+        self.forward_batch(batch);
     }
 
-    fn forward(&mut self, entries: Vec<Entry>) {
-        // If the leader was lost in this turn, it gets the proposals all the same. Here they would
-        // wait for the next one without a time limit.
-        let to = self.leader().unwrap_or(self.forwarding_to);
-        self.send(Message { kind: MessageKind::Prop, to, entries, ..Message::default() });
+    fn forward_batch(&mut self, entries: Vec<Entry>) {
+        // If the leader was lost after the proposals were queued, send them to it anyway.
+        // Holding them for the next leader could delay them indefinitely.
+        let leader = self.leader().unwrap_or(self.forwarding_target);
+        self.send(Message { kind: MessageKind::Prop, to: leader, entries, ..Message::default() });
     }
 }
 
-/// Checks that the entries of an append have consecutive indexes, and terms that neither fall nor
-/// exceed the leader's.
-fn check_entries(message: &Message) -> Result<(), StepError> {
-    let malformed = |what| Err(StepError::Malformed(MessageKind::App, what));
-    let mut before = EntryId { term: message.log_term, index: message.index };
-    if before.index.0.checked_add(message.entries.len() as u64 + 1).is_none() {
-        return malformed("an index out of range");
+/// Checks that the entries of an append have consecutive indexes, and that their terms neither
+/// decrease nor exceed the leader's term.
+fn validate_append_entries(message: &Message) -> Result<(), StepError> {
+    let malformed_error = |reason| Err(StepError::Malformed(MessageKind::App, reason));
+    let mut prev_id = EntryId { term: message.log_term, index: message.index };
+    if prev_id.index.0.checked_add(message.entries.len() as u64 + 1).is_none() {
+        return malformed_error("an index out of range");
     }
+
     for entry in &message.entries {
-        if entry.index != before.index.next() {
-            return malformed("a gap between entries");
+        if entry.index != prev_id.index.next() {
+            return malformed_error("a gap between entries");
         }
-        if entry.term < before.term {
-            return malformed("a decreasing term");
+        if entry.term < prev_id.term {
+            return malformed_error("a decreasing term");
         }
-        before = EntryId { term: entry.term, index: entry.index };
+        prev_id = EntryId { term: entry.term, index: entry.index };
     }
-    if before.term > message.term {
-        return malformed("a term beyond the leader's");
+
+    if prev_id.term > message.term {
+        return malformed_error("a term beyond the leader's");
     }
     Ok(())
 }

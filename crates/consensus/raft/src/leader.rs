@@ -1,4 +1,4 @@
-//! Leader: appends, replicates and commits entries, and transfers leadership (raft paper, 5.3 and
+//! Leader: appends, replicates and commits entries, and transfers leadership (Raft paper, 5.3 and
 //! 5.4.2).
 
 use bytes::Bytes;
@@ -13,10 +13,10 @@ use crate::{
 
 impl Raft {
     /// Appends an empty entry in the new term. Committing it also commits the entries of earlier
-    /// terms (raft paper, 8).
+    /// terms (Raft paper, 8).
     pub(crate) fn append_first_entry(&mut self) {
-        self.append(vec![Entry::default()]);
-        self.term_start = self.log.last();
+        self.append_entries(vec![Entry::default()]);
+        self.term_start = self.log.last_index();
     }
 
     /// Adds the first entry of this leader's term to its heartbeats, in fields that upstream etcd
@@ -31,16 +31,16 @@ impl Raft {
         }
     }
 
-    fn append(&mut self, entries: Vec<Entry>) {
+    fn append_entries(&mut self, entries: Vec<Entry>) {
         let term = self.term;
         for entry in entries {
-            let index = self.log.last().next();
+            let index = self.log.last_index().next();
             self.log.push(Entry { term, index, ..entry });
         }
-        self.append_due = true;
+        self.is_append_due = true;
     }
 
-    /// Appends local or forwarded proposals: all or none.
+    /// Appends local or forwarded proposals. If the batch is rejected, nothing is appended.
     pub(crate) fn append_proposals(&mut self, mut entries: Vec<Entry>) -> Result<(), StepError> {
         assert!(self.role == Role::Leader, "only a leader appends");
         if !self.tracker.progress.contains_key(&self.config.id) {
@@ -49,40 +49,51 @@ impl Raft {
         if self.transferee != MemberId::NONE {
             return Err(ProposeError::Transferring.into());
         }
-        let bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
+
+        let payload_bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
         let limit = self.config.max_uncommitted_bytes;
         // A batch of any size is accepted while nothing is uncommitted. Empty entries are always
         // accepted.
-        if self.uncommitted_bytes > 0 && bytes > 0 && self.uncommitted_bytes + bytes > limit {
+        if self.uncommitted_bytes > 0
+            && payload_bytes > 0
+            && self.uncommitted_bytes + payload_bytes > limit
+        {
             return Err(ProposeError::TooMuchUncommitted.into());
         }
-        let mut pending_conf = self.pending_conf;
-        for (at, entry) in entries.iter_mut().enumerate() {
+
+        let mut pending_conf_index = self.pending_conf_index;
+        for (offset, entry) in entries.iter_mut().enumerate() {
             let change = ConfChangeV2::of_entry(entry)
                 .map_err(|_| StepError::Malformed(MessageKind::Prop, "no configuration change"))?;
             let Some(change) = change else { continue };
-            if self.may_append_change(&change, pending_conf) {
-                pending_conf = Index(self.log.last().0 + at as u64 + 1);
+            if self.may_append_change(&change, pending_conf_index) {
+                pending_conf_index = Index(self.log.last_index().0 + offset as u64 + 1);
             } else {
+                // A change that is not allowed right now is replaced by an empty entry.
                 *entry = Entry::default();
             }
         }
-        self.pending_conf = pending_conf;
-        self.uncommitted_bytes += bytes;
-        self.append(entries);
+
+        self.pending_conf_index = pending_conf_index;
+        self.uncommitted_bytes += payload_bytes;
+        self.append_entries(entries);
         Ok(())
     }
 
-    fn may_append_change(&self, change: &ConfChangeV2, pending: Index) -> bool {
-        let wants_to_leave = change.changes.is_empty();
-        pending <= self.log.applied() && self.tracker.conf.is_joint() == wants_to_leave
+    /// Whether `change` may be appended: the previous change must be applied, and a joint
+    /// configuration must be left before any other change is made.
+    fn may_append_change(&self, change: &ConfChangeV2, pending_conf_index: Index) -> bool {
+        let is_leaving_joint = change.changes.is_empty();
+        pending_conf_index <= self.log.applied_index()
+            && self.tracker.conf.is_joint() == is_leaving_joint
     }
 
     /// Subtracts committed entries from the uncommitted bytes.
-    pub(crate) fn reduce_uncommitted(&mut self, committed: &[Entry]) {
+    pub(crate) fn reduce_uncommitted(&mut self, committed_entries: &[Entry]) {
         if self.uncommitted_bytes > 0 {
-            let bytes: u64 = committed.iter().map(|entry| entry.data.len() as u64).sum();
-            self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(bytes);
+            let payload_bytes: u64 =
+                committed_entries.iter().map(|entry| entry.data.len() as u64).sum();
+            self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(payload_bytes);
         }
     }
 
@@ -91,10 +102,11 @@ impl Raft {
         if message.entries.is_empty() {
             return Err(StepError::Malformed(MessageKind::Prop, "no entries"));
         }
+
         match self.role {
             Role::Leader => self.append_proposals(message.entries),
-            // Two followers that take each other for the leader must not forward a proposal back
-            // and forth.
+            // Two followers that each consider the other to be the leader must not forward a
+            // proposal back and forth.
             Role::Follower if self.leader != MemberId::NONE && self.leader != message.from => {
                 self.queue_for_leader(message.entries);
                 Ok(())
@@ -108,115 +120,133 @@ impl Raft {
     /// Sends missing entries to every follower, as far as its window allows.
     pub(crate) fn broadcast_append(&mut self) {
         for to in self.followers() {
-            self.catch_up(to);
+            self.catch_up_follower(to);
         }
     }
 
     pub(crate) fn followers(&self) -> Vec<MemberId> {
-        let me = self.config.id;
-        self.tracker.progress.keys().copied().filter(|id| *id != me).collect()
+        let local_id = self.config.id;
+        self.tracker.progress.keys().copied().filter(|id| *id != local_id).collect()
     }
 
-    /// Sends missing entries to `to` until its window is full, or the commit index alone.
-    fn catch_up(&mut self, to: MemberId) {
+    /// Sends missing entries to `to` until its window is full. If none are missing, sends just the
+    /// commit index, provided that it has advanced.
+    fn catch_up_follower(&mut self, to: MemberId) {
         let commit = self.log.effective_commit();
-        let send_commit =
+        let has_new_commit =
             self.tracker.progress.get(&to).is_some_and(|progress| progress.can_bump_commit(commit));
-        let mut sent = self.send_append(to, send_commit);
-        while sent {
-            sent = self.send_append(to, false);
+        let mut was_sent = self.send_append(to, has_new_commit);
+        while was_sent {
+            was_sent = self.send_append(to, false);
         }
     }
 
     /// Sends one append. Returns whether one was sent.
-    pub(crate) fn send_append(&mut self, to: MemberId, even_if_empty: bool) -> bool {
+    pub(crate) fn send_append(&mut self, to: MemberId, send_if_empty: bool) -> bool {
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return false };
         if progress.is_paused() {
             return false;
         }
-        let prev = Index(progress.next.0 - 1);
+
+        let prev_index = Index(progress.next.0 - 1);
         // With a full window, an empty append can still carry the commit index.
-        let may_carry = progress.state != ProgressState::Replicate || !progress.inflights.is_full();
-        let entries = if may_carry {
+        let can_send_entries =
+            progress.state != ProgressState::Replicate || !progress.inflights.is_full();
+        let entries = if can_send_entries {
             self.log.slice(progress.next, self.config.max_size_per_message)
         } else {
             Some(Vec::new())
         };
-        let (Some(prev_term), Some(entries)) = (self.log.term(prev), entries) else {
-            self.send_without_memory(to, even_if_empty);
+        let (Some(prev_term), Some(entries)) = (self.log.term(prev_index), entries) else {
+            self.replicate_from_storage(to, send_if_empty);
             return false;
         };
-        if entries.is_empty() && !even_if_empty {
+        if entries.is_empty() && !send_if_empty {
             return false;
         }
-        self.send_entries(to, EntryId { term: prev_term, index: prev }, entries);
+
+        self.send_entries(to, EntryId { term: prev_term, index: prev_index }, entries);
         true
     }
 
-    fn send_entries(&mut self, to: MemberId, prev: EntryId, entries: Vec<Entry>) {
+    fn send_entries(&mut self, to: MemberId, prev_id: EntryId, entries: Vec<Entry>) {
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
         let commit = self.log.effective_commit();
-        let bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
-        progress.sent_entries(entries.len(), bytes);
-        progress.sent_commit(commit);
+        let payload_bytes = entries.iter().map(|entry| entry.data.len() as u64).sum();
+        progress.record_sent_entries(entries.len(), payload_bytes);
+        progress.record_sent_commit(commit);
+
         self.send(Message {
             kind: MessageKind::App,
             to,
-            index: prev.index,
-            log_term: prev.term,
+            index: prev_id.index,
+            log_term: prev_id.term,
             entries,
             commit,
             ..Message::default()
         });
     }
 
-    /// Serves a follower whose next entry has left the memory: from storage, or by a snapshot.
-    fn send_without_memory(&mut self, to: MemberId, even_if_empty: bool) {
+    /// Requests a storage read or a snapshot for a follower whose next entry is not in memory.
+    fn replicate_from_storage(&mut self, to: MemberId, send_if_empty: bool) {
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
-        let prev = Index(progress.next.0 - 1);
-        if prev < self.log.compacted().max(Index(1)) {
-            return self.request_snapshot(to);
+        let prev_index = Index(progress.next.0 - 1);
+        if prev_index < self.log.compacted_index().max(Index(1)) {
+            self.request_snapshot(to);
+            return;
         }
-        let known = progress.last_read.filter(|id| id.index == prev);
-        match known {
+
+        let cached_prev_id = progress.last_read_entry.filter(|id| id.index == prev_index);
+        match cached_prev_id {
             // A probe is repeated at each heartbeat, so it carries no entries.
-            Some(prev) if !progress.takes_entries() => {
-                if even_if_empty {
-                    self.send_entries(to, prev, Vec::new());
+            Some(prev_id) if !progress.can_accept_entries() => {
+                if send_if_empty {
+                    self.send_entries(to, prev_id, Vec::new());
                 }
             }
-            _ if progress.awaits_read => {}
+            _ if progress.is_read_pending => {}
             _ => {
-                progress.awaits_read = true;
-                // Without the term of the entry before, that entry is read too.
-                let from = if known.is_some() { progress.next } else { prev };
-                self.outbox.reads_wanted.push(LogRead { to, from, last: self.log.base() });
+                progress.is_read_pending = true;
+                // If the term of the preceding entry is unknown, read that entry too.
+                let first_index = if cached_prev_id.is_some() { progress.next } else { prev_index };
+                self.outbox.log_read_requests.push(LogRead {
+                    to,
+                    from: first_index,
+                    last: self.log.base(),
+                });
             }
         }
     }
 
     /// Sends the entries that storage has returned for `read` ([`crate::Output::reads_wanted`]).
-    /// Without any, the follower gets a snapshot.
+    /// If `entries` is empty, the follower gets a snapshot instead.
     pub fn send_read_entries(&mut self, read: LogRead, mut entries: Vec<Entry>) {
-        let leads = self.role == Role::Leader;
-        let Some(progress) = self.tracker.progress.get_mut(&read.to).filter(|_| leads) else {
+        if self.role != Role::Leader {
             return;
-        };
-        progress.awaits_read = false;
-        let prev = Index(progress.next.0 - 1);
+        }
+        let Some(progress) = self.tracker.progress.get_mut(&read.to) else { return };
+
+        progress.is_read_pending = false;
+        let prev_index = Index(progress.next.0 - 1);
         if entries.is_empty() {
-            self.log.compact(read.from.next().min(read.last.0));
-        } else if let Some(entry) = entries.iter().find(|entry| entry.index == prev) {
-            progress.last_read = Some(EntryId { term: entry.term, index: prev });
+            // Storage no longer has these entries, so treat them as compacted.
+            let (last_index, _) = read.last;
+            self.log.compact(read.from.next().min(last_index));
+        } else if let Some(entry) = entries.iter().find(|entry| entry.index == prev_index) {
+            progress.last_read_entry = Some(EntryId { term: entry.term, index: prev_index });
         }
-        entries.retain(|entry| entry.index > prev);
-        if let Some(before) = progress.last_read.filter(|id| id.index == prev)
-            && let Some(last) = entries.last().filter(|_| entries[0].index == progress.next)
-            && progress.takes_entries()
+
+        entries.retain(|entry| entry.index > prev_index);
+        if let Some(prev_id) = progress.last_read_entry.filter(|id| id.index == prev_index)
+            && let Some(last_entry) = entries.last()
+            && entries[0].index == progress.next
+            && progress.can_accept_entries()
         {
-            progress.last_read = Some(EntryId { term: last.term, index: last.index });
-            self.send_entries(read.to, before, entries);
+            progress.last_read_entry =
+                Some(EntryId { term: last_entry.term, index: last_entry.index });
+            self.send_entries(read.to, prev_id, entries);
         }
+
         let is_probe = self.tracker.progress[&read.to].state == ProgressState::Probe;
         self.send_append(read.to, is_probe);
     }
@@ -226,39 +256,46 @@ impl Raft {
         // An unreachable follower could not receive a snapshot.
         if progress.recent_active {
             progress.become_snapshot();
-            self.outbox.snapshots_wanted.push(to);
+            self.outbox.snapshot_requests.push(to);
         }
     }
 
-    /// Sends the snapshot that `to` needs ([`crate::Output::snapshots_wanted`]). The snapshot must
-    /// contain only entries that this core has handed out as committed. The caller reports the
-    /// outcome with [`Raft::report_snapshot`].
+    /// Sends the snapshot that `to` needs ([`crate::Output::snapshots_wanted`]). The caller reports
+    /// the outcome with [`Raft::report_snapshot`].
     ///
-    /// Returns `false` if `to` no longer needs the snapshot, or if the log no longer continues it.
-    /// In the second case raft requests a newer one.
+    /// Returns `false` if `to` no longer needs the snapshot, or if the log has been compacted past
+    /// it. In the second case Raft requests a newer one.
+    ///
+    /// # Panics
+    /// Panics if the snapshot covers entries that no output has handed out as committed.
     pub fn send_snapshot(&mut self, to: MemberId, snapshot: Snapshot) -> bool {
-        assert!(snapshot.index <= self.log.handed_out(), "a snapshot holds applied entries");
+        assert!(
+            snapshot.index <= self.log.handed_out_index(),
+            "a snapshot must cover only applied entries"
+        );
         if self.role != Role::Leader {
             return false;
         }
-        let continues = snapshot.index >= self.log.compacted();
+
+        let is_recent_enough = snapshot.index >= self.log.compacted_index();
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return false };
         if progress.state != ProgressState::Snapshot || progress.pending_snapshot != Index(0) {
             return false;
         }
-        if !continues {
+        if !is_recent_enough {
             progress.become_probe();
             return false;
         }
-        progress.sent_snapshot(snapshot.index);
+
+        progress.record_sent_snapshot(snapshot.index);
         let snapshot = Some(Box::new(snapshot));
         self.send(Message { kind: MessageKind::Snap, to, snapshot, ..Message::default() });
         true
     }
 
-    /// Reports the outcome of a snapshot: `ok` if it arrived at `to`, else it could not be made or
-    /// delivered.
-    pub fn report_snapshot(&mut self, to: MemberId, ok: bool) {
+    /// Reports the outcome of a snapshot transfer to `to`. `was_delivered` is `false` if the
+    /// snapshot could not be created or sent.
+    pub fn report_snapshot(&mut self, to: MemberId, was_delivered: bool) {
         if self.role != Role::Leader {
             return;
         }
@@ -266,7 +303,8 @@ impl Raft {
         if progress.state != ProgressState::Snapshot {
             return;
         }
-        if !ok {
+
+        if !was_delivered {
             progress.pending_snapshot = Index(0);
         }
         progress.become_probe();
@@ -280,6 +318,7 @@ impl Raft {
         if self.role != Role::Leader {
             return;
         }
+
         if let Some(progress) = self.tracker.progress.get_mut(&to)
             && progress.state == ProgressState::Replicate
         {
@@ -295,30 +334,39 @@ impl Raft {
     }
 
     fn send_heartbeat(&mut self, to: MemberId, context: Bytes) {
-        let committed = self.log.effective_commit();
+        let leader_commit = self.log.effective_commit();
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
-        // Behind the matched index, the follower may have other entries, so it must not commit
-        // further.
-        let commit = progress.matched.min(committed);
-        progress.sent_commit(commit);
-        let kind = MessageKind::Heartbeat;
-        let reject = progress.has_diverged;
-        self.send(Message { kind, to, commit, context, reject, ..Message::default() });
+        // After the matched index, the follower may have conflicting entries, which it must not
+        // commit.
+        let commit = progress.matched.min(leader_commit);
+        progress.record_sent_commit(commit);
+
+        // `reject` notifies a diverged follower that it must stop.
+        let has_diverged = progress.has_diverged;
+        self.send(Message {
+            kind: MessageKind::Heartbeat,
+            to,
+            commit,
+            context,
+            reject: has_diverged,
+            ..Message::default()
+        });
     }
 
     pub(crate) fn handle_append_response(&mut self, message: &Message) -> Result<(), StepError> {
         if self.role != Role::Leader {
             return Ok(());
         }
-        let last = self.log.last();
+        let last_index = self.log.last_index();
         let Some(progress) = self.tracker.progress.get_mut(&message.from) else { return Ok(()) };
-        if !message.reject && message.index > last {
+        if !message.reject && message.index > last_index {
             progress.has_diverged = true;
             return Err(StepError::FollowerDiverged(message.index));
         }
+
         progress.recent_active = true;
         if message.reject {
-            // The leader's own log also helps to skip a whole term.
+            // Skip the leader's entries whose terms are too new to match the follower's log.
             let hint = if message.log_term > Term(0) {
                 self.log.find_conflict_by_term(message.reject_hint, message.log_term).index
             } else {
@@ -332,6 +380,7 @@ impl Raft {
             }
             return Ok(());
         }
+
         let has_advanced = progress.maybe_update(message.index);
         let confirms_probe =
             progress.matched == message.index && progress.state == ProgressState::Probe;
@@ -342,51 +391,58 @@ impl Raft {
     }
 
     fn handle_acknowledgment(&mut self, from: MemberId, index: Index) {
-        let compacted = self.log.compacted();
+        let compacted_index = self.log.compacted_index();
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
         match progress.state {
             ProgressState::Probe => progress.become_replicate(),
             // The follower has caught up, by the snapshot or otherwise, and the log continues from
             // its position.
-            ProgressState::Snapshot if progress.matched >= compacted => {
+            ProgressState::Snapshot if progress.matched >= compacted_index => {
                 progress.become_probe();
                 progress.become_replicate();
             }
             ProgressState::Snapshot => {}
             ProgressState::Replicate => progress.inflights.free_to(index),
         }
+
         if !self.maybe_commit() {
-            self.catch_up(from);
+            self.catch_up_follower(from);
         }
-        let reached_end =
-            self.tracker.progress.get(&from).is_some_and(|p| p.matched == self.log.last());
-        if from == self.transferee && reached_end {
+
+        let is_caught_up = self
+            .tracker
+            .progress
+            .get(&from)
+            .is_some_and(|progress| progress.matched == self.log.last_index());
+        if from == self.transferee && is_caught_up {
             self.send_timeout_now(from);
         }
     }
 
-    /// Counts the leader's own entries once they are durable.
-    pub(crate) fn own_entries_are_durable(&mut self) {
-        let durable = self.log.durable();
-        let Some(own) = self.tracker.progress.get_mut(&self.config.id) else { return };
-        if own.maybe_update(durable) {
+    /// Counts the leader's own entries toward the quorum once they are durable.
+    pub(crate) fn acknowledge_own_durable_entries(&mut self) {
+        let durable_index = self.log.durable_index();
+        let Some(local_progress) = self.tracker.progress.get_mut(&self.config.id) else { return };
+        if local_progress.maybe_update(durable_index) {
             self.maybe_commit();
         }
     }
 
     /// Raises the commit index to the last entry that a quorum has, if the entry is of the current
-    /// term. Entries of older terms are committed only with a newer one (raft paper, 5.4.2).
+    /// term. Entries of older terms are committed only with a newer one (Raft paper, 5.4.2).
     pub(crate) fn maybe_commit(&mut self) -> bool {
         let progress = &self.tracker.progress;
-        let reached = self.tracker.conf.reached(|id| progress.get(&id).map_or(0, |p| p.matched.0));
-        let id = EntryId { term: self.term, index: Index(reached) };
-        if id.index <= self.log.committed() || !self.log.matches(id) {
+        let quorum_index =
+            self.tracker.conf.quorum_index(|id| progress.get(&id).map_or(0, |peer| peer.matched.0));
+        let id = EntryId { term: self.term, index: Index(quorum_index) };
+        if id.index <= self.log.committed_index() || !self.log.matches(id) {
             return false;
         }
-        let fits = self.log.commit_to(id.index);
-        assert!(fits, "what a quorum has is in the leader's log");
-        self.append_due = true;
-        self.release_early_reads();
+
+        let is_within_log = self.log.commit_to(id.index);
+        assert!(is_within_log, "the leader's log must contain the quorum index");
+        self.is_append_due = true;
+        self.start_deferred_reads();
         true
     }
 
@@ -394,13 +450,15 @@ impl Raft {
         if self.role != Role::Leader {
             return;
         }
-        let last = self.log.last();
+        let last_index = self.log.last_index();
         let Some(progress) = self.tracker.progress.get_mut(&message.from) else { return };
+
         progress.recent_active = true;
         progress.paused = false;
-        if progress.matched < last || progress.state == ProgressState::Probe {
+        if progress.matched < last_index || progress.state == ProgressState::Probe {
             self.send_append(message.from, true);
         }
+
         self.handle_read_ack(message.from, &message.context);
     }
 
@@ -411,9 +469,9 @@ impl Raft {
     }
 
     pub(crate) fn handle_transfer(&mut self, message: Message) {
-        let to = message.from;
+        let transferee = message.from;
         match self.role {
-            Role::Leader => self.start_transfer(to),
+            Role::Leader => self.start_transfer(transferee),
             Role::Follower if self.leader != MemberId::NONE => {
                 let request = Message {
                     kind: MessageKind::TransferLeader,
@@ -423,7 +481,7 @@ impl Raft {
                 self.send(request);
                 // The sender field names the transfer target, as in etcd.
                 if let Some(request) = self.outbox.messages.last_mut() {
-                    request.from = to;
+                    request.from = transferee;
                 }
             }
             Role::Follower | Role::PreCandidate | Role::Candidate => {}
@@ -435,14 +493,16 @@ impl Raft {
         if progress.is_learner || self.transferee == to {
             return;
         }
+
         self.transferee = MemberId::NONE;
         if to == self.config.id {
             return;
         }
+
         // The transfer target gets one election timeout from now.
         self.election_elapsed = 0;
         self.transferee = to;
-        if progress.matched == self.log.last() {
+        if progress.matched == self.log.last_index() {
             self.send_timeout_now(to);
         } else {
             self.send_append(to, true);
@@ -454,15 +514,15 @@ impl Raft {
     }
 
     /// Proposes to leave a joint configuration with `auto_leave` once it is applied.
-    pub(crate) fn leave_joint_when_due(&mut self) {
-        let due = self.role == Role::Leader
+    pub(crate) fn maybe_auto_leave_joint(&mut self) {
+        let should_leave = self.role == Role::Leader
             && self.tracker.conf.auto_leave
-            && self.log.applied() >= self.pending_conf;
-        if due {
-            let leave = Entry { kind: EntryKind::ConfChangeV2, ..Entry::default() };
-            // During a leadership transfer the proposal is refused. The next applied entry tries
-            // again.
-            let _ = self.append_proposals(vec![leave]);
+            && self.log.applied_index() >= self.pending_conf_index;
+        if should_leave {
+            let leave_entry = Entry { kind: EntryKind::ConfChangeV2, ..Entry::default() };
+            // The proposal is rejected during a leadership transfer. It is retried when the next
+            // entry is applied.
+            let _ = self.append_proposals(vec![leave_entry]);
         }
     }
 }

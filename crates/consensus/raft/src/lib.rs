@@ -1,35 +1,47 @@
-//! The raft protocol as a pure state machine with plain types.
+//! The Raft protocol as a pure state machine with plain types.
 //!
-//! [`Raft`] has no clock, threads, disk or random source. The caller reports time with
-//! [`Raft::tick`], messages of peers with [`Raft::step`] and durable writes with
-//! [`Raft::persisted`]. Random numbers come from a seed.
+//! [`Raft`] must not depend on a clock, threads, the disk, the network or a source of entropy. The
+//! caller advances time with [`Raft::tick`], delivers peer messages with [`Raft::step`] and reports
+//! durable writes with [`Raft::persisted`]. Random numbers are derived from a seed.
 //!
 //! [`Raft::take_output`] returns the work that the caller must do next. Messages that must wait
-//! until a write is durable are in a field of their own ([`Output::after_persist`]).
+//! until a write is durable are returned separately, in [`Output::after_persist`].
 //!
-//! The protocol is that of go.etcd.io/raft v3.7 as etcd configures it, so upstream members and ours
-//! can form one cluster. Three details differ, none visible to a peer:
-//! - Requests for votes leave after the candidate's own vote is durable. Otherwise a candidate that
-//!   crashes could lead the same term twice.
+//! Start reading at `raft.rs` (state and message dispatch) and `output.rs` (the contract with the
+//! caller). The protocol itself is in `election.rs`, `leader.rs` and `follower.rs`.
+//!
+//! # Compatibility
+//!
+//! The protocol matches go.etcd.io/raft v3.7 as etcd configures it, so upstream and Mainstay
+//! members can form one cluster. Three details differ, none of which is visible to a peer:
+//! - Vote requests are sent only after the candidate's own vote is durable. Otherwise a candidate
+//!   that crashes could lead the same term twice.
 //! - Appends and read rounds are sent when the output is taken. All proposals and reads between two
 //!   outputs share one message per follower.
-//! - A single voter also answers reads only after it has committed an entry of its own term.
+//! - Even a single voter serves reads only after it has committed an entry in its own term.
 //!
-//! The loop of a caller:
+//! # Example
+//!
 //! ```
-//! use mainstay_raft::{Config, ConfState, HardState, LogStart, Raft};
+//! use mainstay_raft::{ConfState, Config, HardState, LogStart, Raft};
 //! use mainstay_types::MemberId;
 //!
-//! let me = MemberId(1);
-//! let conf = ConfState { voters: vec![me], ..ConfState::default() };
-//! let mut raft =
-//!     Raft::new(Config::new(me), HardState::default(), conf, LogStart::default()).expect("fits");
+//! let id = MemberId(1);
+//! let conf = ConfState { voters: vec![id], ..ConfState::default() };
+//! let mut raft = Raft::new(Config::new(id), HardState::default(), conf, LogStart::default())
+//!     .expect("the initial state is valid");
+//!
+//! // A single voter becomes the leader as soon as its own vote is durable.
 //! raft.campaign();
-//! let output = raft.take_output(); // the vote: persist it
-//! raft.persisted(output.mark); // the single voter leads and appends its first entry
-//! raft.propose(bytes::Bytes::from_static(b"hello")).expect("it leads");
+//! let output = raft.take_output();
+//! raft.persisted(output.mark);
+//!
+//! // The proposal follows the empty entry that every new leader appends.
+//! raft.propose(bytes::Bytes::from_static(b"hello")).expect("the leader accepts proposals");
 //! let output = raft.take_output();
 //! assert_eq!(output.entries.len(), 2);
+//!
+//! // Both entries are committed once they are durable.
 //! raft.persisted(output.mark);
 //! assert_eq!(raft.take_output().committed.len(), 2);
 //! ```

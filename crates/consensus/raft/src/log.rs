@@ -1,14 +1,14 @@
-//! The raft log in memory.
+//! The in-memory part of the Raft log.
 //!
 //! ```text
 //!  compacted       base first                                     last
 //!    |<- in storage ->|<-------- in memory ------------------------>|
 //!                      applied <= handed_out <= min(committed, durable)
-//!                                       durable <= taken <= last
+//!                                   durable <= submitted <= last
 //! ```
-//! Entries up to `taken` were given to storage, entries up to `durable` are known to be stored.
-//! When the log is cut, both fall, and so do the ends of pending writes. An old write therefore
-//! never counts for an entry that replaced the written one.
+//! Entries up to `submitted` were passed to storage, and entries up to `durable` are known to be
+//! stored. Truncating the log lowers both indexes, as well as the last index of each pending write.
+//! The completion of an old write therefore never marks a replacement entry as durable.
 
 use std::collections::VecDeque;
 
@@ -18,6 +18,7 @@ use crate::{Config, Entry, EntryKind, Mark, Snapshot, StartError};
 
 /// The stored log with which a member starts.
 #[derive(Clone, Debug, Default)]
+// RENAME LogStart=InitialRaftLog
 pub struct LogStart {
     /// The last index that the newest snapshot covers; 0 if there is none.
     pub snapshot_index: Index,
@@ -30,42 +31,46 @@ pub struct LogStart {
 /// The index and term of an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EntryId {
-    /// The first field, so that the derived order tells which log is more up to date (raft paper,
-    /// 5.4.1).
+    /// Declared first, so that the derived ordering ranks logs by how up to date they are (Raft
+    /// paper, 5.4.1).
     pub(crate) term: Term,
     pub(crate) index: Index,
 }
 
 /// A write that storage has not confirmed.
 #[derive(Debug)]
-struct Write {
-    mark: Mark,
+struct PendingWrite {
+    write_id: Mark,
     /// The last entry that is durable after this write.
-    last: Index,
+    last_index: Index,
     /// The commit index in the hard state of this write.
     commit: Index,
     has_snapshot: bool,
 }
 
+/// The entries in memory, and the indexes that track their progress. See the module diagram.
 #[derive(Debug)]
 pub(crate) struct Log {
-    /// Followers get no entry up to here, but a snapshot.
+    /// Followers that need an entry up to this index get a snapshot instead.
     compacted: Index,
+    /// The entry that precedes `entries`.
     base: EntryId,
     entries: VecDeque<Entry>,
-    /// Memory of all entries, and of the applied ones.
-    bytes: u64,
+    /// Memory used by all of `entries`.
+    total_bytes: u64,
+    /// Memory used by the applied entries.
     applied_bytes: u64,
     committed: Index,
     applied: Index,
+    /// The last committed index that was returned to the caller to be applied.
     handed_out: Index,
-    taken: Index,
+    submitted: Index,
     durable: Index,
-    writes: VecDeque<Write>,
+    pending_writes: VecDeque<PendingWrite>,
     /// A snapshot that replaced the log and has not been given to storage yet.
     snapshot: Option<Snapshot>,
     /// Whether a snapshot replaced the log and is not known to be durable.
-    snapshot_pending: bool,
+    is_snapshot_pending: bool,
     /// See [`Config::sync_change_commits`].
     syncs_change_commits: bool,
     /// Committed configuration changes that no durable commit index covers yet, in order.
@@ -76,72 +81,83 @@ fn memory_bytes<'a>(entries: impl Iterator<Item = &'a Entry>) -> u64 {
     entries.map(Entry::memory_bytes).sum()
 }
 
-/// Returns the last but one configuration change in `entries`, which is committed. A leader appends
-/// a change only after it has applied the one before. The changes of term 1 found a cluster, and
-/// are appended together.
-fn last_but_one_change(entries: &[Entry]) -> Option<Index> {
+/// Returns the index of the second-to-last configuration change in `entries`.
+///
+/// That change must be committed, because a leader appends a change only after it has applied the
+/// previous one. Term 1 is ignored: its changes bootstrap the cluster and are appended together.
+fn second_to_last_conf_change(entries: &[Entry]) -> Option<Index> {
     let is_change = |entry: &&Entry| entry.kind != EntryKind::Normal && entry.term > Term(1);
     entries.iter().rev().filter(is_change).nth(1).map(|entry| entry.index)
 }
 
 impl Log {
-    /// Creates the log from storage. `commit` is the stored commit index.
-    pub(crate) fn new(start: LogStart, config: &Config, commit: Index) -> Result<Log, StartError> {
-        let applied = config.applied;
-        let base = EntryId { index: start.snapshot_index, term: start.snapshot_term };
-        let mut before = base;
-        for entry in &start.entries {
+    /// Creates the log from stored entries, and checks that they are consistent.
+    pub(crate) fn new(
+        initial_log: LogStart,
+        config: &Config,
+        stored_commit: Index,
+    ) -> Result<Log, StartError> {
+        let applied_index = config.applied;
+        let base = EntryId { index: initial_log.snapshot_index, term: initial_log.snapshot_term };
+
+        let mut prev_id = base;
+        for entry in &initial_log.entries {
             let id = EntryId { term: entry.term, index: entry.index };
-            if id.index != before.index.next() || id.term < before.term {
-                return Err(StartError::Gap { after: before.index, found: id.index });
+            if id.index != prev_id.index.next() || id.term < prev_id.term {
+                return Err(StartError::Gap { after: prev_id.index, found: id.index });
             }
-            before = id;
+            prev_id = id;
         }
-        let last = before.index;
+        let last_index = prev_id.index;
+
         // The stored commit index may lag behind the applied index, but applied entries are
         // committed.
-        let committed = commit.max(applied).max(base.index);
-        // A power cut may keep entries without the hard state behind them. A member must still not
-        // campaign with a configuration that is two changes old, whose quorums may be disjoint.
-        let committed = committed.max(last_but_one_change(&start.entries).unwrap_or_default());
-        if committed > last {
-            return Err(StartError::CommitBeyondLog { commit: committed, last });
+        let commit_index = stored_commit.max(applied_index).max(base.index);
+        // A power failure can keep entries but lose the hard state written after them. Even so, a
+        // member must not campaign with a configuration that is two changes old, because its
+        // quorums may not overlap with the current ones.
+        let commit_index =
+            commit_index.max(second_to_last_conf_change(&initial_log.entries).unwrap_or_default());
+        if commit_index > last_index {
+            return Err(StartError::CommitBeyondLog { commit: commit_index, last: last_index });
         }
-        let applied = applied.max(base.index);
-        let applied_entries = start.entries.iter().take_while(|entry| entry.index <= applied);
+
+        let applied_index = applied_index.max(base.index);
+        let applied_entries =
+            initial_log.entries.iter().take_while(|entry| entry.index <= applied_index);
         Ok(Log {
             compacted: base.index,
             base,
-            bytes: memory_bytes(start.entries.iter()),
+            total_bytes: memory_bytes(initial_log.entries.iter()),
             applied_bytes: memory_bytes(applied_entries),
-            entries: VecDeque::from(start.entries),
-            committed,
-            applied,
-            handed_out: applied,
-            taken: last,
-            durable: last,
-            writes: VecDeque::new(),
+            entries: VecDeque::from(initial_log.entries),
+            committed: commit_index,
+            applied: applied_index,
+            handed_out: applied_index,
+            submitted: last_index,
+            durable: last_index,
+            pending_writes: VecDeque::new(),
             snapshot: None,
-            snapshot_pending: false,
+            is_snapshot_pending: false,
             syncs_change_commits: config.sync_change_commits,
             unsynced_changes: VecDeque::new(),
         })
     }
 
-    pub(crate) fn compacted(&self) -> Index {
+    pub(crate) fn compacted_index(&self) -> Index {
         self.compacted
     }
 
-    /// Returns the last entry that has left the memory.
+    /// Returns the index and term of the last entry that was evicted from memory.
     pub(crate) fn base(&self) -> (Index, Term) {
         (self.base.index, self.base.term)
     }
 
-    pub(crate) fn first(&self) -> Index {
+    pub(crate) fn first_index(&self) -> Index {
         self.base.index.next()
     }
 
-    pub(crate) fn last(&self) -> Index {
+    pub(crate) fn last_index(&self) -> Index {
         Index(self.base.index.0 + self.entries.len() as u64)
     }
 
@@ -151,7 +167,7 @@ impl Log {
             .map_or(self.base, |entry| EntryId { term: entry.term, index: entry.index })
     }
 
-    pub(crate) fn committed(&self) -> Index {
+    pub(crate) fn committed_index(&self) -> Index {
         self.committed
     }
 
@@ -161,12 +177,12 @@ impl Log {
         self.unsynced_changes.front().map_or(self.committed, |change| Index(change.0 - 1))
     }
 
-    /// Whether a configuration change is committed that the commit index `written` does not cover.
-    pub(crate) fn has_change_committed_after(&self, written: Index) -> bool {
-        self.unsynced_changes.back().is_some_and(|change| *change > written)
+    /// Whether a configuration change after the index `stored_commit` has been committed.
+    pub(crate) fn has_change_committed_after(&self, stored_commit: Index) -> bool {
+        self.unsynced_changes.back().is_some_and(|change| *change > stored_commit)
     }
 
-    pub(crate) fn applied(&self) -> Index {
+    pub(crate) fn applied_index(&self) -> Index {
         self.applied
     }
 
@@ -175,19 +191,19 @@ impl Log {
     }
 
     pub(crate) fn unapplied_bytes(&self) -> u64 {
-        self.bytes - self.applied_bytes
+        self.total_bytes - self.applied_bytes
     }
 
-    pub(crate) fn handed_out(&self) -> Index {
+    pub(crate) fn handed_out_index(&self) -> Index {
         self.handed_out
     }
 
-    pub(crate) fn durable(&self) -> Index {
+    pub(crate) fn durable_index(&self) -> Index {
         self.durable
     }
 
-    pub(crate) fn snapshot_pending(&self) -> bool {
-        self.snapshot_pending
+    pub(crate) fn is_snapshot_pending(&self) -> bool {
+        self.is_snapshot_pending
     }
 
     /// Returns the term of the entry at `index`, or `None` if it is compacted or beyond the end.
@@ -195,7 +211,7 @@ impl Log {
         if index == self.base.index {
             return Some(self.base.term);
         }
-        self.position(index).map(|at| self.entries[at].term)
+        self.position(index).map(|position| self.entries[position].term)
     }
 
     pub(crate) fn matches(&self, id: EntryId) -> bool {
@@ -214,54 +230,60 @@ impl Log {
         }
     }
 
-    /// Whether the log has a different entry with the same index and term, which means that the term
-    /// had two leaders. Term 1 is exempt, because each initial member encodes those entries itself.
-    pub(crate) fn has_other_content(&self, entry: &Entry) -> bool {
-        let own = self.position(entry.index).map(|at| &self.entries[at]);
-        entry.term > Term(1) && own.is_some_and(|own| own.term == entry.term && own != entry)
+    /// Whether the log has a different entry with the same index and term, which means that the
+    /// term had two leaders. Term 1 is exempt: each initial member encodes those entries itself.
+    pub(crate) fn has_conflicting_content(&self, entry: &Entry) -> bool {
+        let Some(position) = self.position(entry.index) else { return false };
+        let local_entry = &self.entries[position];
+        entry.term > Term(1) && local_entry.term == entry.term && local_entry != entry
     }
 
     fn position(&self, index: Index) -> Option<usize> {
-        let at = index.0.checked_sub(self.base.index.0 + 1)?;
-        (at < self.entries.len() as u64).then_some(at as usize)
+        let position = index.0.checked_sub(self.base.index.0 + 1)?;
+        (position < self.entries.len() as u64).then_some(position as usize)
     }
 
-    /// Returns the entries from `from` on that fit into `bytes_max`, but at least one if there is
-    /// one. `None` if `from` is compacted.
-    pub(crate) fn slice(&self, from: Index, bytes_max: u64) -> Option<Vec<Entry>> {
-        if from > self.last() {
+    /// Returns as many entries starting at `first_index` as fit into `max_bytes`. The first entry
+    /// is included regardless of its size. Returns `None` if it is no longer in memory.
+    pub(crate) fn slice(&self, first_index: Index, max_bytes: u64) -> Option<Vec<Entry>> {
+        if first_index > self.last_index() {
             return Some(Vec::new());
         }
-        let at = self.position(from)?;
-        let mut bytes = 0;
+
+        let position = self.position(first_index)?;
+        let mut total_bytes = 0;
         let mut count = 0;
-        for entry in self.entries.range(at..) {
-            bytes += entry.encoded_len();
-            if count > 0 && bytes > bytes_max {
+        for entry in self.entries.range(position..) {
+            total_bytes += entry.encoded_len();
+            if count > 0 && total_bytes > max_bytes {
                 break;
             }
             count += 1;
         }
-        Some(self.entries.range(at..at + count).cloned().collect())
+        Some(self.entries.range(position..position + count).cloned().collect())
     }
 
-    /// Returns the entries of (`after`, `to`].
-    pub(crate) fn between(&self, after: Index, to: Index) -> impl Iterator<Item = &Entry> {
-        let from = (after.0.max(self.base.index.0) - self.base.index.0) as usize;
-        let end = (to.0.max(self.base.index.0) - self.base.index.0) as usize;
-        self.entries.range(from.min(end)..end)
+    /// Returns the in-memory entries after `prev_index`, up to and including `last_index`.
+    pub(crate) fn entries_between(
+        &self,
+        prev_index: Index,
+        last_index: Index,
+    ) -> impl Iterator<Item = &Entry> {
+        let start = (prev_index.0.max(self.base.index.0) - self.base.index.0) as usize;
+        let end = (last_index.0.max(self.base.index.0) - self.base.index.0) as usize;
+        self.entries.range(start.min(end)..end)
     }
 
-    /// Appends an entry of this leader.
+    /// Appends an entry that this member created.
     pub(crate) fn push(&mut self, entry: Entry) {
-        assert!(entry.index == self.last().next(), "entries follow one another");
-        assert!(entry.term >= self.last_id().term, "terms never fall along the log");
-        self.bytes += entry.memory_bytes();
+        assert!(entry.index == self.last_index().next(), "entry indexes must be consecutive");
+        assert!(entry.term >= self.last_id().term, "entry terms must not decrease");
+        self.total_bytes += entry.memory_bytes();
         self.entries.push_back(entry);
     }
 
-    /// Returns the position in `entries` of the first one that the log lacks or has with another
-    /// term.
+    /// Returns the position of the first of `entries` that is missing from the log or has a
+    /// different term there.
     pub(crate) fn first_conflict(&self, entries: &[Entry]) -> Option<usize> {
         // Most appends contain only new entries, so the first comparison already ends the search.
         entries
@@ -271,44 +293,49 @@ impl Log {
 
     /// Appends a leader's entries and removes those that they replace.
     pub(crate) fn append(&mut self, entries: &[Entry]) {
-        let Some(first) = entries.first() else { return };
-        assert!(first.index > self.committed, "a committed entry is never replaced");
-        assert!(first.index <= self.last().next(), "entries follow one another");
-        if first.index <= self.last() {
-            self.cut(first.index);
+        let Some(first_entry) = entries.first() else { return };
+        assert!(first_entry.index > self.committed, "a committed entry is never replaced");
+        assert!(first_entry.index <= self.last_index().next(), "entry indexes must be consecutive");
+
+        if first_entry.index <= self.last_index() {
+            self.truncate_from(first_entry.index);
         }
-        self.bytes += memory_bytes(entries.iter());
+
+        self.total_bytes += memory_bytes(entries.iter());
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// Removes the entry at `from` and all after it.
-    fn cut(&mut self, from: Index) {
-        let kept = Index(from.0 - 1);
-        self.bytes -= memory_bytes(self.between(kept, self.last()));
-        self.entries.truncate((kept.0 - self.base.index.0) as usize);
-        self.taken = self.taken.min(kept);
-        self.durable = self.durable.min(kept);
-        for write in &mut self.writes {
-            write.last = write.last.min(kept);
+    /// Removes the entry at `index` and all after it.
+    fn truncate_from(&mut self, index: Index) {
+        let new_last_index = Index(index.0 - 1);
+        self.total_bytes -= memory_bytes(self.entries_between(new_last_index, self.last_index()));
+        self.entries.truncate((new_last_index.0 - self.base.index.0) as usize);
+
+        self.submitted = self.submitted.min(new_last_index);
+        self.durable = self.durable.min(new_last_index);
+        for write in &mut self.pending_writes {
+            write.last_index = write.last_index.min(new_last_index);
         }
     }
 
     /// Returns the highest position at or below `index` whose term is at most `term`, and its term.
     /// Two logs may match up to there. The term is 0 when it is not known.
     pub(crate) fn find_conflict_by_term(&self, index: Index, term: Term) -> EntryId {
-        if index > self.last() || index < self.base.index {
+        if index > self.last_index() || index < self.base.index {
             return EntryId { index, term: Term(0) };
         }
-        // Terms never fall along the log, so a binary search finds the position.
-        let upto = (index.0 - self.base.index.0) as usize;
-        let fitting = self.entries.partition_point(|entry| entry.term <= term).min(upto);
-        if fitting > 0 {
-            let entry = &self.entries[fitting - 1];
+
+        // Terms never decrease along the log, so a binary search finds the position.
+        let max_len = (index.0 - self.base.index.0) as usize;
+        let prefix_len = self.entries.partition_point(|entry| entry.term <= term).min(max_len);
+        if prefix_len > 0 {
+            let entry = &self.entries[prefix_len - 1];
             return EntryId { term: entry.term, index: entry.index };
         }
         if self.base.term <= term {
             return self.base;
         }
+
         // The position is compacted. The next probe starts below the log and finds that a snapshot
         // is needed.
         EntryId { index: Index(self.base.index.0.saturating_sub(1)), term: Term(0) }
@@ -317,14 +344,18 @@ impl Log {
     /// Raises the commit index. Returns `false` if the log ends before `index`.
     #[must_use]
     pub(crate) fn commit_to(&mut self, index: Index) -> bool {
-        if index > self.last() {
+        if index > self.last_index() {
             return false;
         }
+
         if self.syncs_change_commits {
             let is_change = |entry: &&Entry| entry.kind != EntryKind::Normal;
-            let changes = self.between(self.committed, index).filter(is_change);
-            let changes: Vec<Index> = changes.map(|entry| entry.index).collect();
-            self.unsynced_changes.extend(changes);
+            let change_indexes: Vec<Index> = self
+                .entries_between(self.committed, index)
+                .filter(is_change)
+                .map(|entry| entry.index)
+                .collect();
+            self.unsynced_changes.extend(change_indexes);
         }
         self.committed = self.committed.max(index);
         true
@@ -333,41 +364,41 @@ impl Log {
     /// Records that the state machine has applied everything up to `index`.
     pub(crate) fn applied_to(&mut self, index: Index) {
         assert!(index <= self.handed_out, "applied {index} before it was handed out");
-        self.applied_bytes += memory_bytes(self.between(self.applied, index));
+        self.applied_bytes += memory_bytes(self.entries_between(self.applied, index));
         self.applied = self.applied.max(index);
     }
 
     /// Returns committed entries that are durable on this member and were not handed out before.
     pub(crate) fn take_committed(&mut self) -> Vec<Entry> {
-        let to = self.effective_commit().min(self.durable);
-        if self.snapshot_pending || to <= self.handed_out {
+        let last_index = self.effective_commit().min(self.durable);
+        if self.is_snapshot_pending || last_index <= self.handed_out {
             return Vec::new();
         }
-        let entries = self.between(self.handed_out, to).cloned().collect();
-        self.handed_out = to;
+        let entries = self.entries_between(self.handed_out, last_index).cloned().collect();
+        self.handed_out = last_index;
         entries
     }
 
-    pub(crate) fn has_committed(&self) -> bool {
-        !self.snapshot_pending && self.effective_commit().min(self.durable) > self.handed_out
+    pub(crate) fn has_entries_to_apply(&self) -> bool {
+        !self.is_snapshot_pending && self.effective_commit().min(self.durable) > self.handed_out
     }
 
-    pub(crate) fn has_unstored(&self) -> bool {
-        self.snapshot.is_some() || self.taken < self.last()
+    pub(crate) fn has_unsubmitted_data(&self) -> bool {
+        self.snapshot.is_some() || self.submitted < self.last_index()
     }
 
     /// Returns the entries and the snapshot that storage has not received yet.
-    pub(crate) fn take_unstored(&mut self) -> (Vec<Entry>, Option<Snapshot>) {
-        let entries = self.between(self.taken, self.last()).cloned().collect();
-        self.taken = self.last();
+    pub(crate) fn take_unsubmitted_data(&mut self) -> (Vec<Entry>, Option<Snapshot>) {
+        let entries = self.entries_between(self.submitted, self.last_index()).cloned().collect();
+        self.submitted = self.last_index();
         (entries, self.snapshot.take())
     }
 
-    /// Records that everything up to `taken` was given to storage under `mark`.
-    pub(crate) fn record_write(&mut self, mark: Mark, has_snapshot: bool) {
-        self.writes.push_back(Write {
-            mark,
-            last: self.taken,
+    /// Records that everything up to `submitted` was given to storage under `write_id`.
+    pub(crate) fn record_write(&mut self, write_id: Mark, has_snapshot: bool) {
+        self.pending_writes.push_back(PendingWrite {
+            write_id,
+            last_index: self.submitted,
             commit: self.committed,
             has_snapshot,
         });
@@ -375,62 +406,68 @@ impl Log {
 
     /// Whether everything given to storage is durable.
     pub(crate) fn is_all_persisted(&self) -> bool {
-        self.writes.is_empty()
+        self.pending_writes.is_empty()
     }
 
-    /// Records that the writes up to `mark` are durable.
-    pub(crate) fn persisted(&mut self, mark: Mark) {
-        while self.writes.front().is_some_and(|write| write.mark <= mark) {
-            let Some(write) = self.writes.pop_front() else { break };
-            self.durable = self.durable.max(write.last);
+    /// Records that the writes up to `write_id` are durable.
+    pub(crate) fn record_persisted(&mut self, write_id: Mark) {
+        while self.pending_writes.front().is_some_and(|write| write.write_id <= write_id) {
+            let Some(write) = self.pending_writes.pop_front() else { break };
+            self.durable = self.durable.max(write.last_index);
             self.unsynced_changes.retain(|change| *change > write.commit);
-            let newest = self.snapshot.is_none() && !self.writes.iter().any(|w| w.has_snapshot);
-            if write.has_snapshot && newest {
-                self.snapshot_pending = false;
+            let has_newer_snapshot = self.snapshot.is_some()
+                || self.pending_writes.iter().any(|later_write| later_write.has_snapshot);
+            if write.has_snapshot && !has_newer_snapshot {
+                self.is_snapshot_pending = false;
                 self.applied = self.applied.max(self.handed_out);
             }
         }
     }
 
-    /// Replaces the whole log by a snapshot.
+    /// Replaces the whole log with a snapshot.
     pub(crate) fn restore(&mut self, snapshot: Snapshot) {
-        assert!(snapshot.index > self.committed, "a snapshot never takes back what is committed");
+        assert!(snapshot.index > self.committed, "a snapshot must not roll back committed entries");
+
         self.base = EntryId { index: snapshot.index, term: snapshot.term };
         self.compacted = snapshot.index;
         self.entries.clear();
-        (self.bytes, self.applied_bytes) = (0, 0);
+        self.total_bytes = 0;
+        self.applied_bytes = 0;
         self.unsynced_changes.clear();
+
         self.committed = snapshot.index;
         self.handed_out = snapshot.index;
-        self.taken = snapshot.index;
+        self.submitted = snapshot.index;
         self.durable = snapshot.index;
-        for write in &mut self.writes {
-            write.last = Index(0);
+        for write in &mut self.pending_writes {
+            write.last_index = Index(0);
         }
-        self.snapshot_pending = true;
+
+        self.is_snapshot_pending = true;
         self.snapshot = Some(snapshot);
     }
 
-    /// Gives up the entries up to `to`.
-    pub(crate) fn compact(&mut self, to: Index) {
-        self.compacted = self.compacted.max(to);
-        self.evict(to);
+    /// Discards the entries up to `index`, so that they are no longer replicated to followers.
+    pub(crate) fn compact(&mut self, index: Index) {
+        self.compacted = self.compacted.max(index);
+        self.evict(index);
     }
 
-    /// Removes the entries up to `to` from the memory. The term of the last one stays known.
-    fn evict(&mut self, to: Index) {
-        assert!(to <= self.applied, "only applied entries are forgotten");
-        let Some(at) = self.position(to) else { return };
-        self.base = EntryId { index: to, term: self.entries[at].term };
-        let freed: u64 = self.entries.drain(..=at).map(|entry| entry.memory_bytes()).sum();
-        self.bytes -= freed;
-        self.applied_bytes -= freed;
+    /// Evicts the entries up to `index` from memory, retaining the term of the last one.
+    fn evict(&mut self, index: Index) {
+        assert!(index <= self.applied, "only applied entries may be evicted");
+        let Some(position) = self.position(index) else { return };
+        self.base = EntryId { index, term: self.entries[position].term };
+        let freed_bytes: u64 =
+            self.entries.drain(..=position).map(|entry| entry.memory_bytes()).sum();
+        self.total_bytes -= freed_bytes;
+        self.applied_bytes -= freed_bytes;
     }
 
-    /// Removes the oldest entries from the memory, until the applied ones take at most `bytes_max`.
-    pub(crate) fn evict_to_bytes(&mut self, bytes_max: u64) {
-        while self.applied_bytes > bytes_max {
-            self.evict(self.first());
+    /// Evicts the oldest entries from memory until the applied entries use at most `max_bytes`.
+    pub(crate) fn evict_to_bytes(&mut self, max_bytes: u64) {
+        while self.applied_bytes > max_bytes {
+            self.evict(self.first_index());
         }
     }
 }

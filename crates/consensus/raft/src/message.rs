@@ -17,8 +17,8 @@ pub enum MessageKind {
     Prop = 2,
     /// Append these entries after (`index`, `log_term`).
     App = 3,
-    /// Response to `App`: the log matches up to `index` and is durable. If rejected, the next
-    /// position to try.
+    /// Response to `App`: the log matches up to `index` and is durable. A rejection carries the
+    /// next index to try.
     AppResp = 4,
     /// Request for a vote.
     Vote = 5,
@@ -26,7 +26,7 @@ pub enum MessageKind {
     VoteResp = 6,
     /// Snapshot that replaces the follower's log.
     Snap = 7,
-    /// Heartbeat of the leader; `context` names a read round.
+    /// Heartbeat from the leader; `context` identifies a read round.
     Heartbeat = 8,
     /// Response to `Heartbeat`, with its `context`.
     HeartbeatResp = 9,
@@ -34,7 +34,7 @@ pub enum MessageKind {
     Unreachable = 10,
     /// Local: a snapshot to `from` arrived or failed.
     SnapStatus = 11,
-    /// Local: check whether the leader still hears a quorum.
+    /// Local: check whether the leader is still in contact with a quorum.
     CheckQuorum = 12,
     /// Request to the leader to transfer leadership to `from`.
     TransferLeader = 13,
@@ -48,20 +48,20 @@ pub enum MessageKind {
     PreVote = 17,
     /// Response to `PreVote`.
     PreVoteResp = 18,
-    /// Local to upstream members.
+    /// Local, upstream only: request an asynchronous log write.
     StorageAppend = 19,
-    /// Local to upstream members.
+    /// Local, upstream only: response to `StorageAppend`.
     StorageAppendResp = 20,
-    /// Local to upstream members.
+    /// Local, upstream only: apply committed entries asynchronously.
     StorageApply = 21,
-    /// Local to upstream members.
+    /// Local, upstream only: response to `StorageApply`.
     StorageApplyResp = 22,
-    /// Request to forget the leader, so that the receiver can grant a vote at once.
+    /// Request to forget the leader, so that the receiver can grant a vote immediately.
     ForgetLeader = 23,
 }
 
 impl MessageKind {
-    /// Every kind, in the order of the numbers.
+    /// All message kinds, indexed by their wire number.
     pub const ALL: [MessageKind; 24] = [
         MessageKind::Hup,
         MessageKind::Beat,
@@ -91,7 +91,7 @@ impl MessageKind {
 
     /// Returns the kind with this number on the wire.
     pub fn from_number(number: i32) -> Option<MessageKind> {
-        usize::try_from(number).ok().and_then(|at| Self::ALL.get(at)).copied()
+        usize::try_from(number).ok().and_then(|index| Self::ALL.get(index)).copied()
     }
 
     /// Returns the number on the wire.
@@ -99,7 +99,7 @@ impl MessageKind {
         self as i32
     }
 
-    /// Whether members only send this kind to themselves. From a peer it is refused.
+    /// Whether this kind is internal to a member. Such a message is rejected if a peer sends it.
     pub fn is_local(self) -> bool {
         use MessageKind::{
             Beat, CheckQuorum, Hup, SnapStatus, StorageAppend, StorageAppendResp, StorageApply,
@@ -133,7 +133,7 @@ impl MessageKind {
 /// A message between members. The kind decides which fields are used; the others are zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {
-    /// The kind of the message.
+    /// Determines how the other fields are interpreted.
     pub kind: MessageKind,
     /// The receiver.
     pub to: MemberId,
@@ -145,7 +145,7 @@ pub struct Message {
     pub log_term: Term,
     /// A position in the log.
     pub index: Index,
-    /// Entries.
+    /// The entries to append or propose. In a read message, one entry holds the read's context.
     pub entries: Vec<Entry>,
     /// The commit index that the receiver may adopt.
     pub commit: Index,
@@ -155,7 +155,7 @@ pub struct Message {
     pub reject: bool,
     /// In a rejected `AppResp`: the highest position that may still match.
     pub reject_hint: Index,
-    /// Opaque bytes that heartbeat responses return. In `Vote`, `CampaignTransfer` says that the
+    /// Opaque bytes that heartbeat responses echo. In `Vote`, `CampaignTransfer` indicates that the
     /// leader requested the election.
     pub context: Bytes,
 }

@@ -1,12 +1,14 @@
-//! Output of the core: the writes, messages and entries that the caller must process, with their
-//! order as data.
+//! The writes, messages and entries that the caller of [`Raft`] must process, and the ordering
+//! constraints between them.
+
+use std::collections::VecDeque;
 
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::raft::Raft;
 use crate::{Entry, HardState, Mark, Message, ReadState, Role, Snapshot};
 
-/// The leader and role as this member sees them. Volatile.
+/// The leader and role as this member sees them. This state is not persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SoftState {
     /// The leader, if one is known.
@@ -17,36 +19,38 @@ pub struct SoftState {
     pub role: Role,
 }
 
-/// Entries that a follower needs, and that only storage has.
+/// A request to read entries that a follower needs but that are no longer in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRead {
-    /// The follower.
+    /// The follower that needs the entries.
     pub to: MemberId,
-    /// The first entry. Storage returns about as many as fit into one message.
+    /// The first index to read. Storage returns about as many entries as fit into one message.
     pub from: Index,
-    /// The last entry that may be returned, with its term. It is applied.
+    /// The index and term of the last entry that may be returned, which is already applied.
     pub last: (Index, Term),
 }
 
-/// The work that the core has produced since the last output.
+/// The work that [`Raft`] has produced since the last output.
 ///
-/// Storage writes, in the order of the outputs: the snapshot, the entries, the hard state. An entry
-/// whose index is already stored replaces the stored entry and all after it. When the write is
-/// durable, the caller may send `after_persist` and must call [`Raft::persisted`] with `mark`.
-/// Everything else may happen at once.
+/// Outputs must be stored in order: for each, first the snapshot, then the entries, then the hard
+/// state. An entry whose index is already stored replaces the stored entry and all later ones. Once
+/// the write is durable, the caller may send `after_persist` and must call [`Raft::persisted`].
+/// Everything else may be processed immediately.
 #[derive(Debug, Default)]
+// RENAME Output=RaftOutput
 pub struct Output {
     /// The hard state to store. A new commit index alone is stored with the next entries, or at the
     /// next tick.
     pub hard_state: Option<HardState>,
-    /// Whether storage must sync before it reports `mark`. A commit index alone needs no sync,
-    /// unless it commits a configuration change.
+    /// Whether storage must sync before it reports this write as durable. A commit index alone
+    /// needs no sync, unless it commits a configuration change.
     pub must_sync: bool,
     /// Entries to store, before the hard state.
     pub entries: Vec<Entry>,
     /// The argument for [`Raft::persisted`] when this output is durable.
+    // RENAME mark=write_id
     pub mark: Mark,
-    /// Messages to send at once.
+    /// Messages to send immediately.
     pub messages: Vec<Message>,
     /// Messages to send when this output and all earlier ones are durable.
     pub after_persist: Vec<Message>,
@@ -58,8 +62,10 @@ pub struct Output {
     /// already durable.
     pub snapshot: Option<Snapshot>,
     /// Followers that need a snapshot, see [`Raft::send_snapshot`].
+    // RENAME snapshots_wanted=snapshot_requests
     pub snapshots_wanted: Vec<MemberId>,
     /// Entries to read from storage, see [`Raft::send_read_entries`].
+    // RENAME reads_wanted=log_read_requests
     pub reads_wanted: Vec<LogRead>,
     /// The new leader, term or role, if one changed.
     pub soft_state: Option<SoftState>,
@@ -67,6 +73,7 @@ pub struct Output {
 
 impl Output {
     /// Whether this output contains a write, or messages that wait for one.
+    // RENAME wants_storage=needs_storage
     pub fn wants_storage(&self) -> bool {
         self.hard_state.is_some()
             || !self.entries.is_empty()
@@ -75,134 +82,175 @@ impl Output {
     }
 }
 
+/// A term and vote that were passed to storage but are not durable yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingVote {
+    write_id: Mark,
+    term: Term,
+    vote: MemberId,
+}
+
 /// Pending output, and the last state that was reported.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     pub(crate) messages: Vec<Message>,
     pub(crate) after_persist: Vec<Message>,
     pub(crate) read_states: Vec<ReadState>,
-    pub(crate) snapshots_wanted: Vec<MemberId>,
-    pub(crate) reads_wanted: Vec<LogRead>,
+    pub(crate) snapshot_requests: Vec<MemberId>,
+    pub(crate) log_read_requests: Vec<LogRead>,
     pub(crate) last_hard_state: HardState,
     last_soft_state: Option<SoftState>,
-    last_mark: Mark,
-    /// Terms and votes whose writes are pending.
-    votes: std::collections::VecDeque<(Mark, Term, MemberId)>,
+    last_write_id: Mark,
+    pending_votes: VecDeque<PendingVote>,
     /// The newest term and vote known to be durable.
     pub(crate) durable_vote: (Term, MemberId),
-    /// Whether a tick has passed, after which a new commit index alone is written.
-    pub(crate) commit_due: bool,
+    /// Whether a tick has passed since the last write. A new commit index is then written even if
+    /// there is nothing else to store.
+    pub(crate) is_commit_write_due: bool,
 }
 
 impl Raft {
-    /// Returns all pending work, each item once.
+    /// Removes and returns all pending work.
     pub fn take_output(&mut self) -> Output {
-        self.send_due_messages();
+        self.send_deferred_messages();
+
         let hard_state = self.hard_state();
-        let published = self.outbox.last_hard_state;
-        let vote_changed = (hard_state.term, hard_state.vote) != (published.term, published.vote);
-        let (entries, snapshot) = self.log.take_unstored();
-        let commits_change = self.log.has_change_committed_after(published.commit);
-        let must_sync = vote_changed || commits_change || !entries.is_empty() || snapshot.is_some();
-        let commit_alone = self.outbox.commit_due && hard_state != published;
-        let stores = must_sync || commit_alone;
-        let committed = self.log.take_committed();
-        self.reduce_uncommitted(&committed);
+        let last_hard_state = self.outbox.last_hard_state;
+        let has_vote_changed =
+            (hard_state.term, hard_state.vote) != (last_hard_state.term, last_hard_state.vote);
+        let (entries, snapshot) = self.log.take_unsubmitted_data();
+        let has_committed_conf_change = self.log.has_change_committed_after(last_hard_state.commit);
+        let must_sync = has_vote_changed
+            || has_committed_conf_change
+            || !entries.is_empty()
+            || snapshot.is_some();
+        let needs_commit_write = self.outbox.is_commit_write_due && hard_state != last_hard_state;
+        let needs_write = must_sync || needs_commit_write;
+
+        let committed_entries = self.log.take_committed();
+        self.reduce_uncommitted(&committed_entries);
         let mut output = Output {
-            hard_state: (stores && hard_state != published).then_some(hard_state),
+            hard_state: (needs_write && hard_state != last_hard_state).then_some(hard_state),
             must_sync,
             entries,
             messages: std::mem::take(&mut self.outbox.messages),
             after_persist: std::mem::take(&mut self.outbox.after_persist),
-            committed,
+            committed: committed_entries,
             read_states: std::mem::take(&mut self.outbox.read_states),
             snapshot,
-            snapshots_wanted: std::mem::take(&mut self.outbox.snapshots_wanted),
-            reads_wanted: std::mem::take(&mut self.outbox.reads_wanted),
-            soft_state: self.changed_soft_state(),
+            snapshots_wanted: std::mem::take(&mut self.outbox.snapshot_requests),
+            reads_wanted: std::mem::take(&mut self.outbox.log_read_requests),
+            soft_state: self.take_soft_state_change(),
             mark: Mark(0),
         };
-        if stores {
-            self.outbox.last_mark.0 += 1;
-            let mark = self.outbox.last_mark;
-            self.log.record_write(mark, output.snapshot.is_some());
-            self.outbox.votes.push_back((mark, hard_state.term, hard_state.vote));
+
+        if needs_write {
+            self.outbox.last_write_id.0 += 1;
+            let write_id = self.outbox.last_write_id;
+            self.log.record_write(write_id, output.snapshot.is_some());
+            self.outbox.pending_votes.push_back(PendingVote {
+                write_id,
+                term: hard_state.term,
+                vote: hard_state.vote,
+            });
             self.outbox.last_hard_state = hard_state;
-            self.outbox.commit_due = false;
+            self.outbox.is_commit_write_due = false;
         } else if self.log.is_all_persisted() {
             // No write is pending, so the messages need not wait.
             output.messages.append(&mut output.after_persist);
         }
-        output.mark = self.outbox.last_mark;
+
+        output.mark = self.outbox.last_write_id;
         output
     }
 
     /// Whether [`Raft::take_output`] would return any work.
     pub fn has_output(&self) -> bool {
         let hard_state = self.hard_state();
-        let published = self.outbox.last_hard_state;
-        let vote_changed = (hard_state.term, hard_state.vote) != (published.term, published.vote);
-        vote_changed
-            || self.log.has_change_committed_after(published.commit)
-            || (self.outbox.commit_due && hard_state != published)
-            || self.is_sending_due()
-            || self.log.has_unstored()
-            || self.log.has_committed()
+        let last_hard_state = self.outbox.last_hard_state;
+        let has_vote_changed =
+            (hard_state.term, hard_state.vote) != (last_hard_state.term, last_hard_state.vote);
+
+        has_vote_changed
+            || self.log.has_change_committed_after(last_hard_state.commit)
+            || (self.outbox.is_commit_write_due && hard_state != last_hard_state)
+            || self.has_deferred_messages()
+            || self.log.has_unsubmitted_data()
+            || self.log.has_entries_to_apply()
             || !self.outbox.messages.is_empty()
             || !self.outbox.after_persist.is_empty()
             || !self.outbox.read_states.is_empty()
-            || !self.outbox.snapshots_wanted.is_empty()
-            || !self.outbox.reads_wanted.is_empty()
+            || !self.outbox.snapshot_requests.is_empty()
+            || !self.outbox.log_read_requests.is_empty()
             || self.outbox.last_soft_state != Some(self.soft_state())
     }
 
-    /// Reports that all writes of the outputs up to `mark` are durable.
-    pub fn persisted(&mut self, mark: Mark) {
-        assert!(mark <= self.outbox.last_mark, "storage is ahead of what it was given");
-        let commit = self.log.effective_commit();
-        self.log.persisted(mark);
-        self.append_due |= self.role == Role::Leader && self.log.effective_commit() > commit;
-        while let Some(&(written, term, vote)) = self.outbox.votes.front() {
-            if written > mark {
+    /// Reports that all writes of the outputs up to `write_id` are durable.
+    ///
+    /// # Panics
+    /// Panics if no output has carried `write_id` yet.
+    // RENAME persisted=report_persisted
+    pub fn persisted(&mut self, write_id: Mark) {
+        assert!(
+            write_id <= self.outbox.last_write_id,
+            "storage reported a write that was never issued"
+        );
+
+        // A configuration change can be announced to the followers once its commit is durable.
+        let old_commit = self.log.effective_commit();
+        self.log.record_persisted(write_id);
+        if self.role == Role::Leader && self.log.effective_commit() > old_commit {
+            self.is_append_due = true;
+        }
+
+        while let Some(&pending_vote) = self.outbox.pending_votes.front() {
+            if pending_vote.write_id > write_id {
                 break;
             }
-            self.outbox.durable_vote = (term, vote);
-            self.outbox.votes.pop_front();
+            self.outbox.durable_vote = (pending_vote.term, pending_vote.vote);
+            self.outbox.pending_votes.pop_front();
         }
+
         match self.role {
-            Role::Leader => self.own_entries_are_durable(),
-            Role::Candidate => self.own_vote_is_durable(),
+            Role::Leader => self.acknowledge_own_durable_entries(),
+            Role::Candidate => self.count_own_vote_if_durable(),
             Role::Follower | Role::PreCandidate => {}
         }
     }
 
     /// Returns the current hard state, durable or not.
     pub fn hard_state(&self) -> HardState {
-        HardState { term: self.term, vote: self.vote, commit: self.log.committed() }
+        HardState { term: self.term, vote: self.vote, commit: self.log.committed_index() }
     }
 
-    fn changed_soft_state(&mut self) -> Option<SoftState> {
-        let now = self.soft_state();
-        let changed = self.outbox.last_soft_state != Some(now);
-        self.outbox.last_soft_state = Some(now);
-        changed.then_some(now)
+    fn take_soft_state_change(&mut self) -> Option<SoftState> {
+        let soft_state = self.soft_state();
+        let has_changed = self.outbox.last_soft_state != Some(soft_state);
+        self.outbox.last_soft_state = Some(soft_state);
+        has_changed.then_some(soft_state)
     }
 
     /// Reports that the state machine has applied everything up to `index`.
+    ///
+    /// # Panics
+    /// Panics if no output has handed out `index` as committed.
+    // RENAME applied=report_applied
     pub fn applied(&mut self, index: Index) {
         self.log.applied_to(index);
-        self.leave_joint_when_due();
+        self.maybe_auto_leave_joint();
     }
 
-    /// Compacts the log up to `to`, which must be applied. Followers that still need these entries
-    /// get a snapshot.
-    pub fn compact(&mut self, to: Index) {
-        self.log.compact(to);
+    /// Compacts the log up to `index`. Followers that still need these entries get a snapshot.
+    ///
+    /// # Panics
+    /// Panics if `index` has not been applied.
+    pub fn compact(&mut self, index: Index) {
+        self.log.compact(index);
     }
 
-    /// Removes applied entries from the memory until they take at most `bytes_max`. Followers get
-    /// them from storage.
-    pub fn evict_to_bytes(&mut self, bytes_max: u64) {
-        self.log.evict_to_bytes(bytes_max);
+    /// Evicts applied entries from memory until they use at most `max_bytes`. Followers that need
+    /// them are served from storage.
+    pub fn evict_to_bytes(&mut self, max_bytes: u64) {
+        self.log.evict_to_bytes(max_bytes);
     }
 }

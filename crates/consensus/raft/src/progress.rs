@@ -1,4 +1,4 @@
-//! Replication progress: the leader's knowledge of a follower's log, and flow control.
+//! Replication progress: what the leader knows about each follower's log, and flow control.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,7 +20,7 @@ pub enum ProgressState {
 }
 
 impl fmt::Display for ProgressState {
-    /// The names that Go's raft prints.
+    /// Formats the state as upstream's Raft library does.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             ProgressState::Probe => "StateProbe",
@@ -49,19 +49,20 @@ pub(crate) struct Progress {
     pub(crate) inflights: Inflights,
     pub(crate) is_learner: bool,
     /// Whether storage is reading entries for the member.
-    pub(crate) awaits_read: bool,
-    /// The last such entry that the member was sent, or that a probe names.
-    pub(crate) last_read: Option<EntryId>,
+    pub(crate) is_read_pending: bool,
+    /// The entry from storage that precedes the next append or probe. It is cached because its term
+    /// is no longer in memory.
+    pub(crate) last_read_entry: Option<EntryId>,
     /// Whether the follower has acknowledged an entry that this leader never had.
     pub(crate) has_diverged: bool,
 }
 
 impl Progress {
-    pub(crate) fn new(next: Index, inflights: Inflights, is_learner: bool) -> Progress {
-        assert!(next > Index(0), "next stays above match");
+    pub(crate) fn new(next_index: Index, inflights: Inflights, is_learner: bool) -> Progress {
+        assert!(next_index > Index(0), "the next index must exceed the matched index");
         Progress {
             matched: Index(0),
-            next,
+            next: next_index,
             sent_commit: Index(0),
             state: ProgressState::Probe,
             pending_snapshot: Index(0),
@@ -69,8 +70,8 @@ impl Progress {
             paused: false,
             inflights,
             is_learner,
-            awaits_read: false,
-            last_read: None,
+            is_read_pending: false,
+            last_read_entry: None,
             has_diverged: false,
         }
     }
@@ -84,12 +85,12 @@ impl Progress {
 
     pub(crate) fn become_probe(&mut self) {
         // After a snapshot the follower has at least what the snapshot covers.
-        let after_snapshot = match self.state {
+        let min_next_index = match self.state {
             ProgressState::Snapshot => self.pending_snapshot.next(),
             ProgressState::Probe | ProgressState::Replicate => Index(0),
         };
         self.reset_state(ProgressState::Probe);
-        self.next = self.matched.next().max(after_snapshot);
+        self.next = self.matched.next().max(min_next_index);
         self.lower_sent_commit();
     }
 
@@ -98,26 +99,29 @@ impl Progress {
         self.next = self.matched.next();
     }
 
-    /// Stops appends until a snapshot was sent.
+    /// Pauses appends until a snapshot has been sent.
     pub(crate) fn become_snapshot(&mut self) {
         self.reset_state(ProgressState::Snapshot);
     }
 
     /// Records that the snapshot at `index` was sent.
-    pub(crate) fn sent_snapshot(&mut self, index: Index) {
-        assert!(self.state == ProgressState::Snapshot, "only who needs a snapshot gets one");
+    pub(crate) fn record_sent_snapshot(&mut self, index: Index) {
+        assert!(
+            self.state == ProgressState::Snapshot,
+            "the follower must be waiting for a snapshot"
+        );
         self.pending_snapshot = index;
         self.next = index.next();
         self.sent_commit = index;
     }
 
-    /// Records that `count` entries of `bytes` bytes were sent.
-    pub(crate) fn sent_entries(&mut self, count: usize, bytes: u64) {
+    /// Records that `count` entries with a total size of `payload_bytes` were sent.
+    pub(crate) fn record_sent_entries(&mut self, count: usize, payload_bytes: u64) {
         match self.state {
             ProgressState::Replicate => {
                 if count > 0 {
                     self.next.0 += count as u64;
-                    self.inflights.add(Index(self.next.0 - 1), bytes);
+                    self.inflights.add(Index(self.next.0 - 1), payload_bytes);
                 }
                 self.paused = self.inflights.is_full();
             }
@@ -128,7 +132,7 @@ impl Progress {
         }
     }
 
-    pub(crate) fn sent_commit(&mut self, commit: Index) {
+    pub(crate) fn record_sent_commit(&mut self, commit: Index) {
         self.sent_commit = commit;
     }
 
@@ -138,7 +142,7 @@ impl Progress {
         commit > self.sent_commit && self.sent_commit.next() < self.next
     }
 
-    /// Records the acknowledgment of `index`. Returns whether it is a new one.
+    /// Records the acknowledgment of `index`. Returns whether the matched index advanced.
     pub(crate) fn maybe_update(&mut self, index: Index) -> bool {
         if index <= self.matched {
             return false;
@@ -149,28 +153,29 @@ impl Progress {
         true
     }
 
-    /// Handles the rejection of an append after `rejected`; the logs may match at `hint`. Returns
-    /// `false` for an outdated rejection.
-    pub(crate) fn maybe_decrease(&mut self, rejected: Index, hint: Index) -> bool {
+    /// Lowers the next index after the follower rejected the append that follows `rejected_index`.
+    /// The logs may match at `hint`. Returns `false` if the rejection is outdated.
+    pub(crate) fn maybe_decrease(&mut self, rejected_index: Index, hint: Index) -> bool {
         if self.state == ProgressState::Replicate {
-            if rejected <= self.matched {
+            if rejected_index <= self.matched {
                 return false;
             }
             self.next = self.matched.next();
         } else {
             // Only one probe is in flight, so a rejection of another index is outdated.
-            if self.next != rejected.next() {
+            if self.next != rejected_index.next() {
                 return false;
             }
-            self.next = rejected.min(hint.next()).max(self.matched.next());
+            self.next = rejected_index.min(hint.next()).max(self.matched.next());
             self.paused = false;
         }
+
         self.lower_sent_commit();
         true
     }
 
-    /// Whether the logs are known to match, and the window has room.
-    pub(crate) fn takes_entries(&self) -> bool {
+    /// Whether the logs are known to match and the window is not full.
+    pub(crate) fn can_accept_entries(&self) -> bool {
         self.state == ProgressState::Replicate && !self.inflights.is_full()
     }
 
@@ -186,16 +191,16 @@ impl Progress {
 /// Sliding window of the appends that are not acknowledged yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Inflights {
-    /// The last index and the bytes of each message.
+    /// The last index and the payload size in bytes of each message.
     window: VecDeque<(Index, u64)>,
     bytes: u64,
-    messages_max: usize,
-    bytes_max: u64,
+    max_messages: usize,
+    max_bytes: u64,
 }
 
 impl Inflights {
-    pub(crate) fn new(messages_max: usize, bytes_max: u64) -> Inflights {
-        Inflights { window: VecDeque::new(), bytes: 0, messages_max, bytes_max }
+    pub(crate) fn new(max_messages: usize, max_bytes: u64) -> Inflights {
+        Inflights { window: VecDeque::new(), bytes: 0, max_messages, max_bytes }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -203,19 +208,19 @@ impl Inflights {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.window.len() >= self.messages_max || self.bytes >= self.bytes_max
+        self.window.len() >= self.max_messages || self.bytes >= self.max_bytes
     }
 
-    fn add(&mut self, last: Index, bytes: u64) {
-        assert!(!self.is_full(), "a full window takes no more messages");
-        self.window.push_back((last, bytes));
+    fn add(&mut self, last_index: Index, bytes: u64) {
+        assert!(!self.is_full(), "cannot add a message to a full window");
+        self.window.push_back((last_index, bytes));
         self.bytes += bytes;
     }
 
     /// Removes the messages up to `index`, which are acknowledged.
     pub(crate) fn free_to(&mut self, index: Index) {
-        while let Some((last, bytes)) = self.window.front().copied() {
-            if last > index {
+        while let Some((last_index, bytes)) = self.window.front().copied() {
+            if last_index > index {
                 break;
             }
             self.window.pop_front();

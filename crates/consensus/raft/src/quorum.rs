@@ -1,5 +1,5 @@
 //! Majorities of simple and joint configurations. A joint configuration needs separate majorities
-//! of both (raft paper, section 6).
+//! of its incoming and its outgoing voters (Raft paper, section 6).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,53 +13,56 @@ pub(crate) enum VoteResult {
     Won,
 }
 
-/// Returns the highest index that a majority of `voters` has reached. For an empty set it is
-/// `u64::MAX`, so that joint agreement with an empty configuration is simple agreement.
-pub(crate) fn majority_reached(
+/// Returns the highest index that a majority of `voters` has acknowledged. An empty set yields
+/// `u64::MAX`, so that an empty outgoing configuration does not constrain the result.
+pub(crate) fn majority_index(
     voters: &BTreeSet<MemberId>,
-    mut reached: impl FnMut(MemberId) -> u64,
+    mut acked_index: impl FnMut(MemberId) -> u64,
 ) -> u64 {
-    const ON_STACK: usize = 8;
-    let n = voters.len();
-    if n == 0 {
+    const STACK_VOTERS_MAX: usize = 8;
+
+    let voter_count = voters.len();
+    if voter_count == 0 {
         return u64::MAX;
     }
-    let position = n - (n / 2 + 1);
-    if n <= ON_STACK {
-        let mut sorted = [0u64; ON_STACK];
-        for (slot, id) in sorted.iter_mut().zip(voters) {
-            *slot = reached(*id);
+    let quorum_size = voter_count / 2 + 1;
+    let position = voter_count - quorum_size;
+    if voter_count <= STACK_VOTERS_MAX {
+        let mut indexes = [0u64; STACK_VOTERS_MAX];
+        for (slot, id) in indexes.iter_mut().zip(voters) {
+            *slot = acked_index(*id);
         }
-        sorted[..n].sort_unstable();
-        sorted[position]
+        indexes[..voter_count].sort_unstable();
+        indexes[position]
     } else {
-        let mut sorted: Vec<u64> = voters.iter().map(|id| reached(*id)).collect();
-        sorted.sort_unstable();
-        sorted[position]
+        let mut indexes: Vec<u64> = voters.iter().map(|id| acked_index(*id)).collect();
+        indexes.sort_unstable();
+        indexes[position]
     }
 }
 
-/// Returns the result of `votes` among `voters`. With an empty set the election is won, so that
-/// joint agreement with an empty configuration is simple agreement.
+/// Tallies `votes` among `voters`. An empty set yields `Won`, so that an empty outgoing
+/// configuration does not constrain the result.
 pub(crate) fn majority_vote(
     voters: &BTreeSet<MemberId>,
     votes: &BTreeMap<MemberId, bool>,
 ) -> VoteResult {
-    let needed = voters.len() / 2 + 1;
-    let granted = voters.iter().filter(|id| votes.get(id) == Some(&true)).count();
-    let open = voters.iter().filter(|id| !votes.contains_key(id)).count();
-    if voters.is_empty() || granted >= needed {
+    let quorum_size = voters.len() / 2 + 1;
+    let granted_votes = voters.iter().filter(|id| votes.get(id) == Some(&true)).count();
+    let missing_votes = voters.iter().filter(|id| !votes.contains_key(id)).count();
+
+    if voters.is_empty() || granted_votes >= quorum_size {
         VoteResult::Won
-    } else if granted + open >= needed {
+    } else if granted_votes + missing_votes >= quorum_size {
         VoteResult::Pending
     } else {
         VoteResult::Lost
     }
 }
 
-/// Combines the results of both configurations, which must agree.
-pub(crate) fn joint_vote(one: VoteResult, other: VoteResult) -> VoteResult {
-    match (one, other) {
+/// Combines the results of both halves of a joint configuration. Winning requires both.
+pub(crate) fn joint_vote(incoming_result: VoteResult, outgoing_result: VoteResult) -> VoteResult {
+    match (incoming_result, outgoing_result) {
         (VoteResult::Lost, _) | (_, VoteResult::Lost) => VoteResult::Lost,
         (VoteResult::Won, VoteResult::Won) => VoteResult::Won,
         (VoteResult::Pending, _) | (_, VoteResult::Pending) => VoteResult::Pending,

@@ -1,4 +1,4 @@
-//! State of a raft member, its creation, and the dispatch of messages.
+//! State of a Raft member, its creation, and the dispatch of messages.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +17,9 @@ use crate::{
 };
 
 /// Upper bound for terms and indexes from peers, so that incrementing them never overflows.
-const NUMBER_MAX: u64 = u64::MAX >> 1;
+const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 1;
 
-/// One member of a raft group. The crate's documentation shows the caller's loop.
+/// One member of a Raft group. See the crate documentation for how to drive it.
 #[derive(Debug)]
 pub struct Raft {
     pub(crate) config: Config,
@@ -38,36 +38,36 @@ pub struct Raft {
     pub(crate) heartbeat_elapsed: u32,
     /// The current randomized election timeout, in ticks.
     pub(crate) election_timeout: u32,
-    /// Own elections that have timed out since a leader was known, up to a limit.
+    /// How many of this member's elections have timed out since it last knew a leader (capped).
     pub(crate) timed_out_elections: u32,
-    /// Ticks for which the own vote in this election has waited for the disk.
-    pub(crate) vote_ticks: u32,
-    /// Ticks that this member adds to its timeout, because its own vote was slow.
-    pub(crate) slow_vote_wait: u32,
+    /// Ticks spent waiting for this member's vote in the current election to become durable.
+    pub(crate) vote_sync_ticks: u32,
+    /// Ticks added to the election timeout because this member's vote was slow to sync.
+    pub(crate) slow_vote_delay_ticks: u32,
     /// Ticks until a pre-vote that does not wait for the election timeout, because the leader is
     /// gone or an election failed. 0 if none is scheduled.
-    pub(crate) early_campaign_in: u32,
+    pub(crate) early_campaign_countdown: u32,
     /// The target of the current leadership transfer.
     pub(crate) transferee: MemberId,
     /// The last entry that may change the configuration. No further change is appended before it is
     /// applied.
-    pub(crate) pending_conf: Index,
+    pub(crate) pending_conf_index: Index,
     /// The first entry of the last term that this member led.
     pub(crate) term_start: Index,
     pub(crate) uncommitted_bytes: u64,
     pub(crate) reads: ReadRounds,
     /// Proposals that a follower will forward to the leader.
-    pub(crate) forwarding: Vec<Entry>,
-    /// The leader that was known when the last of these proposals came.
-    pub(crate) forwarding_to: MemberId,
+    pub(crate) proposals_to_forward: Vec<Entry>,
+    /// The leader at the time when the last of these proposals was queued.
+    pub(crate) forwarding_target: MemberId,
     /// Whether the next output sends missing entries to the followers.
-    pub(crate) append_due: bool,
+    pub(crate) is_append_due: bool,
     /// Whether the next output contains a heartbeat.
-    pub(crate) heartbeat_due: bool,
+    pub(crate) is_heartbeat_due: bool,
     pub(crate) outbox: Outbox,
 }
 
-/// Error of a refused proposal. Nothing was appended.
+/// The reason why a proposal was rejected. Nothing was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// No leader is known; the caller may retry.
@@ -84,7 +84,7 @@ pub enum ProposeError {
     Removed,
 }
 
-/// Error of a peer's message that was refused. The log is unchanged.
+/// The reason why a peer's message was rejected. The log is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
     /// The kind is never sent between members.
@@ -96,14 +96,14 @@ pub enum StepError {
     /// The message has no term or no sender.
     #[error("{0:?} without a term or a sender")]
     Incomplete(MessageKind),
-    /// Entries with a gap, falling or future terms, or of the wrong kind.
+    /// The message is invalid, for example because its entries have a gap or decreasing terms.
     #[error("malformed {0:?}: {1}")]
     Malformed(MessageKind, &'static str),
-    /// Another member claims to lead the term that this one leads.
+    /// The sender claims to be the leader of a term that already has a different leader.
     #[error("{0} claims to lead term {1}, which {2} leads")]
     TwoLeaders(MemberId, Term, MemberId),
     /// The leader relies on entries that this member does not have, though it once
-    /// acknowledged them: the log was damaged, cut, or lost.
+    /// acknowledged them: the log was damaged, truncated, or lost.
     #[error(
         "the leader relies on entry {commit}, but the log ends at {last}: was it truncated or \
          lost?"
@@ -136,18 +136,19 @@ impl Raft {
     /// Creates a member from its stored state, as a follower.
     ///
     /// # Errors
-    /// When the stored state contradicts itself.
+    /// Fails if `config` is invalid or the stored state is inconsistent.
     pub fn new(
         config: Config,
         hard_state: HardState,
         conf_state: ConfState,
-        start: LogStart,
+        initial_log: LogStart,
     ) -> Result<Raft, StartError> {
-        config.check()?;
-        let log = Log::new(start, &config, hard_state.commit)?;
+        config.validate()?;
+        let log = Log::new(initial_log, &config, hard_state.commit)?;
         let window = Inflights::new(config.max_inflight_messages, config.max_inflight_bytes);
-        let members =
-            ProgressTracker::restore(window, &conf_state, log.last()).map_err(StartError::Conf)?;
+        let tracker = ProgressTracker::restore(window, &conf_state, log.last_index())
+            .map_err(StartError::Conf)?;
+
         let mut raft = Raft {
             // Members with the same seed must not draw the same timeouts.
             rng: SplitMix64::new(config.seed ^ config.id.0.wrapping_mul(0xd6e8_feb8_6659_fd93)),
@@ -156,66 +157,72 @@ impl Raft {
             leader: MemberId::NONE,
             role: Role::Follower,
             log,
-            tracker: members,
+            tracker,
             votes: BTreeMap::new(),
             election_elapsed: 0,
             heartbeat_elapsed: 0,
             election_timeout: 0,
             timed_out_elections: 0,
-            vote_ticks: 0,
-            slow_vote_wait: 0,
-            early_campaign_in: 0,
+            vote_sync_ticks: 0,
+            slow_vote_delay_ticks: 0,
+            early_campaign_countdown: 0,
             pre_vote_grants: Vec::new(),
             transferee: MemberId::NONE,
-            pending_conf: Index(0),
+            pending_conf_index: Index(0),
             term_start: Index(0),
             uncommitted_bytes: 0,
             reads: ReadRounds::default(),
-            forwarding: Vec::new(),
-            forwarding_to: MemberId::NONE,
-            append_due: false,
-            heartbeat_due: false,
+            proposals_to_forward: Vec::new(),
+            forwarding_target: MemberId::NONE,
+            is_append_due: false,
+            is_heartbeat_due: false,
             outbox: Outbox::default(),
             config,
         };
+
         raft.outbox.last_hard_state = raft.hard_state();
         raft.outbox.durable_vote = (raft.term, raft.vote);
         raft.become_follower(raft.term, MemberId::NONE);
         Ok(raft)
     }
 
-    /// Creates a member of a new cluster. All first members start with the same log: one committed
-    /// change per peer, in the given order and in term 1, as in etcd.
+    /// Creates a member of a new cluster. All initial members start with the same log: one
+    /// committed change per peer, in the given order and in term 1, as in etcd.
     ///
     /// # Errors
-    /// When `config` contradicts itself.
+    /// Fails if `config` is invalid or `peers` is empty.
     pub fn bootstrap(config: Config, peers: Vec<InitialVoter>) -> Result<Raft, StartError> {
         if peers.is_empty() {
             return Err(StartError::Conf("a cluster has at least one member"));
         }
+
         let conf = ConfState::default();
         let mut raft = Raft::new(config, HardState::default(), conf, LogStart::default())?;
         raft.become_follower(Term(1), MemberId::NONE);
+
         for InitialVoter { id, context } in peers {
             let change = ConfChange { id: 0, kind: ConfChangeKind::AddNode, node: id, context };
             raft.log.push(Entry {
                 term: Term(1),
-                index: raft.log.last().next(),
+                index: raft.log.last_index().next(),
                 kind: EntryKind::ConfChange,
                 data: change.encode(),
             });
-            let changed = raft.tracker.with_change(&change.into(), raft.log.last());
-            raft.tracker = changed.map_err(StartError::Conf)?;
+            raft.tracker = raft
+                .tracker
+                .with_change(&change.into(), raft.log.last_index())
+                .map_err(StartError::Conf)?;
         }
-        let fits = raft.log.commit_to(raft.log.last());
-        assert!(fits, "the log reaches to its end");
+
+        let is_within_log = raft.log.commit_to(raft.log.last_index());
+        assert!(is_within_log, "the log must contain its last index");
         Ok(raft)
     }
 
     /// Processes a message from a peer.
     ///
     /// # Errors
-    /// When the message is malformed or contradicts this member's state. The caller may log the
+    /// Fails if the message is malformed or contradicts this member's state. The caller may log the
     /// error and continue, except after [`StepError::CommitBeyondLog`] and [`StepError::Diverged`].
     pub fn step(&mut self, message: Message) -> Result<(), StepError> {
         let kind = message.kind;
@@ -225,28 +232,32 @@ impl Raft {
         if message.from == MemberId::NONE || (message.term == Term(0) && !kind.is_termless()) {
             return Err(StepError::Incomplete(kind));
         }
+
         // Only messages that other members forward may return to their sender.
-        let travels = kind.is_termless() || kind == MessageKind::TransferLeader;
-        if message.from == self.config.id && !travels {
+        let is_forwardable = kind.is_termless() || kind == MessageKind::TransferLeader;
+        if message.from == self.config.id && !is_forwardable {
             return Err(StepError::Malformed(kind, "the sender's id is this member's own"));
         }
-        let positions = [message.index, message.commit, message.reject_hint];
-        let snapshot = message.snapshot.as_ref().map(|snapshot| snapshot.index);
-        if message.term.0 > NUMBER_MAX
-            || positions.into_iter().chain(snapshot).any(|index| index.0 > NUMBER_MAX)
+
+        let indexes = [message.index, message.commit, message.reject_hint];
+        let snapshot_index = message.snapshot.as_ref().map(|snapshot| snapshot.index);
+        if message.term.0 > TERM_OR_INDEX_MAX
+            || indexes.into_iter().chain(snapshot_index).any(|index| index.0 > TERM_OR_INDEX_MAX)
         {
             return Err(StepError::Malformed(kind, "a number out of range"));
         }
         if kind.is_response() && !self.tracker.progress.contains_key(&message.from) {
             return Err(StepError::UnknownPeer(message.from));
         }
+
         if !kind.is_termless() && !self.reconcile_term(&message) {
             return Ok(());
         }
-        // Its acknowledgments and its reads refer to a different history.
+        // Ignore a diverged follower: its acknowledgments and reads refer to a different history.
         if self.tracker.progress.get(&message.from).is_some_and(|peer| peer.has_diverged) {
             return Ok(());
         }
+
         match kind {
             MessageKind::Vote | MessageKind::PreVote => self.handle_vote_request(&message),
             MessageKind::VoteResp | MessageKind::PreVoteResp => self.handle_vote_response(&message),
@@ -277,7 +288,7 @@ impl Raft {
     /// Proposes `data` for the state machine. A follower forwards the proposal, which may get lost.
     ///
     /// # Errors
-    /// When there is no leader, or the leader accepts no proposals now.
+    /// Fails if there is no leader, or if the leader is not currently accepting proposals.
     pub fn propose(&mut self, data: Bytes) -> Result<(), ProposeError> {
         self.propose_entries(vec![Entry { data, ..Entry::default() }])
     }
@@ -286,7 +297,7 @@ impl Raft {
     /// empty entry instead.
     ///
     /// # Errors
-    /// As [`Raft::propose`].
+    /// Fails in the same cases as [`Raft::propose`].
     pub fn propose_conf_change(&mut self, change: &ConfChange) -> Result<(), ProposeError> {
         let kind = EntryKind::ConfChange;
         self.propose_entries(vec![Entry { kind, data: change.encode(), ..Entry::default() }])
@@ -295,7 +306,7 @@ impl Raft {
     /// Proposes to change several members, or to leave a joint configuration.
     ///
     /// # Errors
-    /// As [`Raft::propose`].
+    /// Fails in the same cases as [`Raft::propose`].
     pub fn propose_conf_change_v2(&mut self, change: &ConfChangeV2) -> Result<(), ProposeError> {
         let kind = EntryKind::ConfChangeV2;
         self.propose_entries(vec![Entry { kind, data: change.encode(), ..Entry::default() }])
@@ -303,11 +314,12 @@ impl Raft {
 
     fn propose_entries(&mut self, entries: Vec<Entry>) -> Result<(), ProposeError> {
         if self.role == Role::Leader {
-            return self.append_proposals(entries).map_err(|refusal| match refusal {
+            return self.append_proposals(entries).map_err(|error| match error {
                 StepError::Dropped(error) => error,
-                other => panic!("a proposal of our own is well-formed: {other}"),
+                error => panic!("a local proposal must be well-formed: {error}"),
             });
         }
+
         if self.leader == MemberId::NONE {
             return Err(ProposeError::NoLeader);
         }
@@ -320,36 +332,39 @@ impl Raft {
         SoftState { leader, term: self.term, role: self.role }
     }
 
-    /// Sends the proposals, appends and heartbeats that were delayed so that they share messages.
-    pub(crate) fn send_due_messages(&mut self) {
+    /// Sends the proposals, appends and heartbeats that were deferred for batching.
+    pub(crate) fn send_deferred_messages(&mut self) {
         self.forward_proposals();
-        if std::mem::take(&mut self.append_due) && self.role == Role::Leader {
+        let is_append_due = std::mem::take(&mut self.is_append_due);
+        if is_append_due && self.role == Role::Leader {
             self.broadcast_append();
         }
-        if std::mem::take(&mut self.heartbeat_due) && self.role == Role::Leader {
+        let is_heartbeat_due = std::mem::take(&mut self.is_heartbeat_due);
+        if is_heartbeat_due && self.role == Role::Leader {
             self.broadcast_heartbeat();
         }
     }
 
-    pub(crate) fn is_sending_due(&self) -> bool {
-        !self.forwarding.is_empty()
-            || (self.role == Role::Leader && (self.append_due || self.heartbeat_due))
+    pub(crate) fn has_deferred_messages(&self) -> bool {
+        !self.proposals_to_forward.is_empty()
+            || (self.role == Role::Leader && (self.is_append_due || self.is_heartbeat_due))
     }
 
-    /// Sends a message in the current term, at once.
+    /// Queues a message that may be sent without waiting for storage.
     pub(crate) fn send(&mut self, message: Message) {
         let message = self.with_sender(message);
         self.outbox.messages.push(message);
     }
 
-    /// Sends a message in the current term, after everything that it promises is durable.
+    /// Queues a message that must not be sent until all preceding writes are durable.
     pub(crate) fn send_after_persist(&mut self, message: Message) {
         let message = self.with_sender(message);
         self.outbox.after_persist.push(message);
     }
 
+    /// Fills in the sender, and the current term if the message needs a term and has none.
     fn with_sender(&self, mut message: Message) -> Message {
-        assert!(message.to != self.config.id, "nobody writes to himself");
+        assert!(message.to != self.config.id, "a member must not send messages to itself");
         message.from = self.config.id;
         if !message.kind.is_termless() && message.term == Term(0) {
             message.term = self.term;

@@ -1,4 +1,4 @@
-//! Linearizable reads without a log entry (ReadIndex; raft thesis, 6.4). The leader records the
+//! Linearizable reads without a log entry (ReadIndex; Raft thesis, 6.4). The leader records the
 //! commit index, a quorum confirms the leader, and the read is served at that index.
 //!
 //! Read rounds are numbered by the count of earlier reads. Heartbeats carry the number, and its
@@ -25,37 +25,41 @@ struct ReadRequest {
 pub(crate) struct ReadRounds {
     /// Reads requested before the term's first commit, when the leader's commit index may still
     /// lag.
-    before_first_commit: Vec<ReadRequest>,
+    deferred_reads: Vec<ReadRequest>,
     /// Unconfirmed reads, each with the index at which it may be served.
-    waiting: VecDeque<(ReadRequest, Index)>,
-    confirmed: u64,
-    acknowledged: BTreeMap<MemberId, u64>,
+    unconfirmed_reads: VecDeque<(ReadRequest, Index)>,
+    /// The latest round that a quorum has acknowledged.
+    confirmed_round: u64,
+    /// The latest round that each member has acknowledged.
+    acked_rounds: BTreeMap<MemberId, u64>,
 }
 
 impl ReadRounds {
-    /// Returns the number of the newest round, as heartbeats carry it; empty if no read is pending.
+    /// Encodes the latest round number as a heartbeat context. It is empty if no read is pending.
     pub(crate) fn context(&self) -> Bytes {
-        if self.waiting.is_empty() {
+        if self.unconfirmed_reads.is_empty() {
             return Bytes::new();
         }
-        Bytes::copy_from_slice(&self.newest().to_le_bytes())
+        Bytes::copy_from_slice(&self.latest_round().to_le_bytes())
     }
 
-    fn newest(&self) -> u64 {
-        self.confirmed + self.waiting.len() as u64
+    fn latest_round(&self) -> u64 {
+        self.confirmed_round + self.unconfirmed_reads.len() as u64
     }
 
     fn is_full(&self) -> bool {
-        self.waiting.len() + self.before_first_commit.len() >= limits::READS_UNCONFIRMED_MAX
+        self.unconfirmed_reads.len() + self.deferred_reads.len() >= limits::READS_UNCONFIRMED_MAX
     }
 }
 
 impl Raft {
-    /// Requests an index at which reads under `ctx` are linearizable. The result is a [`ReadState`]
-    /// in a later output. When the leader changes or a message is lost, no result comes.
+    /// Requests an index at which the reads identified by `ctx` are linearizable. The result is a
+    /// [`ReadState`] in a later output. It never arrives if the leader changes or a message is
+    /// lost.
     ///
     /// # Errors
-    /// When there is no leader, or too many reads are pending.
+    /// Returns [`ProposeError::NoLeader`] if no leader is known, and
+    /// [`ProposeError::TooMuchUncommitted`] if too many reads are pending.
     pub fn read_index(&mut self, ctx: u64) -> Result<(), ProposeError> {
         let context = Bytes::copy_from_slice(&ctx.to_be_bytes());
         match self.role {
@@ -75,6 +79,7 @@ impl Raft {
         let [entry] = message.entries.as_slice() else {
             return Err(StepError::Malformed(MessageKind::ReadIndex, "not exactly one entry"));
         };
+
         match self.role {
             Role::Leader => {
                 let context = entry.data.clone();
@@ -103,68 +108,74 @@ impl Raft {
         if self.reads.is_full() {
             return Err(ProposeError::TooMuchUncommitted);
         }
-        if self.log.term(self.log.committed()) == Some(self.term) {
+
+        if self.log.term(self.log.committed_index()) == Some(self.term) {
             self.start_read(request);
         } else {
-            self.reads.before_first_commit.push(request);
+            self.reads.deferred_reads.push(request);
         }
         Ok(())
     }
 
     fn start_read(&mut self, request: ReadRequest) {
         if self.config.count_reading_voter && self.is_quorum_with(request.from) {
-            // The reader confirms the term itself: in a later term it drops the response.
-            return self.answer_read(request, self.log.committed());
+            // The requester implicitly confirms the term: in a later term it drops the response.
+            self.respond_to_read(request, self.log.committed_index());
+            return;
         }
-        self.reads.waiting.push_back((request, self.log.committed()));
-        self.reads.acknowledged.insert(self.config.id, self.reads.newest());
+
+        self.reads.unconfirmed_reads.push_back((request, self.log.committed_index()));
+        self.reads.acked_rounds.insert(self.config.id, self.reads.latest_round());
         self.confirm_reads();
-        self.heartbeat_due |= !self.reads.waiting.is_empty();
+        self.is_heartbeat_due |= !self.reads.unconfirmed_reads.is_empty();
     }
 
-    /// Returns whether this member and another one form a quorum.
-    fn is_quorum_with(&self, other: MemberId) -> bool {
-        let counts = |id| u64::from(id == self.config.id || id == other);
-        other != MemberId::NONE && self.tracker.conf.reached(counts) == 1
+    /// Returns whether this member and `peer` together form a quorum.
+    fn is_quorum_with(&self, peer: MemberId) -> bool {
+        // Pretend that only these two members have acknowledged index 1.
+        let acked_index = |id| u64::from(id == self.config.id || id == peer);
+        peer != MemberId::NONE && self.tracker.conf.quorum_index(acked_index) == 1
     }
 
     /// Starts the queued reads after the term's first commit.
-    pub(crate) fn release_early_reads(&mut self) {
-        for request in std::mem::take(&mut self.reads.before_first_commit) {
+    pub(crate) fn start_deferred_reads(&mut self) {
+        for request in std::mem::take(&mut self.reads.deferred_reads) {
             self.start_read(request);
         }
     }
 
     pub(crate) fn handle_read_ack(&mut self, from: MemberId, context: &[u8]) {
-        let Ok(number) = <[u8; 8]>::try_from(context).map(u64::from_le_bytes) else { return };
+        let Ok(round) = <[u8; 8]>::try_from(context).map(u64::from_le_bytes) else { return };
         // A number that was never issued confirms nothing.
-        if number <= self.reads.newest() {
-            let acknowledged = self.reads.acknowledged.entry(from).or_default();
-            *acknowledged = number.max(*acknowledged);
+        if round <= self.reads.latest_round() {
+            let acked_round = self.reads.acked_rounds.entry(from).or_default();
+            *acked_round = round.max(*acked_round);
             self.confirm_reads();
         }
     }
 
     fn confirm_reads(&mut self) {
-        let acknowledged = &self.reads.acknowledged;
-        let number =
-            self.tracker.conf.reached(|id| acknowledged.get(&id).copied().unwrap_or_default());
-        while self.reads.confirmed < number {
-            let Some((request, index)) = self.reads.waiting.pop_front() else { break };
-            self.reads.confirmed += 1;
-            self.answer_read(request, index);
+        let acked_rounds = &self.reads.acked_rounds;
+        let round =
+            self.tracker.conf.quorum_index(|id| acked_rounds.get(&id).copied().unwrap_or_default());
+
+        while self.reads.confirmed_round < round {
+            let Some((request, index)) = self.reads.unconfirmed_reads.pop_front() else { break };
+            self.reads.confirmed_round += 1;
+            self.respond_to_read(request, index);
         }
     }
 
-    fn answer_read(&mut self, request: ReadRequest, index: Index) {
+    fn respond_to_read(&mut self, request: ReadRequest, index: Index) {
         if request.from == MemberId::NONE || request.from == self.config.id {
-            // The contexts of this member always have 8 bytes.
+            // Local reads always have an 8-byte context.
             if let Ok(ctx) = <[u8; 8]>::try_from(request.context.as_ref()) {
                 let ctx = u64::from_be_bytes(ctx);
                 self.outbox.read_states.push(ReadState { ctx, index });
             }
             return;
         }
+
         self.send(Message {
             kind: MessageKind::ReadIndexResp,
             to: request.from,
@@ -179,17 +190,19 @@ impl Raft {
         &mut self,
         message: &Message,
     ) -> Result<(), StepError> {
-        let malformed = |what| StepError::Malformed(MessageKind::ReadIndexResp, what);
+        let malformed_error = |reason| StepError::Malformed(MessageKind::ReadIndexResp, reason);
         let [entry] = message.entries.as_slice() else {
-            return Err(malformed("not exactly one entry"));
+            return Err(malformed_error("not exactly one entry"));
         };
-        let ctx =
-            <[u8; 8]>::try_from(entry.data.as_ref()).map_err(|_| malformed("a foreign context"))?;
-        // A read index is an entry of the leader's term. If an older entry is committed there, the
-        // read would be served from another history. This alone does not stop the member, because
-        // a single upstream voter responds before it has committed in its term. The read is retried.
-        let read_at = EntryId { term: self.term, index: message.index };
-        if self.role == Role::Follower && !self.log.contradicts_committed(read_at) {
+        let ctx = <[u8; 8]>::try_from(entry.data.as_ref())
+            .map_err(|_| malformed_error("a foreign context"))?;
+
+        // A read index refers to an entry of the leader's term. If an older entry is committed at
+        // that index, the read would be served from a different history, so it is dropped and later
+        // retried. This is not proof of divergence, because a single upstream voter responds before
+        // it has committed an entry in its term.
+        let read_entry_id = EntryId { term: self.term, index: message.index };
+        if self.role == Role::Follower && !self.log.contradicts_committed(read_entry_id) {
             let ctx = u64::from_be_bytes(ctx);
             self.outbox.read_states.push(ReadState { ctx, index: message.index });
         }

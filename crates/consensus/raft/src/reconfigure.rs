@@ -3,24 +3,24 @@
 
 use mainstay_types::MemberId;
 
-use crate::change::Refusal;
+use crate::change::ConfChangeError;
 use crate::raft::Raft;
 use crate::{ConfChangeV2, ConfState, Role};
 
 impl Raft {
     /// Applies a configuration change and returns the new configuration. The state machine must
-    /// pass every committed change, in order. For a change that it refuses, it passes
+    /// pass every committed change, in order. For a change that it rejects, it passes
     /// [`MemberId::NONE`] as the node.
     ///
     /// # Errors
-    /// When the change is impossible in this configuration, which then stays as it is. The entry is
-    /// committed, so every member gets the same error.
+    /// Fails if the change is invalid in the current configuration, which is left unchanged. The
+    /// entry is committed, so every member gets the same error.
     pub fn apply_conf_change(
         &mut self,
         change: impl Into<ConfChangeV2>,
-    ) -> Result<ConfState, Refusal> {
-        self.tracker = self.tracker.with_change(&change.into(), self.log.last())?;
-        self.configuration_changed();
+    ) -> Result<ConfState, ConfChangeError> {
+        self.tracker = self.tracker.with_change(&change.into(), self.log.last_index())?;
+        self.handle_new_configuration();
         Ok(self.conf_state())
     }
 
@@ -29,23 +29,26 @@ impl Raft {
         self.tracker.conf.conf_state()
     }
 
-    fn configuration_changed(&mut self) {
+    fn handle_new_configuration(&mut self) {
         if self.role != Role::Leader {
             return;
         }
-        let own = self.tracker.progress.get(&self.config.id);
-        if own.is_none_or(|progress| progress.is_learner) {
+
+        let local_progress = self.tracker.progress.get(&self.config.id);
+        if local_progress.is_none_or(|progress| progress.is_learner) {
             if self.config.step_down_on_removal {
                 self.become_follower(self.term, MemberId::NONE);
             }
             return;
         }
+
         // The new quorum may be smaller, and new members may lack all entries.
         if !self.maybe_commit() {
             for to in self.followers() {
                 self.send_append(to, false);
             }
         }
+
         if !self.tracker.conf.is_voter(self.transferee) {
             self.transferee = MemberId::NONE;
         }

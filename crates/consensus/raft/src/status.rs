@@ -1,16 +1,18 @@
-//! Status of a member and of its peers, for monitoring and the caller's decisions.
+//! Read-only accessors for the status of a member and its peers.
 
 use mainstay_types::{Index, MemberId, Term};
 
+use crate::progress::Progress;
 use crate::raft::Raft;
 use crate::{ConfChangeKind, ConfChangeV2, ProgressState, Role};
 
 /// The status of a member. Cheap to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME NodeStatus=RaftNodeStatus
 pub struct NodeStatus {
     /// The member's id.
     pub id: MemberId,
-    /// The term.
+    /// The member's current term.
     pub term: Term,
     /// The candidate that got this member's vote, or [`MemberId::NONE`].
     pub vote: MemberId,
@@ -18,7 +20,7 @@ pub struct NodeStatus {
     pub leader: Option<MemberId>,
     /// The member's role.
     pub role: Role,
-    /// The commit index that this member knows.
+    /// The highest index that this member knows to be committed.
     pub commit: Index,
     /// The applied index that was reported last.
     pub applied: Index,
@@ -34,7 +36,7 @@ pub struct NodeStatus {
     pub is_learner: bool,
 }
 
-/// The leader's knowledge of one member.
+/// The replication progress of one member, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
     /// The member's id.
@@ -60,21 +62,21 @@ pub struct PeerStatus {
 impl Raft {
     /// Returns the status of this member.
     pub fn status(&self) -> NodeStatus {
-        let known = |id| (id != MemberId::NONE).then_some(id);
-        let own = self.tracker.progress.get(&self.config.id);
+        let to_optional_id = |id| (id != MemberId::NONE).then_some(id);
+        let local_progress = self.tracker.progress.get(&self.config.id);
         NodeStatus {
             id: self.config.id,
             term: self.term,
             vote: self.vote,
-            leader: known(self.leader),
+            leader: to_optional_id(self.leader),
             role: self.role,
-            commit: self.log.committed(),
-            applied: self.log.applied(),
-            first: self.log.first(),
-            last: self.log.last(),
-            durable: self.log.durable(),
-            transferee: known(self.transferee),
-            is_learner: own.is_some_and(|progress| progress.is_learner),
+            commit: self.log.committed_index(),
+            applied: self.log.applied_index(),
+            first: self.log.first_index(),
+            last: self.log.last_index(),
+            durable: self.log.durable_index(),
+            transferee: to_optional_id(self.transferee),
+            is_learner: local_progress.is_some_and(|progress| progress.is_learner),
         }
     }
 
@@ -83,9 +85,9 @@ impl Raft {
         (self.leader != MemberId::NONE).then_some(self.leader)
     }
 
-    /// Returns the commit index that this member knows.
+    /// Returns the highest index that this member knows to be committed.
     pub fn commit_index(&self) -> Index {
-        self.log.committed()
+        self.log.committed_index()
     }
 
     /// Returns the role of this member.
@@ -93,12 +95,12 @@ impl Raft {
         self.role
     }
 
-    /// Returns the progress of all members, the leader included. Empty on members that do not lead.
+    /// Returns the progress of all members, including this one. Empty unless this is the leader.
     pub fn peers(&self) -> Vec<PeerStatus> {
         if self.role != Role::Leader {
             return Vec::new();
         }
-        let status = |(id, progress): (&MemberId, &crate::progress::Progress)| PeerStatus {
+        let to_peer_status = |(id, progress): (&MemberId, &Progress)| PeerStatus {
             id: *id,
             matched: progress.matched,
             next: progress.next,
@@ -109,33 +111,43 @@ impl Raft {
             inflight: progress.inflights.len(),
             is_learner: progress.is_learner,
         };
-        self.tracker.progress.iter().map(status).collect()
+        self.tracker.progress.iter().map(to_peer_status).collect()
     }
 
-    /// Whether this member leads and transfers leadership. Proposals are refused meanwhile.
+    /// Whether this member is transferring its leadership. Proposals are rejected meanwhile.
     pub fn is_transferring(&self) -> bool {
         self.role == Role::Leader && self.transferee != MemberId::NONE
     }
 
-    /// Returns the commit index that followers are told. It stays before a configuration change
-    /// until the disk holds the commit of that change.
+    /// Returns the commit index that is announced to followers. It does not advance to a
+    /// configuration change until the commit of that change is durable.
     pub fn effective_commit(&self) -> Index {
         self.log.effective_commit()
     }
 
-    /// Returns the oldest entry that storage has to keep, because a follower may get it from there.
+    /// Returns the oldest index that storage must retain for lagging followers. Returns `None` if
+    /// this member is not the leader, or if no follower needs entries from storage.
     pub fn oldest_entry_for_followers(&self) -> Option<Index> {
-        let progress = self.tracker.progress.values().filter(|_| self.role == Role::Leader);
-        let oldest = progress.map(|progress| progress.matched).min()?.max(self.log.compacted());
-        (oldest < self.log.base().0).then_some(oldest)
+        if self.role != Role::Leader {
+            return None;
+        }
+
+        let min_matched_index =
+            self.tracker.progress.values().map(|progress| progress.matched).min()?;
+        let oldest_index = min_matched_index.max(self.log.compacted_index());
+        let (base_index, _) = self.log.base();
+        (oldest_index < base_index).then_some(oldest_index)
     }
 
     /// Whether an unapplied entry, committed or not, removes this member.
     pub fn has_pending_removal(&self) -> bool {
-        let unapplied = self.log.between(self.log.applied(), self.log.last());
-        let changes = unapplied.filter_map(|entry| ConfChangeV2::of_entry(entry).ok().flatten());
-        let mut singles = changes.flat_map(|change| change.changes);
-        singles.any(|one| one.kind == ConfChangeKind::RemoveNode && one.node == self.config.id)
+        self.log
+            .entries_between(self.log.applied_index(), self.log.last_index())
+            .filter_map(|entry| ConfChangeV2::of_entry(entry).ok().flatten())
+            .flat_map(|change| change.changes)
+            .any(|change| {
+                change.kind == ConfChangeKind::RemoveNode && change.node == self.config.id
+            })
     }
 
     /// Whether the unapplied entries exceed [`Config::max_unapplied_bytes`](crate::Config).
@@ -143,7 +155,7 @@ impl Raft {
         self.log.unapplied_bytes() > self.config.max_unapplied_bytes
     }
 
-    /// Returns the memory of the log's applied entries and of its unapplied ones, in bytes.
+    /// Returns the memory used by the applied and by the unapplied log entries, in bytes.
     pub fn log_bytes(&self) -> (u64, u64) {
         (self.log.applied_bytes(), self.log.unapplied_bytes())
     }
@@ -161,7 +173,7 @@ impl Raft {
     /// Whether an entry of the leader's own term is committed. From then on the commit index is up
     /// to date, and reads are too.
     pub fn has_committed_in_term(&self) -> bool {
-        self.log.term(self.log.committed()) == Some(self.term)
+        self.log.term(self.log.committed_index()) == Some(self.term)
     }
 
     /// Returns the current randomized election timeout, in ticks.

@@ -1,4 +1,4 @@
-//! The data types of raft, with the fields of raftpb. The crates `wal` and `peer` encode them.
+//! The data types of Raft, with the fields of raftpb. The crates `wal` and `peer` encode them.
 
 use std::fmt;
 
@@ -31,16 +31,22 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns the bytes that the entry counts for in limits of memory.
+    /// Returns the number of bytes that this entry is charged against memory limits.
     pub fn memory_bytes(&self) -> u64 {
         self.data.len() as u64 + mainstay_types::limits::ITEM_OVERHEAD_BYTES
     }
 
-    /// Returns the length of the entry in raftpb's encoding, in bytes. Limits on messages count it.
+    /// Returns the entry's size in raftpb's encoding, in bytes. Message size limits use this value.
     pub fn encoded_len(&self) -> u64 {
-        let data = self.data.len() as u64;
-        // The kind takes one byte after its tag. Go writes the data field even when it is empty.
-        2 + 1 + varint_len(self.term.0) + 1 + varint_len(self.index.0) + 1 + varint_len(data) + data
+        const TAG_LEN: u64 = 1;
+
+        let data_len = self.data.len() as u64;
+        let kind_field_len = TAG_LEN + 1;
+        let term_field_len = TAG_LEN + varint_len(self.term.0);
+        let index_field_len = TAG_LEN + varint_len(self.index.0);
+        // Upstream writes the data field even when it is empty.
+        let data_field_len = TAG_LEN + varint_len(data_len) + data_len;
+        kind_field_len + term_field_len + index_field_len + data_field_len
     }
 }
 
@@ -48,7 +54,7 @@ fn varint_len(value: u64) -> u64 {
     u64::from((63 - (value | 1).leading_zeros()) / 7 + 1)
 }
 
-/// The state that a member must keep on disk (raft paper, figure 2, "persistent state").
+/// The state that a member must keep on disk (Raft paper, figure 2, "persistent state").
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The newest known term.
@@ -67,8 +73,8 @@ impl HardState {
     }
 }
 
-/// The voters and learners of a cluster, as snapshots carry them. Lists that this crate produces
-/// are ascending.
+/// The voters and learners of a cluster, as stored in snapshots. Lists that this crate produces are
+/// sorted in ascending order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfState {
     /// The voters of the (incoming) configuration.
@@ -86,23 +92,24 @@ pub struct ConfState {
 impl ConfState {
     /// Whether both contain the same members in the same roles, in any order.
     pub fn is_equivalent(&self, other: &ConfState) -> bool {
-        fn sorted(ids: &[MemberId]) -> Vec<MemberId> {
+        fn sorted_ids(ids: &[MemberId]) -> Vec<MemberId> {
             let mut ids = ids.to_vec();
             ids.sort_unstable();
             ids
         }
-        sorted(&self.voters) == sorted(&other.voters)
-            && sorted(&self.learners) == sorted(&other.learners)
-            && sorted(&self.voters_outgoing) == sorted(&other.voters_outgoing)
-            && sorted(&self.learners_next) == sorted(&other.learners_next)
+
+        sorted_ids(&self.voters) == sorted_ids(&other.voters)
+            && sorted_ids(&self.learners) == sorted_ids(&other.learners)
+            && sorted_ids(&self.voters_outgoing) == sorted_ids(&other.voters_outgoing)
+            && sorted_ids(&self.learners_next) == sorted_ids(&other.learners_next)
             && self.auto_leave == other.auto_leave
     }
 }
 
-/// The state of the state machine at an index. A snapshot replaces all entries up to there.
+/// The state of the state machine at an index. A snapshot replaces all entries up to that index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The caller's bytes, opaque to raft.
+    /// Application data, opaque to Raft.
     pub data: Bytes,
     /// The last index that the snapshot covers.
     pub index: Index,
@@ -120,7 +127,7 @@ pub enum ConfChangeKind {
     AddNode,
     /// Removes the node.
     RemoveNode,
-    /// Changes attributes in the state machine, and nothing in raft.
+    /// Changes the member's attributes in the state machine. It has no effect on Raft.
     UpdateNode,
     /// Makes the node a learner.
     AddLearnerNode,
@@ -134,9 +141,9 @@ pub struct ConfChange {
     /// The kind of the change.
     pub kind: ConfChangeKind,
     /// The member to change. The state machine sets [`MemberId::NONE`] for a change that it
-    /// refused, and raft then does nothing.
+    /// rejected, and Raft then ignores the change.
     pub node: MemberId,
-    /// The caller's bytes.
+    /// Application data, opaque to Raft.
     pub context: Bytes,
 }
 
@@ -168,7 +175,7 @@ pub struct ConfChangeV2 {
     pub transition: ConfChangeTransition,
     /// The steps, in order.
     pub changes: Vec<ConfChangeSingle>,
-    /// The caller's bytes.
+    /// Application data, opaque to Raft.
     pub context: Bytes,
 }
 
@@ -208,9 +215,10 @@ pub struct InitialVoter {
     pub context: Bytes,
 }
 
-/// Number of a write. Marks grow with every [`crate::Output`] that contains a write. If a mark is
-/// durable, all earlier ones are.
+/// The sequence number of a storage write. It increases with every [`crate::Output`] that contains
+/// a write. If a write is durable, so are all earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+// RENAME Mark=WriteId
 pub struct Mark(pub u64);
 
 /// The result of [`crate::Raft::read_index`]: the read may be served once the state machine has
@@ -229,16 +237,16 @@ pub enum Role {
     /// Follows a leader, or waits for one.
     #[default]
     Follower,
-    /// Requests pre-votes, which change no term.
+    /// Requests pre-votes, without changing the term.
     PreCandidate,
-    /// Requests votes.
+    /// Has started a new term and requests votes.
     Candidate,
-    /// Leads its term.
+    /// Has won the election for its term and replicates its log.
     Leader,
 }
 
 impl fmt::Display for Role {
-    /// The names that Go's raft prints.
+    /// Formats the role as upstream's Raft library does.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Role::Follower => "StateFollower",

@@ -1,34 +1,36 @@
-//! Test oracle: the published `raft` crate (raft-rs), driven like our core. Messages and entries
-//! are converted in both directions.
+//! A test oracle that drives the published `raft` crate (raft-rs) the same way as Mainstay's Raft.
 //!
-//! Rules in which raft-rs 0.7.0 differs from etcd and from our core:
-//! - **An acknowledgment without news** does not end a probe. In etcd and in our core it does
-//!   (`heartbeat_resp_recovers_from_probing`).
-//! - **A full window** grows by one message per heartbeat response. Our core sends one append per
-//!   response, empty if the window is full, as etcd does since 3.6.
-//! - **The commit index** also travels in responses and votes, and receivers use it. etcd's
+//! This package is outside the workspace, because no Mainstay crate may depend on raft-rs. Start
+//! reading at [`RaftRsNode`]. This file converts messages and entries in both directions.
+//!
+//! raft-rs 0.7.0 differs from etcd and from Mainstay in these rules:
+//! - **An acknowledgment of an already matched index** does not end probing. In etcd and in
+//!   Mainstay it does (`heartbeat_resp_recovers_from_probing`).
+//! - **A full window** grows by one message per heartbeat response. Mainstay sends one append per
+//!   response, which is empty if the window is full, as etcd has done since 3.6.
+//! - **The commit index** is also sent in responses and votes, and receivers use it. etcd's
 //!   messages do not carry it, so the conversion leaves it out.
-//! - **Snapshots** are read from storage at once, and a follower has caught up when it acknowledges
-//!   the snapshot's index. In our core the caller supplies the snapshot later, and any
-//!   acknowledgment that our log continues is enough.
-//! - **Reads before the first commit of a term** are dropped. Our core queues them until that
+//! - **Snapshots** are read from storage immediately, and a follower has caught up when it
+//!   acknowledges the snapshot's index. In Mainstay the caller supplies the snapshot later, and it
+//!   is enough to acknowledge any index from which the leader's log can continue.
+//! - **Reads before the first commit of a term** are dropped. Mainstay queues them until that
 //!   commit.
-//! - **Read rounds** are identified by the context of the first read, in our core by a number.
+//! - **Read rounds** are identified by the context of the first read. Mainstay numbers them.
 //! - **`ForgetLeader`** and the messages to local storage do not exist.
-//! - **Configuration changes** number learners differently and cannot update a node.
-//! - **Malformed messages** may panic. In our core they are errors.
+//! - **Configuration changes** encode learners differently and cannot update a node.
+//! - **Malformed messages** may cause a panic. Mainstay returns an error.
 
-mod theirs;
+mod raft_rs_node;
 
 use bytes::Bytes;
 use mainstay_raft::{ConfState, Entry, EntryKind, Message, MessageKind, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 use raft::eraftpb;
 
-pub use theirs::{Theirs, TurnOutput};
+pub use raft_rs_node::{RaftRsNode, RaftRsProcessedEntries};
 
-/// Converts an entry from raft-rs to our type.
-pub fn entry_of(entry: &eraftpb::Entry) -> Entry {
+/// Converts an entry from raft-rs's type to Mainstay's.
+pub fn entry_from_raft_rs(entry: &eraftpb::Entry) -> Entry {
     Entry {
         term: Term(entry.term),
         index: Index(entry.index),
@@ -42,7 +44,7 @@ pub fn entry_of(entry: &eraftpb::Entry) -> Entry {
 }
 
 /// Converts an entry to raft-rs's type.
-pub fn entry_to(entry: &Entry) -> eraftpb::Entry {
+pub fn entry_to_raft_rs(entry: &Entry) -> eraftpb::Entry {
     eraftpb::Entry {
         entry_type: match entry.kind {
             EntryKind::Normal => 0,
@@ -56,57 +58,59 @@ pub fn entry_to(entry: &Entry) -> eraftpb::Entry {
     }
 }
 
-fn conf_of(conf: &eraftpb::ConfState) -> ConfState {
-    let ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
+fn conf_from_raft_rs(conf: &eraftpb::ConfState) -> ConfState {
+    let convert_ids = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
     ConfState {
-        voters: ids(&conf.voters),
-        learners: ids(&conf.learners),
-        voters_outgoing: ids(&conf.voters_outgoing),
-        learners_next: ids(&conf.learners_next),
+        voters: convert_ids(&conf.voters),
+        learners: convert_ids(&conf.learners),
+        voters_outgoing: convert_ids(&conf.voters_outgoing),
+        learners_next: convert_ids(&conf.learners_next),
         auto_leave: conf.auto_leave,
     }
 }
 
 /// Converts a configuration to raft-rs's type.
-pub fn conf_to(conf: &ConfState) -> eraftpb::ConfState {
-    let ids = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
+pub fn conf_to_raft_rs(conf: &ConfState) -> eraftpb::ConfState {
+    let convert_ids = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
     eraftpb::ConfState {
-        voters: ids(&conf.voters),
-        learners: ids(&conf.learners),
-        voters_outgoing: ids(&conf.voters_outgoing),
-        learners_next: ids(&conf.learners_next),
+        voters: convert_ids(&conf.voters),
+        learners: convert_ids(&conf.learners),
+        voters_outgoing: convert_ids(&conf.voters_outgoing),
+        learners_next: convert_ids(&conf.learners_next),
         auto_leave: conf.auto_leave,
     }
 }
 
-/// Converts a snapshot from raft-rs to our type.
-pub fn snapshot_of(snapshot: &eraftpb::Snapshot) -> Snapshot {
-    let meta = snapshot.get_metadata();
+/// Converts a snapshot from raft-rs's type to Mainstay's.
+pub fn snapshot_from_raft_rs(snapshot: &eraftpb::Snapshot) -> Snapshot {
+    let metadata = snapshot.get_metadata();
     Snapshot {
         data: Bytes::copy_from_slice(&snapshot.data),
-        index: Index(meta.index),
-        term: Term(meta.term),
-        conf_state: conf_of(meta.get_conf_state()),
+        index: Index(metadata.index),
+        term: Term(metadata.term),
+        conf_state: conf_from_raft_rs(metadata.get_conf_state()),
     }
 }
 
 /// Converts a snapshot to raft-rs's type.
-pub fn snapshot_to(snapshot: &Snapshot) -> eraftpb::Snapshot {
+pub fn snapshot_to_raft_rs(snapshot: &Snapshot) -> eraftpb::Snapshot {
     let metadata = eraftpb::SnapshotMetadata {
-        conf_state: Some(conf_to(&snapshot.conf_state)),
+        conf_state: Some(conf_to_raft_rs(&snapshot.conf_state)),
         index: snapshot.index.0,
         term: snapshot.term.0,
     };
     eraftpb::Snapshot { data: snapshot.data.to_vec().into(), metadata: Some(metadata) }
 }
 
-/// Converts a message from raft-rs to our type. Both number the kinds alike.
-pub fn message_of(message: &eraftpb::Message) -> Message {
-    let kind = MessageKind::from_number(message.msg_type).expect("a kind that we know");
-    // raft-rs sends its commit index in every message, etcd only in those of a leader.
-    let leads = matches!(kind, MessageKind::App | MessageKind::Heartbeat | MessageKind::Snap);
-    let snapshot =
-        (kind == MessageKind::Snap).then(|| Box::new(snapshot_of(message.get_snapshot())));
+/// Converts a message from raft-rs's type to Mainstay's. Both use the same message kind numbers.
+pub fn message_from_raft_rs(message: &eraftpb::Message) -> Message {
+    let kind = MessageKind::from_number(message.msg_type).expect("the message kind is known");
+    // raft-rs includes its commit index in every message. In etcd, only the leader sends it.
+    let is_from_leader =
+        matches!(kind, MessageKind::App | MessageKind::Heartbeat | MessageKind::Snap);
+    let snapshot = (kind == MessageKind::Snap)
+        .then(|| Box::new(snapshot_from_raft_rs(message.get_snapshot())));
+
     Message {
         kind,
         to: MemberId(message.to),
@@ -114,8 +118,8 @@ pub fn message_of(message: &eraftpb::Message) -> Message {
         term: Term(message.term),
         log_term: Term(message.log_term),
         index: Index(message.index),
-        entries: message.entries.iter().map(entry_of).collect(),
-        commit: Index(if leads { message.commit } else { 0 }),
+        entries: message.entries.iter().map(entry_from_raft_rs).collect(),
+        commit: Index(if is_from_leader { message.commit } else { 0 }),
         snapshot,
         reject: message.reject,
         reject_hint: Index(message.reject_hint),
@@ -124,7 +128,7 @@ pub fn message_of(message: &eraftpb::Message) -> Message {
 }
 
 /// Converts a message to raft-rs's type.
-pub fn message_to(message: &Message) -> eraftpb::Message {
+pub fn message_to_raft_rs(message: &Message) -> eraftpb::Message {
     eraftpb::Message {
         msg_type: message.kind.number(),
         to: message.to.0,
@@ -132,9 +136,9 @@ pub fn message_to(message: &Message) -> eraftpb::Message {
         term: message.term.0,
         log_term: message.log_term.0,
         index: message.index.0,
-        entries: message.entries.iter().map(entry_to).collect::<Vec<_>>().into(),
+        entries: message.entries.iter().map(entry_to_raft_rs).collect::<Vec<_>>().into(),
         commit: message.commit.0,
-        snapshot: message.snapshot.as_deref().map(snapshot_to),
+        snapshot: message.snapshot.as_deref().map(snapshot_to_raft_rs),
         reject: message.reject,
         reject_hint: message.reject_hint.0,
         context: message.context.to_vec().into(),

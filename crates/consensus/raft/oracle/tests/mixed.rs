@@ -1,9 +1,9 @@
-//! Clusters that mix our cores with raft-rs cores. Despite lost messages and crashes they elect one
-//! leader per term, apply the same entries and serve no stale read. When the faults stop, every
-//! core catches up.
+//! Tests clusters that mix Mainstay and raft-rs nodes. Despite lost messages and crashes, they must
+//! elect at most one leader per term, apply the same entries and never serve a stale read. Once the
+//! faults stop, every node must catch up.
 
 #[path = "../../tests/raft/cluster.rs"]
-#[expect(dead_code, reason = "the scripts of our own crate use the rest")]
+#[expect(dead_code, reason = "only the tests of mainstay-raft use the rest")]
 mod cluster;
 
 use std::collections::BTreeMap;
@@ -11,17 +11,17 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use cluster::{Disk, Node};
 use mainstay_raft::{ConfState, Config, Entry, HardState, Message, ReadState, Role, Snapshot};
-use mainstay_raft_oracle::Theirs;
+use mainstay_raft_oracle::RaftRsNode;
 use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
 
-enum Core {
-    Ours(Box<Node>),
-    Theirs(Box<Theirs>),
+enum MixedNode {
+    Mainstay(Box<Node>),
+    RaftRs(Box<RaftRsNode>),
 }
 
-/// The status of a core, in common terms.
-struct Standing {
+/// The status of a node, independent of its implementation.
+struct NodeSummary {
     term: Term,
     role: Role,
     commit: Index,
@@ -29,12 +29,20 @@ struct Standing {
     applied: Index,
 }
 
-impl Core {
-    fn standing(&self) -> Standing {
+/// The effects of processing one output of a node.
+struct NodeOutput {
+    appended: Vec<Entry>,
+    applied: Vec<Entry>,
+    /// Reads that may be served.
+    reads: Vec<ReadState>,
+}
+
+impl MixedNode {
+    fn summary(&self) -> NodeSummary {
         match self {
-            Core::Ours(node) => {
+            MixedNode::Mainstay(node) => {
                 let status = node.raft.status();
-                Standing {
+                NodeSummary {
                     term: status.term,
                     role: status.role,
                     commit: status.commit,
@@ -42,189 +50,206 @@ impl Core {
                     applied: node.applied_index,
                 }
             }
-            Core::Theirs(core) => Standing {
-                term: Term(core.node.raft.term),
-                role: core.role(),
-                commit: core.commit(),
-                last: core.last(),
-                applied: core.applied_index,
+            MixedNode::RaftRs(node) => NodeSummary {
+                term: Term(node.raw_node.raft.term),
+                role: node.role(),
+                commit: node.commit_index(),
+                last: node.last_index(),
+                applied: node.applied_index,
             },
         }
     }
 
-    fn term_of(&self, index: Index) -> Option<Term> {
+    fn entry_term(&self, index: Index) -> Option<Term> {
         match self {
-            Core::Ours(node) => node.raft.entry_term(index),
-            Core::Theirs(core) => core.entry_term(index),
+            MixedNode::Mainstay(node) => node.raft.entry_term(index),
+            MixedNode::RaftRs(node) => node.entry_term(index),
         }
     }
 
     fn tick(&mut self) {
         match self {
-            Core::Ours(node) => node.raft.tick(),
-            Core::Theirs(core) => {
-                core.node.tick();
+            MixedNode::Mainstay(node) => node.raft.tick(),
+            MixedNode::RaftRs(node) => {
+                node.raw_node.tick();
             }
         }
     }
 
-    /// Processes a message. Errors are ignored: random runs produce impossible messages.
+    /// Processes a message. Errors are expected in randomized runs and are ignored.
     fn step(&mut self, message: Message) {
         match self {
-            Core::Ours(node) => drop(node.raft.step(message)),
-            Core::Theirs(core) => core.step(&message),
+            MixedNode::Mainstay(node) => drop(node.raft.step(message)),
+            MixedNode::RaftRs(node) => node.step(&message),
         }
     }
 
     fn propose(&mut self, data: Bytes) {
         match self {
-            Core::Ours(node) => drop(node.raft.propose(data)),
-            Core::Theirs(core) => core.propose(data),
+            MixedNode::Mainstay(node) => drop(node.raft.propose(data)),
+            MixedNode::RaftRs(node) => node.propose(data),
         }
     }
 
-    fn read(&mut self, ctx: u64) {
+    fn read_index(&mut self, ctx: u64) {
         match self {
-            Core::Ours(node) => drop(node.raft.read_index(ctx)),
-            Core::Theirs(core) => core.read_index(ctx),
+            MixedNode::Mainstay(node) => drop(node.raft.read_index(ctx)),
+            MixedNode::RaftRs(node) => node.read_index(ctx),
         }
     }
 
-    fn transfer(&mut self, to: MemberId) {
+    fn transfer_leader(&mut self, to: MemberId) {
         match self {
-            Core::Ours(node) => node.raft.transfer_leader(to),
-            Core::Theirs(core) => core.node.transfer_leader(to.0),
+            MixedNode::Mainstay(node) => node.raft.transfer_leader(to),
+            MixedNode::RaftRs(node) => node.raw_node.transfer_leader(to.0),
         }
     }
 
-    fn crash(&mut self, kept: usize) {
+    fn crash(&mut self, surviving_writes: usize) {
         match self {
-            Core::Ours(node) => node.crash(kept),
-            Core::Theirs(core) => core.crash(kept),
+            MixedNode::Mainstay(node) => node.crash(surviving_writes),
+            MixedNode::RaftRs(node) => node.crash(surviving_writes),
         }
     }
 
     fn compact(&mut self) {
         match self {
-            Core::Ours(node) => node.compact(node.applied_index),
-            Core::Theirs(core) => core.compact(),
+            MixedNode::Mainstay(node) => node.compact(node.applied_index),
+            MixedNode::RaftRs(node) => node.compact(),
         }
     }
 
-    fn report_snapshot(&mut self, to: MemberId, ok: bool) {
+    fn report_snapshot(&mut self, to: MemberId, was_delivered: bool) {
         match self {
-            Core::Ours(node) => node.raft.report_snapshot(to, ok),
-            Core::Theirs(core) => core.report_snapshot(to, ok),
+            MixedNode::Mainstay(node) => node.raft.report_snapshot(to, was_delivered),
+            MixedNode::RaftRs(node) => node.report_snapshot(to, was_delivered),
         }
     }
 
-    fn persist_one(&mut self, wire: &mut Vec<Message>) -> bool {
+    fn persist_next_write(&mut self, network: &mut Vec<Message>) -> bool {
         match self {
-            Core::Ours(node) => node.persist_one(wire),
-            Core::Theirs(core) => core.persist_one(wire),
+            MixedNode::Mainstay(node) => node.persist_next_write(network),
+            MixedNode::RaftRs(node) => node.persist_next_write(network),
         }
     }
 
-    /// Returns appended entries, applied entries, reads that may be served, and the number of
-    /// crashes.
-    fn turn(&mut self, wire: &mut Vec<Message>) -> (Vec<Entry>, Vec<Entry>, Vec<ReadState>, u32) {
+    fn process_output(&mut self, network: &mut Vec<Message>) -> NodeOutput {
         match self {
-            Core::Ours(node) => {
-                let seen = node.turn(wire);
-                while let Some(to) = node.wants_snapshot.pop() {
+            MixedNode::Mainstay(node) => {
+                let entries = node.process_output(network);
+                while let Some(to) = node.snapshot_requests.pop() {
                     let snapshot = node.snapshot();
                     node.raft.send_snapshot(to, snapshot);
                 }
-                (seen.appended, seen.applied, std::mem::take(&mut node.reads), node.incarnation)
+                let reads = std::mem::take(&mut node.reads);
+                NodeOutput { appended: entries.appended, applied: entries.applied, reads }
             }
-            Core::Theirs(core) => {
-                let seen = core.turn(wire);
-                (seen.appended, seen.applied, std::mem::take(&mut core.reads), core.incarnation)
+            MixedNode::RaftRs(node) => {
+                let entries = node.process_output(network);
+                let reads = std::mem::take(&mut node.reads);
+                NodeOutput { appended: entries.appended, applied: entries.applied, reads }
             }
         }
     }
 
     fn incarnation(&self) -> u32 {
         match self {
-            Core::Ours(node) => node.incarnation,
-            Core::Theirs(core) => core.incarnation,
+            MixedNode::Mainstay(node) => node.incarnation,
+            MixedNode::RaftRs(node) => node.incarnation,
         }
     }
 }
 
-/// Checks the safety properties of raft (raft paper, figure 3) across all cores.
+/// Identifies a read request across members and restarts.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ReadId {
+    member: MemberId,
+    incarnation: u32,
+    ctx: u64,
+}
+
+/// Checks Raft's safety properties (Raft paper, figure 3) across all nodes.
 #[derive(Default)]
-struct Laws {
+struct SafetyChecker {
     leaders: BTreeMap<Term, MemberId>,
-    /// By index and term: log matching.
+    /// The data of every appended entry, for checking the log matching property.
     appended: BTreeMap<(Index, Term), Bytes>,
     applied: BTreeMap<Index, (Term, Bytes)>,
-    /// For each read (member, its number of crashes, context): the newest applied index when the
-    /// read was requested.
-    asked: BTreeMap<(MemberId, u32, u64), Index>,
-    reads: usize,
-    /// Number of terms led by our cores and by raft-rs cores.
-    led: [usize; 2],
+    /// For each pending read, the highest applied index when it was requested.
+    pending_reads: BTreeMap<ReadId, Index>,
+    served_reads: usize,
+    /// Number of terms led by Mainstay nodes and by raft-rs nodes, in that order.
+    terms_led: [usize; 2],
 }
 
-impl Laws {
-    fn appended(&mut self, entries: &[Entry]) {
+impl SafetyChecker {
+    fn check_appended_entries(&mut self, entries: &[Entry]) {
         for entry in entries {
-            let known = self.appended.entry((entry.index, entry.term));
-            let known = known.or_insert_with(|| entry.data.clone());
-            assert_eq!(*known, entry.data, "log matching at {}", entry.index);
+            let recorded_data = self
+                .appended
+                .entry((entry.index, entry.term))
+                .or_insert_with(|| entry.data.clone());
+            assert_eq!(*recorded_data, entry.data, "log matching at {}", entry.index);
         }
     }
 
-    fn applied(&mut self, entries: &[Entry]) {
+    fn check_applied_entries(&mut self, entries: &[Entry]) {
         for entry in entries {
-            let what = (entry.term, entry.data.clone());
-            let known = self.applied.entry(entry.index).or_insert_with(|| what.clone());
-            assert_eq!(*known, what, "state machine safety at {}", entry.index);
+            let content = (entry.term, entry.data.clone());
+            let recorded_content =
+                self.applied.entry(entry.index).or_insert_with(|| content.clone());
+            assert_eq!(*recorded_content, content, "state machine safety at {}", entry.index);
         }
     }
 
-    fn leads(&mut self, at: MemberId, core: &Core) {
-        let standing = core.standing();
-        if standing.role != Role::Leader {
+    fn check_leader(&mut self, id: MemberId, node: &MixedNode) {
+        let summary = node.summary();
+        if summary.role != Role::Leader {
             return;
         }
-        if !self.leaders.contains_key(&standing.term) {
-            self.led[usize::from(matches!(core, Core::Theirs(_)))] += 1;
+
+        if !self.leaders.contains_key(&summary.term) {
+            let is_raft_rs = matches!(node, MixedNode::RaftRs(_));
+            self.terms_led[usize::from(is_raft_rs)] += 1;
             for (index, (term, _)) in &self.applied {
-                let there = core.term_of(*index);
-                let compacted = there.is_none() && *index < standing.last;
-                assert!(compacted || there == Some(*term), "leader completeness at {index}");
+                let local_term = node.entry_term(*index);
+                let is_compacted = local_term.is_none() && *index < summary.last;
+                assert!(
+                    is_compacted || local_term == Some(*term),
+                    "leader completeness at {index}"
+                );
             }
         }
-        let leader = *self.leaders.entry(standing.term).or_insert(at);
-        assert_eq!(leader, at, "election safety in term {}", standing.term);
+
+        let leader = *self.leaders.entry(summary.term).or_insert(id);
+        assert_eq!(leader, id, "election safety in term {}", summary.term);
     }
 
-    fn served(&mut self, at: MemberId, incarnation: u32, reads: &[ReadState]) {
+    fn check_reads(&mut self, member: MemberId, incarnation: u32, reads: &[ReadState]) {
         for read in reads {
-            let Some(before) = self.asked.remove(&(at, incarnation, read.ctx)) else { continue };
-            assert!(read.index >= before, "a read at {} misses {before}", read.index);
-            self.reads += 1;
+            let read_id = ReadId { member, incarnation, ctx: read.ctx };
+            let Some(min_index) = self.pending_reads.remove(&read_id) else { continue };
+            assert!(read.index >= min_index, "a read at {} misses {min_index}", read.index);
+            self.served_reads += 1;
         }
     }
 
-    fn newest(&self) -> Index {
+    fn highest_applied_index(&self) -> Index {
         self.applied.last_key_value().map_or(Index(1), |(index, _)| *index)
     }
 }
 
-struct Run {
-    cores: BTreeMap<MemberId, Core>,
-    wire: Vec<Message>,
-    laws: Laws,
+struct Simulation {
+    nodes: BTreeMap<MemberId, MixedNode>,
+    network: Vec<Message>,
+    checker: SafetyChecker,
     rng: SplitMix64,
     /// Bitmap of the members on one side of the network partition.
-    split: u64,
-    count: u64,
+    partition_mask: u64,
+    step_count: u64,
 }
 
-fn configured(id: u64, seed: u64, rng: &mut SplitMix64) -> Config {
+fn random_config(id: u64, seed: u64, rng: &mut SplitMix64) -> Config {
     let mut config = Config::new(MemberId(id));
     config.seed = seed.wrapping_mul(31).wrapping_add(id);
     config.election_tick = 6;
@@ -233,190 +258,224 @@ fn configured(id: u64, seed: u64, rng: &mut SplitMix64) -> Config {
     config
 }
 
-impl Run {
-    fn new(seed: u64, all: u64) -> Run {
+impl Simulation {
+    fn new(seed: u64, node_count: u64) -> Simulation {
         let mut rng = SplitMix64::new(seed);
-        let voters = (1..=all).map(MemberId).collect();
+        let voters = (1..=node_count).map(MemberId).collect();
         let conf_state = ConfState { voters, ..ConfState::default() };
         let index = Index(1);
         let term = Term(1);
         let snapshot = Snapshot { index, term, conf_state, ..Snapshot::default() };
+
         let pre_vote = rng.index(4) != 0;
         let check_quorum = rng.index(4) != 0;
-        // At least one core of each kind.
-        let kinds = 1 + rng.next_u64() % ((1 << all) - 2);
-        let cores = (1..=all).map(|id| {
-            let mut config = configured(id, seed, &mut rng);
-            (config.pre_vote, config.check_quorum) = (pre_vote, check_quorum);
+        // Each set bit makes one node run raft-rs. Both implementations are always present.
+        let raft_rs_mask = 1 + rng.next_u64() % ((1 << node_count) - 2);
+        let mut nodes = BTreeMap::new();
+        for id in 1..=node_count {
+            let mut config = random_config(id, seed, &mut rng);
+            config.pre_vote = pre_vote;
+            config.check_quorum = check_quorum;
             config.count_reading_voter = !seed.is_multiple_of(5);
             config.retry_elections_early = seed.is_multiple_of(3);
-            let core = if kinds >> (id - 1) & 1 == 0 {
+
+            let node = if raft_rs_mask >> (id - 1) & 1 == 0 {
                 let hard_state = HardState { term, commit: index, ..HardState::default() };
                 let disk = Disk { hard_state, snapshot: snapshot.clone(), entries: Vec::new() };
-                Core::Ours(Box::new(Node::new(config, disk)))
+                MixedNode::Mainstay(Box::new(Node::new(config, disk)))
             } else {
-                Core::Theirs(Box::new(Theirs::new(config, snapshot.clone())))
+                MixedNode::RaftRs(Box::new(RaftRsNode::new(config, snapshot.clone())))
             };
-            (MemberId(id), core)
-        });
-        let cores = cores.collect();
-        Run { cores, wire: Vec::new(), laws: Laws::default(), rng, split: 0, count: 0 }
+            nodes.insert(MemberId(id), node);
+        }
+
+        Simulation {
+            nodes,
+            network: Vec::new(),
+            checker: SafetyChecker::default(),
+            rng,
+            partition_mask: 0,
+            step_count: 0,
+        }
     }
 
-    fn core(&mut self, id: MemberId) -> &mut Core {
-        self.cores.get_mut(&id).expect("a core of this cluster")
+    fn node(&mut self, id: MemberId) -> &mut MixedNode {
+        self.nodes.get_mut(&id).expect("the node exists")
     }
 
-    fn any(&mut self) -> MemberId {
-        MemberId(1 + self.rng.index(self.cores.len()) as u64)
+    fn random_member(&mut self) -> MemberId {
+        MemberId(1 + self.rng.index(self.nodes.len()) as u64)
     }
 
     fn step(&mut self) {
-        let id = self.any();
-        self.count += 1;
-        let count = self.count;
+        let id = self.random_member();
+        self.step_count += 1;
+        let step_count = self.step_count;
+
         match self.rng.index(1000) {
-            0..150 => self.core(id).tick(),
-            150..600 => return self.deliver(),
+            0..150 => self.node(id).tick(),
+            150..600 => return self.deliver_random_message(),
             600..850 => {
-                let core = self.cores.get_mut(&id).expect("a core of this cluster");
-                core.persist_one(&mut self.wire);
+                let node = self.nodes.get_mut(&id).expect("the node exists");
+                node.persist_next_write(&mut self.network);
             }
-            850..930 => self.core(id).propose(Bytes::from(format!("p{count}"))),
+            850..930 => self.node(id).propose(Bytes::from(format!("p{step_count}"))),
             930..960 => {
-                let newest = self.laws.newest();
-                let incarnation = self.core(id).incarnation();
-                self.laws.asked.insert((id, incarnation, count), newest);
-                self.core(id).read(count);
+                let min_index = self.checker.highest_applied_index();
+                let incarnation = self.node(id).incarnation();
+                let read_id = ReadId { member: id, incarnation, ctx: step_count };
+                self.checker.pending_reads.insert(read_id, min_index);
+                self.node(id).read_index(step_count);
             }
             960..966 => {
-                let kept = self.rng.index(3);
-                self.core(id).crash(kept);
+                let surviving_writes = self.rng.index(3);
+                self.node(id).crash(surviving_writes);
             }
-            966..976 => self.split = if self.rng.index(3) == 0 { 0 } else { self.rng.next_u64() },
-            976..986 => self.core(id).compact(),
+            966..976 => {
+                self.partition_mask = if self.rng.index(3) == 0 { 0 } else { self.rng.next_u64() }
+            }
+            976..986 => self.node(id).compact(),
             _ => {
-                let to = self.any();
-                self.core(id).transfer(to);
+                let transferee = self.random_member();
+                self.node(id).transfer_leader(transferee);
             }
         }
-        self.turn(id);
+
+        self.process_output(id);
     }
 
-    fn turn(&mut self, id: MemberId) {
-        let core = self.cores.get_mut(&id).expect("a core of this cluster");
-        let (appended, applied, reads, incarnation) = core.turn(&mut self.wire);
-        self.laws.appended(&appended);
-        self.laws.leads(id, core);
-        self.laws.applied(&applied);
-        self.laws.served(id, incarnation, &reads);
+    fn process_output(&mut self, id: MemberId) {
+        let node = self.nodes.get_mut(&id).expect("the node exists");
+        let output = node.process_output(&mut self.network);
+
+        self.checker.check_appended_entries(&output.appended);
+        self.checker.check_leader(id, node);
+        self.checker.check_applied_entries(&output.applied);
+        self.checker.check_reads(id, node.incarnation(), &output.reads);
     }
 
-    fn is_cut(&self, message: &Message) -> bool {
-        (self.split >> message.from.0 & 1) != (self.split >> message.to.0 & 1)
+    fn crosses_partition(&self, message: &Message) -> bool {
+        (self.partition_mask >> message.from.0 & 1) != (self.partition_mask >> message.to.0 & 1)
     }
 
     /// Delivers one message, mostly in order. Some are lost, duplicated or late.
-    fn deliver(&mut self) {
-        if self.wire.is_empty() {
+    fn deliver_random_message(&mut self) {
+        if self.network.is_empty() {
             return;
         }
-        let len = self.wire.len();
-        let at = if self.rng.index(4) == 0 { self.rng.index(len) } else { 0 };
+
+        let message_count = self.network.len();
+        let position = if self.rng.index(4) == 0 { self.rng.index(message_count) } else { 0 };
         let message = match self.rng.index(20) {
-            0 => self.wire[at].clone(),
-            _ => self.wire.remove(at),
+            0 => self.network[position].clone(),
+            _ => self.network.remove(position),
         };
-        let arrives = self.rng.index(20) != 0 && !self.is_cut(&message);
-        self.take(message, arrives);
+
+        let is_delivered = self.rng.index(20) != 0 && !self.crosses_partition(&message);
+        self.deliver_message(message, is_delivered);
     }
 
-    fn take(&mut self, message: Message, arrives: bool) {
-        let from = message.from;
-        let to = message.to;
+    /// Delivers or drops `message`. For a snapshot, also reports the outcome to the sender.
+    fn deliver_message(&mut self, message: Message, is_delivered: bool) {
+        let sender = message.from;
+        let receiver = message.to;
         let is_snapshot = message.snapshot.is_some();
-        if arrives {
-            self.core(to).step(message);
-            self.turn(to);
+
+        if is_delivered {
+            self.node(receiver).step(message);
+            self.process_output(receiver);
         }
         if is_snapshot {
-            self.core(from).report_snapshot(to, arrives);
-            self.turn(from);
+            self.node(sender).report_snapshot(receiver, is_delivered);
+            self.process_output(sender);
         }
     }
 
-    /// Ends all faults and waits until every core has applied the leader's whole log.
-    fn heal(&mut self) {
-        self.split = 0;
-        let ids: Vec<MemberId> = self.cores.keys().copied().collect();
+    /// Stops injecting faults and runs until every node has applied the leader's whole log.
+    fn run_until_recovered(&mut self) {
+        self.partition_mask = 0;
+        let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
         for round in 0..600 {
             for &id in &ids {
                 if round % 4 == 0 {
-                    self.core(id).tick();
+                    self.node(id).tick();
                 }
-                self.turn(id);
-                let core = self.cores.get_mut(&id).expect("a core of this cluster");
-                while core.persist_one(&mut self.wire) {}
-                self.turn(id);
+                self.process_output(id);
+                let node = self.nodes.get_mut(&id).expect("the node exists");
+                while node.persist_next_write(&mut self.network) {}
+                self.process_output(id);
             }
-            for message in std::mem::take(&mut self.wire) {
-                self.take(message, true);
+
+            for message in std::mem::take(&mut self.network) {
+                self.deliver_message(message, true);
             }
-            if round > 100 && self.is_whole() {
+            if round > 100 && self.has_converged() {
                 return;
             }
         }
-        let lines = self.cores.iter().map(|(id, core)| {
-            let Standing { term, role, commit, last, applied } = core.standing();
+
+        let lines = self.nodes.iter().map(|(id, node)| {
+            let NodeSummary { term, role, commit, last, applied } = node.summary();
             format!("{id} {role:?} term={term} last={last} commit={commit} applied={applied}")
         });
-        panic!("the cluster does not heal:\n{}", lines.collect::<Vec<_>>().join("\n"));
+        panic!("the cluster did not recover:\n{}", lines.collect::<Vec<_>>().join("\n"));
     }
 
-    fn is_whole(&self) -> bool {
-        let leads = |core: &&Core| core.standing().role == Role::Leader;
-        let newest = self.cores.values().filter(leads).max_by_key(|core| core.standing().term);
-        let Some(leader) = newest.map(Core::standing) else { return false };
+    fn has_converged(&self) -> bool {
+        let is_leader = |node: &&MixedNode| node.summary().role == Role::Leader;
+        let latest_leader =
+            self.nodes.values().filter(is_leader).max_by_key(|node| node.summary().term);
+        let Some(leader) = latest_leader.map(MixedNode::summary) else { return false };
         leader.commit == leader.last
-            && self.cores.values().all(|core| core.standing().applied == leader.last)
+            && self.nodes.values().all(|node| node.summary().applied == leader.last)
     }
 }
 
-/// Runs the seeds. The variable `ORACLE_TIMES` multiplies their number.
-fn run_seeds(seeds: std::ops::Range<u64>, all: u64, steps: usize) {
-    let times = std::env::var("ORACLE_TIMES").ok().and_then(|times| times.parse().ok());
-    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * times.unwrap_or(1);
-    let mut led = [0, 0];
-    let mut applied = 0;
-    let mut reads = 0;
+/// Runs one simulation per seed. The environment variable `ORACLE_TIMES` multiplies the seed count.
+fn run_seeds(seeds: std::ops::Range<u64>, node_count: u64, steps: usize) {
+    let multiplier = std::env::var("ORACLE_TIMES").ok().and_then(|value| value.parse().ok());
+    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * multiplier.unwrap_or(1);
+
+    let mut terms_led = [0, 0];
+    let mut applied_entries = 0;
+    let mut served_reads = 0;
     for seed in seeds {
-        let done = std::panic::catch_unwind(|| {
-            let mut run = Run::new(seed, all);
+        let result = std::panic::catch_unwind(|| {
+            let mut simulation = Simulation::new(seed, node_count);
             for _ in 0..steps {
-                run.step();
+                simulation.step();
             }
-            run.heal();
-            run.laws
+            simulation.run_until_recovered();
+            simulation.checker
         });
-        let laws = done.unwrap_or_else(|cause| {
-            eprintln!("failed with seed {seed} of {all} cores, {steps} steps");
-            std::panic::resume_unwind(cause)
+        let checker = result.unwrap_or_else(|panic_payload| {
+            eprintln!("failed with seed {seed} of {node_count} cores, {steps} steps");
+            std::panic::resume_unwind(panic_payload)
         });
-        led = [led[0] + laws.led[0], led[1] + laws.led[1]];
-        applied += laws.applied.len();
-        reads += laws.reads;
+
+        terms_led[0] += checker.terms_led[0];
+        terms_led[1] += checker.terms_led[1];
+        applied_entries += checker.applied.len();
+        served_reads += checker.served_reads;
     }
-    println!("terms led by ours and theirs: {led:?}; {applied} entries, {reads} reads");
-    assert!(led.iter().all(|terms| *terms > 50), "both kinds must lead: {led:?}");
-    assert!(applied > 1000 && reads > 100, "runs must do something");
+
+    println!(
+        "terms led by ours and theirs: {terms_led:?}; \
+         {applied_entries} entries, {served_reads} reads"
+    );
+    assert!(
+        terms_led.iter().all(|terms| *terms > 50),
+        "both implementations must win elections: {terms_led:?}"
+    );
+    assert!(applied_entries > 1000 && served_reads > 100, "the runs made too little progress");
 }
 
 #[test]
-fn three_cores_of_both_kinds() {
+fn three_node_cluster_mixed_with_raft_rs_is_safe_and_recovers() {
     run_seeds(0..400, 3, 2_000);
 }
 
 #[test]
-fn five_cores_of_both_kinds() {
+fn five_node_cluster_mixed_with_raft_rs_is_safe_and_recovers() {
     run_seeds(1_000_000..1_000_200, 5, 3_000);
 }

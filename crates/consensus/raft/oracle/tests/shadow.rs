@@ -1,8 +1,8 @@
-//! Runs a raft-rs core beside each of our cores with the same ticks, messages and proposals. After
-//! each input, both must have the same state and have sent the same responses.
+//! Shadows each Mainstay node with a raft-rs node that gets the same ticks, messages and proposals.
+//! After each input, both must be in the same state and must have sent the same responses.
 
 #[path = "../../tests/raft/cluster.rs"]
-#[expect(dead_code, reason = "the scripts of our own crate use the rest")]
+#[expect(dead_code, reason = "only the tests of mainstay-raft use the rest")]
 mod cluster;
 
 use std::collections::BTreeMap;
@@ -12,31 +12,31 @@ use cluster::{Disk, Node};
 use mainstay_raft::{
     ConfState, Config, HardState, Message, MessageKind, NodeStatus, Role, Snapshot,
 };
-use mainstay_raft_oracle::Theirs;
+use mainstay_raft_oracle::RaftRsNode;
 use mainstay_types::SplitMix64;
 use mainstay_types::{Index, MemberId, Term};
 
-/// The state that both cores must share.
+/// The state on which both implementations must agree.
 #[derive(Debug, PartialEq, Eq)]
-struct Standing {
+struct ComparedState {
     term: Term,
     vote: MemberId,
     role: Role,
     leader: MemberId,
     commit: Index,
-    /// The terms of the log, from the last compaction on.
+    /// The index and term of each entry since the last compaction.
     log: Vec<(Index, Term)>,
     /// On a leader, the matched index of each member.
     matched: Vec<(MemberId, Index)>,
-    /// Responses and requests for votes, in order. Appends are not compared, because the cores may
-    /// split them differently; their effects are.
-    said: Vec<Message>,
+    /// Responses and vote requests, sorted. Appends are compared only by their effects, because the
+    /// implementations may batch them differently.
+    messages: Vec<Message>,
 }
 
-/// One of our cores and the raft-rs core that shadows it.
-struct Pair {
-    ours: Node,
-    theirs: Theirs,
+/// A Mainstay node and the raft-rs node that shadows it.
+struct ShadowedNode {
+    mainstay: Node,
+    raft_rs: RaftRsNode,
 }
 
 fn is_compared(message: &Message) -> bool {
@@ -52,236 +52,274 @@ fn is_compared(message: &Message) -> bool {
     )
 }
 
-fn sorted(mut said: Vec<Message>) -> Vec<Message> {
-    said.retain(is_compared);
-    said.sort_by_key(|message| (message.kind.number(), message.to, message.index));
-    said
+fn comparable_messages(mut messages: Vec<Message>) -> Vec<Message> {
+    messages.retain(is_compared);
+    messages.sort_by_key(|message| (message.kind.number(), message.to, message.index));
+    messages
 }
 
-impl Pair {
-    /// Lets both cores process everything pending, and compares them. Returns the messages of our
-    /// core.
-    fn settle(&mut self) -> Vec<Message> {
-        let mut said = Vec::new();
-        let mut shadowed = Vec::new();
+impl ShadowedNode {
+    /// Lets both nodes finish all pending work and asserts that they agree. Returns the messages
+    /// that the Mainstay node sent.
+    fn settle_and_compare(&mut self) -> Vec<Message> {
+        let mut messages = Vec::new();
+        let mut shadow_messages = Vec::new();
+
         loop {
-            while self.ours.raft.has_output() || !self.ours.writes.is_empty() {
-                self.ours.turn(&mut said);
-                while self.ours.persist_one(&mut said) {}
+            while self.mainstay.raft.has_output() || !self.mainstay.pending_writes.is_empty() {
+                self.mainstay.process_output(&mut messages);
+                while self.mainstay.persist_next_write(&mut messages) {}
             }
-            let Some(to) = self.ours.wants_snapshot.pop() else { break };
-            let snapshot = self.ours.snapshot();
-            self.ours.raft.send_snapshot(to, snapshot);
+            let Some(follower) = self.mainstay.snapshot_requests.pop() else { break };
+            let snapshot = self.mainstay.snapshot();
+            self.mainstay.raft.send_snapshot(follower, snapshot);
         }
+
         loop {
-            self.theirs.turn(&mut shadowed);
-            let persisted = self.theirs.persist_one(&mut shadowed);
-            if !persisted && !self.theirs.node.has_ready() {
+            self.raft_rs.process_output(&mut shadow_messages);
+            let has_persisted = self.raft_rs.persist_next_write(&mut shadow_messages);
+            if !has_persisted && !self.raft_rs.raw_node.has_ready() {
                 break;
             }
         }
-        let patience = self.ours.raft.election_timeout() as usize;
-        self.theirs.node.raft.set_randomized_election_timeout(patience);
-        let own = self.of_ours(sorted(said.clone()));
-        let shadow = self.of_theirs(&own, sorted(shadowed));
-        assert_eq!(own, shadow, "ours on the left");
-        said
+        // The timeouts are random, so copy Mainstay's to make both nodes campaign at the same tick.
+        let election_timeout = self.mainstay.raft.election_timeout() as usize;
+        self.raft_rs.raw_node.raft.set_randomized_election_timeout(election_timeout);
+
+        let mainstay_state = self.mainstay_state(comparable_messages(messages.clone()));
+        let raft_rs_state =
+            self.raft_rs_state(&mainstay_state, comparable_messages(shadow_messages));
+        assert_eq!(mainstay_state, raft_rs_state, "Mainstay (left) differs from raft-rs (right)");
+        messages
     }
 
-    fn of_ours(&self, said: Vec<Message>) -> Standing {
+    fn mainstay_state(&self, messages: Vec<Message>) -> ComparedState {
         let NodeStatus { term, vote, role, leader, commit, last, first, .. } =
-            self.ours.raft.status();
-        let base = Index(first.0 - 1);
-        let known = |index: u64| Some((Index(index), self.ours.raft.entry_term(Index(index))?));
-        let matched = match role {
+            self.mainstay.raft.status();
+        let base_index = Index(first.0 - 1);
+        let index_and_term =
+            |index: u64| Some((Index(index), self.mainstay.raft.entry_term(Index(index))?));
+        let matched_indexes = match role {
             Role::Leader => {
-                let peers = self.ours.raft.peers();
+                let peers = self.mainstay.raft.peers();
                 peers.into_iter().map(|peer| (peer.id, peer.matched)).collect()
             }
             Role::Follower | Role::PreCandidate | Role::Candidate => Vec::new(),
         };
-        Standing {
+
+        ComparedState {
             term,
             vote,
             role,
             leader: leader.unwrap_or(MemberId::NONE),
             commit,
-            log: (base.0..=last.0).filter_map(known).collect(),
-            matched,
-            said,
+            log: (base_index.0..=last.0).filter_map(index_and_term).collect(),
+            matched: matched_indexes,
+            messages,
         }
     }
 
-    fn of_theirs(&self, own: &Standing, said: Vec<Message>) -> Standing {
-        let raft = &self.theirs.node.raft;
-        let from = own.log.first().map_or(0, |(index, _)| index.0);
-        let known = |index| Some((Index(index), self.theirs.entry_term(Index(index))?));
-        let matched = match self.theirs.role() {
+    fn raft_rs_state(
+        &self,
+        mainstay_state: &ComparedState,
+        messages: Vec<Message>,
+    ) -> ComparedState {
+        let raft = &self.raft_rs.raw_node.raft;
+        let base_index = mainstay_state.log.first().map_or(0, |(index, _)| index.0);
+        let index_and_term = |index| Some((Index(index), self.raft_rs.entry_term(Index(index))?));
+        let matched_indexes = match self.raft_rs.role() {
             Role::Leader => {
-                let mut matched: Vec<_> =
-                    raft.prs().iter().map(|(id, pr)| (MemberId(*id), Index(pr.matched))).collect();
-                matched.sort();
-                matched
+                let mut matched_indexes: Vec<_> = raft
+                    .prs()
+                    .iter()
+                    .map(|(id, progress)| (MemberId(*id), Index(progress.matched)))
+                    .collect();
+                matched_indexes.sort();
+                matched_indexes
             }
             Role::Follower | Role::PreCandidate | Role::Candidate => Vec::new(),
         };
-        Standing {
+
+        ComparedState {
             term: Term(raft.term),
             vote: MemberId(raft.vote),
-            role: self.theirs.role(),
+            role: self.raft_rs.role(),
             leader: MemberId(raft.leader_id),
-            commit: self.theirs.commit(),
-            log: (from..=self.theirs.last().0).filter_map(known).collect(),
-            matched,
-            said,
+            commit: self.raft_rs.commit_index(),
+            log: (base_index..=self.raft_rs.last_index().0).filter_map(index_and_term).collect(),
+            matched: matched_indexes,
+            messages,
         }
     }
 }
 
-struct Run {
-    pairs: BTreeMap<MemberId, Pair>,
-    wire: Vec<Message>,
+struct Simulation {
+    nodes: BTreeMap<MemberId, ShadowedNode>,
+    network: Vec<Message>,
     rng: SplitMix64,
-    split: u64,
-    count: u64,
+    /// Bitmap of the members on one side of the network partition.
+    partition_mask: u64,
+    step_count: u64,
 }
 
-impl Run {
-    fn new(seed: u64, all: u64) -> Run {
+impl Simulation {
+    fn new(seed: u64, node_count: u64) -> Simulation {
         let mut rng = SplitMix64::new(seed);
-        let voters = (1..=all).map(MemberId).collect();
+        let voters = (1..=node_count).map(MemberId).collect();
         let conf_state = ConfState { voters, ..ConfState::default() };
         let index = Index(1);
         let term = Term(1);
         let snapshot = Snapshot { index, term, conf_state, ..Snapshot::default() };
+
         let pre_vote = rng.index(2) != 0;
         let check_quorum = rng.index(2) != 0;
-        let small = rng.index(2) != 0;
-        let pairs = (1..=all).map(|id| {
+        let use_small_messages = rng.index(2) != 0;
+
+        let nodes = (1..=node_count).map(|id| {
             let mut config = Config::new(MemberId(id));
             config.seed = seed.wrapping_mul(31).wrapping_add(id);
             config.election_tick = 6;
             // Small enough that an append may end before the leader's own first entry.
-            config.max_size_per_message = if small { 20 } else { 1 << 20 };
-            (config.pre_vote, config.check_quorum) = (pre_vote, check_quorum);
+            config.max_size_per_message = if use_small_messages { 20 } else { 1 << 20 };
+            config.pre_vote = pre_vote;
+            config.check_quorum = check_quorum;
+
             let hard_state = HardState { term, commit: index, ..HardState::default() };
             let disk = Disk { hard_state, snapshot: snapshot.clone(), entries: Vec::new() };
-            let mut pair = Pair {
-                ours: Node::new(config.clone(), disk),
-                theirs: Theirs::new(config, snapshot.clone()),
+            let mut node = ShadowedNode {
+                mainstay: Node::new(config.clone(), disk),
+                raft_rs: RaftRsNode::new(config, snapshot.clone()),
             };
-            assert!(pair.settle().is_empty());
-            (MemberId(id), pair)
+            assert!(node.settle_and_compare().is_empty());
+            (MemberId(id), node)
         });
-        Run { pairs: pairs.collect(), wire: Vec::new(), rng, split: 0, count: 0 }
+
+        Simulation {
+            nodes: nodes.collect(),
+            network: Vec::new(),
+            rng,
+            partition_mask: 0,
+            step_count: 0,
+        }
     }
 
-    fn give(&mut self, id: MemberId, input: impl FnOnce(&mut Node, &mut Theirs)) {
-        let pair = self.pairs.get_mut(&id).expect("a pair of this cluster");
-        input(&mut pair.ours, &mut pair.theirs);
-        let said = pair.settle();
-        self.wire.extend(said);
+    fn apply_input(&mut self, id: MemberId, input: impl FnOnce(&mut Node, &mut RaftRsNode)) {
+        let node = self.nodes.get_mut(&id).expect("the node exists");
+        input(&mut node.mainstay, &mut node.raft_rs);
+        let messages = node.settle_and_compare();
+        self.network.extend(messages);
     }
 
     fn step(&mut self) {
-        let id = MemberId(1 + self.rng.index(self.pairs.len()) as u64);
-        self.count += 1;
+        let id = MemberId(1 + self.rng.index(self.nodes.len()) as u64);
+        self.step_count += 1;
+
         match self.rng.index(1000) {
-            0..200 => self.give(id, |ours, theirs| {
-                ours.raft.tick();
-                theirs.node.tick();
+            0..200 => self.apply_input(id, |mainstay, raft_rs| {
+                mainstay.raft.tick();
+                raft_rs.raw_node.tick();
             }),
-            200..850 => self.deliver(),
+            200..850 => self.deliver_random_message(),
             850..940 => {
-                let data = Bytes::from(format!("p{}", self.count));
-                self.give(id, |ours, theirs| {
-                    let _ = ours.raft.propose(data.clone());
-                    theirs.propose(data);
+                let data = Bytes::from(format!("p{}", self.step_count));
+                self.apply_input(id, |mainstay, raft_rs| {
+                    let _ = mainstay.raft.propose(data.clone());
+                    raft_rs.propose(data);
                 });
             }
-            940..950 => self.give(id, |ours, theirs| {
-                ours.crash(0);
-                theirs.stored_commit(ours.disk.hard_state.commit);
-                theirs.crash(0);
+            940..950 => self.apply_input(id, |mainstay, raft_rs| {
+                mainstay.crash(0);
+                raft_rs.set_durable_commit(mainstay.disk.hard_state.commit);
+                raft_rs.crash(0);
             }),
-            950..965 => self.split = if self.rng.index(3) == 0 { 0 } else { self.rng.next_u64() },
-            965..975 => self.give(id, |ours, theirs| {
-                ours.compact(ours.applied_index);
-                theirs.compact();
+            950..965 => {
+                self.partition_mask = if self.rng.index(3) == 0 { 0 } else { self.rng.next_u64() }
+            }
+            965..975 => self.apply_input(id, |mainstay, raft_rs| {
+                mainstay.compact(mainstay.applied_index);
+                raft_rs.compact();
             }),
-            975..985 => self.give(id, |ours, theirs| {
-                ours.raft.campaign();
-                drop(theirs.node.campaign());
+            975..985 => self.apply_input(id, |mainstay, raft_rs| {
+                mainstay.raft.campaign();
+                drop(raft_rs.raw_node.campaign());
             }),
             _ => {
-                let to = MemberId(1 + self.rng.index(self.pairs.len()) as u64);
-                self.give(id, |ours, theirs| {
-                    ours.raft.transfer_leader(to);
-                    theirs.node.transfer_leader(to.0);
+                let transferee = MemberId(1 + self.rng.index(self.nodes.len()) as u64);
+                self.apply_input(id, |mainstay, raft_rs| {
+                    mainstay.raft.transfer_leader(transferee);
+                    raft_rs.raw_node.transfer_leader(transferee.0);
                 });
             }
         }
     }
 
-    fn deliver(&mut self) {
-        if self.wire.is_empty() {
+    fn deliver_random_message(&mut self) {
+        if self.network.is_empty() {
             return;
         }
-        let len = self.wire.len();
-        let at = if self.rng.index(4) == 0 { self.rng.index(len) } else { 0 };
+
+        let message_count = self.network.len();
+        let position = if self.rng.index(4) == 0 { self.rng.index(message_count) } else { 0 };
         let message = match self.rng.index(20) {
-            0 => self.wire[at].clone(),
-            _ => self.wire.remove(at),
+            0 => self.network[position].clone(),
+            _ => self.network.remove(position),
         };
-        let from = message.from;
-        let to = message.to;
-        let is_cut = (self.split >> from.0 & 1) != (self.split >> to.0 & 1);
-        let arrives = self.rng.index(20) != 0 && !is_cut;
+
+        let sender = message.from;
+        let receiver = message.to;
+        let crosses_partition =
+            (self.partition_mask >> sender.0 & 1) != (self.partition_mask >> receiver.0 & 1);
+        let is_delivered = self.rng.index(20) != 0 && !crosses_partition;
         let is_snapshot = message.snapshot.is_some();
-        if arrives {
-            self.give(to, |ours, theirs| {
-                drop(ours.raft.step(message.clone()));
-                theirs.step(&message);
+
+        if is_delivered {
+            self.apply_input(receiver, |mainstay, raft_rs| {
+                drop(mainstay.raft.step(message.clone()));
+                raft_rs.step(&message);
             });
         }
         if is_snapshot {
-            self.give(from, |ours, theirs| {
-                ours.raft.report_snapshot(to, arrives);
-                theirs.report_snapshot(to, arrives);
+            self.apply_input(sender, |mainstay, raft_rs| {
+                mainstay.raft.report_snapshot(receiver, is_delivered);
+                raft_rs.report_snapshot(receiver, is_delivered);
             });
         }
     }
 }
 
-/// Runs the seeds. The variable `ORACLE_TIMES` multiplies their number.
-fn run_seeds(seeds: std::ops::Range<u64>, all: u64, steps: usize) {
-    let times = std::env::var("ORACLE_TIMES").ok().and_then(|times| times.parse().ok());
-    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * times.unwrap_or(1);
-    let mut applied = 0;
+/// Runs one simulation per seed. The environment variable `ORACLE_TIMES` multiplies the seed count.
+fn run_seeds(seeds: std::ops::Range<u64>, node_count: u64, steps: usize) {
+    let multiplier = std::env::var("ORACLE_TIMES").ok().and_then(|value| value.parse().ok());
+    let seeds = seeds.start..seeds.start + (seeds.end - seeds.start) * multiplier.unwrap_or(1);
+
+    let mut applied_entries = 0;
     for seed in seeds {
-        let done = std::panic::catch_unwind(|| {
-            let mut run = Run::new(seed, all);
-            (0..steps).for_each(|_| run.step());
-            run.pairs.values().map(|pair| pair.ours.applied_index.0).max()
+        let result = std::panic::catch_unwind(|| {
+            let mut simulation = Simulation::new(seed, node_count);
+            for _ in 0..steps {
+                simulation.step();
+            }
+            simulation.nodes.values().map(|node| node.mainstay.applied_index.0).max()
         });
-        match done {
-            Ok(reached) => applied += reached.unwrap_or(0),
-            Err(cause) => {
-                eprintln!("failed with seed {seed} of {all} cores, {steps} steps");
-                std::panic::resume_unwind(cause);
+        match result {
+            Ok(max_applied_index) => applied_entries += max_applied_index.unwrap_or(0),
+            Err(panic_payload) => {
+                eprintln!("failed with seed {seed} of {node_count} cores, {steps} steps");
+                std::panic::resume_unwind(panic_payload);
             }
         }
     }
-    println!("{applied} entries");
-    assert!(applied > 1000, "runs must do something");
+
+    println!("{applied_entries} entries");
+    assert!(applied_entries > 1000, "the runs made too little progress");
 }
 
 #[test]
-fn three_cores_and_their_shadows() {
+fn three_node_cluster_matches_raft_rs_after_every_input() {
     run_seeds(0..300, 3, 1_500);
 }
 
 #[test]
-fn five_cores_and_their_shadows() {
+fn five_node_cluster_matches_raft_rs_after_every_input() {
     run_seeds(1_000_000..1_000_150, 5, 2_000);
 }

@@ -5,17 +5,17 @@ use proptest::prelude::*;
 use super::*;
 use crate::ConfChangeTransition;
 
-fn window() -> Inflights {
+fn empty_window() -> Inflights {
     Inflights::new(1, u64::MAX)
 }
 
-fn ids(list: &[u64]) -> Vec<MemberId> {
-    list.iter().copied().map(MemberId).collect()
+fn member_ids(ids: &[u64]) -> Vec<MemberId> {
+    ids.iter().copied().map(MemberId).collect()
 }
 
-fn three() -> ProgressTracker {
-    let state = ConfState { voters: ids(&[1, 2, 3]), ..ConfState::default() };
-    ProgressTracker::restore(window(), &state, Index(1)).unwrap()
+fn three_voter_tracker() -> ProgressTracker {
+    let state = ConfState { voters: member_ids(&[1, 2, 3]), ..ConfState::default() };
+    ProgressTracker::restore(empty_window(), &state, Index(1)).unwrap()
 }
 
 fn any_change() -> impl Strategy<Value = ConfChangeV2> {
@@ -25,137 +25,159 @@ fn any_change() -> impl Strategy<Value = ConfChangeV2> {
         Just(ConfChangeKind::AddLearnerNode),
         Just(ConfChangeKind::UpdateNode),
     ];
-    let single =
+    let single_change =
         (kind, 0u64..6).prop_map(|(kind, node)| ConfChangeSingle { kind, node: MemberId(node) });
     let transition = prop_oneof![
         Just(ConfChangeTransition::Auto),
         Just(ConfChangeTransition::JointImplicit),
         Just(ConfChangeTransition::JointExplicit),
     ];
-    (transition, prop::collection::vec(single, 0..4)).prop_map(|(transition, changes)| {
+
+    (transition, prop::collection::vec(single_change, 0..4)).prop_map(|(transition, changes)| {
         ConfChangeV2 { transition, changes, ..ConfChangeV2::default() }
     })
 }
 
+fn learner_flags(tracker: &ProgressTracker) -> Vec<(MemberId, bool)> {
+    tracker.progress.iter().map(|(id, progress)| (*id, progress.is_learner)).collect()
+}
+
 proptest! {
     #[test]
-    fn every_reachable_configuration_survives_a_snapshot(changes in prop::collection::vec(any_change(), 1..12)) {
-        let mut members = three();
+    fn reachable_configurations_round_trip_through_conf_state(
+        changes in prop::collection::vec(any_change(), 1..12),
+    ) {
+        let mut tracker = three_voter_tracker();
         for change in changes {
-            if let Ok(next) = members.with_change(&change, Index(9)) {
-                members = next;
+            if let Ok(new_tracker) = tracker.with_change(&change, Index(9)) {
+                tracker = new_tracker;
             }
-            let restored = ProgressTracker::restore(window(), &members.conf.conf_state(), Index(9)).unwrap();
-            prop_assert_eq!(&restored.conf, &members.conf);
-            let roles = |m: &ProgressTracker| m.progress.iter().map(|(id, p)| (*id, p.is_learner)).collect::<Vec<_>>();
-            prop_assert_eq!(roles(&restored), roles(&members));
+            let state = tracker.conf.conf_state();
+            let restored_tracker =
+                ProgressTracker::restore(empty_window(), &state, Index(9)).unwrap();
+            prop_assert_eq!(&restored_tracker.conf, &tracker.conf);
+            prop_assert_eq!(learner_flags(&restored_tracker), learner_flags(&tracker));
         }
     }
 
     #[test]
-    fn a_simple_change_leaves_overlapping_majorities(change in any_change()) {
-        let before = three();
-        if let Ok(after) = before.with_change(&change, Index(9)) && !after.conf.is_joint() {
-            let moved = before.conf.voters.symmetric_difference(&after.conf.voters).count();
-            prop_assert!(moved <= 1);
+    fn simple_conf_change_alters_at_most_one_voter(change in any_change()) {
+        let tracker = three_voter_tracker();
+        if let Ok(new_tracker) = tracker.with_change(&change, Index(9))
+            && !new_tracker.conf.is_joint()
+        {
+            let changed_voters = tracker.conf.voters.symmetric_difference(&new_tracker.conf.voters);
+            prop_assert!(changed_voters.count() <= 1);
         }
     }
 }
 
 #[test]
-fn contradicting_states_are_refused() {
-    let refused = |state: ConfState| ProgressTracker::restore(window(), &state, Index(1)).is_err();
-    let voters = ids(&[1, 2]);
-    assert!(refused(ConfState {
+fn restore_rejects_inconsistent_conf_state() {
+    let is_rejected =
+        |state: ConfState| ProgressTracker::restore(empty_window(), &state, Index(1)).is_err();
+    let voters = member_ids(&[1, 2]);
+
+    assert!(is_rejected(ConfState {
         voters: voters.clone(),
-        learners: ids(&[2]),
+        learners: member_ids(&[2]),
         ..ConfState::default()
     }));
-    assert!(refused(ConfState {
+    assert!(is_rejected(ConfState {
         voters: voters.clone(),
-        learners_next: ids(&[3]),
+        learners_next: member_ids(&[3]),
         ..ConfState::default()
     }));
-    assert!(refused(ConfState {
+    assert!(is_rejected(ConfState {
         voters: voters.clone(),
         auto_leave: true,
         ..ConfState::default()
     }));
-    assert!(refused(ConfState { learners: ids(&[1]), ..ConfState::default() }));
-    assert!(refused(ConfState { voters: ids(&[0, 1]), ..ConfState::default() }));
-    assert!(!refused(ConfState { voters, ..ConfState::default() }));
+    assert!(is_rejected(ConfState { learners: member_ids(&[1]), ..ConfState::default() }));
+    assert!(is_rejected(ConfState { voters: member_ids(&[0, 1]), ..ConfState::default() }));
+    assert!(!is_rejected(ConfState { voters, ..ConfState::default() }));
 }
 
 #[test]
-fn the_last_voter_stays() {
-    let one = ConfState { voters: ids(&[1]), ..ConfState::default() };
-    let members = ProgressTracker::restore(window(), &one, Index(1)).unwrap();
+fn conf_change_cannot_remove_last_voter() {
+    let state = ConfState { voters: member_ids(&[1]), ..ConfState::default() };
+    let tracker = ProgressTracker::restore(empty_window(), &state, Index(1)).unwrap();
     let changes = vec![ConfChangeSingle { kind: ConfChangeKind::RemoveNode, node: MemberId(1) }];
-    assert!(
-        members
-            .with_change(&ConfChangeV2 { changes, ..ConfChangeV2::default() }, Index(1))
-            .is_err()
-    );
+    let removal = ConfChangeV2 { changes, ..ConfChangeV2::default() };
+
+    assert!(tracker.with_change(&removal, Index(1)).is_err());
 }
 
-/// Applies changes and returns the configuration as text. A refused change is marked by `!` and
-/// changes nothing.
-fn after(start: &[u64], steps: &str) -> String {
-    let state = ConfState { voters: ids(start), ..ConfState::default() };
-    let mut members = ProgressTracker::restore(window(), &state, Index(1)).unwrap();
-    let mut refused = "";
+/// Parses an operation and a member id: `v2` adds voter 2, `l2` adds it as a learner, `r2` removes
+/// it and `u2` updates it.
+fn parse_single_change(token: &str) -> ConfChangeSingle {
+    let (operation, node) = token.split_at(1);
+    let kind = match operation {
+        "v" => ConfChangeKind::AddNode,
+        "l" => ConfChangeKind::AddLearnerNode,
+        "r" => ConfChangeKind::RemoveNode,
+        "u" => ConfChangeKind::UpdateNode,
+        _ => panic!("unknown operation {operation}"),
+    };
+    ConfChangeSingle { kind, node: MemberId(node.parse().unwrap()) }
+}
+
+/// Parses a change such as `v2`, `joint:v2 r1`, `explicit:l3` or `leave`.
+fn parse_change(step: &str) -> ConfChangeV2 {
+    let (transition, tokens) = match step.split_once(':') {
+        Some(("joint", tokens)) => (ConfChangeTransition::JointImplicit, tokens),
+        Some(("explicit", tokens)) => (ConfChangeTransition::JointExplicit, tokens),
+        _ => (ConfChangeTransition::Auto, step),
+    };
+    let changes = tokens
+        .split_whitespace()
+        .filter(|token| *token != "leave")
+        .map(parse_single_change)
+        .collect();
+    ConfChangeV2 { transition, changes, ..ConfChangeV2::default() }
+}
+
+/// Applies the comma-separated changes in `steps` and formats the resulting configuration. If any
+/// change was rejected, `!` is appended.
+fn apply_changes_and_format(initial_voters: &[u64], steps: &str) -> String {
+    let state = ConfState { voters: member_ids(initial_voters), ..ConfState::default() };
+    let mut tracker = ProgressTracker::restore(empty_window(), &state, Index(1)).unwrap();
+
+    let mut rejection_suffix = "";
     for step in steps.split(',').map(str::trim) {
-        let (transition, singles) = match step.split_once(':') {
-            Some(("joint", singles)) => (ConfChangeTransition::JointImplicit, singles),
-            Some(("explicit", singles)) => (ConfChangeTransition::JointExplicit, singles),
-            _ => (ConfChangeTransition::Auto, step),
-        };
-        let single = |word: &str| {
-            let (kind, node) = word.split_at(1);
-            let kind = match kind {
-                "v" => ConfChangeKind::AddNode,
-                "l" => ConfChangeKind::AddLearnerNode,
-                "r" => ConfChangeKind::RemoveNode,
-                "u" => ConfChangeKind::UpdateNode,
-                other => panic!("{other}?"),
-            };
-            ConfChangeSingle { kind, node: MemberId(node.parse().unwrap()) }
-        };
-        let changes = singles.split_whitespace().filter(|word| *word != "leave").map(single);
-        let changes = changes.collect();
-        let change = ConfChangeV2 { transition, changes, ..ConfChangeV2::default() };
-        match members.with_change(&change, Index(9)) {
-            Ok(next) => members = next,
-            Err(_) => refused = " !",
+        match tracker.with_change(&parse_change(step), Index(9)) {
+            Ok(new_tracker) => tracker = new_tracker,
+            Err(_) => rejection_suffix = " !",
         }
     }
-    let list = |ids: &BTreeSet<MemberId>| {
+
+    let format_ids = |ids: &BTreeSet<MemberId>| {
         ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     };
-    let conf = &members.conf;
-    let mut text = list(&conf.voters);
+    let conf = &tracker.conf;
+    let mut text = format_ids(&conf.voters);
     for (ids, name) in
         [(&conf.outgoing, "from"), (&conf.learners, "learners"), (&conf.learners_next, "next")]
     {
         if !ids.is_empty() {
-            text.push_str(&format!(" {name} {}", list(ids)));
+            text.push_str(&format!(" {name} {}", format_ids(ids)));
         }
     }
-    format!("{text}{}{refused}", if conf.auto_leave { " auto" } else { "" })
+    format!("{text}{}{rejection_suffix}", if conf.auto_leave { " auto" } else { "" })
 }
 
-/// Cases of etcd's raft (confchange), with their expected results.
+/// The cases and expected results come from the `confchange` package of etcd's Raft library.
 #[test]
-fn changes_one_after_another() {
-    for (start, steps, expected) in [
-        // One at a time.
+fn conf_change_sequences_match_upstream_results() {
+    for (initial_voters, steps, expected) in [
+        // Simple changes affect one member at a time.
         (&[1][..], "v2", "1 2"),
         (&[1], "l2", "1 learners 2"),
         (&[1], "l2, v2", "1 2"),
         (&[1, 2], "l2", "1 learners 2"),
         (&[1, 2], "r2", "1"),
         (&[1], "l2, r2", "1"),
-        // Changes of unknown members, or to the present role, do nothing.
+        // Changes that name an unknown member, or a member's current role, have no effect.
         (&[1, 2], "v1", "1 2"),
         (&[1], "l2, l2", "1 learners 2"),
         (&[1], "r9", "1"),
@@ -165,12 +187,12 @@ fn changes_one_after_another() {
         (&[1], "r1", "1 !"),
         (&[1], "l1", "1 !"),
         (&[1], "joint:r1", "1 !"),
-        // Two new voters at once need a joint configuration, also if none was requested.
+        // Adding two voters enters a joint configuration, even if none was requested.
         (&[1], "v2 v3", "1 2 3 from 1 auto"),
         (&[1], "joint:v2", "1 2 from 1 auto"),
         (&[1], "explicit:v2", "1 2 from 1"),
         (&[1], "v2 v3, leave", "1 2 3"),
-        // A joint configuration can only be left, and only a joint one can be left.
+        // Leaving is the only valid change in a joint configuration, and is invalid elsewhere.
         (&[1], "explicit:v2, joint:v3", "1 2 from 1 !"),
         (&[1], "explicit:v2, v3", "1 2 from 1 !"),
         (&[1], "leave", "1 !"),
@@ -186,9 +208,13 @@ fn changes_one_after_another() {
         ),
         (&[1], "joint:r1 r2 r9 v2 v3 v4 v2 v3 v4 l2 l2 r4 r4 l1 l1, leave", "3 learners 1 2"),
         (&[1, 2, 3], "joint:l2 r3 v2, leave", "1 2"),
-        // Demoted, promoted, and removed at once, within one joint change.
+        // One joint change can combine a demotion, a removal and an addition.
         (&[1, 2, 3], "explicit:l2 r3 v4, leave", "1 4 learners 2"),
     ] {
-        assert_eq!(after(start, steps), expected, "{start:?} {steps}");
+        assert_eq!(
+            apply_changes_and_format(initial_voters, steps),
+            expected,
+            "{initial_voters:?} {steps}"
+        );
     }
 }

@@ -1,40 +1,59 @@
-//! Quorum functions against a simple model.
+//! Checks the quorum functions against a simple model.
 
 use proptest::prelude::*;
 
 use super::*;
 
-fn members(n: u64) -> BTreeSet<MemberId> {
-    (1..=n).map(MemberId).collect()
+fn voter_set(count: u64) -> BTreeSet<MemberId> {
+    (1..=count).map(MemberId).collect()
 }
 
 proptest! {
     #[test]
-    fn reached_is_the_highest_position_that_a_majority_has(reached in prop::collection::vec(0u64..20, 1..12)) {
-        let voters = members(reached.len() as u64);
-        let got = majority_reached(&voters, |id| reached[id.0 as usize - 1]);
-        let holders = |at: u64| reached.iter().filter(|r| **r >= at).count();
-        prop_assert!(holders(got) > reached.len() / 2);
-        prop_assert!(holders(got + 1) <= reached.len() / 2);
+    fn majority_index_is_highest_index_acked_by_majority(
+        acked_indexes in prop::collection::vec(0u64..20, 1..12),
+    ) {
+        let voters = voter_set(acked_indexes.len() as u64);
+        let quorum_index = majority_index(&voters, |id| acked_indexes[id.0 as usize - 1]);
+
+        let count_acks = |index: u64| acked_indexes.iter().filter(|ack| **ack >= index).count();
+        prop_assert!(count_acks(quorum_index) > acked_indexes.len() / 2);
+        prop_assert!(count_acks(quorum_index + 1) <= acked_indexes.len() / 2);
     }
 
     #[test]
-    fn a_vote_is_decided_exactly_when_no_open_vote_can_turn_it(votes in prop::collection::vec(0u8..3, 1..9)) {
-        let voters = members(votes.len() as u64);
-        let cast: BTreeMap<MemberId, bool> = votes.iter().enumerate()
-            .filter(|(_, v)| **v != 2).map(|(at, v)| (MemberId(at as u64 + 1), *v == 1)).collect();
-        let yes = votes.iter().filter(|v| **v == 1).count();
-        let no = votes.iter().filter(|v| **v == 0).count();
-        let wins = |yes: usize| yes > votes.len() / 2;
-        let expected = if wins(yes) { VoteResult::Won }
-            else if !wins(votes.len() - no) { VoteResult::Lost }
-            else { VoteResult::Pending };
-        prop_assert_eq!(majority_vote(&voters, &cast), expected);
+    fn majority_vote_is_pending_only_while_missing_votes_can_change_result(
+        votes in prop::collection::vec(0u8..3, 1..9),
+    ) {
+        const VOTE_REJECTED: u8 = 0;
+        const VOTE_GRANTED: u8 = 1;
+        const VOTE_MISSING: u8 = 2;
+
+        let voters = voter_set(votes.len() as u64);
+        let received_votes: BTreeMap<MemberId, bool> = votes
+            .iter()
+            .enumerate()
+            .filter(|(_, vote)| **vote != VOTE_MISSING)
+            .map(|(position, vote)| (MemberId(position as u64 + 1), *vote == VOTE_GRANTED))
+            .collect();
+
+        let grant_count = votes.iter().filter(|vote| **vote == VOTE_GRANTED).count();
+        let rejection_count = votes.iter().filter(|vote| **vote == VOTE_REJECTED).count();
+        let is_majority = |count: usize| count > votes.len() / 2;
+        let expected = if is_majority(grant_count) {
+            VoteResult::Won
+        } else if !is_majority(votes.len() - rejection_count) {
+            VoteResult::Lost
+        } else {
+            VoteResult::Pending
+        };
+
+        prop_assert_eq!(majority_vote(&voters, &received_votes), expected);
     }
 }
 
 #[test]
-fn a_joint_vote_needs_both() {
+fn joint_vote_requires_both_majorities() {
     use VoteResult::{Lost, Pending, Won};
     assert_eq!(joint_vote(Won, Won), Won);
     assert_eq!(joint_vote(Won, Pending), Pending);

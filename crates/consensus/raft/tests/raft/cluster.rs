@@ -1,12 +1,12 @@
-//! A simulated cluster in one thread, with network, disks and state machines that lose data in
-//! crashes as real ones do.
+//! A single-threaded simulation of a cluster: its network, disks and state machines. A crash loses
+//! all data that is not durable.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use mainstay_raft::{
-    ConfChangeV2, ConfState, Config, Entry, EntryKind, HardState, LogStart, Mark, Message, Output,
-    Raft, ReadState, Snapshot,
+    ConfChangeV2, ConfState, Config, Entry, EntryKind, HardState, LogStart, Mark, Message, Raft,
+    ReadState, Snapshot,
 };
 use mainstay_types::{Index, MemberId, Term};
 
@@ -19,18 +19,18 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn last(&self) -> Index {
+    pub(crate) fn last_index(&self) -> Index {
         self.entries.last().map_or(self.snapshot.index, |entry| entry.index)
     }
 
-    fn write(&mut self, write: &Write) {
+    fn write(&mut self, write: &PendingWrite) {
         if let Some(snapshot) = &write.snapshot {
             self.snapshot = snapshot.clone();
             self.entries.clear();
         }
         for entry in &write.entries {
-            self.entries.retain(|kept| kept.index < entry.index);
-            assert_eq!(self.last().next(), entry.index, "storage is given entries without a gap");
+            self.entries.retain(|stored_entry| stored_entry.index < entry.index);
+            assert_eq!(self.last_index().next(), entry.index, "stored entries must be consecutive");
             self.entries.push(entry.clone());
         }
         if let Some(hard_state) = write.hard_state {
@@ -41,32 +41,32 @@ impl Disk {
 
 /// A write that is not durable yet.
 #[derive(Debug)]
-pub(crate) struct Write {
-    pub(crate) mark: Mark,
+pub(crate) struct PendingWrite {
+    pub(crate) id: Mark,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) entries: Vec<Entry>,
     pub(crate) snapshot: Option<Snapshot>,
-    pub(crate) then_send: Vec<Message>,
+    pub(crate) after_persist: Vec<Message>,
 }
 
-/// A running core with its disk and state machine.
+/// A running Raft instance with its disk and state machine.
 pub(crate) struct Node {
     pub(crate) raft: Raft,
     pub(crate) config: Config,
     pub(crate) disk: Disk,
-    pub(crate) writes: VecDeque<Write>,
-    /// Entries that were applied since the start or the last snapshot.
+    pub(crate) pending_writes: VecDeque<PendingWrite>,
+    /// Entries that were applied since startup or the last snapshot.
     pub(crate) applied: Vec<Entry>,
     pub(crate) applied_index: Index,
     pub(crate) conf: ConfState,
     pub(crate) reads: Vec<ReadState>,
-    pub(crate) wants_snapshot: Vec<MemberId>,
+    pub(crate) snapshot_requests: Vec<MemberId>,
     /// Number of crashes so far.
     pub(crate) incarnation: u32,
 }
 
 /// Entries that one output of a [`Node`] appended and applied.
-pub(crate) struct TurnResult {
+pub(crate) struct ProcessedEntries {
     pub(crate) appended: Vec<Entry>,
     pub(crate) applied: Vec<Entry>,
 }
@@ -74,14 +74,14 @@ pub(crate) struct TurnResult {
 impl Node {
     pub(crate) fn new(config: Config, disk: Disk) -> Node {
         let mut node = Node {
-            raft: Self::core(&config, &disk),
+            raft: Self::start_raft(&config, &disk),
             config,
-            writes: VecDeque::new(),
+            pending_writes: VecDeque::new(),
             applied: Vec::new(),
             applied_index: disk.snapshot.index,
             conf: disk.snapshot.conf_state.clone(),
             reads: Vec::new(),
-            wants_snapshot: Vec::new(),
+            snapshot_requests: Vec::new(),
             incarnation: 0,
             disk,
         };
@@ -89,75 +89,84 @@ impl Node {
         node
     }
 
-    fn core(config: &Config, disk: &Disk) -> Raft {
-        let start = LogStart {
+    fn start_raft(config: &Config, disk: &Disk) -> Raft {
+        let initial_log = LogStart {
             snapshot_index: disk.snapshot.index,
             snapshot_term: disk.snapshot.term,
             entries: disk.entries.clone(),
         };
-        Raft::new(config.clone(), disk.hard_state, disk.snapshot.conf_state.clone(), start)
-            .expect("what was stored can be started from")
+        Raft::new(config.clone(), disk.hard_state, disk.snapshot.conf_state.clone(), initial_log)
+            .expect("the stored state is valid")
     }
 
-    /// Restarts the node with only its disk. The first `kept` pending writes reached the disk,
-    /// unknown to the core.
-    pub(crate) fn crash(&mut self, kept: usize) {
-        for write in self.writes.drain(..).take(kept) {
+    /// Restarts the node from its disk. The first `surviving_writes` pending writes reach the disk
+    /// without having been reported as durable.
+    pub(crate) fn crash(&mut self, surviving_writes: usize) {
+        for write in self.pending_writes.drain(..).take(surviving_writes) {
             self.disk.write(&write);
         }
+
         self.incarnation += 1;
         self.config.seed = self.config.seed.wrapping_add(1);
-        self.raft = Self::core(&self.config, &self.disk);
+        self.raft = Self::start_raft(&self.config, &self.disk);
+
         self.applied.clear();
         self.applied_index = self.disk.snapshot.index;
         self.conf = self.disk.snapshot.conf_state.clone();
         self.reads.clear();
-        self.wants_snapshot.clear();
+        self.snapshot_requests.clear();
     }
 
-    /// Processes the output: queues writes, applies entries, and adds the messages to send now to
-    /// `wire`.
-    pub(crate) fn turn(&mut self, wire: &mut Vec<Message>) -> TurnResult {
+    /// Queues the output's write, applies its committed entries, and adds the messages that can be
+    /// sent immediately to `network`.
+    pub(crate) fn process_output(&mut self, network: &mut Vec<Message>) -> ProcessedEntries {
         let output = self.raft.take_output();
-        let Output { mut messages, snapshot, committed, read_states, snapshots_wanted, .. } =
-            output;
-        wire.append(&mut messages);
-        self.reads.extend(read_states);
-        self.wants_snapshot.extend(snapshots_wanted);
+        network.extend(output.messages);
+        self.reads.extend(output.read_states);
+        self.snapshot_requests.extend(output.snapshots_wanted);
+
+        let snapshot = output.snapshot;
         if let Some(snapshot) = &snapshot {
             self.applied.clear();
             self.applied_index = snapshot.index;
             self.conf = snapshot.conf_state.clone();
         }
-        let appended = output.entries.clone();
-        let stores =
+
+        let appended_entries = output.entries.clone();
+        let needs_write =
             output.hard_state.is_some() || !output.entries.is_empty() || snapshot.is_some();
-        if stores || !output.after_persist.is_empty() {
-            self.writes.push_back(Write {
-                mark: output.mark,
+        if needs_write || !output.after_persist.is_empty() {
+            self.pending_writes.push_back(PendingWrite {
+                id: output.mark,
                 hard_state: output.hard_state,
                 entries: output.entries,
                 snapshot,
-                then_send: output.after_persist,
+                after_persist: output.after_persist,
             });
         }
-        for entry in &committed {
+
+        for entry in &output.committed {
             self.apply(entry);
         }
         self.raft.applied(self.applied_index.min(self.raft.status().commit));
-        TurnResult { appended, applied: committed }
+        ProcessedEntries { appended: appended_entries, applied: output.committed }
     }
 
     fn apply(&mut self, entry: &Entry) {
         assert_eq!(self.applied_index.next(), entry.index, "entries are applied without a gap");
-        assert!(entry.index <= self.disk.last(), "only what is durable here is applied");
+        assert!(
+            entry.index <= self.disk.last_index(),
+            "only locally durable entries may be applied"
+        );
+
         self.applied_index = entry.index;
         self.applied.push(entry.clone());
+
         if entry.kind != EntryKind::Normal {
             let change = ConfChangeV2::of_entry(entry)
-                .expect("it was encoded here")
-                .expect("its kind says so");
-            // Every state machine refuses an impossible change in the same way.
+                .expect("the change is well-formed")
+                .expect("the entry is a configuration change");
+            // An invalid change is rejected consistently on every member.
             if let Ok(conf) = self.raft.apply_conf_change(change) {
                 self.conf = conf;
             }
@@ -165,27 +174,28 @@ impl Node {
     }
 
     /// Makes the oldest pending write durable. Returns `false` if there is none.
-    pub(crate) fn persist_one(&mut self, wire: &mut Vec<Message>) -> bool {
-        let Some(mut write) = self.writes.pop_front() else { return false };
+    pub(crate) fn persist_next_write(&mut self, network: &mut Vec<Message>) -> bool {
+        let Some(mut write) = self.pending_writes.pop_front() else { return false };
         self.disk.write(&write);
-        wire.append(&mut write.then_send);
-        self.raft.persisted(write.mark);
+        network.append(&mut write.after_persist);
+        self.raft.persisted(write.id);
         true
     }
 
     /// Returns the applied state as a snapshot.
     pub(crate) fn snapshot(&self) -> Snapshot {
-        let term = self.raft.entry_term(self.applied_index).expect("what is applied is in the log");
+        let term =
+            self.raft.entry_term(self.applied_index).expect("the applied entry is in the log");
         let data = Bytes::from(format!("state at {}", self.applied_index));
         Snapshot { data, index: self.applied_index, term, conf_state: self.conf.clone() }
     }
 
-    /// Stores the applied state as a snapshot and compacts the log up to `to`.
-    pub(crate) fn compact(&mut self, to: Index) {
+    /// Stores the applied state as a snapshot and compacts the log up to `index`.
+    pub(crate) fn compact(&mut self, index: Index) {
         let snapshot = self.snapshot();
-        // A log with pending writes is not compacted on the disk.
-        if self.writes.is_empty() && to <= snapshot.index {
-            self.raft.compact(to);
+        // Skip the compaction while writes are pending.
+        if self.pending_writes.is_empty() && index <= snapshot.index {
+            self.raft.compact(index);
             self.disk.entries.retain(|entry| entry.index > snapshot.index);
             self.disk.snapshot = snapshot;
         }
@@ -195,20 +205,25 @@ impl Node {
 /// The nodes and the messages in flight between them.
 pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<MemberId, Node>,
-    pub(crate) wire: Vec<Message>,
+    pub(crate) network: Vec<Message>,
 }
 
 impl Cluster {
-    /// Creates `all` nodes, of which the first `voters` vote and start from a snapshot at index 1.
-    /// `configure` may change settings.
-    pub(crate) fn new(all: u64, voters: u64, configure: impl Fn(&mut Config)) -> Cluster {
+    /// Creates `node_count` nodes. The first `voter_count` are voters and start from a snapshot at
+    /// index 1. `configure` may adjust each node's settings.
+    pub(crate) fn new(
+        node_count: u64,
+        voter_count: u64,
+        configure: impl Fn(&mut Config),
+    ) -> Cluster {
         let conf_state =
-            ConfState { voters: (1..=voters).map(MemberId).collect(), ..ConfState::default() };
-        let nodes = (1..=all).map(|id| {
+            ConfState { voters: (1..=voter_count).map(MemberId).collect(), ..ConfState::default() };
+        let nodes = (1..=node_count).map(|id| {
             let mut config = Config::new(MemberId(id));
             configure(&mut config);
+
             let mut disk = Disk::default();
-            if id <= voters {
+            if id <= voter_count {
                 disk.snapshot.index = Index(1);
                 disk.snapshot.term = Term(1);
                 disk.snapshot.conf_state = conf_state.clone();
@@ -217,10 +232,10 @@ impl Cluster {
             }
             (MemberId(id), Node::new(config, disk))
         });
-        Cluster { nodes: nodes.collect(), wire: Vec::new() }
+        Cluster { nodes: nodes.collect(), network: Vec::new() }
     }
 
     pub(crate) fn node(&mut self, id: MemberId) -> &mut Node {
-        self.nodes.get_mut(&id).expect("a core of this cluster")
+        self.nodes.get_mut(&id).expect("the node exists")
     }
 }

@@ -1,8 +1,8 @@
-//! Tests of the protocol: sentences of the raft paper, etcd's scenarios, random histories and
-//! malformed messages.
+//! Protocol tests: the rules of the Raft paper, etcd's scenarios, randomized histories, slow disks
+//! and malformed messages. Start with `cluster.rs`, the simulated cluster that most of them use.
 
 mod cluster;
-mod nonsense;
+mod malformed_messages;
 mod paper;
 mod random;
 mod scripts;

@@ -2,21 +2,45 @@
 //! output. `UPDATE=1` rewrites the expected output; review the diff.
 //!
 //! The scripts cover the cases of etcd's own data-driven tests, except for two features that do not
-//! exist here: reads by the leader's lease alone, and configuration changes without validation.
+//! exist here: lease-based reads, and configuration changes without validation.
+//!
+//! # Commands
 //!
 //! ```text
-//! members VOTERS [of=CORES] [prevote=off] [checkquorum=off] [reader=counts]
+//! members VOTERS [of=NODES] [prevote=off] [checkquorum=off] [reader=counts] [asks=again]
 //!     [stepdown=on] [window=N] [maxsize=N] [uncommitted=N]
-//! campaign ID · tick ID [N] · timeout ID (ticks until it campaigns) · propose ID DATA..
-//! change ID add=X learner=X remove=X.. [v1|joint|explicit] · leave ID
-//! log ID [term=T] TERM.. (restarts with entries of these terms after its snapshot)
-//! forget ID (forgets the leader) · read ID CTX · transfer ID TO · compact ID TO
-//! unreachable ID TO · gone ID PEER · crash ID
-//! snapshot ID TO · snapshot-failed ID TO · snapshot-arrived ID TO
-//! turn ID (processes the output) · persist ID [N] (makes all or the first N writes durable)
-//! deliver [from=X] [to=X] [kind=K] [n=N] (all matching messages, or the first N)
-//! drop [from=X] [to=X] [kind=K] · wire · cut A B · heal · settle (until nothing is pending)
-//! status · peers ID · applied ID · disk ID
+//!
+//! campaign ID               start an election
+//! tick ID [N]               advance the clock
+//! timeout ID                advance the clock by one election timeout
+//! propose ID DATA..         propose one entry per argument
+//! change ID add=X learner=X remove=X.. [v1|joint|explicit]
+//! leave ID                  propose to leave the joint configuration
+//! read ID CTX               request a read index
+//! transfer ID TO            transfer leadership
+//! forget ID                 forget the leader
+//! compact ID INDEX          compact the log
+//! crash ID                  restart, losing all pending writes
+//! log ID [term=T] TERM..    restart with entries of these terms after the snapshot
+//! unreachable ID TO         report a lost message
+//! gone ID PEER              report that a peer has exited
+//! snapshot ID TO            send a snapshot
+//! snapshot-failed ID TO     report that the snapshot was lost
+//! snapshot-arrived ID TO    report that the snapshot was delivered
+//! turn ID                   process one output
+//! persist ID [N]            make all pending writes, or the first N, durable
+//!
+//! deliver [from=X] [to=X] [kind=K] [n=N]    deliver all matching messages, or the first N
+//! drop [from=X] [to=X] [kind=K]             discard matching messages
+//! cut A B                   block the link between two nodes
+//! heal                      unblock all links
+//! settle                    run until nothing is pending
+//!
+//! wire                      print the messages in flight
+//! status                    print the status of every node
+//! peers ID                  print a leader's replication progress
+//! applied ID                print the applied entries
+//! disk ID                   print the durable state
 //! ```
 
 use std::collections::BTreeSet;
@@ -32,123 +56,153 @@ use mainstay_raft::{
 use mainstay_types::{Index, MemberId, Term};
 
 #[test]
-fn scripts_say_what_they_said() {
+fn raft_scripts_produce_expected_output() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut paths: Vec<PathBuf> = std::fs::read_dir(&directory)
-        .expect("the directory of the scripts")
-        .map(|found| found.expect("an entry of the directory").path())
+        .expect("the script directory is readable")
+        .map(|entry| entry.expect("the directory entry is readable").path())
         .collect();
     paths.sort();
-    assert!(paths.len() >= 20, "scripts got lost");
-    let update = std::env::var_os("UPDATE").is_some();
-    let mut differ = Vec::new();
+    assert!(paths.len() >= 20, "some scripts are missing");
+
+    let should_update = std::env::var_os("UPDATE").is_some();
+    let mut mismatches = Vec::new();
     for path in paths {
-        let before = std::fs::read_to_string(&path).expect("a script");
-        let after = rerun(&path, &before);
-        if update {
-            std::fs::write(&path, &after).expect("the script can be rewritten");
-        } else if before != after {
-            differ.push(format!("{}:\n{}", path.display(), first_difference(&before, &after)));
+        let expected = std::fs::read_to_string(&path).expect("the script is readable");
+        let actual = run_script(&path, &expected);
+        if should_update {
+            std::fs::write(&path, &actual).expect("the script can be rewritten");
+        } else if expected != actual {
+            mismatches.push(format!(
+                "{}:\n{}",
+                path.display(),
+                describe_first_difference(&expected, &actual)
+            ));
         }
     }
-    assert!(differ.is_empty(), "{}", differ.join("\n"));
+
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
-fn first_difference(before: &str, after: &str) -> String {
-    let same = before.lines().zip(after.lines()).take_while(|(a, b)| a == b).count();
-    let line = |text: &str| text.lines().nth(same).unwrap_or("(end)").to_owned();
-    format!("line {}: wrote {:?}, now {:?}", same + 1, line(before), line(after))
+fn describe_first_difference(expected: &str, actual: &str) -> String {
+    let common_lines = expected
+        .lines()
+        .zip(actual.lines())
+        .take_while(|(expected_line, actual_line)| expected_line == actual_line)
+        .count();
+    let differing_line = |text: &str| text.lines().nth(common_lines).unwrap_or("(end)").to_owned();
+    format!(
+        "line {}: wrote {:?}, now {:?}",
+        common_lines + 1,
+        differing_line(expected),
+        differing_line(actual)
+    )
 }
 
 /// Returns the script with the commands' current output.
-fn rerun(path: &Path, script: &str) -> String {
-    let mut stage = ScriptRunner::default();
-    let mut out = String::new();
+fn run_script(path: &Path, script: &str) -> String {
+    let mut runner = ScriptRunner::default();
+    let mut output = String::new();
     for block in script.split("\n\n").map(str::trim_end).filter(|block| !block.is_empty()) {
-        if !out.is_empty() {
-            out.push('\n');
+        if !output.is_empty() {
+            output.push('\n');
         }
+
         let commands = block.split_once("\n----").map_or(block, |(commands, _)| commands);
-        out.push_str(commands);
-        out.push('\n');
-        let mut answers = String::new();
+        output.push_str(commands);
+        output.push('\n');
+
+        let mut command_output = String::new();
         for line in commands.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            stage
-                .run(&words, &mut answers)
-                .unwrap_or_else(|| panic!("{}: {line:?}?", path.display()));
+            let tokens: Vec<&str> = line.split_whitespace().collect();
+            runner
+                .run_command(&tokens, &mut command_output)
+                .unwrap_or_else(|| panic!("{}: invalid command {line:?}", path.display()));
         }
+
         if commands.lines().any(|line| !line.starts_with('#')) {
-            out.push_str("----\n");
-            out.push_str(&answers);
+            output.push_str("----\n");
+            output.push_str(&command_output);
         }
     }
-    out
+    output
 }
 
+/// Executes script commands. Its methods return `None` if a command is invalid.
 #[derive(Default)]
 struct ScriptRunner {
     cluster: Option<Cluster>,
-    cut: BTreeSet<(MemberId, MemberId)>,
+    blocked_links: BTreeSet<(MemberId, MemberId)>,
 }
 
-fn id(word: &str) -> Option<MemberId> {
-    word.parse().ok().map(MemberId)
+fn parse_id(arg: &str) -> Option<MemberId> {
+    arg.parse().ok().map(MemberId)
 }
 
-fn option<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
-    words.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
+fn find_option<'a>(args: &[&'a str], name: &str) -> Option<&'a str> {
+    args.iter().find_map(|arg| arg.strip_prefix(name)?.strip_prefix('='))
 }
 
 impl ScriptRunner {
-    fn run(&mut self, words: &[&str], out: &mut String) -> Option<()> {
-        let (command, rest) = words.split_first()?;
-        if *command == "members" {
-            return self.members(rest);
-        }
+    fn run_command(&mut self, tokens: &[&str], output: &mut String) -> Option<()> {
+        let (command, args) = tokens.split_first()?;
         match *command {
-            "deliver" | "drop" => return self.deliver(rest, *command == "drop", out),
-            "wire" => return self.wire(out),
-            "settle" => return self.settle(out),
-            "status" => return self.status(out),
-            "heal" => self.cut.clear(),
+            "members" => return self.create_cluster(args),
+            "deliver" | "drop" => return self.deliver_messages(args, *command == "drop", output),
+            "wire" => return self.print_messages_in_flight(output),
+            "settle" => return self.run_until_idle(output),
+            "status" => return self.print_status(output),
+            "heal" => self.blocked_links.clear(),
             "cut" => {
-                let a = id(rest.first()?)?;
-                let b = id(rest.get(1)?)?;
-                self.cut.extend([(a, b), (b, a)]);
+                let first_id = parse_id(args.first()?)?;
+                let second_id = parse_id(args.get(1)?)?;
+                self.blocked_links.extend([(first_id, second_id), (second_id, first_id)]);
             }
-            _ => return self.at(command, id(rest.first()?)?, &rest[1..], out),
+            _ => {
+                return self.run_node_command(command, parse_id(args.first()?)?, &args[1..], output);
+            }
         }
         Some(())
     }
 
-    fn members(&mut self, words: &[&str]) -> Option<()> {
-        let voters = words.first()?.parse().ok()?;
-        let all = option(words, "of").map_or(Some(voters), |all| all.parse().ok())?;
-        let number = |name| option(words, name).and_then(|word| word.parse::<u64>().ok());
-        self.cluster = Some(Cluster::new(all, voters, |config| {
-            config.pre_vote = option(words, "prevote") != Some("off");
-            config.count_reading_voter = option(words, "reader") == Some("counts");
-            config.retry_elections_early = option(words, "asks") == Some("again");
-            config.check_quorum = option(words, "checkquorum") != Some("off");
-            config.step_down_on_removal = option(words, "stepdown") == Some("on");
-            config.max_inflight_messages = number("window").unwrap_or(512) as usize;
-            config.max_size_per_message = number("maxsize").unwrap_or(1 << 20);
-            config.max_uncommitted_bytes = number("uncommitted").unwrap_or(u64::MAX);
+    fn create_cluster(&mut self, args: &[&str]) -> Option<()> {
+        let voter_count = args.first()?.parse().ok()?;
+        let node_count =
+            find_option(args, "of").map_or(Some(voter_count), |count| count.parse().ok())?;
+        let numeric_option = |name| find_option(args, name).and_then(|arg| arg.parse::<u64>().ok());
+
+        self.cluster = Some(Cluster::new(node_count, voter_count, |config| {
+            config.pre_vote = find_option(args, "prevote") != Some("off");
+            config.count_reading_voter = find_option(args, "reader") == Some("counts");
+            config.retry_elections_early = find_option(args, "asks") == Some("again");
+            config.check_quorum = find_option(args, "checkquorum") != Some("off");
+            config.step_down_on_removal = find_option(args, "stepdown") == Some("on");
+            config.max_inflight_messages = numeric_option("window").unwrap_or(512) as usize;
+            config.max_size_per_message = numeric_option("maxsize").unwrap_or(1 << 20);
+            config.max_uncommitted_bytes = numeric_option("uncommitted").unwrap_or(u64::MAX);
         }));
         Some(())
     }
 
-    /// Runs a command on one core.
-    fn at(&mut self, command: &str, at: MemberId, words: &[&str], out: &mut String) -> Option<()> {
+    #[expect(clippy::too_many_lines, reason = "one match arm per script command")]
+    fn run_node_command(
+        &mut self,
+        command: &str,
+        node_id: MemberId,
+        args: &[&str],
+        output: &mut String,
+    ) -> Option<()> {
         let cluster = self.cluster.as_mut()?;
-        let node = cluster.nodes.get_mut(&at)?;
-        let peer = words.first().and_then(|word| id(word));
+        let node = cluster.nodes.get_mut(&node_id)?;
+        let peer = args.first().and_then(|arg| parse_id(arg));
+
         match command {
             "campaign" => node.raft.campaign(),
             "tick" => {
-                let times = words.first().map_or(Some(1), |times| times.parse().ok())?;
-                (0..times).for_each(|_| node.raft.tick());
+                let count = args.first().map_or(Some(1), |count| count.parse().ok())?;
+                for _ in 0..count {
+                    node.raft.tick();
+                }
             }
             "timeout" => {
                 for _ in 0..node.raft.election_timeout() {
@@ -156,26 +210,43 @@ impl ScriptRunner {
                 }
             }
             "propose" => {
-                for word in words {
-                    if let Err(error) = node.raft.propose(Bytes::from((*word).to_owned())) {
-                        writeln!(out, "{at} refuses {word}: {error}").ok()?;
+                for arg in args {
+                    if let Err(error) = node.raft.propose(Bytes::from((*arg).to_owned())) {
+                        writeln!(output, "{node_id} refuses {arg}: {error}").ok()?;
                     }
                 }
             }
-            "change" if words.contains(&"v1") => {
-                refused(at, node.raft.propose_conf_change(&change_v1(words)?), out);
+            "change" if args.contains(&"v1") => {
+                print_if_rejected(
+                    node_id,
+                    node.raft.propose_conf_change(&parse_change_v1(args)?),
+                    output,
+                );
             }
-            "change" => refused(at, node.raft.propose_conf_change_v2(&change(words)?), out),
-            "log" => load_log(node, words)?,
+            "change" => print_if_rejected(
+                node_id,
+                node.raft.propose_conf_change_v2(&parse_change(args)?),
+                output,
+            ),
+            "log" => load_log(node, args)?,
             "forget" => {
                 let NodeStatus { term, leader, .. } = node.raft.status();
-                let from = leader.filter(|leader| *leader != at).unwrap_or(MemberId(99));
+                let sender = leader.filter(|leader| *leader != node_id).unwrap_or(MemberId(99));
                 let kind = MessageKind::ForgetLeader;
-                let message = Message { kind, from, to: at, term, ..Message::default() };
-                refused(at, node.raft.step(message), out);
+                let message =
+                    Message { kind, from: sender, to: node_id, term, ..Message::default() };
+                print_if_rejected(node_id, node.raft.step(message), output);
             }
-            "leave" => refused(at, node.raft.propose_conf_change_v2(&ConfChangeV2::default()), out),
-            "read" => refused(at, node.raft.read_index(words.first()?.parse().ok()?), out),
+            "leave" => print_if_rejected(
+                node_id,
+                node.raft.propose_conf_change_v2(&ConfChangeV2::default()),
+                output,
+            ),
+            "read" => print_if_rejected(
+                node_id,
+                node.raft.read_index(args.first()?.parse().ok()?),
+                output,
+            ),
             "transfer" => node.raft.transfer_leader(peer?),
             "compact" => node.compact(Index(peer?.0)),
             "gone" => node.raft.report_peer_exited(peer?),
@@ -184,109 +255,132 @@ impl ScriptRunner {
             "snapshot" => {
                 let snapshot = node.snapshot();
                 if !node.raft.send_snapshot(peer?, snapshot) {
-                    writeln!(out, "{at} keeps the snapshot").ok()?;
+                    writeln!(output, "{node_id} keeps the snapshot").ok()?;
                 }
             }
             "snapshot-failed" => node.raft.report_snapshot(peer?, false),
             "snapshot-arrived" => node.raft.report_snapshot(peer?, true),
-            "turn" => return self.turn(at, out),
+            "turn" => return self.process_output(node_id, output),
             "persist" => {
-                let count = words.first().map_or(Some(usize::MAX), |count| count.parse().ok())?;
-                (0..count).find(|_| !node.persist_one(&mut cluster.wire));
+                let count = args.first().map_or(Some(usize::MAX), |count| count.parse().ok())?;
+                for _ in 0..count {
+                    if !node.persist_next_write(&mut cluster.network) {
+                        break;
+                    }
+                }
             }
-            "peers" => peers(&node.raft, out),
-            "applied" => writeln!(out, "{at} applied {}", entries(&node.applied)).ok()?,
-            "disk" => disk(node, at, out)?,
+            "peers" => print_peers(&node.raft, output),
+            "applied" => {
+                writeln!(output, "{node_id} applied {}", format_entries(&node.applied)).ok()?
+            }
+            "disk" => print_disk(node, node_id, output)?,
             _ => return None,
         }
         Some(())
     }
 
-    fn turn(&mut self, at: MemberId, out: &mut String) -> Option<()> {
+    fn process_output(&mut self, node_id: MemberId, output: &mut String) -> Option<()> {
         let cluster = self.cluster.as_mut()?;
-        let node = cluster.nodes.get_mut(&at)?;
-        let before = cluster.wire.len();
-        let writes = node.writes.len();
-        let seen = node.turn(&mut cluster.wire);
-        if node.writes.len() > writes {
-            let write = node.writes.back()?;
-            write!(out, "{at} persists").ok()?;
-            if let Some(hard) = write.hard_state {
-                write!(out, " term={} vote={} commit={}", hard.term, hard.vote, hard.commit)
-                    .ok()?;
+        let node = cluster.nodes.get_mut(&node_id)?;
+        let old_message_count = cluster.network.len();
+        let old_write_count = node.pending_writes.len();
+        let processed_entries = node.process_output(&mut cluster.network);
+
+        if node.pending_writes.len() > old_write_count {
+            let write = node.pending_writes.back()?;
+            write!(output, "{node_id} persists").ok()?;
+            if let Some(hard_state) = write.hard_state {
+                write!(
+                    output,
+                    " term={} vote={} commit={}",
+                    hard_state.term, hard_state.vote, hard_state.commit
+                )
+                .ok()?;
             }
-            writeln!(out, " {}", entries(&write.entries)).ok()?;
-            for message in &write.then_send {
-                writeln!(out, "  then {}", describe(message)).ok()?;
+            writeln!(output, " {}", format_entries(&write.entries)).ok()?;
+            for message in &write.after_persist {
+                writeln!(output, "  then {}", format_message(message)).ok()?;
             }
         }
-        for message in &cluster.wire[before..] {
-            writeln!(out, "{at} sends {}", describe(message)).ok()?;
+
+        for message in &cluster.network[old_message_count..] {
+            writeln!(output, "{node_id} sends {}", format_message(message)).ok()?;
         }
-        if !seen.applied.is_empty() {
-            writeln!(out, "{at} applies {}", entries(&seen.applied)).ok()?;
+        if !processed_entries.applied.is_empty() {
+            writeln!(output, "{node_id} applies {}", format_entries(&processed_entries.applied))
+                .ok()?;
         }
-        print_events(at, node, out)
+        print_events(node_id, node, output)
     }
 
-    fn deliver(&mut self, words: &[&str], drop: bool, out: &mut String) -> Option<()> {
+    fn deliver_messages(
+        &mut self,
+        args: &[&str],
+        should_drop: bool,
+        output: &mut String,
+    ) -> Option<()> {
         let cluster = self.cluster.as_mut()?;
-        let fits = |message: &Message| {
-            option(words, "from").is_none_or(|from| id(from) == Some(message.from))
-                && option(words, "to").is_none_or(|to| id(to) == Some(message.to))
-                && option(words, "kind").is_none_or(|kind| format!("{:?}", message.kind) == kind)
+        let matches_filter = |message: &Message| {
+            find_option(args, "from").is_none_or(|from| parse_id(from) == Some(message.from))
+                && find_option(args, "to").is_none_or(|to| parse_id(to) == Some(message.to))
+                && find_option(args, "kind")
+                    .is_none_or(|kind| format!("{:?}", message.kind) == kind)
         };
-        let mut count = option(words, "n").map_or(Some(usize::MAX), |count| count.parse().ok())?;
-        let (chosen, left): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut cluster.wire).into_iter().partition(|message| {
-                let chosen = count > 0 && fits(message);
-                count -= usize::from(chosen);
-                chosen
-            });
-        cluster.wire = left;
-        for message in chosen {
-            if drop || self.cut.contains(&(message.from, message.to)) {
+
+        let limit = find_option(args, "n").map_or(Some(usize::MAX), |count| count.parse().ok())?;
+        let mut selected_messages = Vec::new();
+        for message in std::mem::take(&mut cluster.network) {
+            if selected_messages.len() < limit && matches_filter(&message) {
+                selected_messages.push(message);
+            } else {
+                cluster.network.push(message);
+            }
+        }
+
+        for message in selected_messages {
+            if should_drop || self.blocked_links.contains(&(message.from, message.to)) {
                 continue;
             }
-            let to = message.to;
-            if let Err(error) = cluster.node(to).raft.step(message) {
-                writeln!(out, "{to} ignores: {error}").ok()?;
+            let receiver = message.to;
+            if let Err(error) = cluster.node(receiver).raft.step(message) {
+                writeln!(output, "{receiver} ignores: {error}").ok()?;
             }
         }
         Some(())
     }
 
-    fn wire(&mut self, out: &mut String) -> Option<()> {
-        for message in &self.cluster.as_ref()?.wire {
-            writeln!(out, "{}", describe(message)).ok()?;
+    fn print_messages_in_flight(&mut self, output: &mut String) -> Option<()> {
+        for message in &self.cluster.as_ref()?.network {
+            writeln!(output, "{}", format_message(message)).ok()?;
         }
         Some(())
     }
 
     /// Processes outputs, writes and messages until nothing is pending, then prints the status of
-    /// all cores.
-    fn settle(&mut self, out: &mut String) -> Option<()> {
+    /// all nodes.
+    fn run_until_idle(&mut self, output: &mut String) -> Option<()> {
         for _ in 0..100 {
             let ids: Vec<MemberId> = self.cluster.as_ref()?.nodes.keys().copied().collect();
-            for at in ids {
+            for node_id in ids {
                 let cluster = self.cluster.as_mut()?;
-                let node = cluster.nodes.get_mut(&at)?;
-                while node.raft.has_output() || !node.writes.is_empty() {
-                    node.turn(&mut cluster.wire);
-                    while node.persist_one(&mut cluster.wire) {}
+                let node = cluster.nodes.get_mut(&node_id)?;
+                while node.raft.has_output() || !node.pending_writes.is_empty() {
+                    node.process_output(&mut cluster.network);
+                    while node.persist_next_write(&mut cluster.network) {}
                 }
-                print_events(at, node, out)?;
+                print_events(node_id, node, output)?;
             }
-            if self.cluster.as_ref()?.wire.is_empty() {
-                return self.status(out);
+
+            if self.cluster.as_ref()?.network.is_empty() {
+                return self.print_status(output);
             }
-            self.deliver(&[], false, out)?;
+            self.deliver_messages(&[], false, output)?;
         }
-        writeln!(out, "it does not settle").ok()
+        writeln!(output, "it does not settle").ok()
     }
 
-    fn status(&mut self, out: &mut String) -> Option<()> {
-        for (at, node) in &self.cluster.as_ref()?.nodes {
+    fn print_status(&mut self, output: &mut String) -> Option<()> {
+        for (node_id, node) in &self.cluster.as_ref()?.nodes {
             let status = node.raft.status();
             let role = match status.role {
                 Role::Follower => "follower ",
@@ -295,11 +389,12 @@ impl ScriptRunner {
                 Role::Leader => "leader   ",
             };
             let leader = status.leader.map_or("-".to_owned(), |leader| leader.to_string());
-            let conf = conf(&node.raft.conf_state());
+            let conf = format_conf(&node.raft.conf_state());
             let Term(term) = status.term;
+
             writeln!(
-                out,
-                "{at} {role} term={term} leader={leader} last={} commit={} {conf}",
+                output,
+                "{node_id} {role} term={term} leader={leader} last={} commit={} {conf}",
                 status.last, status.commit
             )
             .ok()?;
@@ -308,87 +403,97 @@ impl ScriptRunner {
     }
 }
 
-fn print_events(at: MemberId, node: &mut Node, out: &mut String) -> Option<()> {
+fn print_events(node_id: MemberId, node: &mut Node, output: &mut String) -> Option<()> {
     for read in node.reads.drain(..) {
-        writeln!(out, "{at} may serve read {} at {}", read.ctx, read.index).ok()?;
+        writeln!(output, "{node_id} may serve read {} at {}", read.ctx, read.index).ok()?;
     }
-    for to in node.wants_snapshot.drain(..) {
-        writeln!(out, "{at} wants a snapshot for {to}").ok()?;
+    for to in node.snapshot_requests.drain(..) {
+        writeln!(output, "{node_id} wants a snapshot for {to}").ok()?;
     }
     Some(())
 }
 
-fn refused<E: std::fmt::Display>(at: MemberId, result: Result<(), E>, out: &mut String) {
+fn print_if_rejected<E: std::fmt::Display>(
+    node_id: MemberId,
+    result: Result<(), E>,
+    output: &mut String,
+) {
     if let Err(error) = result {
-        let _ = writeln!(out, "{at} refuses: {error}");
+        let _ = writeln!(output, "{node_id} refuses: {error}");
     }
 }
 
-/// Writes a log to the disk and restarts the core from it.
-fn load_log(node: &mut Node, terms: &[&str]) -> Option<()> {
-    let first = node.disk.snapshot.index.next();
+/// Writes a log to the disk and restarts the node from it.
+fn load_log(node: &mut Node, args: &[&str]) -> Option<()> {
+    let first_index = node.disk.snapshot.index.next();
     let mut entries = Vec::new();
-    let numbers = terms.iter().filter(|word| !word.contains('='));
-    for (index, term) in (first.0..).zip(numbers) {
+    let entry_terms = args.iter().filter(|arg| !arg.contains('='));
+    for (index, term) in (first_index.0..).zip(entry_terms) {
         let term = Term(term.parse().ok()?);
         let index = Index(index);
         entries.push(Entry { term, index, ..Entry::default() });
     }
-    let last = entries.last().map_or(node.disk.snapshot.term, |entry| entry.term);
-    let term = option(terms, "term").and_then(|term| term.parse().ok());
-    node.disk.hard_state.term = term.map_or(last, Term);
+
+    let last_term = entries.last().map_or(node.disk.snapshot.term, |entry| entry.term);
+    let term = find_option(args, "term").and_then(|term| term.parse().ok());
+    node.disk.hard_state.term = term.map_or(last_term, Term);
     node.disk.entries = entries;
     node.crash(0);
     Some(())
 }
 
-fn disk(node: &Node, at: MemberId, out: &mut String) -> Option<()> {
-    let hard = node.disk.hard_state;
-    let list = entries(&node.disk.entries);
-    let snapshot = node.disk.snapshot.index;
+fn print_disk(node: &Node, node_id: MemberId, output: &mut String) -> Option<()> {
+    let hard_state = node.disk.hard_state;
+    let entries = format_entries(&node.disk.entries);
+    let snapshot_index = node.disk.snapshot.index;
     writeln!(
-        out,
-        "{at} disk term={} vote={} commit={} snapshot={snapshot} {list}",
-        hard.term, hard.vote, hard.commit
+        output,
+        "{node_id} disk term={} vote={} commit={} snapshot={snapshot_index} {entries}",
+        hard_state.term, hard_state.vote, hard_state.commit
     )
     .ok()
 }
 
-fn change_v1(words: &[&str]) -> Option<ConfChange> {
-    let ConfChangeSingle { kind, node } = *change(&words[..1])?.changes.first()?;
+fn parse_change_v1(args: &[&str]) -> Option<ConfChange> {
+    let ConfChangeSingle { kind, node } = *parse_change(&args[..1])?.changes.first()?;
     Some(ConfChange { kind, node, ..ConfChange::default() })
 }
 
-fn change(words: &[&str]) -> Option<ConfChangeV2> {
+fn parse_change(args: &[&str]) -> Option<ConfChangeV2> {
     let mut change = ConfChangeV2::default();
-    for word in words {
-        let single = |kind, node: &str| Some(ConfChangeSingle { kind, node: id(node)? });
-        match word.split_once('=') {
-            Some(("add", node)) => change.changes.push(single(ConfChangeKind::AddNode, node)?),
+    for arg in args {
+        let parse_single_change =
+            |kind, node: &str| Some(ConfChangeSingle { kind, node: parse_id(node)? });
+        match arg.split_once('=') {
+            Some(("add", node)) => {
+                change.changes.push(parse_single_change(ConfChangeKind::AddNode, node)?)
+            }
             Some(("learner", node)) => {
-                change.changes.push(single(ConfChangeKind::AddLearnerNode, node)?)
+                change.changes.push(parse_single_change(ConfChangeKind::AddLearnerNode, node)?)
             }
             Some(("remove", node)) => {
-                change.changes.push(single(ConfChangeKind::RemoveNode, node)?)
+                change.changes.push(parse_single_change(ConfChangeKind::RemoveNode, node)?)
             }
-            None if *word == "joint" => change.transition = ConfChangeTransition::JointImplicit,
-            None if *word == "explicit" => change.transition = ConfChangeTransition::JointExplicit,
+            None if *arg == "joint" => change.transition = ConfChangeTransition::JointImplicit,
+            None if *arg == "explicit" => change.transition = ConfChangeTransition::JointExplicit,
             _ => return None,
         }
     }
     Some(change)
 }
 
-fn peers(raft: &mainstay_raft::Raft, out: &mut String) {
+fn print_peers(raft: &mainstay_raft::Raft, output: &mut String) {
     for peer in raft.peers() {
         let mut line =
             format!("  {} {:?} match={} next={}", peer.id, peer.state, peer.matched, peer.next);
-        for (shown, word) in [
+        for (is_set, label) in [
             (peer.is_learner, " learner"),
             (peer.paused, " paused"),
             (!peer.recent_active, " silent"),
         ] {
-            line.push_str(if shown { word } else { "" });
+            if is_set {
+                line.push_str(label);
+            }
         }
         if peer.inflight > 0 {
             line.push_str(&format!(" inflight={}", peer.inflight));
@@ -396,46 +501,48 @@ fn peers(raft: &mainstay_raft::Raft, out: &mut String) {
         if peer.pending_snapshot > Index(0) {
             line.push_str(&format!(" snapshot={}", peer.pending_snapshot));
         }
-        let _ = writeln!(out, "{line}");
+        let _ = writeln!(output, "{line}");
     }
 }
 
-fn conf(state: &ConfState) -> String {
-    let list = |ids: &[MemberId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-    let mut text = format!("({})", list(&state.voters));
+fn format_conf(state: &ConfState) -> String {
+    let format_ids =
+        |ids: &[MemberId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+    let mut text = format!("({})", format_ids(&state.voters));
     if !state.voters_outgoing.is_empty() {
-        text.push_str(&format!("&&({})", list(&state.voters_outgoing)));
+        text.push_str(&format!("&&({})", format_ids(&state.voters_outgoing)));
     }
     for (name, ids) in [("learners", &state.learners), ("next", &state.learners_next)] {
         if !ids.is_empty() {
-            text.push_str(&format!(" {name}=({})", list(ids)));
+            text.push_str(&format!(" {name}=({})", format_ids(ids)));
         }
     }
     text
 }
 
-fn entries(entries: &[Entry]) -> String {
-    let one = |entry: &Entry| {
-        let what = match entry.kind {
+fn format_entries(entries: &[Entry]) -> String {
+    let format_entry = |entry: &Entry| {
+        let payload = match entry.kind {
             EntryKind::Normal => String::from_utf8_lossy(&entry.data).into_owned(),
             EntryKind::ConfChange | EntryKind::ConfChangeV2 => "change".to_owned(),
         };
-        format!("{}/{}:{what}", entry.term, entry.index)
+        format!("{}/{}:{payload}", entry.term, entry.index)
     };
-    format!("[{}]", entries.iter().map(one).collect::<Vec<_>>().join(" "))
+    format!("[{}]", entries.iter().map(format_entry).collect::<Vec<_>>().join(" "))
 }
 
-fn describe(message: &Message) -> String {
+fn format_message(message: &Message) -> String {
     let Message { kind, to, from, term, log_term, index, commit, .. } = message;
     let mut text = format!("{from}->{to} {kind:?}");
     if *term != Term(0) {
         text.push_str(&format!(" term={term}"));
     }
+
     match kind {
         MessageKind::App => {
             text.push_str(&format!(
                 " after={log_term}/{index} commit={commit} {}",
-                entries(&message.entries)
+                format_entries(&message.entries)
             ));
         }
         MessageKind::Vote | MessageKind::PreVote => {
@@ -445,15 +552,16 @@ fn describe(message: &Message) -> String {
             text.push_str(&format!(" index={index}"))
         }
         MessageKind::Heartbeat => text.push_str(&format!(" commit={commit}")),
-        MessageKind::Prop => text.push_str(&format!(" {}", entries(&message.entries))),
+        MessageKind::Prop => text.push_str(&format!(" {}", format_entries(&message.entries))),
         _ => {}
     }
+
     if let Some(snapshot) = &message.snapshot {
         text.push_str(&format!(
             " at={}/{} {}",
             snapshot.term,
             snapshot.index,
-            conf(&snapshot.conf_state)
+            format_conf(&snapshot.conf_state)
         ));
     }
     if message.reject {

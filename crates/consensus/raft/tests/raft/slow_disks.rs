@@ -1,4 +1,4 @@
-//! Elections while the syncs of all voters are slow.
+//! Tests of elections in which every voter's disk is slow to sync.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,19 @@ use mainstay_types::{Index, MemberId};
 
 use crate::cluster::Cluster;
 
-/// Ticks of the election timeout.
-const ELECTION: u32 = 10;
-/// Most syncs until the first commit. An election without a split vote needs three.
+const ELECTION_TICKS: u32 = 10;
+/// Maximum number of syncs before the first commit. An election without a split vote needs three.
 const SYNCS_MAX: u32 = 40;
 
-/// Returns a cluster without a leader. The first `behind` voters have a shorter log than the others.
-fn cluster(voters: u64, behind: usize, seed: u64) -> Cluster {
-    let mut cluster = Cluster::new(voters, voters, |config| {
-        (config.election_tick, config.retry_elections_early) = (ELECTION, true);
+/// Creates a cluster in which the first `lagging_voters` voters have a shorter log than the others.
+fn leaderless_cluster(voter_count: u64, lagging_voters: usize, seed: u64) -> Cluster {
+    let mut cluster = Cluster::new(voter_count, voter_count, |config| {
+        config.election_tick = ELECTION_TICKS;
+        config.retry_elections_early = true;
         config.seed = seed * 10 + config.id.0;
     });
-    for node in cluster.nodes.values_mut().skip(behind) {
+
+    for node in cluster.nodes.values_mut().skip(lagging_voters) {
         let term = node.disk.snapshot.term;
         let index = Index(2);
         node.disk.entries.push(Entry { term, index, ..Default::default() });
@@ -27,51 +28,63 @@ fn cluster(voters: u64, behind: usize, seed: u64) -> Cluster {
     cluster
 }
 
-/// Returns whether an entry is committed within [`SYNCS_MAX`] syncs. A sync takes `sync` ticks, and
-/// covers all writes up to its end.
-fn commits_in_time(mut cluster: Cluster, sync: u32) -> bool {
-    let mut sync_ends: BTreeMap<MemberId, u32> = BTreeMap::new();
-    (1..2 * ELECTION + SYNCS_MAX * sync).any(|now| {
+/// Returns whether an entry is committed within [`SYNCS_MAX`] syncs. Each sync takes `sync_ticks`
+/// and covers all writes that are issued before it completes.
+fn commits_within_sync_limit(mut cluster: Cluster, sync_ticks: u32) -> bool {
+    let mut sync_deadlines: BTreeMap<MemberId, u32> = BTreeMap::new();
+    for now in 1..2 * ELECTION_TICKS + SYNCS_MAX * sync_ticks {
         for (id, node) in &mut cluster.nodes {
             node.raft.tick();
-            if sync_ends.get(id) == Some(&now) {
-                sync_ends.remove(id);
-                while node.persist_one(&mut cluster.wire) {}
+            if sync_deadlines.get(id) == Some(&now) {
+                sync_deadlines.remove(id);
+                while node.persist_next_write(&mut cluster.network) {}
             }
         }
+
+        // The network has no latency, so exchange messages until none are left.
         loop {
             for (id, node) in &mut cluster.nodes {
-                node.turn(&mut cluster.wire);
-                // Messages without a write wait only for earlier writes.
+                node.process_output(&mut cluster.network);
+                // Messages without a write of their own wait only for earlier writes.
                 while node
-                    .writes
+                    .pending_writes
                     .front()
-                    .is_some_and(|it| it.hard_state.is_none() && it.entries.is_empty())
+                    .is_some_and(|write| write.hard_state.is_none() && write.entries.is_empty())
                 {
-                    node.persist_one(&mut cluster.wire);
+                    node.persist_next_write(&mut cluster.network);
                 }
-                if !node.writes.is_empty() {
-                    sync_ends.entry(*id).or_insert(now + sync);
+                if !node.pending_writes.is_empty() {
+                    sync_deadlines.entry(*id).or_insert(now + sync_ticks);
                 }
             }
-            if cluster.wire.is_empty() {
-                return cluster.nodes.values().any(|node| node.raft.status().commit > Index(1));
+
+            if cluster.network.is_empty() {
+                break;
             }
-            for message in std::mem::take(&mut cluster.wire) {
-                cluster.node(message.to).raft.step(message).expect("a message of a member");
+            for message in std::mem::take(&mut cluster.network) {
+                cluster.node(message.to).raft.step(message).expect("the message is valid");
             }
         }
-    })
+
+        if cluster.nodes.values().any(|node| node.raft.status().commit > Index(1)) {
+            return true;
+        }
+    }
+    false
 }
 
 #[test]
-fn voters_whose_disks_are_all_slow_elect_a_leader() {
-    for (voters, behind) in [(2, 0), (3, 0), (3, 1), (4, 0), (4, 1), (5, 0), (5, 2)] {
-        for sync in [ELECTION / 2, ELECTION * 3 / 2, ELECTION * 5 / 2, ELECTION * 5] {
+fn election_succeeds_when_all_disks_are_slow() {
+    for (voter_count, lagging_voters) in [(2, 0), (3, 0), (3, 1), (4, 0), (4, 1), (5, 0), (5, 2)] {
+        for sync_ticks in
+            [ELECTION_TICKS / 2, ELECTION_TICKS * 3 / 2, ELECTION_TICKS * 5 / 2, ELECTION_TICKS * 5]
+        {
             for seed in 0..50 {
+                let cluster = leaderless_cluster(voter_count, lagging_voters, seed);
                 assert!(
-                    commits_in_time(cluster(voters, behind, seed), sync),
-                    "{voters} voters, {behind} of them behind, syncs of {sync} ticks, seed {seed}"
+                    commits_within_sync_limit(cluster, sync_ticks),
+                    "{voter_count} voters, {lagging_voters} lagging, \
+                    syncs of {sync_ticks} ticks, seed {seed}"
                 );
             }
         }

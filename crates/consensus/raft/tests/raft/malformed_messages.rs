@@ -1,4 +1,4 @@
-//! Malformed messages from peers never make a core panic, in any state.
+//! Checks that malformed peer messages never make Raft panic, whatever its state.
 
 use bytes::Bytes;
 use mainstay_raft::{
@@ -8,26 +8,26 @@ use mainstay_testing::gate_or_soak;
 use mainstay_types::{Index, MemberId, Term};
 use proptest::prelude::*;
 
-fn number() -> impl Strategy<Value = u64> {
+fn any_number() -> impl Strategy<Value = u64> {
     prop_oneof![12 => 0u64..8, 1 => Just(u64::MAX), 1 => Just(u64::MAX / 2), 1 => any::<u64>()]
 }
 
-fn member() -> impl Strategy<Value = MemberId> {
+fn any_member() -> impl Strategy<Value = MemberId> {
     (0u64..6).prop_map(MemberId)
 }
 
-fn members() -> impl Strategy<Value = Vec<MemberId>> {
-    prop::collection::vec(member(), 0..4)
+fn any_members() -> impl Strategy<Value = Vec<MemberId>> {
+    prop::collection::vec(any_member(), 0..4)
 }
 
-fn entry() -> impl Strategy<Value = Entry> {
+fn any_entry() -> impl Strategy<Value = Entry> {
     let kind = prop_oneof![
         Just(EntryKind::Normal),
         Just(EntryKind::ConfChange),
         Just(EntryKind::ConfChangeV2)
     ];
     let data = prop::collection::vec(any::<u8>(), 0..10);
-    (number(), number(), kind, data).prop_map(|(term, index, kind, data)| Entry {
+    (any_number(), any_number(), kind, data).prop_map(|(term, index, kind, data)| Entry {
         term: Term(term),
         index: Index(index),
         kind,
@@ -35,41 +35,47 @@ fn entry() -> impl Strategy<Value = Entry> {
     })
 }
 
-fn snapshot() -> impl Strategy<Value = Snapshot> {
-    let conf = (members(), members(), members(), members(), any::<bool>());
-    (number(), number(), conf).prop_map(|(index, term, conf)| Snapshot {
+fn any_conf_state() -> impl Strategy<Value = ConfState> {
+    (any_members(), any_members(), any_members(), any_members(), any::<bool>()).prop_map(
+        |(voters, learners, voters_outgoing, learners_next, auto_leave)| ConfState {
+            voters,
+            learners,
+            voters_outgoing,
+            learners_next,
+            auto_leave,
+        },
+    )
+}
+
+fn any_snapshot() -> impl Strategy<Value = Snapshot> {
+    (any_number(), any_number(), any_conf_state()).prop_map(|(index, term, conf_state)| Snapshot {
         data: Bytes::new(),
         index: Index(index),
         term: Term(term),
-        conf_state: ConfState {
-            voters: conf.0,
-            learners: conf.1,
-            voters_outgoing: conf.2,
-            learners_next: conf.3,
-            auto_leave: conf.4,
-        },
+        conf_state,
     })
 }
 
 prop_compose! {
-    fn message()(
+    fn any_message()(
         kind in 0usize..24,
-        from in member(),
-        numbers in (number(), number(), number(), number(), number()),
+        from in any_member(),
+        numbers in (any_number(), any_number(), any_number(), any_number(), any_number()),
         // Half of the appends have consecutive entries.
-        (fits, entries) in (any::<bool>(), prop::collection::vec(entry(), 0..4)),
-        snapshot in prop::option::of(snapshot()),
+        (is_consecutive, entries) in (any::<bool>(), prop::collection::vec(any_entry(), 0..4)),
+        snapshot in prop::option::of(any_snapshot()),
         reject in any::<bool>(),
         context in prop::collection::vec(0u8..4, 0..10),
     ) -> Message {
         let (term, log_term, index, commit, hint) = numbers;
         let mut entries = entries;
-        if fits {
-            for (at, entry) in entries.iter_mut().enumerate() {
-                entry.index = Index(index.wrapping_add(at as u64 + 1));
+        if is_consecutive {
+            for (offset, entry) in entries.iter_mut().enumerate() {
+                entry.index = Index(index.wrapping_add(offset as u64 + 1));
                 entry.term = Term(log_term);
             }
         }
+
         Message {
             kind: MessageKind::ALL[kind],
             to: MemberId(1),
@@ -88,10 +94,15 @@ prop_compose! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: gate_or_soak(750, 3_000), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: gate_or_soak(750, 3_000),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
     #[test]
-    fn no_message_makes_a_core_panic(
-        steps in prop::collection::vec((0u8..10, message()), 1..30),
+    fn raft_step_does_not_panic_on_arbitrary_messages(
+        steps in prop::collection::vec((0u8..10, any_message()), 1..30),
         pre_vote in any::<bool>(),
     ) {
         let conf = ConfState {
@@ -100,20 +111,28 @@ proptest! {
             ..ConfState::default()
         };
         let config = Config { pre_vote, election_tick: 3, ..Config::new(MemberId(1)) };
-        let start = LogStart { snapshot_index: Index(2), snapshot_term: Term(1), ..LogStart::default() };
+        let log =
+            LogStart { snapshot_index: Index(2), snapshot_term: Term(1), ..LogStart::default() };
         let hard_state = HardState { term: Term(1), ..HardState::default() };
-        let mut raft = Raft::new(config, hard_state, conf, start).expect("it fits");
-        for (what, message) in steps {
-            match what {
+        let mut raft = Raft::new(config, hard_state, conf, log).expect("the state is valid");
+
+        for (action, message) in steps {
+            match action {
                 0 => raft.tick(),
                 1 => raft.campaign(),
-                // Without a leader the proposal is refused.
+                // Without a leader the proposal is rejected.
                 2 => drop(raft.propose(Bytes::from_static(b"x"))),
                 3 => drop(raft.read_index(1)),
-                // A granted vote, so that the core sometimes leads.
+                // Grant a vote, so that the member sometimes becomes the leader.
                 4 => {
                     let term = raft.status().term;
-                    let vote = Message { kind: MessageKind::VoteResp, to: MemberId(1), from: MemberId(2), term, ..Message::default() };
+                    let vote = Message {
+                        kind: MessageKind::VoteResp,
+                        to: MemberId(1),
+                        from: MemberId(2),
+                        term,
+                        ..Message::default()
+                    };
                     drop(raft.step(vote));
                 }
                 // A message in the current term.
@@ -123,9 +142,10 @@ proptest! {
                 }
                 _ => drop(raft.step(message)),
             }
+
             let output = raft.take_output();
             // Sometimes the write is not durable yet.
-            if what % 3 != 0 {
+            if action % 3 != 0 {
                 raft.persisted(output.mark);
             }
         }
