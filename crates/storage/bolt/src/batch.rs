@@ -5,44 +5,44 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use mainstay_types::limits::{BOLT_KEY_BYTES_MAX, BOLT_VALUE_BYTES_MAX};
 
-use crate::error::{Error, Result, text};
+use crate::error::{Error, Result, lossy_string};
 
-/// The kinds of changes to a key.
+/// What a commit does to a key.
 #[derive(Clone, Debug)]
-pub(crate) enum Change {
+pub(crate) enum KeyChange {
     /// Sets the value.
     Put(Bytes),
     /// Deletes the key.
     Delete,
-    /// Changes no row, but rewrites the leaf of this key at another place.
+    /// Leaves all rows unchanged, but forces the key's leaf to be rewritten to a new page.
     Touch,
 }
 
-/// One change of one key.
+/// A key and the change to apply to it.
 #[derive(Clone, Debug)]
-pub(crate) struct Op {
-    /// The key.
+pub(crate) struct KeyOp {
     pub(crate) key: Bytes,
-    /// The change.
-    pub(crate) change: Change,
+    pub(crate) change: KeyChange,
 }
 
-/// Changes of one top-level bucket, applied in this order: delete, create, rows.
+/// Changes to one top-level bucket. It is first deleted, then created, and then `ops` are applied.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BucketOps {
+    // RENAME delete=should_delete
     pub(crate) delete: bool,
+    // RENAME create=should_create
     pub(crate) create: bool,
-    pub(crate) ops: Vec<Op>,
-    unsorted: bool,
+    pub(crate) ops: Vec<KeyOp>,
+    needs_sort: bool,
 }
 
 impl BucketOps {
-    /// Merges `keys`, whose leaves are to be rewritten, into the sorted changes. The keys must
-    /// ascend.
-    pub(crate) fn touch(&mut self, keys: Vec<Bytes>) {
+    /// Merges a [`KeyChange::Touch`] for each key into the sorted changes. `keys` must be sorted.
+    pub(crate) fn add_touches(&mut self, keys: Vec<Bytes>) {
         if self.delete {
             return;
         }
+
         let changes = std::mem::take(&mut self.ops);
         self.ops.reserve(changes.len() + keys.len());
         let mut changes = changes.into_iter().peekable();
@@ -50,7 +50,7 @@ impl BucketOps {
             while let Some(op) = changes.next_if(|op| op.key < key) {
                 self.ops.push(op);
             }
-            self.ops.push(Op { key, change: Change::Touch });
+            self.ops.push(KeyOp { key, change: KeyChange::Touch });
         }
         self.ops.extend(changes);
     }
@@ -58,8 +58,8 @@ impl BucketOps {
 
 /// Changes for one [`crate::Bolt::commit`].
 ///
-/// The calls may use any key order, and the last one for a key wins. Ascending keys need no
-/// sorting.
+/// Keys may be added in any order, and the last change to a key wins. Adding them in ascending
+/// order avoids a sort at commit time.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     buckets: BTreeMap<Bytes, BucketOps>,
@@ -75,74 +75,77 @@ impl WriteBatch {
 
     /// Sets `key` to `value` in the top-level bucket `bucket`.
     pub fn put(&mut self, bucket: &[u8], key: Bytes, value: Bytes) {
-        self.push(bucket, Op { key, change: Change::Put(value) });
+        self.push(bucket, KeyOp { key, change: KeyChange::Put(value) });
     }
 
-    /// Deletes `key`. A missing key is no error.
+    /// Deletes `key` from the top-level bucket `bucket`. A missing key is ignored.
     pub fn delete(&mut self, bucket: &[u8], key: Bytes) {
-        self.push(bucket, Op { key, change: Change::Delete });
+        self.push(bucket, KeyOp { key, change: KeyChange::Delete });
     }
 
     /// Creates a top-level bucket, if it does not exist.
     pub fn create_bucket(&mut self, bucket: &[u8]) {
-        self.entry(bucket).create = true;
+        self.bucket_ops_mut(bucket).create = true;
     }
 
-    /// Deletes a top-level bucket with its content, and drops the batch's earlier changes to it. A
-    /// missing bucket is no error.
+    /// Deletes a top-level bucket with all its rows, and discards the batch's earlier changes to
+    /// it. A missing bucket is ignored.
     pub fn delete_bucket(&mut self, bucket: &[u8]) {
-        let ops = self.entry(bucket);
-        let dropped = ops.ops.len();
-        *ops = BucketOps { delete: true, ..BucketOps::default() };
-        self.len -= dropped;
+        let bucket_ops = self.bucket_ops_mut(bucket);
+        let discarded_count = bucket_ops.ops.len();
+        *bucket_ops = BucketOps { delete: true, ..BucketOps::default() };
+        self.len -= discarded_count;
     }
 
-    /// Number of puts and deletes.
+    /// Returns the number of puts and deletes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether the batch changes nothing.
+    /// Returns whether the batch contains no changes to rows or buckets.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.buckets.is_empty()
     }
 
-    fn entry(&mut self, bucket: &[u8]) -> &mut BucketOps {
-        // A lookup first, so that the name is copied only for a new bucket.
+    fn bucket_ops_mut(&mut self, bucket: &[u8]) -> &mut BucketOps {
+        // Avoid the entry API, which would copy the name even for an existing bucket.
         if !self.buckets.contains_key(bucket) {
             self.buckets.insert(Bytes::copy_from_slice(bucket), BucketOps::default());
         }
         self.buckets.get_mut(bucket).expect("inserted above when it was missing")
     }
 
-    fn push(&mut self, bucket: &[u8], op: Op) {
-        let ops = self.entry(bucket);
-        if ops.ops.last().is_some_and(|last| last.key >= op.key) {
-            ops.unsorted = true;
+    fn push(&mut self, bucket: &[u8], op: KeyOp) {
+        let bucket_ops = self.bucket_ops_mut(bucket);
+        if bucket_ops.ops.last().is_some_and(|last_op| last_op.key >= op.key) {
+            bucket_ops.needs_sort = true;
         }
-        ops.ops.push(op);
+        bucket_ops.ops.push(op);
         self.len += 1;
     }
 
-    /// Checks all sizes and sorts each bucket's changes into strictly ascending order.
+    /// Validates key and value sizes, and sorts each bucket's changes by key, without duplicates.
     pub(crate) fn into_sorted(self) -> Result<BTreeMap<Bytes, BucketOps>> {
         let mut buckets = self.buckets;
         for (name, bucket) in &mut buckets {
             check_key(name, name)?;
             for op in &bucket.ops {
                 check_key(name, &op.key)?;
-                if let Change::Put(value) = &op.change
+                if let KeyChange::Put(value) = &op.change
                     && value.len() > BOLT_VALUE_BYTES_MAX
                 {
-                    let bytes = value.len();
-                    return Err(Error::ValueTooLarge { bucket: text(name), bytes });
+                    return Err(Error::ValueTooLarge {
+                        bucket: lossy_string(name),
+                        bytes: value.len(),
+                    });
                 }
             }
-            if bucket.unsorted {
+
+            if bucket.needs_sort {
                 sort_last_wins(&mut bucket.ops);
-                bucket.unsorted = false;
+                bucket.needs_sort = false;
             }
         }
         Ok(buckets)
@@ -151,24 +154,23 @@ impl WriteBatch {
 
 fn check_key(bucket: &[u8], key: &[u8]) -> Result<()> {
     match key.len() {
-        0 => Err(Error::KeyEmpty { bucket: text(bucket) }),
+        0 => Err(Error::KeyEmpty { bucket: lossy_string(bucket) }),
         bytes if bytes > BOLT_KEY_BYTES_MAX => {
-            Err(Error::KeyTooLarge { bucket: text(bucket), bytes })
+            Err(Error::KeyTooLarge { bucket: lossy_string(bucket), bytes })
         }
         _ => Ok(()),
     }
 }
 
-fn sort_last_wins(ops: &mut Vec<Op>) {
-    // The sort is stable: of equal keys, the last one pushed stays last.
+fn sort_last_wins(ops: &mut Vec<KeyOp>) {
+    // The sort is stable, so changes to the same key stay in insertion order.
     ops.sort_by(|a, b| a.key.cmp(&b.key));
-    // `dedup_by` passes (later, earlier) and removes the later one, so its change is kept by a
-    // swap.
-    ops.dedup_by(|later, earlier| {
-        let same = later.key == earlier.key;
-        if same {
-            std::mem::swap(&mut earlier.change, &mut later.change);
+    // `dedup_by` removes the later duplicate, so swap its change into the entry that is kept.
+    ops.dedup_by(|later_op, earlier_op| {
+        let is_same_key = later_op.key == earlier_op.key;
+        if is_same_key {
+            std::mem::swap(&mut earlier_op.change, &mut later_op.change);
         }
-        same
+        is_same_key
     });
 }

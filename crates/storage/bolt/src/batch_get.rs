@@ -1,160 +1,188 @@
-//! Batched lookups: every leaf is read once, and adjacent leaves with one call.
+//! Batched lookups, which read each leaf only once and coalesce the reads of adjacent leaves.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use crate::error::Result;
-use crate::page::{DEPTH_MAX, HEADER, Header, Kind, Page, PageView};
+use crate::page::{DEPTH_MAX, Header, NodeKind, PAGE_HEADER_BYTES, Page, PageView};
 use crate::pager::Pager;
 use crate::reader::Bucket;
 
 /// Maximum number of pages per read.
-const RUN_PAGES: u64 = 16;
-/// Maximum number of unneeded pages between two leaves of one read. Reading them costs less than a
-/// second call.
-const GAP_PAGES: u64 = 2;
+const READ_PAGES_MAX: u64 = 16;
+/// Maximum number of unneeded pages between two leaves that are read together. Reading such a gap
+/// is cheaper than a second system call.
+const GAP_PAGES_MAX: u64 = 2;
 
 impl Bucket {
-    /// Returns the values of `keys`, which must ascend, in the same order. An entry is `None` where
-    /// [`Bucket::get`] would return `None`.
+    /// Returns the value of each key, or `None` where [`Bucket::get`] would return `None`.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
+    ///
+    /// # Panics
+    /// Panics if `keys` is not sorted in ascending order.
     pub fn get_many<K: AsRef<[u8]>>(&self, keys: &[K]) -> Result<Vec<Option<Bytes>>> {
-        assert!(keys.is_sorted_by_key(AsRef::as_ref), "keys ascend");
-        let mut out = vec![None; keys.len()];
-        let many = BatchGet { pager: self.pager(), high_water: self.high_water() };
-        many.node(self.root(), keys, &mut out, 0)?;
-        Ok(out)
+        assert!(keys.is_sorted_by_key(AsRef::as_ref), "keys must be sorted");
+
+        let mut values = vec![None; keys.len()];
+        let lookup = BatchGet { pager: self.pager(), high_water: self.high_water() };
+        lookup.search_subtree(self.root(), keys, &mut values, 0)?;
+        Ok(values)
     }
 }
 
 /// The keys that belong to one child of a branch.
 struct ChildKeys {
-    child: usize,
+    /// Index of the child in the branch.
+    child_index: usize,
+    /// Page id of the child.
     id: u64,
+    /// Positions of the child's keys in the list of requested keys.
     keys: Range<usize>,
 }
 
+/// A multi-key lookup in one snapshot.
 struct BatchGet<'a> {
     pager: &'a Pager,
     high_water: u64,
 }
 
 impl BatchGet<'_> {
-    fn node<K: AsRef<[u8]>>(
+    /// Looks up `keys` below `page`, and stores each result at the same index in `values`.
+    fn search_subtree<K: AsRef<[u8]>>(
         &self,
         page: &Page,
         keys: &[K],
-        out: &mut [Option<Bytes>],
+        values: &mut [Option<Bytes>],
         depth: usize,
     ) -> Result<()> {
         if depth >= DEPTH_MAX {
-            let expected = format!("a tree at most {DEPTH_MAX} pages deep");
-            return Err(self.pager.damage_error(page.id, expected));
+            let reason = format!("a tree at most {DEPTH_MAX} pages deep");
+            return Err(self.pager.damage_error(page.id, reason));
         }
-        if page.kind == Kind::Leaf {
-            leaf(page, keys, out);
+        if page.kind == NodeKind::Leaf {
+            search_leaf(page, keys, values);
             return Ok(());
         }
-        let parts = split_keys(&page.view(), keys);
-        let mut rest = &parts[..];
-        while let [first, ..] = rest {
-            if let Some(child) = self.pager.cached(first.id) {
-                let part = first.keys.clone();
-                self.node(&child, &keys[part.clone()], &mut out[part], depth + 1)?;
-                rest = &rest[1..];
+
+        let groups = group_keys_by_child(&page.view(), keys);
+        let mut remaining_groups = &groups[..];
+        while let [group, ..] = remaining_groups {
+            if let Some(child) = self.pager.cached(group.id) {
+                let range = group.keys.clone();
+                self.search_subtree(&child, &keys[range.clone()], &mut values[range], depth + 1)?;
+                remaining_groups = &remaining_groups[1..];
                 continue;
             }
-            let mut run = &rest[..self.adjacent_children(rest)];
-            let bytes = match self.read(run) {
-                // The sector may belong to a free page between the children.
+
+            let mut run = &remaining_groups[..self.count_adjacent_children(remaining_groups)];
+            let bytes = match self.read_run(run) {
+                // The bad sector may be in a free page between the children.
                 Err(error) if error.is_bad_sector() && run.len() > 1 => {
                     run = &run[..1];
-                    self.read(run)?
+                    self.read_run(run)?
                 }
-                read => read?,
+                result => result?,
             };
-            for part in run {
-                let child = self.child(page, part, &bytes, run[0].id)?;
-                let part = part.keys.clone();
-                self.node(&child, &keys[part.clone()], &mut out[part], depth + 1)?;
+
+            for group in run {
+                let child = self.parse_child(page, group, &bytes, run[0].id)?;
+                let range = group.keys.clone();
+                self.search_subtree(&child, &keys[range.clone()], &mut values[range], depth + 1)?;
             }
-            rest = &rest[run.len()..];
+            remaining_groups = &remaining_groups[run.len()..];
         }
         Ok(())
     }
 
-    /// Returns how many of the first parts are close together, at least one.
-    fn adjacent_children(&self, parts: &[ChildKeys]) -> usize {
-        let first = parts[0].id;
-        let near = |pair: &[ChildKeys]| {
-            let last = pair[0].id;
-            let next = pair[1].id;
-            next > last
-                && next - last <= GAP_PAGES + 1
-                && next - first < RUN_PAGES
-                && next < self.high_water
+    /// Returns how many leading children are close enough for a single read (at least one).
+    fn count_adjacent_children(&self, groups: &[ChildKeys]) -> usize {
+        let first_page = groups[0].id;
+        let are_adjacent = |pair: &[ChildKeys]| {
+            let previous_page = pair[0].id;
+            let next_page = pair[1].id;
+            next_page > previous_page
+                && next_page - previous_page <= GAP_PAGES_MAX + 1
+                && next_page - first_page < READ_PAGES_MAX
+                && next_page < self.high_water
         };
-        1 + parts.windows(2).take_while(|pair| near(pair)).count()
+        1 + groups.windows(2).take_while(|pair| are_adjacent(pair)).count()
     }
 
-    /// Reads the pages from the first part to the last.
-    fn read(&self, run: &[ChildKeys]) -> Result<Bytes> {
-        let first = run[0].id;
-        let last = run[run.len() - 1].id;
-        self.pager.check_span(first, 0, self.high_water)?;
-        let mut bytes = vec![0; (last - first + 1) as usize * self.pager.page_size];
-        self.pager.read_raw(first, &mut bytes)?;
+    /// Reads all pages from the first child in `run` to the last, without verifying them.
+    fn read_run(&self, run: &[ChildKeys]) -> Result<Bytes> {
+        let first_page = run[0].id;
+        let last_page = run[run.len() - 1].id;
+        self.pager.check_span(first_page, 0, self.high_water)?;
+
+        let mut bytes = vec![0; (last_page - first_page + 1) as usize * self.pager.page_size];
+        self.pager.read_raw(first_page, &mut bytes)?;
         Ok(Bytes::from(bytes))
     }
 
-    /// Returns a child from `bytes`, which start at page `from`. A child that extends beyond
-    /// `bytes` is read from the disk.
-    fn child(&self, parent: &Page, part: &ChildKeys, bytes: &Bytes, from: u64) -> Result<Page> {
-        let start = (part.id - from) as usize * self.pager.page_size;
-        let first_end = start + self.pager.page_size;
-        self.pager.verify(part.id, &bytes[start..first_end])?;
-        let header = Header::read(&bytes[start..start + HEADER]).expect("a page has a header");
+    /// Verifies and parses a child in `bytes`, which start at `first_page`. A child that extends
+    /// beyond `bytes` is read from disk instead.
+    fn parse_child(
+        &self,
+        parent: &Page,
+        group: &ChildKeys,
+        bytes: &Bytes,
+        first_page: u64,
+    ) -> Result<Page> {
+        let start = (group.id - first_page) as usize * self.pager.page_size;
+        let overflow_start = start + self.pager.page_size;
+        self.pager.verify(group.id, &bytes[start..overflow_start])?;
+
+        let header =
+            Header::read(&bytes[start..start + PAGE_HEADER_BYTES]).expect("a page has a header");
         let end = start + (header.overflow as usize + 1) * self.pager.page_size;
         // Branches are cached and must not keep the neighbouring pages in memory, so they get their
         // own buffer.
-        if end > bytes.len() || header.flags == Kind::Branch.flag() {
-            return self.pager.child(parent, part.child, self.high_water);
+        if end > bytes.len() || header.flags == NodeKind::Branch.flag() {
+            return self.pager.child(parent, group.child_index, self.high_water);
         }
-        self.pager.verify(part.id + 1, &bytes[first_end..end])?;
-        let page = Page::parse(part.id, bytes.slice(start..end))
-            .map_err(|expected| self.pager.damage_error(part.id, expected))?;
-        self.pager.check_keys_in_parent(&page.view(), part.id, &parent.view(), part.child)?;
+
+        self.pager.verify(group.id + 1, &bytes[overflow_start..end])?;
+        let page = Page::parse(group.id, bytes.slice(start..end))
+            .map_err(|reason| self.pager.damage_error(group.id, reason))?;
+        self.pager.check_keys_in_parent(
+            &page.view(),
+            group.id,
+            &parent.view(),
+            group.child_index,
+        )?;
         Ok(page)
     }
 }
 
 /// Assigns the keys to the children of a branch.
-fn split_keys<K: AsRef<[u8]>>(branch: &PageView<'_>, keys: &[K]) -> Vec<ChildKeys> {
-    let mut parts = Vec::new();
-    let mut at = 0;
-    while at < keys.len() {
-        let child = branch.child_for(keys[at].as_ref());
-        let end = match child + 1 < branch.count {
-            true => {
-                let next = branch.key(child + 1);
-                at + keys[at..].partition_point(|key| key.as_ref() < next)
-            }
-            false => keys.len(),
+fn group_keys_by_child<K: AsRef<[u8]>>(branch: &PageView<'_>, keys: &[K]) -> Vec<ChildKeys> {
+    let mut groups = Vec::new();
+    let mut start = 0;
+    while start < keys.len() {
+        let child_index = branch.child_for(keys[start].as_ref());
+        let end = if child_index + 1 < branch.count {
+            let next_child_key = branch.key(child_index + 1);
+            start + keys[start..].partition_point(|key| key.as_ref() < next_child_key)
+        } else {
+            keys.len()
         };
-        parts.push(ChildKeys { child, id: branch.child(child), keys: at..end });
-        at = end;
+        groups.push(ChildKeys { child_index, id: branch.child(child_index), keys: start..end });
+        start = end;
     }
-    parts
+    groups
 }
 
-/// Looks up ascending keys in a leaf.
-fn leaf<K: AsRef<[u8]>>(page: &Page, keys: &[K], out: &mut [Option<Bytes>]) {
+/// Looks up `keys` in a leaf. Nested buckets count as missing.
+fn search_leaf<K: AsRef<[u8]>>(page: &Page, keys: &[K], values: &mut [Option<Bytes>]) {
     let view = page.view();
-    for (key, out) in keys.iter().zip(out) {
+    for (key, value) in keys.iter().zip(values) {
         if let Ok(i) = view.search(key.as_ref())
             && view.flags(i) == 0
         {
-            *out = Some(page.value(i));
+            *value = Some(page.value(i));
         }
     }
 }

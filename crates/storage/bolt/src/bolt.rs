@@ -8,26 +8,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 
-use crate::batch::{BucketOps, Change, Op};
+use crate::batch::{BucketOps, KeyChange, KeyOp};
 use crate::checksum_file::{
-    self, ChecksumFile, ChecksumLocation, ChecksumState, DbIdentity, Lineage, LoadedChecksums,
-    Record,
+    self, ChecksumFile, ChecksumLocation, ChecksumRecord, ChecksumState, DbIdentity, Lineage,
+    LoadedChecksums,
 };
-use crate::checksums::UNKNOWN;
-use crate::error::{Error, Result, text};
+use crate::checksums::NO_CHECKSUM;
+use crate::error::{Error, Result, lossy_string};
 use crate::freelist::FreeList;
 use crate::meta::{self, Meta, NO_FREELIST};
-use crate::output::Output;
-use crate::page::{FLAG_BUCKET, FREELIST, Header, Kind, Page, encode};
+use crate::page::{FLAG_BUCKET, FREELIST, Header, NodeKind, Page, encode_node};
+use crate::page_writer::PageWriter;
 use crate::pager::{OnDamage, Pager};
-use crate::reader::find;
-use crate::shrink::{LEFT_BEHIND_BYTES, Pass};
-use crate::tx::{BucketChange, Tx};
-use crate::walk::{Walk, freelist_pages};
+use crate::reader::find_element;
+use crate::shrink::{PREALLOCATED_BYTES_MAX, ShrinkPass};
+use crate::tx::{BucketChange, WriteTx};
+use crate::walk::{TreeWalk, read_freelist_page_count};
 use crate::{Reader, WriteBatch};
 
 /// Options for opening a file.
 #[derive(Clone, Copy, Debug)]
+// RENAME Options=BoltOptions
 pub struct Options {
     /// Page size for a new file, in bytes: a power of two from 1024 to 65,536. An existing file
     /// keeps its page size.
@@ -46,26 +47,26 @@ impl Default for Options {
 /// and locked until the `Bolt` and the last of its readers are dropped.
 pub struct Bolt {
     pub(crate) pager: Arc<Pager>,
-    pub(crate) free: FreeList,
+    pub(crate) free_list: FreeList,
     /// Snapshot of the last committed state, which keeps that state's pages from being reused.
-    pub(crate) current: Reader,
-    /// Length of the file.
+    pub(crate) current_snapshot: Reader,
+    /// Length of the file in bytes.
     pub(crate) file_len: u64,
-    /// Pages of a free list that another program stored. The file names them until the first commit
-    /// is durable.
+    /// First page and page count of a free list that upstream bbolt stored. The meta page refers
+    /// to these pages until the first commit is durable.
     stored_freelist: Option<(u64, u64)>,
     no_sync: bool,
     /// Whether a write or sync failed.
-    pub(crate) stopped: bool,
+    pub(crate) is_stopped: bool,
     /// The pass that shrinks the file, if one is active.
-    pub(crate) pass: Option<Pass>,
-    /// The error of a page that could not be read, which ended the last pass.
+    pub(crate) pass: Option<ShrinkPass>,
+    /// The read error that aborted the last shrink pass.
     pub(crate) shrink_error: Option<Error>,
     /// High water mark of the previous meta, to which a crash may fall back. `None` until this
     /// writer has committed.
-    pub(crate) high_water_before: Option<u64>,
-    /// Whether the file has an unused end that should be cut off.
-    pub(crate) has_unused_end: bool,
+    pub(crate) previous_high_water: Option<u64>,
+    /// Whether the file has an unused tail that should be truncated.
+    pub(crate) has_unused_tail: bool,
     /// Identifies the two metas in the file.
     identity: DbIdentity,
     lineage: Lineage,
@@ -74,16 +75,26 @@ pub struct Bolt {
 }
 
 impl Bolt {
-    /// Opens `path`, or creates it with bbolt's four initial pages. Takes the exclusive lock
-    /// ([`Error::Locked`] when another process has it). Reads every page in use, to find the free
-    /// ones.
+    /// Opens and exclusively locks `path`, creating it with bbolt's four initial pages if needed.
+    /// Reads every page in use to determine which pages are free.
+    ///
+    /// # Errors
+    /// Returns [`Error::Locked`] if another process holds the lock, [`Error::NotBolt`] if neither
+    /// meta page is valid, [`Error::Damaged`] for an invalid page, and [`Error::Disk`] if I/O
+    /// fails.
+    ///
+    /// # Panics
+    /// Panics if the file must be created and `options.page_size` is invalid.
     pub fn open(disk: &dyn Disk, path: &Path, options: Options) -> Result<Self> {
         Self::open_visiting(disk, path, options, b"", &mut |_, _| {})
     }
 
     /// Opens a file like [`Bolt::open`], and calls `visit(key, value)` for every row of the
     /// top-level `bucket`, in key order and in the same pass over the file. A missing bucket has no
-    /// rows. If a damaged page makes the call fail, some rows may already have been visited.
+    /// rows.
+    ///
+    /// # Errors
+    /// Fails like [`Bolt::open`]. Some rows may have been visited before the failure.
     pub fn open_visiting(
         disk: &dyn Disk,
         path: &Path,
@@ -94,112 +105,139 @@ impl Bolt {
         Self::open_with_checksums(disk, path, options, None, bucket, visit)
     }
 
-    /// Opens a file like [`Bolt::open_visiting`], and verifies every page with the checksums stored
-    /// at `sums`. Commits update the stored checksums.
+    /// Opens a file like [`Bolt::open_visiting`], and verifies every page against the checksums
+    /// at `checksum_location`. Commits keep the stored checksums up to date.
     ///
-    /// Without checksums, or with those of another file or state, pages are accepted unverified.
-    /// [`Bolt::checksum_state`] returns the outcome. A failure to read or write checksums never
-    /// makes this call fail.
+    /// If the checksums are missing or belong to another file or state, pages are accepted
+    /// unverified. [`Bolt::checksum_state`] reports which case applied.
+    ///
+    /// # Errors
+    /// Fails like [`Bolt::open`], and returns [`Error::Damaged`] on a checksum mismatch or if the
+    /// newest meta page is lost. Failing to read or write the checksum file is not an error.
     pub fn open_with_checksums(
         disk: &dyn Disk,
         path: &Path,
         options: Options,
-        sums: Option<ChecksumLocation>,
+        checksum_location: Option<ChecksumLocation>,
         bucket: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]),
     ) -> Result<Self> {
-        let mut opened = OpenedFile::open(disk, path, options, sums)?;
-        let OpenedFile { pager, meta, loaded, .. } = &mut opened;
-        let mut walk =
-            Walk::new(pager, *meta, false).with_missing_checksums(loaded.mismatched.take());
+        let mut opened_file = OpenedFile::open(disk, path, options, checksum_location)?;
+        let OpenedFile { pager, meta, stored_checksums, .. } = &mut opened_file;
+        let mut walk = TreeWalk::new(pager, *meta, false)
+            .with_checksum_backfill(stored_checksums.discarded_checksums.take());
         walk.run(bucket, visit)?;
-        let mut free = FreeList::default();
-        walk.unreached(|first, pages| {
-            free.add(first, pages);
-            pager.checksums.clear(first, pages);
+
+        let mut free_list = FreeList::default();
+        walk.for_each_unreached_run(|first_page, page_count| {
+            free_list.add(first_page, page_count);
+            pager.checksums.clear(first_page, page_count);
         });
-        loaded.state = loaded.state.clone().with_differing(walk.differing());
-        Self::with_free_list(opened, free, options)
+        stored_checksums.state =
+            stored_checksums.state.clone().with_mismatch_count(walk.mismatch_count());
+        Self::with_free_list(opened_file, free_list, options)
     }
 
-    /// Opens a file without reading its pages, if its page checksums are valid and of `lineage`.
-    /// They tell which pages are free. Otherwise returns `None`.
+    /// Opens a file without walking its tree, by deriving the free pages from the checksum file.
+    ///
+    /// Returns `None` if the checksums are invalid or belong to another lineage, or if the file
+    /// has a stored free list.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened or locked, or if its meta pages are unusable.
     pub fn resume(
         disk: &dyn Disk,
         path: &Path,
         options: Options,
-        sums: ChecksumLocation,
+        checksum_location: ChecksumLocation,
         lineage: Lineage,
     ) -> Result<Option<Self>> {
-        let opened = OpenedFile::open(disk, path, options, Some(sums))?;
+        let opened_file = OpenedFile::open(disk, path, options, Some(checksum_location))?;
         // The pages of a stored free list are in use, and have no checksums.
-        if opened.loaded.lineage != Some(lineage) || opened.meta.freelist != NO_FREELIST {
+        if opened_file.stored_checksums.lineage != Some(lineage)
+            || opened_file.meta.freelist != NO_FREELIST
+        {
             return Ok(None);
         }
-        let mut free = FreeList::default();
-        let mut first = 2;
-        let end = opened.meta.high_water;
-        for used in (2..end).filter(|id| opened.pager.checksums.get(*id) != UNKNOWN).chain([end]) {
-            if first < used {
-                free.add(first, used - first);
+
+        // Every gap between pages with a checksum is free. `high_water` closes the last gap.
+        let mut free_list = FreeList::default();
+        let high_water = opened_file.meta.high_water;
+        let used_pages =
+            (2..high_water).filter(|id| opened_file.pager.checksums.get(*id) != NO_CHECKSUM);
+        let mut gap_start = 2;
+        for used_page in used_pages.chain([high_water]) {
+            if gap_start < used_page {
+                free_list.add(gap_start, used_page - gap_start);
             }
-            first = used + 1;
+            gap_start = used_page + 1;
         }
-        Self::with_free_list(opened, free, options).map(Some)
+        Self::with_free_list(opened_file, free_list, options).map(Some)
     }
 
-    fn with_free_list(opened: OpenedFile, free: FreeList, options: Options) -> Result<Self> {
-        let OpenedFile { pager, meta, file_len, identity, checksum_file, loaded, seed } = opened;
+    fn with_free_list(
+        opened_file: OpenedFile,
+        free_list: FreeList,
+        options: Options,
+    ) -> Result<Self> {
+        let OpenedFile { pager, meta, file_len, identity, checksum_file, stored_checksums, seed } =
+            opened_file;
         let stored_freelist = match meta.freelist {
             NO_FREELIST => None,
-            id => Some((id, freelist_pages(&pager, &meta)?)),
+            id => Some((id, read_freelist_page_count(&pager, &meta)?)),
         };
-        let current = Reader::new(pager.clone(), meta, meta.high_water - free.pages());
+        let current_snapshot =
+            Reader::new(pager.clone(), meta, meta.high_water - free_list.page_count());
+
         let mut bolt = Self {
-            lineage: loaded
+            lineage: stored_checksums
                 .lineage
-                .unwrap_or_else(|| Lineage::beginning_at(&meta, &pager.checksums, seed)),
-            has_unused_end: file_len > current.size() + LEFT_BEHIND_BYTES,
+                .unwrap_or_else(|| Lineage::from_db_state(&meta, &pager.checksums, seed)),
+            has_unused_tail: file_len > current_snapshot.size() + PREALLOCATED_BYTES_MAX,
             pager,
-            free,
-            current,
+            free_list,
+            current_snapshot,
             file_len,
             stored_freelist,
             no_sync: options.no_sync,
-            stopped: false,
+            is_stopped: false,
             pass: None,
             shrink_error: None,
-            high_water_before: None,
+            previous_high_water: None,
             identity,
             checksum_file,
-            checksum_state: loaded.state,
+            checksum_state: stored_checksums.state,
         };
         bolt.refresh_checksum_file();
         Ok(bolt)
     }
 
-    /// Returns the lineage of the db.
+    /// Returns the id of the unbroken series of commits that this writer continues.
     #[must_use]
     pub fn lineage(&self) -> Lineage {
         self.lineage
     }
 
-    /// Returns the state of the page checksums found at open.
+    /// Returns the state that the page checksums had when the file was opened.
     #[must_use]
     pub fn checksum_state(&self) -> &ChecksumState {
         &self.checksum_state
     }
 
-    /// Returns, once, the last error while page checksums were stored. The db itself is not
-    /// affected.
+    /// Returns and clears the last error from writing the checksum file. Such an error does not
+    /// affect the db itself.
     pub fn take_checksum_error(&mut self) -> Option<String> {
-        self.checksum_file.as_mut()?.failure()
+        self.checksum_file.as_mut()?.take_error()
     }
 
-    /// Stores the page checksums again, if that has failed. Returns whether they are stored now.
+    /// Retries writing the checksum file after a failure. Returns `false` if it failed again.
     pub fn retry_checksums(&mut self) -> bool {
-        // After a failed sync, the table may not describe the file.
-        let Some(file) = self.checksum_file.as_mut().filter(|_| !self.stopped) else { return true };
+        // After a failed sync, the checksum table may no longer describe the db file.
+        if self.is_stopped {
+            return true;
+        }
+        let Some(file) = &mut self.checksum_file else { return true };
+
         file.has_failed = false;
         self.refresh_checksum_file();
         self.take_checksum_error();
@@ -212,127 +250,162 @@ impl Bolt {
         let _ = self.pager.on_damage.set(callback);
     }
 
-    /// Rewrites the checksum file when it is due.
+    /// Rewrites the checksum file if it is missing, outdated or too large.
     fn refresh_checksum_file(&mut self) {
-        let pages = self.current.meta().high_water;
-        let Some(file) = self.checksum_file.as_mut().filter(|file| file.needs_rewrite(pages))
+        let page_count = self.current_snapshot.meta().high_water;
+        let Some(file) = self.checksum_file.as_mut().filter(|file| file.needs_rewrite(page_count))
         else {
             return;
         };
-        let mut table: Vec<u32> = (0..pages).map(|id| self.pager.checksums.get(id)).collect();
-        // Older snapshots may still use some of them.
-        for (first, count) in self.free.runs() {
-            table
-                .iter_mut()
-                .skip(first as usize)
-                .take(count as usize)
-                .for_each(|sum| *sum = UNKNOWN);
+
+        let mut table: Vec<u32> = (0..page_count).map(|id| self.pager.checksums.get(id)).collect();
+        // Store pages that only older snapshots use as free, although they still have checksums.
+        for (first_page, run_len) in self.free_list.runs() {
+            for checksum in table.iter_mut().skip(first_page as usize).take(run_len as usize) {
+                *checksum = NO_CHECKSUM;
+            }
         }
-        file.write(Record::new(self.identity, self.lineage), &table);
+        file.write(ChecksumRecord::new(self.identity, self.lineage), &table);
     }
 
     /// Returns a snapshot of the last committed state. The snapshot's pages are not reused until
     /// its last clone is dropped.
     #[must_use]
     pub fn reader(&self) -> Reader {
-        self.current.clone()
+        self.current_snapshot.clone()
     }
 
-    /// Returns every run of pages that the current state does not use: (first page, pages).
+    /// Returns the runs that the current state does not use, as (first page, page count).
     pub(crate) fn free_runs(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.free.runs()
+        self.free_list.runs()
     }
 
     /// Commits the batch as one transaction, which is durable on return. A batch that changes
     /// nothing writes nothing.
     ///
-    /// On an error, readers see none of the changes. After [`Error::Disk`] on a write or a sync,
-    /// the file may or may not contain the transaction, and every later commit returns
-    /// [`Error::Stopped`]. After any other error the file is unchanged.
+    /// # Errors
+    /// Fails if the batch is invalid, a page is damaged, the disk is full, or I/O fails.
+    ///
+    /// After [`Error::Disk`] from a write, sync or truncation, the file may or may not contain the
+    /// transaction, and every later commit returns [`Error::Stopped`]. After any other error the
+    /// committed state is unchanged. Readers never see changes that are not durable.
     pub fn commit(&mut self, batch: WriteBatch) -> Result<()> {
         self.commit_moving(batch, 0)
     }
 
-    /// Commits like [`Bolt::commit`]. While the file is being shrunk, also moves about `bytes` of
-    /// pages. An empty batch then still writes a meta page if that lowers the end of the file.
-    pub fn commit_moving(&mut self, batch: WriteBatch, bytes: u64) -> Result<()> {
-        if self.stopped {
+    /// Commits like [`Bolt::commit`]. While the file is being shrunk, also moves about `move_bytes`
+    /// of pages. Even an empty batch then writes a meta page if that lowers the high water mark.
+    ///
+    /// # Errors
+    /// Fails like [`Bolt::commit`].
+    #[expect(clippy::too_many_lines, reason = "the order of the commit steps belongs in one place")]
+    // RENAME commit_moving=commit_and_shrink
+    pub fn commit_moving(&mut self, batch: WriteBatch, move_bytes: u64) -> Result<()> {
+        if self.is_stopped {
             return Err(Error::Stopped { path: self.pager.path.clone() });
         }
-        if let Some(Err(source)) = self.checksum_file.as_mut().map(ChecksumFile::remove_outdated) {
+
+        if let Some(checksum_file) = &mut self.checksum_file
+            && let Err(source) = checksum_file.remove_outdated()
+        {
             return Err(self
                 .pager
                 .disk_error("remove page sums that do not belong to this file", source));
         }
-        // Before any page is written, so that the table has the pages of one state.
+        // Refresh before writing any page, so that the table describes a single committed state.
         self.refresh_checksum_file();
+
         let mut changes = batch.into_sorted()?;
-        let live = self.pager.readers.lock().clone();
+        let live_snapshots = self.pager.readers.lock().clone();
         let pager = self.pager.clone();
-        self.free.release(&live, |first, pages| pager.evict(first, pages));
-        let touched = self.plan_moves(&mut changes, bytes);
-        let base = *self.current.meta();
-        let mut tx = Tx {
+        self.free_list
+            .release(&live_snapshots, |first_page, page_count| pager.evict(first_page, page_count));
+        let top_level_touches = self.plan_moves(&mut changes, move_bytes);
+
+        let base_meta = *self.current_snapshot.meta();
+        let mut tx = WriteTx {
             pager: &pager,
-            base,
-            free: &mut self.free,
-            out: Output::new(&pager, (&mut self.file_len, &mut self.stopped), !self.no_sync),
-            high_water: base.high_water,
-            low: self.pass.is_some(),
-            written: Vec::new(),
-            freed: Vec::new(),
+            base_meta,
+            free_list: &mut self.free_list,
+            writer: PageWriter::new(
+                &pager,
+                &mut self.file_len,
+                &mut self.is_stopped,
+                !self.no_sync,
+            ),
+            high_water: base_meta.high_water,
+            prefer_low_pages: self.pass.is_some(),
+            written_runs: Vec::new(),
+            freed_runs: Vec::new(),
             branches: Vec::new(),
             bucket: Bytes::new(),
         };
-        let built = build(&mut tx, &self.current, &changes, touched);
-        let Tx { out, high_water, written, mut freed, branches, .. } = tx;
-        let sums = out.sums;
-        self.free.return_unused_run();
-        let root = match built {
+        let write_result =
+            write_changes(&mut tx, &self.current_snapshot, &changes, top_level_touches);
+        let WriteTx { writer, high_water, written_runs, mut freed_runs, branches, .. } = tx;
+        let checksums = writer.checksums;
+        self.free_list.return_unused_run();
+
+        let root = match write_result {
             Ok(Some(root)) => root,
-            Ok(None) if bytes > 0 && self.would_lower_end() => base.root,
-            other => {
-                self.release_pages(&written, base.high_water);
-                other?;
+            Ok(None) if move_bytes > 0 && self.can_lower_high_water() => base_meta.root,
+            // The transaction failed or changed nothing, so no meta page is written.
+            result => {
+                self.release_pages(&written_runs, base_meta.high_water);
+                result?;
                 self.truncate()?;
                 return Ok(());
             }
         };
-        freed.extend(self.stored_freelist);
-        let end = self.lowered_end(high_water);
-        let txid = base.txid + 1;
-        let sequence = chain(base.sequence, &sums);
-        let next = Meta { root, sequence, freelist: NO_FREELIST, high_water: end, txid, ..base };
-        self.make_durable(&next, &sums, &freed)?;
+
+        freed_runs.extend(self.stored_freelist);
+        let new_high_water = self.lowered_high_water(high_water);
+        let txid = base_meta.txid + 1;
+        let sequence = chain_checksums(base_meta.sequence, &checksums);
+        let new_meta = Meta {
+            root,
+            sequence,
+            freelist: NO_FREELIST,
+            high_water: new_high_water,
+            txid,
+            ..base_meta
+        };
+        self.make_durable(&new_meta, &checksums, &freed_runs)?;
+
+        // The transaction is durable. Update the in-memory state and publish it to readers.
         self.stored_freelist = None;
-        if end < high_water {
-            self.free.cut(end);
-            self.has_unused_end = true;
+        if new_high_water < high_water {
+            self.free_list.truncate(new_high_water);
+            self.has_unused_tail = true;
         }
-        self.high_water_before = Some(base.high_water);
-        self.free.committed(next.txid, &live, &written, &freed);
+        self.previous_high_water = Some(base_meta.high_water);
+        self.free_list.record_commit(new_meta.txid, &live_snapshots, &written_runs, &freed_runs);
         for page in branches {
             pager.cache_new_branch(page);
         }
-        self.current = Reader::new(pager, next, end - self.free.pages());
+        self.current_snapshot =
+            Reader::new(pager, new_meta, new_high_water - self.free_list.page_count());
         self.truncate()?;
         Ok(())
     }
 
     /// Makes all writes durable, for a file opened with `no_sync`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Disk`] if the sync fails. All later commits are then rejected.
     pub fn sync(&mut self) -> Result<()> {
         self.pager.file.sync().map_err(|source| {
-            self.stopped = true;
+            self.is_stopped = true;
             self.pager.disk_error("sync", source)
         })
     }
 
     /// Frees the pages of a failed transaction.
-    fn release_pages(&mut self, written: &[(u64, u64)], high_water: u64) {
-        for &(first, pages) in written {
-            self.pager.checksums.clear(first, pages);
-            if first < high_water {
-                self.free.add(first, pages);
+    fn release_pages(&mut self, written_runs: &[(u64, u64)], high_water: u64) {
+        for &(first_page, page_count) in written_runs {
+            self.pager.checksums.clear(first_page, page_count);
+            if first_page < high_water {
+                self.free_list.add(first_page, page_count);
             }
         }
     }
@@ -342,23 +415,33 @@ impl Bolt {
     pub(crate) fn make_durable(
         &mut self,
         meta: &Meta,
-        sums: &[(u64, Vec<u32>)],
-        freed: &[(u64, u64)],
+        checksums: &[(u64, Vec<u32>)],
+        freed_runs: &[(u64, u64)],
     ) -> Result<()> {
-        let before = Some(self.current.meta()).filter(|_| !self.identity.is_overwritten_next());
-        let identity = DbIdentity::new(meta, before);
+        let previous_meta = if self.identity.is_overwritten_next() {
+            None
+        } else {
+            Some(self.current_snapshot.meta())
+        };
+        let identity = DbIdentity::new(meta, previous_meta);
         if let Some(checksum_file) = &mut self.checksum_file {
-            let mut record = Record::new(identity, self.lineage);
-            sums.iter().for_each(|(first, sums)| record.add_run(*first, sums));
-            freed.iter().for_each(|(first, pages)| record.add_freed(*first, *pages));
+            let mut record = ChecksumRecord::new(identity, self.lineage);
+            for (first_page, run_checksums) in checksums {
+                record.add_run(*first_page, run_checksums);
+            }
+            for &(first_page, page_count) in freed_runs {
+                record.add_freed(first_page, page_count);
+            }
             checksum_file.append(record);
         }
+
         if !self.no_sync {
             self.sync()?;
         }
-        let at = self.pager.offset(meta.slot());
-        if let Err(source) = self.pager.file.write_at(at, &meta.page(meta.slot())) {
-            self.stopped = true;
+
+        let offset = self.pager.offset(meta.slot());
+        if let Err(source) = self.pager.file.write_at(offset, &meta.page(meta.slot())) {
+            self.is_stopped = true;
             return Err(self
                 .pager
                 .disk_error(format!("write of meta page {}", meta.slot()), source));
@@ -378,8 +461,8 @@ struct OpenedFile {
     file_len: u64,
     identity: DbIdentity,
     checksum_file: Option<ChecksumFile>,
-    /// The pager has taken its valid checksums.
-    loaded: LoadedChecksums,
+    /// The result of reading the checksum file. Valid checksums have been moved to the pager.
+    stored_checksums: LoadedChecksums,
     /// See [`ChecksumLocation::seed`].
     seed: u64,
 }
@@ -389,103 +472,121 @@ impl OpenedFile {
         disk: &dyn Disk,
         path: &Path,
         options: Options,
-        sums: Option<ChecksumLocation>,
+        checksum_location: Option<ChecksumLocation>,
     ) -> Result<Self> {
-        let fail = |doing: &str, source| Error::Disk {
+        let to_disk_error = |operation: &str, source| Error::Disk {
             path: path.to_owned(),
-            doing: doing.to_owned(),
+            doing: operation.to_owned(),
             source,
         };
-        let found = disk.metadata(path).map_err(|e| fail("look for the file", e))?;
-        let file = match found {
-            Some(found) if found.len > 0 => {
-                let file = disk.open(path, OpenMode::ReadWrite).map_err(|e| fail("open", e))?;
-                lock(&*file, path)?;
-                // A killed process may have left its last meta page in the cache alone. The next
-                // commit overwrites pages of the state before it.
+
+        let metadata = disk.metadata(path).map_err(|e| to_disk_error("look for the file", e))?;
+        let file = match metadata {
+            Some(metadata) if metadata.len > 0 => {
+                let file =
+                    disk.open(path, OpenMode::ReadWrite).map_err(|e| to_disk_error("open", e))?;
+                lock_file(&*file, path)?;
+                // A killed process may have left its last meta page only in the page cache. Make
+                // it durable, because the next commit overwrites pages of the preceding state.
                 if !options.no_sync {
                     meta::rewrite(&*file, &meta::read_current(&*file, path)?)
-                        .map_err(|e| fail("write the meta page", e))?;
-                    file.sync().map_err(|e| fail("sync", e))?;
+                        .map_err(|e| to_disk_error("write the meta page", e))?;
+                    file.sync().map_err(|e| to_disk_error("sync", e))?;
                 }
                 file
             }
-            _ => create(disk, path, options)?,
+            _ => create_file(disk, path, options)?,
         };
+
         let meta = meta::read_current(&*file, path)?;
-        let file_len = file.len().map_err(|e| fail("length", e))?;
-        let identity = DbIdentity::new(&meta, meta::read_other(&*file, &meta).as_ref());
+        let file_len = file.len().map_err(|e| to_disk_error("length", e))?;
+        let identity = DbIdentity::new(&meta, meta::read_other_slot(&*file, &meta).as_ref());
         let page_size = meta.page_size as usize;
-        let mut loaded = checksum_file::load_checksums(sums.as_ref(), &meta, identity, path)?;
-        let seed = sums.as_ref().map_or(0, |at| at.seed);
-        let checksum_file = sums.map(|at| ChecksumFile::new(at, page_size, loaded.append_at));
+
+        let mut stored_checksums =
+            checksum_file::load_checksums(checksum_location.as_ref(), &meta, identity, path)?;
+        let seed = checksum_location.as_ref().map_or(0, |location| location.seed);
+        let checksum_file = checksum_location
+            .map(|location| ChecksumFile::new(location, page_size, stored_checksums.append_at));
+
         let pager = Arc::new(Pager::new(
             path.to_owned(),
             file,
             page_size,
-            std::mem::take(&mut loaded.sums),
+            std::mem::take(&mut stored_checksums.checksums),
         ));
-        Ok(Self { pager, meta, file_len, identity, checksum_file, loaded, seed })
+        Ok(Self { pager, meta, file_len, identity, checksum_file, stored_checksums, seed })
     }
 }
 
 /// Builds and writes the pages of a transaction. Returns the new root, or `None` when nothing
 /// changed.
-fn build(
-    tx: &mut Tx<'_>,
-    current: &Reader,
+fn write_changes(
+    tx: &mut WriteTx<'_>,
+    current_snapshot: &Reader,
     changes: &BTreeMap<Bytes, BucketOps>,
-    touched: Vec<Bytes>,
+    top_level_touches: Vec<Bytes>,
 ) -> Result<Option<u64>> {
-    let mut top = BucketOps::default();
-    let root = tx.pager.page(tx.base.root, tx.base.high_water)?;
+    let mut top_level = BucketOps::default();
+    let root = tx.pager.page(tx.base_meta.root, tx.base_meta.high_water)?;
     for (name, ops) in changes {
-        let value = match find(current.pager(), tx.base.high_water, &root, name)? {
-            Some((FLAG_BUCKET, value)) => Some(value),
-            Some(_) => return Err(Error::Incompatible { bucket: text(name) }),
-            None => None,
-        };
-        match tx.bucket(name, ops, value)? {
+        let value =
+            match find_element(current_snapshot.pager(), tx.base_meta.high_water, &root, name)? {
+                Some((FLAG_BUCKET, value)) => Some(value),
+                Some(_) => return Err(Error::Incompatible { bucket: lossy_string(name) }),
+                None => None,
+            };
+        match tx.apply_bucket_ops(name, ops, value)? {
             BucketChange::Unchanged => {}
             BucketChange::Value(value) => {
-                top.ops.push(Op { key: name.clone(), change: Change::Put(value) });
+                top_level.ops.push(KeyOp { key: name.clone(), change: KeyChange::Put(value) });
             }
-            BucketChange::Deleted => top.ops.push(Op { key: name.clone(), change: Change::Delete }),
+            BucketChange::Deleted => {
+                top_level.ops.push(KeyOp { key: name.clone(), change: KeyChange::Delete })
+            }
         }
     }
-    top.touch(touched);
-    if top.ops.is_empty() {
+
+    top_level.add_touches(top_level_touches);
+    if top_level.ops.is_empty() {
         return Ok(None);
     }
-    let root = tx.top(&top.ops)?;
-    tx.out.flush()?;
-    check_freed(tx)?;
+
+    let root = tx.apply_top_level_ops(&top_level.ops)?;
+    tx.writer.flush()?;
+    check_no_double_free(tx)?;
     Ok(Some(root))
 }
 
-/// Adds the checksums of a transaction's pages to those of all before. Two dbs with different rows
-/// then have different meta pages, whatever their shape. Never 0.
-fn chain(before: u64, sums: &[(u64, Vec<u32>)]) -> u64 {
-    let sums = sums.iter().flat_map(|(_, sums)| sums);
-    let all = sums.fold(0, |all, sum| crc32c::crc32c_append(all, &sum.to_le_bytes()));
-    (before.rotate_left(33) ^ (u64::from(all) << 1)) | 1
+/// Folds the checksums of a transaction's pages into the running hash of all earlier transactions.
+///
+/// The result is stored in [`Meta::sequence`], so that two dbs with different rows have different
+/// meta pages even if their trees have the same shape. It is never 0.
+fn chain_checksums(previous_hash: u64, runs: &[(u64, Vec<u32>)]) -> u64 {
+    let tx_crc = runs
+        .iter()
+        .flat_map(|(_, checksums)| checksums)
+        .fold(0, |crc, checksum| crc32c::crc32c_append(crc, &checksum.to_le_bytes()));
+    (previous_hash.rotate_left(33) ^ (u64::from(tx_crc) << 1)) | 1
 }
 
 /// Checks that no page was freed twice. Such a page had two references, so the file was damaged
 /// after it was opened.
-fn check_freed(tx: &mut Tx<'_>) -> Result<()> {
-    tx.freed.sort_unstable();
-    for pair in tx.freed.windows(2) {
-        if pair[0].0 + pair[0].1 > pair[1].0 {
+fn check_no_double_free(tx: &mut WriteTx<'_>) -> Result<()> {
+    tx.freed_runs.sort_unstable();
+    for pair in tx.freed_runs.windows(2) {
+        let (first_page, page_count) = pair[0];
+        let (next_run_start, _) = pair[1];
+        if first_page + page_count > next_run_start {
             return Err(tx
                 .pager
-                .damage_error(pair[1].0, "one reference to the page, there are more"));
+                .damage_error(next_run_start, "one reference to the page, there are more"));
         }
     }
     Ok(())
 }
 
-fn lock(file: &dyn File, path: &Path) -> Result<()> {
+fn lock_file(file: &dyn File, path: &Path) -> Result<()> {
     match file.try_lock(LockKind::Flock) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Error::Locked { path: path.to_owned() }),
@@ -495,35 +596,44 @@ fn lock(file: &dyn File, path: &Path) -> Result<()> {
 
 /// Creates a file with bbolt's four initial pages (disk.md 4.2). The file has a temporary name
 /// until it is durable, so that a power cut leaves a complete file or none.
-fn create(disk: &dyn Disk, path: &Path, options: Options) -> Result<Box<dyn File>> {
-    let size = options.page_size;
-    assert!(size.is_power_of_two() && (1024..=1 << 16).contains(&size), "page size {size}");
+fn create_file(disk: &dyn Disk, path: &Path, options: Options) -> Result<Box<dyn File>> {
+    let page_size = options.page_size;
+    assert!(
+        page_size.is_power_of_two() && (1024..=1 << 16).contains(&page_size),
+        "page size {page_size}"
+    );
+
     // etcd removes `db.tmp.*` at startup.
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp.new");
-    let temporary = PathBuf::from(temporary);
-    let made = (|| -> io::Result<Box<dyn File>> {
-        if disk.metadata(&temporary)?.is_some() {
-            disk.remove_file(&temporary)?;
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".tmp.new");
+    let temp_path = PathBuf::from(temp_path);
+
+    let write_temp_file = || -> io::Result<Box<dyn File>> {
+        if disk.metadata(&temp_path)?.is_some() {
+            disk.remove_file(&temp_path)?;
         }
-        let file = disk.open(&temporary, OpenMode::CreateNew)?;
-        file.write_at(0, &initial_pages(size))?;
+        let file = disk.open(&temp_path, OpenMode::CreateNew)?;
+        file.write_at(0, &initial_pages(page_size))?;
         file.sync()?;
         Ok(file)
-    })();
-    let fail = |source| Error::Disk { path: path.to_owned(), doing: "create".into(), source };
-    let file = made.map_err(|source| {
-        // Best effort: the next start also removes the file.
-        let _ = disk.remove_file(&temporary);
-        fail(source)
+    };
+
+    let to_disk_error =
+        |source| Error::Disk { path: path.to_owned(), doing: "create".into(), source };
+    let file = write_temp_file().map_err(|source| {
+        // Best effort: the file is also removed at the next startup.
+        let _ = disk.remove_file(&temp_path);
+        to_disk_error(source)
     })?;
-    lock(&*file, path)?;
-    disk.rename(&temporary, path).map_err(fail)?;
+
+    lock_file(&*file, path)?;
+    disk.rename(&temp_path, path).map_err(to_disk_error)?;
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    disk.sync_dir(parent.unwrap_or(Path::new("."))).map_err(fail)?;
+    disk.sync_dir(parent.unwrap_or(Path::new("."))).map_err(to_disk_error)?;
     Ok(file)
 }
 
+/// Encodes an empty db: two meta pages, an empty free list and an empty root leaf.
 fn initial_pages(page_size: usize) -> Vec<u8> {
     let meta = Meta {
         page_size: page_size as u32,
@@ -533,18 +643,19 @@ fn initial_pages(page_size: usize) -> Vec<u8> {
         high_water: 4,
         txid: 0,
     };
-    let mut out = meta.page(0);
-    out.extend(Meta { txid: 1, ..meta }.page(1));
-    Header { id: 2, flags: FREELIST, count: 0, overflow: 0 }.write(&mut out);
-    out.resize(3 * page_size, 0);
-    encode(Kind::Leaf, 3, 0, &[], &mut out);
-    out.resize(4 * page_size, 0);
-    out
+
+    let mut bytes = meta.page(0);
+    bytes.extend(Meta { txid: 1, ..meta }.page(1));
+    Header { id: 2, flags: FREELIST, count: 0, overflow: 0 }.write(&mut bytes);
+    bytes.resize(3 * page_size, 0);
+    encode_node(NodeKind::Leaf, 3, 0, &[], &mut bytes);
+    bytes.resize(4 * page_size, 0);
+    bytes
 }
 
 const _: () = {
-    const fn sendable<T: Send + Sync>() {}
-    sendable::<Reader>();
-    sendable::<Bolt>();
-    sendable::<Page>();
+    const fn assert_send_sync<T: Send + Sync>() {}
+    assert_send_sync::<Reader>();
+    assert_send_sync::<Bolt>();
+    assert_send_sync::<Page>();
 };

@@ -1,66 +1,84 @@
-//! Consistency checks: those of bbolt, and one of the free list.
+//! Consistency checks: bbolt's checks of the tree, plus a check of the in-memory free list.
 
 use crate::error::{Problem, Result};
 use crate::meta::NO_FREELIST;
 use crate::page::{Header, read_freelist};
-use crate::walk::{Walk, freelist_pages};
+use crate::walk::{TreeWalk, read_freelist_page_count};
 use crate::{Bolt, Reader};
 
 impl Reader {
     /// Checks the whole file: references, key order, page types, and that used and free pages
-    /// together make up the file. Fails only when the disk does.
+    /// together make up the file.
     ///
     /// If the file has a stored free list, every free page is checked. Otherwise only the number of
-    /// free pages at this transaction is compared, and nothing for [`Reader::open`].
+    /// free pages is compared, which is skipped for a reader from [`Reader::open`].
+    ///
+    /// # Errors
+    /// Fails only on an I/O error. Damage is reported in the returned list.
     pub fn check(&self) -> Result<Vec<Problem>> {
         let meta = *self.meta();
-        let mut walk = Walk::new(self.pager(), meta, true);
+        let mut walk = TreeWalk::new(self.pager(), meta, true);
         walk.run(b"", &mut |_, _| {})?;
-        let mut found = Vec::new();
+
+        let mut freelist_problems = Vec::new();
         if meta.freelist != NO_FREELIST {
-            self.check_stored(&walk, &mut found)?;
+            self.check_stored_freelist(&walk, &mut freelist_problems)?;
         }
-        let reached = walk.pages;
-        let counted = self.pages_used();
+
+        let reachable_pages = walk.page_count;
+        let counted_pages = self.pages_used();
         let mut problems = walk.into_problems();
         // `Reader::open` does not count free pages, so a file opened by it may have any number.
-        if problems.is_empty() && reached != counted && counted != meta.high_water {
-            let what = format!("{counted} pages in use were counted, {reached} are reachable");
-            problems.push(Problem { page: meta.root, what });
+        if problems.is_empty()
+            && reachable_pages != counted_pages
+            && counted_pages != meta.high_water
+        {
+            let description = format!(
+                "{counted_pages} pages in use were counted, {reachable_pages} are reachable"
+            );
+            problems.push(Problem { page: meta.root, what: description });
         }
-        problems.extend(found);
+        problems.extend(freelist_problems);
         Ok(problems)
     }
 
     /// Compares the stored free list with the pages in use.
-    fn check_stored(&self, walk: &Walk<'_>, found: &mut Vec<Problem>) -> Result<()> {
+    fn check_stored_freelist(
+        &self,
+        walk: &TreeWalk<'_>,
+        problems: &mut Vec<Problem>,
+    ) -> Result<()> {
         let pager = self.pager();
         let meta = self.meta();
         // The walk has already reported a bad header.
-        let Ok(pages) = freelist_pages(pager, meta) else { return Ok(()) };
-        let mut buf = vec![0; pages as usize * pager.page_size];
+        let Ok(page_count) = read_freelist_page_count(pager, meta) else { return Ok(()) };
+        let mut buf = vec![0; page_count as usize * pager.page_size];
         pager.read_raw(meta.freelist, &mut buf)?;
         let header = Header::read(&buf).expect("a page is longer than its header");
-        let (count, ids) = read_freelist(header, &buf);
-        let mut problem = |page, what: &str| found.push(Problem { page, what: what.to_owned() });
-        if count > ids.len() as u64 {
-            problem(meta.freelist, "more free pages than the free list has room for");
+        let (declared_count, ids) = read_freelist(header, &buf);
+
+        let mut report_problem =
+            |page, description: &str| problems.push(Problem { page, what: description.to_owned() });
+        if declared_count > ids.len() as u64 {
+            report_problem(meta.freelist, "more free pages than the free list has room for");
             return Ok(());
         }
-        let mut listed = std::collections::BTreeSet::new();
+
+        let mut listed_ids = std::collections::BTreeSet::new();
         for id in ids {
-            if !listed.insert(id) {
-                problem(id, "already freed");
+            if !listed_ids.insert(id) {
+                report_problem(id, "already freed");
             }
             if id < 2 || id >= meta.high_water {
-                problem(id, "freed page outside of the file");
-            } else if walk.reached(id) {
-                problem(id, "reachable freed");
+                report_problem(id, "freed page outside of the file");
+            } else if walk.was_reached(id) {
+                report_problem(id, "reachable freed");
             }
         }
-        walk.unreached(|first, pages| {
-            for id in (first..first + pages).filter(|id| !listed.contains(id)) {
-                problem(id, "unreachable unfreed");
+
+        walk.for_each_unreached_run(|first_page, page_count| {
+            for id in (first_page..first_page + page_count).filter(|id| !listed_ids.contains(id)) {
+                report_problem(id, "unreachable unfreed");
             }
         });
         Ok(())
@@ -70,24 +88,29 @@ impl Reader {
 impl Bolt {
     /// Runs [`Reader::check`] on the current state, and compares every page with the writer's free
     /// list.
+    ///
+    /// # Errors
+    /// Fails only on an I/O error. Damage is reported in the returned list.
     pub fn check(&self) -> Result<Vec<Problem>> {
         let reader = self.reader();
         let mut problems = reader.check()?;
-        let mut walk = Walk::new(reader.pager(), *reader.meta(), true);
+        let mut walk = TreeWalk::new(reader.pager(), *reader.meta(), true);
         walk.run(b"", &mut |_, _| {})?;
-        let mut free: Vec<(u64, u64)> = self.free_runs().collect();
-        free.sort_unstable();
-        let mut end = 2;
-        for (first, pages) in free {
-            let mut problem =
-                |what: &str| problems.push(Problem { page: first, what: what.into() });
-            if first < end {
-                problem("already freed");
+
+        let mut free_runs: Vec<(u64, u64)> = self.free_runs().collect();
+        free_runs.sort_unstable();
+        let mut previous_run_end = 2;
+        for (first_page, page_count) in free_runs {
+            let mut report_problem = |description: &str| {
+                problems.push(Problem { page: first_page, what: description.into() })
+            };
+            if first_page < previous_run_end {
+                report_problem("already freed");
             }
-            if (first..first + pages).any(|id| walk.reached(id)) {
-                problem("reachable freed");
+            if (first_page..first_page + page_count).any(|id| walk.was_reached(id)) {
+                report_problem("reachable freed");
             }
-            end = first + pages;
+            previous_run_end = first_page + page_count;
         }
         Ok(problems)
     }

@@ -1,24 +1,26 @@
-//! Checksum file: stores the page checksums beside the db, so that they survive a restart.
+//! The checksum file, which stores the page checksums outside the db so that they survive restarts.
 //!
 //! ```text
 //! header: magic "mspages\0" | version u32 | page size u32 | cluster u64 | member u64 | crc32c u32
 //! record: length of the body u32 | crc32c of the body u32 | body
-//! body:   txid u64 | checksum of its meta u64 | checksum of the previous meta u64 | lineage u64 | runs
+//! body:   txid u64 | meta checksum u64 | previous meta checksum u64 | lineage u64 | runs
 //! run:    first page u64 | pages u32 | checksums, 4 B each (0: the page is free)
 //! ```
-//! The first record contains all pages in use, each further one the pages that a transaction wrote
-//! and freed. So the file also tells which pages are free.
+//! The first record covers all pages in use. Each later record covers the pages that one
+//! transaction wrote and freed. The file therefore also shows which pages are free.
 //!
 //! A record is appended after the transaction's pages and before its meta page. If the process is
 //! killed, the file therefore matches the db or is one transaction ahead. The pages of that
 //! transaction are free in the db.
 //!
-//! Commits do not sync the checksum file, so a power cut may remove the last transactions from it.
-//! Their pages could then not be told from damaged ones, and the checksums are dropped. The same
-//! happens whenever the file does not match the db. The file counts as matching only if its last
-//! record names both meta pages of the db. A db that another program has written is therefore
-//! accepted unverified. So is one that another program has made, until our first commit: its meta
-//! pages say nothing of its rows, and the next such file may have the same ones.
+//! Commits do not sync the checksum file, so a power cut may lose its last records. The pages of
+//! those transactions would then look damaged, so all checksums are discarded. The same happens
+//! whenever the file does not match the db, which requires a record that identifies both of the
+//! db's meta pages.
+//!
+//! A db that another program has modified is therefore accepted unverified. So is a db that another
+//! program has created, until Mainstay first commits to it: its meta pages do not depend on its
+//! rows, so a different file could have identical ones.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,7 +29,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut};
 use mainstay_env::{Disk, File, OpenMode};
 
-use crate::checksums::{PageChecksums, UNKNOWN};
+use crate::checksums::{NO_CHECKSUM, PageChecksums};
 use crate::error::{Error, Result};
 use crate::meta::Meta;
 
@@ -35,46 +37,56 @@ const MAGIC: &[u8; 8] = b"mspages\0";
 const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 36;
 /// Size of the length and checksum before a record's body, in bytes.
-const FRAME_BYTES: usize = 8;
+const FRAME_HEADER_BYTES: usize = 8;
 /// Size of the fixed part of a body, in bytes.
 const IDENTITY_BYTES: usize = 32;
 /// Size of the fixed part of a run, in bytes.
-const RUN_BYTES: usize = 12;
-/// Minimum size of the appended records, in bytes, at which the file is rewritten. For a large db,
-/// the size of the table is the limit.
-const APPENDED_BYTES: u64 = 1 << 20;
+const RUN_HEADER_BYTES: usize = 12;
+/// The file is rewritten once the appended records exceed both this size and the size of the full
+/// checksum table.
+const REWRITE_THRESHOLD_BYTES: u64 = 1 << 20;
 
 /// Location and owner of the page checksums.
 #[derive(Clone)]
 pub struct ChecksumLocation {
-    /// The disk with the file.
+    /// The disk that holds the checksum file.
     pub disk: Arc<dyn Disk>,
     /// The path of the file. A missing directory is created.
     pub path: PathBuf,
-    /// The cluster's id.
+    /// The id of the cluster that owns the db. A file with a different id is discarded.
+    // RENAME cluster=cluster_id
     pub cluster: u64,
-    /// The member's id.
+    /// The id of the member that owns the db. A file with a different id is discarded.
+    // RENAME member=member_id
     pub member: u64,
     /// A random number, which makes a new [`Lineage`] unique.
     pub seed: u64,
 }
 
 impl ChecksumLocation {
-    /// Opens an existing checksum file of any owner. Returns `None` when the file is missing or its
-    /// header is invalid.
+    /// Returns the location of an existing checksum file, with the owner read from its header.
+    /// Returns `None` if the file cannot be read or its header is invalid.
     #[must_use]
     pub fn open_existing(disk: Arc<dyn Disk>, path: &Path) -> Option<ChecksumLocation> {
         let mut bytes = [0; HEADER_BYTES];
         let file = disk.open(path, OpenMode::Read).ok()?;
         file.read_exact_at(0, &mut bytes).ok()?;
-        let (fields, mut sum) = bytes.split_at(HEADER_BYTES - 4);
-        if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != sum.get_u32_le() {
+
+        let (fields, mut checksum) = bytes.split_at(HEADER_BYTES - 4);
+        if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != checksum.get_u32_le() {
             return None;
         }
-        let mut ids = &fields[HEADER_BYTES - 20..];
-        let cluster = ids.get_u64_le();
-        let member = ids.get_u64_le();
-        Some(ChecksumLocation { disk, path: path.to_owned(), cluster, member, seed: 0 })
+
+        let mut id_bytes = &fields[HEADER_BYTES - 20..];
+        let cluster_id = id_bytes.get_u64_le();
+        let member_id = id_bytes.get_u64_le();
+        Some(ChecksumLocation {
+            disk,
+            path: path.to_owned(),
+            cluster: cluster_id,
+            member: member_id,
+            seed: 0,
+        })
     }
 }
 
@@ -90,34 +102,39 @@ pub enum ChecksumState {
     Valid,
     /// The checksums do not match the db or cannot be read, so pages were accepted unverified.
     Discarded {
-        /// The reason.
+        /// Why the checksums were discarded.
+        // RENAME why=reason
         why: String,
-        /// Number of pages that differ from the dropped checksums.
+        /// Number of pages that do not match the discarded checksums.
+        // RENAME differ=mismatched_pages
         differ: u64,
     },
 }
 
 impl ChecksumState {
-    /// Sets the number of pages that differ.
-    pub(crate) fn with_differing(self, differing: u64) -> Self {
+    /// Records how many pages do not match the discarded checksums. Other states are unchanged.
+    pub(crate) fn with_mismatch_count(self, mismatch_count: u64) -> Self {
         match self {
-            Self::Discarded { why, .. } => Self::Discarded { why, differ: differing },
+            Self::Discarded { why: reason, .. } => {
+                Self::Discarded { why: reason, differ: mismatch_count }
+            }
             other => other,
         }
     }
 }
 
 /// Identifies an unbroken series of commits to one db. A db gets a new lineage whenever its page
-/// checksums are missing or dropped, as after a commit by another program.
+/// checksums are missing or discarded, for example after a commit by another program.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lineage(pub u64);
 
 impl Lineage {
-    /// Returns the lineage that begins with this state, as a hash of its content. All empty dbs
-    /// have the same content, so `seed` is a part of it.
-    pub(crate) fn beginning_at(meta: &Meta, sums: &PageChecksums, seed: u64) -> Lineage {
-        let add = |all, id| crc32c::crc32c_append(all, &sums.get(id).to_le_bytes());
-        Lineage(seed ^ meta.checksum() ^ u64::from((0..meta.high_water).fold(0, add)))
+    /// Derives a new lineage from a hash of the db's content. `seed` is mixed in because all empty
+    /// dbs have the same content.
+    pub(crate) fn from_db_state(meta: &Meta, checksums: &PageChecksums, seed: u64) -> Lineage {
+        let append_page = |crc, id| crc32c::crc32c_append(crc, &checksums.get(id).to_le_bytes());
+        let content_crc = (0..meta.high_water).fold(0, append_page);
+        Lineage(seed ^ meta.checksum() ^ u64::from(content_crc))
     }
 }
 
@@ -125,69 +142,80 @@ impl Lineage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DbIdentity {
     txid: u64,
-    meta: u64,
+    meta_checksum: u64,
     /// Checksum of the previous meta; 0 when it is not known.
-    before: u64,
+    previous_meta_checksum: u64,
 }
 
 impl DbIdentity {
-    pub(crate) fn new(meta: &Meta, before: Option<&Meta>) -> Self {
-        Self { txid: meta.txid, meta: meta.checksum(), before: before.map_or(0, Meta::checksum) }
+    pub(crate) fn new(meta: &Meta, previous_meta: Option<&Meta>) -> Self {
+        Self {
+            txid: meta.txid,
+            meta_checksum: meta.checksum(),
+            previous_meta_checksum: previous_meta.map_or(0, Meta::checksum),
+        }
     }
 
-    /// Returns whether the meta lies in the slot of the next one. A file image has its newest meta
-    /// in the first slot, also with an odd transaction id.
+    /// Returns whether the next commit overwrites the current meta. This happens in a file image,
+    /// whose newest meta is in slot 0 even if its transaction id is odd.
     pub(crate) fn is_overwritten_next(&self) -> bool {
-        self.before == self.meta
+        self.previous_meta_checksum == self.meta_checksum
     }
 
-    fn matches(&self, found: &DbIdentity) -> bool {
-        let before = self.before == found.before || self.before == 0 || found.before == 0;
-        self.txid == found.txid && self.meta == found.meta && before
+    /// Returns whether both describe the same state. An unknown previous meta matches any other.
+    fn matches(&self, other: &DbIdentity) -> bool {
+        let previous_meta_matches = self.previous_meta_checksum == other.previous_meta_checksum
+            || self.previous_meta_checksum == 0
+            || other.previous_meta_checksum == 0;
+        self.txid == other.txid
+            && self.meta_checksum == other.meta_checksum
+            && previous_meta_matches
     }
 }
 
 /// A record of the checksum file.
-pub(crate) struct Record {
+pub(crate) struct ChecksumRecord {
     body: Vec<u8>,
 }
 
-impl Record {
-    pub(crate) fn new(of: DbIdentity, lineage: Lineage) -> Self {
-        let mut body = Vec::with_capacity(IDENTITY_BYTES + RUN_BYTES);
-        body.put_u64_le(of.txid);
-        body.put_u64_le(of.meta);
-        body.put_u64_le(of.before);
+impl ChecksumRecord {
+    pub(crate) fn new(identity: DbIdentity, lineage: Lineage) -> Self {
+        let mut body = Vec::with_capacity(IDENTITY_BYTES + RUN_HEADER_BYTES);
+        body.put_u64_le(identity.txid);
+        body.put_u64_le(identity.meta_checksum);
+        body.put_u64_le(identity.previous_meta_checksum);
         body.put_u64_le(lineage.0);
         Self { body }
     }
 
-    pub(crate) fn add_run(&mut self, first: u64, sums: &[u32]) {
-        self.body.put_u64_le(first);
-        self.body.put_u32_le(sums.len() as u32);
-        sums.iter().for_each(|sum| self.body.put_u32_le(*sum));
+    pub(crate) fn add_run(&mut self, first_page: u64, checksums: &[u32]) {
+        self.body.put_u64_le(first_page);
+        self.body.put_u32_le(checksums.len() as u32);
+        for checksum in checksums {
+            self.body.put_u32_le(*checksum);
+        }
     }
 
-    /// Adds freed pages. They follow the written ones, because a transaction may free its own pages.
-    pub(crate) fn add_freed(&mut self, first: u64, pages: u64) {
-        self.add_run(first, &vec![UNKNOWN; pages as usize]);
+    /// Marks pages as free. Add written runs first, because a transaction may free its own pages.
+    pub(crate) fn add_freed(&mut self, first_page: u64, page_count: u64) {
+        self.add_run(first_page, &vec![NO_CHECKSUM; page_count as usize]);
     }
 
     fn into_frame(self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(FRAME_BYTES + self.body.len());
-        out.put_u32_le(u32::try_from(self.body.len()).expect("bounded by the table"));
-        out.put_u32_le(crc32c::crc32c(&self.body));
-        out.extend_from_slice(&self.body);
-        out
+        let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + self.body.len());
+        bytes.put_u32_le(u32::try_from(self.body.len()).expect("bounded by the table"));
+        bytes.put_u32_le(crc32c::crc32c(&self.body));
+        bytes.extend_from_slice(&self.body);
+        bytes
     }
 }
 
-/// Page checksums read at open.
+/// The result of reading the checksum file when the db is opened.
 #[derive(Default)]
 pub(crate) struct LoadedChecksums {
-    pub(crate) sums: PageChecksums,
+    pub(crate) checksums: PageChecksums,
     /// Checksums that do not match the db, used only to count differences.
-    pub(crate) mismatched: Option<PageChecksums>,
+    pub(crate) discarded_checksums: Option<PageChecksums>,
     /// The position for further records, if any may be appended.
     pub(crate) append_at: Option<RecordsEnd>,
     pub(crate) state: ChecksumState,
@@ -195,17 +223,17 @@ pub(crate) struct LoadedChecksums {
     pub(crate) lineage: Option<Lineage>,
 }
 
-/// The end of the records, which is the end of the file.
+/// The position at which the next record is appended.
 #[derive(Clone, Copy)]
 pub(crate) struct RecordsEnd {
-    end: u64,
+    offset: u64,
     /// Number of bytes after the first record.
-    appended: u64,
+    appended_bytes: u64,
 }
 
 /// The content of a checksum file that matches the db.
 struct MatchingFile {
-    sums: PageChecksums,
+    checksums: PageChecksums,
     lineage: Lineage,
     /// `None` when no record may be appended.
     end: Option<RecordsEnd>,
@@ -213,109 +241,125 @@ struct MatchingFile {
 
 /// The content of a checksum file that does not match the db, with the reason.
 struct MismatchedFile {
-    why: String,
-    sums: PageChecksums,
+    reason: String,
+    checksums: PageChecksums,
     /// Whether the db's newest meta page is lost. The pages of the older state may have been
     /// overwritten since.
-    newest_lost: bool,
+    is_newest_meta_lost: bool,
 }
 
 /// Reads the checksums stored for the db at `path`, whose state is `identity`.
 ///
 /// # Errors
-/// When the checksums show that the db's newest meta page is lost.
+/// Returns [`Error::Damaged`] if the checksums show that the db's newest meta page is lost.
 pub(crate) fn load_checksums(
-    at: Option<&ChecksumLocation>,
+    location: Option<&ChecksumLocation>,
     meta: &Meta,
     identity: DbIdentity,
     path: &Path,
 ) -> Result<LoadedChecksums> {
-    let Some(at) = at else { return Ok(LoadedChecksums::default()) };
+    let Some(location) = location else { return Ok(LoadedChecksums::default()) };
     let page_size = meta.page_size as usize;
-    Ok(match read(at, page_size, meta.high_water, identity) {
+
+    Ok(match read_and_match(location, page_size, meta.high_water, identity) {
         None => LoadedChecksums { state: ChecksumState::Missing, ..LoadedChecksums::default() },
-        Some(Ok(MatchingFile { sums, .. })) if meta.sequence == 0 => {
-            let why = "another program created the database".to_owned();
-            let state = ChecksumState::Discarded { why, differ: 0 };
-            LoadedChecksums { mismatched: Some(sums), state, ..LoadedChecksums::default() }
+        Some(Ok(MatchingFile { checksums, .. })) if meta.sequence == 0 => {
+            let reason = "another program created the database".to_owned();
+            let state = ChecksumState::Discarded { why: reason, differ: 0 };
+            LoadedChecksums {
+                discarded_checksums: Some(checksums),
+                state,
+                ..LoadedChecksums::default()
+            }
         }
-        Some(Ok(MatchingFile { sums, lineage, end })) => LoadedChecksums {
-            sums,
+        Some(Ok(MatchingFile { checksums, lineage, end })) => LoadedChecksums {
+            checksums,
             lineage: Some(lineage),
             append_at: end,
             state: ChecksumState::Valid,
             ..LoadedChecksums::default()
         },
-        Some(Err(mismatch)) if mismatch.newest_lost => {
+        Some(Err(mismatch)) if mismatch.is_newest_meta_lost => {
             let page = 1 - meta.slot();
-            let why = mismatch.why;
+            let reason = mismatch.reason;
             let txid = meta.txid;
             return Err(Error::Damaged {
                 path: path.to_owned(),
                 page,
                 offset: page * u64::from(meta.page_size),
-                expected: format!("the meta of a later transaction than {txid} expected: {why}"),
+                expected: format!("the meta of a later transaction than {txid} expected: {reason}"),
             });
         }
         Some(Err(mismatch)) => {
-            let MismatchedFile { why, sums, .. } = *mismatch;
-            let found = ChecksumState::Discarded { why, differ: 0 };
-            LoadedChecksums { mismatched: Some(sums), state: found, ..LoadedChecksums::default() }
+            let MismatchedFile { reason, checksums, .. } = *mismatch;
+            let state = ChecksumState::Discarded { why: reason, differ: 0 };
+            LoadedChecksums {
+                discarded_checksums: Some(checksums),
+                state,
+                ..LoadedChecksums::default()
+            }
         }
     })
 }
 
-/// Reads the checksum file for a db with the state `found` and `pages` pages. Returns `None` when
-/// there is no file.
-fn read(
-    at: &ChecksumLocation,
+/// Reads the checksum file and matches it against the db. Returns `None` if it does not exist.
+fn read_and_match(
+    location: &ChecksumLocation,
     page_size: usize,
-    pages: u64,
-    found: DbIdentity,
+    page_count: u64,
+    db_identity: DbIdentity,
 ) -> Option<std::result::Result<MatchingFile, Box<MismatchedFile>>> {
-    let mismatch = |why: String| {
-        Box::new(MismatchedFile { why, sums: PageChecksums::default(), newest_lost: false })
+    let mismatch_error = |reason: String| {
+        Box::new(MismatchedFile {
+            reason,
+            checksums: PageChecksums::default(),
+            is_newest_meta_lost: false,
+        })
     };
-    let bytes = match read_file(at, pages) {
+
+    let bytes = match read_file(location, page_count) {
         Ok(bytes) => bytes?,
-        Err(error) => return Some(Err(mismatch(format!("cannot be read: {error}")))),
+        Err(error) => return Some(Err(mismatch_error(format!("cannot be read: {error}")))),
     };
-    if let Err(why) = check_header(&bytes, at, page_size) {
-        return Some(Err(mismatch(why.to_string())));
+    if let Err(error) = check_header(&bytes, location, page_size) {
+        return Some(Err(mismatch_error(error.to_string())));
     }
-    Some(replay(&bytes, pages, found))
+    Some(replay_records(&bytes, page_count, db_identity))
 }
 
-/// Pages of a db of 16 GB.
+/// Number of pages that a db is assumed to have had before it shrank (16 GiB with 4 KiB pages).
 const PAGES_BEFORE_SHRINKING: u64 = 4 << 20;
 
-fn read_file(at: &ChecksumLocation, pages: u64) -> io::Result<Option<Vec<u8>>> {
-    let Some(there) = at.disk.metadata(&at.path)? else { return Ok(None) };
-    // The table, as many bytes of records, and the records of one large commit. The last commit may
-    // have cut off most pages.
-    let most = 16 * (pages.max(PAGES_BEFORE_SHRINKING) + 1) + 4 * APPENDED_BYTES;
-    if there.is_dir || there.len > most {
-        let text = format!("{} bytes, {most} at most expected", there.len);
-        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+/// Reads the whole file, unless it is implausibly large. Returns `None` if it does not exist.
+fn read_file(location: &ChecksumLocation, page_count: u64) -> io::Result<Option<Vec<u8>>> {
+    let Some(metadata) = location.disk.metadata(&location.path)? else { return Ok(None) };
+
+    // Allow for the full table, an equal amount of appended records, and one large commit. The
+    // last commit may have truncated most of the db, so its current size is not a safe bound.
+    let max_len = 16 * (page_count.max(PAGES_BEFORE_SHRINKING) + 1) + 4 * REWRITE_THRESHOLD_BYTES;
+    if metadata.is_dir || metadata.len > max_len {
+        let message = format!("{} bytes, {max_len} at most expected", metadata.len);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
-    let file = at.disk.open(&at.path, OpenMode::Read)?;
-    let mut bytes = vec![0; usize::try_from(there.len).expect("bounded above")];
+
+    let file = location.disk.open(&location.path, OpenMode::Read)?;
+    let mut bytes = vec![0; usize::try_from(metadata.len).expect("bounded above")];
     file.read_exact_at(0, &mut bytes)?;
     Ok(Some(bytes))
 }
 
-fn header(at: &ChecksumLocation, page_size: usize) -> Vec<u8> {
-    let mut out = MAGIC.to_vec();
-    out.put_u32_le(VERSION);
-    out.put_u32_le(page_size as u32);
-    out.put_u64_le(at.cluster);
-    out.put_u64_le(at.member);
-    let sum = crc32c::crc32c(&out);
-    out.put_u32_le(sum);
-    out
+fn encode_header(location: &ChecksumLocation, page_size: usize) -> Vec<u8> {
+    let mut bytes = MAGIC.to_vec();
+    bytes.put_u32_le(VERSION);
+    bytes.put_u32_le(page_size as u32);
+    bytes.put_u64_le(location.cluster);
+    bytes.put_u64_le(location.member);
+    let checksum = crc32c::crc32c(&bytes);
+    bytes.put_u32_le(checksum);
+    bytes
 }
 
-/// Reason why the header of a checksum file is refused.
+/// Reason why the header of a checksum file is rejected.
 #[derive(Debug, thiserror::Error)]
 enum HeaderError {
     #[error("{0} bytes, shorter than the header")]
@@ -328,205 +372,227 @@ enum HeaderError {
 
 fn check_header(
     bytes: &[u8],
-    at: &ChecksumLocation,
+    location: &ChecksumLocation,
     page_size: usize,
 ) -> std::result::Result<(), HeaderError> {
-    let Some(found) = bytes.get(..HEADER_BYTES) else {
+    let Some(header) = bytes.get(..HEADER_BYTES) else {
         return Err(HeaderError::Short(bytes.len()));
     };
-    if found == header(at, page_size) {
+    if header == encode_header(location, page_size) {
         return Ok(());
     }
-    let (fields, mut sum) = found.split_at(HEADER_BYTES - 4);
-    if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != sum.get_u32_le() {
+
+    let (fields, mut checksum) = header.split_at(HEADER_BYTES - 4);
+    if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != checksum.get_u32_le() {
         return Err(HeaderError::Damaged);
     }
     Err(HeaderError::Foreign)
 }
 
-/// Reads all records. Records after the one that matches the db must belong to the next
-/// transaction, which never became part of the db.
-fn replay(
+/// Builds the checksum table from the records. Any record after the one that matches the db must
+/// belong to the next transaction, which was never committed.
+fn replay_records(
     bytes: &[u8],
-    pages: u64,
-    found: DbIdentity,
+    page_count: u64,
+    db_identity: DbIdentity,
 ) -> std::result::Result<MatchingFile, Box<MismatchedFile>> {
-    let sums = PageChecksums::default();
-    let mut rest = &bytes[HEADER_BYTES..];
-    let mut first_end = 0;
-    // `level`: the last record matches. `fits`: one has matched, and later ones belong to the next
-    // transaction.
-    let mut fits = false;
-    let mut level = false;
-    let mut last = None;
+    let checksums = PageChecksums::default();
+    let mut unread_bytes = &bytes[HEADER_BYTES..];
+    let mut first_record_end = 0;
+    // Whether a record matched the db, and all later records belong to the next transaction.
+    let mut is_usable = false;
+    let mut last_record_matches = false;
+    let mut last_txid = None;
     let mut lineage = Lineage::default();
-    while let Some((mut body, after)) = next_record(rest) {
+
+    while let Some((mut body, following_bytes)) = split_first_record(unread_bytes) {
         let txid = body.get_u64_le();
-        let meta = body.get_u64_le();
-        let before = body.get_u64_le();
-        let identity = DbIdentity { txid, meta, before };
+        let meta_checksum = body.get_u64_le();
+        let previous_meta_checksum = body.get_u64_le();
+        let identity = DbIdentity { txid, meta_checksum, previous_meta_checksum };
         lineage = Lineage(body.get_u64_le());
+
         // The db still uses the pages that the next transaction would have freed.
-        let is_ahead = fits && txid == found.txid.wrapping_add(1);
-        if !is_ahead && apply(body, pages, &sums).is_none() {
-            fits = false;
-            break;
+        let is_ahead = is_usable && txid == db_identity.txid.wrapping_add(1);
+        if !is_ahead {
+            let is_malformed = apply_runs(body, page_count, &checksums).is_none();
+            if is_malformed {
+                is_usable = false;
+                break;
+            }
         }
-        level = identity.matches(&found);
-        fits = level || is_ahead;
-        last = Some(identity.txid);
-        rest = after;
-        if first_end == 0 {
-            first_end = bytes.len() - rest.len();
+
+        last_record_matches = identity.matches(&db_identity);
+        is_usable = last_record_matches || is_ahead;
+        last_txid = Some(identity.txid);
+        unread_bytes = following_bytes;
+        if first_record_end == 0 {
+            first_record_end = bytes.len() - unread_bytes.len();
         }
     }
-    if level && rest.is_empty() {
-        let end = bytes.len() as u64;
-        let end = RecordsEnd { end, appended: end - first_end as u64 };
-        return Ok(MatchingFile { sums, lineage, end: Some(end) });
+
+    if last_record_matches && unread_bytes.is_empty() {
+        let offset = bytes.len() as u64;
+        let end = RecordsEnd { offset, appended_bytes: offset - first_record_end as u64 };
+        return Ok(MatchingFile { checksums, lineage, end: Some(end) });
     }
-    if fits {
-        // The last records belong to a transaction that is not in the db, and must not stay. The
-        // next transaction has the same number and may have the same meta page. If its own record
-        // gets lost, the old record would be taken for it.
-        return Ok(MatchingFile { sums, lineage, end: None });
+    if is_usable {
+        // The trailing data belongs to an uncommitted transaction, so force a rewrite. The next
+        // transaction has the same id and may have the same meta page. If its own record were
+        // lost, the stale record would be mistaken for it.
+        return Ok(MatchingFile { checksums, lineage, end: None });
     }
-    let DbIdentity { txid, before, .. } = found;
-    let why = match last {
+
+    let DbIdentity { txid, previous_meta_checksum, .. } = db_identity;
+    let reason = match last_txid {
         None => "the first record is damaged".to_owned(),
-        Some(last) => format!(
-            "the file ends at transaction {last}{}, the database is at {txid}",
-            if rest.is_empty() { "" } else { " (the rest is damaged)" }
+        Some(last_txid) => format!(
+            "the file ends at transaction {last_txid}{}, the database is at {txid}",
+            if unread_bytes.is_empty() { "" } else { " (the rest is damaged)" }
         ),
     };
-    let newest_lost = before == 0 && last.is_some_and(|last| last > txid.saturating_add(1));
-    Err(Box::new(MismatchedFile { why, sums, newest_lost }))
+
+    // The checksum file is at most one transaction ahead of the db. If it is further ahead and the
+    // other meta page is invalid, that page held a committed transaction.
+    let is_newest_meta_lost = previous_meta_checksum == 0
+        && last_txid.is_some_and(|last_txid| last_txid > txid.saturating_add(1));
+    Err(Box::new(MismatchedFile { reason, checksums, is_newest_meta_lost }))
 }
 
 /// Returns the body of the next record and the bytes after it, if the record is complete.
-fn next_record(rest: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (mut frame, after) = rest.split_at_checked(FRAME_BYTES)?;
-    let len = frame.get_u32_le() as usize;
-    let sum = frame.get_u32_le();
-    let (body, after) = after.split_at_checked(len)?;
-    (body.len() >= IDENTITY_BYTES && crc32c::crc32c(body) == sum).then_some((body, after))
+fn split_first_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (mut frame_header, tail) = bytes.split_at_checked(FRAME_HEADER_BYTES)?;
+    let body_len = frame_header.get_u32_le() as usize;
+    let checksum = frame_header.get_u32_le();
+    let (body, tail) = tail.split_at_checked(body_len)?;
+    (body.len() >= IDENTITY_BYTES && crc32c::crc32c(body) == checksum).then_some((body, tail))
 }
 
 /// Stores a record's checksums in the table. Returns `None` when the record is malformed.
-fn apply(mut body: &[u8], pages: u64, sums: &PageChecksums) -> Option<()> {
+fn apply_runs(mut body: &[u8], page_count: u64, checksums: &PageChecksums) -> Option<()> {
     while !body.is_empty() {
-        let (mut run, after) = body.split_at_checked(RUN_BYTES)?;
-        let first = run.get_u64_le();
-        let count = u64::from(run.get_u32_le());
-        let (mut list, after) = after.split_at_checked(usize::try_from(count * 4).ok()?)?;
-        // The db may have become shorter since.
-        for id in (first..first.checked_add(count)?).take_while(|id| *id < pages) {
-            sums.set(id, list.get_u32_le());
+        let (mut run_header, tail) = body.split_at_checked(RUN_HEADER_BYTES)?;
+        let first_page = run_header.get_u64_le();
+        let run_len = u64::from(run_header.get_u32_le());
+        let (mut checksum_bytes, tail) =
+            tail.split_at_checked(usize::try_from(run_len * 4).ok()?)?;
+
+        // The db may have shrunk since the record was written.
+        for id in (first_page..first_page.checked_add(run_len)?).take_while(|id| *id < page_count) {
+            checksums.set(id, checksum_bytes.get_u32_le());
         }
-        body = after;
+        body = tail;
     }
     Some(())
 }
 
 /// Writer of the checksum file, which grows with every commit.
 pub(crate) struct ChecksumFile {
-    at: ChecksumLocation,
+    location: ChecksumLocation,
     page_size: usize,
     /// `None` while the file must be rewritten before anything is appended.
     file: Option<Box<dyn File>>,
-    end: u64,
+    file_len: u64,
     /// Number of bytes after the first record.
-    appended: u64,
-    /// Whether a write has failed, and nobody has asked for another attempt.
+    appended_bytes: u64,
+    /// Whether a write has failed and no retry has been requested since.
     pub(crate) has_failed: bool,
     /// Whether an outdated file could not be removed.
-    removal_pending: bool,
+    is_removal_pending: bool,
     /// The last failure, until it is reported.
-    failure: Option<String>,
+    last_error: Option<String>,
 }
 
 impl ChecksumFile {
-    /// Continues an existing file after `goes_on_at`, or starts without one.
+    /// Opens the existing file for appending at `append_at`. With `None`, a rewrite is required.
     pub(crate) fn new(
-        at: ChecksumLocation,
+        location: ChecksumLocation,
         page_size: usize,
-        goes_on_at: Option<RecordsEnd>,
+        append_at: Option<RecordsEnd>,
     ) -> Self {
         let mut checksum_file = Self {
-            at,
+            location,
             page_size,
             file: None,
-            end: 0,
-            appended: 0,
+            file_len: 0,
+            appended_bytes: 0,
             has_failed: false,
-            removal_pending: false,
-            failure: None,
+            is_removal_pending: false,
+            last_error: None,
         };
-        if let Some(RecordsEnd { end, appended }) = goes_on_at {
-            match checksum_file.at.disk.open(&checksum_file.at.path, OpenMode::ReadWrite) {
+
+        if let Some(RecordsEnd { offset, appended_bytes }) = append_at {
+            match checksum_file
+                .location
+                .disk
+                .open(&checksum_file.location.path, OpenMode::ReadWrite)
+            {
                 Ok(file) => checksum_file.file = Some(file),
-                Err(error) => checksum_file.fail(&error),
+                Err(error) => checksum_file.record_failure(&error),
             }
-            (checksum_file.end, checksum_file.appended) = (end, appended);
+            checksum_file.file_len = offset;
+            checksum_file.appended_bytes = appended_bytes;
         }
         checksum_file
     }
 
-    /// Whether the file must be written, because there is none or it has become too long.
-    pub(crate) fn needs_rewrite(&self, pages: u64) -> bool {
-        !self.has_failed
-            && (self.file.is_none()
-                || self.appended > APPENDED_BYTES.max(4 * pages)
-                // The db has become much smaller.
-                || self.end > 2 * APPENDED_BYTES + 12 * pages)
+    /// Returns whether the file must be rewritten, because it is unusable or has grown too large.
+    pub(crate) fn needs_rewrite(&self, page_count: u64) -> bool {
+        let has_too_many_records =
+            self.appended_bytes > REWRITE_THRESHOLD_BYTES.max(4 * page_count);
+        let has_db_shrunk = self.file_len > 2 * REWRITE_THRESHOLD_BYTES + 12 * page_count;
+        !self.has_failed && (self.file.is_none() || has_too_many_records || has_db_shrunk)
     }
 
-    /// Replaces the file by one record with `table`, the checksums of all pages.
-    pub(crate) fn write(&mut self, mut record: Record, table: &[u32]) {
+    /// Replaces the file with a single record that holds `table`, the checksums of all pages.
+    pub(crate) fn write(&mut self, mut record: ChecksumRecord, table: &[u32]) {
         // Runs of free pages are left out.
-        let mut first = 0;
-        for run in table.chunk_by(|a, b| (*a == UNKNOWN) == (*b == UNKNOWN)) {
-            if run[0] != UNKNOWN {
-                record.add_run(first, run);
+        let mut first_page = 0;
+        for run in table.chunk_by(|a, b| (*a == NO_CHECKSUM) == (*b == NO_CHECKSUM)) {
+            if run[0] != NO_CHECKSUM {
+                record.add_run(first_page, run);
             }
-            first += run.len() as u64;
+            first_page += run.len() as u64;
         }
-        let mut bytes = header(&self.at, self.page_size);
+        let mut bytes = encode_header(&self.location, self.page_size);
         bytes.extend(record.into_frame());
+
         self.file = None;
-        match self.replace(&bytes) {
+        match self.replace_atomically(&bytes) {
             Ok(file) => {
-                (self.end, self.appended) = (bytes.len() as u64, 0);
-                (self.file, self.removal_pending) = (Some(file), false);
+                self.file_len = bytes.len() as u64;
+                self.appended_bytes = 0;
+                self.file = Some(file);
+                self.is_removal_pending = false;
             }
             Err(error) => {
-                // It may not exist. If it stays, the next attempt removes it.
-                let _ = self.at.disk.remove_file(&self.at.path.with_extension("tmp"));
+                // Best effort: the next attempt also removes a leftover temporary file.
+                let _ = self.location.disk.remove_file(&self.location.path.with_extension("tmp"));
                 // The old file may contain a transaction that is not in the db.
-                self.removal_pending = self.remove().is_err();
-                self.fail(&error);
+                self.is_removal_pending = self.remove().is_err();
+                self.record_failure(&error);
             }
         }
     }
 
-    /// Removes an outdated file, if an earlier attempt failed. Called before each transaction,
-    /// because the outdated record could be taken for the transaction's own.
+    /// Retries removing an outdated file. Called before each transaction, because a stale record
+    /// could be mistaken for the record of that transaction.
     ///
     /// # Errors
-    /// When the file still cannot be removed durably.
+    /// Fails if the file still cannot be removed durably.
     pub(crate) fn remove_outdated(&mut self) -> io::Result<()> {
-        if self.removal_pending {
+        if self.is_removal_pending {
             self.remove()?;
-            self.removal_pending = false;
+            self.is_removal_pending = false;
         }
         Ok(())
     }
 
     /// Removes the file durably, so that a power cut cannot bring it back.
     fn remove(&self) -> io::Result<()> {
-        let ChecksumLocation { disk, path, .. } = &self.at;
-        // A directory with this name does no harm.
-        if disk.metadata(path)?.is_some_and(|there| !there.is_dir) {
+        let ChecksumLocation { disk, path, .. } = &self.location;
+        // A directory at this path can stay, because it is never read as a checksum file.
+        if disk.metadata(path)?.is_some_and(|metadata| !metadata.is_dir) {
             disk.remove_file(path)?;
         }
         match disk.metadata(self.directory())? {
@@ -536,52 +602,55 @@ impl ChecksumFile {
     }
 
     fn directory(&self) -> &Path {
-        let directory = self.at.path.parent().filter(|directory| !directory.as_os_str().is_empty());
+        let directory =
+            self.location.path.parent().filter(|directory| !directory.as_os_str().is_empty());
         directory.unwrap_or(Path::new("."))
     }
 
-    fn replace(&self, bytes: &[u8]) -> io::Result<Box<dyn File>> {
-        let ChecksumLocation { disk, path, .. } = &self.at;
+    fn replace_atomically(&self, bytes: &[u8]) -> io::Result<Box<dyn File>> {
+        let ChecksumLocation { disk, path, .. } = &self.location;
         let directory = self.directory();
         if disk.metadata(directory)?.is_none() {
             disk.create_dir_all(directory)?;
             disk.sync_dir(directory.parent().unwrap_or(Path::new(".")))?;
         }
-        let temporary = path.with_extension("tmp");
-        if disk.metadata(&temporary)?.is_some() {
-            disk.remove_file(&temporary)?;
+
+        let temp_path = path.with_extension("tmp");
+        if disk.metadata(&temp_path)?.is_some() {
+            disk.remove_file(&temp_path)?;
         }
-        let file = disk.open(&temporary, OpenMode::CreateNew)?;
+
+        let file = disk.open(&temp_path, OpenMode::CreateNew)?;
         file.write_at(0, bytes)?;
         file.sync()?;
-        disk.rename(&temporary, path)?;
+        disk.rename(&temp_path, path)?;
         disk.sync_dir(directory)?;
         Ok(file)
     }
 
     /// Appends the checksums of a transaction's pages, before its meta page is written.
-    pub(crate) fn append(&mut self, record: Record) {
+    pub(crate) fn append(&mut self, record: ChecksumRecord) {
         let Some(file) = &self.file else { return };
         let bytes = record.into_frame();
-        match file.write_at(self.end, &bytes) {
+        match file.write_at(self.file_len, &bytes) {
             Ok(()) => {
-                self.end += bytes.len() as u64;
-                self.appended += bytes.len() as u64;
+                self.file_len += bytes.len() as u64;
+                self.appended_bytes += bytes.len() as u64;
             }
-            Err(error) => self.fail(&error),
+            Err(error) => self.record_failure(&error),
         }
     }
 
-    /// Stops storing checksums until the next attempt. The remaining file belongs to an older
-    /// transaction, so a start before that drops it.
-    fn fail(&mut self, error: &io::Error) {
+    /// Stops storing checksums until the next retry. The file on disk falls out of date, so a
+    /// restart before the retry discards it.
+    fn record_failure(&mut self, error: &io::Error) {
         self.file = None;
         self.has_failed = true;
-        self.failure = Some(format!("{}: {error}", self.at.path.display()));
+        self.last_error = Some(format!("{}: {error}", self.location.path.display()));
     }
 
-    /// Returns the last failure, once.
-    pub(crate) fn failure(&mut self) -> Option<String> {
-        self.failure.take()
+    /// Returns and clears the last error.
+    pub(crate) fn take_error(&mut self) -> Option<String> {
+        self.last_error.take()
     }
 }

@@ -4,77 +4,97 @@ use bytes::Bytes;
 
 use crate::Reader;
 use crate::error::Result;
-use crate::page::{DEPTH_MAX, FLAG_BUCKET, Kind, Page};
+use crate::page::{DEPTH_MAX, FLAG_BUCKET, NodeKind, Page};
 
-/// Flags, key and value of a leaf element.
-pub(crate) type Element = (u32, Bytes, Bytes);
+/// An element of a leaf: a row, or a nested bucket if `flags` is [`FLAG_BUCKET`].
+pub(crate) struct LeafElement {
+    pub(crate) flags: u32,
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
+}
 
 /// The position of a cursor.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum CursorState {
     /// Before the first element.
     Start,
     /// At the element on top of the stack.
-    At,
+    OnElement,
     /// After the last element.
     End,
 }
 
 /// Cursor over the rows of a bucket. Nested buckets are skipped. Returned keys and values are
 /// slices of the page's buffer, and keep the page in memory while they live.
+// RENAME Cursor=BucketCursor
 pub struct Cursor {
     reader: Reader,
     root: Option<Page>,
     /// The path from the root to the leaf: each page with the index of the child or element.
     stack: Vec<(Page, usize)>,
-    state: State,
+    state: CursorState,
 }
 
 impl Cursor {
     pub(crate) fn new(reader: Reader, root: Option<Page>) -> Self {
-        Self { reader, root, stack: Vec::new(), state: State::Start }
+        Self { reader, root, stack: Vec::new(), state: CursorState::Start }
     }
 
     /// Moves to the first row.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn first(&mut self) -> Result<Option<(Bytes, Bytes)>> {
         let element = self.first_element()?;
-        self.row(element, Self::next_element)
+        self.skip_nested_buckets(element, Self::next_element)
     }
 
     /// Moves to the last row.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn last(&mut self) -> Result<Option<(Bytes, Bytes)>> {
         let element = self.last_element()?;
-        self.row(element, Self::prev_element)
+        self.skip_nested_buckets(element, Self::prev_element)
     }
 
     /// Moves to the first row whose key is `key` or greater.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn seek(&mut self, key: &[u8]) -> Result<Option<(Bytes, Bytes)>> {
         let element = self.seek_element(key)?;
-        self.row(element, Self::next_element)
+        self.skip_nested_buckets(element, Self::next_element)
     }
 
     /// Moves to the next row. A new cursor moves to the first row. After the last row, returns
     /// `None` and stays at the end.
-    #[expect(clippy::should_implement_trait, reason = "fallible, and a cursor also goes back")]
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
+    #[expect(clippy::should_implement_trait, reason = "a cursor is fallible and bidirectional")]
     pub fn next(&mut self) -> Result<Option<(Bytes, Bytes)>> {
         let element = self.next_element()?;
-        self.row(element, Self::next_element)
+        self.skip_nested_buckets(element, Self::next_element)
     }
 
     /// Moves to the previous row. From the end, moves to the last row. Before the first row,
     /// returns `None` and stays at the start.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn prev(&mut self) -> Result<Option<(Bytes, Bytes)>> {
         let element = self.prev_element()?;
-        self.row(element, Self::prev_element)
+        self.skip_nested_buckets(element, Self::prev_element)
     }
 
-    /// Moves on in one direction until the element is not a nested bucket.
-    fn row(
+    /// Returns `element` if it is a row, and otherwise calls `step` until it reaches one.
+    fn skip_nested_buckets(
         &mut self,
-        mut element: Option<Element>,
-        step: impl Fn(&mut Self) -> Result<Option<Element>>,
+        mut element: Option<LeafElement>,
+        step: impl Fn(&mut Self) -> Result<Option<LeafElement>>,
     ) -> Result<Option<(Bytes, Bytes)>> {
-        while let Some((flags, key, value)) = element {
+        while let Some(LeafElement { flags, key, value }) = element {
             if flags != FLAG_BUCKET {
                 return Ok(Some((key, value)));
             }
@@ -84,69 +104,71 @@ impl Cursor {
     }
 
     /// Moves to the first element, nested buckets included.
-    pub(crate) fn first_element(&mut self) -> Result<Option<Element>> {
-        self.restart(|_| 0)?;
-        self.update_state(State::End)
+    pub(crate) fn first_element(&mut self) -> Result<Option<LeafElement>> {
+        self.descend_from_root(|_| 0)?;
+        self.update_state(CursorState::End)
     }
 
     /// Moves to the last element, nested buckets included.
-    fn last_element(&mut self) -> Result<Option<Element>> {
-        self.restart(|page| page.count.saturating_sub(1))?;
-        self.update_state(State::Start)
+    fn last_element(&mut self) -> Result<Option<LeafElement>> {
+        self.descend_from_root(|page| page.count.saturating_sub(1))?;
+        self.update_state(CursorState::Start)
     }
 
-    fn seek_element(&mut self, key: &[u8]) -> Result<Option<Element>> {
-        self.restart(|page| match page.kind {
-            Kind::Branch => page.view().child_for(key),
-            Kind::Leaf => page.view().search(key).unwrap_or_else(|i| i),
+    fn seek_element(&mut self, key: &[u8]) -> Result<Option<LeafElement>> {
+        self.descend_from_root(|page| match page.kind {
+            NodeKind::Branch => page.view().child_for(key),
+            NodeKind::Leaf => page.view().search(key).unwrap_or_else(|i| i),
         })?;
+
         match self.stack.last() {
-            // Every key of the leaf is smaller, so the result is the first one of the next leaf.
+            // All keys of this leaf are smaller, so the result is the first key of the next leaf.
             Some((page, i)) if *i >= page.count && page.count > 0 => {
-                self.climb(true)?;
-                self.update_state(State::End)
+                self.move_to_adjacent_leaf(true)?;
+                self.update_state(CursorState::End)
             }
-            _ => self.update_state(State::End),
+            _ => self.update_state(CursorState::End),
         }
     }
 
     /// Moves to the next element, nested buckets included.
-    pub(crate) fn next_element(&mut self) -> Result<Option<Element>> {
+    pub(crate) fn next_element(&mut self) -> Result<Option<LeafElement>> {
         match self.state {
-            State::Start => self.first_element(),
-            State::End => Ok(None),
-            State::At => self.step(true),
+            CursorState::Start => self.first_element(),
+            CursorState::End => Ok(None),
+            CursorState::OnElement => self.step(true),
         }
     }
 
-    fn prev_element(&mut self) -> Result<Option<Element>> {
+    fn prev_element(&mut self) -> Result<Option<LeafElement>> {
         match self.state {
-            State::Start => Ok(None),
-            State::End => self.last_element(),
-            State::At => self.step(false),
+            CursorState::Start => Ok(None),
+            CursorState::End => self.last_element(),
+            CursorState::OnElement => self.step(false),
         }
     }
 
     /// Moves by one element within the leaf, or to the neighbouring leaf.
-    fn step(&mut self, forward: bool) -> Result<Option<Element>> {
-        let outside = if forward { State::End } else { State::Start };
+    fn step(&mut self, is_forward: bool) -> Result<Option<LeafElement>> {
+        let exhausted_state = if is_forward { CursorState::End } else { CursorState::Start };
         if let Some((page, i)) = self.stack.last_mut()
-            && let Some(next) = neighbour(*i, page.count, forward)
+            && let Some(next_index) = adjacent_index(*i, page.count, is_forward)
         {
-            *i = next;
+            *i = next_index;
             return Ok(self.element());
         }
-        self.climb(forward)?;
-        self.update_state(outside)
+
+        self.move_to_adjacent_leaf(is_forward)?;
+        self.update_state(exhausted_state)
     }
 
     /// Moves to the neighbouring leaf. Leaves the stack empty if there is none.
-    fn climb(&mut self, forward: bool) -> Result<()> {
+    fn move_to_adjacent_leaf(&mut self, is_forward: bool) -> Result<()> {
         self.stack.pop();
         while let Some((page, i)) = self.stack.last_mut() {
-            if let Some(next) = neighbour(*i, page.count, forward) {
-                *i = next;
-                return self.descend(|page| if forward { 0 } else { page.count - 1 });
+            if let Some(next_index) = adjacent_index(*i, page.count, is_forward) {
+                *i = next_index;
+                return self.descend(|page| if is_forward { 0 } else { page.count - 1 });
             }
             self.stack.pop();
         }
@@ -154,46 +176,52 @@ impl Cursor {
     }
 
     /// Moves from the root down to a leaf.
-    fn restart(&mut self, choose: impl Fn(&Page) -> usize) -> Result<()> {
+    fn descend_from_root(&mut self, choose_index: impl Fn(&Page) -> usize) -> Result<()> {
         self.stack.clear();
-        self.state = State::Start;
+        self.state = CursorState::Start;
+
         let Some(root) = self.root.clone() else { return Ok(()) };
-        let i = choose(&root);
+        let i = choose_index(&root);
         self.stack.push((root, i));
-        self.descend(choose)
+        self.descend(choose_index)
     }
 
     /// Moves from the branch on top of the stack down to a leaf.
-    fn descend(&mut self, choose: impl Fn(&Page) -> usize) -> Result<()> {
+    fn descend(&mut self, choose_index: impl Fn(&Page) -> usize) -> Result<()> {
         let high_water = self.reader.meta().high_water;
         while let Some((page, i)) = self.stack.last()
-            && page.kind == Kind::Branch
+            && page.kind == NodeKind::Branch
         {
             if self.stack.len() >= DEPTH_MAX {
-                let expected = format!("a tree at most {DEPTH_MAX} pages deep");
-                return Err(self.reader.pager().damage_error(page.id, expected));
+                let reason = format!("a tree at most {DEPTH_MAX} pages deep");
+                return Err(self.reader.pager().damage_error(page.id, reason));
             }
+
             let child = self.reader.pager().child(page, *i, high_water)?;
-            let i = choose(&child);
+            let i = choose_index(&child);
             self.stack.push((child, i));
         }
         Ok(())
     }
 
-    /// Updates the state from the stack. An empty stack means `outside`.
-    fn update_state(&mut self, outside: State) -> Result<Option<Element>> {
+    /// Returns the current element and updates the state, to `exhausted_state` if there is none.
+    fn update_state(&mut self, exhausted_state: CursorState) -> Result<Option<LeafElement>> {
         let element = self.element();
-        self.state = if element.is_some() { State::At } else { outside };
+        self.state = if element.is_some() { CursorState::OnElement } else { exhausted_state };
         Ok(element)
     }
 
-    fn element(&self) -> Option<Element> {
+    fn element(&self) -> Option<LeafElement> {
         let (page, i) = self.stack.last()?;
-        (*i < page.count).then(|| (page.view().flags(*i), page.key(*i), page.value(*i)))
+        (*i < page.count).then(|| LeafElement {
+            flags: page.view().flags(*i),
+            key: page.key(*i),
+            value: page.value(*i),
+        })
     }
 }
 
 /// Returns the neighbouring index, if there is one.
-fn neighbour(i: usize, count: usize, forward: bool) -> Option<usize> {
-    if forward { Some(i + 1).filter(|i| *i < count) } else { i.checked_sub(1) }
+fn adjacent_index(i: usize, count: usize, is_forward: bool) -> Option<usize> {
+    if is_forward { Some(i + 1).filter(|i| *i < count) } else { i.checked_sub(1) }
 }

@@ -3,104 +3,107 @@
 use std::io;
 use std::path::PathBuf;
 
-/// Error of a bolt call.
+/// An error from opening, reading or writing a db file.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A call to the disk failed.
+    /// An I/O operation failed.
     #[error("{}: {doing}: {source}", path.display())]
     Disk {
-        /// The file.
+        /// Path of the db file.
         path: PathBuf,
         /// The failed operation, such as "write of 8192 bytes at offset 4096".
+        // RENAME doing=operation
         doing: String,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The disk has no space for a commit. No page in use is changed, and the caller may retry.
     #[error("{}: no space for {bytes} bytes: {source}", path.display())]
     Full {
-        /// The file.
+        /// Path of the db file.
         path: PathBuf,
         /// The length that the file needs, in bytes.
         bytes: u64,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A page has a wrong checksum or violates the format. None of its content is returned.
     #[error("{}: page {page} at offset {offset}: {expected}", path.display())]
     Damaged {
-        /// The file.
+        /// Path of the db file.
         path: PathBuf,
         /// Page id.
         page: u64,
         /// Byte offset of the page in the file.
         offset: u64,
-        /// The expected and the actual content.
+        /// What is wrong with the page, often as the expected and the actual content.
+        // RENAME expected=reason
         expected: String,
     },
     /// Neither meta page is valid. Like bbolt, the error describes the first one.
     #[error("{}: no usable meta page: {reason}", path.display())]
     NotBolt {
-        /// The file.
+        /// Path of the db file.
         path: PathBuf,
-        /// The fault of meta page 0.
+        /// Why meta page 0 is invalid.
         reason: MetaFault,
     },
     /// Another process has the file open for writing.
     #[error("{}: locked by another process", path.display())]
     Locked {
-        /// The file.
+        /// Path of the db file.
         path: PathBuf,
     },
     /// An earlier write or sync failed. The file must be reopened before the next commit.
     #[error("{}: an earlier write or sync failed, nothing more is written", path.display())]
     Stopped {
-        /// The file.
+        /// Path of the db file.
         path: PathBuf,
     },
     /// A key in the batch is empty.
     #[error("bucket {bucket:?}: key required")]
     KeyEmpty {
-        /// Bucket name, lossily as text.
+        /// The bucket's name, with invalid UTF-8 replaced.
         bucket: String,
     },
     /// A key in the batch is longer than [`mainstay_types::limits::BOLT_KEY_BYTES_MAX`].
     #[error("bucket {bucket:?}: key of {bytes} bytes is too large")]
     KeyTooLarge {
-        /// Bucket name, lossily as text.
+        /// The bucket's name, with invalid UTF-8 replaced.
         bucket: String,
-        /// Length of the key.
+        /// Length of the key in bytes.
         bytes: usize,
     },
     /// A value in the batch is longer than [`mainstay_types::limits::BOLT_VALUE_BYTES_MAX`].
     #[error("bucket {bucket:?}: value of {bytes} bytes is too large")]
     ValueTooLarge {
-        /// Bucket name, lossily as text.
+        /// The bucket's name, with invalid UTF-8 replaced.
         bucket: String,
-        /// Length of the value.
+        /// Length of the value in bytes.
         bytes: usize,
     },
     /// The bucket does not exist, and the batch does not create it.
     #[error("bucket {bucket:?} not found")]
     NoBucket {
-        /// Bucket name, lossily as text.
+        /// The bucket's name, with invalid UTF-8 replaced.
         bucket: String,
     },
     /// A row would replace a nested bucket, or a nested bucket a row.
     #[error("bucket {bucket:?}: a row and a nested bucket have the same key")]
     Incompatible {
-        /// Bucket name, lossily as text.
+        /// The bucket's name, with invalid UTF-8 replaced.
         bucket: String,
     },
     /// A file with nested buckets cannot be compacted. etcd never creates them.
     #[error("bucket {bucket:?} holds nested buckets, which are not copied")]
+    // RENAME Nested=NestedBuckets
     Nested {
-        /// Bucket name, lossily as text.
+        /// The bucket's name, with invalid UTF-8 replaced.
         bucket: String,
     },
 }
 
-/// The fault of a meta page, in the order of bbolt's checks.
+/// Reason why a meta page is invalid. The variants are in the order of bbolt's checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MetaFault {
     /// The magic number is missing, or the file is too short.
@@ -117,24 +120,26 @@ pub enum MetaFault {
     PageSize,
 }
 
-/// The result of a bolt call.
+/// The result of an operation on a db file.
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// Converts a bucket name or key to text for an error.
-pub(crate) fn text(name: &[u8]) -> String {
+pub(crate) fn lossy_string(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-/// An inconsistency in a file.
+/// An inconsistency that a check found in a db file.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Problem=ConsistencyProblem
 pub struct Problem {
     /// The page with the problem.
     pub page: u64,
     /// Description of the problem.
+    // RENAME what=description
     pub what: String,
 }
 
-/// Error number of a system that cannot read a sector.
+/// The `errno` value that the operating system returns for a bad sector.
 const EIO: i32 = 5;
 
 impl Error {

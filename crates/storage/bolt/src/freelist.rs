@@ -2,239 +2,283 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::pager::Live;
+use crate::pager::LiveSnapshots;
 
-/// Maximum number of run lengths examined in the search for a low run.
-const LENGTHS_MAX: usize = 64;
+/// Maximum number of distinct run lengths examined when searching for a run with a low page id.
+const SEARCHED_LENGTHS_MAX: usize = 64;
 
-/// A run of pages that a commit stopped using.
+/// A run of pages that a commit has freed, but that a live snapshot may still read.
 #[derive(Clone, Copy, Debug)]
-struct Freed {
-    first: u64,
-    pages: u64,
+struct PendingRun {
+    first_page: u64,
+    page_count: u64,
     /// The transaction that wrote the run; 0 when that was before every live snapshot.
-    allocated: u64,
+    allocated_txid: u64,
     /// The first transaction that does not use the run.
-    freed: u64,
+    freed_txid: u64,
 }
 
 /// The free pages of the file.
 ///
 /// A page written by transaction A and freed by F is used by exactly the snapshots of A to F-1.
-/// While one of these is live, the page waits in the list of that snapshot. Afterwards it may be
-/// reused (bbolt, `ReleasePendingPages`).
+/// While one of these is live, the page is *pending* on that snapshot. Afterwards it may be reused
+/// (bbolt, `ReleasePendingPages`).
 #[derive(Default)]
 pub(crate) struct FreeList {
     /// Free runs by first page, with their number of pages. Adjacent runs are always merged.
-    by_first: BTreeMap<u64, u64>,
-    /// The runs of `by_first` as (number of pages, first page).
-    by_pages: BTreeSet<(u64, u64)>,
-    /// The run from which pages are taken now. Neither map contains it.
-    current: Option<(u64, u64)>,
-    free: u64,
-    pending: BTreeMap<u64, Vec<Freed>>,
+    runs_by_start: BTreeMap<u64, u64>,
+    /// The runs of `runs_by_start` as (number of pages, first page).
+    runs_by_len: BTreeSet<(u64, u64)>,
+    /// The run being allocated from, as (first page, page count). Neither index contains it.
+    current_run: Option<(u64, u64)>,
+    /// Number of pages that can be allocated immediately.
+    free_pages: u64,
+    /// Pending runs, keyed by the transaction id of the oldest live snapshot that uses them.
+    pending_runs: BTreeMap<u64, Vec<PendingRun>>,
     pending_pages: u64,
-    /// The transaction that wrote each node that is younger than the oldest live snapshot.
-    written: BTreeMap<u64, u64>,
-    written_pruned_at: usize,
+    /// The transaction that wrote each node newer than the oldest live snapshot, by page id.
+    allocation_txids: BTreeMap<u64, u64>,
+    /// The size at which `allocation_txids` is pruned next.
+    prune_threshold: usize,
 }
 
 impl FreeList {
     /// Returns the number of pages that the current state does not use.
-    pub(crate) fn pages(&self) -> u64 {
-        self.free + self.pending_pages
+    pub(crate) fn page_count(&self) -> u64 {
+        self.free_pages + self.pending_pages
     }
 
-    /// Returns the transaction of the oldest snapshot for which pages wait.
-    pub(crate) fn oldest_holder(&self) -> Option<u64> {
-        self.pending.keys().next().copied()
+    /// Returns the transaction id of the oldest snapshot that has pending pages.
+    pub(crate) fn oldest_blocking_txid(&self) -> Option<u64> {
+        self.pending_runs.keys().next().copied()
     }
 
-    /// Returns the transaction of the newest snapshot for which pages wait.
-    pub(crate) fn newest_holder(&self) -> Option<u64> {
-        self.pending.keys().next_back().copied()
+    /// Returns the transaction id of the newest snapshot that has pending pages.
+    pub(crate) fn newest_blocking_txid(&self) -> Option<u64> {
+        self.pending_runs.keys().next_back().copied()
     }
 
     /// Adds a run of free pages.
-    pub(crate) fn add(&mut self, first: u64, pages: u64) {
-        self.free += pages;
-        self.insert(first, pages);
+    pub(crate) fn add(&mut self, first_page: u64, page_count: u64) {
+        self.free_pages += page_count;
+        self.insert(first_page, page_count);
     }
 
-    fn insert(&mut self, mut first: u64, mut pages: u64) {
-        if let Some((&before, &n)) = self.by_first.range(..first).next_back()
-            && before + n >= first
+    /// Inserts a run into both indexes, merging it with adjacent runs.
+    fn insert(&mut self, mut first_page: u64, mut page_count: u64) {
+        if let Some((&previous_start, &run_len)) =
+            self.runs_by_start.range(..first_page).next_back()
+            && previous_start + run_len >= first_page
         {
-            assert!(before + n == first, "page {first} is free already");
-            self.remove(before, n);
-            (first, pages) = (before, pages + n);
+            assert!(previous_start + run_len == first_page, "page {first_page} is free already");
+            self.remove(previous_start, run_len);
+            first_page = previous_start;
+            page_count += run_len;
         }
-        if let Some((&after, &n)) = self.by_first.range(first..).next()
-            && first + pages >= after
+
+        if let Some((&next_start, &run_len)) = self.runs_by_start.range(first_page..).next()
+            && first_page + page_count >= next_start
         {
-            assert!(first + pages == after, "page {after} is free already");
-            self.remove(after, n);
-            pages += n;
+            assert!(first_page + page_count == next_start, "page {next_start} is free already");
+            self.remove(next_start, run_len);
+            page_count += run_len;
         }
-        self.by_first.insert(first, pages);
-        self.by_pages.insert((pages, first));
+
+        self.runs_by_start.insert(first_page, page_count);
+        self.runs_by_len.insert((page_count, first_page));
     }
 
-    fn remove(&mut self, first: u64, pages: u64) {
-        self.by_first.remove(&first);
-        self.by_pages.remove(&(pages, first));
+    fn remove(&mut self, first_page: u64, page_count: u64) {
+        self.runs_by_start.remove(&first_page);
+        self.runs_by_len.remove(&(page_count, first_page));
     }
 
-    /// Takes a run of `pages` pages, or returns `None` when the file must grow. With `low`, takes
-    /// the lowest run instead of the one that is fastest to write.
+    /// Allocates `page_count` contiguous pages and returns the first id, or `None` if the file must
+    /// grow.
     ///
-    /// The longest run is used up from its start, so that the pages of a commit are adjacent and
-    /// written together. A node that does not fit into the rest takes the shortest run that is long
-    /// enough.
-    pub(crate) fn allocate(&mut self, pages: u64, low: bool) -> Option<u64> {
-        if self.current.is_none() {
-            let lowest = self.by_first.first_key_value().map(|(&first, &n)| (n, first));
-            let longest = self.by_pages.last().copied();
-            if let Some((n, first)) = if low { lowest } else { longest } {
-                self.remove(first, n);
-                self.current = Some((first, n));
+    /// The longest run is consumed from its start, so that the pages of a commit are adjacent and
+    /// written together. A node that does not fit into the remainder uses the shortest run that is
+    /// long enough. With `prefer_low_pages`, both choices favor low page ids instead.
+    pub(crate) fn allocate(&mut self, page_count: u64, prefer_low_pages: bool) -> Option<u64> {
+        if self.current_run.is_none() {
+            let lowest_run = self
+                .runs_by_start
+                .first_key_value()
+                .map(|(&first_page, &run_len)| (run_len, first_page));
+            let longest_run = self.runs_by_len.last().copied();
+            if let Some((run_len, first_page)) =
+                if prefer_low_pages { lowest_run } else { longest_run }
+            {
+                self.remove(first_page, run_len);
+                self.current_run = Some((first_page, run_len));
             }
         }
-        let (first, n) = self.current?;
-        if n >= pages {
-            self.current = (n > pages).then_some((first + pages, n - pages));
-            self.free -= pages;
-            return Some(first);
+
+        let (first_page, run_len) = self.current_run?;
+        if run_len >= page_count {
+            self.current_run =
+                (run_len > page_count).then_some((first_page + page_count, run_len - page_count));
+            self.free_pages -= page_count;
+            return Some(first_page);
         }
-        let (n, first) = if low { self.lowest(pages)? } else { self.shortest(pages)? };
-        self.remove(first, n);
-        if n > pages {
-            self.by_first.insert(first + pages, n - pages);
-            self.by_pages.insert((n - pages, first + pages));
+
+        let (run_len, first_page) = if prefer_low_pages {
+            self.find_low_run(page_count)?
+        } else {
+            self.find_shortest_run(page_count)?
+        };
+        self.remove(first_page, run_len);
+        if run_len > page_count {
+            self.runs_by_start.insert(first_page + page_count, run_len - page_count);
+            self.runs_by_len.insert((run_len - page_count, first_page + page_count));
         }
-        self.free -= pages;
-        Some(first)
+        self.free_pages -= page_count;
+        Some(first_page)
     }
 
-    /// Returns the shortest run of at least `pages` pages: (pages, first page).
-    fn shortest(&self, pages: u64) -> Option<(u64, u64)> {
-        self.by_pages.range((pages, 0)..).next().copied()
+    /// Returns the shortest run of at least `page_count` pages, as (length, first page).
+    fn find_shortest_run(&self, page_count: u64) -> Option<(u64, u64)> {
+        self.runs_by_len.range((page_count, 0)..).next().copied()
     }
 
-    /// Returns a low run of at least `pages` pages. Only a few run lengths are examined.
-    fn lowest(&self, pages: u64) -> Option<(u64, u64)> {
-        let mut found = self.shortest(pages)?;
-        let mut length = found.0;
-        for _ in 0..LENGTHS_MAX {
-            let Some((n, first)) = self.shortest(length + 1) else { break };
-            if first < found.1 {
-                found = (n, first);
+    /// Like `find_shortest_run`, but prefers a low page id. The search is not exhaustive.
+    fn find_low_run(&self, page_count: u64) -> Option<(u64, u64)> {
+        let (mut best_len, mut best_start) = self.find_shortest_run(page_count)?;
+        let mut searched_len = best_len;
+        for _ in 0..SEARCHED_LENGTHS_MAX {
+            let Some((run_len, first_page)) = self.find_shortest_run(searched_len + 1) else {
+                break;
+            };
+            if first_page < best_start {
+                best_len = run_len;
+                best_start = first_page;
             }
-            length = n;
+            searched_len = run_len;
         }
-        Some(found)
+        Some((best_len, best_start))
     }
 
     /// Returns the start of the free run that ends at `high_water`, or `high_water` if there is
     /// none.
-    pub(crate) fn tail(&self, high_water: u64) -> u64 {
-        match self.by_first.range(..high_water).next_back() {
-            Some((&first, &pages)) if first + pages == high_water => first,
+    pub(crate) fn tail_start(&self, high_water: u64) -> u64 {
+        match self.runs_by_start.range(..high_water).next_back() {
+            Some((&first_page, &page_count)) if first_page + page_count == high_water => first_page,
             _ => high_water,
         }
     }
 
-    /// Returns [`FreeList::tail`] as it will be when the live snapshots are dropped.
-    pub(crate) fn future_tail(&self, high_water: u64) -> u64 {
-        let waiting: BTreeMap<u64, u64> =
-            self.pending.values().flatten().map(|run| (run.first + run.pages, run.first)).collect();
+    /// Returns [`FreeList::tail_start`] as it will be when the live snapshots are dropped.
+    pub(crate) fn tail_start_after_release(&self, high_water: u64) -> u64 {
+        let pending_start_by_end: BTreeMap<u64, u64> = self
+            .pending_runs
+            .values()
+            .flatten()
+            .map(|run| (run.first_page + run.page_count, run.first_page))
+            .collect();
+
         let mut end = high_water;
         loop {
-            let before = end;
-            end = self.tail(waiting.get(&end).copied().unwrap_or(end));
-            if end == before {
+            let previous_end = end;
+            end = self.tail_start(pending_start_by_end.get(&end).copied().unwrap_or(end));
+            if end == previous_end {
                 return end;
             }
         }
     }
 
-    /// Removes the free pages from `end` on. No page after `end` may be in use.
-    pub(crate) fn cut(&mut self, end: u64) {
-        let Some((&first, &pages)) = self.by_first.last_key_value() else { return };
-        assert!(first <= end && end <= first + pages, "only free pages are cut off");
-        self.remove(first, pages);
-        self.free -= pages;
-        if first < end {
-            self.add(first, end - first);
+    /// Removes the free pages at or after `end`. None of those pages may be in use.
+    pub(crate) fn truncate(&mut self, end: u64) {
+        let Some((&first_page, &page_count)) = self.runs_by_start.last_key_value() else { return };
+        assert!(first_page <= end && end <= first_page + page_count, "only free pages are cut off");
+
+        self.remove(first_page, page_count);
+        self.free_pages -= page_count;
+        if first_page < end {
+            self.add(first_page, end - first_page);
         }
     }
 
-    /// Returns the unused rest of the current run to the list, at the end of each commit.
+    /// Returns the remainder of the current run to the list. Called at the end of each commit.
     pub(crate) fn return_unused_run(&mut self) {
-        if let Some((first, pages)) = self.current.take() {
-            self.insert(first, pages);
+        if let Some((first_page, page_count)) = self.current_run.take() {
+            self.insert(first_page, page_count);
         }
     }
 
     /// Frees the pages that no live snapshot uses any more. Calls `evict` for each freed run.
-    pub(crate) fn release(&mut self, live: &Live, mut evict: impl FnMut(u64, u64)) {
-        let gone: Vec<u64> =
-            self.pending.keys().filter(|txid| !live.contains_key(txid)).copied().collect();
-        for txid in gone {
-            for run in self.pending.remove(&txid).unwrap_or_default() {
-                if let Some(blocker) = oldest_user(live, run) {
-                    self.pending.entry(blocker).or_default().push(run);
+    pub(crate) fn release(
+        &mut self,
+        live_snapshots: &LiveSnapshots,
+        mut evict: impl FnMut(u64, u64),
+    ) {
+        let closed_txids: Vec<u64> = self
+            .pending_runs
+            .keys()
+            .filter(|txid| !live_snapshots.contains_key(txid))
+            .copied()
+            .collect();
+        for txid in closed_txids {
+            for run in self.pending_runs.remove(&txid).unwrap_or_default() {
+                if let Some(blocking_txid) = oldest_snapshot_using(live_snapshots, run) {
+                    self.pending_runs.entry(blocking_txid).or_default().push(run);
                 } else {
-                    self.pending_pages -= run.pages;
-                    evict(run.first, run.pages);
-                    self.add(run.first, run.pages);
+                    self.pending_pages -= run.page_count;
+                    evict(run.first_page, run.page_count);
+                    self.add(run.first_page, run.page_count);
                 }
             }
         }
-        self.prune_written(live);
+
+        self.prune_allocation_txids(live_snapshots);
     }
 
-    /// Forgets the writers of nodes that are not younger than the oldest live snapshot.
-    fn prune_written(&mut self, live: &Live) {
-        let oldest = live.keys().next().copied().unwrap_or(u64::MAX);
-        if self.written.len() >= self.written_pruned_at {
-            self.written.retain(|_, txid| *txid > oldest);
+    /// Drops the allocation records of nodes that are no newer than the oldest live snapshot.
+    fn prune_allocation_txids(&mut self, live_snapshots: &LiveSnapshots) {
+        let oldest_txid = live_snapshots.keys().next().copied().unwrap_or(u64::MAX);
+        if self.allocation_txids.len() >= self.prune_threshold {
+            self.allocation_txids.retain(|_, txid| *txid > oldest_txid);
             // Doubling keeps the total work linear while an old snapshot keeps entries alive.
-            self.written_pruned_at = self.written.len() * 2;
+            self.prune_threshold = self.allocation_txids.len() * 2;
         }
     }
 
     /// Records the runs that the durable transaction `txid` wrote and freed, as (first page,
-    /// pages).
-    pub(crate) fn committed(
+    /// page count).
+    pub(crate) fn record_commit(
         &mut self,
         txid: u64,
-        live: &Live,
-        written: &[(u64, u64)],
-        freed: &[(u64, u64)],
+        live_snapshots: &LiveSnapshots,
+        written_runs: &[(u64, u64)],
+        freed_runs: &[(u64, u64)],
     ) {
-        for &(first, pages) in freed {
-            let allocated = self.written.remove(&first).unwrap_or(0);
-            let run = Freed { first, pages, allocated, freed: txid };
-            // The snapshot before this commit is still live, so a run without another blocker waits
-            // for it.
-            let blocker = oldest_user(live, run).unwrap_or(txid - 1);
-            self.pending.entry(blocker).or_default().push(run);
-            self.pending_pages += pages;
+        for &(first_page, page_count) in freed_runs {
+            let allocated_txid = self.allocation_txids.remove(&first_page).unwrap_or(0);
+            let run = PendingRun { first_page, page_count, allocated_txid, freed_txid: txid };
+            // The snapshot from before this commit is still live, so the run is pending on that
+            // one if no older snapshot uses it.
+            let blocking_txid = oldest_snapshot_using(live_snapshots, run).unwrap_or(txid - 1);
+            self.pending_runs.entry(blocking_txid).or_default().push(run);
+            self.pending_pages += page_count;
         }
-        self.written.extend(written.iter().map(|&(first, _)| (first, txid)));
+
+        self.allocation_txids
+            .extend(written_runs.iter().map(|&(first_page, _)| (first_page, txid)));
     }
 
-    /// Returns all free and waiting runs.
+    /// Returns all free and pending runs, as (first page, page count).
     pub(crate) fn runs(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        let waiting = self.pending.values().flatten().map(|run| (run.first, run.pages));
-        self.by_first.iter().map(|(&first, &pages)| (first, pages)).chain(waiting)
+        let pending_runs =
+            self.pending_runs.values().flatten().map(|run| (run.first_page, run.page_count));
+        self.runs_by_start
+            .iter()
+            .map(|(&first_page, &page_count)| (first_page, page_count))
+            .chain(pending_runs)
     }
 }
 
 /// Returns the oldest live snapshot that uses the run.
-fn oldest_user(live: &Live, run: Freed) -> Option<u64> {
-    live.range(run.allocated..run.freed).next().map(|(&txid, _)| txid)
+fn oldest_snapshot_using(live_snapshots: &LiveSnapshots, run: PendingRun) -> Option<u64> {
+    live_snapshots.range(run.allocated_txid..run.freed_txid).next().map(|(&txid, _)| txid)
 }
 
 #[cfg(test)]

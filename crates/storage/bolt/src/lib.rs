@@ -1,23 +1,48 @@
 //! Storage engine with bbolt's file format: a copy-on-write B+ tree with one writer and snapshot
 //! readers.
 //!
-//! A [`Bolt`] writes, and any number of [`Reader`]s read. Go's bbolt and etcd open files of this
-//! crate, and this crate opens theirs. The format is described in disk.md 4.
+//! A [`Bolt`] writes, and any number of [`Reader`]s read. Files are interchangeable with upstream
+//! bbolt and etcd. The format is described in disk.md 4. This crate knows nothing about etcd's
+//! buckets or the meaning of their rows, and does all I/O through [`mainstay_env::Disk`].
 //!
 //! - A [`WriteBatch`] is merged into copy-on-write pages from the leaves up. Only changed subtrees
-//!   are read, so a commit that appends rows costs these rows plus the depth of the tree.
-//! - A [`Reader`] is an immutable snapshot, whose pages are not reused before it is dropped.
-//! - The file is not mapped into memory. Pages are read with positioned reads and checked before
+//!   are read, so the cost of an append depends only on the new rows and the depth of the tree.
+//! - A [`Reader`] is an immutable snapshot, whose pages are not reused until it is dropped.
+//! - The file is not mapped into memory. Pages are read with positioned reads and validated before
 //!   use, and only branch pages are cached.
 //! - The data of a commit is synced before the meta page that refers to it is written. After a
-//!   failed write or sync, the [`Bolt`] refuses further commits.
-//! - While the file is [shrunk](Bolt::shrink), commits also move pages from the end of the file to
-//!   free ones near its start, and cut off the unused end.
-//! - Every page that is read is verified with its checksum. The format has no checksums, so they
-//!   are stored in a file beside the db ([`ChecksumLocation`]).
+//!   failed write or sync, the [`Bolt`] rejects further commits.
+//! - While the file is being [shrunk](Bolt::shrink), commits also move pages from the end of the
+//!   file to free pages near its start, and truncate the unused tail.
+//! - Every page that is read is verified against its checksum. The format has no page checksums,
+//!   so they are stored in a separate file ([`ChecksumLocation`]).
 //! - As in etcd, the free list is not stored. Opening the file finds the free pages by walking the
-//!   tree, and the caller can read all rows of one bucket in the same pass. [`Bolt::resume`] takes
-//!   them from the checksum file instead.
+//!   tree, and the caller can read all rows of one bucket in the same pass. [`Bolt::resume`]
+//!   derives the free pages from the checksum file instead.
+//!
+//! Start with `bolt.rs` (open and commit), then read `tx.rs` (tree updates) and `reader.rs`.
+//!
+//! # Examples
+//!
+//! ```
+//! use std::path::Path;
+//!
+//! use mainstay_bolt::{Bolt, WriteBatch};
+//! use mainstay_env_sim::SimDisk;
+//!
+//! let disk = SimDisk::new(1);
+//! let mut db = Bolt::open(&disk, Path::new("/db"), Default::default())?;
+//! let old_snapshot = db.reader();
+//!
+//! let mut batch = WriteBatch::new();
+//! batch.create_bucket(b"fruit");
+//! batch.put(b"fruit", "apple".into(), "red".into());
+//! db.commit(batch)?;
+//!
+//! assert_eq!(db.reader().get(b"fruit", b"apple")?, Some("red".into()));
+//! assert_eq!(old_snapshot.get(b"fruit", b"apple")?, None);
+//! # Ok::<(), mainstay_bolt::Error>(())
+//! ```
 
 mod batch;
 mod batch_get;
@@ -30,9 +55,9 @@ mod defrag;
 mod error;
 mod freelist;
 mod meta;
-mod output;
 mod page;
 pub mod page_file;
+mod page_writer;
 mod pager;
 mod reader;
 mod scrub;

@@ -5,18 +5,18 @@
 //! leaf element:   flags u32 (1 = bucket), pos u32, ksize u32, vsize u32
 //! branch element: pos u32, ksize u32, child u64
 //! ```
-//! `pos` counts from the start of its own element. All integers are little-endian.
+//! `pos` is the offset of the key relative to its element. All integers are little-endian.
 
 use std::cmp::Ordering;
 
 use bytes::{BufMut, Bytes};
 
 /// Size of the page header in bytes.
-pub(crate) const HEADER: usize = 16;
+pub(crate) const PAGE_HEADER_BYTES: usize = 16;
 /// Size of a leaf or branch element in bytes.
-pub(crate) const ELEMENT: usize = 16;
+pub(crate) const ELEMENT_BYTES: usize = 16;
 /// Size in bytes of the header before a bucket's value: root and sequence.
-pub(crate) const BUCKET_HEADER: usize = 16;
+pub(crate) const BUCKET_HEADER_BYTES: usize = 16;
 /// Flag of a leaf element whose value is a bucket.
 pub(crate) const FLAG_BUCKET: u32 = 1;
 /// Page flag of a branch.
@@ -34,14 +34,14 @@ pub const DEPTH_MAX: usize = 64;
 
 /// The kinds of tree pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum NodeKind {
     /// Keys and page ids of children.
     Branch,
-    /// Rows.
+    /// Keys with their values or nested buckets.
     Leaf,
 }
 
-impl Kind {
+impl NodeKind {
     /// Returns the page flag.
     pub(crate) fn flag(self) -> u16 {
         match self {
@@ -62,6 +62,7 @@ impl Kind {
 
 /// The header of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Header=PageHeader
 pub struct Header {
     /// The id that the page claims to have.
     pub id: u64,
@@ -69,14 +70,14 @@ pub struct Header {
     pub flags: u16,
     /// Number of elements.
     pub count: u16,
-    /// Number of further pages that belong to this one.
+    /// Number of overflow pages that directly follow this page.
     pub overflow: u32,
 }
 
 impl Header {
     /// Reads a header. Returns `None` for fewer than 16 bytes.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
-        let bytes = bytes.get(..HEADER)?;
+        let bytes = bytes.get(..PAGE_HEADER_BYTES)?;
         Some(Self {
             id: u64_at(bytes, 0),
             flags: u16::from_le_bytes([bytes[8], bytes[9]]),
@@ -85,7 +86,7 @@ impl Header {
         })
     }
 
-    /// Appends the 16 bytes.
+    /// Appends the 16-byte encoding to `out`.
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         out.put_u64_le(self.id);
         out.put_u16_le(self.flags);
@@ -94,9 +95,9 @@ impl Header {
     }
 }
 
-/// Parses a free list page. Returns the declared number of ids, and as many of them as it holds.
+/// Parses a free list page. Returns the declared number of ids and the ids actually present.
 pub(crate) fn read_freelist(header: Header, bytes: &[u8]) -> (u64, Vec<u64>) {
-    let mut ids = bytes[HEADER..].chunks_exact(8).map(|id| u64_at(id, 0));
+    let mut ids = bytes[PAGE_HEADER_BYTES..].chunks_exact(8).map(|id| u64_at(id, 0));
     let count = match header.count {
         // A count that does not fit into the header is stored before the ids (bbolt).
         u16::MAX => ids.next().unwrap_or(0),
@@ -105,17 +106,17 @@ pub(crate) fn read_freelist(header: Header, bytes: &[u8]) -> (u64, Vec<u64>) {
     (count, ids.take(usize::try_from(count).unwrap_or(usize::MAX)).collect())
 }
 
-/// Reads the `u64` at `at`, which must lie within `bytes`.
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a slice of eight"))
+/// Reads a little-endian `u64`. Panics if `offset` is out of bounds.
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("the slice has eight bytes"))
 }
 
-/// Reads the `u32` at `at`, which must lie within `bytes`.
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("a slice of four"))
+/// Reads a little-endian `u32`. Panics if `offset` is out of bounds.
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("the slice has four bytes"))
 }
 
-/// Reason why bytes are no valid branch or leaf page.
+/// Reason why a branch or leaf page is invalid.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum PageError {
@@ -124,17 +125,18 @@ pub enum PageError {
     #[error("{0} overflow pages, more than the file contains")]
     Overflow(u32),
     #[error("shorter than a page header")]
-    Short,
+    TooShort,
     #[error("page id {expected} expected, {found} found")]
+    // RENAME Id=IdMismatch
     Id { expected: u64, found: u64 },
     #[error("a branch or leaf page expected, flags {0:#06x}")]
-    Flags(u16),
+    UnexpectedFlags(u16),
     #[error("a branch page without children")]
     EmptyBranch,
     #[error("{count} elements do not fit {bytes} bytes")]
-    Count { count: usize, bytes: usize },
+    TooManyElements { count: usize, bytes: usize },
     #[error("element {i} is at {start}..{end}, outside of the page")]
-    Outside { i: usize, start: u64, end: u64 },
+    ElementOutOfBounds { i: usize, start: u64, end: u64 },
     #[error("element {0} has an empty key")]
     EmptyKey(usize),
     #[error("key {0} is not above the key before it")]
@@ -155,23 +157,32 @@ pub enum PageError {
     InlineBranch,
 }
 
-/// A validated page. Every element lies within the page, no key is empty, and the keys ascend.
+/// The position of an element's key, and of the value that directly follows it.
+struct ElementExtent {
+    /// Offset of the key from the start of the page.
+    start: u64,
+    key_len: usize,
+    value_len: usize,
+}
+
+/// A validated page. Every element is in bounds, no key is empty, and the keys are sorted.
 #[derive(Clone, Copy)]
 pub(crate) struct PageView<'a> {
     bytes: &'a [u8],
-    pub(crate) kind: Kind,
+    pub(crate) kind: NodeKind,
     pub(crate) count: usize,
 }
 
 impl<'a> PageView<'a> {
-    /// Validates a whole node, overflow pages included. The error describes what was expected.
+    /// Validates a whole node, including its overflow pages.
     pub(crate) fn check(bytes: &'a [u8], id: u64) -> Result<Self, PageError> {
-        let header = Header::read(bytes).ok_or(PageError::Short)?;
+        let header = Header::read(bytes).ok_or(PageError::TooShort)?;
         if header.id != id {
             return Err(PageError::Id { expected: id, found: header.id });
         }
+
         let view = Self::check_layout(bytes, header)?;
-        if view.kind == Kind::Leaf {
+        if view.kind == NodeKind::Leaf {
             view.check_flags()?;
         }
         Ok(view)
@@ -180,50 +191,55 @@ impl<'a> PageView<'a> {
     /// Validates what is needed to read the elements: the page type, their bounds and their order.
     pub(crate) fn check_layout(bytes: &'a [u8], header: Header) -> Result<Self, PageError> {
         let kind = match header.flags {
-            BRANCH => Kind::Branch,
-            LEAF => Kind::Leaf,
-            other => return Err(PageError::Flags(other)),
+            BRANCH => NodeKind::Branch,
+            LEAF => NodeKind::Leaf,
+            other => return Err(PageError::UnexpectedFlags(other)),
         };
+
         let view = Self { bytes, kind, count: usize::from(header.count) };
-        if kind == Kind::Branch && view.count == 0 {
+        if kind == NodeKind::Branch && view.count == 0 {
             return Err(PageError::EmptyBranch);
         }
         view.check_elements()?;
         Ok(view)
     }
 
-    /// Returns a view of a page that may be damaged, if element `i` lies within `bytes`. Only that
+    /// Returns a view of a page that may be damaged, if element `i` is within `bytes`. Only that
     /// element may be accessed.
-    pub(crate) fn for_element(bytes: &'a [u8], kind: Kind, i: usize) -> Option<Self> {
+    pub(crate) fn for_element(bytes: &'a [u8], kind: NodeKind, i: usize) -> Option<Self> {
         let view = Self { bytes, kind, count: i + 1 };
-        if HEADER + ELEMENT * view.count > bytes.len() {
+        if PAGE_HEADER_BYTES + ELEMENT_BYTES * view.count > bytes.len() {
             return None;
         }
-        let (start, key, value) = view.extent(i);
-        (start + key as u64 + value as u64 <= bytes.len() as u64).then_some(view)
+
+        let ElementExtent { start, key_len, value_len } = view.extent(i);
+        let end = start + key_len as u64 + value_len as u64;
+        (end <= bytes.len() as u64).then_some(view)
     }
 
     fn check_elements(&self) -> Result<(), PageError> {
-        let data = HEADER + ELEMENT * self.count;
-        if data > self.bytes.len() {
-            return Err(PageError::Count { count: self.count, bytes: self.bytes.len() });
+        let data_start = PAGE_HEADER_BYTES + ELEMENT_BYTES * self.count;
+        if data_start > self.bytes.len() {
+            return Err(PageError::TooManyElements { count: self.count, bytes: self.bytes.len() });
         }
-        let mut previous: &[u8] = &[];
+
+        let mut previous_key: &[u8] = &[];
         for i in 0..self.count {
-            let (start, key, value) = self.extent(i);
+            let ElementExtent { start, key_len, value_len } = self.extent(i);
             // The sum of a few u32 and a small offset cannot overflow 64 bits.
-            let end = start + key as u64 + value as u64;
-            if start < data as u64 || end > self.bytes.len() as u64 {
-                return Err(PageError::Outside { i, start, end });
+            let end = start + key_len as u64 + value_len as u64;
+            if start < data_start as u64 || end > self.bytes.len() as u64 {
+                return Err(PageError::ElementOutOfBounds { i, start, end });
             }
-            if key == 0 {
+            if key_len == 0 {
                 return Err(PageError::EmptyKey(i));
             }
+
             let key = self.key(i);
-            if previous >= key {
+            if previous_key >= key {
                 return Err(PageError::KeyOrder(i));
             }
-            previous = key;
+            previous_key = key;
         }
         Ok(())
     }
@@ -232,7 +248,7 @@ impl<'a> PageView<'a> {
         for i in 0..self.count {
             match self.flags(i) {
                 0 => {}
-                FLAG_BUCKET if self.value(i).len() >= BUCKET_HEADER => {}
+                FLAG_BUCKET if self.value(i).len() >= BUCKET_HEADER_BYTES => {}
                 FLAG_BUCKET => return Err(PageError::NoBucketHeader(i)),
                 flags => return Err(PageError::ElementFlags { i, flags }),
             }
@@ -240,27 +256,35 @@ impl<'a> PageView<'a> {
         Ok(())
     }
 
-    /// Returns the element's key position in the page, key length and value length, unchecked.
-    fn extent(&self, i: usize) -> (u64, usize, usize) {
-        let at = HEADER + ELEMENT * i;
-        let (pos, key, value) = match self.kind {
-            Kind::Leaf => (at + 4, at + 8, u32_at(self.bytes, at + 12) as usize),
-            Kind::Branch => (at, at + 4, 0),
-        };
-        let start = at as u64 + u64::from(u32_at(self.bytes, pos));
-        (start, u32_at(self.bytes, key) as usize, value)
+    /// Returns the position of element `i`'s key and value, without checking it against the page.
+    fn extent(&self, i: usize) -> ElementExtent {
+        let element_offset = PAGE_HEADER_BYTES + ELEMENT_BYTES * i;
+        let read_field = |field_offset: usize| u32_at(self.bytes, element_offset + field_offset);
+        match self.kind {
+            NodeKind::Leaf => ElementExtent {
+                start: element_offset as u64 + u64::from(read_field(4)),
+                key_len: read_field(8) as usize,
+                value_len: read_field(12) as usize,
+            },
+            NodeKind::Branch => ElementExtent {
+                start: element_offset as u64 + u64::from(read_field(0)),
+                key_len: read_field(4) as usize,
+                value_len: 0,
+            },
+        }
     }
 
-    /// Returns the range of the key.
+    /// Returns the byte range of element `i`'s key.
     fn key_range(&self, i: usize) -> std::ops::Range<usize> {
-        let (start, key, _) = self.extent(i);
-        start as usize..start as usize + key
+        let ElementExtent { start, key_len, .. } = self.extent(i);
+        start as usize..start as usize + key_len
     }
 
-    /// Returns the range of the value; empty in a branch.
+    /// Returns the byte range of element `i`'s value, which is empty in a branch.
     pub(crate) fn value_range(&self, i: usize) -> std::ops::Range<usize> {
-        let (start, key, value) = self.extent(i);
-        start as usize + key..start as usize + key + value
+        let ElementExtent { start, key_len, value_len } = self.extent(i);
+        let value_start = start as usize + key_len;
+        value_start..value_start + value_len
     }
 
     /// Returns the key of element `i`.
@@ -275,15 +299,15 @@ impl<'a> PageView<'a> {
 
     /// Returns the flags of element `i` of a leaf.
     pub(crate) fn flags(&self, i: usize) -> u32 {
-        u32_at(self.bytes, HEADER + ELEMENT * i)
+        u32_at(self.bytes, PAGE_HEADER_BYTES + ELEMENT_BYTES * i)
     }
 
     /// Returns the page id of child `i` of a branch.
     pub(crate) fn child(&self, i: usize) -> u64 {
-        u64_at(self.bytes, HEADER + ELEMENT * i + 8)
+        u64_at(self.bytes, PAGE_HEADER_BYTES + ELEMENT_BYTES * i + 8)
     }
 
-    /// Returns the index of `key`, or of the first greater key as an error.
+    /// Returns `Ok` with the index of `key`, or `Err` with the index of the first greater key.
     pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let mut low = 0;
         let mut high = self.count;
@@ -307,7 +331,7 @@ impl<'a> PageView<'a> {
         }
     }
 
-    /// Checks the keys against the parent: not below the key of child `i`, and below the next one.
+    /// Checks that all keys are within the range that `parent` assigns to child `i`.
     pub(crate) fn check_keys_in_parent(
         &self,
         parent: &PageView<'_>,
@@ -330,7 +354,7 @@ impl<'a> PageView<'a> {
 #[derive(Clone)]
 pub(crate) struct Page {
     pub(crate) id: u64,
-    pub(crate) kind: Kind,
+    pub(crate) kind: NodeKind,
     pub(crate) count: usize,
     bytes: Bytes,
 }
@@ -346,11 +370,12 @@ impl Page {
 
     /// Reads the page of an inline bucket, which follows the bucket header in the value.
     pub(crate) fn parse_inline(value: &Bytes) -> Result<Self, PageError> {
-        if value.len() < BUCKET_HEADER + HEADER {
+        if value.len() < BUCKET_HEADER_BYTES + PAGE_HEADER_BYTES {
             return Err(PageError::ShortInline);
         }
-        let page = Self::parse(0, value.slice(BUCKET_HEADER..))?;
-        if page.kind != Kind::Leaf {
+
+        let page = Self::parse(0, value.slice(BUCKET_HEADER_BYTES..))?;
+        if page.kind != NodeKind::Leaf {
             return Err(PageError::InlineBranch);
         }
         Ok(page)
@@ -366,16 +391,16 @@ impl Page {
         &self.bytes
     }
 
-    /// Returns the number of pages in the file, overflow included.
-    pub(crate) fn pages(&self, page_size: usize) -> u64 {
+    /// Returns the number of pages that the node occupies, including overflow pages.
+    pub(crate) fn page_count(&self, page_size: usize) -> u64 {
         (self.bytes.len() / page_size) as u64
     }
 
     /// Returns the number of bytes used by header, elements, keys and values.
     pub(crate) fn bytes_used(&self) -> usize {
         let view = self.view();
-        let elem = |i| ELEMENT + view.key(i).len() + view.value_range(i).len();
-        HEADER + (0..self.count).map(elem).sum::<usize>()
+        let element_size = |i| ELEMENT_BYTES + view.key(i).len() + view.value_range(i).len();
+        PAGE_HEADER_BYTES + (0..self.count).map(element_size).sum::<usize>()
     }
 
     /// Returns the key of element `i` without copying it.
@@ -388,76 +413,88 @@ impl Page {
         self.bytes.slice(self.view().value_range(i))
     }
 
-    /// Returns element `i` in the form for building nodes.
-    pub(crate) fn elem(&self, i: usize) -> Elem {
+    /// Returns element `i` as an owned value, for building a new node.
+    pub(crate) fn element(&self, i: usize) -> NodeElement {
         let view = self.view();
         match self.kind {
-            Kind::Leaf => {
-                Elem { key: self.key(i), value: self.value(i), flags: view.flags(i), child: 0 }
-            }
-            Kind::Branch => Elem::child(self.key(i), view.child(i)),
+            NodeKind::Leaf => NodeElement {
+                key: self.key(i),
+                value: self.value(i),
+                flags: view.flags(i),
+                child: 0,
+            },
+            NodeKind::Branch => NodeElement::child(self.key(i), view.child(i)),
         }
     }
 
-    /// Returns all elements in the form for building nodes.
-    pub(crate) fn elems(&self) -> Vec<Elem> {
-        (0..self.count).map(|i| self.elem(i)).collect()
+    /// Returns all elements as owned values, for building a new node.
+    pub(crate) fn elements(&self) -> Vec<NodeElement> {
+        (0..self.count).map(|i| self.element(i)).collect()
     }
 }
 
 /// An element of a node under construction.
 #[derive(Clone, Debug)]
-pub(crate) struct Elem {
+pub(crate) struct NodeElement {
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,
     pub(crate) flags: u32,
     pub(crate) child: u64,
 }
 
-impl Elem {
+impl NodeElement {
     /// Creates an element of a branch.
     pub(crate) fn child(key: Bytes, child: u64) -> Self {
         Self { key, value: Bytes::new(), flags: 0, child }
     }
 
-    /// Returns the number of bytes that the element takes in a page.
+    /// Returns the number of bytes that the element occupies in a page.
     pub(crate) fn size(&self) -> usize {
-        ELEMENT + self.key.len() + self.value.len()
+        ELEMENT_BYTES + self.key.len() + self.value.len()
     }
 }
 
 /// Returns the size in bytes of a node with these elements.
-pub(crate) fn node_size(elems: &[Elem]) -> usize {
-    HEADER + elems.iter().map(Elem::size).sum::<usize>()
+pub(crate) fn node_size(elements: &[NodeElement]) -> usize {
+    PAGE_HEADER_BYTES + elements.iter().map(NodeElement::size).sum::<usize>()
 }
 
 /// Appends an encoded node. The caller pads it to whole pages.
-pub(crate) fn encode(kind: Kind, id: u64, overflow: u32, elems: &[Elem], out: &mut Vec<u8>) {
-    assert!(elems.len() <= ELEMENTS_MAX, "a node is split before it is written");
-    let count = elems.len() as u16;
+pub(crate) fn encode_node(
+    kind: NodeKind,
+    id: u64,
+    overflow: u32,
+    elements: &[NodeElement],
+    out: &mut Vec<u8>,
+) {
+    assert!(elements.len() <= ELEMENTS_MAX, "a node is split before it is written");
+    let count = elements.len() as u16;
     Header { id, flags: kind.flag(), count, overflow }.write(out);
-    let mut pos = ELEMENT * elems.len();
-    for elem in elems {
-        let at = u32::try_from(pos).expect("a node is shorter than 4 GiB");
+
+    let mut key_offset = ELEMENT_BYTES * elements.len();
+    for element in elements {
+        let encoded_offset = u32::try_from(key_offset).expect("a node is shorter than 4 GiB");
         match kind {
-            Kind::Leaf => {
-                out.put_u32_le(elem.flags);
-                out.put_u32_le(at);
-                out.put_u32_le(elem.key.len() as u32);
-                out.put_u32_le(elem.value.len() as u32);
+            NodeKind::Leaf => {
+                out.put_u32_le(element.flags);
+                out.put_u32_le(encoded_offset);
+                out.put_u32_le(element.key.len() as u32);
+                out.put_u32_le(element.value.len() as u32);
             }
-            Kind::Branch => {
-                assert!(elem.child != id, "a page is never its own child");
-                out.put_u32_le(at);
-                out.put_u32_le(elem.key.len() as u32);
-                out.put_u64_le(elem.child);
+            NodeKind::Branch => {
+                assert!(element.child != id, "a page is never its own child");
+                out.put_u32_le(encoded_offset);
+                out.put_u32_le(element.key.len() as u32);
+                out.put_u64_le(element.child);
             }
         }
-        pos = pos - ELEMENT + elem.key.len() + elem.value.len();
+        // The offset is relative to the element, and the next element is one slot further on.
+        key_offset = key_offset - ELEMENT_BYTES + element.key.len() + element.value.len();
     }
-    for elem in elems {
-        out.extend_from_slice(&elem.key);
-        out.extend_from_slice(&elem.value);
+
+    for element in elements {
+        out.extend_from_slice(&element.key);
+        out.extend_from_slice(&element.value);
     }
 }
 
@@ -476,7 +513,7 @@ impl BucketHeader {
         Self { root: u64_at(value, 0), sequence: u64_at(value, 8) }
     }
 
-    /// Appends the 16 bytes.
+    /// Appends the 16-byte encoding to `out`.
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         out.put_u64_le(self.root);
         out.put_u64_le(self.sequence);

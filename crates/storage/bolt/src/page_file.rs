@@ -1,7 +1,7 @@
 //! Access to individual pages of a file that may be damaged, for inspection and repair.
 //!
 //! Pages are decoded by the same code as in a [`Reader`](crate::Reader). Unlike a reader, this
-//! module does not verify page checksums, and lets its caller look into invalid pages.
+//! module does not verify page checksums, and allows invalid pages to be inspected.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,8 @@ use crate::meta;
 pub use crate::meta::{Meta, MetaSlot, NO_FREELIST, StoredMeta};
 pub use crate::page::{BRANCH, DEPTH_MAX, FREELIST, Header, LEAF, META, PageError};
 use crate::page::{
-    BUCKET_HEADER, BucketHeader, ELEMENT, FLAG_BUCKET, HEADER, Kind, PageView, read_freelist,
+    BUCKET_HEADER_BYTES, BucketHeader, ELEMENT_BYTES, FLAG_BUCKET, NodeKind, PAGE_HEADER_BYTES,
+    PageView, read_freelist,
 };
 
 /// Page size that is assumed if neither meta page is valid.
@@ -36,6 +37,7 @@ pub struct PageFile {
 
 /// A page with its overflow pages. Its elements have not been validated.
 #[non_exhaustive]
+// RENAME Node=RawPage
 pub struct Node {
     /// The decoded header.
     pub header: Header,
@@ -45,12 +47,13 @@ pub struct Node {
 
 /// An element of a leaf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Row=RawRow
 pub struct Row<'a> {
     /// Whether the value describes a bucket.
     pub is_bucket: bool,
     /// The key, or the name of the bucket.
     pub key: &'a [u8],
-    /// The value.
+    /// The row's value, or the encoded bucket if `is_bucket` is set.
     pub value: &'a [u8],
 }
 
@@ -65,7 +68,7 @@ pub enum BucketValue<'a> {
     },
     /// The bucket is a single page within the value.
     Inline {
-        /// The input for [`Node::inline`].
+        /// The encoded leaf, which [`Node::inline`] parses.
         page: &'a [u8],
         /// The bucket's sequence number.
         sequence: u64,
@@ -85,16 +88,19 @@ impl Header {
     }
 }
 
-fn disk_error(path: &Path, doing: &str, source: io::Error) -> Error {
-    Error::Disk { path: path.to_owned(), doing: doing.to_owned(), source }
+fn disk_error(path: &Path, operation: &str, source: io::Error) -> Error {
+    Error::Disk { path: path.to_owned(), doing: operation.to_owned(), source }
 }
 
 impl PageFile {
-    /// Opens a file, even if it has no valid meta page. Fails only if the disk does.
+    /// Opens a file, even if it has no valid meta page.
+    ///
+    /// # Errors
+    /// Fails only on an I/O error.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<PageFile> {
         let file = disk.open(path, OpenMode::Read).map_err(|e| disk_error(path, "open", e))?;
         let len = file.len().map_err(|e| disk_error(path, "stat", e))?;
-        let metas = meta::read_both(&*file).map_err(|e| disk_error(path, "read metas", e))?;
+        let metas = meta::read_both_slots(&*file).map_err(|e| disk_error(path, "read metas", e))?;
         let page_size = metas[0].or(metas[1]).map_or(FALLBACK_PAGE_SIZE, |meta| meta.page_size);
 
         Ok(PageFile { path: path.to_owned(), file, len, page_size: page_size.into(), metas })
@@ -109,8 +115,8 @@ impl PageFile {
 
     /// Returns the number of pages in the current meta, limited to the length of the file.
     pub fn high_water(&self) -> u64 {
-        let declared = self.valid_metas().first().map_or(u64::MAX, |meta| meta.high_water);
-        declared.min(self.len / self.page_size)
+        let declared_pages = self.valid_metas().first().map_or(u64::MAX, |meta| meta.high_water);
+        declared_pages.min(self.len / self.page_size)
     }
 
     /// Reads `len` bytes, or fewer at the end of the file.
@@ -123,13 +129,20 @@ impl PageFile {
     }
 
     /// Returns the header of a page, if the file is long enough.
+    ///
+    /// # Errors
+    /// Fails only on an I/O error.
+    // RENAME header=read_header
     pub fn header(&self, id: u64) -> Result<Option<Header>> {
         let offset = id.saturating_mul(self.page_size).min(self.len);
-        Ok(Header::read(&self.read(offset, HEADER as u64)?))
+        Ok(Header::read(&self.read(offset, PAGE_HEADER_BYTES as u64)?))
     }
 
-    /// Reads a page with its overflow pages. The outer error is a failure of the disk, and the
-    /// inner one an unusable header.
+    /// Reads a page with its overflow pages.
+    ///
+    /// # Errors
+    /// The outer error is an I/O failure. The inner error means that the header is unusable.
+    // RENAME node=read_page
     pub fn node(&self, id: u64) -> Result<std::result::Result<Node, PageError>> {
         let Some(header) = self.header(id)? else { return Ok(Err(PageError::BeyondFile)) };
         if header.id != id {
@@ -153,11 +166,11 @@ impl Node {
     }
 
     fn element(&self, i: usize) -> Option<PageView<'_>> {
-        let kind = if self.header.flags == LEAF { Kind::Leaf } else { Kind::Branch };
+        let kind = if self.header.flags == LEAF { NodeKind::Leaf } else { NodeKind::Branch };
         PageView::for_element(&self.bytes, kind, i)
     }
 
-    /// Returns element `i` of a leaf, or `None` if it lies outside the page.
+    /// Returns element `i` of a leaf, or `None` if it is out of bounds.
     pub fn row(&self, i: usize) -> Option<Row<'_>> {
         let view = self.element(i)?;
         let is_bucket = view.flags(i) & FLAG_BUCKET != 0;
@@ -169,23 +182,27 @@ impl Node {
         self.element(i).map(|view| (view.key(i), view.child(i)))
     }
 
-    /// Returns whether the last element ends on the last page, which confirms the number of pages.
+    /// Returns whether the last element ends on the last page, which confirms the overflow count.
+    // RENAME fills_its_pages=ends_on_last_page
     pub fn fills_its_pages(&self, page_size: usize) -> bool {
-        let Some(last) = usize::from(self.header.count).checked_sub(1) else { return false };
-        self.element(last).is_some_and(|view| {
-            view.value_range(last).end.next_multiple_of(page_size) == self.bytes.len()
+        let Some(last_index) = usize::from(self.header.count).checked_sub(1) else { return false };
+        self.element(last_index).is_some_and(|view| {
+            view.value_range(last_index).end.next_multiple_of(page_size) == self.bytes.len()
         })
     }
 
     /// Returns the number of bytes that the header, elements, keys and values occupy.
     pub fn bytes_used(&self) -> u64 {
-        let data = |i| self.element(i).map_or(0, |view| view.key(i).len() + view.value(i).len());
-        let elements: usize = (0..usize::from(self.header.count)).map(|i| ELEMENT + data(i)).sum();
-        (HEADER + elements) as u64
+        let data_len =
+            |i| self.element(i).map_or(0, |view| view.key(i).len() + view.value(i).len());
+        let element_bytes: usize =
+            (0..usize::from(self.header.count)).map(|i| ELEMENT_BYTES + data_len(i)).sum();
+        (PAGE_HEADER_BYTES + element_bytes) as u64
     }
 
     /// Describes why the elements cannot be read as a branch or leaf. A reader also rejects
     /// unknown element flags, but those do not prevent rows from being recovered.
+    // RENAME fault=layout_error
     pub fn fault(&self) -> Option<String> {
         PageView::check_layout(&self.bytes, self.header).err().map(|error| error.to_string())
     }
@@ -200,10 +217,10 @@ impl Node {
 impl Row<'_> {
     /// Parses the value of a bucket element. Returns `None` if it is too short.
     pub fn bucket(&self) -> Option<BucketValue<'_>> {
-        let (header, inline) = self.value.split_at_checked(BUCKET_HEADER)?;
+        let (header, inline_page) = self.value.split_at_checked(BUCKET_HEADER_BYTES)?;
         let BucketHeader { root, sequence } = BucketHeader::read(header);
         Some(match root {
-            0 => BucketValue::Inline { page: inline, sequence },
+            0 => BucketValue::Inline { page: inline_page, sequence },
             page => BucketValue::Root { page, sequence },
         })
     }

@@ -10,18 +10,19 @@ use bytes::Bytes;
 use mainstay_env::File;
 use parking_lot::{Mutex, RwLock};
 
-use crate::checksums::{PageChecksums, UNKNOWN, describe_mismatch, page_checksum};
+use crate::checksums::{NO_CHECKSUM, PageChecksums, describe_mismatch, page_checksum};
 use crate::error::{Error, Result};
-use crate::page::{HEADER, Header, Kind, Page, PageView};
+use crate::page::{Header, NodeKind, PAGE_HEADER_BYTES, Page, PageView};
 
 /// Number of shards of the branch cache, so that reader threads do not contend for one lock.
-const SHARDS: usize = 16;
+const CACHE_SHARDS: usize = 16;
 
-/// A way to read bytes of the file: with the system's cache, or without it.
+/// A positioned read that either uses or bypasses the operating system's page cache.
 type ReadAt = fn(&(dyn File + 'static), u64, &mut [u8]) -> io::Result<()>;
 
 /// Callback for damaged pages and bad sectors. Called on the thread that read the page, with the
 /// error that the reader gets.
+// RENAME OnDamage=DamageCallback
 pub type OnDamage = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// The file, and the state that its writer and all readers share.
@@ -31,22 +32,22 @@ pub(crate) struct Pager {
     pub(crate) page_size: usize,
     /// Branch pages by id. A page is immutable while any reader can reach it. The writer evicts it
     /// when it becomes free, before it can be overwritten.
-    branches: [RwLock<BTreeMap<u64, Page>>; SHARDS],
-    pub(crate) readers: Mutex<Live>,
+    branch_cache: [RwLock<BTreeMap<u64, Page>>; CACHE_SHARDS],
+    pub(crate) readers: Mutex<LiveSnapshots>,
     /// Checksums of all pages that any snapshot uses.
     pub(crate) checksums: PageChecksums,
     pub(crate) on_damage: OnceLock<OnDamage>,
 }
 
 /// Live snapshots by transaction id.
-pub(crate) type Live = BTreeMap<u64, Pins>;
+pub(crate) type LiveSnapshots = BTreeMap<u64, SnapshotPins>;
 
 /// The live snapshots of one transaction.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pins {
+pub(crate) struct SnapshotPins {
     /// Number of snapshots.
     pub(crate) count: usize,
-    /// Number of pages of the file in this state. The file is not cut below.
+    /// Number of pages in this state. The file must not be truncated to fewer.
     pub(crate) high_water: u64,
 }
 
@@ -55,33 +56,33 @@ impl Pager {
         path: PathBuf,
         file: Box<dyn File>,
         page_size: usize,
-        sums: PageChecksums,
+        checksums: PageChecksums,
     ) -> Self {
         Self {
             path,
             file,
             page_size,
-            branches: Default::default(),
+            branch_cache: Default::default(),
             readers: Mutex::new(BTreeMap::new()),
-            checksums: sums,
+            checksums,
             on_damage: OnceLock::new(),
         }
     }
 
     fn shard(&self, id: u64) -> &RwLock<BTreeMap<u64, Page>> {
-        &self.branches[(id % SHARDS as u64) as usize]
+        &self.branch_cache[(id % CACHE_SHARDS as u64) as usize]
     }
 
     /// Caches a branch page that was just written.
     pub(crate) fn cache_new_branch(&self, page: Page) {
-        assert!(page.kind == Kind::Branch, "only branch pages are kept");
+        assert!(page.kind == NodeKind::Branch, "only branch pages are kept");
         self.shard(page.id).write().insert(page.id, page);
     }
 
     /// Removes free pages from the cache and the checksums, before they can be overwritten.
-    pub(crate) fn evict(&self, first: u64, pages: u64) {
-        self.checksums.clear(first, pages);
-        for id in first..first + pages {
+    pub(crate) fn evict(&self, first_page: u64, page_count: u64) {
+        self.checksums.clear(first_page, page_count);
+        for id in first_page..first_page + page_count {
             self.shard(id).write().remove(&id);
         }
     }
@@ -93,13 +94,13 @@ impl Pager {
         id.saturating_mul(self.page_size as u64)
     }
 
-    /// Returns the error of a damaged page, and reports it to the callback.
-    pub(crate) fn damage_error(&self, page: u64, expected: impl ToString) -> Error {
+    /// Builds the error for a damaged page, and reports it to the damage callback.
+    pub(crate) fn damage_error(&self, page: u64, reason: impl ToString) -> Error {
         let error = Error::Damaged {
             path: self.path.clone(),
             page,
             offset: self.offset(page),
-            expected: expected.to_string(),
+            expected: reason.to_string(),
         };
         if let Some(callback) = self.on_damage.get() {
             callback(&error);
@@ -107,9 +108,9 @@ impl Pager {
         error
     }
 
-    /// Returns the error of a failed disk call.
-    pub(crate) fn disk_error(&self, doing: impl Into<String>, source: io::Error) -> Error {
-        Error::Disk { path: self.path.clone(), doing: doing.into(), source }
+    /// Wraps an I/O error with the path and the failed operation.
+    pub(crate) fn disk_error(&self, operation: impl Into<String>, source: io::Error) -> Error {
+        Error::Disk { path: self.path.clone(), doing: operation.into(), source }
     }
 
     /// Reads exactly `buf.len()` bytes from the start of page `id`.
@@ -118,156 +119,187 @@ impl Pager {
     }
 
     fn read_with(&self, read: ReadAt, id: u64, buf: &mut [u8]) -> Result<()> {
-        let at = self.offset(id);
-        let Err(source) = read(&*self.file, at, buf) else { return Ok(()) };
-        let error = self.disk_error(format!("read of {} bytes at offset {at}", buf.len()), source);
+        let offset = self.offset(id);
+        let Err(source) = read(&*self.file, offset, buf) else { return Ok(()) };
+
+        let error =
+            self.disk_error(format!("read of {} bytes at offset {offset}", buf.len()), source);
         if error.is_bad_sector() {
             self.report_bad_sector(read, id..id + buf.len().div_ceil(self.page_size) as u64);
         }
         Err(error)
     }
 
-    /// Reports the first of these pages that is in use and cannot be read. A long read also covers
-    /// free pages, which no start would find or repair.
-    fn report_bad_sector(&self, read: ReadAt, pages: Range<u64>) {
+    /// Reports the first of these pages that is in use and has a bad sector. A long read also
+    /// covers free pages, which are ignored because startup would neither detect nor repair them.
+    fn report_bad_sector(&self, read: ReadAt, page_ids: Range<u64>) {
         let Some(callback) = self.on_damage.get() else { return };
+
         let mut page = vec![0; self.page_size];
-        let mut errors = pages.filter(|id| self.checksums.get(*id) != UNKNOWN).filter_map(|id| {
-            let source = read(&*self.file, self.offset(id), &mut page).err()?;
-            Some(self.disk_error(format!("read of page {id}"), source))
-        });
-        errors.find(Error::is_bad_sector).inspect(|error| callback(error));
+        for id in page_ids.filter(|id| self.checksums.get(*id) != NO_CHECKSUM) {
+            let Err(source) = read(&*self.file, self.offset(id), &mut page) else { continue };
+            let error = self.disk_error(format!("read of page {id}"), source);
+            if error.is_bad_sector() {
+                callback(&error);
+                return;
+            }
+        }
     }
 
-    /// Verifies the checksums of pages from `first` on. The caller's snapshot must use these pages.
-    pub(crate) fn verify(&self, first: u64, bytes: &[u8]) -> Result<()> {
-        for (id, page) in (first..).zip(bytes.chunks_exact(self.page_size)) {
-            let expected = self.checksums.get(id);
-            if expected == UNKNOWN {
+    /// Verifies the checksums of consecutive pages, which the caller's snapshot must be using.
+    pub(crate) fn verify(&self, first_page: u64, bytes: &[u8]) -> Result<()> {
+        for (id, page) in (first_page..).zip(bytes.chunks_exact(self.page_size)) {
+            let expected_checksum = self.checksums.get(id);
+            if expected_checksum == NO_CHECKSUM {
                 continue;
             }
-            let found = page_checksum(id, page);
-            if found != expected {
-                return Err(self.damage_error(id, describe_mismatch(expected, found)));
+
+            let actual_checksum = page_checksum(id, page);
+            if actual_checksum != expected_checksum {
+                return Err(
+                    self.damage_error(id, describe_mismatch(expected_checksum, actual_checksum))
+                );
             }
         }
         Ok(())
     }
 
-    /// Reads whole pages from `first` on, some of which may be free. A page with a wrong checksum
-    /// is damaged only if the writer has not overwritten it meanwhile. The pages must lie below the
-    /// end of the caller's snapshot. With `clears`, pages without a checksum become zeros.
-    pub(crate) fn read_stable(&self, first: u64, buf: &mut [u8], clears: bool) -> Result<()> {
-        self.read_stable_with(File::read_exact_at, first, buf, clears)
+    /// Reads and verifies consecutive pages, some of which may be free. A checksum mismatch counts
+    /// as damage only if the writer has not overwritten the page concurrently.
+    ///
+    /// The pages must be below the high water mark of the caller's snapshot. With
+    /// `zero_free_pages`, pages without a checksum are filled with zeros.
+    pub(crate) fn read_verified(
+        &self,
+        first_page: u64,
+        buf: &mut [u8],
+        zero_free_pages: bool,
+    ) -> Result<()> {
+        self.read_verified_with(File::read_exact_at, first_page, buf, zero_free_pages)
     }
 
-    /// Reads like [`Pager::read_stable`], from the disk. The system's cache would hide its damage.
-    pub(crate) fn read_uncached(&self, first: u64, buf: &mut [u8]) -> Result<()> {
-        self.read_stable_with(File::read_uncached_at, first, buf, false)
+    /// Like [`Pager::read_verified`], but bypasses the page cache, which would hide damage on disk.
+    pub(crate) fn read_uncached(&self, first_page: u64, buf: &mut [u8]) -> Result<()> {
+        self.read_verified_with(File::read_uncached_at, first_page, buf, false)
     }
 
-    fn read_stable_with(
+    fn read_verified_with(
         &self,
         read: ReadAt,
-        first: u64,
+        first_page: u64,
         buf: &mut [u8],
-        clears: bool,
+        zero_free_pages: bool,
     ) -> Result<()> {
-        let pages = (buf.len() / self.page_size) as u64;
-        let before: Vec<u32> = (first..first + pages).map(|id| self.checksums.get(id)).collect();
-        self.read_with(read, first, buf)?;
-        let found = (first..).zip(buf.chunks_exact_mut(self.page_size));
-        for ((id, page), expected) in found.zip(before) {
-            if expected == UNKNOWN {
-                if clears {
+        let page_count = (buf.len() / self.page_size) as u64;
+        let expected_checksums: Vec<u32> =
+            (first_page..first_page + page_count).map(|id| self.checksums.get(id)).collect();
+        self.read_with(read, first_page, buf)?;
+
+        let pages_with_ids = (first_page..).zip(buf.chunks_exact_mut(self.page_size));
+        for ((id, page), expected_checksum) in pages_with_ids.zip(expected_checksums) {
+            if expected_checksum == NO_CHECKSUM {
+                if zero_free_pages {
                     page.fill(0);
                 }
                 continue;
             }
-            let is_wrong = |page: &[u8]| {
-                page_checksum(id, page) != expected && self.checksums.get(id) == expected
+
+            let is_mismatch = |page: &[u8]| {
+                page_checksum(id, page) != expected_checksum
+                    && self.checksums.get(id) == expected_checksum
             };
-            if !is_wrong(page) {
+            if !is_mismatch(page) {
                 continue;
             }
-            // During a stall, the page may have been used twice, and have its old bytes again.
+
+            // If this thread stalled, the page may have been reused twice and have its old content
+            // and checksum again. Read it once more to rule that out.
             self.read_with(read, id, page)?;
-            if is_wrong(page) {
-                let found = page_checksum(id, page);
-                return Err(self.damage_error(id, describe_mismatch(expected, found)));
+            if is_mismatch(page) {
+                let actual_checksum = page_checksum(id, page);
+                return Err(
+                    self.damage_error(id, describe_mismatch(expected_checksum, actual_checksum))
+                );
             }
         }
         Ok(())
     }
 
-    /// Checks that a node lies after the metas and below the high water mark.
+    /// Checks that a node is located after the meta pages and below the high water mark.
     pub(crate) fn check_span(&self, id: u64, overflow: u32, high_water: u64) -> Result<()> {
-        let end = id.saturating_add(u64::from(overflow));
-        if id < 2 || end >= high_water {
-            let expected = format!("pages 2 to {high_water} expected, {id} to {end} named");
-            return Err(self.damage_error(id, expected));
+        let last_page = id.saturating_add(u64::from(overflow));
+        if id < 2 || last_page >= high_water {
+            let reason = format!("pages 2 to {high_water} expected, {id} to {last_page} named");
+            return Err(self.damage_error(id, reason));
         }
         Ok(())
     }
 
     /// Returns a branch page from the cache.
+    // RENAME cached=cached_branch
     pub(crate) fn cached(&self, id: u64) -> Option<Page> {
         self.shard(id).read().get(&id).cloned()
     }
 
     /// Returns the validated node `id`, from the cache if possible.
+    // RENAME page=load_page
     pub(crate) fn page(&self, id: u64, high_water: u64) -> Result<Page> {
         if let Some(page) = self.cached(id) {
             return Ok(page);
         }
-        let page = self.page_from_disk(id, high_water)?;
+
+        let page = self.read_page_from_disk(id, high_water)?;
         self.cache_branch(&page);
         Ok(page)
     }
 
     fn cache_branch(&self, page: &Page) {
-        if page.kind == Kind::Branch {
+        if page.kind == NodeKind::Branch {
             self.shard(page.id).write().insert(page.id, page.clone());
         }
     }
 
     /// Reads and validates node `id`, without the cache.
-    pub(crate) fn page_from_disk(&self, id: u64, high_water: u64) -> Result<Page> {
+    pub(crate) fn read_page_from_disk(&self, id: u64, high_water: u64) -> Result<Page> {
         self.check_span(id, 0, high_water)?;
         let mut buf = vec![0; self.page_size];
         self.read_raw(id, &mut buf)?;
         self.verify(id, &buf)?;
         self.read_overflow(id, high_water, &mut buf)?;
-        Page::parse(id, Bytes::from(buf)).map_err(|expected| self.damage_error(id, expected))
+        Page::parse(id, Bytes::from(buf)).map_err(|reason| self.damage_error(id, reason))
     }
 
     /// Reads the overflow pages of the node whose first page is in `buf`.
     pub(crate) fn read_overflow(&self, id: u64, high_water: u64, buf: &mut Vec<u8>) -> Result<()> {
-        let header = Header::read(&buf[..HEADER]).expect("a page is longer than its header");
+        let header =
+            Header::read(&buf[..PAGE_HEADER_BYTES]).expect("a page is longer than its header");
         if header.overflow == 0 {
             return Ok(());
         }
-        // The id and the length must be valid before memory is allocated. Other checks follow
-        // later.
+
+        // Validate the id and the length before allocating memory. The caller validates the rest.
         if header.id != id {
             return Err(
                 self.damage_error(id, format!("page id {id} expected, {} found", header.id))
             );
         }
         self.check_span(id, header.overflow, high_water)?;
+
         buf.resize(self.page_size * (header.overflow as usize + 1), 0);
         self.read_raw(id + 1, &mut buf[self.page_size..])?;
         self.verify(id + 1, &buf[self.page_size..])
     }
 
     /// Returns child `i` of a branch, checked against the branch's keys.
+    // RENAME child=load_child
     pub(crate) fn child(&self, parent: &Page, i: usize, high_water: u64) -> Result<Page> {
         let id = parent.view().child(i);
         // A cached branch was checked when it was read, or was written by this process.
         if let Some(page) = self.cached(id) {
             return Ok(page);
         }
-        let page = self.page_from_disk(id, high_water)?;
+
+        let page = self.read_page_from_disk(id, high_water)?;
         self.check_keys_in_parent(&page.view(), id, &parent.view(), i)?;
         self.cache_branch(&page);
         Ok(page)
@@ -281,6 +313,6 @@ impl Pager {
         parent: &PageView<'_>,
         i: usize,
     ) -> Result<()> {
-        view.check_keys_in_parent(parent, i).map_err(|expected| self.damage_error(id, expected))
+        view.check_keys_in_parent(parent, i).map_err(|reason| self.damage_error(id, reason))
     }
 }

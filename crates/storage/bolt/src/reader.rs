@@ -8,13 +8,14 @@ use mainstay_env::{Disk, File, OpenMode};
 
 use crate::Cursor;
 use crate::checksums::PageChecksums;
+use crate::cursor::LeafElement;
 use crate::error::{Error, Result};
 use crate::meta::{self, Meta, NO_FREELIST};
-use crate::page::{BucketHeader, DEPTH_MAX, FLAG_BUCKET, Kind, Page};
-use crate::pager::{Pager, Pins};
+use crate::page::{BucketHeader, DEPTH_MAX, FLAG_BUCKET, NodeKind, Page};
+use crate::pager::{Pager, SnapshotPins};
 
 /// The shared state of all clones of a [`Reader`]. Dropping it unregisters the snapshot.
-struct Snapshot {
+struct SnapshotState {
     pager: Arc<Pager>,
     meta: Meta,
     /// Number of pages in use, metas included.
@@ -23,7 +24,7 @@ struct Snapshot {
     root: OnceLock<Page>,
 }
 
-impl Drop for Snapshot {
+impl Drop for SnapshotState {
     fn drop(&mut self) {
         let mut readers = self.pager.readers.lock();
         if let Some(pins) = readers.get_mut(&self.meta.txid) {
@@ -38,14 +39,15 @@ impl Drop for Snapshot {
 /// An immutable snapshot of the file. Clones are cheap. When the last one is dropped, the pages
 /// that only this snapshot uses may be overwritten.
 #[derive(Clone)]
-pub struct Reader(Arc<Snapshot>);
+// RENAME Reader=BoltReader
+pub struct Reader(Arc<SnapshotState>);
 
 impl Reader {
     /// Creates a snapshot of `meta` and registers it, so that its pages are not reused.
     pub(crate) fn new(pager: Arc<Pager>, meta: Meta, pages_used: u64) -> Self {
-        let none = Pins { count: 0, high_water: meta.high_water };
-        pager.readers.lock().entry(meta.txid).or_insert(none).count += 1;
-        Self(Arc::new(Snapshot { pager, meta, pages_used, root: OnceLock::new() }))
+        let initial_pins = SnapshotPins { count: 0, high_water: meta.high_water };
+        pager.readers.lock().entry(meta.txid).or_insert(initial_pins).count += 1;
+        Self(Arc::new(SnapshotState { pager, meta, pages_used, root: OnceLock::new() }))
     }
 
     /// Returns the number of open snapshots of this file, including the one that the writer holds.
@@ -53,9 +55,13 @@ impl Reader {
         self.0.pager.readers.lock().values().map(|pins| pins.count).sum()
     }
 
-    /// Opens a file for reading, without a lock. Only for files without a writer (`etcdutl`). Bytes
-    /// after the last page (the SHA-256 of a snapshot file) are ignored. Free pages are not
+    /// Opens a file for reading without locking it, so it must not have a writer (as in `etcdutl`).
+    /// Bytes after the last page (the SHA-256 of a snapshot file) are ignored. Free pages are not
     /// counted, so [`Reader::in_use`] returns the whole size.
+    ///
+    /// # Errors
+    /// Returns [`Error::NotBolt`] if neither meta page is valid, [`Error::Damaged`] if the current
+    /// meta is implausible for the file, and [`Error::Disk`] if I/O fails.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self> {
         let file = disk.open(path, OpenMode::Read).map_err(|source| Error::Disk {
             path: path.to_owned(),
@@ -71,9 +77,9 @@ impl Reader {
         path: &Path,
         file: Box<dyn File>,
         meta: Meta,
-        sums: PageChecksums,
+        checksums: PageChecksums,
     ) -> Self {
-        let pager = Pager::new(path.to_owned(), file, meta.page_size as usize, sums);
+        let pager = Pager::new(path.to_owned(), file, meta.page_size as usize, checksums);
         Self::new(Arc::new(pager), meta, meta.high_water)
     }
 
@@ -115,22 +121,32 @@ impl Reader {
 
     /// Returns the size in bytes of the pages that this snapshot uses, both metas included.
     #[must_use]
+    // RENAME in_use=bytes_in_use
     pub fn in_use(&self) -> u64 {
         self.pager().offset(self.0.pages_used)
     }
 
     /// Returns the names of the top-level buckets in byte order.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn buckets(&self) -> Result<Vec<Bytes>> {
         self.root_bucket()?.buckets()
     }
 
     /// Returns the top-level bucket `name`.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>> {
         self.root_bucket()?.bucket(name)
     }
 
     /// Returns the value of `key` in the top-level bucket `bucket`, or `None` when either is
     /// missing.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn get(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>> {
         match self.bucket(bucket)? {
             Some(bucket) => bucket.get(key),
@@ -139,6 +155,9 @@ impl Reader {
     }
 
     /// Returns a cursor over the top-level bucket `bucket`. A missing bucket has no rows.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn cursor(&self, bucket: &[u8]) -> Result<Cursor> {
         Ok(match self.bucket(bucket)? {
             Some(bucket) => bucket.cursor(),
@@ -150,8 +169,8 @@ impl Reader {
     #[must_use]
     pub fn file_image(&self) -> FileImage {
         let meta = *self.meta();
-        let before = Meta { txid: meta.txid.wrapping_sub(1), ..meta };
-        FileImage { reader: self.clone(), metas: [meta.page(0), before.page(1)].concat() }
+        let previous_meta = Meta { txid: meta.txid.wrapping_sub(1), ..meta };
+        FileImage { reader: self.clone(), metas: [meta.page(0), previous_meta.page(1)].concat() }
     }
 
     /// Returns the top-level tree as a bucket.
@@ -167,8 +186,9 @@ impl Reader {
     }
 }
 
-/// A bucket of a snapshot.
+/// Read access to one bucket of a snapshot. Keeps the snapshot alive.
 #[derive(Clone)]
+// RENAME Bucket=BucketReader
 pub struct Bucket {
     reader: Reader,
     root: Page,
@@ -199,8 +219,11 @@ impl Bucket {
     }
 
     /// Returns the value of `key`, or `None` when the key is missing or names a nested bucket.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(match self.find(key)? {
+        Ok(match self.find_element(key)? {
             Some((0, value)) => Some(value),
             _ => None,
         })
@@ -213,39 +236,45 @@ impl Bucket {
     }
 
     /// Returns the nested bucket `name`.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>> {
-        let Some((FLAG_BUCKET, value)) = self.find(name)? else { return Ok(None) };
+        let Some((FLAG_BUCKET, value)) = self.find_element(name)? else { return Ok(None) };
         let header = BucketHeader::read(&value);
         let root = match header.root {
             0 => Page::parse_inline(&value)
-                .map_err(|expected| self.reader.pager().damage_error(self.root.id, expected))?,
+                .map_err(|reason| self.reader.pager().damage_error(self.root.id, reason))?,
             id => self.reader.pager().page(id, self.reader.meta().high_water)?,
         };
         Ok(Some(Self { reader: self.reader.clone(), root, sequence: header.sequence }))
     }
 
     /// Returns the names of the nested buckets in byte order.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged.
     pub fn buckets(&self) -> Result<Vec<Bytes>> {
         let mut names = Vec::new();
         let mut cursor = self.cursor();
-        let mut at = cursor.first_element()?;
-        while let Some((flags, name, _)) = at {
+        let mut element = cursor.first_element()?;
+        while let Some(LeafElement { flags, key: name, .. }) = element {
             if flags == FLAG_BUCKET {
                 names.push(name);
             }
-            at = cursor.next_element()?;
+            element = cursor.next_element()?;
         }
         Ok(names)
     }
 
     /// Returns the flags and value of an element.
-    fn find(&self, key: &[u8]) -> Result<Option<(u32, Bytes)>> {
-        find(self.reader.pager(), self.reader.meta().high_water, &self.root, key)
+    fn find_element(&self, key: &[u8]) -> Result<Option<(u32, Bytes)>> {
+        find_element(self.reader.pager(), self.reader.meta().high_water, &self.root, key)
     }
 }
 
 /// Returns the flags and value of the element `key` in the tree below `root`.
-pub(crate) fn find(
+pub(crate) fn find_element(
     pager: &Pager,
     high_water: u64,
     root: &Page,
@@ -255,8 +284,8 @@ pub(crate) fn find(
     for _ in 0..DEPTH_MAX {
         let view = page.view();
         match view.kind {
-            Kind::Branch => page = pager.child(&page, view.child_for(key), high_water)?,
-            Kind::Leaf => {
+            NodeKind::Branch => page = pager.child(&page, view.child_for(key), high_water)?,
+            NodeKind::Leaf => {
                 return Ok(view.search(key).ok().map(|i| (view.flags(i), page.value(i))));
             }
         }
@@ -283,50 +312,60 @@ impl FileImage {
         self.len() == 0
     }
 
-    /// Fills `buf` from offset `at` and returns the number of bytes, which is smaller only at the
-    /// end. A writer's free pages are zeros. Pages that any snapshot uses are verified first.
-    /// After an error, the content of `buf` must not be used.
-    pub fn read_at(&self, at: u64, buf: &mut [u8]) -> Result<usize> {
-        let len = self.len();
-        let n = buf.len().min(usize::try_from(len.saturating_sub(at)).unwrap_or(usize::MAX));
-        let buf = &mut buf[..n];
-        let metas = self.metas.len();
-        let head = match usize::try_from(at) {
-            Ok(at) if at < metas => n.min(metas - at),
+    /// Fills `buf` starting at `offset` and returns the number of bytes read, which is short only
+    /// at the end of the image. Pages that any snapshot uses are verified. If the snapshot comes
+    /// from a writer, free pages read as zeros.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged. The content of `buf` must then be discarded.
+    pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize> {
+        let remaining_bytes = self.len().saturating_sub(offset);
+        let read_len = buf.len().min(usize::try_from(remaining_bytes).unwrap_or(usize::MAX));
+        let buf = &mut buf[..read_len];
+
+        let metas_len = self.metas.len();
+        let meta_bytes = match usize::try_from(offset) {
+            Ok(offset) if offset < metas_len => read_len.min(metas_len - offset),
             _ => 0,
         };
-        if head > 0 {
-            let at = at as usize;
-            buf[..head].copy_from_slice(&self.metas[at..at + head]);
+        if meta_bytes > 0 {
+            let offset = offset as usize;
+            buf[..meta_bytes].copy_from_slice(&self.metas[offset..offset + meta_bytes]);
         }
-        self.pages(at + head as u64, &mut buf[head..])?;
-        Ok(n)
+
+        self.read_data_pages(offset + meta_bytes as u64, &mut buf[meta_bytes..])?;
+        Ok(read_len)
     }
 
-    /// Reads whole pages directly into `buf`, and partial pages at its ends through a buffer.
-    fn pages(&self, mut at: u64, mut buf: &mut [u8]) -> Result<()> {
+    /// Reads whole pages directly into `buf`, and partial pages through a temporary buffer.
+    fn read_data_pages(&self, mut offset: u64, mut buf: &mut [u8]) -> Result<()> {
         let pager = self.reader.pager();
-        let size = pager.page_size;
-        // Free pages have deleted values, also after a defragmentation in place. Only a writer counts
-        // free pages, and has a checksum for all others but those of bbolt's stored freelist.
+        let page_size = pager.page_size;
+
+        // Free pages contain deleted values, even after online defragmentation, so zero them.
+        // That is safe only if every page in use has a checksum, which requires a writer (the only
+        // kind of snapshot that counts free pages) and no free list stored by bbolt.
         let meta = self.reader.meta();
-        let clears = self.reader.pages_used() < meta.high_water && meta.freelist == NO_FREELIST;
+        let zero_free_pages =
+            self.reader.pages_used() < meta.high_water && meta.freelist == NO_FREELIST;
+
         while !buf.is_empty() {
-            let id = at / size as u64;
-            let skip = (at % size as u64) as usize;
-            let whole = if skip == 0 { buf.len() / size * size } else { 0 };
-            let n = if whole > 0 {
-                pager.read_stable(id, &mut buf[..whole], clears)?;
-                whole
+            let id = offset / page_size as u64;
+            let offset_in_page = (offset % page_size as u64) as usize;
+            let whole_page_bytes =
+                if offset_in_page == 0 { buf.len() / page_size * page_size } else { 0 };
+            let read_len = if whole_page_bytes > 0 {
+                pager.read_verified(id, &mut buf[..whole_page_bytes], zero_free_pages)?;
+                whole_page_bytes
             } else {
-                let mut page = vec![0; size];
-                pager.read_stable(id, &mut page, clears)?;
-                let n = buf.len().min(size - skip);
-                buf[..n].copy_from_slice(&page[skip..skip + n]);
-                n
+                let mut page = vec![0; page_size];
+                pager.read_verified(id, &mut page, zero_free_pages)?;
+                let read_len = buf.len().min(page_size - offset_in_page);
+                buf[..read_len].copy_from_slice(&page[offset_in_page..offset_in_page + read_len]);
+                read_len
             };
-            at += n as u64;
-            buf = &mut buf[n..];
+            offset += read_len as u64;
+            buf = &mut buf[read_len..];
         }
         Ok(())
     }

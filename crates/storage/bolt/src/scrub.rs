@@ -7,67 +7,76 @@ use mainstay_env::{Disk, OpenMode};
 
 use crate::Reader;
 use crate::checksum_file::{self, ChecksumLocation, ChecksumState, DbIdentity};
-use crate::checksums::UNKNOWN;
+use crate::checksums::NO_CHECKSUM;
 use crate::error::{Error, Result};
 use crate::meta;
 
 /// Maximum number of pages per read.
-const RUN_PAGES: u64 = 64;
+const READ_PAGES_MAX: u64 = 64;
 
 /// Result of [`Reader::scrub`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Scrubbed=ScrubProgress
 pub struct Scrubbed {
     /// Number of verified pages.
+    // RENAME pages=verified_pages
     pub pages: u64,
     /// The page to continue with; `None` at the end of the file.
+    // RENAME next=next_page
     pub next: Option<u64>,
 }
 
 impl Reader {
-    /// Reads pages from `from` on from the disk, and verifies their checksums, at most `most` of them. Covers the
-    /// pages that any snapshot uses. Pages that are overwritten meanwhile are ignored.
+    /// Reads up to `max_pages` pages from disk, starting at `start_page`, and verifies their
+    /// checksums. Covers the pages that any snapshot uses, except those overwritten concurrently.
     ///
     /// # Errors
-    /// [`Error::Damaged`] names the first damaged page. The caller may continue after it.
-    pub fn scrub(&self, from: u64, most: u64) -> Result<Scrubbed> {
+    /// Returns [`Error::Damaged`] for the first damaged page, after which the caller may continue,
+    /// and [`Error::Disk`] if a read fails.
+    pub fn scrub(&self, start_page: u64, max_pages: u64) -> Result<Scrubbed> {
         let pager = self.pager();
-        let end = self.meta().high_water;
-        let known = |id: &u64| pager.checksums.get(*id) != UNKNOWN;
-        let mut pages = 0;
-        let mut at = from.max(2);
+        let high_water = self.meta().high_water;
+        let has_checksum = |id: &u64| pager.checksums.get(*id) != NO_CHECKSUM;
+
+        let mut verified_pages = 0;
+        let mut next_page = start_page.max(2);
         let mut buf = Vec::new();
-        while pages < most {
-            let Some(first) = (at..end).find(known) else {
-                return Ok(Scrubbed { pages, next: None });
+        while verified_pages < max_pages {
+            let Some(first_page) = (next_page..high_water).find(has_checksum) else {
+                return Ok(Scrubbed { pages: verified_pages, next: None });
             };
-            let longest = end.min(first + RUN_PAGES.min(most - pages));
-            let run = (first..longest).take_while(known).count();
-            if run == 0 {
-                // The page became free meanwhile.
-                at = first + 1;
+            let run_limit =
+                high_water.min(first_page + READ_PAGES_MAX.min(max_pages - verified_pages));
+            let run_len = (first_page..run_limit).take_while(has_checksum).count();
+            if run_len == 0 {
+                // The writer freed the page between the two lookups.
+                next_page = first_page + 1;
                 continue;
             }
-            buf.resize(run * pager.page_size, 0);
-            pager.read_uncached(first, &mut buf)?;
-            pages += run as u64;
-            at = first + run as u64;
+
+            buf.resize(run_len * pager.page_size, 0);
+            pager.read_uncached(first_page, &mut buf)?;
+            verified_pages += run_len as u64;
+            next_page = first_page + run_len as u64;
         }
-        Ok(Scrubbed { pages, next: Some(at) })
+        Ok(Scrubbed { pages: verified_pages, next: Some(next_page) })
     }
 
     /// Returns whether a page has a checksum. In a file that was opened with valid checksums, these
     /// are exactly the pages of its trees.
     #[must_use]
     pub fn has_checksum(&self, page: u64) -> bool {
-        self.pager().checksums.get(page) != UNKNOWN
+        self.pager().checksums.get(page) != NO_CHECKSUM
     }
 
     /// Verifies pages that the caller has read by other means. Returns a description of the first
-    /// difference, or `None` if there is none or no checksum is known.
+    /// checksum mismatch, if any. Pages without a checksum are skipped.
     #[must_use]
-    pub fn check_pages(&self, first: u64, bytes: &[u8]) -> Option<String> {
-        match self.pager().verify(first, bytes) {
-            Err(Error::Damaged { page, expected, .. }) => Some(format!("page {page}: {expected}")),
+    pub fn check_pages(&self, first_page: u64, bytes: &[u8]) -> Option<String> {
+        match self.pager().verify(first_page, bytes) {
+            Err(Error::Damaged { page, expected: reason, .. }) => {
+                Some(format!("page {page}: {reason}"))
+            }
             _ => None,
         }
     }
@@ -76,11 +85,11 @@ impl Reader {
     /// they match.
     ///
     /// # Errors
-    /// As [`Reader::open`], and when the newest meta page is lost.
+    /// Fails like [`Reader::open`], and also if the newest meta page is lost.
     pub fn open_with_checksums(
         disk: &dyn Disk,
         path: &Path,
-        sums: &ChecksumLocation,
+        checksum_location: &ChecksumLocation,
     ) -> Result<(Self, ChecksumState)> {
         let file = disk.open(path, OpenMode::Read).map_err(|source| Error::Disk {
             path: path.to_owned(),
@@ -88,20 +97,23 @@ impl Reader {
             source,
         })?;
         let meta = meta::read_current(&*file, path)?;
-        let identity = DbIdentity::new(&meta, meta::read_other(&*file, &meta).as_ref());
-        let kept = checksum_file::load_checksums(Some(sums), &meta, identity, path)?;
-        Ok((Self::from_file(path, file, meta, kept.sums), kept.state))
+
+        let identity = DbIdentity::new(&meta, meta::read_other_slot(&*file, &meta).as_ref());
+        let stored_checksums =
+            checksum_file::load_checksums(Some(checksum_location), &meta, identity, path)?;
+        Ok((Self::from_file(path, file, meta, stored_checksums.checksums), stored_checksums.state))
     }
 
     /// Opens the commit before the newest one, or returns `None` if the file does not record it. An
     /// unfinished later commit may have reused its pages, so the caller must check them.
     ///
     /// # Errors
-    /// As [`Reader::open`], and when the checksums show that such a commit has written its pages.
+    /// Fails like [`Reader::open`], and also if the checksum file shows that an unfinished later
+    /// commit has already written its pages.
     pub fn open_previous(
         disk: &dyn Disk,
         path: &Path,
-        sums: Option<&ChecksumLocation>,
+        checksum_location: Option<&ChecksumLocation>,
     ) -> Result<Option<(Self, ChecksumState)>> {
         let file = disk.open(path, OpenMode::Read).map_err(|source| Error::Disk {
             path: path.to_owned(),
@@ -109,17 +121,22 @@ impl Reader {
             source,
         })?;
         let Some(meta) = meta::read_previous(&*file, path)? else { return Ok(None) };
-        let loaded =
-            checksum_file::load_checksums(sums, &meta, DbIdentity::new(&meta, None), path)?;
+        let stored_checksums = checksum_file::load_checksums(
+            checksum_location,
+            &meta,
+            DbIdentity::new(&meta, None),
+            path,
+        )?;
 
         // The checksum file may start at the newest commit. It still covers the shared pages.
-        let checksums = match meta::read_other(&*file, &meta) {
-            Some(newest) if loaded.state != ChecksumState::Valid => {
-                let identity = DbIdentity::new(&newest, Some(&meta));
-                checksum_file::load_checksums(sums, &newest, identity, path)?.sums
+        let checksums = match meta::read_other_slot(&*file, &meta) {
+            Some(newest_meta) if stored_checksums.state != ChecksumState::Valid => {
+                let identity = DbIdentity::new(&newest_meta, Some(&meta));
+                checksum_file::load_checksums(checksum_location, &newest_meta, identity, path)?
+                    .checksums
             }
-            _ => loaded.sums,
+            _ => stored_checksums.checksums,
         };
-        Ok(Some((Self::from_file(path, file, meta, checksums), loaded.state)))
+        Ok(Some((Self::from_file(path, file, meta, checksums), stored_checksums.state)))
     }
 }

@@ -3,8 +3,8 @@
 //! A *pass* walks the tree once, in key order and in slices. Each slice selects leaves at or after
 //! a *goal* page, and the next commit rewrites them. During a pass every write goes to the lowest
 //! free pages, so the leaves move before the goal. When the last pages are free, a commit lowers
-//! the high water mark. The file is cut only when both metas on the disk, and every live snapshot,
-//! end before the cut.
+//! the high water mark. The file is truncated only when both metas on disk and every live snapshot
+//! fit into the new length.
 //!
 //! No row can be lost. A move is a copy-on-write like any change, the pages of live snapshots are
 //! not free, and no meta to which a crash could fall back refers to the removed part.
@@ -16,38 +16,40 @@ use bytes::Bytes;
 use crate::batch::BucketOps;
 use crate::error::{Error, Result};
 use crate::freelist::FreeList;
-use crate::page::{Kind, Page};
+use crate::page::{NodeKind, Page};
 use crate::{Bolt, Reader};
 
-/// Maximum number of branches examined in one slice, which bounds a slice without results.
-const BRANCHES_MAX: usize = 2048;
+/// Maximum number of branches examined per slice, which bounds a slice that finds nothing to move.
+const SLICE_BRANCHES_MAX: usize = 2048;
 /// Maximum number of leaves read in one slice when leaves are packed.
-const LEAVES_MAX: usize = 2048;
-/// Leaves that fill less than this fraction of a page are merged with their neighbours.
-const SPARSE_FRACTION: (usize, usize) = (1, 2);
+const SLICE_LEAVES_MAX: usize = 2048;
+/// Leaves that fill less than `1 / SPARSE_DIVISOR` of a page are merged with their neighbours.
+const SPARSE_DIVISOR: usize = 2;
 
-/// Maximum number of bytes cut from the file at once. Freeing blocks takes time, and writes of the
-/// log wait for it (up to 30 ms for 64 MiB on a busy ext4).
+/// Maximum number of bytes removed by one truncation. Freeing blocks takes time and stalls WAL
+/// writes (up to 30 ms for 64 MiB on a busy ext4).
 const TRUNCATE_BYTES_MAX: u64 = 16 << 20;
-/// Without a pass, the free end of the file is cut only if it has at least this many bytes and
-/// makes up at least 1/[`TAIL_DIVISOR`] of the file. A smaller end would soon be needed again.
-const TAIL_BYTES: u64 = 16 << 20;
+/// Outside a pass, the free tail of the file is truncated only if it has at least this many bytes
+/// and makes up at least 1/[`TAIL_DIVISOR`] of the file. A smaller tail would soon be needed again.
+const TAIL_BYTES_MIN: u64 = 16 << 20;
 const TAIL_DIVISOR: u64 = 10;
-/// An open file that exceeds the length in its meta by more than this was left by a crash between
-/// the commit and the cut. The writer grows files in smaller steps.
-pub(crate) const LEFT_BEHIND_BYTES: u64 = 32 << 20;
+/// Upper bound on preallocated space. If a file exceeds the size in its meta by more than this when
+/// it is opened, a crash happened between a commit and the truncation.
+pub(crate) const PREALLOCATED_BYTES_MAX: u64 = 32 << 20;
 
-/// The goal of a pass.
+/// The target of a pass that shrinks the db file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Goal=ShrinkGoal
 pub struct Goal {
     /// The intended length of the file in bytes.
     pub bytes: u64,
-    /// Whether leaves that are less than half full are merged, wherever they lie. Every leaf is
-    /// read for that.
+    /// Whether to also merge leaves that are less than half full, anywhere in the file. This
+    /// requires reading every leaf.
+    // RENAME pack=pack_leaves
     pub pack: bool,
 }
 
-/// The progress of a pass.
+/// The state of a pass that shrinks the db file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShrinkProgress {
     /// No pass is active.
@@ -60,304 +62,362 @@ pub enum ShrinkProgress {
     Blocked,
 }
 
-/// The leaves that the next commit rewrites, named by a key in each.
+/// The leaves that the next commit rewrites, each identified by one of its keys.
 #[derive(Default)]
-pub(crate) struct Moves {
+pub(crate) struct PlannedMoves {
     /// Keys by top-level bucket.
     pub(crate) buckets: BTreeMap<Bytes, Vec<Bytes>>,
     /// Keys of the top-level tree.
-    pub(crate) top: Vec<Bytes>,
+    pub(crate) top_level: Vec<Bytes>,
 }
 
-/// The one wait of a pass for pages that live snapshots hold. Each commit makes new pages wait, so
-/// a pass that waited again and again would crawl beside writes.
+/// Tracks a pass's wait for pages that live snapshots hold. A pass waits at most once: every commit
+/// creates new pending pages, so repeated waits would make it very slow under concurrent writes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wait {
-    /// Every leaf so far has found a place before the goal.
-    NotYet,
-    /// The pass continues when the snapshots up to this transaction have given up their pages.
-    /// Afterwards any lower place is good enough for a leaf.
-    ForSnapshots(u64),
+enum SnapshotWait {
+    /// Every leaf so far has fit into free pages before the goal.
+    NotStarted,
+    /// The pass continues when the snapshots up to this transaction have released their pages.
+    /// Afterwards a leaf may move to any lower page, even one past the goal.
+    UntilReleased(u64),
 }
 
 /// An active pass over the tree.
-pub(crate) struct Pass {
+pub(crate) struct ShrinkPass {
     /// Nodes at or after this page are moved.
+    // RENAME goal=goal_page
     pub(crate) goal: u64,
+    // RENAME pack=pack_leaves
     pack: bool,
-    /// The start of the next slice: bucket, and key in it.
-    at: (Bytes, Bytes),
+    /// The bucket in which the next slice starts.
+    resume_bucket: Bytes,
+    /// The key at which the next slice starts.
+    resume_key: Bytes,
     /// Whether the whole tree has been walked.
-    pub(crate) done: bool,
-    wait: Wait,
-    /// Bytes that the leaves so far would take in a rewritten file. Counted if leaves are packed.
+    pub(crate) is_finished: bool,
+    wait: SnapshotWait,
+    /// Estimated size of the visited leaves in a rewritten file. Counted only when packing leaves.
     rewritten_bytes: u64,
 }
 
-impl Pass {
-    pub(crate) fn new(goal: u64, pack: bool) -> Self {
+impl ShrinkPass {
+    pub(crate) fn new(goal_page: u64, pack_leaves: bool) -> Self {
         Self {
-            goal,
-            pack,
-            at: Default::default(),
-            done: false,
-            wait: Wait::NotYet,
+            goal: goal_page,
+            pack: pack_leaves,
+            resume_bucket: Bytes::new(),
+            resume_key: Bytes::new(),
+            is_finished: false,
+            wait: SnapshotWait::NotStarted,
             rewritten_bytes: 0,
         }
     }
 
-    /// Selects the leaves of the next slice, with about `pages` pages. A page that cannot be read
-    /// ends the pass with an error; the leaves before it are in `moves`.
-    fn plan(
+    /// Selects about `page_budget` pages of leaves for the next commit to move. An unreadable page
+    /// aborts the pass with an error, but the moves planned for earlier buckets remain valid.
+    fn plan_slice(
         &mut self,
         reader: &Reader,
-        free: &mut FreeList,
-        pages: u64,
-        moves: &mut Moves,
+        free_list: &mut FreeList,
+        page_budget: u64,
+        moves: &mut PlannedMoves,
     ) -> Result<()> {
-        if self.done || self.is_blocked(free) {
+        if self.is_finished || self.is_blocked(free_list) {
             return Ok(());
         }
-        let holder = free.newest_holder().filter(|_| self.wait == Wait::NotYet);
-        let mut slice = Slice {
+
+        let blocking_txid =
+            free_list.newest_blocking_txid().filter(|_| self.wait == SnapshotWait::NotStarted);
+        let mut slice = ShrinkSlice {
             reader,
-            free,
-            reserved: Vec::new(),
+            free_list,
+            reserved_runs: Vec::new(),
             reserved_branch: 0,
-            may_wait: holder.is_some(),
-            waits: false,
+            may_wait: blocking_txid.is_some(),
+            must_wait: false,
             goal: self.goal,
             pack: self.pack,
-            pages,
-            branches: BRANCHES_MAX,
-            leaves: LEAVES_MAX,
-            from: Bytes::new(),
-            before: None,
-            touches: Vec::new(),
+            page_budget,
+            branch_budget: SLICE_BRANCHES_MAX,
+            leaf_budget: SLICE_LEAVES_MAX,
+            start_key: Bytes::new(),
+            previous_leaf: None,
+            selected_keys: Vec::new(),
             rewritten_bytes: 0,
         };
-        let walked = self.walk_slice(&mut slice, moves);
+
+        let walk_result = self.walk_slice(&mut slice, moves);
         self.rewritten_bytes += slice.rewritten_bytes;
-        self.done = !matches!(walked, Ok(false));
-        if let Some(txid) = holder.filter(|_| slice.waits) {
-            self.wait = Wait::ForSnapshots(txid);
+        self.is_finished = !matches!(walk_result, Ok(false));
+        if slice.must_wait
+            && let Some(txid) = blocking_txid
+        {
+            self.wait = SnapshotWait::UntilReleased(txid);
         }
         slice.release_reserved();
-        walked.map(drop)
+        walk_result.map(drop)
     }
 
     /// Whether the next slice needs pages that live snapshots hold.
-    fn is_blocked(&self, free: &FreeList) -> bool {
-        let Wait::ForSnapshots(txid) = self.wait else { return false };
-        free.oldest_holder().is_some_and(|oldest| oldest <= txid)
+    fn is_blocked(&self, free_list: &FreeList) -> bool {
+        let SnapshotWait::UntilReleased(txid) = self.wait else { return false };
+        free_list.oldest_blocking_txid().is_some_and(|oldest| oldest <= txid)
     }
 
     /// Walks the next slice. Returns whether the end of the tree was reached.
-    fn walk_slice(&mut self, slice: &mut Slice<'_>, moves: &mut Moves) -> Result<bool> {
-        let top = slice.reader.root_bucket()?;
-        for name in top.buckets()? {
-            if name < self.at.0 {
+    fn walk_slice(
+        &mut self,
+        slice: &mut ShrinkSlice<'_>,
+        moves: &mut PlannedMoves,
+    ) -> Result<bool> {
+        let top_level = slice.reader.root_bucket()?;
+        for name in top_level.buckets()? {
+            if name < self.resume_bucket {
                 continue;
             }
-            let Some(bucket) = top.bucket(&name)? else { continue };
-            let from = std::mem::take(&mut self.at.1);
-            slice.from = if name == self.at.0 { from } else { Bytes::new() };
-            let ended = slice.tree(bucket.root())?;
-            if !slice.touches.is_empty() {
-                moves.buckets.insert(name.clone(), std::mem::take(&mut slice.touches));
+            let Some(bucket) = top_level.bucket(&name)? else { continue };
+
+            let resume_key = std::mem::take(&mut self.resume_key);
+            slice.start_key = if name == self.resume_bucket { resume_key } else { Bytes::new() };
+            let next_key = slice.walk_bucket(bucket.root())?;
+            if !slice.selected_keys.is_empty() {
+                moves.buckets.insert(name.clone(), std::mem::take(&mut slice.selected_keys));
             }
-            if let Some(key) = ended {
-                self.at = (name, key);
+
+            if let Some(key) = next_key {
+                self.resume_bucket = name;
+                self.resume_key = key;
                 return Ok(false);
             }
-            slice.before = None;
+            slice.previous_leaf = None;
         }
-        (slice.pack, slice.may_wait, slice.from) = (false, false, Bytes::new());
-        (slice.pages, slice.branches, slice.leaves) = (u64::MAX, usize::MAX, usize::MAX);
-        slice.tree(top.root())?;
-        moves.top = std::mem::take(&mut slice.touches);
+
+        // All buckets are done. Walk the whole top-level tree in this slice, without limits.
+        slice.pack = false;
+        slice.may_wait = false;
+        slice.start_key = Bytes::new();
+        slice.page_budget = u64::MAX;
+        slice.branch_budget = usize::MAX;
+        slice.leaf_budget = usize::MAX;
+        slice.walk_bucket(top_level.root())?;
+        moves.top_level = std::mem::take(&mut slice.selected_keys);
         Ok(true)
     }
 }
 
-/// One slice of a pass.
-struct Slice<'a> {
+/// A leaf into which the following leaf may be merged.
+struct MergeCandidate {
+    key: Bytes,
+    /// Size of the leaf, including the preceding leaves that will be merged with it.
+    used_bytes: usize,
+    is_selected: bool,
+}
+
+/// The bounded part of a shrink pass that plans the moves of one commit.
+struct ShrinkSlice<'a> {
     reader: &'a Reader,
-    free: &'a mut FreeList,
-    /// Runs taken from `free` as the commit will take them, so that no two leaves count on one run.
-    reserved: Vec<(u64, u64)>,
-    /// The last branch for which a run was taken.
+    free_list: &'a mut FreeList,
+    /// Runs allocated temporarily, as the commit will do, so that no two leaves rely on one run.
+    reserved_runs: Vec<(u64, u64)>,
+    /// Page id of the last branch for which a run was reserved.
     reserved_branch: u64,
-    /// Whether a leaf without a place before the goal ends the slice, and whether one has.
+    /// Whether the slice stops at a leaf that does not fit before the goal.
     may_wait: bool,
-    waits: bool,
+    /// Whether the slice has stopped at such a leaf, to wait for pending pages.
+    must_wait: bool,
+    // RENAME goal=goal_page
     goal: u64,
+    // RENAME pack=pack_leaves
     pack: bool,
-    /// Remaining limits: pages to select, and branches and leaves to examine.
-    pages: u64,
-    branches: usize,
-    leaves: usize,
+    /// Number of pages that may still be selected.
+    page_budget: u64,
+    /// Number of branches that may still be examined.
+    branch_budget: usize,
+    /// Number of leaves that may still be read.
+    leaf_budget: usize,
     /// The first key of the slice in the bucket.
-    from: Bytes,
-    /// The previous leaf, if it may be merged: its key, its size in bytes, and whether it was
-    /// selected.
-    before: Option<(Bytes, usize, bool)>,
-    touches: Vec<Bytes>,
+    start_key: Bytes,
+    previous_leaf: Option<MergeCandidate>,
+    /// One key for each leaf of the current bucket that will be rewritten.
+    selected_keys: Vec<Bytes>,
     rewritten_bytes: u64,
 }
 
-impl Slice<'_> {
-    /// Walks one bucket. Returns the key to continue with if the slice ended before the bucket.
-    fn tree(&mut self, root: &Page) -> Result<Option<Bytes>> {
-        if root.kind == Kind::Leaf {
+impl ShrinkSlice<'_> {
+    /// Walks one bucket. Returns the key to resume at if the slice stopped before the bucket's end.
+    fn walk_bucket(&mut self, root: &Page) -> Result<Option<Bytes>> {
+        if root.kind == NodeKind::Leaf {
             // The page of an inline bucket has id 0.
             if root.id >= self.goal {
                 let key = if root.count > 0 { root.key(0) } else { Bytes::from_static(b"\0") };
-                self.touches.push(key);
+                self.selected_keys.push(key);
             }
             return Ok(None);
         }
+
         let high_water = self.reader.meta().high_water;
         let mut levels = 0;
         let mut page = root.clone();
-        while page.kind == Kind::Branch {
+        while page.kind == NodeKind::Branch {
             levels += 1;
             page = self.reader.pager().child(&page, 0, high_water)?;
         }
-        self.branch(root, levels)
+        self.walk_branch(root, levels)
     }
 
     /// Walks a branch with `levels` levels of branches, itself included. All leaves of a valid tree
-    /// have the same depth. In any other tree, a touch would still be harmless.
-    fn branch(&mut self, page: &Page, levels: usize) -> Result<Option<Bytes>> {
+    /// have the same depth. If they do not, rewriting the wrong leaf is still harmless.
+    fn walk_branch(&mut self, page: &Page, levels: usize) -> Result<Option<Bytes>> {
         let view = page.view();
-        let chosen = self.touches.len();
-        self.branches = self.branches.saturating_sub(1);
-        let start = view.child_for(&self.from);
+        let initial_selected_count = self.selected_keys.len();
+        self.branch_budget = self.branch_budget.saturating_sub(1);
+
+        let start = view.child_for(&self.start_key);
         for i in start..view.count {
-            if self.pages == 0 || self.branches == 0 || self.leaves == 0 {
+            if self.page_budget == 0 || self.branch_budget == 0 || self.leaf_budget == 0 {
                 return Ok(Some(page.key(i)));
             }
             if levels == 1 {
-                self.leaf(page, i)?;
-                if self.waits {
+                self.visit_leaf(page, i)?;
+                if self.must_wait {
                     return Ok(Some(page.key(i)));
                 }
                 continue;
             }
+
             let child = self.reader.pager().child(page, i, self.reader.meta().high_water)?;
-            if child.kind == Kind::Branch
-                && let Some(key) = self.branch(&child, levels - 1)?
+            if child.kind == NodeKind::Branch
+                && let Some(key) = self.walk_branch(&child, levels - 1)?
             {
                 return Ok(Some(key));
             }
         }
-        // A branch is rewritten with any leaf below it.
-        if page.id >= self.goal && self.touches.len() == chosen {
-            self.touches.push(page.key(view.count - 1));
+
+        // A branch moves only when a leaf below it is rewritten, so select at least one.
+        if page.id >= self.goal && self.selected_keys.len() == initial_selected_count {
+            self.selected_keys.push(page.key(view.count - 1));
         }
         Ok(None)
     }
 
-    fn leaf(&mut self, parent: &Page, i: usize) -> Result<()> {
+    /// Selects child `i` of `parent` if it should be moved, or merged with the previous leaf.
+    fn visit_leaf(&mut self, parent: &Page, i: usize) -> Result<()> {
         let id = parent.view().child(i);
-        let far = id >= self.goal;
-        if !far && !self.pack {
+        let is_past_goal = id >= self.goal;
+        if !is_past_goal && !self.pack {
             return Ok(());
         }
-        self.leaves -= 1;
+
+        self.leaf_budget -= 1;
         let pager = self.reader.pager();
         // Reading the leaf now validates it before a commit depends on it.
         let leaf = pager.child(parent, i, self.reader.meta().high_water)?;
-        let pages = leaf.pages(pager.page_size);
-        let moves = far && self.reserve_place(parent, id, pages);
-        self.waits = far && !moves && self.may_wait;
-        if self.waits || !self.pack {
-            if moves {
-                self.select(parent.key(i), pages);
+        let page_count = leaf.page_count(pager.page_size);
+
+        let will_move =
+            if is_past_goal { self.reserve_destination(parent, id, page_count) } else { false };
+        self.must_wait = is_past_goal && !will_move && self.may_wait;
+        if self.must_wait || !self.pack {
+            if will_move {
+                self.select_leaf(parent.key(i), page_count);
             }
             return Ok(());
         }
-        let bytes = leaf.bytes_used();
-        self.rewritten_bytes += rewritten_bytes(bytes, leaf.count, pager.page_size);
+
+        let leaf_bytes = leaf.bytes_used();
+        self.rewritten_bytes += estimate_rewritten_bytes(leaf_bytes, leaf.count, pager.page_size);
+
         // Only leaves of the same branch are merged.
-        let before = self.before.take().filter(|_| i > 0);
-        let sparse = |bytes: usize| bytes * SPARSE_FRACTION.1 < pager.page_size * SPARSE_FRACTION.0;
-        let mut chosen = moves;
-        let mut filled = bytes;
-        if let Some((key, taken, was_chosen)) = before
-            && taken + bytes <= pager.page_size
-            && (sparse(taken) || sparse(bytes) || (was_chosen && moves))
+        let previous_leaf = self.previous_leaf.take().filter(|_| i > 0);
+        let is_sparse = |bytes: usize| bytes * SPARSE_DIVISOR < pager.page_size;
+        let mut is_selected = will_move;
+        let mut used_bytes = leaf_bytes;
+        if let Some(previous_leaf) = previous_leaf
+            && previous_leaf.used_bytes + leaf_bytes <= pager.page_size
+            && (is_sparse(previous_leaf.used_bytes)
+                || is_sparse(leaf_bytes)
+                || (previous_leaf.is_selected && will_move))
         {
-            if !was_chosen {
-                self.select(key, 1);
+            if !previous_leaf.is_selected {
+                self.select_leaf(previous_leaf.key, 1);
             }
-            (chosen, filled) = (true, taken + bytes);
+            is_selected = true;
+            used_bytes += previous_leaf.used_bytes;
         }
-        if chosen {
-            self.select(parent.key(i), pages);
+
+        if is_selected {
+            self.select_leaf(parent.key(i), page_count);
         }
-        self.before = Some((parent.key(i), filled, chosen));
+        self.previous_leaf = Some(MergeCandidate { key: parent.key(i), used_bytes, is_selected });
         Ok(())
     }
 
-    /// Reserves a lower place for the leaf at page `id`, and one for its parent. Without such a
-    /// place, the commit would write the leaf to the end of the file.
-    fn reserve_place(&mut self, parent: &Page, id: u64, pages: u64) -> bool {
+    /// Reserves lower pages for the leaf at page `id` and for its parent. Returns `false` if there
+    /// are none, in which case a commit could write the leaf to the end of the file.
+    fn reserve_destination(&mut self, parent: &Page, id: u64, page_count: u64) -> bool {
         let limit = if self.may_wait { self.goal } else { id };
         if self.reserved_branch != parent.id {
-            if !self.reserve(parent.pages(self.reader.pager().page_size), limit) && self.may_wait {
+            let parent_pages = parent.page_count(self.reader.pager().page_size);
+            let is_parent_reserved = self.reserve(parent_pages, limit);
+            if !is_parent_reserved && self.may_wait {
                 return false;
             }
             self.reserved_branch = parent.id;
         }
-        self.reserve(pages, limit)
+        self.reserve(page_count, limit)
     }
 
-    /// Takes a run of `pages` pages, if one begins before page `limit`.
-    fn reserve(&mut self, pages: u64, limit: u64) -> bool {
-        let Some(first) = self.free.allocate(pages, true) else { return false };
-        if first < limit {
-            self.reserved.push((first, pages));
+    /// Reserves a run of `page_count` pages that starts before page `limit`, if there is one.
+    fn reserve(&mut self, page_count: u64, limit: u64) -> bool {
+        let Some(first_page) = self.free_list.allocate(page_count, true) else { return false };
+        if first_page < limit {
+            self.reserved_runs.push((first_page, page_count));
         } else {
-            self.free.add(first, pages);
+            self.free_list.add(first_page, page_count);
         }
-        first < limit
+        first_page < limit
     }
 
     fn release_reserved(self) {
-        self.free.return_unused_run();
-        self.reserved.into_iter().for_each(|(first, pages)| self.free.add(first, pages));
+        self.free_list.return_unused_run();
+        for (first_page, page_count) in self.reserved_runs {
+            self.free_list.add(first_page, page_count);
+        }
     }
 
-    fn select(&mut self, key: Bytes, pages: u64) {
-        self.touches.push(key);
-        self.pages = self.pages.saturating_sub(pages);
+    fn select_leaf(&mut self, key: Bytes, page_count: u64) {
+        self.selected_keys.push(key);
+        self.page_budget = self.page_budget.saturating_sub(page_count);
     }
 }
 
-/// Estimates the share of a rewritten file that `rows` rows of `bytes` take. etcd fills nine tenths
-/// of a page, with whole rows.
-fn rewritten_bytes(bytes: usize, rows: usize, page_size: usize) -> u64 {
-    let per_page = page_size * 9 / 10 * rows / bytes;
-    match (page_size * rows).checked_div(per_page) {
-        Some(share) => share as u64,
-        None => bytes.next_multiple_of(page_size) as u64,
+/// Estimates the space that a leaf's rows would occupy in a rewritten file. etcd fills pages to
+/// 90%, with whole rows.
+fn estimate_rewritten_bytes(leaf_bytes: usize, row_count: usize, page_size: usize) -> u64 {
+    let rows_per_page = page_size * 9 / 10 * row_count / leaf_bytes;
+    match (page_size * row_count).checked_div(rows_per_page) {
+        Some(estimate) => estimate as u64,
+        None => leaf_bytes.next_multiple_of(page_size) as u64,
     }
 }
 
 impl Bolt {
-    /// Returns the estimated size of a rewritten file, once a pass that packs has read all leaves.
+    /// Returns the estimated size in bytes of a rewritten file. It is available only after a pass
+    /// that packs leaves has read all of them.
     #[must_use]
     pub fn rewritten_size(&self) -> Option<u64> {
-        self.pass.as_ref().filter(|pass| pass.pack && pass.done).map(|pass| pass.rewritten_bytes)
+        self.pass
+            .as_ref()
+            .filter(|pass| pass.pack && pass.is_finished)
+            .map(|pass| pass.rewritten_bytes)
     }
 
-    /// Starts a pass that shrinks the file, in place of any active one. Every
+    /// Starts a pass that shrinks the file, replacing any active pass. Every
     /// [`Bolt::commit_moving`] continues the pass.
     pub fn shrink(&mut self, goal: Goal) {
-        let pages = goal.bytes.div_ceil(self.pager.page_size as u64);
-        (self.pass, self.shrink_error) = (Some(Pass::new(pages, goal.pack)), None);
+        let goal_page = goal.bytes.div_ceil(self.pager.page_size as u64);
+        self.pass = Some(ShrinkPass::new(goal_page, goal.pack));
+        self.shrink_error = None;
     }
 
     /// Stops the active pass.
@@ -365,98 +425,124 @@ impl Bolt {
         self.pass = None;
     }
 
-    /// Cuts the unused end of the file as far as possible, and returns the progress of the pass.
+    /// Continues truncating the unused tail of the file, and returns the progress of the pass.
+    ///
+    /// # Errors
+    /// Returns [`Error::Disk`] if the truncation fails. All later commits are then rejected.
     pub fn shrink_progress(&mut self) -> Result<ShrinkProgress> {
-        if self.stopped || (self.pass.is_none() && !self.has_unused_end) {
+        if self.is_stopped || (self.pass.is_none() && !self.has_unused_tail) {
             return Ok(ShrinkProgress::Inactive);
         }
-        let (live, pager) = (self.pager.readers.lock().clone(), self.pager.clone());
-        self.free.release(&live, |first, pages| pager.evict(first, pages));
+
+        let live_snapshots = self.pager.readers.lock().clone();
+        let pager = self.pager.clone();
+        self.free_list
+            .release(&live_snapshots, |first_page, page_count| pager.evict(first_page, page_count));
         self.truncate()?;
-        if let Some(pass) = self.pass.as_ref().filter(|pass| !pass.done) {
-            let is_blocked = pass.is_blocked(&self.free);
+
+        if let Some(pass) = self.pass.as_ref().filter(|pass| !pass.is_finished) {
+            let is_blocked = pass.is_blocked(&self.free_list);
             return Ok(if is_blocked { ShrinkProgress::Blocked } else { ShrinkProgress::Moving });
         }
-        let high_water = self.current.meta().high_water;
-        if self.would_lower_end() || (self.has_unused_end && self.file_end() < self.file_len) {
+
+        let high_water = self.current_snapshot.meta().high_water;
+        if self.can_lower_high_water()
+            || (self.has_unused_tail && self.required_file_len() < self.file_len)
+        {
             return Ok(ShrinkProgress::Finishing);
         }
-        let goal = self.pass.as_ref().map_or(high_water, |pass| pass.goal);
-        if self.has_unused_end || self.free.future_tail(high_water).max(goal) < high_water {
+
+        let goal_page = self.pass.as_ref().map_or(high_water, |pass| pass.goal);
+        if self.has_unused_tail
+            || self.free_list.tail_start_after_release(high_water).max(goal_page) < high_water
+        {
             return Ok(ShrinkProgress::Blocked);
         }
+
         self.pass = None;
         Ok(ShrinkProgress::Inactive)
     }
 
-    /// Returns, once, the error of the page that ended the last pass early.
+    /// Returns and clears the read error that aborted the last pass.
     pub fn take_shrink_error(&mut self) -> Option<Error> {
         self.shrink_error.take()
     }
 
-    /// Adds the moves of the next slice to the changes of a commit. Returns those of the top-level
-    /// tree.
+    /// Adds the moves of the next slice to the changes of a commit. Returns the keys to touch in
+    /// the top-level tree.
     pub(crate) fn plan_moves(
         &mut self,
         changes: &mut BTreeMap<Bytes, BucketOps>,
-        bytes: u64,
+        move_bytes: u64,
     ) -> Vec<Bytes> {
-        let Some(pass) = self.pass.as_mut().filter(|_| bytes > 0) else { return Vec::new() };
-        let pages = (bytes / self.pager.page_size as u64).max(1);
-        let mut moves = Moves::default();
-        if let Err(error) = pass.plan(&self.current, &mut self.free, pages, &mut moves) {
+        let Some(pass) = self.pass.as_mut().filter(|_| move_bytes > 0) else { return Vec::new() };
+        let page_budget = (move_bytes / self.pager.page_size as u64).max(1);
+        let mut moves = PlannedMoves::default();
+        if let Err(error) =
+            pass.plan_slice(&self.current_snapshot, &mut self.free_list, page_budget, &mut moves)
+        {
             self.shrink_error = Some(error);
         }
+
         for (name, keys) in moves.buckets {
-            changes.entry(name).or_default().touch(keys);
+            changes.entry(name).or_default().add_touches(keys);
         }
-        moves.top
+        moves.top_level
     }
 
     /// Whether a commit without changes would lower the end of the file.
-    pub(crate) fn would_lower_end(&self) -> bool {
-        let high_water = self.current.meta().high_water;
-        self.lowered_end(high_water) < high_water
-            || (self.has_unused_end
-                && self.high_water_before.is_none_or(|before| before > high_water))
+    pub(crate) fn can_lower_high_water(&self) -> bool {
+        let high_water = self.current_snapshot.meta().high_water;
+        self.lowered_high_water(high_water) < high_water
+            || (self.has_unused_tail
+                && self
+                    .previous_high_water
+                    .is_none_or(|previous_high_water| previous_high_water > high_water))
     }
 
-    /// Returns the high water mark for a commit that has taken pages up to `high_water`. The mark
+    /// Returns the high water mark for a commit that has used pages up to `high_water`. The mark
     /// is lower if the last pages are free for the current state and every live snapshot.
-    pub(crate) fn lowered_end(&self, high_water: u64) -> u64 {
-        let tail = self.free.tail(high_water);
-        let size = self.pager.page_size as u64;
+    pub(crate) fn lowered_high_water(&self, high_water: u64) -> u64 {
+        let tail_start = self.free_list.tail_start(high_water);
+        let page_size = self.pager.page_size as u64;
         match &self.pass {
-            Some(pass) => tail.max(pass.goal.min(high_water)),
-            None if (high_water - tail) * size < TAIL_BYTES => high_water,
-            None if (high_water - tail) * TAIL_DIVISOR < high_water => high_water,
-            None => tail,
+            Some(pass) => tail_start.max(pass.goal.min(high_water)),
+            None if (high_water - tail_start) * page_size < TAIL_BYTES_MIN => high_water,
+            None if (high_water - tail_start) * TAIL_DIVISOR < high_water => high_water,
+            None => tail_start,
         }
     }
 
     /// Returns the minimum length of the file in bytes. Both metas need their pages, because a
-    /// crash may fall back to the older one. Live snapshots need theirs.
-    fn file_end(&self) -> u64 {
-        let Some(before) = self.high_water_before else { return self.file_len };
+    /// crash may fall back to the older one. The pages of live snapshots must stay too.
+    fn required_file_len(&self) -> u64 {
+        let Some(previous_high_water) = self.previous_high_water else { return self.file_len };
         let readers = self.pager.readers.lock();
-        let read = readers.values().map(|pins| pins.high_water).max().unwrap_or(0);
-        self.pager.offset(read.max(before).max(self.current.meta().high_water))
+        let snapshot_high_water = readers.values().map(|pins| pins.high_water).max().unwrap_or(0);
+        self.pager.offset(
+            snapshot_high_water
+                .max(previous_high_water)
+                .max(self.current_snapshot.meta().high_water),
+        )
     }
 
-    /// Cuts off the unused end of the file. Both metas are durable at this point.
+    /// Truncates the unused tail of the file. Both metas must be durable.
     pub(crate) fn truncate(&mut self) -> Result<()> {
-        if !self.has_unused_end {
+        if !self.has_unused_tail {
             return Ok(());
         }
-        let end = self.file_end().max(self.file_len.saturating_sub(TRUNCATE_BYTES_MAX));
-        if end < self.file_len {
-            self.pager.file.set_len(end).map_err(|source| {
-                self.stopped = true;
-                self.pager.disk_error(format!("cut to {end} bytes"), source)
+
+        let new_len =
+            self.required_file_len().max(self.file_len.saturating_sub(TRUNCATE_BYTES_MAX));
+        if new_len < self.file_len {
+            self.pager.file.set_len(new_len).map_err(|source| {
+                self.is_stopped = true;
+                self.pager.disk_error(format!("cut to {new_len} bytes"), source)
             })?;
-            self.file_len = end;
+            self.file_len = new_len;
         }
-        self.has_unused_end = self.file_len > self.current.size();
+
+        self.has_unused_tail = self.file_len > self.current_snapshot.size();
         Ok(())
     }
 }

@@ -1,9 +1,9 @@
 //! One transaction: merges changes into the tree, from the leaves up.
 //!
-//! [`Tx::apply`] rewrites a subtree into the *elements* of its top node. The caller cuts them into
-//! pages and writes these, which gives the elements of the node above. Only subtrees with changes
-//! are read. A node that became too small after a deletion is first merged with a neighbour of the
-//! same parent.
+//! [`WriteTx::apply`] rewrites a subtree and returns the *elements* of its top node. The caller
+//! splits them into pages and writes those, which yields the elements of the parent. Only changed
+//! subtrees are read. A node that became too small after a deletion is first merged with a
+//! neighbour of the same parent.
 //!
 //! No branch with one child is written, because bbolt panics when it rebalances that child.
 
@@ -11,59 +11,59 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::batch::{BucketOps, Change, Op};
-use crate::error::{Error, Result, text};
+use crate::batch::{BucketOps, KeyChange, KeyOp};
+use crate::error::{Error, Result, lossy_string};
 use crate::freelist::FreeList;
 use crate::meta::Meta;
-use crate::output::Output;
 use crate::page::{
-    BUCKET_HEADER, BucketHeader, DEPTH_MAX, Elem, FLAG_BUCKET, HEADER, Kind, Page, encode,
-    node_size,
+    BUCKET_HEADER_BYTES, BucketHeader, DEPTH_MAX, FLAG_BUCKET, NodeElement, NodeKind,
+    PAGE_HEADER_BYTES, Page, encode_node, node_size,
 };
+use crate::page_writer::PageWriter;
 use crate::pager::Pager;
-use crate::split::{Fill, piece_ends};
+use crate::split::{FillPolicy, split_points};
 
-/// Maximum number of pages to which neighbouring leaves that lost elements are merged, before they
-/// are cut again.
-const JOINED_PAGES_MAX: usize = 64;
+/// Maximum size, in pages, to which neighbouring leaves that lost elements are merged before they
+/// are split again.
+const MERGED_PAGES_MAX: usize = 64;
 
-/// A node in memory, not yet cut into pages.
-pub(crate) struct OpenNode {
-    kind: Kind,
-    elems: Vec<Elem>,
-    /// The only child of a branch without `elems`, if that child has only one child too. Such a child
-    /// cannot be written before this branch is merged and gives it a neighbour.
-    only_child: Option<Box<OpenNode>>,
+/// A modified node in memory that has not been split into pages yet.
+pub(crate) struct DirtyNode {
+    kind: NodeKind,
+    elements: Vec<NodeElement>,
+    /// Set instead of `elements` if this branch has a single child that itself has a single child.
+    /// That child cannot be written until this branch is merged, which gives it a sibling.
+    only_child: Option<Box<DirtyNode>>,
     /// Whether elements or bytes were removed, so that the node may be too small.
-    shrunk: bool,
+    has_shrunk: bool,
     /// Whether the next node may be merged into this one while both fit into a page. Set if the
     /// node lost elements, or is only moved.
     may_merge: bool,
-    fill: Fill,
+    fill: FillPolicy,
 }
 
-impl OpenNode {
-    fn new(kind: Kind, elems: Vec<Elem>, fill: Fill) -> OpenNode {
-        OpenNode { kind, elems, only_child: None, shrunk: false, may_merge: false, fill }
+impl DirtyNode {
+    fn new(kind: NodeKind, elements: Vec<NodeElement>, fill: FillPolicy) -> DirtyNode {
+        DirtyNode { kind, elements, only_child: None, has_shrunk: false, may_merge: false, fill }
     }
 
     fn is_empty(&self) -> bool {
-        self.elems.is_empty() && self.only_child.is_none()
+        self.elements.is_empty() && self.only_child.is_none()
     }
 
     /// Returns the children of a branch.
-    fn into_children(self) -> impl Iterator<Item = Child> {
-        let only_child = self.only_child.map(|child| Child::Rewritten(*child));
-        self.elems.into_iter().map(Child::Unchanged).chain(only_child)
+    fn into_children(self) -> impl Iterator<Item = BranchChild> {
+        let only_child = self.only_child.map(|child| BranchChild::Rewritten(*child));
+        self.elements.into_iter().map(BranchChild::Unchanged).chain(only_child)
     }
 }
 
 /// A child of a branch that is being rewritten.
-enum Child {
-    /// An unchanged child.
-    Unchanged(Elem),
-    /// A rewritten child.
-    Rewritten(OpenNode),
+enum BranchChild {
+    /// The existing element, which still points to the child's page.
+    Unchanged(NodeElement),
+    /// The new content of the child, which has not been written yet.
+    Rewritten(DirtyNode),
 }
 
 /// The result of applying changes to a bucket.
@@ -77,231 +77,247 @@ pub(crate) enum BucketChange {
 }
 
 /// The new root of a bucket's tree.
-enum Root {
+enum BucketRoot {
     Page(u64),
     /// The rows of a small bucket, which are stored in the bucket's own element.
-    Inline(Vec<Elem>),
+    Inline(Vec<NodeElement>),
 }
 
 /// The state of one commit.
-pub(crate) struct Tx<'a> {
+pub(crate) struct WriteTx<'a> {
     pub(crate) pager: &'a Pager,
     /// The state before the transaction.
-    pub(crate) base: Meta,
-    pub(crate) free: &'a mut FreeList,
-    pub(crate) out: Output<'a>,
+    pub(crate) base_meta: Meta,
+    pub(crate) free_list: &'a mut FreeList,
+    pub(crate) writer: PageWriter<'a>,
     /// The first unused page id.
     pub(crate) high_water: u64,
     /// Whether to write to the lowest free pages.
-    pub(crate) low: bool,
-    /// Runs that were written and runs that were freed: (first page, pages).
-    pub(crate) written: Vec<(u64, u64)>,
-    pub(crate) freed: Vec<(u64, u64)>,
+    pub(crate) prefer_low_pages: bool,
+    /// The runs that were written, as (first page, page count).
+    pub(crate) written_runs: Vec<(u64, u64)>,
+    /// The runs that the new state no longer uses, as (first page, page count).
+    pub(crate) freed_runs: Vec<(u64, u64)>,
+    /// The written branches, which are cached once the commit is durable.
     pub(crate) branches: Vec<Page>,
     /// The name of the current bucket, for errors.
     pub(crate) bucket: Bytes,
 }
 
-impl Tx<'_> {
-    /// Applies the changes of one top-level bucket. `current` is the value of the bucket's element.
-    pub(crate) fn bucket(
+impl WriteTx<'_> {
+    /// Applies the changes to one top-level bucket. `stored_value` is the bucket's current value in
+    /// the top-level tree, if it exists.
+    pub(crate) fn apply_bucket_ops(
         &mut self,
         name: &Bytes,
         changes: &BucketOps,
-        current: Option<Bytes>,
+        mut stored_value: Option<Bytes>,
     ) -> Result<BucketChange> {
         self.bucket = name.clone();
-        let existed = current.is_some();
-        let mut current = current;
+        let did_exist = stored_value.is_some();
         if changes.delete
-            && let Some(value) = current.take()
+            && let Some(value) = stored_value.take()
         {
-            self.drop_bucket(&value, 0)?;
+            self.free_bucket(&value, 0)?;
         }
-        let Some(value) = current else {
+
+        let Some(value) = stored_value else {
             if !changes.create {
-                return match changes.ops.is_empty() {
-                    true if existed => Ok(BucketChange::Deleted),
-                    true => Ok(BucketChange::Unchanged),
-                    false => Err(Error::NoBucket { bucket: text(name) }),
-                };
+                if !changes.ops.is_empty() {
+                    return Err(Error::NoBucket { bucket: lossy_string(name) });
+                }
+                return Ok(if did_exist { BucketChange::Deleted } else { BucketChange::Unchanged });
             }
-            let elems = changes.ops.iter().filter_map(|op| elem(op, 0)).collect();
-            let root = self.root(OpenNode::new(Kind::Leaf, elems, Fill::Append), true)?;
-            return Ok(BucketChange::Value(self.bucket_value(&root, 0)));
+            let elements = changes.ops.iter().filter_map(|op| element_for_put(op, 0)).collect();
+            let root = self
+                .write_root(DirtyNode::new(NodeKind::Leaf, elements, FillPolicy::Append), true)?;
+            return Ok(BucketChange::Value(self.encode_bucket_value(&root, 0)));
         };
+
         let header = BucketHeader::read(&value);
-        let page = self.bucket_root(header, &value)?;
-        let Some(open) = self.apply(&page, &changes.ops, 0, true, 0)? else {
+        let page = self.load_bucket_root(header, &value)?;
+        let Some(node) = self.apply(&page, &changes.ops, 0, true, 0)? else {
             return Ok(BucketChange::Unchanged);
         };
         if header.root != 0 {
-            self.drop_page(&page);
+            self.free_page(&page);
         }
-        let root = self.root(open, true)?;
-        Ok(BucketChange::Value(self.bucket_value(&root, header.sequence)))
+        let root = self.write_root(node, true)?;
+        Ok(BucketChange::Value(self.encode_bucket_value(&root, header.sequence)))
     }
 
     /// Applies the changed elements of the top-level tree. Returns the new root page.
-    pub(crate) fn top(&mut self, ops: &[Op]) -> Result<u64> {
+    pub(crate) fn apply_top_level_ops(&mut self, ops: &[KeyOp]) -> Result<u64> {
         self.bucket = Bytes::new();
-        let page = self.pager.page(self.base.root, self.base.high_water)?;
-        let Some(open) = self.apply(&page, ops, FLAG_BUCKET, false, 0)? else {
-            return Ok(self.base.root);
+        let page = self.pager.page(self.base_meta.root, self.base_meta.high_water)?;
+        let Some(node) = self.apply(&page, ops, FLAG_BUCKET, false, 0)? else {
+            return Ok(self.base_meta.root);
         };
-        self.drop_page(&page);
-        match self.root(open, false)? {
-            Root::Page(id) => Ok(id),
-            Root::Inline(_) => unreachable!("asked for a page"),
+
+        self.free_page(&page);
+        match self.write_root(node, false)? {
+            BucketRoot::Page(id) => Ok(id),
+            BucketRoot::Inline(_) => unreachable!("the top-level tree is never inlined"),
         }
     }
 
-    fn bucket_root(&self, header: BucketHeader, value: &Bytes) -> Result<Page> {
+    fn load_bucket_root(&self, header: BucketHeader, value: &Bytes) -> Result<Page> {
         match header.root {
             0 => Page::parse_inline(value)
-                .map_err(|what| self.pager.damage_error(self.base.root, what)),
-            id => self.pager.page(id, self.base.high_water),
+                .map_err(|reason| self.pager.damage_error(self.base_meta.root, reason)),
+            id => self.pager.page(id, self.base_meta.high_water),
         }
     }
 
-    fn bucket_value(&self, root: &Root, sequence: u64) -> Bytes {
-        let mut out = Vec::new();
+    fn encode_bucket_value(&self, root: &BucketRoot, sequence: u64) -> Bytes {
+        let mut value = Vec::new();
         match root {
-            Root::Page(id) => BucketHeader { root: *id, sequence }.write(&mut out),
-            Root::Inline(elems) => {
-                BucketHeader { root: 0, sequence }.write(&mut out);
-                encode(Kind::Leaf, 0, 0, elems, &mut out);
+            BucketRoot::Page(id) => BucketHeader { root: *id, sequence }.write(&mut value),
+            BucketRoot::Inline(elements) => {
+                BucketHeader { root: 0, sequence }.write(&mut value);
+                encode_node(NodeKind::Leaf, 0, 0, elements, &mut value);
                 assert!(
-                    out.len() == BUCKET_HEADER + node_size(elems),
-                    "the size is the encoding's"
+                    value.len() == BUCKET_HEADER_BYTES + node_size(elements),
+                    "`node_size` must match the encoded size"
                 );
             }
         }
-        Bytes::from(out)
+        Bytes::from(value)
     }
 
     /// Returns the elements of `page` after `ops`, or `None` when nothing changes. Replaced
     /// elements must have the given `flags`, because rows and buckets never replace each other.
-    /// `last` means that no key of the bucket lies right of the page.
+    /// `is_rightmost` means that the page is at the right edge of its bucket.
     fn apply(
         &mut self,
         page: &Page,
-        ops: &[Op],
+        ops: &[KeyOp],
         flags: u32,
-        last: bool,
+        is_rightmost: bool,
         depth: usize,
-    ) -> Result<Option<OpenNode>> {
+    ) -> Result<Option<DirtyNode>> {
         if depth >= DEPTH_MAX {
-            let expected = format!("a tree at most {DEPTH_MAX} pages deep");
-            return Err(self.pager.damage_error(page.id, expected));
+            let reason = format!("a tree at most {DEPTH_MAX} pages deep");
+            return Err(self.pager.damage_error(page.id, reason));
         }
         match page.kind {
-            Kind::Leaf => self.apply_leaf(page, ops, flags, last),
-            Kind::Branch => self.apply_branch(page, ops, flags, last, depth),
+            NodeKind::Leaf => self.apply_leaf(page, ops, flags, is_rightmost),
+            NodeKind::Branch => self.apply_branch(page, ops, flags, is_rightmost, depth),
         }
     }
 
     fn apply_leaf(
         &self,
         page: &Page,
-        ops: &[Op],
+        ops: &[KeyOp],
         flags: u32,
-        last: bool,
-    ) -> Result<Option<OpenNode>> {
+        is_rightmost: bool,
+    ) -> Result<Option<DirtyNode>> {
         let view = page.view();
-        let mut changed = false;
-        let mut shrunk = false;
-        let mut i = 0;
-        let mut elems = Vec::with_capacity(view.count + ops.len());
-        let mut real = ops.iter().filter(|op| !matches!(op.change, Change::Touch)).peekable();
-        let above =
-            view.count == 0 || real.peek().is_none_or(|op| *op.key > *view.key(view.count - 1));
+        let mut row_ops = ops.iter().filter(|op| !matches!(op.change, KeyChange::Touch)).peekable();
+        let is_append =
+            view.count == 0 || row_ops.peek().is_none_or(|op| *op.key > *view.key(view.count - 1));
         // A leaf that only moves keeps its density, because no key is inserted.
-        let moves = real.peek().is_none();
-        let fill = if moves || (last && above) { Fill::Append } else { Fill::Even };
-        changed |= ops.iter().any(|op| matches!(op.change, Change::Touch));
-        for op in real {
+        let is_move_only = row_ops.peek().is_none();
+        let fill = if is_move_only || (is_rightmost && is_append) {
+            FillPolicy::Append
+        } else {
+            FillPolicy::Even
+        };
+
+        // Merge the sorted changes with the sorted elements of the page.
+        let mut has_changed = ops.iter().any(|op| matches!(op.change, KeyChange::Touch));
+        let mut has_shrunk = false;
+        let mut elements = Vec::with_capacity(view.count + ops.len());
+        let mut i = 0;
+        for op in row_ops {
             while i < view.count && view.key(i) < &op.key[..] {
-                elems.push(page.elem(i));
+                elements.push(page.element(i));
                 i += 1;
             }
             if i < view.count && view.key(i) == &op.key[..] {
                 if view.flags(i) != flags {
-                    return Err(Error::Incompatible { bucket: text(&self.bucket) });
+                    return Err(Error::Incompatible { bucket: lossy_string(&self.bucket) });
                 }
-                shrunk |= match &op.change {
-                    Change::Put(value) => value.len() < view.value(i).len(),
-                    Change::Delete | Change::Touch => true,
+                has_shrunk |= match &op.change {
+                    KeyChange::Put(value) => value.len() < view.value(i).len(),
+                    KeyChange::Delete | KeyChange::Touch => true,
                 };
-                changed = true;
+                has_changed = true;
                 i += 1;
             }
-            if let Some(elem) = elem(op, flags) {
-                elems.push(elem);
-                changed = true;
+            if let Some(element) = element_for_put(op, flags) {
+                elements.push(element);
+                has_changed = true;
             }
         }
-        elems.extend((i..view.count).map(|i| page.elem(i)));
-        let may_merge = shrunk || moves;
-        Ok(changed.then_some(OpenNode {
-            shrunk,
+        elements.extend((i..view.count).map(|i| page.element(i)));
+
+        let may_merge = has_shrunk || is_move_only;
+        Ok(has_changed.then_some(DirtyNode {
+            has_shrunk,
             may_merge,
-            ..OpenNode::new(Kind::Leaf, elems, fill)
+            ..DirtyNode::new(NodeKind::Leaf, elements, fill)
         }))
     }
 
     fn apply_branch(
         &mut self,
         page: &Page,
-        ops: &[Op],
+        ops: &[KeyOp],
         flags: u32,
-        last: bool,
+        is_rightmost: bool,
         depth: usize,
-    ) -> Result<Option<OpenNode>> {
+    ) -> Result<Option<DirtyNode>> {
         let view = page.view();
-        let mut rest = ops;
-        let mut changed = false;
-        let mut parts = VecDeque::with_capacity(view.count);
+        let mut remaining_ops = ops;
+        let mut has_changed = false;
+        let mut children = VecDeque::with_capacity(view.count);
         for i in 0..view.count {
-            let right = i + 1 == view.count;
-            let n = match right || rest.is_empty() {
-                true => rest.len(),
-                false => rest.partition_point(|op| *op.key < *view.key(i + 1)),
+            let is_last_child = i + 1 == view.count;
+            let op_count = if is_last_child || remaining_ops.is_empty() {
+                remaining_ops.len()
+            } else {
+                remaining_ops.partition_point(|op| *op.key < *view.key(i + 1))
             };
-            let (ours, later) = rest.split_at(n);
-            rest = later;
-            if !ours.is_empty() {
-                let child = self.pager.child(page, i, self.base.high_water)?;
-                if let Some(open) = self.apply(&child, ours, flags, last && right, depth + 1)? {
-                    self.drop_page(&child);
-                    parts.push_back(Child::Rewritten(open));
-                    changed = true;
+            let (child_ops, later_ops) = remaining_ops.split_at(op_count);
+            remaining_ops = later_ops;
+
+            if !child_ops.is_empty() {
+                let child = self.pager.child(page, i, self.base_meta.high_water)?;
+                if let Some(node) =
+                    self.apply(&child, child_ops, flags, is_rightmost && is_last_child, depth + 1)?
+                {
+                    self.free_page(&child);
+                    children.push_back(BranchChild::Rewritten(node));
+                    has_changed = true;
                     continue;
                 }
             }
-            parts.push_back(Child::Unchanged(page.elem(i)));
+            children.push_back(BranchChild::Unchanged(page.element(i)));
         }
-        if !changed {
+
+        if !has_changed {
             return Ok(None);
         }
-        let branch = self.branch(parts)?;
-        let shrunk = branch.elems.len() < view.count;
-        Ok(Some(OpenNode { shrunk, may_merge: shrunk, ..branch }))
+        let branch = self.build_branch(children)?;
+        let has_shrunk = branch.elements.len() < view.count;
+        Ok(Some(DirtyNode { has_shrunk, may_merge: has_shrunk, ..branch }))
     }
 
     /// Balances and writes the children of a branch, and returns the branch.
-    fn branch(&mut self, parts: VecDeque<Child>) -> Result<OpenNode> {
-        let mut branch = OpenNode::new(Kind::Branch, Vec::new(), Fill::Even);
-        for part in self.balance(parts)? {
-            match part {
-                Child::Unchanged(elem) => branch.elems.push(elem),
-                // `balance` leaves such a child only if it has no neighbour.
-                Child::Rewritten(open) if open.elems.len() < open.kind.elements_min() => {
-                    branch.only_child = Some(Box::new(open));
+    fn build_branch(&mut self, children: VecDeque<BranchChild>) -> Result<DirtyNode> {
+        let mut branch = DirtyNode::new(NodeKind::Branch, Vec::new(), FillPolicy::Even);
+        for child in self.rebalance(children)? {
+            match child {
+                BranchChild::Unchanged(element) => branch.elements.push(element),
+                // `rebalance` leaves such a child only if it has no neighbour.
+                BranchChild::Rewritten(node) if node.elements.len() < node.kind.elements_min() => {
+                    branch.only_child = Some(Box::new(node));
                 }
-                Child::Rewritten(open) => {
-                    branch.fill = open.fill;
-                    self.write(&open, &mut branch.elems)?;
+                BranchChild::Rewritten(node) => {
+                    branch.fill = node.fill;
+                    self.split_and_write(&node, &mut branch.elements)?;
                 }
             }
         }
@@ -311,191 +327,221 @@ impl Tx<'_> {
     /// Removes empty nodes, and merges nodes that became too small with a neighbour: the right one
     /// if it was rewritten, else the left one, else the right one.
     ///
-    /// Rewritten neighbours are also merged if they fit into one page, and leaves that both lost
-    /// elements even beyond that. All of them are written anyway, so merging is free. After a
-    /// compaction, the leaves are dense and fewer pages are written.
-    fn balance(&mut self, mut parts: VecDeque<Child>) -> Result<Vec<Child>> {
-        let mut done: Vec<Child> = Vec::with_capacity(parts.len());
-        while let Some(part) = parts.pop_front() {
-            let Child::Rewritten(open) = part else {
-                done.push(part);
+    /// Rewritten neighbours are also merged if they fit into one page. Leaves that both lost
+    /// elements are merged even if they do not fit. All of them are written anyway, so merging is
+    /// free. After a compaction, it keeps the leaves dense and reduces the pages written.
+    fn rebalance(&mut self, mut children: VecDeque<BranchChild>) -> Result<Vec<BranchChild>> {
+        let mut balanced_children: Vec<BranchChild> = Vec::with_capacity(children.len());
+        while let Some(child) = children.pop_front() {
+            let BranchChild::Rewritten(node) = child else {
+                balanced_children.push(child);
                 continue;
             };
-            if open.is_empty() {
+            if node.is_empty() {
                 continue;
             }
-            let part = Child::Rewritten;
-            let kind = open.kind;
-            let (left, right) = match parts.pop_front() {
-                Some(right) if self.should_merge(&open, &right) => (part(open), right),
-                Some(right @ Child::Rewritten(_)) if self.too_small(&open) => (part(open), right),
-                Some(right) if self.too_small(&open) && done.is_empty() => (part(open), right),
-                right => {
-                    right.into_iter().for_each(|right| parts.push_front(right));
-                    let Some(left) = done.pop_if(|_| self.too_small(&open)) else {
-                        done.push(part(open));
+
+            let kind = node.kind;
+            let (left, right) = match children.pop_front() {
+                Some(right) if self.should_merge(&node, &right) => {
+                    (BranchChild::Rewritten(node), right)
+                }
+                Some(right @ BranchChild::Rewritten(_)) if self.is_too_small(&node) => {
+                    (BranchChild::Rewritten(node), right)
+                }
+                Some(right) if self.is_too_small(&node) && balanced_children.is_empty() => {
+                    (BranchChild::Rewritten(node), right)
+                }
+                next_child => {
+                    if let Some(next_child) = next_child {
+                        children.push_front(next_child);
+                    }
+                    let Some(left) = balanced_children.pop_if(|_| self.is_too_small(&node)) else {
+                        balanced_children.push(BranchChild::Rewritten(node));
                         continue;
                     };
-                    (left, part(open))
+                    (left, BranchChild::Rewritten(node))
                 }
             };
-            let left = self.open(left, kind)?;
-            let right = self.open(right, kind)?;
-            parts.push_front(Child::Rewritten(self.join(left, right)?));
+
+            // Requeue the merged node, because it may need to be merged again.
+            let left = self.load_for_merge(left, kind)?;
+            let right = self.load_for_merge(right, kind)?;
+            children.push_front(BranchChild::Rewritten(self.merge_siblings(left, right)?));
         }
-        Ok(done)
+        Ok(balanced_children)
     }
 
-    /// Merges two neighbours.
-    fn join(&mut self, mut left: OpenNode, right: OpenNode) -> Result<OpenNode> {
-        let shrunk = left.shrunk || right.shrunk;
+    /// Concatenates two adjacent nodes. A deferred `only_child` is rebalanced with its new
+    /// siblings.
+    fn merge_siblings(&mut self, mut left: DirtyNode, right: DirtyNode) -> Result<DirtyNode> {
+        let has_shrunk = left.has_shrunk || right.has_shrunk;
         let may_merge = left.may_merge || right.may_merge;
-        // No key was inserted between theirs.
-        let fill = if left.may_merge && right.may_merge { Fill::Append } else { right.fill };
+        // Nodes that shrank or only moved are packed densely, because no inserts are expected.
+        let fill = if left.may_merge && right.may_merge { FillPolicy::Append } else { right.fill };
+
         if left.only_child.is_some() || right.only_child.is_some() {
-            left = self.branch(left.into_children().chain(right.into_children()).collect())?;
+            left =
+                self.build_branch(left.into_children().chain(right.into_children()).collect())?;
         } else {
-            left.elems.extend(right.elems);
+            left.elements.extend(right.elements);
         }
-        Ok(OpenNode { shrunk, may_merge, fill, ..left })
+        Ok(DirtyNode { has_shrunk, may_merge, fill, ..left })
     }
 
     /// Whether a rewritten node and its rewritten neighbour should be merged.
-    fn should_merge(&self, open: &OpenNode, right: &Child) -> bool {
-        let Child::Rewritten(right) = right else { return false };
-        let size = node_size(&open.elems) + node_size(&right.elems) - HEADER;
-        let dense = open.kind == Kind::Leaf && open.may_merge && right.may_merge;
-        let most = if dense { JOINED_PAGES_MAX } else { 1 } * self.pager.page_size;
-        (open.may_merge || right.may_merge) && size <= most
+    fn should_merge(&self, node: &DirtyNode, right: &BranchChild) -> bool {
+        let BranchChild::Rewritten(right) = right else { return false };
+        let merged_bytes =
+            node_size(&node.elements) + node_size(&right.elements) - PAGE_HEADER_BYTES;
+        let should_pack = node.kind == NodeKind::Leaf && node.may_merge && right.may_merge;
+        let max_pages = if should_pack { MERGED_PAGES_MAX } else { 1 };
+        (node.may_merge || right.may_merge) && merged_bytes <= max_pages * self.pager.page_size
     }
 
     /// Whether a node must be merged. As in bbolt: less than a quarter of a page after a deletion,
     /// or a branch with one child.
-    fn too_small(&self, open: &OpenNode) -> bool {
-        open.elems.len() < open.kind.elements_min()
-            || (open.shrunk && node_size(&open.elems) < self.pager.page_size / 4)
+    fn is_too_small(&self, node: &DirtyNode) -> bool {
+        node.elements.len() < node.kind.elements_min()
+            || (node.has_shrunk && node_size(&node.elements) < self.pager.page_size / 4)
     }
 
-    /// Returns the node of a part. An unchanged node is read and its pages are freed.
-    fn open(&mut self, part: Child, kind: Kind) -> Result<OpenNode> {
-        let elem = match part {
-            Child::Rewritten(open) => return Ok(open),
-            Child::Unchanged(elem) => elem,
+    /// Returns a child as a modifiable node. An unchanged child is read and its pages are freed.
+    fn load_for_merge(&mut self, child: BranchChild, kind: NodeKind) -> Result<DirtyNode> {
+        let element = match child {
+            BranchChild::Rewritten(node) => return Ok(node),
+            BranchChild::Unchanged(element) => element,
         };
+
         // The neighbour of an only child may be a branch that this transaction has just written.
-        let page = match self.branches.iter().rposition(|page| page.id == elem.child) {
-            Some(at) => self.branches.swap_remove(at),
-            None => self.pager.page(elem.child, self.base.high_water)?,
+        let page = match self.branches.iter().rposition(|page| page.id == element.child) {
+            Some(index) => self.branches.swap_remove(index),
+            None => self.pager.page(element.child, self.base_meta.high_water)?,
         };
         if page.kind != kind {
-            let expected = "a page as deep as its neighbour, so of the same kind";
-            return Err(self.pager.damage_error(page.id, expected));
+            let reason = "a page as deep as its neighbour, so of the same kind";
+            return Err(self.pager.damage_error(page.id, reason));
         }
-        if page.count == 0 || page.view().key(0) < &elem.key[..] {
+        if page.count == 0 || page.view().key(0) < &element.key[..] {
             return Err(self.pager.damage_error(page.id, "keys from the parent's key on"));
         }
-        self.drop_page(&page);
-        Ok(OpenNode::new(kind, page.elems(), Fill::Even))
+
+        self.free_page(&page);
+        Ok(DirtyNode::new(kind, page.elements(), FillPolicy::Even))
     }
 
-    /// Cuts a node into pages, writes them, and appends their elements for the branch above.
-    fn write(&mut self, open: &OpenNode, entries: &mut Vec<Elem>) -> Result<()> {
+    /// Splits a node into pages, writes them, and appends an element for each to `parent_elements`.
+    fn split_and_write(
+        &mut self,
+        node: &DirtyNode,
+        parent_elements: &mut Vec<NodeElement>,
+    ) -> Result<()> {
         let mut start = 0;
-        for end in piece_ends(open.kind, &open.elems, self.pager.page_size, open.fill) {
-            let elems = &open.elems[start..end];
-            let id = self.write_node(open.kind, elems)?;
-            entries.push(Elem::child(elems[0].key.clone(), id));
+        for end in split_points(node.kind, &node.elements, self.pager.page_size, node.fill) {
+            let elements = &node.elements[start..end];
+            let id = self.write_node(node.kind, elements)?;
+            parent_elements.push(NodeElement::child(elements[0].key.clone(), id));
             start = end;
         }
         Ok(())
     }
 
-    fn write_node(&mut self, kind: Kind, elems: &[Elem]) -> Result<u64> {
-        assert!(kind == Kind::Leaf || elems.len() > 1, "a branch has two children or more");
-        let pages = node_size(elems).div_ceil(self.pager.page_size) as u64;
-        let id = self.free.allocate(pages, self.low).unwrap_or_else(|| {
-            self.high_water += pages;
-            self.high_water - pages
-        });
-        if elems.iter().any(|elem| kind == Kind::Branch && elem.child == id) {
+    /// Writes one node to free pages, or else to the end of the file. Returns its page id.
+    fn write_node(&mut self, kind: NodeKind, elements: &[NodeElement]) -> Result<u64> {
+        assert!(kind == NodeKind::Leaf || elements.len() > 1, "a branch has two children or more");
+
+        let page_count = node_size(elements).div_ceil(self.pager.page_size) as u64;
+        let id = match self.free_list.allocate(page_count, self.prefer_low_pages) {
+            Some(id) => id,
+            None => {
+                let id = self.high_water;
+                self.high_water += page_count;
+                id
+            }
+        };
+        if elements.iter().any(|element| kind == NodeKind::Branch && element.child == id) {
             // The id was free. A reference to it means that a page was damaged after the file was
             // opened.
             return Err(self.pager.damage_error(id, "no reference to the page, there is one"));
         }
-        self.written.push((id, pages));
-        let branch = self.out.node(kind, id, pages, elems)?;
+
+        self.written_runs.push((id, page_count));
+        let branch = self.writer.write_node(kind, id, page_count, elements)?;
         self.branches.extend(branch);
         Ok(id)
     }
 
     /// Writes a node as the root of a tree, with as many levels above it as needed. No root has a
     /// single child.
-    fn root(&mut self, mut open: OpenNode, inline: bool) -> Result<Root> {
-        while let Some(child) = open.only_child {
-            open = *child;
+    fn write_root(&mut self, mut node: DirtyNode, allow_inline: bool) -> Result<BucketRoot> {
+        while let Some(child) = node.only_child {
+            node = *child;
         }
+
         loop {
-            match (open.kind, open.elems.len()) {
-                (Kind::Branch, 0) => open.kind = Kind::Leaf,
-                (Kind::Branch, 1) => return Ok(Root::Page(open.elems[0].child)),
+            match (node.kind, node.elements.len()) {
+                (NodeKind::Branch, 0) => node.kind = NodeKind::Leaf,
+                (NodeKind::Branch, 1) => return Ok(BucketRoot::Page(node.elements[0].child)),
                 _ => {}
             }
-            if inline && self.fits_inline(&open) {
-                return Ok(Root::Inline(open.elems));
+            if allow_inline && self.fits_inline(&node) {
+                return Ok(BucketRoot::Inline(node.elements));
             }
-            if open.elems.is_empty() {
-                return Ok(Root::Page(self.write_node(Kind::Leaf, &[])?));
+            if node.elements.is_empty() {
+                return Ok(BucketRoot::Page(self.write_node(NodeKind::Leaf, &[])?));
             }
-            let mut elems = Vec::new();
-            self.write(&open, &mut elems)?;
-            open = OpenNode { kind: Kind::Branch, elems, ..open };
+
+            let mut elements = Vec::new();
+            self.split_and_write(&node, &mut elements)?;
+            node = DirtyNode { kind: NodeKind::Branch, elements, ..node };
         }
     }
 
     /// Whether the bucket can be stored inline. As in bbolt: one leaf without nested buckets, at
     /// most a quarter of a page.
-    fn fits_inline(&self, open: &OpenNode) -> bool {
-        open.kind == Kind::Leaf
-            && node_size(&open.elems) <= self.pager.page_size / 4
-            && open.elems.iter().all(|elem| elem.flags != FLAG_BUCKET)
+    fn fits_inline(&self, node: &DirtyNode) -> bool {
+        node.kind == NodeKind::Leaf
+            && node_size(&node.elements) <= self.pager.page_size / 4
+            && node.elements.iter().all(|element| element.flags != FLAG_BUCKET)
     }
 
-    fn drop_page(&mut self, page: &Page) {
-        self.freed.push((page.id, page.pages(self.pager.page_size)));
+    fn free_page(&mut self, page: &Page) {
+        self.freed_runs.push((page.id, page.page_count(self.pager.page_size)));
     }
 
     /// Frees every page of a bucket and of the buckets nested in it.
-    fn drop_bucket(&mut self, value: &[u8], depth: usize) -> Result<()> {
+    fn free_bucket(&mut self, value: &[u8], depth: usize) -> Result<()> {
         match BucketHeader::read(value).root {
             0 => Ok(()),
             id => {
-                let page = self.pager.page(id, self.base.high_water)?;
-                self.drop_tree(&page, depth)
+                let page = self.pager.page(id, self.base_meta.high_water)?;
+                self.free_subtree(&page, depth)
             }
         }
     }
 
-    fn drop_tree(&mut self, page: &Page, depth: usize) -> Result<()> {
+    fn free_subtree(&mut self, page: &Page, depth: usize) -> Result<()> {
         if depth >= DEPTH_MAX {
-            let expected = format!("a tree at most {DEPTH_MAX} pages deep");
-            return Err(self.pager.damage_error(page.id, expected));
+            let reason = format!("a tree at most {DEPTH_MAX} pages deep");
+            return Err(self.pager.damage_error(page.id, reason));
         }
+
         let view = page.view();
         for i in 0..view.count {
-            if view.kind == Kind::Branch {
-                let child = self.pager.child(page, i, self.base.high_water)?;
-                self.drop_tree(&child, depth + 1)?;
+            if view.kind == NodeKind::Branch {
+                let child = self.pager.child(page, i, self.base_meta.high_water)?;
+                self.free_subtree(&child, depth + 1)?;
             } else if view.flags(i) == FLAG_BUCKET {
-                self.drop_bucket(view.value(i), depth + 1)?;
+                self.free_bucket(view.value(i), depth + 1)?;
             }
         }
-        self.drop_page(page);
+        self.free_page(page);
         Ok(())
     }
 }
 
 /// Returns the element for a put, and `None` for other changes.
-fn elem(op: &Op, flags: u32) -> Option<Elem> {
-    let Change::Put(value) = &op.change else { return None };
-    Some(Elem { key: op.key.clone(), value: value.clone(), flags, child: 0 })
+fn element_for_put(op: &KeyOp, flags: u32) -> Option<NodeElement> {
+    let KeyChange::Put(value) = &op.change else { return None };
+    Some(NodeElement { key: op.key.clone(), value: value.clone(), flags, child: 0 })
 }

@@ -1,38 +1,38 @@
-//! Walk over all pages that a state uses. At open, the walk finds the free pages and passes the
-//! rows of one bucket to the caller. In a check, it collects all problems.
+//! Traversal of all pages that a state uses. When a file is opened, the walk finds the free pages
+//! and passes the rows of one bucket to the caller. During a check, it collects all problems.
 
-use crate::checksums::{PageChecksums, UNKNOWN, page_checksum};
+use crate::checksums::{NO_CHECKSUM, PageChecksums, page_checksum};
 use crate::error::{Error, Problem, Result};
 use crate::meta::{Meta, NO_FREELIST};
 use crate::page::{
-    BUCKET_HEADER, BucketHeader, DEPTH_MAX, FLAG_BUCKET, FREELIST, HEADER, Header, Kind, Page,
-    PageError, PageView,
+    BRANCH, BUCKET_HEADER_BYTES, BucketHeader, DEPTH_MAX, FLAG_BUCKET, FREELIST, Header, NodeKind,
+    PAGE_HEADER_BYTES, Page, PageError, PageView,
 };
 use crate::pager::Pager;
 
 /// Maximum number of bytes per read of adjacent leaves.
 const WINDOW_BYTES: usize = 256 << 10;
-/// Maximum distance in pages between the starts of two leaves of one read. Reading overflow pages
-/// and small gaps costs less than another call.
-const GAP_PAGES: u64 = 16;
+/// Maximum distance in pages between the starts of two leaves that are read together. Reading
+/// overflow pages and small gaps is cheaper than another system call.
+const GAP_PAGES_MAX: u64 = 16;
 
 /// Callback for the key and value of each row.
-pub(crate) type Visit<'v> = &'v mut dyn FnMut(&[u8], &[u8]);
+pub(crate) type RowVisitor<'v> = &'v mut dyn FnMut(&[u8], &[u8]);
 
 /// The root of a nested bucket.
-enum Nested {
+enum NestedBucketRoot {
     Page(u64),
     Inline(Vec<u8>),
 }
 
-/// Receiver for the leaves of one bucket: collects nested buckets, and passes rows on.
-struct Sink<'v> {
-    nested: Vec<(Vec<u8>, Nested)>,
-    visit: Option<Visit<'v>>,
+/// Consumes the leaves of one bucket: collects nested buckets and passes rows to the visitor.
+struct LeafSink<'v> {
+    nested_buckets: Vec<(Vec<u8>, NestedBucketRoot)>,
+    visit: Option<RowVisitor<'v>>,
 }
 
-impl Sink<'_> {
-    fn leaf(&mut self, view: &PageView<'_>) -> std::result::Result<(), PageError> {
+impl LeafSink<'_> {
+    fn visit_leaf(&mut self, view: &PageView<'_>) -> std::result::Result<(), PageError> {
         for i in 0..view.count {
             let key = view.key(i);
             let value = view.value(i);
@@ -42,17 +42,18 @@ impl Sink<'_> {
                 }
                 continue;
             }
-            let nested = match BucketHeader::read(value).root {
+
+            let bucket_root = match BucketHeader::read(value).root {
                 0 => {
-                    let page = &value[BUCKET_HEADER..];
-                    if PageView::check(page, 0)?.kind != Kind::Leaf {
+                    let page = &value[BUCKET_HEADER_BYTES..];
+                    if PageView::check(page, 0)?.kind != NodeKind::Leaf {
                         return Err(PageError::InlineBranch);
                     }
-                    Nested::Inline(page.to_vec())
+                    NestedBucketRoot::Inline(page.to_vec())
                 }
-                id => Nested::Page(id),
+                id => NestedBucketRoot::Page(id),
             };
-            self.nested.push((key.to_vec(), nested));
+            self.nested_buckets.push((key.to_vec(), bucket_root));
         }
         Ok(())
     }
@@ -62,21 +63,21 @@ impl Sink<'_> {
 /// boundary, where copies from the page cache take twice as long. Each load then seems to depend on
 /// the store just made, because both have the same low address bits.
 #[derive(Default)]
-struct Window {
+struct AlignedBuffer {
     buf: Vec<u8>,
     start: usize,
 }
 
-impl Window {
+impl AlignedBuffer {
     /// Size of a cache line in bytes.
-    const LINE: usize = 64;
+    const CACHE_LINE_BYTES: usize = 64;
 
     /// Sets the length to `len` bytes, with unspecified content.
     fn resize(&mut self, len: usize) {
-        self.buf.resize(len + Self::LINE, 0);
+        self.buf.resize(len + Self::CACHE_LINE_BYTES, 0);
         // `align_offset` may return `usize::MAX`. The buffer is then used unaligned.
-        let offset = self.buf.as_ptr().align_offset(Self::LINE);
-        self.start = if offset < Self::LINE { offset } else { 0 };
+        let offset = self.buf.as_ptr().align_offset(Self::CACHE_LINE_BYTES);
+        self.start = if offset < Self::CACHE_LINE_BYTES { offset } else { 0 };
         self.buf.truncate(self.start + len);
     }
 
@@ -89,92 +90,103 @@ impl Window {
     }
 }
 
-/// A walk in progress.
-pub(crate) struct Walk<'a> {
+/// A traversal that validates every reachable page and records which pages it has reached.
+pub(crate) struct TreeWalk<'a> {
     pager: &'a Pager,
     meta: Meta,
     /// One bit for each page below the high water mark, set when the page is reached.
-    seen: Vec<u64>,
+    reached_bitmap: Vec<u64>,
     /// Number of reached pages.
-    pub(crate) pages: u64,
+    pub(crate) page_count: u64,
     /// Collected problems; `None` if the walk stops at the first one.
     problems: Option<Vec<Problem>>,
-    /// Pages read ahead, and the id of the first one.
-    window: Window,
-    window_first: u64,
-    /// Set if pages without a checksum get one.
-    missing_checksums: Option<ChecksumFill>,
+    /// The read-ahead buffer, which starts at `window_first_page`.
+    window: AlignedBuffer,
+    window_first_page: u64,
+    /// Present if the walk computes checksums for pages that have none.
+    backfill: Option<ChecksumBackfill>,
 }
 
 /// State for computing missing checksums.
-pub(crate) struct ChecksumFill {
+pub(crate) struct ChecksumBackfill {
     /// Stored checksums that do not match the db.
-    mismatched: Option<PageChecksums>,
-    /// Number of pages that differ from `mismatched`.
-    pub(crate) differing: u64,
+    discarded_checksums: Option<PageChecksums>,
+    /// Number of pages that differ from `discarded_checksums`.
+    pub(crate) mismatch_count: u64,
 }
 
-impl<'a> Walk<'a> {
-    /// Creates a walk. With `collect_problems` it collects all problems, else it stops at the first
-    /// one.
+impl<'a> TreeWalk<'a> {
+    /// Creates a walk that stops at the first problem, unless `collect_problems` is set.
     pub(crate) fn new(pager: &'a Pager, meta: Meta, collect_problems: bool) -> Self {
-        let words = meta.high_water.div_ceil(64);
+        let word_count = meta.high_water.div_ceil(64);
         Self {
             pager,
             meta,
-            seen: vec![0; usize::try_from(words).expect("ids are bounded by the file's length")],
-            pages: 0,
+            reached_bitmap: vec![
+                0;
+                usize::try_from(word_count)
+                    .expect("ids are bounded by the file's length")
+            ],
+            page_count: 0,
             problems: collect_problems.then(Vec::new),
-            window: Window::default(),
-            window_first: 0,
-            missing_checksums: None,
+            window: AlignedBuffer::default(),
+            window_first_page: 0,
+            backfill: None,
         }
     }
 
-    /// Lets the walk compute the checksum of every reached page that has none. Pages that differ
-    /// from `mismatched` are counted.
-    pub(crate) fn with_missing_checksums(self, unverified: Option<PageChecksums>) -> Self {
-        Self {
-            missing_checksums: Some(ChecksumFill { mismatched: unverified, differing: 0 }),
-            ..self
-        }
+    /// Makes the walk compute the checksum of every reached page that has none, and count the
+    /// pages that differ from `discarded_checksums`.
+    pub(crate) fn with_checksum_backfill(self, discarded_checksums: Option<PageChecksums>) -> Self {
+        Self { backfill: Some(ChecksumBackfill { discarded_checksums, mismatch_count: 0 }), ..self }
     }
 
-    /// Returns the number of pages that differ from the doubted checksums.
-    pub(crate) fn differing(&self) -> u64 {
-        self.missing_checksums.as_ref().map_or(0, |take| take.differing)
+    /// Returns the number of pages that do not match the discarded checksums.
+    pub(crate) fn mismatch_count(&self) -> u64 {
+        self.backfill.as_ref().map_or(0, |backfill| backfill.mismatch_count)
     }
 
     /// Computes the missing checksums of pages that were just read.
-    fn fill_checksums(&mut self, first: u64, bytes: &[u8]) {
-        let Some(take) = &mut self.missing_checksums else { return };
-        for (id, page) in (first..).zip(bytes.chunks_exact(self.pager.page_size)) {
-            if self.pager.checksums.get(id) != UNKNOWN {
+    fn fill_checksums(&mut self, first_page: u64, bytes: &[u8]) {
+        let Some(backfill) = &mut self.backfill else { return };
+        for (id, page) in (first_page..).zip(bytes.chunks_exact(self.pager.page_size)) {
+            if self.pager.checksums.get(id) != NO_CHECKSUM {
                 continue;
             }
-            let found = page_checksum(id, page);
-            let before = take.mismatched.as_ref().map_or(UNKNOWN, |unverified| unverified.get(id));
-            take.differing += u64::from(before != UNKNOWN && before != found);
-            self.pager.checksums.set(id, found);
+
+            let checksum = page_checksum(id, page);
+            let old_checksum = backfill
+                .discarded_checksums
+                .as_ref()
+                .map_or(NO_CHECKSUM, |discarded_checksums| discarded_checksums.get(id));
+            backfill.mismatch_count +=
+                u64::from(old_checksum != NO_CHECKSUM && old_checksum != checksum);
+            self.pager.checksums.set(id, checksum);
         }
     }
 
-    /// Walks all pages, and passes the rows of the top-level bucket `target` to `visit`.
-    pub(crate) fn run(&mut self, target: &[u8], visit: Visit<'_>) -> Result<()> {
-        self.mark(0, 2)?;
+    /// Walks all pages, and passes the rows of the top-level bucket `target_bucket` to `visit`.
+    pub(crate) fn run(&mut self, target_bucket: &[u8], visit: RowVisitor<'_>) -> Result<()> {
+        self.mark_reached(0, 2)?;
         if self.meta.freelist != NO_FREELIST {
-            let pages = freelist_pages(self.pager, &self.meta);
-            match pages {
-                Ok(pages) => drop(self.mark(self.meta.freelist, pages)?),
+            match read_freelist_page_count(self.pager, &self.meta) {
+                Ok(page_count) => {
+                    self.mark_reached(self.meta.freelist, page_count)?;
+                }
                 Err(error) => self.report_problem(error)?,
             }
         }
-        self.bucket(self.meta.root, 0, Some(target), visit, false)
+        self.walk_bucket(self.meta.root, 0, Some(target_bucket), visit, false)
     }
 
     /// Walks the tree of one bucket, and passes its rows to `visit`.
-    pub(crate) fn rows(&mut self, root: &Page, visit: Visit<'_>) -> Result<()> {
-        self.node(root, None, 0, &mut Sink { nested: Vec::new(), visit: Some(visit) })
+    pub(crate) fn visit_rows(&mut self, root: &Page, visit: RowVisitor<'_>) -> Result<()> {
+        self.walk_node(
+            root,
+            None,
+            0,
+            &mut LeafSink { nested_buckets: Vec::new(), visit: Some(visit) },
+        )
     }
 
     /// Returns the collected problems; empty for a walk that stops at the first one.
@@ -183,41 +195,43 @@ impl<'a> Walk<'a> {
     }
 
     /// Whether page `id` was reached.
-    pub(crate) fn reached(&self, id: u64) -> bool {
-        self.seen.get((id / 64) as usize).is_some_and(|word| word >> (id % 64) & 1 == 1)
+    pub(crate) fn was_reached(&self, id: u64) -> bool {
+        self.reached_bitmap.get((id / 64) as usize).is_some_and(|word| word >> (id % 64) & 1 == 1)
     }
 
     /// Computes the missing checksums of pages in the window.
-    fn fill_window_checksums(&mut self, first: u64, range: std::ops::Range<usize>) {
-        if self.missing_checksums.is_some() {
+    fn fill_window_checksums(&mut self, first_page: u64, range: std::ops::Range<usize>) {
+        if self.backfill.is_some() {
             let window = std::mem::take(&mut self.window);
-            self.fill_checksums(first, &window.bytes()[range]);
+            self.fill_checksums(first_page, &window.bytes()[range]);
             self.window = window;
         }
     }
 
-    /// Calls `run(first, pages)` for every run of pages that was not reached.
-    pub(crate) fn unreached(&self, mut run: impl FnMut(u64, u64)) {
+    /// Calls `visit_run(first_page, page_count)` for every run of pages that was not reached.
+    pub(crate) fn for_each_unreached_run(&self, mut visit_run: impl FnMut(u64, u64)) {
         let mut start = None;
         for id in 0..self.meta.high_water {
-            match (self.reached(id), start) {
+            match (self.was_reached(id), start) {
                 (false, None) => start = Some(id),
-                (true, Some(first)) => {
-                    run(first, id - first);
+                (true, Some(first_page)) => {
+                    visit_run(first_page, id - first_page);
                     start = None;
                 }
                 _ => {}
             }
         }
-        if let Some(first) = start {
-            run(first, self.meta.high_water - first);
+
+        if let Some(first_page) = start {
+            visit_run(first_page, self.meta.high_water - first_page);
         }
     }
 
+    /// Records damage if the walk collects problems, and otherwise returns the error.
     fn report_problem(&mut self, error: Error) -> Result<()> {
         match (&mut self.problems, error) {
-            (Some(problems), Error::Damaged { page, expected, .. }) => {
-                problems.push(Problem { page, what: expected });
+            (Some(problems), Error::Damaged { page, expected: reason, .. }) => {
+                problems.push(Problem { page, what: reason });
                 Ok(())
             }
             (_, error) => Err(error),
@@ -227,89 +241,98 @@ impl<'a> Walk<'a> {
     /// Marks a node's pages as reached. A page reached twice is a problem. Returns whether all
     /// pages are new. Nodes reached before must not be walked again: a page with two references to
     /// itself would be walked 2^depth times.
-    fn mark(&mut self, first: u64, pages: u64) -> Result<bool> {
-        let mut fresh = true;
-        for id in first..first + pages {
+    fn mark_reached(&mut self, first_page: u64, page_count: u64) -> Result<bool> {
+        let mut is_first_visit = true;
+        for id in first_page..first_page + page_count {
             let word = (id / 64) as usize;
             let bit = 1 << (id % 64);
-            if self.seen[word] & bit != 0 {
+            if self.reached_bitmap[word] & bit != 0 {
                 let error =
                     self.pager.damage_error(id, "one reference to the page, there are more");
                 self.report_problem(error)?;
-                fresh = false;
+                is_first_visit = false;
                 continue;
             }
-            self.seen[word] |= bit;
-            self.pages += 1;
+
+            self.reached_bitmap[word] |= bit;
+            self.page_count += 1;
         }
-        Ok(fresh)
+        Ok(is_first_visit)
     }
 
-    /// Walks one bucket and those nested in it. The rows are passed to `visit` if `show` is set,
-    /// and those of the nested bucket `target` in any case.
-    fn bucket(
+    /// Walks one bucket and its nested buckets. `visit` receives the bucket's own rows if
+    /// `should_visit` is set, and the rows of the nested `target_bucket` in any case.
+    fn walk_bucket(
         &mut self,
         root: u64,
         depth: usize,
-        target: Option<&[u8]>,
-        visit: Visit<'_>,
-        show: bool,
+        target_bucket: Option<&[u8]>,
+        visit: RowVisitor<'_>,
+        should_visit: bool,
     ) -> Result<()> {
-        let mut sink = Sink { nested: Vec::new(), visit: show.then_some(&mut *visit) };
-        self.tree(root, depth, &mut sink)?;
-        for (name, nested) in sink.nested {
-            let show = target == Some(&name[..]);
-            match nested {
-                Nested::Page(id) => self.bucket(id, depth + 1, None, visit, show)?,
-                Nested::Inline(page) if show => {
-                    let view = PageView::check(&page, 0).expect("checked when it was gathered");
+        let mut sink =
+            LeafSink { nested_buckets: Vec::new(), visit: should_visit.then_some(&mut *visit) };
+        self.walk_tree(root, depth, &mut sink)?;
+
+        for (name, bucket_root) in sink.nested_buckets {
+            let should_visit = target_bucket == Some(&name[..]);
+            match bucket_root {
+                NestedBucketRoot::Page(id) => {
+                    self.walk_bucket(id, depth + 1, None, visit, should_visit)?
+                }
+                NestedBucketRoot::Inline(page) if should_visit => {
+                    let view = PageView::check(&page, 0).expect("validated by `visit_leaf`");
                     for i in 0..view.count {
                         visit(view.key(i), view.value(i));
                     }
                 }
-                Nested::Inline(_) => {}
+                NestedBucketRoot::Inline(_) => {}
             }
         }
         Ok(())
     }
 
     /// Walks the tree of one bucket from its root.
-    fn tree(&mut self, root: u64, depth: usize, sink: &mut Sink<'_>) -> Result<()> {
+    fn walk_tree(&mut self, root: u64, depth: usize, sink: &mut LeafSink<'_>) -> Result<()> {
         if depth >= DEPTH_MAX {
-            let expected = format!("buckets at most {DEPTH_MAX} deep");
-            return self.report_problem(self.pager.damage_error(root, expected));
+            let reason = format!("buckets at most {DEPTH_MAX} deep");
+            return self.report_problem(self.pager.damage_error(root, reason));
         }
         match self.pager.page(root, self.meta.high_water) {
-            Ok(page) => self.node(&page, None, depth, sink),
+            Ok(page) => self.walk_node(&page, None, depth, sink),
             Err(error) => self.report_problem(error),
         }
     }
 
-    /// Walks a node in memory. All keys below it must be less than `end`.
-    fn node(
+    /// Walks a node in memory. All keys below it must be less than `upper_bound`.
+    fn walk_node(
         &mut self,
         page: &Page,
-        end: Option<&[u8]>,
+        upper_bound: Option<&[u8]>,
         depth: usize,
-        sink: &mut Sink<'_>,
+        sink: &mut LeafSink<'_>,
     ) -> Result<()> {
-        if !self.mark(page.id, page.pages(self.pager.page_size))? {
+        if !self.mark_reached(page.id, page.page_count(self.pager.page_size))? {
             return Ok(());
         }
         self.fill_checksums(page.id, page.bytes());
-        if page.kind == Kind::Leaf {
-            return match sink.leaf(&page.view()) {
+
+        if page.kind == NodeKind::Leaf {
+            return match sink.visit_leaf(&page.view()) {
                 Ok(()) => Ok(()),
-                Err(expected) => self.report_problem(self.pager.damage_error(page.id, expected)),
+                Err(reason) => self.report_problem(self.pager.damage_error(page.id, reason)),
             };
         }
+
         if depth >= DEPTH_MAX {
-            let expected = format!("a tree at most {DEPTH_MAX} pages deep");
-            return self.report_problem(self.pager.damage_error(page.id, expected));
+            let reason = format!("a tree at most {DEPTH_MAX} pages deep");
+            return self.report_problem(self.pager.damage_error(page.id, reason));
         }
         for i in 0..page.count {
-            let next = (i + 1 < page.count).then(|| page.view().key(i + 1));
-            if let Err(error) = self.child(page, i, next.or(end), depth, sink) {
+            let next_child_key = (i + 1 < page.count).then(|| page.view().key(i + 1));
+            if let Err(error) =
+                self.walk_child(page, i, next_child_key.or(upper_bound), depth, sink)
+            {
                 self.report_problem(error)?;
             }
         }
@@ -317,103 +340,121 @@ impl<'a> Walk<'a> {
     }
 
     /// Walks child `i` of a branch: a leaf in the window, or another branch.
-    fn child(
+    fn walk_child(
         &mut self,
         parent: &Page,
         i: usize,
-        end: Option<&[u8]>,
+        upper_bound: Option<&[u8]>,
         depth: usize,
-        sink: &mut Sink<'_>,
+        sink: &mut LeafSink<'_>,
     ) -> Result<()> {
         let id = parent.view().child(i);
-        let header = self.load_child(parent, i)?;
-        if header.flags == 0x01 {
+        let header = self.load_child_into_window(parent, i)?;
+        if header.flags == BRANCH {
             let page = self.pager.child(parent, i, self.meta.high_water)?;
             // A cached page may have been checked below another parent.
             self.pager.check_keys_in_parent(&page.view(), id, &parent.view(), i)?;
-            self.check_end(&page.view(), id, end)?;
-            return self.node(&page, end, depth + 1, sink);
+            self.check_upper_bound(&page.view(), id, upper_bound)?;
+            return self.walk_node(&page, upper_bound, depth + 1, sink);
         }
-        let size = self.pager.page_size;
-        let pages = u64::from(header.overflow) + 1;
-        let start = (id - self.window_first) as usize * size;
+
+        let page_size = self.pager.page_size;
+        let page_count = u64::from(header.overflow) + 1;
+        let start = (id - self.window_first_page) as usize * page_size;
         let bytes = self
             .window
             .bytes()
-            .get(start..start + pages as usize * size)
+            .get(start..start + page_count as usize * page_size)
             .ok_or_else(|| self.pager.damage_error(id, "the node's pages in the window"))?;
-        self.pager.verify(id + 1, &bytes[size..])?;
-        let view = PageView::check(bytes, id).map_err(|what| self.pager.damage_error(id, what))?;
+
+        self.pager.verify(id + 1, &bytes[page_size..])?;
+        let view =
+            PageView::check(bytes, id).map_err(|reason| self.pager.damage_error(id, reason))?;
         self.pager.check_keys_in_parent(&view, id, &parent.view(), i)?;
-        self.check_end(&view, id, end)?;
-        sink.leaf(&view).map_err(|what| self.pager.damage_error(id, what))?;
-        self.mark(id, pages)?;
-        self.fill_window_checksums(id, start..start + pages as usize * size);
+        self.check_upper_bound(&view, id, upper_bound)?;
+
+        sink.visit_leaf(&view).map_err(|reason| self.pager.damage_error(id, reason))?;
+        self.mark_reached(id, page_count)?;
+        self.fill_window_checksums(id, start..start + page_count as usize * page_size);
         Ok(())
     }
 
-    /// Checks the last key against the end of the branch. The last child has no next key in its
-    /// parent, so `check_place` does not cover it.
-    fn check_end(&self, view: &PageView<'_>, id: u64, end: Option<&[u8]>) -> Result<()> {
-        if end.is_some_and(|end| view.count > 0 && view.key(view.count - 1) >= end) {
+    /// Checks the last key against the bound inherited from the ancestors. The last child has no
+    /// next key in its parent, so `check_keys_in_parent` does not cover it.
+    fn check_upper_bound(
+        &self,
+        view: &PageView<'_>,
+        id: u64,
+        upper_bound: Option<&[u8]>,
+    ) -> Result<()> {
+        if upper_bound
+            .is_some_and(|upper_bound| view.count > 0 && view.key(view.count - 1) >= upper_bound)
+        {
             return Err(self.pager.damage_error(id, "the last key is not below the branch's end"));
         }
         Ok(())
     }
 
     /// Makes sure that the window contains the whole node of child `i`. Returns the node's header.
-    fn load_child(&mut self, parent: &Page, i: usize) -> Result<Header> {
+    fn load_child_into_window(&mut self, parent: &Page, i: usize) -> Result<Header> {
         let id = parent.view().child(i);
         self.pager.check_span(id, 0, self.meta.high_water)?;
-        let size = self.pager.page_size;
-        let held = (self.window.bytes().len() / size) as u64;
-        if id < self.window_first || id >= self.window_first + held {
-            let pages = self.run_length(parent, i);
-            match self.fill(id, pages) {
-                // The sector may belong to a free page between the children.
-                Err(error) if error.is_bad_sector() && pages > 1 => self.fill(id, 1)?,
-                filled => filled?,
+
+        let page_size = self.pager.page_size;
+        let window_pages = (self.window.bytes().len() / page_size) as u64;
+        if id < self.window_first_page || id >= self.window_first_page + window_pages {
+            let page_count = self.read_ahead_pages(parent, i);
+            match self.fill_window(id, page_count) {
+                // The bad sector may be in a free page between the children.
+                Err(error) if error.is_bad_sector() && page_count > 1 => self.fill_window(id, 1)?,
+                result => result?,
             }
         }
-        let start = (id - self.window_first) as usize * size;
-        let first = &self.window.bytes()[start..start + size];
-        self.pager.verify(id, first)?;
-        let header = Header::read(first).expect("a page is longer than its header");
+
+        let start = (id - self.window_first_page) as usize * page_size;
+        let page = &self.window.bytes()[start..start + page_size];
+        self.pager.verify(id, page)?;
+        let header = Header::read(page).expect("a page is longer than its header");
         if header.id != id {
-            let what = format!("page id {id} expected, {} found", header.id);
-            return Err(self.pager.damage_error(id, what));
+            let reason = format!("page id {id} expected, {} found", header.id);
+            return Err(self.pager.damage_error(id, reason));
         }
-        let end = start + (header.overflow as usize + 1) * size;
-        if end > self.window.bytes().len() && header.flags != 0x01 {
+
+        let end = start + (header.overflow as usize + 1) * page_size;
+        if end > self.window.bytes().len() && header.flags != BRANCH {
             self.pager.check_span(id, header.overflow, self.meta.high_water)?;
-            self.fill(id, u64::from(header.overflow) + 1)?;
+            self.fill_window(id, u64::from(header.overflow) + 1)?;
         }
         Ok(header)
     }
 
-    /// Returns the number of pages from child `i` to the last child that lies close behind it.
-    fn run_length(&self, parent: &Page, i: usize) -> u64 {
+    /// Returns the number of pages to read to cover child `i` and the children closely after it.
+    fn read_ahead_pages(&self, parent: &Page, i: usize) -> u64 {
         let view = parent.view();
-        let first = view.child(i);
-        let most = ((WINDOW_BYTES / self.pager.page_size) as u64).max(1);
-        let mut last = first;
-        for next in (i + 1..view.count).map(|j| view.child(j)) {
-            let near = next > last && next - last <= GAP_PAGES && next - first < most;
-            if !near || next >= self.meta.high_water {
+        let first_page = view.child(i);
+        let max_pages = ((WINDOW_BYTES / self.pager.page_size) as u64).max(1);
+
+        let mut last_page = first_page;
+        for next_page in (i + 1..view.count).map(|j| view.child(j)) {
+            let is_adjacent = next_page > last_page
+                && next_page - last_page <= GAP_PAGES_MAX
+                && next_page - first_page < max_pages;
+            if !is_adjacent || next_page >= self.meta.high_water {
                 break;
             }
-            last = next;
+            last_page = next_page;
         }
-        last - first + 1
+        last_page - first_page + 1
     }
 
-    fn fill(&mut self, first: u64, pages: u64) -> Result<()> {
+    fn fill_window(&mut self, first_page: u64, page_count: u64) -> Result<()> {
         // The window stays empty until the read succeeds. After an error it must not contain other
         // pages' bytes.
         let mut window = std::mem::take(&mut self.window);
-        window.resize(pages as usize * self.pager.page_size);
-        self.pager.read_raw(first, window.bytes_mut())?;
-        (self.window, self.window_first) = (window, first);
+        window.resize(page_count as usize * self.pager.page_size);
+        self.pager.read_raw(first_page, window.bytes_mut())?;
+        self.window = window;
+        self.window_first_page = first_page;
         Ok(())
     }
 }
@@ -421,23 +462,28 @@ impl<'a> Walk<'a> {
 impl crate::Bucket {
     /// Calls `visit(key, value)` for every row, in key order. Adjacent leaves are read together, so
     /// this is faster than a cursor.
+    ///
+    /// # Errors
+    /// Fails if a page cannot be read or is damaged. Some rows may already have been visited.
     pub fn for_each_row(&self, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<()> {
-        Walk::new(self.pager(), *self.reader().meta(), false).rows(self.root(), visit)
+        TreeWalk::new(self.pager(), *self.reader().meta(), false).visit_rows(self.root(), visit)
     }
 }
 
 /// Returns the number of pages of the stored free list, after checking its header.
-pub(crate) fn freelist_pages(pager: &Pager, meta: &Meta) -> Result<u64> {
+pub(crate) fn read_freelist_page_count(pager: &Pager, meta: &Meta) -> Result<u64> {
     let id = meta.freelist;
     pager.check_span(id, 0, meta.high_water)?;
-    let mut buf = vec![0; HEADER];
+    let mut buf = vec![0; PAGE_HEADER_BYTES];
     pager.read_raw(id, &mut buf)?;
-    let header = Header::read(&buf).expect("sixteen bytes are a header");
+
+    let header = Header::read(&buf).expect("the buffer has the size of a header");
     if header.id != id || header.flags != FREELIST {
-        let Header { id: found, flags, .. } = header;
-        let expected = format!("free list page {id}, found page {found} with flags {flags:#06x}");
-        return Err(pager.damage_error(id, expected));
+        let Header { id: actual_id, flags, .. } = header;
+        let reason = format!("free list page {id}, found page {actual_id} with flags {flags:#06x}");
+        return Err(pager.damage_error(id, reason));
     }
+
     pager.check_span(id, header.overflow, meta.high_water)?;
     Ok(u64::from(header.overflow) + 1)
 }

@@ -1,18 +1,19 @@
-//! Page checksums detect damage on every read, never report an intact page, and never prevent the
-//! use of the db.
+//! Page checksums detect damage on every read, never flag an intact page, and never prevent the db
+//! from being used.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mainstay_bolt::{
-    Bolt, ChecksumLocation, ChecksumState, Error, Goal, Lineage, Options, Result, WriteBatch,
+    Bolt, ChecksumLocation, ChecksumState, Error, Goal, Lineage, Options, Reader, Result,
+    WriteBatch,
 };
 use mainstay_env::{Disk, OpenMode, Rng};
 use mainstay_env_sim::{FailingCall, SimDisk, SimRng, Unsynced};
 use mainstay_testing::gate_or_soak;
 
-use crate::support::{Generator, PATH, State, options, read_all};
+use crate::support::{BatchGenerator, DB_PATH, DbModel, options, read_all_rows};
 
 const CHECKSUM_PATH: &str = "/mainstay/pages";
 
@@ -29,7 +30,7 @@ fn checksum_location(disk: &SimDisk) -> ChecksumLocation {
 fn try_open(disk: &SimDisk, options: Options) -> Result<Bolt> {
     Bolt::open_with_checksums(
         disk,
-        Path::new(PATH),
+        Path::new(DB_PATH),
         options,
         Some(checksum_location(disk)),
         b"",
@@ -42,18 +43,18 @@ fn open(disk: &SimDisk) -> Bolt {
 }
 
 /// Creates a file with every kind of page, and returns its expected content.
-fn sample(seed: u64, commits: usize) -> (SimDisk, State) {
+fn create_sample_db(seed: u64, commits: usize) -> (SimDisk, DbModel) {
     let disk = SimDisk::new(seed);
     let mut bolt = open(&disk);
-    let mut generator = Generator::new(seed);
-    let mut state = State::new();
+    let mut generator = BatchGenerator::new(seed);
+    let mut state = DbModel::new();
     for _ in 0..commits {
-        bolt.commit(generator.batch(&mut state)).unwrap();
+        bolt.commit(generator.next_batch(&mut state)).unwrap();
     }
     (disk, state)
 }
 
-fn bytes_of(disk: &SimDisk, path: &str) -> Vec<u8> {
+fn read_file(disk: &SimDisk, path: &str) -> Vec<u8> {
     let len = disk.metadata(Path::new(path)).unwrap().unwrap().len;
     let mut bytes = vec![0; len as usize];
     let file = disk.open(Path::new(path), OpenMode::Read).unwrap();
@@ -61,27 +62,26 @@ fn bytes_of(disk: &SimDisk, path: &str) -> Vec<u8> {
     bytes
 }
 
-fn is_dropped(bolt: &Bolt) -> bool {
+fn are_checksums_discarded(bolt: &Bolt) -> bool {
     matches!(bolt.checksum_state(), ChecksumState::Discarded { .. })
 }
 
-/// Checksums stay valid over repeated restarts.
 #[test]
-fn sums_outlive_the_process() {
-    let (disk, mut state) = sample(1, 20);
-    let mut generator = Generator::new(99);
+fn checksums_stay_valid_across_restarts() {
+    let (disk, mut state) = create_sample_db(1, 20);
+    let mut generator = BatchGenerator::new(99);
     for _ in 0..5 {
         let mut bolt = open(&disk);
         assert_eq!(*bolt.checksum_state(), ChecksumState::Valid);
         for _ in 0..5 {
-            bolt.commit(generator.batch(&mut state)).unwrap();
+            bolt.commit(generator.next_batch(&mut state)).unwrap();
         }
-        assert_eq!(read_all(&bolt.reader()), state);
+        assert_eq!(read_all_rows(&bolt.reader()), state);
         assert_eq!(bolt.take_checksum_error(), None);
     }
 }
 
-fn row(value: &'static [u8]) -> WriteBatch {
+fn single_row_batch(value: &'static [u8]) -> WriteBatch {
     let mut batch = WriteBatch::new();
     batch.create_bucket(b"key");
     batch.put(b"key", Bytes::from_static(b"k"), Bytes::from_static(value));
@@ -90,388 +90,479 @@ fn row(value: &'static [u8]) -> WriteBatch {
 
 /// Returns a disk with a db, and a checksum file whose last record belongs to an interrupted later
 /// commit.
-fn cut_short() -> SimDisk {
+fn disk_with_interrupted_commit() -> SimDisk {
     let disk = SimDisk::new(5);
     let mut bolt = open(&disk);
-    bolt.commit(row(b"one")).unwrap();
-    let db = bytes_of(&disk, PATH);
-    bolt.commit(row(b"two")).unwrap();
+    bolt.commit(single_row_batch(b"one")).unwrap();
+    let db = read_file(&disk, DB_PATH);
+    bolt.commit(single_row_batch(b"two")).unwrap();
     drop(bolt);
-    disk.install(PATH, &db);
+    disk.install(DB_PATH, &db);
     disk.copy()
 }
 
-/// An interrupted transaction leaves a record. The next transaction has its number, and possibly an
-/// identical meta page with other rows. If a power cut removes only the next transaction's record,
-/// the old record must not be taken for it.
+/// An interrupted transaction leaves a stale record. The next transaction has the same id, and may
+/// have an identical meta page but different rows. If a power cut loses only the new record, the
+/// stale record must not be mistaken for it.
 #[test]
-fn a_record_of_a_commit_that_was_cut_short_does_not_stay() {
-    let disk = cut_short();
-    let cut_short = bytes_of(&disk, CHECKSUM_PATH);
+fn open_removes_checksum_record_of_interrupted_commit() {
+    let disk = disk_with_interrupted_commit();
+    let stale_file = read_file(&disk, CHECKSUM_PATH);
     let mut bolt = open(&disk);
     assert_eq!(*bolt.checksum_state(), ChecksumState::Valid);
-    let before = bytes_of(&disk, CHECKSUM_PATH);
-    assert!(before.len() < cut_short.len(), "written anew at once");
-    bolt.commit(row(b"six")).unwrap();
+    let rewritten_file = read_file(&disk, CHECKSUM_PATH);
+    assert!(rewritten_file.len() < stale_file.len(), "open must rewrite the checksum file");
+
+    bolt.commit(single_row_batch(b"six")).unwrap();
     drop(bolt);
-    disk.install(CHECKSUM_PATH, &before);
+    disk.install(CHECKSUM_PATH, &rewritten_file);
+
     let bolt = open(&disk);
-    assert!(is_dropped(&bolt));
+    assert!(are_checksums_discarded(&bolt));
     assert_eq!(bolt.reader().get(b"key", b"k").unwrap().as_deref(), Some(&b"six"[..]));
 }
 
-/// The disk refuses the new checksum file. A power cut must not bring back the old one. While the
-/// old file cannot be removed, nothing is committed.
+/// If writing the new checksum file fails, a power cut must not bring back the old one. Commits
+/// fail for as long as the old file cannot be removed.
 #[test]
-fn a_record_of_a_commit_that_was_cut_short_does_not_come_back() {
-    for way in Unsynced::ALL {
-        for syncs_fail in 0..4 {
-            let disk = cut_short();
-            // The first sync is that of the db.
+fn stale_checksum_record_does_not_reappear_after_power_cut() {
+    for crash_mode in Unsynced::ALL {
+        for failing_syncs in 0..4 {
+            let disk = disk_with_interrupted_commit();
+            // The first sync is for the db, and the second for the checksum file.
             disk.fail(FailingCall::Sync, 2);
-            (1..=syncs_fail).for_each(|nth| disk.fail(FailingCall::SyncDir, nth));
+            for nth in 1..=failing_syncs {
+                disk.fail(FailingCall::SyncDir, nth);
+            }
             let mut bolt = open(&disk);
             assert!(bolt.take_checksum_error().is_some());
-            let mut tries = 1;
-            while let Err(error) = bolt.commit(row(b"six")) {
+
+            let mut attempts = 1;
+            while let Err(error) = bolt.commit(single_row_batch(b"six")) {
                 assert!(error.to_string().contains("page sums"), "{error}");
-                tries += 1;
+                attempts += 1;
             }
-            assert_eq!(tries, syncs_fail.max(1), "it is asked once when it opens");
+            assert_eq!(attempts, failing_syncs.max(1), "open makes the first removal attempt");
             drop(bolt);
-            let disk = disk.crash_with(way, 3);
+
+            let disk = disk.crash_with(crash_mode, 3);
             let bolt = open(&disk);
-            let six = bolt.reader().get(b"key", b"k").unwrap();
-            assert_eq!(six.as_deref(), Some(&b"six"[..]), "{way:?}");
+            let value = bolt.reader().get(b"key", b"k").unwrap();
+            assert_eq!(value.as_deref(), Some(&b"six"[..]), "{crash_mode:?}");
         }
     }
 }
 
-/// A flipped bit in a page in use is detected at the next open, which names the page. In a free
+/// A flipped bit in a page in use is detected at the next open, which reports the page. In a free
 /// page or a meta page it is harmless.
 #[test]
-fn every_flipped_bit_is_found_or_harmless() {
-    let (disk, state) = sample(3, 25);
+fn bit_flip_is_detected_at_open_or_harmless() {
+    let (disk, state) = create_sample_db(3, 25);
     let len = open(&disk).reader().size();
     let mut rng = SimRng::new(17);
-    let mut found = 0;
-    let mut harmless = 0;
+    let mut detected_flips = 0;
+    let mut harmless_flips = 0;
+
     for round in 0..600 {
         let disk = disk.copy();
-        let at = rng.below(len);
+        let flip_offset = rng.below(len);
         let bit = rng.below(8) as u8;
-        disk.flip(PATH, at, bit);
+        disk.flip(DB_PATH, flip_offset, bit);
+
         match try_open(&disk, options(1024)) {
             Ok(bolt) => {
-                assert_eq!(read_all(&bolt.reader()), state, "round {round}, byte {at} bit {bit}");
-                assert!(!is_dropped(&bolt) || at < 2048, "byte {at}");
-                harmless += 1;
+                assert_eq!(
+                    read_all_rows(&bolt.reader()),
+                    state,
+                    "round {round}, byte {flip_offset} bit {bit}"
+                );
+                assert!(
+                    !are_checksums_discarded(&bolt) || flip_offset < 2048,
+                    "byte {flip_offset}"
+                );
+                harmless_flips += 1;
             }
             Err(Error::Damaged { page, offset, .. }) => {
-                assert_eq!((page, offset), (at / 1024, page * 1024), "byte {at}");
-                found += 1;
+                assert_eq!((page, offset), (flip_offset / 1024, page * 1024), "byte {flip_offset}");
+                detected_flips += 1;
             }
             Err(error) => panic!("{error}"),
         }
     }
-    assert!(found > 300 && harmless > 10, "{found} found, {harmless} harmless");
+
+    assert!(
+        detected_flips > 300 && harmless_flips > 10,
+        "{detected_flips} detected, {harmless_flips} harmless"
+    );
 }
 
-/// Damage under an open file is detected by lookups, batched lookups, copies, and commits that move
-/// or merge pages. No damaged data is returned, or written again with a valid checksum.
+/// Damage to an open file is detected by lookups, batched lookups, copies, and commits that move
+/// or merge pages. Damaged data is never returned, or rewritten with a valid checksum.
 #[test]
-fn damage_under_an_open_file_goes_nowhere() {
-    let (disk, state) = sample(4, 25);
+fn damage_after_open_is_never_returned_or_rewritten() {
+    let (disk, state) = create_sample_db(4, 25);
     let mut rng = SimRng::new(18);
-    let mut refused = [0; 5];
+    let mut get_failures = 0;
+    let mut get_many_failures = 0;
+    let mut copy_failures = 0;
+    let mut shrink_failures = 0;
+    let mut reopen_failures = 0;
+
     for round in 0..gate_or_soak(30, 100) {
         let disk = disk.copy();
         let mut bolt = open(&disk);
         let reader = bolt.reader();
         let len = reader.size();
         for _ in 0..3 {
-            disk.flip(PATH, 2048 + rng.below(len - 2048), rng.below(8) as u8);
+            disk.flip(DB_PATH, 2048 + rng.below(len - 2048), rng.below(8) as u8);
         }
+
         for (name, rows) in &state {
             let keys: Vec<&[u8]> = rows.keys().map(|key| &key[..]).collect();
             for (key, value) in rows.iter().step_by(7) {
                 match reader.get(name, key) {
-                    Ok(got) => assert_eq!(got.as_ref(), Some(value), "round {round}"),
-                    Err(Error::Damaged { .. }) => refused[0] += 1,
+                    Ok(actual_value) => {
+                        assert_eq!(actual_value.as_ref(), Some(value), "round {round}")
+                    }
+                    Err(Error::Damaged { .. }) => get_failures += 1,
                     Err(error) => panic!("{error}"),
                 }
             }
             match reader.bucket(name).and_then(|bucket| bucket.unwrap().get_many(&keys)) {
-                Ok(got) => assert!(got.iter().flatten().eq(rows.values()), "round {round}"),
-                Err(Error::Damaged { .. }) => refused[1] += 1,
+                Ok(actual_values) => {
+                    assert!(actual_values.iter().flatten().eq(rows.values()), "round {round}")
+                }
+                Err(Error::Damaged { .. }) => get_many_failures += 1,
                 Err(error) => panic!("{error}"),
             }
         }
-        let mut copied = vec![0; len as usize];
-        match (0..len).step_by(700).try_for_each(|at| {
-            let end = (at + 700).min(len);
-            reader.file_image().read_at(at, &mut copied[at as usize..end as usize]).map(drop)
-        }) {
-            Ok(()) => {
-                let copy = SimDisk::new(1);
-                copy.install(PATH, &copied);
-                assert_eq!(read_all(&crate::support::open(&copy, 1024).reader()), state);
+
+        match read_image_in_chunks(&reader) {
+            Ok(image_bytes) => {
+                let copy_disk = SimDisk::new(1);
+                copy_disk.install(DB_PATH, &image_bytes);
+                assert_eq!(read_all_rows(&crate::support::open(&copy_disk, 1024).reader()), state);
             }
-            Err(Error::Damaged { .. }) => refused[2] += 1,
+            Err(Error::Damaged { .. }) => copy_failures += 1,
             Err(error) => panic!("{error}"),
         }
         drop(reader);
-        refused[3] += usize::from(shrink_and_delete(&disk, &mut bolt, &state, round));
+
+        let saw_damage = shrink_and_delete(&disk, &mut bolt, &state, round);
+        shrink_failures += usize::from(saw_damage);
         drop(bolt);
+
         match try_open(&disk, options(1024)) {
             Ok(_) => {}
-            Err(Error::Damaged { .. }) => refused[4] += 1,
+            Err(Error::Damaged { .. }) => reopen_failures += 1,
             Err(error) => panic!("{error}"),
         }
     }
-    assert!(refused.iter().all(|n| *n > gate_or_soak(5, 20)), "{refused:?}");
+
+    let failure_counts =
+        [get_failures, get_many_failures, copy_failures, shrink_failures, reopen_failures];
+    assert!(failure_counts.iter().all(|count| *count > gate_or_soak(5, 20)), "{failure_counts:?}");
+}
+
+/// Reads a snapshot's file image in chunks that are not aligned to pages.
+fn read_image_in_chunks(reader: &Reader) -> Result<Vec<u8>> {
+    let len = reader.size();
+    let mut bytes = vec![0; len as usize];
+    for offset in (0..len).step_by(700) {
+        let end = (offset + 700).min(len);
+        reader.file_image().read_at(offset, &mut bytes[offset as usize..end as usize])?;
+    }
+    Ok(bytes)
 }
 
 /// Shrinks a damaged file and deletes rows. Damaged rows stay detectable, or are deleted. Returns
 /// whether any call failed.
-fn shrink_and_delete(disk: &SimDisk, bolt: &mut Bolt, state: &State, round: u64) -> bool {
+fn shrink_and_delete(disk: &SimDisk, bolt: &mut Bolt, state: &DbModel, round: u64) -> bool {
     let mut state = state.clone();
     bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: true });
     let mut rng = SimRng::new(round);
-    let mut refused = false;
+    let mut saw_damage = false;
+
     for _ in 0..6 {
         let mut batch = WriteBatch::new();
-        let before = state.clone();
+        let previous_state = state.clone();
         for (name, rows) in &mut state {
-            let n = rng.below(7) as usize;
-            let keys: Vec<Vec<u8>> = rows.keys().skip(n).step_by(9).cloned().collect();
+            let skip_count = rng.below(7) as usize;
+            let keys: Vec<Vec<u8>> = rows.keys().skip(skip_count).step_by(9).cloned().collect();
             for key in keys {
                 rows.remove(&key);
                 batch.delete(name, Bytes::from(key));
             }
         }
+
         match bolt.commit_moving(batch, 64 << 10) {
             Ok(_) => {}
-            Err(Error::Damaged { .. }) => (state, refused) = (before, true),
+            Err(Error::Damaged { .. }) => {
+                state = previous_state;
+                saw_damage = true;
+            }
             Err(error) => panic!("{error}"),
         }
+
         for (name, rows) in &state {
             for (key, value) in rows {
                 match bolt.reader().get(name, key) {
-                    Ok(got) => assert_eq!(got.as_ref(), Some(value), "round {round}"),
-                    Err(Error::Damaged { .. }) => refused = true,
+                    Ok(actual_value) => {
+                        assert_eq!(actual_value.as_ref(), Some(value), "round {round}")
+                    }
+                    Err(Error::Damaged { .. }) => saw_damage = true,
                     Err(error) => panic!("{error}"),
                 }
             }
         }
     }
+
     assert!(disk.contents(CHECKSUM_PATH).is_some());
-    refused
+    saw_damage
 }
 
-/// A scrub finds damage that no read has met, reports each damaged page once, and continues after
-/// it.
+/// The result of scrubbing a whole file.
+#[derive(Debug, Default, PartialEq)]
+struct ScrubSummary {
+    verified_pages: u64,
+    damaged_pages: Vec<u64>,
+}
+
+/// Scrubs all pages, continuing after each damaged one.
+fn scrub_whole_file(reader: &Reader) -> ScrubSummary {
+    let mut summary = ScrubSummary::default();
+    let mut next_page = Some(0);
+    while let Some(start_page) = next_page {
+        match reader.scrub(start_page, 10) {
+            Ok(progress) => {
+                summary.verified_pages += progress.pages;
+                next_page = progress.next;
+            }
+            Err(Error::Damaged { page, .. }) => {
+                summary.damaged_pages.push(page);
+                next_page = Some(page + 1);
+            }
+            Err(error) => panic!("{error}"),
+        }
+    }
+    summary
+}
+
 #[test]
-fn a_scrub_finds_what_nobody_reads() {
-    let (disk, mut state) = sample(9, 25);
+fn scrub_detects_damage_in_unread_pages() {
+    let (disk, mut state) = create_sample_db(9, 25);
     let mut bolt = open(&disk);
     let reader = bolt.reader();
-    let all = |reader: &mainstay_bolt::Reader| {
-        let mut at = 0;
-        let mut pages = 0;
-        let mut damaged = Vec::new();
-        loop {
-            match reader.scrub(at, 10) {
-                Ok(done) => {
-                    pages += done.pages;
-                    let Some(next) = done.next else { return (pages, damaged) };
-                    at = next;
-                }
-                Err(Error::Damaged { page, .. }) => {
-                    damaged.push(page);
-                    at = page + 1;
-                }
-                Err(error) => panic!("{error}"),
-            }
-        }
-    };
-    assert_eq!(all(&reader), (reader.in_use() / 1024 - 2, vec![]));
-    // Scrubs run between commits, also with older snapshots.
-    let mut generator = Generator::new(5);
+    let verified_pages = reader.in_use() / 1024 - 2;
+    assert_eq!(scrub_whole_file(&reader), ScrubSummary { verified_pages, damaged_pages: vec![] });
+
+    // Commits between scrubs cause no false alarms, even for an older snapshot.
+    let mut generator = BatchGenerator::new(5);
     for _ in 0..10 {
-        bolt.commit(generator.batch(&mut state)).unwrap();
-        assert!(all(&reader).1.is_empty());
-        assert!(all(&bolt.reader()).1.is_empty());
+        bolt.commit(generator.next_batch(&mut state)).unwrap();
+        assert!(scrub_whole_file(&reader).damaged_pages.is_empty());
+        assert!(scrub_whole_file(&bolt.reader()).damaged_pages.is_empty());
     }
     drop(reader);
-    bolt.commit(generator.batch(&mut state)).unwrap();
+    bolt.commit(generator.next_batch(&mut state)).unwrap();
+
     let reader = bolt.reader();
     let mut rng = SimRng::new(1);
-    let mut flipped: Vec<u64> = (0..20)
-        .map(|_| {
-            let at = rng.below(reader.size() - 2048) + 2048;
-            disk.flip(PATH, at, rng.below(8) as u8);
-            at / 1024
-        })
-        .collect();
-    flipped.sort_unstable();
-    flipped.dedup();
-    let found = all(&reader).1;
-    assert!(found.len() > 5 && found.iter().all(|page| flipped.contains(page)), "{found:?}");
-    drop((reader, bolt));
-    // Tools find the same damage.
-    let (reader, sums) = mainstay_bolt::Reader::open_with_checksums(
-        &disk,
-        Path::new(PATH),
-        &checksum_location(&disk),
-    )
-    .unwrap();
-    assert_eq!(sums, ChecksumState::Valid);
+    let mut flipped_pages = Vec::new();
+    for _ in 0..20 {
+        let offset = rng.below(reader.size() - 2048) + 2048;
+        disk.flip(DB_PATH, offset, rng.below(8) as u8);
+        flipped_pages.push(offset / 1024);
+    }
+    flipped_pages.sort_unstable();
+    flipped_pages.dedup();
+
+    let damaged_pages = scrub_whole_file(&reader).damaged_pages;
+    assert!(
+        damaged_pages.len() > 5 && damaged_pages.iter().all(|page| flipped_pages.contains(page)),
+        "{damaged_pages:?}"
+    );
+    drop(reader);
+    drop(bolt);
+
+    // A read-only open, as used by offline tools, also finds the damage.
+    let (reader, checksum_state) =
+        Reader::open_with_checksums(&disk, Path::new(DB_PATH), &checksum_location(&disk)).unwrap();
+    assert_eq!(checksum_state, ChecksumState::Valid);
     assert!(!reader.check().unwrap().is_empty());
 }
 
 #[test]
-fn a_copy_has_no_deleted_value_in_its_free_pages() {
+fn file_image_contains_no_deleted_values() {
     static SECRET: [[u8; 8]; 6000] = [*b"password"; 6000];
     let has_secret = |bytes: &[u8]| bytes.windows(8).any(|window| window == SECRET[0]);
-    let (disk, _) = sample(5, 15);
+    let (disk, _) = create_sample_db(5, 15);
     let mut bolt = open(&disk);
     for value in [SECRET.as_flattened(), b"1", b"2", b"3"] {
-        bolt.commit(row(value)).unwrap();
+        bolt.commit(single_row_batch(value)).unwrap();
     }
-    assert!(has_secret(&bytes_of(&disk, PATH)));
-    // Without the checksum file, the start computes the checksums that tell used pages from free.
-    let bare = SimDisk::new(1);
-    bare.install(PATH, &bytes_of(&disk, PATH));
-    for reader in [bolt.reader(), open(&bare).reader()] {
+    assert!(has_secret(&read_file(&disk, DB_PATH)));
+
+    // Without a checksum file, open computes the checksums that distinguish used from free pages.
+    let db_only_disk = SimDisk::new(1);
+    db_only_disk.install(DB_PATH, &read_file(&disk, DB_PATH));
+    for reader in [bolt.reader(), open(&db_only_disk).reader()] {
         let mut bytes = vec![0; reader.size() as usize];
         reader.file_image().read_at(0, &mut bytes).unwrap();
         assert!(!has_secret(&bytes));
-        let copy = SimDisk::new(1);
-        copy.install(PATH, &bytes);
-        assert_eq!(read_all(&open(&copy).reader()), read_all(&reader));
+
+        let copy_disk = SimDisk::new(1);
+        copy_disk.install(DB_PATH, &bytes);
+        assert_eq!(read_all_rows(&open(&copy_disk).reader()), read_all_rows(&reader));
     }
 }
 
 /// Commits overwrite free pages during a copy, which must not be reported as damage.
 #[test]
-fn a_copy_beside_a_writer_is_not_called_damaged() {
-    let (disk, mut state) = sample(5, 15);
+fn file_image_reports_no_damage_during_concurrent_commits() {
+    let (disk, mut state) = create_sample_db(5, 15);
     let mut bolt = open(&disk);
-    let mut generator = Generator::new(55);
+    let mut generator = BatchGenerator::new(55);
     for _ in 0..gate_or_soak(3, 10) {
         let reader = bolt.reader();
-        let expected = state.clone();
-        let copy = reader.file_image();
-        let mut bytes = vec![0; copy.len() as usize];
-        for at in (0..copy.len()).step_by(9000) {
-            let end = (at + 9000).min(copy.len());
-            copy.read_at(at, &mut bytes[at as usize..end as usize]).unwrap();
-            bolt.commit(generator.batch(&mut state)).unwrap();
+        let expected_state = state.clone();
+        let image = reader.file_image();
+        let mut bytes = vec![0; image.len() as usize];
+        for offset in (0..image.len()).step_by(9000) {
+            let end = (offset + 9000).min(image.len());
+            image.read_at(offset, &mut bytes[offset as usize..end as usize]).unwrap();
+            bolt.commit(generator.next_batch(&mut state)).unwrap();
         }
-        let other = SimDisk::new(1);
-        other.install(PATH, &bytes);
-        assert_eq!(read_all(&crate::support::open(&other, 1024).reader()), expected);
+
+        let copy_disk = SimDisk::new(1);
+        copy_disk.install(DB_PATH, &bytes);
+        assert_eq!(read_all_rows(&crate::support::open(&copy_disk, 1024).reader()), expected_state);
     }
     assert_eq!(bolt.check().unwrap(), []);
 }
 
-/// Killing the process loses no checksum. A power cut may, but no intact page is ever reported as
-/// damaged, and no acknowledged row is lost.
+/// How often a simulated crash had each outcome.
+#[derive(Clone, Copy, Default)]
+struct CrashCounts {
+    kills: usize,
+    checksum_discards: usize,
+}
+
+/// Killing the process loses no checksums. A power cut may lose them, but an intact page is never
+/// reported as damaged.
 #[test]
-fn a_cut_or_a_kill_at_any_step_calls_nothing_damaged() {
+fn power_cut_or_kill_at_any_step_causes_no_false_damage_report() {
     let mut kills = 0;
-    let mut dropped = 0;
+    let mut checksum_discards = 0;
     for seed in 0..gate_or_soak(1, 2) {
         let disk = SimDisk::new(seed);
-        let seen = Arc::new(Mutex::new((0, 0)));
-        let counts = Arc::clone(&seen);
-        // Faults start after the first commit. The checksums of a db without one are not trusted.
-        let started = Arc::new(Mutex::new(false));
-        let is_started = Arc::clone(&started);
+        let shared_counts = Arc::new(Mutex::new(CrashCounts::default()));
+        let counts = Arc::clone(&shared_counts);
+        // Faults start after the first commit, because checksums are not trusted before it.
+        let faults_enabled = Arc::new(Mutex::new(false));
+        let observer_faults_enabled = Arc::clone(&faults_enabled);
+
         disk.observe(move |disk, step| {
-            if !*is_started.lock().unwrap() {
+            if !*observer_faults_enabled.lock().unwrap() {
                 return;
             }
-            let what = format!("seed {seed}, before step {} ({:?})", step.number, step.kind);
-            let killed = disk.copy();
-            let bolt = try_open(&killed, options(1024)).unwrap_or_else(|e| panic!("{what}: {e}"));
-            assert_eq!(*bolt.checksum_state(), ChecksumState::Valid, "killed {what}");
-            assert_eq!(bolt.check().unwrap(), [], "killed {what}");
+
+            let context = format!("seed {seed}, before step {} ({:?})", step.number, step.kind);
+            let killed_disk = disk.copy();
+            let bolt =
+                try_open(&killed_disk, options(1024)).unwrap_or_else(|e| panic!("{context}: {e}"));
+            assert_eq!(*bolt.checksum_state(), ChecksumState::Valid, "killed {context}");
+            assert_eq!(bolt.check().unwrap(), [], "killed {context}");
+
             let mut counts = counts.lock().unwrap();
-            counts.0 += 1;
-            for way in Unsynced::ALL {
-                let after = disk.crash_with(way, seed ^ step.number);
-                let bolt =
-                    try_open(&after, options(1024)).unwrap_or_else(|e| panic!("{what}: {e}"));
-                assert_eq!(bolt.check().unwrap(), [], "{what}, {way:?}");
-                counts.1 += usize::from(is_dropped(&bolt));
+            counts.kills += 1;
+            for crash_mode in Unsynced::ALL {
+                let crashed_disk = disk.crash_with(crash_mode, seed ^ step.number);
+                let bolt = try_open(&crashed_disk, options(1024))
+                    .unwrap_or_else(|e| panic!("{context}: {e}"));
+                assert_eq!(bolt.check().unwrap(), [], "{context}, {crash_mode:?}");
+                counts.checksum_discards += usize::from(are_checksums_discarded(&bolt));
             }
         });
+
         let mut bolt = open(&disk);
-        let mut generator = Generator::new(seed);
-        let mut state = State::new();
-        bolt.commit(generator.batch(&mut state)).unwrap();
-        *started.lock().unwrap() = true;
+        let mut generator = BatchGenerator::new(seed);
+        let mut state = DbModel::new();
+        bolt.commit(generator.next_batch(&mut state)).unwrap();
+        *faults_enabled.lock().unwrap() = true;
+
         for _ in 0..25 {
             if generator.rng.one_in(4) {
-                let pack = generator.rng.one_in(2);
-                bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack });
+                let pack_leaves = generator.rng.one_in(2);
+                bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: pack_leaves });
             }
-            bolt.commit_moving(generator.batch(&mut state), 8 << 10).unwrap();
+            bolt.commit_moving(generator.next_batch(&mut state), 8 << 10).unwrap();
             if generator.rng.one_in(8) {
                 drop(bolt);
                 bolt = open(&disk);
             }
         }
-        let counts = *seen.lock().unwrap();
-        (kills, dropped) = (kills + counts.0, dropped + counts.1);
+
+        let counts = *shared_counts.lock().unwrap();
+        kills += counts.kills;
+        checksum_discards += counts.checksum_discards;
     }
+
     assert!(
-        kills > gate_or_soak(50, 100) && dropped > gate_or_soak(4, 10),
-        "{kills} kills, sums dropped {dropped} times"
+        kills > gate_or_soak(50, 100) && checksum_discards > gate_or_soak(4, 10),
+        "{kills} kills, checksums discarded {checksum_discards} times"
     );
 }
 
-/// Checksums are dropped if Go changed the db, if they belong to another file, or if they are
-/// damaged. New ones are stored from then on.
+/// Checksums are discarded if upstream etcd changed the db or if they belong to another file. New
+/// checksums are stored from then on.
 #[test]
-fn sums_that_do_not_fit_are_dropped() {
-    let (disk, _) = sample(6, 12);
-    let commit = |bolt: &mut Bolt| {
+fn open_replaces_checksums_that_do_not_match_db() {
+    let (disk, _) = create_sample_db(6, 12);
+    let commit_row = |bolt: &mut Bolt| {
         let mut batch = WriteBatch::new();
         batch.create_bucket(b"more");
         batch.put(b"more", Bytes::from_static(b"k"), Bytes::from(vec![1; 3000]));
         bolt.commit(batch).unwrap();
     };
-    // A program without checksums changed the file.
-    let by_go = disk.copy();
-    commit(&mut crate::support::open(&by_go, 1024));
+
+    // A program that does not maintain checksums changed the file.
+    let upstream_disk = disk.copy();
+    commit_row(&mut crate::support::open(&upstream_disk, 1024));
+
     // An older copy of the file was restored.
-    let older = disk.copy();
-    commit(&mut open(&older));
-    older.install(PATH, &disk.contents(PATH).unwrap());
-    // The first transaction after the restore has the number of a known one, but other content.
-    let other_past = disk.copy();
-    commit(&mut open(&other_past));
-    let past = disk.copy();
-    let mut bolt = crate::support::open(&past, 1024);
+    let restored_disk = disk.copy();
+    commit_row(&mut open(&restored_disk));
+    restored_disk.install(DB_PATH, &disk.contents(DB_PATH).unwrap());
+
+    // The db was replaced by one with the same transaction id but different content.
+    let diverged_disk = disk.copy();
+    commit_row(&mut open(&diverged_disk));
+    let source_disk = disk.copy();
+    let mut bolt = crate::support::open(&source_disk, 1024);
     let mut batch = WriteBatch::new();
     batch.create_bucket(b"other");
     bolt.commit(batch).unwrap();
     drop(bolt);
-    other_past.install(PATH, &past.contents(PATH).unwrap());
-    for (what, disk) in [("go", by_go), ("older", older), ("other past", other_past)] {
+    diverged_disk.install(DB_PATH, &source_disk.contents(DB_PATH).unwrap());
+
+    for (case, disk) in
+        [("go", upstream_disk), ("older", restored_disk), ("other past", diverged_disk)]
+    {
         let bolt = open(&disk);
-        assert!(is_dropped(&bolt) || what == "older", "{what}: {:?}", bolt.checksum_state());
+        assert!(
+            are_checksums_discarded(&bolt) || case == "older",
+            "{case}: {:?}",
+            bolt.checksum_state()
+        );
         drop(bolt);
-        assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid, "{what}, the next time");
+        assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid, "{case}, the next time");
     }
 }
 
 #[test]
-fn damaged_sums_are_dropped_and_never_in_the_way() {
-    let (disk, state) = sample(7, 12);
+fn open_discards_damaged_or_foreign_checksum_file() {
+    let (disk, state) = create_sample_db(7, 12);
     let bytes = disk.contents(CHECKSUM_PATH).unwrap();
     let mut rng = SimRng::new(3);
     for _ in 0..300 {
@@ -480,41 +571,54 @@ fn damaged_sums_are_dropped_and_never_in_the_way() {
             0 => disk.install(CHECKSUM_PATH, &bytes[..rng.below(bytes.len() as u64) as usize]),
             _ => disk.flip(CHECKSUM_PATH, rng.below(bytes.len() as u64), rng.below(8) as u8),
         }
+
         let bolt = open(&disk);
-        assert!(is_dropped(&bolt), "{:?}", bolt.checksum_state());
-        assert_eq!(read_all(&bolt.reader()), state);
+        assert!(are_checksums_discarded(&bolt), "{:?}", bolt.checksum_state());
+        assert_eq!(read_all_rows(&bolt.reader()), state);
         drop(bolt);
         assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid);
     }
-    let wrong = ChecksumLocation { member: 9, ..checksum_location(&disk) };
-    let path = Path::new(PATH);
-    let bolt =
-        Bolt::open_with_checksums(&disk, path, options(1024), Some(wrong), b"", &mut |_, _| {})
-            .unwrap();
-    assert!(is_dropped(&bolt), "another member's");
+
+    let foreign_location = ChecksumLocation { member: 9, ..checksum_location(&disk) };
+    let path = Path::new(DB_PATH);
+    let bolt = Bolt::open_with_checksums(
+        &disk,
+        path,
+        options(1024),
+        Some(foreign_location),
+        b"",
+        &mut |_, _| {},
+    )
+    .unwrap();
+    assert!(are_checksums_discarded(&bolt), "the checksums belong to another member");
 }
 
 /// A failure to write checksums does not affect the db, and they are stored again later.
 #[test]
-fn trouble_with_the_sums_is_not_trouble_with_the_file() {
-    let (disk, mut state) = sample(8, 12);
+fn commit_succeeds_when_checksum_write_fails() {
+    let (disk, mut state) = create_sample_db(8, 12);
     let mut bolt = open(&disk);
-    let mut generator = Generator::new(5);
-    // The pages of this commit are one write, and the checksums the second.
+    let mut generator = BatchGenerator::new(5);
+
+    // The commit's first write is for its pages, and the second for their checksums.
     let mut batch = WriteBatch::new();
     batch.create_bucket(b"z");
     state.insert(b"z".to_vec(), Default::default());
     disk.fail(FailingCall::Write, 2);
     bolt.commit(batch).unwrap();
-    assert!(bolt.take_checksum_error().is_some_and(|why| why.contains(CHECKSUM_PATH)));
-    assert!(is_dropped(&open_copy(&disk)), "they stayed behind");
-    bolt.commit(generator.batch(&mut state)).unwrap();
+    assert!(bolt.take_checksum_error().is_some_and(|message| message.contains(CHECKSUM_PATH)));
+    assert!(are_checksums_discarded(&open_copy(&disk)), "the checksum file is out of date");
+
+    bolt.commit(generator.next_batch(&mut state)).unwrap();
     assert!(bolt.retry_checksums());
-    bolt.commit(generator.batch(&mut state)).unwrap();
+    bolt.commit(generator.next_batch(&mut state)).unwrap();
     assert_eq!(bolt.take_checksum_error(), None);
     drop(bolt);
     assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid);
-    // A directory in place of the checksum file is no problem, either.
+}
+
+#[test]
+fn db_is_usable_when_checksum_path_is_directory() {
     let disk = SimDisk::new(1);
     disk.create_dir_all(Path::new(CHECKSUM_PATH)).unwrap();
     let mut bolt = open(&disk);
@@ -526,19 +630,20 @@ fn open_copy(disk: &SimDisk) -> Bolt {
     open(&disk.copy())
 }
 
-/// The checksum file does not grow without bound.
 #[test]
-fn many_commits_leave_few_bytes() {
+fn checksum_file_stays_bounded_over_many_commits() {
     let disk = SimDisk::new(1);
     let mut bolt = open(&disk);
     let mut batch = WriteBatch::new();
     batch.create_bucket(b"b");
     bolt.commit(batch).unwrap();
+
     for n in 0..20_000_u32 {
         let mut batch = WriteBatch::new();
         batch.put(b"b", Bytes::from_static(b"k"), Bytes::copy_from_slice(&n.to_be_bytes()));
         bolt.commit(batch).unwrap();
     }
+
     let file = disk.open(Path::new(CHECKSUM_PATH), OpenMode::Read).unwrap();
     assert!(file.len().unwrap() < 1_200_000, "{} bytes", file.len().unwrap());
     drop(bolt);
@@ -546,35 +651,37 @@ fn many_commits_leave_few_bytes() {
 }
 
 #[test]
-fn sums_outlive_the_first_commit_to_a_file_image() {
+fn checksums_stay_valid_after_first_commit_to_file_image() {
     for commits in [4, 5] {
-        let (disk, mut state) = sample(1, commits);
+        let (disk, mut state) = create_sample_db(1, commits);
         let image = open(&disk).reader().file_image();
         let mut bytes = vec![0; image.len() as usize];
         image.read_at(0, &mut bytes).unwrap();
+
         let disk = SimDisk::new(1);
-        disk.install(PATH, &bytes);
-        open(&disk).commit(Generator::new(2).batch(&mut state)).unwrap();
+        disk.install(DB_PATH, &bytes);
+        open(&disk).commit(BatchGenerator::new(2).next_batch(&mut state)).unwrap();
         assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid, "{commits} commits");
     }
 }
 
 fn resume(disk: &SimDisk, lineage: Lineage) -> Option<Bolt> {
-    Bolt::resume(disk, Path::new(PATH), options(1024), checksum_location(disk), lineage).unwrap()
+    Bolt::resume(disk, Path::new(DB_PATH), options(1024), checksum_location(disk), lineage).unwrap()
 }
 
-/// A kill at any step leaves checksums that name exactly the pages in use. Old snapshots are open
-/// meanwhile, and the file shrinks.
+/// After a kill at any step, exactly the pages in use have checksums. This also holds while old
+/// snapshots are open and the file is shrinking.
 #[test]
-fn the_sums_give_the_free_pages_after_a_kill_at_every_step() {
+fn resume_recovers_free_list_after_kill_at_any_step() {
     for seed in 0..gate_or_soak(3, 100) {
-        let (disk, mut state) = sample(seed, 5);
+        let (disk, mut state) = create_sample_db(seed, 5);
         let mut bolt = open(&disk);
         let lineage = bolt.lineage();
-        let kills = Arc::new(Mutex::new(Vec::new()));
-        let copies = Arc::clone(&kills);
-        disk.observe(move |disk, _| copies.lock().unwrap().push(disk.copy()));
-        let mut generator = Generator::new(!seed);
+        let killed_disks = Arc::new(Mutex::new(Vec::new()));
+        let observer_disks = Arc::clone(&killed_disks);
+        disk.observe(move |disk, _| observer_disks.lock().unwrap().push(disk.copy()));
+
+        let mut generator = BatchGenerator::new(!seed);
         let mut snapshots = Vec::new();
         for round in 0..12 {
             snapshots.push(bolt.reader());
@@ -582,68 +689,84 @@ fn the_sums_give_the_free_pages_after_a_kill_at_every_step() {
             if round == 6 {
                 bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: true });
             }
-            bolt.commit_moving(generator.batch(&mut state), 8 << 10).unwrap();
+            bolt.commit_moving(generator.next_batch(&mut state), 8 << 10).unwrap();
         }
-        for killed in kills.lock().unwrap().iter() {
-            // The second start reads the file that the first one has rewritten.
+
+        for killed_disk in killed_disks.lock().unwrap().iter() {
+            // The second open reads the checksum file that the first one has rewritten.
             for _ in 0..2 {
-                let resumed = resume(killed, lineage).expect("the lineage goes on");
-                assert_eq!(resumed.check().unwrap(), [], "seed {seed}");
+                let resumed_db = resume(killed_disk, lineage).expect("the lineage is unchanged");
+                assert_eq!(resumed_db.check().unwrap(), [], "seed {seed}");
             }
         }
     }
 }
 
 #[test]
-fn a_commit_by_another_program_ends_the_lineage() {
-    let (disk, _) = sample(1, 5);
-    let before = open(&disk).lineage();
-    Bolt::open(&disk, Path::new(PATH), options(1024)).unwrap().commit(row(b"other")).unwrap();
-    assert!(resume(&disk, before).is_none());
-    let after = open(&disk).lineage();
-    assert!(resume(&disk, before).is_none() && resume(&disk, after).is_some());
+fn commit_without_checksums_starts_new_lineage() {
+    let (disk, _) = create_sample_db(1, 5);
+    let old_lineage = open(&disk).lineage();
+    Bolt::open(&disk, Path::new(DB_PATH), options(1024))
+        .unwrap()
+        .commit(single_row_batch(b"other"))
+        .unwrap();
+    assert!(resume(&disk, old_lineage).is_none());
+
+    let new_lineage = open(&disk).lineage();
+    assert!(resume(&disk, old_lineage).is_none() && resume(&disk, new_lineage).is_some());
 }
 
 fn open_with_seed(disk: &SimDisk, seed: u64) -> Bolt {
-    let sums = Some(ChecksumLocation { seed, ..checksum_location(disk) });
-    Bolt::open_with_checksums(disk, Path::new(PATH), options(1024), sums, b"", &mut |_, _| {})
-        .expect("an intact db")
+    let location = Some(ChecksumLocation { seed, ..checksum_location(disk) });
+    Bolt::open_with_checksums(
+        disk,
+        Path::new(DB_PATH),
+        options(1024),
+        location,
+        b"",
+        &mut |_, _| {},
+    )
+    .expect("an intact db")
 }
 
 #[test]
 fn empty_dbs_have_different_lineages() {
-    let [one, other] = [1, 2].map(|seed| open_with_seed(&SimDisk::new(1), seed).lineage());
-    assert_ne!(one, other);
+    let [first_lineage, second_lineage] =
+        [1, 2].map(|seed| open_with_seed(&SimDisk::new(1), seed).lineage());
+    assert_ne!(first_lineage, second_lineage);
 }
 
 #[test]
-fn checksums_do_not_fit_a_db_of_the_same_shape_with_other_rows() {
-    let [one, other] = [b"one", b"two"].map(|key| {
+fn open_discards_checksums_of_same_shaped_db_with_different_rows() {
+    let [first_disk, second_disk] = [b"one", b"two"].map(|value| {
         let disk = SimDisk::new(1);
-        open(&disk).commit(row(key)).unwrap();
+        open(&disk).commit(single_row_batch(value)).unwrap();
         disk
     });
-    one.install(PATH, &other.contents(PATH).unwrap());
-    assert!(matches!(open(&one).checksum_state(), ChecksumState::Discarded { .. }));
+
+    first_disk.install(DB_PATH, &second_disk.contents(DB_PATH).unwrap());
+    assert!(matches!(open(&first_disk).checksum_state(), ChecksumState::Discarded { .. }));
 }
 
-/// Two rewrites by Go's `etcdutl defrag` may have the same meta pages.
+/// Two different files written by upstream `etcdutl defrag` may have identical meta pages.
 #[test]
-fn checksums_of_a_db_that_another_program_has_made_count_only_after_a_commit() {
+fn checksums_of_foreign_db_are_trusted_only_after_first_commit() {
     let disk = SimDisk::new(1);
     drop(open(&disk));
-    let foreign = disk.contents(PATH).unwrap();
-    open(&disk).commit(row(b"ours")).unwrap();
+    let foreign_db = disk.contents(DB_PATH).unwrap();
+    open(&disk).commit(single_row_batch(b"ours")).unwrap();
     assert_eq!(open(&disk).checksum_state(), &ChecksumState::Valid);
-    disk.install(PATH, &foreign);
+
+    disk.install(DB_PATH, &foreign_db);
     assert!(matches!(open(&disk).checksum_state(), ChecksumState::Discarded { .. }));
 }
 
 #[test]
-fn a_bad_sector_counts_only_in_a_page_that_is_in_use() {
+fn bad_sector_is_reported_only_for_pages_in_use() {
     let disk = SimDisk::new(1);
     let keys = (0..200).map(|n| format!("{n:03}")).collect::<Vec<_>>();
     let mut bolt = open(&disk);
+
     // The second commit leaves free pages between the leaves of the first.
     for step in [1, 12] {
         let mut batch = WriteBatch::new();
@@ -654,47 +777,62 @@ fn a_bad_sector_counts_only_in_a_page_that_is_in_use() {
         bolt.commit(batch).unwrap();
     }
     drop(bolt);
+
     let image = open(&disk).reader().file_image();
     let mut bytes = vec![0; image.len() as usize];
     image.read_at(0, &mut bytes).unwrap();
     drop(image);
-    let pages = || (0..).step_by(1024).zip(bytes.chunks(1024));
-    pages().filter(|(_, page)| *page == [0; 1024]).for_each(|(at, _)| disk.break_sector(PATH, at));
+
+    // Break the sectors of the free pages, which are zeroed in the image.
+    let pages_with_offsets = || (0..).step_by(1024).zip(bytes.chunks(1024));
+    for (offset, page) in pages_with_offsets() {
+        if *page == [0; 1024] {
+            disk.break_sector(DB_PATH, offset);
+        }
+    }
 
     let bolt = open(&disk);
-    let reports = Arc::new(Mutex::new(0));
-    let counted = Arc::clone(&reports);
-    bolt.on_damage(Arc::new(move |_| *counted.lock().unwrap() += 1));
+    let report_count = Arc::new(Mutex::new(0));
+    let callback_count = Arc::clone(&report_count);
+    bolt.on_damage(Arc::new(move |_| *callback_count.lock().unwrap() += 1));
     let bucket = bolt.reader().bucket(b"b").unwrap().unwrap();
     assert!(bucket.get_many(&keys).unwrap().iter().all(Option::is_some));
     bucket.for_each_row(&mut |_, _| {}).unwrap();
     assert!(bolt.reader().file_image().read_at(0, &mut bytes.clone()).is_err());
-    assert_eq!(*reports.lock().unwrap(), 0);
+    assert_eq!(*report_count.lock().unwrap(), 0);
 
-    pages().for_each(|(at, _)| disk.break_sector(PATH, at));
+    for (offset, _) in pages_with_offsets() {
+        disk.break_sector(DB_PATH, offset);
+    }
     assert!(bucket.get_many(&keys).is_err_and(|error| error.is_bad_sector()));
-    assert!(*reports.lock().unwrap() > 0);
+    assert!(*report_count.lock().unwrap() > 0);
 }
 
-/// A power cut empties the cache and may drop the checksums, so nothing else would find the damage.
+/// A power cut empties the page cache and may lose the checksums, so only a scrub can find this.
 #[test]
-fn a_scrub_finds_damage_behind_the_cache() {
-    let (disk, _) = sample(9, 25);
+fn scrub_detects_damage_hidden_by_page_cache() {
+    let (disk, _) = create_sample_db(9, 25);
     let reader = open(&disk).reader();
     let page = (2..).find(|page| reader.has_checksum(*page)).unwrap();
-    disk.flip_behind_cache(PATH, page * 1024 + 100);
-    let found = reader.scrub(0, u64::MAX);
-    assert!(matches!(found, Err(Error::Damaged { page: it, .. }) if it == page), "{found:?}");
+    disk.flip_behind_cache(DB_PATH, page * 1024 + 100);
+
+    let result = reader.scrub(0, u64::MAX);
+    assert!(
+        matches!(result, Err(Error::Damaged { page: damaged_page, .. }) if damaged_page == page),
+        "{result:?}"
+    );
 }
 
 #[test]
-fn checksums_that_were_stored_at_last_are_not_removed() {
-    let disk = cut_short();
+fn successful_checksum_retry_cancels_pending_file_removal() {
+    let disk = disk_with_interrupted_commit();
     disk.fail(FailingCall::Sync, 2);
     disk.fail(FailingCall::SyncDir, 1);
     let mut bolt = open(&disk);
-    assert!(bolt.take_checksum_error().is_some() && bolt.retry_checksums());
-    bolt.commit(row(b"six")).unwrap();
+    assert!(bolt.take_checksum_error().is_some());
+    assert!(bolt.retry_checksums());
+
+    bolt.commit(single_row_batch(b"six")).unwrap();
     drop(bolt);
     assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid);
 }

@@ -1,5 +1,5 @@
-//! Compatibility with Go's bbolt: each side opens, checks and changes the other's files. Needs `go`
-//! and the module `go.etcd.io/bbolt`; prints a visible message when they are missing.
+//! Compatibility with upstream bbolt: each side opens, checks and modifies the other's files. These
+//! tests need `go` and the module `go.etcd.io/bbolt`, and print a message if either is missing.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -10,30 +10,34 @@ use mainstay_bolt::{Bolt, Error, Goal, Reader, WriteBatch, write_compacted};
 use mainstay_env_sim::SimDisk;
 use mainstay_testing::{missing, tool};
 
-use crate::support::{Generator, PATH, State, open, options, read_all};
+use crate::support::{BatchGenerator, DB_PATH, DbModel, open, options, read_all_rows};
 
-/// The compiled Go program in its own directory.
-struct Go {
+/// The compiled `gobolt` helper, which accesses files through upstream bbolt.
+struct GoBolt {
     dir: PathBuf,
 }
 
-impl Go {
+impl GoBolt {
     fn build() -> Option<Self> {
         let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("gobolt");
         std::fs::create_dir_all(&dir).unwrap();
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gobolt");
-        let built = Command::new(tool("go")?)
+        let output = Command::new(tool("go")?)
             .args(["build", "-buildvcs=false", "-o"])
             .arg(dir.join("gobolt"))
             .arg(".")
             .current_dir(source)
-            .output();
-        let output = built.expect("go starts");
+            .output()
+            .expect("failed to run `go build`");
         if output.status.success() {
             return Some(Self { dir });
         }
-        let why = String::from_utf8_lossy(&output.stderr).replace(['\n', '\t'], " ");
-        missing("the module go.etcd.io/bbolt", &format!("let go reach its module proxy ({why})"));
+
+        let stderr = String::from_utf8_lossy(&output.stderr).replace(['\n', '\t'], " ");
+        missing(
+            "the module go.etcd.io/bbolt",
+            &format!("let go reach its module proxy ({stderr})"),
+        );
         None
     }
 
@@ -48,28 +52,29 @@ impl Go {
             .args(args)
             .output()
             .unwrap();
-        let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "gobolt {command} {}: {errors}", path.display());
+
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "gobolt {command} {}: {stderr}", path.display());
         (String::from_utf8(output.stdout).unwrap(), std::fs::read(&path).unwrap())
     }
 }
 
 /// Returns the expected output of `gobolt check`.
-fn listing(state: &State) -> String {
-    let mut out = String::new();
+fn expected_listing(state: &DbModel) -> String {
+    let mut text = String::new();
     for (name, rows) in state {
-        writeln!(out, "{}", hex(name)).unwrap();
+        writeln!(text, "{}", to_hex(name)).unwrap();
         for (key, value) in rows {
-            writeln!(out, "{} {} {:016x}", hex(name), hex(key), fnv1a(value)).unwrap();
+            writeln!(text, "{} {} {:016x}", to_hex(name), to_hex(key), fnv1a(value)).unwrap();
         }
     }
-    out
+    text
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut out, byte| {
-        write!(out, "{byte:02x}").unwrap();
-        out
+fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").unwrap();
+        text
     })
 }
 
@@ -80,12 +85,12 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 }
 
 #[test]
-fn files_go_back_and_forth() {
-    let Some(go) = Go::build() else { return };
+fn db_files_round_trip_through_upstream_bbolt() {
+    let Some(gobolt) = GoBolt::build() else { return };
     for seed in 0..6 {
         let disk = SimDisk::new(seed);
-        let mut generator = Generator::new(seed);
-        let mut state = State::new();
+        let mut generator = BatchGenerator::new(seed);
+        let mut state = DbModel::new();
         for round in 0..4 {
             let mut bolt = open(&disk, 4096);
             for i in 0..12 {
@@ -93,78 +98,87 @@ fn files_go_back_and_forth() {
                     let bytes = bolt.reader().in_use();
                     bolt.shrink(Goal { bytes, pack: i == 4 });
                 }
-                bolt.commit_moving(generator.batch(&mut state), 64 << 10).unwrap();
+                bolt.commit_moving(generator.next_batch(&mut state), 64 << 10).unwrap();
             }
             drop(bolt);
+
             let name = format!("db-{seed}");
-            let ours = disk.contents(PATH).unwrap();
-            let (printed, _) = go.run(&name, &ours, "check", &[]);
-            assert!(printed == listing(&state), "seed {seed}, round {round}");
+            let mainstay_file = disk.contents(DB_PATH).unwrap();
+            let (listing, _) = gobolt.run(&name, &mainstay_file, "check", &[]);
+            assert!(listing == expected_listing(&state), "seed {seed}, round {round}");
+
             let round = format!("{round}");
-            let (_, mut theirs) = go.run(&name, &ours, "change", &[&round, "20"]);
+            let (_, mut upstream_file) =
+                gobolt.run(&name, &mainstay_file, "change", &[&round, "20"]);
             if seed % 2 == 0 {
-                (_, theirs) = go.run(&name, &theirs, "freelist", &[]);
-                disk.install("/stored", &theirs);
+                (_, upstream_file) = gobolt.run(&name, &upstream_file, "freelist", &[]);
+                disk.install("/stored", &upstream_file);
                 let reader = Reader::open(&disk, "/stored".as_ref()).unwrap();
                 assert_eq!(reader.check().unwrap(), [], "against the stored free list");
             }
-            let (printed, theirs) = go.run(&name, &theirs, "check", &[]);
-            disk.install(PATH, &theirs);
-            let bolt = Bolt::open(&disk, PATH.as_ref(), options(4096)).unwrap();
+
+            let (listing, upstream_file) = gobolt.run(&name, &upstream_file, "check", &[]);
+            disk.install(DB_PATH, &upstream_file);
+            let bolt = Bolt::open(&disk, DB_PATH.as_ref(), options(4096)).unwrap();
             assert_eq!(bolt.check().unwrap(), []);
-            state = read_all(&bolt.reader());
-            assert!(printed == listing(&state), "seed {seed}, round {round}");
+            state = read_all_rows(&bolt.reader());
+            assert!(listing == expected_listing(&state), "seed {seed}, round {round}");
         }
     }
 }
 
 #[test]
-fn nested_buckets_are_read_and_kept() {
-    let Some(go) = Go::build() else { return };
+fn upstream_nested_buckets_survive_commits_and_shrinking() {
+    let Some(gobolt) = GoBolt::build() else { return };
     let disk = SimDisk::new(1);
     drop(open(&disk, 4096));
-    let (_, made) = go.run("nested", &disk.contents(PATH).unwrap(), "nest", &[]);
-    disk.install(PATH, &made);
+    let (_, upstream_file) = gobolt.run("nested", &disk.contents(DB_PATH).unwrap(), "nest", &[]);
+    disk.install(DB_PATH, &upstream_file);
     let mut bolt = open(&disk, 4096);
-    let changed = |reader: &Reader| {
-        let outer = reader.bucket(b"outer").unwrap().unwrap();
-        assert_eq!(outer.buckets().unwrap(), ["deep", "inner"]);
-        let inner = outer.bucket(b"inner").unwrap().unwrap();
-        assert_eq!(inner.sequence(), 42);
-        assert_eq!(inner.get(b"k").unwrap().unwrap(), "v");
-        assert_eq!(outer.get(b"inner").unwrap(), None);
-        let deep = outer.bucket(b"deep").unwrap().unwrap();
-        assert_eq!(deep.buckets().unwrap(), ["deeper"]);
-        let deeper = deep.bucket(b"deeper").unwrap().unwrap();
-        let mut cursor = deeper.cursor();
-        let mut rows = 0;
+
+    let assert_nested_buckets_intact = |reader: &Reader| {
+        let outer_bucket = reader.bucket(b"outer").unwrap().unwrap();
+        assert_eq!(outer_bucket.buckets().unwrap(), ["deep", "inner"]);
+        let inner_bucket = outer_bucket.bucket(b"inner").unwrap().unwrap();
+        assert_eq!(inner_bucket.sequence(), 42);
+        assert_eq!(inner_bucket.get(b"k").unwrap().unwrap(), "v");
+        assert_eq!(outer_bucket.get(b"inner").unwrap(), None);
+        let deep_bucket = outer_bucket.bucket(b"deep").unwrap().unwrap();
+        assert_eq!(deep_bucket.buckets().unwrap(), ["deeper"]);
+        let deeper_bucket = deep_bucket.bucket(b"deeper").unwrap().unwrap();
+        let mut cursor = deeper_bucket.cursor();
+        let mut row_count = 0;
         while cursor.next().unwrap().is_some() {
-            rows += 1;
+            row_count += 1;
         }
-        assert_eq!(rows, 100);
+        assert_eq!(row_count, 100);
     };
-    changed(&bolt.reader());
+    assert_nested_buckets_intact(&bolt.reader());
+
     let mut batch = WriteBatch::new();
     for i in 0..300 {
         let key = Bytes::from(format!("row-{i:03}"));
         batch.put(b"outer", key, Bytes::from(vec![1; 200]));
     }
     bolt.commit(batch).unwrap();
-    changed(&bolt.reader());
+    assert_nested_buckets_intact(&bolt.reader());
+
     bolt.shrink(Goal { bytes: 0, pack: true });
     for _ in 0..8 {
         bolt.commit_moving(WriteBatch::new(), 64 << 10).unwrap();
     }
-    changed(&bolt.reader());
+    assert_nested_buckets_intact(&bolt.reader());
     assert_eq!(bolt.check().unwrap(), []);
-    let (printed, _) = go.run("nested", &disk.contents(PATH).unwrap(), "check", &[]);
-    assert_eq!(printed.lines().count(), 1 + 2 + 300);
+
+    let (listing, _) = gobolt.run("nested", &disk.contents(DB_PATH).unwrap(), "check", &[]);
+    assert_eq!(listing.lines().count(), 1 + 2 + 300);
 
     let mut batch = WriteBatch::new();
     batch.delete(b"outer", Bytes::from_static(b"inner"));
     assert!(matches!(bolt.commit(batch), Err(Error::Incompatible { .. })));
-    let copied = write_compacted(&bolt.reader(), &disk, "/small".as_ref(), options(4096));
-    assert!(matches!(copied, Err(Error::Nested { .. })));
+    let compact_result = write_compacted(&bolt.reader(), &disk, "/small".as_ref(), options(4096));
+    assert!(matches!(compact_result, Err(Error::Nested { .. })));
+
     let mut batch = WriteBatch::new();
     batch.delete_bucket(b"outer");
     bolt.commit(batch).unwrap();

@@ -1,4 +1,4 @@
-//! Tests of whole files: against a model, with power cuts and damage, and with Go's bbolt.
+//! Tests of whole files: against a model, with power cuts and damage, and with upstream bbolt.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod checksums;
