@@ -1,20 +1,24 @@
 //! Tests for the whole server, mostly with a fake member.
+//!
+//! `client` and `raw_h2` are the test clients. `fake` serves an in-memory member whose state
+//! tests can set directly, and `real` serves a real member with a temporary data directory.
 
 mod auth;
 mod client;
 mod cluster;
-mod crowds;
 mod fake;
 mod fake_cluster;
 mod framing;
 mod gateway;
+mod heavy_load;
 mod hostile;
 mod http;
+mod listeners;
 mod lock;
 mod metrics;
-mod net;
-mod network;
 mod peer;
+mod peer_metrics;
+mod raw_h2;
 mod real;
 mod real_metrics;
 mod services;

@@ -1,7 +1,7 @@
-//! Tests for authorization: the matrix of every call and every kind of caller, streams that end
-//! with their permission, and random requests compared with a simple model.
+//! Authorization tests, and the helpers that they share for creating users and making calls
+//! with a token.
 
-mod audited;
+mod audit_log;
 mod leaks;
 mod matrix;
 mod model;
@@ -14,141 +14,171 @@ use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::prost::Message;
 
-use super::client::{Answer, Client, frame, next_message};
-use super::fake::local;
+use super::client::{GrpcClient, GrpcResponse, grpc_frame, next_message};
+use super::fake::local_config;
 use super::real::RealMember;
-use crate::member::Login;
+use crate::Login;
 
-const AUTH: &str = "/etcdserverpb.Auth";
+const AUTH_SERVICE: &str = "/etcdserverpb.Auth";
 
-/// Starts a member with a low bcrypt cost.
-pub(super) fn member(name: &str) -> RealMember {
-    RealMember::start_logging_in(name, Options::default(), local(), Login::new(4))
+/// Starts a real member with a low bcrypt cost, so that logins are fast.
+pub(super) fn start_auth_member(name: &str) -> RealMember {
+    RealMember::start_with_login(name, Options::default(), local_config(), Login::new(4))
 }
 
-/// Makes a call with a token. An empty one is not sent.
-async fn call(client: &Client, token: &str, path: &str, message: &impl Message) -> Answer {
-    send(client, token, path, message.encode_to_vec()).await
+/// Makes a unary call with `token`. An empty token is omitted from the request.
+async fn call_with_token(
+    client: &GrpcClient,
+    token: &str,
+    path: &str,
+    message: &impl Message,
+) -> GrpcResponse {
+    send_with_token(client, token, path, message.encode_to_vec()).await
 }
 
-async fn send(client: &Client, token: &str, path: &str, message: Vec<u8>) -> Answer {
+/// Like [`call_with_token`], but accepts an encoded message.
+async fn send_with_token(
+    client: &GrpcClient,
+    token: &str,
+    path: &str,
+    message: Vec<u8>,
+) -> GrpcResponse {
     let mut request = client.request(path);
     if !token.is_empty() {
         request.headers_mut().insert("token", token.parse().expect("a header"));
     }
-    client.send(request, frame(&message)).await
+    client.send(request, grpc_frame(&message)).await
 }
 
-/// A streaming call.
-struct Stream {
-    sending: h2::SendStream<Bytes>,
-    body: Later,
-    held: BytesMut,
+/// The client side of a streaming gRPC call.
+struct StreamingCall {
+    request_stream: h2::SendStream<Bytes>,
+    response: ResponseState,
+    /// Received bytes that have not been returned as a message yet.
+    buffer: BytesMut,
 }
 
-impl Stream {
-    async fn open(client: &Client, token: &str, path: &str) -> Stream {
+impl StreamingCall {
+    async fn open(client: &GrpcClient, token: &str, path: &str) -> StreamingCall {
         let mut request = client.request(path);
         if !token.is_empty() {
             request.headers_mut().insert("token", token.parse().expect("a header"));
         }
-        let (response, sending) = client.open(request).await;
-        // The server sends the headers together with the first message.
-        let body = Later::Response(response);
-        Stream { sending, body, held: BytesMut::new() }
+        let (response, request_stream) = client.open(request).await;
+
+        // Do not wait for the headers here: the server sends them with its first message.
+        StreamingCall {
+            request_stream,
+            response: ResponseState::Pending(response),
+            buffer: BytesMut::new(),
+        }
     }
 
     fn send(&mut self, message: &[u8]) {
-        self.sending.send_data(frame(message), false).expect("sent");
+        self.request_stream.send_data(grpc_frame(message), false).expect("sent");
     }
 
     /// Returns the next message, or `None` at the end of the call.
     async fn next(&mut self) -> Option<Bytes> {
-        next_message(self.body.body().await, &mut self.held).await
+        next_message(self.response.body().await, &mut self.buffer).await
     }
 
-    /// Waits for the end of the call, and returns the text of its status.
-    async fn end(&mut self) -> String {
+    /// Discards the remaining messages and returns the call's status message.
+    async fn wait_for_status(&mut self) -> String {
         while self.next().await.is_some() {}
-        self.body.status().await
+        self.response.status_message().await
     }
 }
 
 /// A response whose headers may not have arrived yet.
-enum Later {
-    Response(h2::client::ResponseFuture),
-    Body(h2::RecvStream, Option<String>),
+enum ResponseState {
+    Pending(h2::client::ResponseFuture),
+    Started {
+        body: h2::RecvStream,
+        /// The `grpc-message` header, which only a trailers-only response has.
+        status_message: Option<String>,
+    },
 }
 
-impl Later {
+impl ResponseState {
+    /// Waits for the response headers if necessary, and returns the body.
     async fn body(&mut self) -> &mut h2::RecvStream {
-        if let Later::Response(response) = self {
+        if let ResponseState::Pending(response) = self {
             let response = response.await.expect("a response");
-            let text = response.headers().get("grpc-message").map(text_of);
-            *self = Later::Body(response.into_body(), text);
+            let status_message = response.headers().get("grpc-message").map(header_to_string);
+            *self = ResponseState::Started { body: response.into_body(), status_message };
         }
+
         match self {
-            Later::Body(body, _) => body,
-            Later::Response(_) => unreachable!("it has just been waited for"),
+            ResponseState::Started { body, .. } => body,
+            ResponseState::Pending(_) => unreachable!("the headers were awaited above"),
         }
     }
 
-    async fn status(&mut self) -> String {
+    /// Returns `grpc-message` from the headers, or else from the trailers.
+    async fn status_message(&mut self) -> String {
         self.body().await;
-        let Later::Body(body, text) = self else { unreachable!("it has been waited for") };
-        if let Some(text) = text {
-            return text.clone();
+        let ResponseState::Started { body, status_message } = self else {
+            unreachable!("the headers were awaited above")
+        };
+        if let Some(message) = status_message {
+            return message.clone();
         }
+
         let trailers = body.trailers().await.expect("readable").expect("trailers");
-        trailers.get("grpc-message").map(text_of).unwrap_or_default()
+        trailers.get("grpc-message").map(header_to_string).unwrap_or_default()
     }
 }
 
-fn text_of(value: &http::HeaderValue) -> String {
+fn header_to_string(value: &http::HeaderValue) -> String {
     value.to_str().expect("ASCII").to_owned()
 }
 
-/// Makes a call of the Auth service that must succeed.
-async fn change(client: &Client, token: &str, method: &str, message: &impl Message) {
-    let answer = call(client, token, &format!("{AUTH}/{method}"), message).await;
-    assert_eq!((answer.code, answer.text.as_str()), (0, ""), "{method}");
+/// Calls a method of the Auth service and asserts that it succeeds.
+async fn call_auth(client: &GrpcClient, token: &str, method: &str, message: &impl Message) {
+    let response =
+        call_with_token(client, token, &format!("{AUTH_SERVICE}/{method}"), message).await;
+    assert_eq!((response.code, response.text.as_str()), (0, ""), "{method}");
 }
 
-async fn add_user(client: &Client, token: &str, name: &str) {
-    let user = pb::AuthUserAddRequest {
+/// Adds a user with the password that [`log_in`] sends.
+async fn add_user(client: &GrpcClient, token: &str, name: &str) {
+    let request = pb::AuthUserAddRequest {
         name: name.into(),
         password: format!("{name}'s"),
         options: Some(UserAddOptions::default()),
         ..Default::default()
     };
-    change(client, token, "UserAdd", &user).await;
+    call_auth(client, token, "UserAdd", &request).await;
 }
 
-async fn grant(client: &Client, token: &str, role: &str, perm: Permission) {
+async fn grant_permission(client: &GrpcClient, token: &str, role: &str, perm: Permission) {
     let grant = pb::AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(perm) };
-    change(client, token, "RoleGrantPermission", &grant).await;
+    call_auth(client, token, "RoleGrantPermission", &grant).await;
 }
 
-fn permission(kind: Type, key: &str, end: &str) -> Permission {
-    let bytes = |text: &str| Bytes::from(text.to_owned());
-    Permission { perm_type: kind.into(), key: bytes(key), range_end: bytes(end) }
+fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
+    let to_bytes = |text: &str| Bytes::from(text.to_owned());
+    Permission { perm_type: kind.into(), key: to_bytes(key), range_end: to_bytes(range_end) }
 }
 
-async fn grant_role(client: &Client, token: &str, user: &str, role: &str) {
+async fn grant_role(client: &GrpcClient, token: &str, user: &str, role: &str) {
     let grant = pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() };
-    change(client, token, "UserGrantRole", &grant).await;
+    call_auth(client, token, "UserGrantRole", &grant).await;
 }
 
-pub(super) async fn log_in(client: &Client, name: &str) -> String {
+/// Authenticates as a user created by [`add_user`], and returns the token.
+pub(super) async fn log_in(client: &GrpcClient, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: format!("{name}'s") };
-    let answer = call(client, "", &format!("{AUTH}/Authenticate"), &request).await;
-    answer.ok::<pb::AuthenticateResponse>().token
+    let response =
+        call_with_token(client, "", &format!("{AUTH_SERVICE}/Authenticate"), &request).await;
+    response.ok::<pb::AuthenticateResponse>().token
 }
 
-/// Creates root and turns authentication on. Returns root's token.
-pub(super) async fn enable(client: &Client) -> String {
+/// Creates the root user and enables authentication. Returns root's token.
+pub(super) async fn enable_auth(client: &GrpcClient) -> String {
     add_user(client, "", "root").await;
     grant_role(client, "", "root", "root").await;
-    change(client, "", "AuthEnable", &pb::AuthEnableRequest {}).await;
+    call_auth(client, "", "AuthEnable", &pb::AuthEnableRequest {}).await;
     log_in(client, "root").await
 }

@@ -1,4 +1,4 @@
-//! Fake member made of a few maps, and a server for it.
+//! An in-memory fake member, and a server that serves it.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -29,49 +29,56 @@ use crate::member::{
 };
 use crate::serve::{RunningServer, Server, ServerConfig};
 
-pub(super) const CLUSTER: u64 = 0xc;
-pub(super) const MEMBER: u64 = 0xa;
+pub(super) const CLUSTER_ID: u64 = 0xc;
+pub(super) const MEMBER_ID: u64 = 0xa;
 
+/// An implementation of [`MemberApi`] without Raft or storage. Clones share their state.
+///
+/// Lease 1 exists and has the key `k`. A put of the key `hang` never completes.
 #[derive(Clone)]
-pub(super) struct Fake(pub(super) Arc<State>);
+pub(super) struct FakeMember {
+    pub(super) state: Arc<FakeState>,
+}
 
-pub(super) struct State {
+/// The state of a [`FakeMember`], which tests read and modify directly.
+pub(super) struct FakeState {
     pub(super) kvs: Mutex<BTreeMap<Bytes, KeyValue>>,
     pub(super) revision: Mutex<i64>,
     pub(super) alarms: Mutex<Vec<pb::AlarmMember>>,
     pub(super) raft_status: Mutex<RaftStatus>,
     pub(super) db_size: Mutex<u64>,
     pub(super) disk_state: Mutex<DiskState>,
-    /// Error for linearizable reads.
+    /// If set, linearizable reads fail with this error.
     pub(super) read_error: Mutex<Option<Status>>,
     /// Whether linearizable reads wait forever.
     pub(super) reads_hang: AtomicBool,
-    /// Error for a log that makes no progress.
+    /// If set, waiting for the Raft log to be persisted fails with this error.
     pub(super) log_error: Mutex<Option<Status>>,
-    /// Number of handlers that currently wait forever.
-    pub(super) hung: AtomicUsize,
+    /// Number of handlers that are currently hanging or flooding a watch stream.
+    pub(super) hung_handlers: AtomicUsize,
+    /// Number of jobs submitted through `on_read_pool`.
     pub(super) pool_jobs: AtomicUsize,
     pub(super) cluster: FakeCluster,
     pub(super) auth: Mutex<Arc<Auth>>,
-    /// Users and roles that the member applies only for a linearizable read.
+    /// Committed users and roles, which the next linearizable read applies.
     pub(super) committed_auth: Mutex<Option<Arc<Auth>>>,
-    /// Users and roles that are applied during the next check of the keys of a lease.
+    /// Users and roles that the next `check_leases` call applies.
     pub(super) auth_after_lease_check: Mutex<Option<Arc<Auth>>>,
-    /// Tokens and their users.
+    /// Maps each valid token to its user name.
     pub(super) tokens: Mutex<BTreeMap<String, String>>,
     pub(super) auth_changes: watch::Sender<u64>,
     settings: Settings,
-    /// Settings with a short request timeout, and whether they apply.
-    hasty_settings: Settings,
-    is_hasty: AtomicBool,
+    /// Replaces `settings` while `has_short_timeout` is set.
+    short_timeout_settings: Settings,
+    has_short_timeout: AtomicBool,
     pub(crate) stats: Stats,
 }
 
-impl Default for Fake {
-    fn default() -> Fake {
-        let standing = RaftStatus {
+impl Default for FakeMember {
+    fn default() -> FakeMember {
+        let raft_status = RaftStatus {
             term: Term(2),
-            leader: MemberId(MEMBER),
+            leader: MemberId(MEMBER_ID),
             committed: Index(5),
             applied: Index(4),
             learner: false,
@@ -84,17 +91,18 @@ impl Default for Fake {
             quota_bytes: Some(2 << 30),
             warning_apply: std::time::Duration::MAX,
         };
-        Fake(Arc::new(State {
+
+        let state = Arc::new(FakeState {
             kvs: Mutex::default(),
             revision: Mutex::new(1),
             alarms: Mutex::default(),
-            raft_status: Mutex::new(standing),
+            raft_status: Mutex::new(raft_status),
             db_size: Mutex::new(20_480),
             disk_state: Mutex::default(),
             read_error: Mutex::new(None),
             reads_hang: AtomicBool::new(false),
             log_error: Mutex::new(None),
-            hung: AtomicUsize::new(0),
+            hung_handlers: AtomicUsize::new(0),
             pool_jobs: AtomicUsize::new(0),
             cluster: FakeCluster::default(),
             auth: Mutex::default(),
@@ -102,18 +110,24 @@ impl Default for Fake {
             auth_after_lease_check: Mutex::default(),
             tokens: Mutex::default(),
             auth_changes: watch::channel(0).0,
-            hasty_settings: Settings { request_timeout: Duration::from_millis(120), ..settings },
-            is_hasty: AtomicBool::new(false),
+            short_timeout_settings: Settings {
+                request_timeout: Duration::from_millis(120),
+                ..settings
+            },
+            has_short_timeout: AtomicBool::new(false),
             settings,
             stats: Stats::default(),
-        }))
+        });
+        FakeMember { state }
     }
 }
 
-impl Fake {
-    pub(super) fn set(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> i64 {
-        let mut revision = self.0.revision.lock();
+impl FakeMember {
+    /// Stores a key directly, and returns the new revision.
+    pub(super) fn insert_key(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> i64 {
+        let mut revision = self.state.revision.lock();
         *revision += 1;
+
         let key = key.into();
         let value = value.into();
         let kv = KeyValue {
@@ -124,44 +138,50 @@ impl Fake {
             version: 1,
             lease: 0,
         };
-        self.0.kvs.lock().insert(key, kv);
+        self.state.kvs.lock().insert(key, kv);
         *revision
     }
 
-    /// Makes a call with a short request timeout, which the call is expected to reach.
+    /// Shortens the request timeout for the duration of a call that is expected to time out.
     pub(super) async fn with_short_timeout<T>(&self, call: impl Future<Output = T>) -> T {
-        self.0.is_hasty.store(true, Ordering::SeqCst);
-        let answer = call.await;
-        self.0.is_hasty.store(false, Ordering::SeqCst);
-        answer
+        self.state.has_short_timeout.store(true, Ordering::SeqCst);
+        let response = call.await;
+        self.state.has_short_timeout.store(false, Ordering::SeqCst);
+        response
     }
 
-    pub(super) fn hung(&self) -> usize {
-        self.0.hung.load(Ordering::SeqCst)
+    pub(super) fn hung_handlers(&self) -> usize {
+        self.state.hung_handlers.load(Ordering::SeqCst)
     }
 
+    /// Waits forever, and counts as a hung handler until the future is dropped.
     async fn hang(&self) {
-        struct Hanging(Arc<State>);
-        impl Drop for Hanging {
+        struct HangGuard {
+            state: Arc<FakeState>,
+        }
+        impl Drop for HangGuard {
             fn drop(&mut self) {
-                self.0.hung.fetch_sub(1, Ordering::SeqCst);
+                self.state.hung_handlers.fetch_sub(1, Ordering::SeqCst);
             }
         }
-        self.0.hung.fetch_add(1, Ordering::SeqCst);
-        let _hanging = Hanging(Arc::clone(&self.0));
+
+        self.state.hung_handlers.fetch_add(1, Ordering::SeqCst);
+        let _guard = HangGuard { state: Arc::clone(&self.state) };
         pending::<()>().await;
     }
 }
 
-fn header(revision: i64) -> Option<pb::ResponseHeader> {
+fn response_header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..Default::default() })
 }
 
-struct Zeros(u64);
+struct ZeroFilledDb {
+    len: u64,
+}
 
-impl DbCopy for Zeros {
+impl DbCopy for ZeroFilledDb {
     fn len(&self) -> u64 {
-        self.0
+        self.len
     }
 
     fn read_at(&self, _: u64, out: &mut [u8]) -> std::io::Result<()> {
@@ -170,42 +190,42 @@ impl DbCopy for Zeros {
     }
 }
 
-impl MemberApi for Fake {
+impl MemberApi for FakeMember {
     fn identity(&self) -> Identity {
-        Identity { cluster: ClusterId(CLUSTER), member: MemberId(MEMBER) }
+        Identity { cluster: ClusterId(CLUSTER_ID), member: MemberId(MEMBER_ID) }
     }
 
     fn raft_status(&self) -> RaftStatus {
-        *self.0.raft_status.lock()
+        *self.state.raft_status.lock()
     }
 
     fn settings(&self) -> &Settings {
-        if self.0.is_hasty.load(Ordering::SeqCst) {
-            &self.0.hasty_settings
+        if self.state.has_short_timeout.load(Ordering::SeqCst) {
+            &self.state.short_timeout_settings
         } else {
-            &self.0.settings
+            &self.state.settings
         }
     }
 
     fn revision(&self) -> i64 {
-        *self.0.revision.lock()
+        *self.state.revision.lock()
     }
 
     fn count_keys<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> u64 {
         let range = KeyRange::from_wire(range.key.clone(), range.range_end.clone());
-        self.0.kvs.lock().keys().filter(|key| range.contains(key)).count() as u64
+        self.state.kvs.lock().keys().filter(|key| range.contains(key)).count() as u64
     }
 
     fn estimate<T>(
         &self,
-        permitted: &Authorized<T>,
+        authorization: &Authorized<T>,
         request: &pb::RangeRequest,
     ) -> mainstay_mvcc::Estimate {
         let sizes = self.sizes();
         let limit = if request.limit > 0 { request.limit as u64 } else { u64::MAX };
-        let keys = self.count_keys(permitted, request).min(limit);
+        let key_count = self.count_keys(authorization, request).min(limit);
         let has_values = !request.count_only && !request.keys_only;
-        let bytes = u64::from(has_values) * sizes.db_in_use * keys / sizes.keys.max(1);
+        let bytes = u64::from(has_values) * sizes.db_in_use * key_count / sizes.keys.max(1);
         mainstay_mvcc::Estimate { bytes, ..Default::default() }
     }
 
@@ -233,15 +253,15 @@ impl MemberApi for Fake {
     }
 
     fn db_size(&self) -> u64 {
-        *self.0.db_size.lock()
+        *self.state.db_size.lock()
     }
 
     fn disk_state(&self) -> DiskState {
-        *self.0.disk_state.lock()
+        *self.state.disk_state.lock()
     }
 
     fn sizes(&self) -> StoreSizes {
-        let keys = self.0.kvs.lock().len() as u64;
+        let keys = self.state.kvs.lock().len() as u64;
         StoreSizes {
             db: self.db_size(),
             db_in_use: 16_384,
@@ -253,29 +273,31 @@ impl MemberApi for Fake {
     }
 
     fn stats(&self) -> &Stats {
-        &self.0.stats
+        &self.state.stats
     }
 
     fn auth_enabled(&self) -> bool {
-        self.0.auth.lock().is_enabled()
+        self.state.auth.lock().is_enabled()
     }
 
     fn auth(&self) -> Arc<Auth> {
-        Arc::clone(&self.0.auth.lock())
+        Arc::clone(&self.state.auth.lock())
     }
 
     fn auth_changes(&self) -> watch::Receiver<u64> {
-        self.0.auth_changes.subscribe()
+        self.state.auth_changes.subscribe()
     }
 
     fn token_owner(&self, token: &str) -> Option<TokenOwner> {
-        let user = self.0.tokens.lock().get(token)?.clone();
-        // A token of etcd, from a member that has applied more changes of users.
+        let user = self.state.tokens.lock().get(token)?.clone();
+
+        // `newer` stands for a token issued by an upstream member at a later auth revision.
         let revision = (token == "newer").then_some(u64::MAX);
         Some(TokenOwner { user, revision, ends_with_password: revision.is_none() })
     }
 
     fn signed_revision(&self, token: &str) -> Option<u64> {
+        // `ahead` stands for a signed token whose auth revision has not been applied yet.
         (token == "ahead").then_some(u64::MAX)
     }
 
@@ -289,18 +311,22 @@ impl MemberApi for Fake {
         _: ClientOrigin,
     ) -> Result<pb::AuthenticateResponse, Status> {
         if self.auth_enabled() {
-            return Ok(pb::AuthenticateResponse { header: header(0), token: "t".into() });
+            return Ok(pb::AuthenticateResponse { header: response_header(0), token: "t".into() });
         }
         Err(errors::AUTH_NOT_ENABLED.status())
     }
 
     async fn change_auth(&self, request: Authorized<AuthRequest>) -> Result<Reply, Status> {
-        let enabled = self.auth_enabled();
+        let is_enabled = self.auth_enabled();
         let auth_revision = self.auth().revision();
         Ok(match *request {
             AuthRequest::Status => {
-                let header = header(0);
-                Reply::AuthStatus(pb::AuthStatusResponse { header, enabled, auth_revision })
+                let header = response_header(0);
+                Reply::AuthStatus(pb::AuthStatusResponse {
+                    header,
+                    enabled: is_enabled,
+                    auth_revision,
+                })
             }
             _ => Reply::AuthUserList(pb::AuthUserListResponse::default()),
         })
@@ -311,17 +337,18 @@ impl MemberApi for Fake {
         leases: Vec<i64>,
         check: impl Fn(&NextKey<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> Result<(), Status> {
-        if let Some(auth) = self.0.auth_after_lease_check.lock().take() {
-            *self.0.auth.lock() = auth;
+        if let Some(auth) = self.state.auth_after_lease_check.lock().take() {
+            *self.state.auth.lock() = auth;
         }
+
         let key = leases.contains(&1).then_some(Bytes::from_static(b"k"));
-        check(&|from: &Bytes| key.as_ref().filter(|key| from <= *key))
+        check(&|start_key: &Bytes| key.as_ref().filter(|key| start_key <= *key))
             .map_err(IntoStatus::into_status)
     }
 
     fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool> {
-        // Lease 2 is unknown, and anybody may renew lease 4. `check_leases` decides about the rest.
-        // Lease 11 has the key `b`.
+        // Lease 2 is unknown, anyone may renew lease 4, and lease 11 has the key `b`. All
+        // other leases are left to `check_leases`.
         let may_write = || self.auth().check_write(user, &"b".into(), &Bytes::new()).is_ok();
         (lease != 2).then_some(lease == 4 || lease == 11 && may_write())
     }
@@ -335,17 +362,17 @@ impl MemberApi for Fake {
     }
 
     async fn linearizable(&self) -> Result<(), Status> {
-        if self.0.reads_hang.load(Ordering::SeqCst) {
+        if self.state.reads_hang.load(Ordering::SeqCst) {
             self.hang().await;
         }
-        if let Some(auth) = self.0.committed_auth.lock().take() {
-            *self.0.auth.lock() = auth;
+        if let Some(auth) = self.state.committed_auth.lock().take() {
+            *self.state.auth.lock() = auth;
         }
-        self.0.read_error.lock().clone().map_or(Ok(()), Err)
+        self.state.read_error.lock().clone().map_or(Ok(()), Err)
     }
 
     async fn wait_until_persisted(&self) -> Result<(), Status> {
-        self.0.log_error.lock().clone().map_or(Ok(()), Err)
+        self.state.log_error.lock().clone().map_or(Ok(()), Err)
     }
 
     fn range(&self, request: &Authorized<pb::RangeRequest>) -> Result<RangeResult, Status> {
@@ -353,15 +380,18 @@ impl MemberApi for Fake {
         if request.revision > revision {
             return Err(errors::FUTURE_REV.status());
         }
+
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-        let kvs = self.0.kvs.lock();
-        let found: Vec<&KeyValue> = kvs.values().filter(|kv| range.contains(&kv.key)).collect();
+        let kvs = self.state.kvs.lock();
+        let matching_kvs: Vec<&KeyValue> =
+            kvs.values().filter(|kv| range.contains(&kv.key)).collect();
         let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
-        let count = found.len() as i64;
-        let more = found.len() > limit;
-        let raw = found.iter().take(limit).map(|kv| Bytes::from(kv.encode_to_vec()));
-        let kvs = if request.count_only { Vec::new() } else { raw.collect() };
-        Ok(RangeResult { kvs, more: more && !request.count_only, count, revision })
+        let count = matching_kvs.len() as i64;
+        let has_more = matching_kvs.len() > limit;
+
+        let encoded_kvs = matching_kvs.iter().take(limit).map(|kv| Bytes::from(kv.encode_to_vec()));
+        let kvs = if request.count_only { Vec::new() } else { encoded_kvs.collect() };
+        Ok(RangeResult { kvs, more: has_more && !request.count_only, count, revision })
     }
 
     fn range_in_pieces(
@@ -375,31 +405,30 @@ impl MemberApi for Fake {
         false
     }
 
-    fn read_txn(&self, request: &Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {
-        let _ = request;
-        Ok(pb::TxnResponse { header: header(0), succeeded: true, responses: Vec::new() })
+    fn read_txn(&self, _: &Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {
+        Ok(pb::TxnResponse { header: response_header(0), succeeded: true, responses: Vec::new() })
     }
 
     async fn on_read_pool<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Self) -> T + Send + 'static,
+        job: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        self.0.pool_jobs.fetch_add(1, Ordering::SeqCst);
-        Ok(work(self))
+        self.state.pool_jobs.fetch_add(1, Ordering::SeqCst);
+        Ok(job(self))
     }
 
     async fn first_on_read_pool<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> T + Send + 'static,
+        job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        Ok(work())
+        Ok(job())
     }
 
     async fn on_background_thread<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> T + Send + 'static,
+        job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        Ok(work())
+        Ok(job())
     }
 
     async fn put(&self, request: Authorized<pb::PutRequest>) -> Result<pb::PutResponse, Status> {
@@ -407,9 +436,9 @@ impl MemberApi for Fake {
         if request.key.as_ref() == b"hang" {
             self.hang().await;
         }
-        // A slice would keep the memory of its request reserved.
-        let revision = self.set(request.key.to_vec(), request.value.to_vec());
-        Ok(pb::PutResponse { header: header(revision), prev_kv: None })
+        // Copy the bytes, because a slice would keep the request's memory reserved.
+        let revision = self.insert_key(request.key.to_vec(), request.value.to_vec());
+        Ok(pb::PutResponse { header: response_header(revision), prev_kv: None })
     }
 
     async fn delete_range(
@@ -418,14 +447,14 @@ impl MemberApi for Fake {
     ) -> Result<pb::DeleteRangeResponse, Status> {
         let (request, _) = request.into_parts();
         let range = KeyRange::from_wire(request.key, request.range_end);
-        let before = self.0.kvs.lock().len();
-        self.0.kvs.lock().retain(|key, _| !range.contains(key));
-        let deleted = (before - self.0.kvs.lock().len()) as i64;
-        Ok(pb::DeleteRangeResponse { header: header(0), deleted, prev_kvs: Vec::new() })
+        let count_before = self.state.kvs.lock().len();
+        self.state.kvs.lock().retain(|key, _| !range.contains(key));
+        let deleted = (count_before - self.state.kvs.lock().len()) as i64;
+        Ok(pb::DeleteRangeResponse { header: response_header(0), deleted, prev_kvs: Vec::new() })
     }
 
     async fn txn(&self, _: Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {
-        Ok(pb::TxnResponse { header: header(0), succeeded: true, responses: Vec::new() })
+        Ok(pb::TxnResponse { header: response_header(0), succeeded: true, responses: Vec::new() })
     }
 
     async fn compact(
@@ -441,7 +470,7 @@ impl MemberApi for Fake {
     ) -> Result<pb::LeaseGrantResponse, Status> {
         let id = request.id.max(1);
         let ttl = request.ttl.max(2);
-        Ok(pb::LeaseGrantResponse { header: header(0), id, ttl, error: String::new() })
+        Ok(pb::LeaseGrantResponse { header: response_header(0), id, ttl, error: String::new() })
     }
 
     async fn lease_revoke(
@@ -455,18 +484,19 @@ impl MemberApi for Fake {
         &self,
         request: &Authorized<pb::LeaseKeepAliveRequest>,
     ) -> Result<IfLeader<Option<i64>>, Status> {
-        Ok(self.if_leading((request.id == 1).then_some(60)))
+        Ok(self.respond_if_leader((request.id == 1).then_some(60)))
     }
 
     async fn lease_time_to_live(
         &self,
         request: &Authorized<pb::LeaseTimeToLiveRequest>,
     ) -> Result<IfLeader<pb::LeaseTimeToLiveResponse>, Status> {
-        let missing = pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
+        let unknown_lease =
+            pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
         let keys = if request.keys { vec![Bytes::from_static(b"k")] } else { Vec::new() };
-        let found =
-            pb::LeaseTimeToLiveResponse { ttl: 42, granted_ttl: 60, keys, ..missing.clone() };
-        Ok(self.if_leading(if request.id == 1 { found } else { missing }))
+        let known_lease =
+            pb::LeaseTimeToLiveResponse { ttl: 42, granted_ttl: 60, keys, ..unknown_lease.clone() };
+        Ok(self.respond_if_leader(if request.id == 1 { known_lease } else { unknown_lease }))
     }
 
     async fn leases(&self, _: &Authorized<pb::LeaseLeasesRequest>) -> Result<Vec<i64>, Status> {
@@ -478,14 +508,17 @@ impl MemberApi for Fake {
         request: Authorized<pb::AlarmRequest>,
     ) -> Result<pb::AlarmResponse, Status> {
         if request.action() == pb::alarm_request::AlarmAction::Activate {
-            let raised = pb::AlarmMember { member_id: request.member_id, alarm: request.alarm };
-            self.0.alarms.lock().push(raised);
+            let alarm = pb::AlarmMember { member_id: request.member_id, alarm: request.alarm };
+            self.state.alarms.lock().push(alarm);
         }
-        Ok(pb::AlarmResponse { header: header(0), alarms: self.0.alarms.lock().clone() })
+        Ok(pb::AlarmResponse {
+            header: response_header(0),
+            alarms: self.state.alarms.lock().clone(),
+        })
     }
 
     async fn alarms(&self) -> Result<Vec<pb::AlarmMember>, Status> {
-        Ok(self.0.alarms.lock().clone())
+        Ok(self.state.alarms.lock().clone())
     }
 
     async fn members(
@@ -509,11 +542,16 @@ impl MemberApi for Fake {
 
     async fn hash_kv(&self, request: &Authorized<pb::HashKvRequest>) -> Result<HashKv, Status> {
         let revision = request.revision;
-        let now = self.revision();
+        let current_revision = self.revision();
         if revision >= 1000 {
             return Err(errors::FUTURE_REV.status());
         }
-        Ok(HashKv { hash: 5, compact_revision: -1, hash_revision: revision.max(1), revision: now })
+        Ok(HashKv {
+            hash: 5,
+            compact_revision: -1,
+            hash_revision: revision.max(1),
+            revision: current_revision,
+        })
     }
 
     async fn defragment(&self, _: &Authorized<pb::DefragmentRequest>) -> Result<(), Status> {
@@ -524,10 +562,11 @@ impl MemberApi for Fake {
         &self,
         _: &Authorized<pb::SnapshotRequest>,
     ) -> Result<Arc<dyn DbCopy>, Status> {
-        Ok(Arc::new(Zeros(100_000)))
+        Ok(Arc::new(ZeroFilledDb { len: 100_000 }))
     }
 
-    /// Echoes every message. Answers `flood` with 4 MiB in small messages.
+    /// Echoes every message, except that `flood` produces 4 MiB of small messages and `hang`
+    /// blocks forever.
     async fn watch(
         &self,
         _: impl WatchAuthorizer,
@@ -537,11 +576,11 @@ impl MemberApi for Fake {
         while let Some(request) = requests.next().await {
             let request = request?;
             if request.as_ref() == b"flood" {
-                self.0.hung.fetch_add(1, Ordering::SeqCst);
+                self.state.hung_handlers.fetch_add(1, Ordering::SeqCst);
                 for _ in 0..4096 {
                     responses.send(Bytes::from(vec![7; 1024])).await;
                 }
-                self.0.hung.fetch_sub(1, Ordering::SeqCst);
+                self.state.hung_handlers.fetch_sub(1, Ordering::SeqCst);
             } else if request.as_ref() == b"hang" {
                 self.hang().await;
             } else {
@@ -554,61 +593,62 @@ impl MemberApi for Fake {
 }
 
 /// A running server with a fake member.
-pub(super) struct Running {
-    pub(super) member: Fake,
-    pub(super) client: Vec<String>,
-    pub(super) metrics: Vec<String>,
-    pub(super) peer: Vec<String>,
-    /// Listeners of `--listen-client-http-urls`.
-    pub(super) http: Vec<String>,
-    pub(super) serving: Option<RunningServer>,
+pub(super) struct FakeServer {
+    pub(super) member: FakeMember,
+    pub(super) client_urls: Vec<String>,
+    pub(super) metrics_urls: Vec<String>,
+    pub(super) peer_urls: Vec<String>,
+    /// The bound URLs of `--listen-client-http-urls`.
+    pub(super) http_urls: Vec<String>,
+    pub(super) running_server: Option<RunningServer>,
 }
 
-impl Running {
-    pub(super) fn start(config: ServerConfig) -> Running {
-        Running::with_member(Fake::default(), config)
+impl FakeServer {
+    pub(super) fn start(config: ServerConfig) -> FakeServer {
+        FakeServer::with_member(FakeMember::default(), config)
     }
 
-    pub(super) fn with_member(member: Fake, config: ServerConfig) -> Running {
-        Running::with(member, config, |server| server)
+    pub(super) fn with_member(member: FakeMember, config: ServerConfig) -> FakeServer {
+        FakeServer::start_with(member, config, |server| server)
     }
 
-    /// Starts a server after `change` has added parts to it.
-    pub(super) fn with(
-        member: Fake,
+    /// Starts a server, and lets `customize` modify it between binding and serving.
+    pub(super) fn start_with(
+        member: FakeMember,
         config: ServerConfig,
-        change: impl FnOnce(Server<Fake>) -> Server<Fake>,
-    ) -> Running {
-        let server = change(Server::bind(config, member.clone()).expect("the listeners bind"));
-        let client = server.client_urls();
-        let metrics = server.metrics_urls();
-        let peer = server.peer_urls();
-        let http = server.http_only_urls();
-        let serving = Some(server.serve().expect("the shards start"));
-        Running { member, client, metrics, peer, http, serving }
+        customize: impl FnOnce(Server<FakeMember>) -> Server<FakeMember>,
+    ) -> FakeServer {
+        let server = customize(Server::bind(config, member.clone()).expect("the listeners bind"));
+        let client_urls = server.client_urls();
+        let metrics_urls = server.metrics_urls();
+        let peer_urls = server.peer_urls();
+        let http_urls = server.http_only_urls();
+
+        let running_server = Some(server.serve().expect("the shards start"));
+        FakeServer { member, client_urls, metrics_urls, peer_urls, http_urls, running_server }
     }
 
     /// Starts a server with one plain client listener.
-    pub(super) fn plain() -> Running {
-        Running::start(ServerConfig { shards: 2, ..local() })
+    pub(super) fn start_default() -> FakeServer {
+        FakeServer::start(ServerConfig { shards: 2, ..local_config() })
     }
 
     /// Returns `host:port` of the first client listener.
     pub(super) fn address(&self) -> String {
-        host(&self.client[0])
+        host_port(&self.client_urls[0])
     }
 }
 
-impl Drop for Running {
+impl Drop for FakeServer {
     fn drop(&mut self) {
-        if let Some(serving) = self.serving.take() {
-            serving.shutdown(Duration::from_millis(100));
+        if let Some(running_server) = self.running_server.take() {
+            running_server.shutdown(Duration::from_millis(100));
         }
     }
 }
 
 /// Returns a configuration with a plain client listener on a free port.
-pub(super) fn local() -> ServerConfig {
+pub(super) fn local_config() -> ServerConfig {
     ServerConfig {
         client_urls: vec!["http://127.0.0.1:0".into()],
         shards: 1,
@@ -617,6 +657,6 @@ pub(super) fn local() -> ServerConfig {
 }
 
 /// Returns `host:port` of a URL.
-pub(super) fn host(url: &str) -> String {
+pub(super) fn host_port(url: &str) -> String {
     url.split_once("://").expect("a URL").1.to_owned()
 }

@@ -1,4 +1,4 @@
-//! Tests with malicious clients, while a normal client must still be served.
+//! Tests that malicious clients cannot prevent well-behaved clients from being served.
 
 use std::time::{Duration, Instant};
 
@@ -8,273 +8,319 @@ use mainstay_types::limits::HEADER_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::auth::{enable, log_in};
-use super::client::{Client, TIMEOUT, get, run};
-use super::fake::{Running, local};
+use super::auth::{enable_auth, log_in};
+use super::client::{GrpcClient, TIMEOUT, http_get, run};
+use super::fake::{FakeServer, local_config};
+use super::raw_h2::{
+    CONTINUATION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, PRIORITY, RST_STREAM,
+    SETTINGS, connect_h2, h2_frame,
+};
 use super::real::RealMember;
-use crate::member::Login;
+use crate::Login;
 use crate::serve::ServerConfig;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
-const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-async fn is_served(client: &Client) {
+async fn assert_served(client: &GrpcClient) {
     let _: pb::StatusResponse = client.call(STATUS, &pb::StatusRequest {}).await.ok();
 }
 
-pub(super) async fn open(address: &str) -> TcpStream {
-    let mut socket = TcpStream::connect(address).await.expect("it listens");
-    socket.write_all(OPENING).await.expect("sent");
-    socket
-}
-
-pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let [_, high, middle, low] = u32::try_from(payload.len()).expect("a frame").to_be_bytes();
-    let mut frame = vec![high, middle, low, kind, flags];
-    frame.extend(stream.to_be_bytes());
-    frame.extend(payload);
-    frame
-}
-
-/// Returns the headers of a call.
-fn headers() -> Vec<u8> {
+/// Returns the HPACK-encoded headers of a `Status` call.
+fn status_call_headers() -> Vec<u8> {
     let mut headers = b"\x83\x86\x45\x20/etcdserverpb.Maintenance/Status\x41\x06member".to_vec();
     headers.extend(b"\x5f\x10application/grpc\x40\x02te\x08trailers");
     headers
 }
 
-/// Sends the same text repeatedly until the server closes the connection. Returns the received
-/// bytes.
-async fn flood_until_closed(mut socket: TcpStream, text: &[u8], most: usize) -> Vec<u8> {
-    let (mut from, mut to) = socket.split();
-    let mut heard = Vec::new();
-    let say = async {
-        for _ in 0..most {
-            if to.write_all(text).await.is_err() {
+/// Sends `payload` repeatedly until the server closes the connection, and returns the bytes
+/// received. Panics if the server accepts all `max_repeats` copies.
+async fn flood_until_closed(mut socket: TcpStream, payload: &[u8], max_repeats: usize) -> Vec<u8> {
+    let (mut reader, mut writer) = socket.split();
+    let mut received_bytes = Vec::new();
+    let write_loop = async {
+        for _ in 0..max_repeats {
+            if writer.write_all(payload).await.is_err() {
                 return;
             }
         }
-        panic!("it bears {most} of {} bytes", text.len());
+        panic!("the server accepted {max_repeats} payloads of {} bytes", payload.len());
     };
-    let hear = async {
+    let read_loop = async {
         // If the server has unread bytes, the connection is reset.
-        let _ = from.read_to_end(&mut heard).await;
+        let _ = reader.read_to_end(&mut received_bytes).await;
     };
+
     tokio::select! {
-        () = say => {}
-        () = hear => {}
+        () = write_loop => {}
+        () = read_loop => {}
     }
-    heard
+    received_bytes
 }
 
 #[test]
-fn floods_of_empty_frames_leave_other_connections_their_turn() {
-    let server = Running::start(ServerConfig { shards: 1, ..local() });
+fn control_frame_flood_does_not_starve_other_connections() {
+    let server = FakeServer::start(ServerConfig { shards: 1, ..local_config() });
     run(async {
-        let healthy = Client::connect(&server.address()).await;
-        for each in [frame(4, 0, 0, &[]), frame(2, 0, 3, &[0, 0, 0, 0, 1]), frame(0xbb, 0, 0, &[])]
-        {
-            let mut socket = open(&server.address()).await;
-            let text = each.repeat(10_000);
-            socket.write_all(&text).await.expect("sent");
+        let good_client = GrpcClient::connect(&server.address()).await;
+        let unknown_type = 0xbb;
+        let flood_frames = [
+            h2_frame(SETTINGS, 0, 0, &[]),
+            h2_frame(PRIORITY, 0, 3, &[0, 0, 0, 0, 1]),
+            h2_frame(unknown_type, 0, 0, &[]),
+        ];
+
+        for flood_frame in flood_frames {
+            let mut socket = connect_h2(&server.address()).await;
+            let payload = flood_frame.repeat(10_000);
+            socket.write_all(&payload).await.expect("sent");
+
             let flood = async {
-                flood_until_closed(socket, &text, usize::MAX).await;
+                flood_until_closed(socket, &payload, usize::MAX).await;
                 std::future::pending().await
             };
             tokio::select! {
                 () = flood => {}
-                () = is_served(&healthy) => {}
+                () = assert_served(&good_client) => {}
             }
         }
     });
 }
 
-/// The error text is grpc-go's. Its clients ping less often when they receive it.
+/// The GOAWAY reason matches grpc-go's, whose clients ping less often after receiving it.
 #[test]
-fn too_many_pings_end_the_connection_with_a_reason() {
-    let server = Running::start(ServerConfig { shards: 1, ..local() });
+fn ping_flood_triggers_goaway_with_too_many_pings() {
+    let server = FakeServer::start(ServerConfig { shards: 1, ..local_config() });
     run(async {
-        // Without a call, the first ping is free. The third one after it is refused.
-        let mut socket = open(&server.address()).await;
-        let begun = Instant::now();
-        socket.write_all(&frame(6, 0, 0, &[1; 8]).repeat(4)).await.expect("sent");
-        let mut heard = Vec::new();
-        let ended = tokio::time::timeout(TIMEOUT, socket.read_to_end(&mut heard)).await;
-        ended.expect("it ends").expect("well");
-        let farewell =
-            frame(7, 0, 0, &[&[0, 0, 0, 0, 0, 0, 0, 11][..], b"too_many_pings"].concat());
-        assert!(heard.ends_with(&farewell), "{}", heard.escape_ascii());
-        assert!(begun.elapsed() >= Duration::from_secs(1), "it may try again at once");
+        // Without an active call, only the first ping is allowed. Three more trigger GOAWAY.
+        let mut socket = connect_h2(&server.address()).await;
+        let start = Instant::now();
+        socket.write_all(&h2_frame(PING, 0, 0, &[1; 8]).repeat(4)).await.expect("sent");
+        let mut received_bytes = Vec::new();
+        let read_result =
+            tokio::time::timeout(TIMEOUT, socket.read_to_end(&mut received_bytes)).await;
+        read_result.expect("the server closes the connection").expect("a clean close");
+
+        // The payload is last stream ID 0, error code 11 (ENHANCE_YOUR_CALM) and the reason.
+        let goaway =
+            h2_frame(GOAWAY, 0, 0, &[&[0, 0, 0, 0, 0, 0, 0, 11][..], b"too_many_pings"].concat());
+        assert!(received_bytes.ends_with(&goaway), "{}", received_bytes.escape_ascii());
+        assert!(
+            start.elapsed() >= Duration::from_secs(1),
+            "the close is delayed to slow down reconnects"
+        );
     });
 }
 
 #[test]
-fn headers_without_end_end_their_connection() {
-    let server = Running::start(ServerConfig { shards: 1, ..local() });
+fn oversized_headers_close_connection() {
+    let server = FakeServer::start(ServerConfig { shards: 1, ..local_config() });
     run(async {
-        let healthy = Client::connect(&server.address()).await;
-        let mut socket = open(&server.address()).await;
-        socket.write_all(&frame(1, 0, 1, &headers())).await.expect("sent");
+        let good_client = GrpcClient::connect(&server.address()).await;
+        let mut socket = connect_h2(&server.address()).await;
+        socket.write_all(&h2_frame(HEADERS, 0, 1, &status_call_headers())).await.expect("sent");
         let mut field = vec![0, 1, b'x', 100];
         field.extend([b'v'; 100]);
-        let more = frame(9, 0, 1, &field.repeat(150));
-        flood_until_closed(socket, &more, 2_000).await;
-        // An HTTP/1 client gets a response.
-        let mut socket = TcpStream::connect(server.address()).await.expect("it listens");
-        let long = format!("GET /health HTTP/1.1\r\nx: {}", "a".repeat(2 * HEADER_BYTES_MAX));
-        let _ = socket.write_all(long.as_bytes()).await;
-        let mut answer = Vec::new();
-        let _ = socket.read_to_end(&mut answer).await;
-        is_served(&healthy).await;
+        let continuation = h2_frame(CONTINUATION, 0, 1, &field.repeat(150));
+        flood_until_closed(socket, &continuation, 2_000).await;
+
+        // An HTTP/1 connection with an oversized head is closed as well.
+        let mut socket = TcpStream::connect(server.address()).await.expect("the server listens");
+        let oversized_head =
+            format!("GET /health HTTP/1.1\r\nx: {}", "a".repeat(2 * HEADER_BYTES_MAX));
+        let _ = socket.write_all(oversized_head.as_bytes()).await;
+        let mut response = Vec::new();
+        let _ = socket.read_to_end(&mut response).await;
+
+        assert_served(&good_client).await;
     });
 }
 
-/// Returns `count` calls from stream 3 on, each followed by its reset.
-fn reset_calls(count: u32) -> Vec<u8> {
-    let call = |stream| [frame(1, 4, stream, &headers()), frame(3, 0, stream, &[0, 0, 0, 8])];
-    (1..=count).flat_map(|n| call(2 * n + 1)).flatten().collect()
+/// Encodes `count` calls starting at stream 3, each followed by `RST_STREAM` with CANCEL.
+fn encode_reset_calls(count: u32) -> Vec<u8> {
+    let encode_call = |stream_id| {
+        [
+            h2_frame(HEADERS, END_HEADERS, stream_id, &status_call_headers()),
+            h2_frame(RST_STREAM, 0, stream_id, &[0, 0, 0, 8]),
+        ]
+    };
+    (1..=count).flat_map(|n| encode_call(2 * n + 1)).flatten().collect()
 }
 
-/// Makes a call, and returns whether its response arrives before the connection ends.
-async fn is_answered(socket: &mut TcpStream, stream: u32) -> bool {
-    let call = [frame(1, 4, stream, &headers()), frame(0, 1, stream, &[0; 5])].concat();
+/// Makes a call, and returns whether its response arrives before the connection closes.
+async fn call_gets_response(socket: &mut TcpStream, stream_id: u32) -> bool {
+    let call = [
+        h2_frame(HEADERS, END_HEADERS, stream_id, &status_call_headers()),
+        h2_frame(DATA, END_STREAM, stream_id, &[0; 5]),
+    ]
+    .concat();
     let _ = socket.write_all(&call).await;
-    let trailers = &frame(1, 5, stream, &[])[3..];
-    let mut heard = Vec::new();
-    while !heard.windows(trailers.len()).any(|seen| seen == trailers) {
-        let read = tokio::time::timeout(TIMEOUT, socket.read_buf(&mut heard)).await;
-        if read.expect("a response or the end").unwrap_or(0) == 0 {
+
+    // Search for the frame header of the trailers, ignoring its 3-byte length.
+    let trailers = &h2_frame(HEADERS, END_HEADERS | END_STREAM, stream_id, &[])[3..];
+    let mut received_bytes = Vec::new();
+    while !received_bytes.windows(trailers.len()).any(|window| window == trailers) {
+        let read_result = tokio::time::timeout(TIMEOUT, socket.read_buf(&mut received_bytes)).await;
+        if read_result.expect("the server responds or closes in time").unwrap_or(0) == 0 {
             return false;
         }
     }
     true
 }
 
-/// A member finds such calls after a pause in which the deadlines of a kube-apiserver have passed.
+/// A member receives such a burst when it resumes from a pause during which a kube-apiserver's
+/// deadlines expired.
 #[test]
-fn a_trusted_connection_survives_calls_that_are_reset_at_once() {
-    let server = Running::start(ServerConfig { shards: 1, ..local() });
+fn trusted_connection_survives_burst_of_reset_calls() {
+    let server = FakeServer::start(ServerConfig { shards: 1, ..local_config() });
     run(async {
-        let mut socket = open(&server.address()).await;
+        let mut socket = connect_h2(&server.address()).await;
+
         // A successful call makes the client trusted.
-        assert!(is_answered(&mut socket, 1).await);
-        socket.write_all(&reset_calls(1_000)).await.expect("sent");
-        assert!(is_answered(&mut socket, 9_999).await);
+        assert!(call_gets_response(&mut socket, 1).await);
+        socket.write_all(&encode_reset_calls(1_000)).await.expect("sent");
+        assert!(call_gets_response(&mut socket, 9_999).await);
     });
 }
 
-fn with_connections(max: usize) -> ServerConfig {
+fn config_with_max_connections(max: usize) -> ServerConfig {
     let stall_timeout = Duration::from_secs(1);
-    ServerConfig { max_connections: Some(max), shards: 1, stall_timeout, ..local() }
+    ServerConfig { max_connections: Some(max), shards: 1, stall_timeout, ..local_config() }
 }
 
 #[test]
-fn a_crowd_that_says_nothing_makes_room() {
-    let server = Running::start(with_connections(5));
+fn silent_connections_are_evicted_at_connection_limit() {
+    let server = FakeServer::start(config_with_max_connections(5));
     run(async {
-        let healthy = Client::connect(&server.address()).await;
-        is_served(&healthy).await;
-        let mut crowd = Vec::new();
+        let good_client = GrpcClient::connect(&server.address()).await;
+        assert_served(&good_client).await;
+
+        let mut attackers = Vec::new();
         for n in 0..6 {
-            let mut socket = TcpStream::connect(server.address()).await.expect("it is queued");
+            let mut socket =
+                TcpStream::connect(server.address()).await.expect("the connection is queued");
+
             // Some of the clients send a part of the preface.
             socket.write_all(&b"PRI * H"[..n]).await.expect("sent");
-            crowd.push(socket);
+            attackers.push(socket);
         }
-        // Each connection before this one has a second; none ends by its own timeout.
+        // Silent connections can be evicted after one second, before their own timeout.
         let address = server.address();
-        let answer = tokio::time::timeout(TIMEOUT, get(&address, "/version")).await;
-        assert_eq!(answer.expect("the crowd makes room").0, 200);
-        is_served(&healthy).await;
+        let response = tokio::time::timeout(TIMEOUT, http_get(&address, "/version")).await;
+        assert_eq!(response.expect("a silent connection is evicted").status, 200);
+        assert_served(&good_client).await;
+
         let mut byte = [0];
-        assert_eq!(crowd[0].read(&mut byte).await.unwrap_or(0), 0, "it was sent away");
+        assert_eq!(
+            attackers[0].read(&mut byte).await.unwrap_or(0),
+            0,
+            "the oldest connection is closed"
+        );
     });
 }
 
-/// With authentication on, a successful response proves nothing if every client gets it, whatever
-/// headers the request has.
+/// With authentication enabled, a successful request to a public endpoint must not make the
+/// connection trusted, whatever headers it carries.
 #[test]
-fn connections_without_a_login_are_closed_for_others() {
-    for (name, line) in [("get", "GET /version"), ("options", "OPTIONS /v3/auth/authenticate")] {
+fn unauthenticated_connections_are_evicted_at_connection_limit() {
+    for (name, request_line) in
+        [("get", "GET /version"), ("options", "OPTIONS /v3/auth/authenticate")]
+    {
         let name = format!("untrusted-{name}");
-        let config = with_connections(6);
-        let member = RealMember::start_logging_in(&name, Options::default(), config, Login::new(4));
+        let config = config_with_max_connections(6);
+        let member = RealMember::start_with_login(&name, Options::default(), config, Login::new(4));
         run(async {
-            let root = Client::connect(&member.address).await;
-            enable(&root).await;
-            let mut crowd = Vec::new();
+            let root_client = GrpcClient::connect(&member.address).await;
+            enable_auth(&root_client).await;
+
+            let mut attackers = Vec::new();
             for _ in 0..6 {
-                let mut socket = TcpStream::connect(&member.address).await.expect("it is queued");
-                let text =
-                    format!("{line} HTTP/1.1\r\nhost: m\r\ntoken: x\r\nauthorization: x\r\n\r\n");
-                socket.write_all(text.as_bytes()).await.expect("sent");
-                crowd.push(socket);
+                let mut socket =
+                    TcpStream::connect(&member.address).await.expect("the connection is queued");
+                let request = format!(
+                    "{request_line} HTTP/1.1\r\nhost: m\r\ntoken: x\r\nauthorization: x\r\n\r\n"
+                );
+                socket.write_all(request.as_bytes()).await.expect("sent");
+                attackers.push(socket);
             }
-            let client = Client::connect(&member.address).await;
+
+            let client = GrpcClient::connect(&member.address).await;
             log_in(&client, "root").await;
         });
     }
 }
 
 #[test]
-fn a_public_call_with_a_forged_token_makes_no_connection_trusted() {
-    let config = with_connections(6);
+fn public_call_with_forged_token_leaves_connection_untrusted() {
+    let config = config_with_max_connections(6);
     let login = Login::new(4);
-    let member = RealMember::start_logging_in("forged-token", Options::default(), config, login);
+    let member = RealMember::start_with_login("forged-token", Options::default(), config, login);
+
     run(async {
-        let root = Client::connect(&member.address).await;
-        enable(&root).await;
-        let mut crowd = Vec::new();
+        let root_client = GrpcClient::connect(&member.address).await;
+        enable_auth(&root_client).await;
+
+        let mut attackers = Vec::new();
         for _ in 0..5 {
-            let client = Client::connect(&member.address).await;
-            let mut check = client.request("/grpc.health.v1.Health/Check");
-            check.headers_mut().insert("token", http::HeaderValue::from_static("x"));
-            assert_eq!(client.send(check, super::client::frame(&[])).await.code, 0);
-            crowd.push(client);
+            let client = GrpcClient::connect(&member.address).await;
+            let mut health_check = client.request("/grpc.health.v1.Health/Check");
+            health_check.headers_mut().insert("token", http::HeaderValue::from_static("x"));
+            assert_eq!(client.send(health_check, super::client::grpc_frame(&[])).await.code, 0);
+            attackers.push(client);
         }
-        log_in(&Client::connect(&member.address).await, "root").await;
+
+        log_in(&GrpcClient::connect(&member.address).await, "root").await;
     });
 }
 
 #[test]
-fn connections_with_a_successful_call_stay_open() {
-    let server = Running::start(with_connections(8));
+fn trusted_connections_are_not_evicted_at_connection_limit() {
+    let server = FakeServer::start(config_with_max_connections(8));
     run(async {
-        let mut known = Vec::new();
+        let mut trusted_clients = Vec::new();
         for _ in 0..3 {
-            let client = Client::connect(&server.address()).await;
-            is_served(&client).await;
-            known.push(client);
+            let client = GrpcClient::connect(&server.address()).await;
+            assert_served(&client).await;
+            trusted_clients.push(client);
         }
-        let mut crowd = Vec::new();
+
+        let mut attackers = Vec::new();
         for _ in 0..6 {
-            crowd.push(TcpStream::connect(server.address()).await.expect("it is queued"));
+            attackers.push(
+                TcpStream::connect(server.address()).await.expect("the connection is queued"),
+            );
         }
-        assert_eq!(get(&server.address(), "/version").await.0, 200);
-        for client in &known {
-            is_served(client).await;
+
+        assert_eq!(http_get(&server.address(), "/version").await.status, 200);
+        for client in &trusted_clients {
+            assert_served(client).await;
         }
     });
 }
 
-/// The crowd announces twice the memory for large messages, and stops within its bodies.
+/// The attackers announce twice the memory available for large messages, then stall mid-body.
 #[test]
-fn stalled_bodies_make_room_for_a_large_write() {
+fn stalled_request_bodies_are_evicted_to_admit_large_put() {
     let stall_timeout = Duration::from_millis(500);
-    let server = Running::start(ServerConfig { shards: 1, stall_timeout, ..local() });
+    let server = FakeServer::start(ServerConfig { shards: 1, stall_timeout, ..local_config() });
+
     run(async {
-        let mut crowd = tokio::task::JoinSet::new();
+        let mut attackers = tokio::task::JoinSet::new();
         for _ in 0..16 {
-            let mut socket = TcpStream::connect(server.address()).await.expect("it listens");
+            let mut socket =
+                TcpStream::connect(server.address()).await.expect("the server listens");
             let head = "POST /v3/kv/put HTTP/1.1\r\nhost: m\r\ncontent-length: 4000000\r\n\r\n{";
             socket.write_all(head.as_bytes()).await.expect("sent");
-            crowd.spawn(async move { socket.read(&mut [0]).await.unwrap_or(0) });
+            attackers.spawn(async move { socket.read(&mut [0]).await.unwrap_or(0) });
         }
-        assert_eq!(crowd.join_next().await.expect("a client").expect("no panic"), 0);
-        let (_, _, metrics) = get(&server.address(), "/metrics").await;
-        let name = "mainstay_refusals_total{reason=\"stall-seconds\"} ";
-        assert!(metrics.contains(name) && !metrics.contains(&format!("{name}0\n")));
-        // The short timeout may also hit this client on a busy machine.
+
+        assert_eq!(attackers.join_next().await.expect("a client").expect("no panic"), 0);
+        let metrics = http_get(&server.address(), "/metrics").await.body;
+        let metric_prefix = "mainstay_refusals_total{reason=\"stall-seconds\"} ";
+        assert!(
+            metrics.contains(metric_prefix) && !metrics.contains(&format!("{metric_prefix}0\n"))
+        );
+
+        // Retry, because the short stall timeout may also hit this client on a busy machine.
         let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_000_000));
         let put = format!(
             "POST /v3/kv/put HTTP/1.1\r\nhost: m\r\ncontent-length: {}\r\n\r\n{body}",
@@ -282,7 +328,8 @@ fn stalled_bodies_make_room_for_a_large_write() {
         );
         let mut status = [0; 12];
         while &status != b"HTTP/1.1 200" {
-            let mut socket = TcpStream::connect(server.address()).await.expect("it listens");
+            let mut socket =
+                TcpStream::connect(server.address()).await.expect("the server listens");
             let _ = socket.write_all(put.as_bytes()).await;
             let _ = socket.read_exact(&mut status).await;
         }

@@ -9,177 +9,210 @@ use mainstay_types::MemberId;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::client::{get, http1, run};
-use super::fake::{Fake, Running, host, local};
+use super::client::{HttpResponse, http_get, run, send_http1};
+use super::fake::{FakeMember, FakeServer, host_port, local_config};
 use crate::http::Access;
 use crate::serve::ServerConfig;
 
 #[test]
-fn version_is_one_line_without_an_end() {
-    let server = Running::plain();
-    let (status, head, body) = run(get(&server.address(), "/version"));
+fn version_endpoint_returns_json_without_trailing_newline() {
+    let server = FakeServer::start_default();
+    let HttpResponse { status, head, body } = run(http_get(&server.address(), "/version"));
     assert_eq!(status, 200);
     assert!(head.contains("content-type: application/json"));
     assert_eq!(body, r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"unknown"}"#);
 }
 
 #[test]
-fn a_path_is_redirected_to_its_clean_form() {
-    let server = Running::plain();
-    for (path, clean) in [
+fn http_redirects_to_normalized_path() {
+    let server = FakeServer::start_default();
+    for (path, normalized_path) in [
         ("//health", "/health"),
         ("/a/../health/.?x=1", "/health?x=1"),
         ("/v3//kv/range/", "/v3/kv/range/"),
         ("/../\\host", "/%5chost"),
     ] {
-        let (status, head, _) = run(get(&server.address(), path));
+        let HttpResponse { status, head, .. } = run(http_get(&server.address(), path));
         assert_eq!(status, 307, "{path}");
         assert!(
-            head.to_lowercase().lines().any(|line| line == format!("location: {clean}")),
+            head.to_lowercase().lines().any(|line| line == format!("location: {normalized_path}")),
             "{head}"
         );
     }
-    assert_eq!(run(get(&server.address(), "/.well-known")).0, 404);
+
+    assert_eq!(run(http_get(&server.address(), "/.well-known")).status, 404);
 }
 
-/// Scripts search for `X-Etcd-Index` and `Content-Type`, and `grep` tells capitals apart.
+/// Scripts grep for headers such as `X-Etcd-Index` and `Content-Type`, so case matters.
 #[test]
-fn names_of_headers_have_the_capitals_that_etcd_writes() {
-    let server = Running::plain();
-    let answer = run(async {
+fn http_header_names_use_upstream_capitalization() {
+    let server = FakeServer::start_default();
+    let response = run(async {
         let mut socket = TcpStream::connect(server.address()).await.expect("the server listens");
         let request = b"GET /version HTTP/1.1\r\nhost: m\r\nconnection: close\r\n\r\n";
         socket.write_all(request).await.expect("the request is sent");
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).await.expect("the server answers and closes");
-        answer
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.expect("the server responds and closes");
+        response
     });
+
     for line in ["Content-Type: application/json", "Access-Control-Allow-Origin: *"] {
-        assert!(answer.contains(line), "{answer}");
+        assert!(response.contains(line), "{response}");
     }
 }
 
 #[test]
-fn health_tells_alarms_leader_and_read_in_that_order() {
-    let server = Running::plain();
+fn health_checks_alarms_then_leader_then_read() {
+    let server = FakeServer::start_default();
     let address = server.address();
+
     run(async {
-        let good = (200, r#"{"health":"true","reason":""}"#.to_owned());
-        let health = async |query: &str| {
-            let (status, head, body) = get(&address, &format!("/health{query}")).await;
+        let healthy_response = (200, r#"{"health":"true","reason":""}"#.to_owned());
+        let get_health = async |query: &str| {
+            let HttpResponse { status, head, body } =
+                http_get(&address, &format!("/health{query}")).await;
             assert!(head.contains("content-type: text/plain; charset=utf-8"));
             assert_eq!(head.contains("x-content-type-options: nosniff"), status != 200);
             (status, body)
         };
-        let bad = |why: &str| (503, format!("{{\"health\":\"false\",\"reason\":\"{why}\"}}\n"));
-        assert_eq!(health("").await, good);
-        *server.member.0.read_error.lock() = Some(errors::TIMEOUT.status());
-        assert_eq!(health("").await, bad("RANGE ERROR:etcdserver: request timed out"));
-        assert_eq!(health("?serializable=true").await, good);
-        *server.member.0.read_error.lock() = None;
-        *server.member.0.log_error.lock() = Some(errors::TIMEOUT.status());
-        assert_eq!(health("").await, bad("RANGE ERROR:etcdserver: request timed out"));
+        let unhealthy_response =
+            |reason: &str| (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"));
+        assert_eq!(get_health("").await, healthy_response);
+
+        *server.member.state.read_error.lock() = Some(errors::TIMEOUT.status());
         assert_eq!(
-            health("?serializable=true").await,
-            good,
-            "a log that hangs is no reason to die"
+            get_health("").await,
+            unhealthy_response("RANGE ERROR:etcdserver: request timed out")
         );
-        server.member.0.raft_status.lock().leader = MemberId::NONE;
-        assert_eq!(health("").await, bad("RAFT NO LEADER"));
-        assert_eq!(health("?serializable=true").await, good);
-        server.member.0.alarms.lock().push(AlarmMember { member_id: 1, alarm: 1 });
-        assert_eq!(health("?serializable=true").await, bad("ALARM NOSPACE"));
-        assert_eq!(health("?serializable=true&exclude=NOSPACE").await, good);
+        assert_eq!(get_health("?serializable=true").await, healthy_response);
+
+        *server.member.state.read_error.lock() = None;
+        *server.member.state.log_error.lock() = Some(errors::TIMEOUT.status());
+        assert_eq!(
+            get_health("").await,
+            unhealthy_response("RANGE ERROR:etcdserver: request timed out")
+        );
+        assert_eq!(
+            get_health("?serializable=true").await,
+            healthy_response,
+            "a stalled log does not fail the liveness check"
+        );
+
+        server.member.state.raft_status.lock().leader = MemberId::NONE;
+        assert_eq!(get_health("").await, unhealthy_response("RAFT NO LEADER"));
+        assert_eq!(get_health("?serializable=true").await, healthy_response);
+
+        server.member.state.alarms.lock().push(AlarmMember { member_id: 1, alarm: 1 });
+        assert_eq!(get_health("?serializable=true").await, unhealthy_response("ALARM NOSPACE"));
+        assert_eq!(get_health("?serializable=true&exclude=NOSPACE").await, healthy_response);
     });
 }
 
 #[test]
-fn a_stuck_thread_fails_readiness_and_after_a_minute_liveness() {
-    let server = Running::plain();
-    let stuck = |is_long| {
+fn stuck_thread_fails_readiness_first_and_liveness_later() {
+    let server = FakeServer::start_default();
+    let set_stuck_threads = |is_long| {
         let names = vec!["apply".to_owned(), "watch".to_owned()];
-        server.member.0.stats.stuck.store(StuckThreads { names, is_long }.into());
+        server.member.state.stats.stuck.store(StuckThreads { names, is_long }.into());
     };
+
     run(async {
-        let at = async |path| {
-            let (status, _, body) = get(&server.address(), path).await;
+        let get_probe = async |path| {
+            let HttpResponse { status, body, .. } = http_get(&server.address(), path).await;
             (status, body.trim_end().to_owned())
         };
-        stuck(false);
+
+        set_stuck_threads(false);
         assert_eq!(
-            at("/readyz").await,
+            get_probe("/readyz").await,
             (503, "[-]progress failed: stuck threads: apply, watch".into())
         );
-        assert_eq!(at("/health").await.0, 503);
+        assert_eq!(get_probe("/health").await.0, 503);
         for path in ["/livez", "/health?serializable=true", "/readyz?exclude=progress"] {
-            assert_eq!(at(path).await.0, 200, "{path}");
+            assert_eq!(get_probe(path).await.0, 200, "{path}");
         }
-        stuck(true);
+
+        set_stuck_threads(true);
         assert_eq!(
-            at("/livez").await,
+            get_probe("/livez").await,
             (503, "[-]progress failed: stuck threads: apply, watch".into())
         );
-        assert_eq!(at("/health?serializable=true").await.0, 503);
+        assert_eq!(get_probe("/health?serializable=true").await.0, 503);
     });
 }
 
 #[test]
-fn livez_and_readyz() {
-    let server = Running::plain();
+fn livez_and_readyz_report_individual_checks() {
+    let server = FakeServer::start_default();
     let address = server.address();
+
     run(async {
-        let at = async |path: &str| {
-            let (status, _, body) = get(&address, path).await;
+        let get_probe = async |path: &str| {
+            let HttpResponse { status, body, .. } = http_get(&address, path).await;
             (status, body)
         };
-        assert_eq!(at("/livez").await, (200, "ok\n".into()));
-        assert_eq!(at("/livez?verbose").await, (200, "[+]serializable_read ok\nok\n".into()));
-        assert_eq!(at("/livez/serializable_read").await, (200, "ok\n".into()));
-        assert_eq!(at("/livez/nope").await, (404, "404 page not found\n".into()));
-        assert_eq!(at("/livezz").await, (404, "404 page not found\n".into()));
-        let verbose = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n\
-                       [+]non_learner ok\nok\n";
-        assert_eq!(at("/readyz?verbose").await, (200, verbose.into()));
-        *server.member.0.log_error.lock() = Some(errors::TIMEOUT.status());
-        let failed = "[-]linearizable_read failed: etcdserver: request timed out\n\n";
-        assert_eq!(at("/readyz/linearizable_read").await, (503, failed.into()));
-        assert_eq!(at("/livez").await, (200, "ok\n".into()));
-        *server.member.0.log_error.lock() = None;
-        server.member.0.raft_status.lock().learner = true;
-        let failed = "[-]non_learner failed: not supported for learner\n\n";
-        assert_eq!(at("/readyz/non_learner").await, (503, failed.into()));
-        let all = "/readyz?exclude=non_learner&exclude=nope";
-        assert_eq!(at(all).await, (200, "ok\n".into()));
-        server.member.0.alarms.lock().push(AlarmMember { member_id: 1, alarm: 2 });
-        let failed = "[-]data_corruption failed: alarm activated: CORRUPT\n\n";
-        assert_eq!(at("/readyz/data_corruption").await, (503, failed.into()));
+
+        assert_eq!(get_probe("/livez").await, (200, "ok\n".into()));
+        assert_eq!(
+            get_probe("/livez?verbose").await,
+            (200, "[+]serializable_read ok\nok\n".into())
+        );
+        assert_eq!(get_probe("/livez/serializable_read").await, (200, "ok\n".into()));
+        assert_eq!(get_probe("/livez/nope").await, (404, "404 page not found\n".into()));
+        assert_eq!(get_probe("/livezz").await, (404, "404 page not found\n".into()));
+        let verbose_body = "[+]data_corruption ok\n[+]serializable_read ok\n\
+                       [+]linearizable_read ok\n[+]non_learner ok\nok\n";
+        assert_eq!(get_probe("/readyz?verbose").await, (200, verbose_body.into()));
+
+        *server.member.state.log_error.lock() = Some(errors::TIMEOUT.status());
+        let failure_body = "[-]linearizable_read failed: etcdserver: request timed out\n\n";
+        assert_eq!(get_probe("/readyz/linearizable_read").await, (503, failure_body.into()));
+        assert_eq!(get_probe("/livez").await, (200, "ok\n".into()));
+
+        *server.member.state.log_error.lock() = None;
+        server.member.state.raft_status.lock().learner = true;
+        let failure_body = "[-]non_learner failed: not supported for learner\n\n";
+        assert_eq!(get_probe("/readyz/non_learner").await, (503, failure_body.into()));
+        let path_with_excludes = "/readyz?exclude=non_learner&exclude=nope";
+        assert_eq!(get_probe(path_with_excludes).await, (200, "ok\n".into()));
+
+        server.member.state.alarms.lock().push(AlarmMember { member_id: 1, alarm: 2 });
+        let failure_body = "[-]data_corruption failed: alarm activated: CORRUPT\n\n";
+        assert_eq!(get_probe("/readyz/data_corruption").await, (503, failure_body.into()));
     });
 }
 
 #[test]
-fn other_methods_and_other_paths() {
-    let server = Running::plain();
+fn http_endpoints_reject_post_with_405() {
+    let server = FakeServer::start_default();
     run(async {
         for path in ["/health", "/version", "/readyz", "/debug/vars"] {
-            let socket = TcpStream::connect(server.address()).await.expect("it listens");
+            let socket = TcpStream::connect(server.address()).await.expect("the server listens");
             let request = format!(
                 "POST {path} HTTP/1.1\r\nhost: m\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
             );
-            let (status, head, body) = http1(socket, &request).await;
+            let HttpResponse { status, head, body } = send_http1(socket, &request).await;
             assert_eq!((status, body.as_str()), (405, "Method Not Allowed\n"));
             assert!(head.contains("allow: get"), "{head}");
         }
+    });
+}
+
+#[test]
+fn unknown_http_path_returns_404() {
+    let server = FakeServer::start_default();
+    run(async {
         for path in ["/", "/nope", "/v3", "/v3alpha/kv/range", "/v2/keys", "/raft/probing"] {
-            let (status, _, body) = get(&server.address(), path).await;
+            let HttpResponse { status, body, .. } = http_get(&server.address(), path).await;
             assert_eq!((status, body.as_str()), (404, "404 page not found\n"), "{path}");
         }
     });
 }
 
 #[test]
-fn debug_vars_is_json() {
-    let server = Running::plain();
-    let (status, _, body) = run(get(&server.address(), "/debug/vars"));
+fn debug_vars_returns_raft_status_as_json() {
+    let server = FakeServer::start_default();
+    let HttpResponse { status, body, .. } = run(http_get(&server.address(), "/debug/vars"));
     assert_eq!(status, 200);
     let vars: serde_json::Value = serde_json::from_str(&body).expect("JSON");
     assert_eq!(vars["raft.status"]["id"], "a");
@@ -188,12 +221,12 @@ fn debug_vars_is_json() {
 }
 
 #[test]
-fn browsers_are_let_in_by_default_and_options_is_answered() {
-    let server = Running::plain();
+fn cors_preflight_allows_any_origin_by_default() {
+    let server = FakeServer::start_default();
     run(async {
-        let socket = TcpStream::connect(server.address()).await.expect("it listens");
+        let socket = TcpStream::connect(server.address()).await.expect("the server listens");
         let request = "OPTIONS /nope HTTP/1.1\r\nhost: m\r\nconnection: close\r\n\r\n";
-        let (status, head, body) = http1(socket, request).await;
+        let HttpResponse { status, head, body } = send_http1(socket, request).await;
         assert_eq!((status, body.as_str()), (200, ""));
         assert!(head.contains("access-control-allow-origin: *"));
         assert!(head.contains("access-control-allow-methods: post, get, options, put, delete"));
@@ -201,118 +234,131 @@ fn browsers_are_let_in_by_default_and_options_is_answered() {
 }
 
 #[test]
-fn a_host_that_is_not_listed_is_misdirected() {
+fn unlisted_host_gets_misdirected_request_error() {
     let access = Access { hosts: vec!["good".into()], origins: vec!["http://o".into()] };
-    let server = Running::start(ServerConfig { access, ..local() });
+    let server = FakeServer::start(ServerConfig { access, ..local_config() });
+
     run(async {
-        let ask = async |host: &str| {
-            let socket = TcpStream::connect(server.address()).await.expect("it listens");
+        let get_with_host = async |host: &str| {
+            let socket = TcpStream::connect(server.address()).await.expect("the server listens");
             let request = format!(
-                "GET /version HTTP/1.1\r\nhost: {host}\r\norigin: http://o\r\nconnection: close\r\n\r\n"
+                "GET /version HTTP/1.1\r\nhost: {host}\r\norigin: http://o\r\n\
+                 connection: close\r\n\r\n"
             );
-            http1(socket, &request).await
+            send_http1(socket, &request).await
         };
-        let (status, head, _) = ask("good:2379").await;
+
+        let HttpResponse { status, head, .. } = get_with_host("good:2379").await;
         assert_eq!(status, 200);
         assert!(head.contains("access-control-allow-origin: http://o"));
-        let (status, _, body) = ask("evil.example").await;
+
+        let HttpResponse { status, body, .. } = get_with_host("evil.example").await;
         assert_eq!(status, 421);
         assert!(body.contains("evil.example") && body.contains("CVE-2018-5702"));
     });
 }
 
 #[test]
-fn each_listener_has_its_own_paths() {
-    let server = Running::start(ServerConfig {
+fn each_listener_serves_only_its_own_paths() {
+    let server = FakeServer::start(ServerConfig {
         client_http_urls: vec!["http://127.0.0.1:0".into()],
         metrics_urls: vec!["http://127.0.0.1:0".into()],
         peer_urls: vec!["http://127.0.0.1:0".into()],
-        ..local()
+        ..local_config()
     });
-    let metrics = host(&server.metrics[0]);
-    let peer = host(&server.peer[0]);
+    let metrics_address = host_port(&server.metrics_urls[0]);
+    let peer_address = host_port(&server.peer_urls[0]);
+
     run(async {
-        let status = async |address: &str, path: &str| get(address, path).await.0;
-        assert_eq!(status(&metrics, "/metrics").await, 200);
-        assert_eq!(status(&metrics, "/health").await, 200);
-        assert_eq!(status(&metrics, "/version").await, 404);
-        assert_eq!(status(&peer, "/version").await, 200);
-        assert_eq!(status(&peer, "/metrics").await, 404);
-        assert_eq!(status(&peer, "/raft").await, 404);
-        assert_eq!(status(&server.address(), "/version").await, 404);
-        let (status, head, body) = get(&peer, "/members").await;
+        let get_status = async |address: &str, path: &str| http_get(address, path).await.status;
+        assert_eq!(get_status(&metrics_address, "/metrics").await, 200);
+        assert_eq!(get_status(&metrics_address, "/health").await, 200);
+        assert_eq!(get_status(&metrics_address, "/version").await, 404);
+        assert_eq!(get_status(&peer_address, "/version").await, 200);
+        assert_eq!(get_status(&peer_address, "/metrics").await, 404);
+        assert_eq!(get_status(&peer_address, "/raft").await, 404);
+        assert_eq!(get_status(&server.address(), "/version").await, 404);
+
+        let HttpResponse { status, head, body } = http_get(&peer_address, "/members").await;
         assert_eq!(status, 200);
         assert!(head.contains("x-etcd-cluster-id: c"));
         let expected = "[{\"id\":10,\"peerURLs\":[\"http://localhost:2380\"],\"name\":\"m1\",\
                         \"clientURLs\":[\"http://localhost:2379\"]}]\n";
         assert_eq!(body, expected);
-        let (_, _, body) = get(&peer, "/raft/probing").await;
+
+        let body = http_get(&peer_address, "/raft/probing").await.body;
         assert!(body.starts_with("{\"OK\":true,\"Now\":\"20"), "{body}");
     });
 }
 
 /// Clients keep idle connections in a pool. Only an incomplete request head has a deadline.
 #[test]
-fn an_idle_connection_stays_and_half_a_head_does_not() {
+fn header_timeout_applies_to_partial_head_but_not_idle_connection() {
     let header_timeout = Duration::from_millis(400);
     let request = "GET /version HTTP/1.1\r\nhost: m\r\n\r\n";
+
     // The first bytes have a deadline too, so they are sent before the server accepts connections.
-    let mut early = None;
-    let config = ServerConfig { header_timeout, ..local() };
-    let _server = Running::with(Fake::default(), config, |server| {
-        let address = host(&server.client_urls()[0]);
-        let mut socket = std::net::TcpStream::connect(address).expect("it listens");
+    let mut early_socket = None;
+    let config = ServerConfig { header_timeout, ..local_config() };
+    let _server = FakeServer::start_with(FakeMember::default(), config, |server| {
+        let address = host_port(&server.client_urls()[0]);
+        let mut socket = std::net::TcpStream::connect(address).expect("the server listens");
         std::io::Write::write_all(&mut socket, request.as_bytes()).expect("sent");
-        socket.set_nodelay(true).expect("an option");
-        socket.set_nonblocking(true).expect("an option");
-        early = Some(socket);
+        socket.set_nodelay(true).expect("the socket option is set");
+        socket.set_nonblocking(true).expect("the socket option is set");
+        early_socket = Some(socket);
         server
     });
+
     run(async {
-        let mut socket = TcpStream::from_std(early.expect("connected")).expect("registered");
-        let mut answer = [0; 4096];
+        let mut socket = TcpStream::from_std(early_socket.expect("connected")).expect("registered");
+        let mut response = [0; 4096];
         for is_split in [false, true] {
-            let begun = std::time::Instant::now();
+            let start = std::time::Instant::now();
             if is_split {
                 socket.write_all(&request.as_bytes()[..7]).await.expect("sent");
                 socket.write_all(&request.as_bytes()[7..]).await.expect("sent");
             }
-            let has_stalled = is_split && begun.elapsed() >= header_timeout / 2;
-            let read = socket.read(&mut answer).await.unwrap_or(0);
-            if has_stalled && read == 0 {
-                // The stall made the split head incomplete for as long as the timeout.
+
+            let has_stalled = is_split && start.elapsed() >= header_timeout / 2;
+            let read_len = socket.read(&mut response).await.unwrap_or(0);
+            if has_stalled && read_len == 0 {
+                // The test machine paused between the two writes, so the timeout is valid.
                 return;
             }
             assert!(
-                answer[..read].starts_with(b"HTTP/1.1 200"),
+                response[..read_len].starts_with(b"HTTP/1.1 200"),
                 "{}",
-                answer[..read].escape_ascii()
+                response[..read_len].escape_ascii()
             );
             tokio::time::sleep(header_timeout * 3 / 2).await;
         }
-        let begun = std::time::Instant::now();
+        // An incomplete head closes the connection after the timeout.
+        let start = std::time::Instant::now();
         socket.write_all(&request.as_bytes()[..7]).await.expect("sent");
-        assert_eq!(socket.read(&mut answer).await.unwrap_or(0), 0, "it is closed");
-        assert!(begun.elapsed() >= header_timeout / 2, "a head that has just begun has its time");
+        assert_eq!(socket.read(&mut response).await.unwrap_or(0), 0, "the connection is closed");
+        assert!(start.elapsed() >= header_timeout / 2, "a new request head gets a fresh timeout");
     });
 }
 
 #[test]
-fn a_member_that_accepts_no_clients_yet_is_alive_and_not_ready() {
-    let (ready, accepts_clients) = tokio::sync::watch::channel(false);
-    let config = ServerConfig { metrics_urls: vec!["http://127.0.0.1:0".into()], ..local() };
-    let server =
-        Running::with(Fake::default(), config, |it| it.accept_clients_when(accepts_clients));
-    let address = host(&server.metrics[0]);
+fn member_is_live_but_not_ready_before_accepting_clients() {
+    let (ready_sender, accepts_clients) = tokio::sync::watch::channel(false);
+    let config = ServerConfig { metrics_urls: vec!["http://127.0.0.1:0".into()], ..local_config() };
+    let server = FakeServer::start_with(FakeMember::default(), config, |server| {
+        server.accept_clients_when(accepts_clients)
+    });
+    let address = host_port(&server.metrics_urls[0]);
+
     run(async {
         for status in [503, 200] {
             for path in ["/readyz", "/health"] {
-                assert_eq!(get(&address, path).await.0, status, "{path}");
+                assert_eq!(http_get(&address, path).await.status, status, "{path}");
             }
             for path in ["/livez", "/health?serializable=true"] {
-                assert_eq!(get(&address, path).await.0, 200, "{path}");
+                assert_eq!(http_get(&address, path).await.status, 200, "{path}");
             }
-            ready.send_replace(true);
+            ready_sender.send_replace(true);
         }
     });
 }

@@ -1,5 +1,5 @@
-//! Tests that every metric of a real member changes. One table lists the expected value of each
-//! metric after a test run that uses all features. A metric without a row fails the test.
+//! Checks every metric of a real member after a workload that uses all features. A metric that
+//! is missing from [`EXPECTED_METRICS`] fails the test.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,45 +9,45 @@ use mainstay_member_runtime::Options;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 
-use super::client::{Client, TIMEOUT, frame, get, next_message, run};
-use super::fake::local;
-use super::real::{RealMember, all, put};
+use super::client::{GrpcClient, TIMEOUT, grpc_frame, http_get, next_message, run};
+use super::fake::local_config;
+use super::real::{RealMember, put_request, range_all_request};
 use crate::metrics::Feature;
 use crate::serve::ServerConfig;
 
-/// Expected value of a metric at the end.
+/// The expected value of a metric after the workload.
 #[derive(Clone, Copy, Debug)]
-enum Expected {
+enum ExpectedValue {
     /// Greater than zero: a value or a number of observations.
-    Something,
-    /// Zero. A comment beside the row names the reason, or the test in which the metric changes.
+    Positive,
+    /// Zero. A comment above the row gives the reason, or the test that covers the metric.
     Zero,
     /// Exactly this number.
     Exactly(f64),
-    /// Any value, because work may be on its way.
-    Passing,
+    /// Any value, because it depends on timing or on other tests.
+    Any,
 }
 
-use Expected::{Exactly, Passing, Something, Zero};
+use ExpectedValue::{Any, Exactly, Positive, Zero};
 
 /// Every metric family, by name.
-const TABLE: &[(&str, Expected)] = &[
-    ("etcd_cluster_version", Something),
-    ("etcd_debugging_auth_revision", Something),
+const EXPECTED_METRICS: &[(&str, ExpectedValue)] = &[
+    ("etcd_cluster_version", Positive),
+    ("etcd_debugging_auth_revision", Positive),
     ("etcd_debugging_lease_granted_total", Exactly(3.0)),
     ("etcd_debugging_lease_renewed_total", Exactly(1.0)),
     ("etcd_debugging_lease_revoked_total", Exactly(2.0)),
     ("etcd_debugging_lease_ttl_total", Exactly(3.0)),
-    ("etcd_debugging_mvcc_compact_revision", Something),
-    ("etcd_debugging_mvcc_current_revision", Something),
-    ("etcd_debugging_mvcc_db_compaction_keys_total", Something),
-    ("etcd_debugging_mvcc_db_compaction_last", Something),
-    ("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", Something),
+    ("etcd_debugging_mvcc_compact_revision", Positive),
+    ("etcd_debugging_mvcc_current_revision", Positive),
+    ("etcd_debugging_mvcc_db_compaction_keys_total", Positive),
+    ("etcd_debugging_mvcc_db_compaction_last", Positive),
+    ("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", Positive),
     ("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", Exactly(1.0)),
-    ("etcd_debugging_mvcc_events_total", Something),
+    ("etcd_debugging_mvcc_events_total", Positive),
     ("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", Exactly(1.0)),
-    ("etcd_debugging_mvcc_keys_total", Something),
-    // No client reads slowly here. The driver's watch/tests.rs has one.
+    ("etcd_debugging_mvcc_keys_total", Positive),
+    // No client reads slowly here. The runtime's watch tests cover slow clients.
     ("etcd_debugging_mvcc_pending_events_total", Zero),
     ("etcd_debugging_mvcc_slow_watcher_total", Zero),
     // k0=v0..k9=v9, a txn's t1=v and t2=v, w=v, leased=v.
@@ -56,23 +56,23 @@ const TABLE: &[(&str, Expected)] = &[
     ("etcd_debugging_mvcc_watcher_total", Exactly(1.0)),
     ("etcd_debugging_server_alarms", Exactly(1.0)),
     ("etcd_debugging_server_lease_expired_total", Exactly(1.0)),
-    ("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", Something),
-    ("etcd_debugging_server_watch_send_loop_progress_duration_seconds", Something),
-    ("etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds", Something),
-    ("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", Something),
-    ("etcd_debugging_snap_save_total_duration_seconds", Something),
-    ("etcd_disk_backend_commit_duration_seconds", Something),
+    ("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", Positive),
+    ("etcd_debugging_server_watch_send_loop_progress_duration_seconds", Positive),
+    ("etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds", Positive),
+    ("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", Positive),
+    ("etcd_debugging_snap_save_total_duration_seconds", Positive),
+    ("etcd_disk_backend_commit_duration_seconds", Positive),
     ("etcd_disk_backend_defrag_duration_seconds", Exactly(1.0)),
     ("etcd_disk_backend_snapshot_duration_seconds", Exactly(1.0)),
-    // The defragmentation has ended.
+    // Defragmentation has already finished.
     ("etcd_disk_defrag_inflight", Zero),
-    ("etcd_disk_wal_fsync_duration_seconds", Something),
-    ("etcd_disk_wal_write_bytes_total", Something),
-    ("etcd_disk_wal_write_duration_seconds", Something),
-    ("etcd_mvcc_db_open_read_transactions", Something),
-    ("etcd_mvcc_db_total_size_in_bytes", Something),
-    ("etcd_mvcc_db_total_size_in_use_in_bytes", Something),
-    // One by the client, and one with the expired lease. The revoked lease has no key.
+    ("etcd_disk_wal_fsync_duration_seconds", Positive),
+    ("etcd_disk_wal_write_bytes_total", Positive),
+    ("etcd_disk_wal_write_duration_seconds", Positive),
+    ("etcd_mvcc_db_open_read_transactions", Positive),
+    ("etcd_mvcc_db_total_size_in_bytes", Positive),
+    ("etcd_mvcc_db_total_size_in_use_in_bytes", Positive),
+    // One deletion by the client and one by lease expiry. The revoked lease has no key.
     ("etcd_mvcc_delete_total", Exactly(2.0)),
     ("etcd_mvcc_hash_duration_seconds", Exactly(1.0)),
     ("etcd_mvcc_hash_rev_duration_seconds", Exactly(1.0)),
@@ -80,109 +80,111 @@ const TABLE: &[(&str, Expected)] = &[
     // The range request, and the range in the transaction.
     ("etcd_mvcc_range_total", Exactly(2.0)),
     ("etcd_mvcc_txn_total", Exactly(1.0)),
-    ("etcd_network_client_grpc_received_bytes_total", Something),
-    ("etcd_network_client_grpc_sent_bytes_total", Something),
-    // The member itself. Other members are tested in tests/network.rs.
+    ("etcd_network_client_grpc_received_bytes_total", Positive),
+    ("etcd_network_client_grpc_sent_bytes_total", Positive),
+    // Only the member itself. Peers are covered by tests/peer_metrics.rs.
     ("etcd_network_known_peers", Exactly(1.0)),
     ("etcd_network_server_stream_failures_total", Exactly(1.0)),
-    ("etcd_server_apply_duration_seconds", Something),
-    ("etcd_server_client_requests_total", Something),
+    ("etcd_server_apply_duration_seconds", Positive),
+    ("etcd_server_client_requests_total", Positive),
     ("etcd_server_feature_enabled", Exactly(1.0)),
     ("etcd_server_go_version", Exactly(1.0)),
     ("etcd_server_has_leader", Exactly(1.0)),
     ("etcd_server_health_failures", Exactly(1.0)),
     ("etcd_server_health_success", Exactly(1.0)),
-    ("etcd_server_healthcheck", Something),
-    ("etcd_server_healthchecks_total", Something),
-    // A single member has no other to send heartbeats to.
+    ("etcd_server_healthcheck", Positive),
+    ("etcd_server_healthchecks_total", Positive),
+    // A single member has no peers to send heartbeats to.
     ("etcd_server_heartbeat_send_failures_total", Zero),
     ("etcd_server_id", Exactly(1.0)),
     ("etcd_server_is_leader", Exactly(1.0)),
     // The member is a voter, and the cluster has no learners.
     ("etcd_server_is_learner", Zero),
-    ("etcd_server_leader_changes_seen_total", Something),
+    ("etcd_server_leader_changes_seen_total", Positive),
     ("etcd_server_learner_promote_successes", Zero),
-    ("etcd_server_proposals_applied_total", Something),
-    ("etcd_server_proposals_committed_total", Something),
+    ("etcd_server_proposals_applied_total", Positive),
+    ("etcd_server_proposals_committed_total", Positive),
     // All proposals got a reply.
     ("etcd_server_proposals_failed_total", Zero),
     ("etcd_server_proposals_pending", Zero),
-    ("etcd_server_quota_backend_bytes", Something),
-    ("etcd_server_range_duration_seconds", Something),
-    // A single leader does not need to ask other members.
+    ("etcd_server_quota_backend_bytes", Positive),
+    ("etcd_server_range_duration_seconds", Positive),
+    // A single voter confirms a read index without contacting any peer.
     ("etcd_server_read_indexes_failed_total", Zero),
-    ("etcd_server_request_duration_seconds", Something),
+    ("etcd_server_request_duration_seconds", Positive),
     // `--warning-apply-duration` is 0 in this test.
-    ("etcd_server_slow_apply_total", Something),
+    ("etcd_server_slow_apply_total", Positive),
     ("etcd_server_slow_read_indexes_total", Zero),
     // Snapshots come only from other members.
     ("etcd_server_snapshot_apply_in_progress_total", Zero),
     ("etcd_snap_db_fsync_duration_seconds", Zero),
     ("etcd_snap_db_save_total_duration_seconds", Zero),
     ("etcd_server_version", Exactly(1.0)),
-    ("etcd_snap_fsync_duration_seconds", Something),
-    ("grpc_server_handled_total", Something),
-    ("grpc_server_handling_seconds", Something),
-    ("grpc_server_msg_received_total", Something),
-    ("grpc_server_msg_sent_total", Something),
-    ("grpc_server_started_total", Something),
-    ("os_fd_limit", Something),
-    ("os_fd_used", Something),
-    ("process_cpu_seconds_total", Something),
-    ("process_max_fds", Something),
-    ("process_network_receive_bytes_total", Something),
-    ("process_network_transmit_bytes_total", Something),
-    ("process_open_fds", Something),
-    ("process_resident_memory_bytes", Something),
-    ("process_start_time_seconds", Something),
-    ("process_virtual_memory_bytes", Something),
-    ("process_virtual_memory_max_bytes", Something),
+    ("etcd_snap_fsync_duration_seconds", Positive),
+    ("grpc_server_handled_total", Positive),
+    ("grpc_server_handling_seconds", Positive),
+    ("grpc_server_msg_received_total", Positive),
+    ("grpc_server_msg_sent_total", Positive),
+    ("grpc_server_started_total", Positive),
+    ("os_fd_limit", Positive),
+    ("os_fd_used", Positive),
+    ("process_cpu_seconds_total", Positive),
+    ("process_max_fds", Positive),
+    ("process_network_receive_bytes_total", Positive),
+    ("process_network_transmit_bytes_total", Positive),
+    ("process_open_fds", Positive),
+    ("process_resident_memory_bytes", Positive),
+    ("process_start_time_seconds", Positive),
+    ("process_virtual_memory_bytes", Positive),
+    ("process_virtual_memory_max_bytes", Positive),
     ("promhttp_metric_handler_requests_in_flight", Exactly(1.0)),
-    ("promhttp_metric_handler_requests_total", Something),
-    // No file is damaged here. The driver and interop test damage and full disks.
+    ("promhttp_metric_handler_requests_total", Positive),
+    // No file is damaged here. The runtime and interop tests cover damage and full disks.
     ("mainstay_databases_refetched_total", Zero),
     ("mainstay_audit_lost_total", Zero),
     ("mainstay_audit_records_total", Zero),
-    // Other tests of this process count too. tests/hostile.rs has a refusal.
-    ("mainstay_refusals_total", Passing),
-    ("mainstay_memory_budget_bytes", Something),
-    ("mainstay_memory_bytes", Something),
-    // The interop tests of the budget make calls wait.
+    // This counter is shared by all tests in the process. tests/hostile.rs checks it.
+    ("mainstay_refusals_total", Any),
+    ("mainstay_memory_budget_bytes", Positive),
+    ("mainstay_memory_bytes", Positive),
+    // No call waits for memory here. The interop tests of the memory budget cover that.
     ("mainstay_memory_waiting", Zero),
     ("mainstay_db_damaged_pages_total", Zero),
     // Scrubbing runs once a day.
     ("mainstay_db_scrub_last_end_seconds", Zero),
     ("mainstay_db_scrubbed_pages_total", Zero),
     ("mainstay_db_scrubs_total", Zero),
-    // The driver's tests of stalls fill the queues.
-    ("mainstay_db_pending_bytes", Passing),
-    ("mainstay_raft_unapplied_bytes", Passing),
-    ("mainstay_stuck_threads", Passing),
+    // The runtime's stall tests cover these queues.
+    ("mainstay_db_pending_bytes", Any),
+    ("mainstay_raft_unapplied_bytes", Any),
+    ("mainstay_stuck_threads", Any),
     ("mainstay_contained_panics_total", Zero),
-    ("mainstay_disk_free_bytes", Something),
+    ("mainstay_disk_free_bytes", Positive),
     ("mainstay_disk_full", Zero),
-    ("mainstay_disk_reserve_bytes", Something),
+    ("mainstay_disk_reserve_bytes", Positive),
     ("mainstay_logs_restarted_total", Zero),
-    // A lone voter keeps no interval.
+    // A single voter does not wait between replication rounds.
     ("mainstay_raft_round_interval_seconds", Zero),
 ];
 
 /// Returns the sum of the values or observations of each family.
-fn families(text: &str) -> BTreeMap<&str, f64> {
+fn sum_by_family(text: &str) -> BTreeMap<&str, f64> {
     let mut families = BTreeMap::new();
     let mut name = "";
-    let mut counted = String::new();
+    let mut sample_name = String::new();
+
     for line in text.lines() {
-        if let Some(typed) = line.strip_prefix("# TYPE ") {
-            let (family, kind) = typed.split_once(' ').expect("a name and a type");
+        if let Some(declaration) = line.strip_prefix("# TYPE ") {
+            let (family, kind) = declaration.split_once(' ').expect("a name and a type");
             name = family;
-            counted = if kind == "histogram" { format!("{name}_count") } else { name.to_owned() };
+            sample_name =
+                if kind == "histogram" { format!("{name}_count") } else { name.to_owned() };
             families.insert(name, 0.0);
         } else if !line.starts_with('#') {
             let (sample, value) = line.rsplit_once(' ').expect("a sample and its value");
-            if sample.split('{').next() == Some(&counted) {
+            if sample.split('{').next() == Some(&sample_name) {
                 let value: f64 = value.parse().expect("a number");
-                *families.get_mut(name).expect("its type came before") += value;
+                *families.get_mut(name).expect("a preceding TYPE line") += value;
             }
         }
     }
@@ -190,151 +192,170 @@ fn families(text: &str) -> BTreeMap<&str, f64> {
 }
 
 #[test]
-fn every_metric_shows_what_has_happened() {
+fn every_metric_has_expected_value_after_workload() {
     let options =
         Options { snapshot_count: 5, warning_apply: Duration::ZERO, ..Options::default() };
     let feature = Feature { name: "AllAlpha", stage: "ALPHA", on: true };
-    let config = ServerConfig { extensive_metrics: true, features: vec![feature], ..local() };
+    let config =
+        ServerConfig { extensive_metrics: true, features: vec![feature], ..local_config() };
     let member = RealMember::start_with("real-metrics", options, config);
-    run(live(&member));
+    run(run_workload_and_check_metrics(&member));
 }
 
-/// Returns the differences between a response of `/metrics` and [`TABLE`].
-fn differences(text: &str) -> Vec<String> {
-    let found = families(text);
-    let mut wrong = Vec::new();
-    for (name, value) in &found {
-        match TABLE.iter().find(|row| row.0 == *name).map(|row| row.1) {
-            None => wrong.push(format!("{name} has no row: what must it show?")),
-            Some(Something) if *value <= 0.0 => wrong.push(format!("{name} has not moved")),
-            Some(Zero) if *value != 0.0 => wrong.push(format!("{name} is {value}, not 0")),
-            Some(Exactly(wanted)) if *value != wanted => {
-                wrong.push(format!("{name} is {value}, not {wanted}"));
+/// Describes each difference between the output of `/metrics` and [`EXPECTED_METRICS`].
+fn find_mismatches(text: &str) -> Vec<String> {
+    let totals = sum_by_family(text);
+    let mut mismatches = Vec::new();
+    for (name, value) in &totals {
+        let row = EXPECTED_METRICS.iter().find(|(family, _)| family == name);
+        match row.map(|(_, expected)| *expected) {
+            None => mismatches.push(format!("{name} is missing from EXPECTED_METRICS")),
+            Some(Positive) if *value <= 0.0 => mismatches.push(format!("{name} is not positive")),
+            Some(Zero) if *value != 0.0 => mismatches.push(format!("{name} is {value}, not 0")),
+            Some(Exactly(expected)) if *value != expected => {
+                mismatches.push(format!("{name} is {value}, not {expected}"));
             }
             Some(_) => {}
         }
     }
-    let missing = TABLE.iter().filter(|row| !found.contains_key(row.0));
-    wrong.extend(missing.map(|row| format!("{} is not there", row.0)));
-    wrong
+
+    for (name, _) in EXPECTED_METRICS {
+        if !totals.contains_key(name) {
+            mismatches.push(format!("{name} is missing from /metrics"));
+        }
+    }
+    mismatches
 }
 
 /// Uses every feature once, and checks `/metrics` afterwards.
-async fn live(member: &RealMember) {
+async fn run_workload_and_check_metrics(member: &RealMember) {
     let address = member.address.as_str();
-    let client = Client::connect(address).await;
-    let _watching = watch(&client).await;
-    keys(&client).await;
-    leases(&client, member).await;
-    maintenance(&client).await;
-    unreadable(&client).await;
-    assert_eq!(get(address, "/health").await.0, 200);
-    get(address, "/readyz").await;
+    let client = GrpcClient::connect(address).await;
+
+    let _watch_stream = exercise_watch(&client).await;
+    exercise_kv(&client).await;
+    exercise_leases(&client, member).await;
+    exercise_maintenance(&client).await;
+    send_malformed_watch_request(&client).await;
+
+    assert_eq!(http_get(address, "/health").await.status, 200);
+    http_get(address, "/readyz").await;
     let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: 1 };
     let _: pb::AlarmResponse = client.call("/etcdserverpb.Maintenance/Alarm", &alarm).await.ok();
-    assert_eq!(get(address, "/health").await.0, 503);
-    // Snapshots of the log, commits of the backend and some counts happen in the background.
-    let begun = Instant::now();
+    assert_eq!(http_get(address, "/health").await.status, 503);
+
+    // Poll, because Raft snapshots, backend commits and some counters are asynchronous.
+    let start = Instant::now();
     loop {
-        let wrong = differences(&get(address, "/metrics").await.2);
-        if wrong.is_empty() {
+        let mismatches = find_mismatches(&http_get(address, "/metrics").await.body);
+        if mismatches.is_empty() {
             return;
         }
-        assert!(begun.elapsed() < TIMEOUT / 2, "{}", wrong.join("\n"));
+        assert!(start.elapsed() < TIMEOUT / 2, "{}", mismatches.join("\n"));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Opens a watcher of `w`, and waits for an event and a progress notification. The watcher stays
-/// open.
-async fn watch(client: &Client) -> (h2::SendStream<bytes::Bytes>, h2::RecvStream) {
+/// Watches the key `w`, and waits for an event and a progress notification. The watcher stays
+/// open until the returned streams are dropped.
+async fn exercise_watch(client: &GrpcClient) -> (h2::SendStream<bytes::Bytes>, h2::RecvStream) {
     use pb::watch_request::RequestUnion;
     let (response, mut stream) = client.open(client.request("/etcdserverpb.Watch/Watch")).await;
-    let mut ask = |union| {
+    let mut send_request = |union| {
         let request = pb::WatchRequest { request_union: Some(union) };
-        stream.send_data(frame(&request.encode_to_vec()), false).expect("sent");
+        stream.send_data(grpc_frame(&request.encode_to_vec()), false).expect("sent");
     };
+
     let create = pb::WatchCreateRequest { key: "w".into(), ..Default::default() };
-    ask(RequestUnion::CreateRequest(create));
+    send_request(RequestUnion::CreateRequest(create));
     let mut body = response.await.expect("a response").into_body();
-    let mut held = BytesMut::new();
-    let mut next = async || {
-        let message = next_message(&mut body, &mut held).await.expect("a message");
+    let mut buffer = BytesMut::new();
+    let mut next_response = async || {
+        let message = next_message(&mut body, &mut buffer).await.expect("a message");
         pb::WatchResponse::decode(message).expect("a watch response")
     };
-    assert!(next().await.created);
-    let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put("w", "v")).await.ok();
-    assert_eq!(next().await.events.len(), 1);
-    ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-    assert!(next().await.events.is_empty());
+    assert!(next_response().await.created);
+
+    let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put_request("w", "v")).await.ok();
+    assert_eq!(next_response().await.events.len(), 1);
+
+    send_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    assert!(next_response().await.events.is_empty());
     (stream, body)
 }
 
-async fn keys(client: &Client) {
+async fn exercise_kv(client: &GrpcClient) {
     for n in 0..10 {
-        let put = put(&format!("k{n}"), &format!("v{n}"));
+        let put = put_request(&format!("k{n}"), &format!("v{n}"));
         let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.ok();
     }
-    let _: pb::RangeResponse = client.call("/etcdserverpb.KV/Range", &all()).await.ok();
+    let _: pb::RangeResponse =
+        client.call("/etcdserverpb.KV/Range", &range_all_request()).await.ok();
+
     let op = |request| pb::RequestOp { request: Some(request) };
     let txn = pb::TxnRequest {
         success: vec![
-            op(pb::request_op::Request::RequestPut(put("t1", "v"))),
-            op(pb::request_op::Request::RequestPut(put("t2", "v"))),
-            op(pb::request_op::Request::RequestRange(all())),
+            op(pb::request_op::Request::RequestPut(put_request("t1", "v"))),
+            op(pb::request_op::Request::RequestPut(put_request("t2", "v"))),
+            op(pb::request_op::Request::RequestRange(range_all_request())),
         ],
         ..Default::default()
     };
     let _: pb::TxnResponse = client.call("/etcdserverpb.KV/Txn", &txn).await.ok();
+
     let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
-    let answer = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
-    let deleted: pb::DeleteRangeResponse = answer.ok();
-    let revision = deleted.header.expect("a header").revision;
+    let response = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+    let delete_response: pb::DeleteRangeResponse = response.ok();
+
+    let revision = delete_response.header.expect("a header").revision;
     let compact = pb::CompactionRequest { revision, physical: true };
-    let answer = client.call("/etcdserverpb.KV/Compact", &compact).await;
-    let _: pb::CompactionResponse = answer.ok();
+    let response = client.call("/etcdserverpb.KV/Compact", &compact).await;
+    let _: pb::CompactionResponse = response.ok();
 }
 
 /// Renews one lease, revokes one, and lets one expire with its key.
-async fn leases(client: &Client, member: &RealMember) {
-    let grant = async |id, ttl| {
+async fn exercise_leases(client: &GrpcClient, member: &RealMember) {
+    let grant_lease = async |id, ttl| {
         let grant = pb::LeaseGrantRequest { id, ttl };
-        let answer = client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await;
-        let _: pb::LeaseGrantResponse = answer.ok();
+        let response = client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await;
+        let _: pb::LeaseGrantResponse = response.ok();
     };
-    grant(1, 600).await;
-    grant(2, 600).await;
-    grant(3, 300).await;
-    let leased = pb::PutRequest { lease: 3, ..put("leased", "v") };
-    let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &leased).await.ok();
+    grant_lease(1, 600).await;
+    grant_lease(2, 600).await;
+    grant_lease(3, 300).await;
+    let leased_put = pb::PutRequest { lease: 3, ..put_request("leased", "v") };
+    let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &leased_put).await.ok();
+
     let request = client.request("/etcdserverpb.Lease/LeaseKeepAlive");
-    let alive = pb::LeaseKeepAliveRequest { id: 1 };
-    let answer = client.send(request, frame(&alive.encode_to_vec())).await;
-    let _: pb::LeaseKeepAliveResponse = answer.ok();
+    let keepalive = pb::LeaseKeepAliveRequest { id: 1 };
+    let response = client.send(request, grpc_frame(&keepalive.encode_to_vec())).await;
+    let _: pb::LeaseKeepAliveResponse = response.ok();
+
     let revoke = pb::LeaseRevokeRequest { id: 2 };
-    let answer = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke).await;
-    let _: pb::LeaseRevokeResponse = answer.ok();
-    member.skip(Duration::from_secs(300));
-    let expired = "etcd_debugging_lease_revoked_total 2\n";
-    while !get(&member.address, "/metrics").await.2.contains(expired) {
+    let response = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke).await;
+    let _: pb::LeaseRevokeResponse = response.ok();
+
+    member.advance_clock(Duration::from_secs(300));
+    let expiry_metric = "etcd_debugging_lease_revoked_total 2\n";
+    while !http_get(&member.address, "/metrics").await.body.contains(expiry_metric) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-async fn maintenance(client: &Client) {
-    let path = |name: &str| format!("/etcdserverpb.Maintenance/{name}");
+async fn exercise_maintenance(client: &GrpcClient) {
+    let method_path = |name: &str| format!("/etcdserverpb.Maintenance/{name}");
     let hash = pb::HashKvRequest { revision: 0 };
-    let _: pb::HashKvResponse = client.call(&path("HashKV"), &hash).await.ok();
-    let _: pb::HashResponse = client.call(&path("Hash"), &pb::HashRequest {}).await.ok();
+    let _: pb::HashKvResponse = client.call(&method_path("HashKV"), &hash).await.ok();
+    let _: pb::HashResponse = client.call(&method_path("Hash"), &pb::HashRequest {}).await.ok();
     let defragment = pb::DefragmentRequest {};
-    let _: pb::DefragmentResponse = client.call(&path("Defragment"), &defragment).await.ok();
-    let answer = client.call(&path("Snapshot"), &pb::SnapshotRequest {}).await;
-    assert_eq!((answer.code, answer.text.as_str()), (0, ""));
+    let _: pb::DefragmentResponse = client.call(&method_path("Defragment"), &defragment).await.ok();
+    let response = client.call(&method_path("Snapshot"), &pb::SnapshotRequest {}).await;
+    assert_eq!((response.code, response.text.as_str()), (0, ""));
 }
 
 /// Sends an invalid message on a watch stream.
-async fn unreadable(client: &Client) {
+async fn send_malformed_watch_request(client: &GrpcClient) {
     let request = client.request("/etcdserverpb.Watch/Watch");
-    let answer = client.send(request, frame(&[0xff])).await;
-    assert_ne!(answer.code, 0);
+    let response = client.send(request, grpc_frame(&[0xff])).await;
+    assert_ne!(response.code, 0);
 }

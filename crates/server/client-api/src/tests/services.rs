@@ -1,4 +1,4 @@
-//! Tests for the checks, headers and errors of the services.
+//! Tests for request validation, response headers and errors of the gRPC services.
 
 use std::sync::atomic::Ordering;
 
@@ -11,241 +11,271 @@ use mainstay_proto::{Message as _, etcdserverpb as pb, health};
 use mainstay_types::MemberId;
 use sha2::{Digest as _, Sha256};
 
-use super::client::{Answer, Client, eventually, frame, run};
-use super::fake::{MEMBER, Running};
+use super::client::{GrpcClient, GrpcResponse, grpc_frame, run, wait_until};
+use super::fake::{FakeServer, MEMBER_ID};
 
 #[track_caller]
-fn assert_error(answer: &Answer, known: EtcdError) {
-    answer.assert_refused(known.code, known.text);
+fn assert_error(response: &GrpcResponse, expected: EtcdError) {
+    response.assert_status(expected.code, expected.text);
 }
 
 #[test]
-fn requests_are_checked_before_they_are_proposed() {
-    let server = Running::plain();
+fn kv_service_rejects_invalid_requests() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
-        let range = "/etcdserverpb.KV/Range";
-        assert_error(&client.call(range, &pb::RangeRequest::default()).await, errors::EMPTY_KEY);
-        let wrong = pb::RangeRequest { key: "k".into(), sort_order: 9, ..Default::default() };
-        assert_error(&client.call(range, &wrong).await, errors::INVALID_SORT_OPTION);
-        let future = pb::RangeRequest { key: "k".into(), revision: 99, ..Default::default() };
-        assert_error(&client.call(range, &future).await, errors::FUTURE_REV);
+        let client = GrpcClient::connect(&server.address()).await;
+        let range_path = "/etcdserverpb.KV/Range";
+        assert_error(
+            &client.call(range_path, &pb::RangeRequest::default()).await,
+            errors::EMPTY_KEY,
+        );
+        let invalid_sort =
+            pb::RangeRequest { key: "k".into(), sort_order: 9, ..Default::default() };
+        assert_error(&client.call(range_path, &invalid_sort).await, errors::INVALID_SORT_OPTION);
+        let future_range = pb::RangeRequest { key: "k".into(), revision: 99, ..Default::default() };
+        assert_error(&client.call(range_path, &future_range).await, errors::FUTURE_REV);
+
         let put = pb::PutRequest {
             key: "k".into(),
             value: "v".into(),
             ignore_value: true,
             ..Default::default()
         };
-        let answer = client.call("/etcdserverpb.KV/Put", &put).await;
-        assert_error(&answer, errors::VALUE_PROVIDED);
+        let response = client.call("/etcdserverpb.KV/Put", &put).await;
+        assert_error(&response, errors::VALUE_PROVIDED);
+
         let compares = vec![pb::Compare { key: "k".into(), ..Default::default() }; 129];
         let txn = pb::TxnRequest { compare: compares, ..Default::default() };
-        let answer = client.call("/etcdserverpb.KV/Txn", &txn).await;
-        assert_error(&answer, errors::TOO_MANY_OPS);
+        let response = client.call("/etcdserverpb.KV/Txn", &txn).await;
+        assert_error(&response, errors::TOO_MANY_OPS);
     });
 }
 
 #[test]
-fn a_header_without_a_revision_gets_the_current_one() {
-    let server = Running::plain();
-    server.member.set("k", "v");
+fn response_header_defaults_to_current_revision_where_applicable() {
+    let server = FakeServer::start_default();
+    server.member.insert_key("k", "v");
+
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         let request = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-        let answer = client.call("/etcdserverpb.KV/DeleteRange", &request).await;
-        let reply: pb::DeleteRangeResponse = answer.ok();
+        let response = client.call("/etcdserverpb.KV/DeleteRange", &request).await;
+        let reply: pb::DeleteRangeResponse = response.ok();
         assert_eq!((reply.deleted, reply.header.expect("a header").revision), (1, 2));
-        let answer = client
+
+        let response = client
             .call("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest { linearizable: true })
             .await;
-        let reply: pb::MemberListResponse = answer.ok();
+        let reply: pb::MemberListResponse = response.ok();
         assert_eq!(reply.header.expect("a header").revision, 0);
-        assert_eq!(reply.members[0].id, MEMBER);
-        let answer =
+        assert_eq!(reply.members[0].id, MEMBER_ID);
+
+        let response =
             client.call("/etcdserverpb.Maintenance/Defragment", &pb::DefragmentRequest {}).await;
-        assert_eq!(answer.ok::<pb::DefragmentResponse>().header, None);
+        assert_eq!(response.ok::<pb::DefragmentResponse>().header, None);
     });
 }
 
 #[test]
-fn an_error_of_the_member_keeps_its_code_and_text() {
-    let server = Running::plain();
+fn member_errors_keep_their_code_and_message() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         let compact = pb::CompactionRequest { revision: 1, physical: false };
-        let answer = client.call("/etcdserverpb.KV/Compact", &compact).await;
-        assert_error(&answer, errors::COMPACTED);
-        let answer =
+        let response = client.call("/etcdserverpb.KV/Compact", &compact).await;
+        assert_error(&response, errors::COMPACTED);
+
+        let response =
             client.call("/etcdserverpb.Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: 5 }).await;
-        assert_error(&answer, errors::LEASE_NOT_FOUND);
-        *server.member.0.read_error.lock() = Some(errors::LEADER_CHANGED.status());
+        assert_error(&response, errors::LEASE_NOT_FOUND);
+
+        *server.member.state.read_error.lock() = Some(errors::LEADER_CHANGED.status());
         let request = pb::RangeRequest { key: "k".into(), ..Default::default() };
-        let answer = client.call("/etcdserverpb.KV/Range", &request).await;
-        assert_error(&answer, errors::LEADER_CHANGED);
+        let response = client.call("/etcdserverpb.KV/Range", &request).await;
+        assert_error(&response, errors::LEADER_CHANGED);
+
         let request = pb::RangeRequest { serializable: true, ..request };
         let _: pb::RangeResponse = client.call("/etcdserverpb.KV/Range", &request).await.ok();
     });
 }
 
 #[test]
-fn a_full_store_refuses_puts_and_raises_the_alarm() {
-    let server = Running::plain();
-    *server.member.0.db_size.lock() = 2 << 30;
+fn exceeded_quota_rejects_put_and_raises_nospace_alarm() {
+    let server = FakeServer::start_default();
+    *server.member.state.db_size.lock() = 2 << 30;
+
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, errors::NO_SPACE);
-        let alarms = server.member.0.alarms.lock().clone();
-        assert_eq!((alarms.len(), alarms[0].member_id, alarms[0].alarm), (1, MEMBER, 1));
+        let alarms = server.member.state.alarms.lock().clone();
+        assert_eq!((alarms.len(), alarms[0].member_id, alarms[0].alarm), (1, MEMBER_ID, 1));
+
         // Deletions are allowed, because they free space.
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-        let answer = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
-        let _: pb::DeleteRangeResponse = answer.ok();
+        let response = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+        let _: pb::DeleteRangeResponse = response.ok();
     });
 }
 
 /// The thread that detected the full disk raises the alarm, not the service.
 #[test]
-fn a_full_disk_refuses_what_makes_the_store_grow_only_if_the_cluster_needs_it() {
+fn full_disk_rejects_growth_only_if_cluster_needs_that_disk() {
     use mainstay_member_runtime::DiskState;
-    let server = Running::plain();
+    let server = FakeServer::start_default();
+
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-        *server.member.0.disk_state.lock() = DiskState::NotNeeded;
+        *server.member.state.disk_state.lock() = DiskState::NotNeeded;
+
         // Rows that cannot be committed make the db look larger than its quota.
-        *server.member.0.db_size.lock() = u64::MAX / 2;
+        *server.member.state.db_size.lock() = u64::MAX / 2;
         let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.ok();
-        *server.member.0.disk_state.lock() = DiskState::Needed;
+
+        *server.member.state.disk_state.lock() = DiskState::Needed;
         let text = "etcdserver: no space left on device: the disk of a member is full";
-        let disk_full = errors::EtcdError { text, ..errors::NO_SPACE };
-        assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, disk_full);
+        let disk_full_error = errors::EtcdError { text, ..errors::NO_SPACE };
+        assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, disk_full_error);
         let grant = pb::LeaseGrantRequest { ttl: 60, ..Default::default() };
-        assert_error(&client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await, disk_full);
-        assert!(server.member.0.alarms.lock().is_empty());
+        assert_error(&client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await, disk_full_error);
+        assert!(server.member.state.alarms.lock().is_empty());
+
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-        let answer = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
-        let _: pb::DeleteRangeResponse = answer.ok();
+        let response = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+        let _: pb::DeleteRangeResponse = response.ok();
     });
 }
 
 #[test]
-fn hasleader_is_refused_without_a_leader() {
-    let server = Running::plain();
+fn hasleader_calls_fail_without_leader() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         let body =
-            frame(&pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec());
-        let request = |path: &str| {
+            grpc_frame(&pb::RangeRequest { key: "k".into(), ..Default::default() }.encode_to_vec());
+        let hasleader_request = |path: &str| {
             let mut request = client.request(path);
             request.headers_mut().insert("hasleader", "true".parse().expect("a value"));
             request
         };
-        // An open stream ends when there is no leader.
-        let (response, mut stream) = client.open(request("/etcdserverpb.Watch/Watch")).await;
-        stream.send_data(frame(b"x"), false).expect("sent");
+
+        // An open stream is closed when the leader is lost.
+        let (response, mut stream) =
+            client.open(hasleader_request("/etcdserverpb.Watch/Watch")).await;
+        stream.send_data(grpc_frame(b"x"), false).expect("sent");
         let response = response.await.expect("a response");
-        server.member.0.raft_status.lock().leader = MemberId::NONE;
-        let mut body_of = response.into_body();
-        while body_of.data().await.is_some() {}
-        let trailers = body_of.trailers().await.expect("readable").expect("trailers");
+        server.member.state.raft_status.lock().leader = MemberId::NONE;
+        let mut response_body = response.into_body();
+        while response_body.data().await.is_some() {}
+        let trailers = response_body.trailers().await.expect("readable").expect("trailers");
         assert_eq!(trailers["grpc-status"], "14");
         assert_eq!(trailers["grpc-message"], "etcdserver: no leader");
-        // New calls are refused at once, unless they do not require a leader.
-        let answer = client.send(request("/etcdserverpb.KV/Range"), body.clone()).await;
-        assert_error(&answer, errors::NO_LEADER);
-        let answer = client.send(client.request("/etcdserverpb.KV/Range"), body).await;
-        let _: pb::RangeResponse = answer.ok();
+
+        // New calls are rejected immediately, unless they do not require a leader.
+        let response = client.send(hasleader_request("/etcdserverpb.KV/Range"), body.clone()).await;
+        assert_error(&response, errors::NO_LEADER);
+        let response = client.send(client.request("/etcdserverpb.KV/Range"), body).await;
+        let _: pb::RangeResponse = response.ok();
     });
 }
 
 #[test]
-fn a_client_version_that_is_no_text_is_refused() {
-    let server = Running::plain();
+fn non_utf8_client_api_version_is_rejected() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         let mut request = client.request("/etcdserverpb.Maintenance/Status");
         let value = http::HeaderValue::from_bytes(b"\xff").expect("a value");
         request.headers_mut().insert("client-api-version", value);
-        let answer = client.send(request, frame(b"")).await;
-        assert_error(&answer, errors::INVALID_CLIENT_API_VERSION);
+        let response = client.send(request, grpc_frame(b"")).await;
+        assert_error(&response, errors::INVALID_CLIENT_API_VERSION);
     });
 }
 
 #[test]
-fn a_learner_answers_little() {
-    let server = Running::plain();
-    server.member.0.raft_status.lock().learner = true;
+fn learner_serves_only_serializable_range_status_snapshot_and_insight() {
+    let server = FakeServer::start_default();
+    server.member.state.raft_status.lock().learner = true;
+
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         for method in METHODS {
             let range = pb::RangeRequest {
                 key: "k".into(),
                 serializable: method.name() == "Range",
                 ..Default::default()
             };
-            let body =
-                if method.name() == "Range" { frame(&range.encode_to_vec()) } else { frame(b"") };
-            let answer = client.send(client.request(method.path), body).await;
+            let body = if method.name() == "Range" {
+                grpc_frame(&range.encode_to_vec())
+            } else {
+                grpc_frame(b"")
+            };
+            let response = client.send(client.request(method.path), body).await;
             match method.rpc {
                 Rpc::Range | Rpc::Status | Rpc::Snapshot => {
-                    assert_eq!(answer.code, 0, "{}", method.path);
+                    assert_eq!(response.code, 0, "{}", method.path);
                 }
                 _ if method.service() == "mainstaypb.Insight" => {
-                    assert_eq!(answer.code, 0, "{}", method.path);
+                    assert_eq!(response.code, 0, "{}", method.path);
                 }
-                _ => assert_error(&answer, errors::NOT_SUPPORTED_FOR_LEARNER),
+                _ => assert_error(&response, errors::NOT_SUPPORTED_FOR_LEARNER),
             }
         }
+
         let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
-        let answer = client.call("/etcdserverpb.KV/Range", &range).await;
-        assert_error(&answer, errors::NOT_SUPPORTED_FOR_LEARNER);
+        let response = client.call("/etcdserverpb.KV/Range", &range).await;
+        assert_error(&response, errors::NOT_SUPPORTED_FOR_LEARNER);
     });
 }
 
 #[test]
-fn every_method_of_the_table_answers() {
-    let server = Running::plain();
+fn every_unary_method_is_routed_to_handler() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         for method in METHODS.iter().filter(|method| method.kind == Kind::Unary) {
-            let answer = client.send(client.request(method.path), frame(b"")).await;
-            assert_ne!(answer.text, "routed to the wrong place", "{}", method.path);
-            if answer.code == Code::Unimplemented as u8 {
-                assert!(answer.text.starts_with("mainstay: "), "{}", answer.text);
+            let response = client.send(client.request(method.path), grpc_frame(b"")).await;
+            assert_ne!(response.text, "routed to the wrong place", "{}", method.path);
+            if response.code == Code::Unimplemented as u8 {
+                assert!(response.text.starts_with("mainstay: "), "{}", response.text);
             }
         }
     });
 }
 
 #[test]
-fn auth_is_off_and_says_so() {
-    let server = Running::plain();
+fn auth_service_reports_disabled_authentication() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
-        let answer = client.call("/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await;
-        let reply: pb::AuthStatusResponse = answer.ok();
+        let client = GrpcClient::connect(&server.address()).await;
+        let response =
+            client.call("/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await;
+        let reply: pb::AuthStatusResponse = response.ok();
         assert_eq!((reply.enabled, reply.auth_revision), (false, 1));
-        let answer = client
+
+        let response = client
             .call("/etcdserverpb.Auth/Authenticate", &pb::AuthenticateRequest::default())
             .await;
-        assert_error(&answer, errors::AUTH_NOT_ENABLED);
+        assert_error(&response, errors::AUTH_NOT_ENABLED);
     });
 }
 
 #[test]
-fn keepalive_answers_for_known_and_unknown_leases_in_order() {
-    let server = Running::plain();
+fn keepalive_responds_in_order_for_known_and_unknown_leases() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         let mut body = Vec::new();
         for id in [2, 3, 1] {
-            body.extend_from_slice(&frame(&pb::LeaseKeepAliveRequest { id }.encode_to_vec()));
+            body.extend_from_slice(&grpc_frame(&pb::LeaseKeepAliveRequest { id }.encode_to_vec()));
         }
+
         let request = client.request("/etcdserverpb.Lease/LeaseKeepAlive");
-        let answer = client.send(request, Bytes::from(body)).await;
-        assert_eq!(answer.code, 0);
-        let replies: Vec<(i64, i64)> = answer
+        let response = client.send(request, Bytes::from(body)).await;
+        assert_eq!(response.code, 0);
+
+        let replies: Vec<(i64, i64)> = response
             .messages
             .iter()
             .map(|message| pb::LeaseKeepAliveResponse::decode(message.clone()).expect("a reply"))
@@ -256,172 +286,214 @@ fn keepalive_answers_for_known_and_unknown_leases_in_order() {
 }
 
 #[test]
-fn a_snapshot_is_blobs_and_their_sum() {
-    let server = Running::plain();
+fn snapshot_streams_blobs_followed_by_sha256() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
-        let answer =
+        let client = GrpcClient::connect(&server.address()).await;
+        let response =
             client.call("/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {}).await;
-        assert_eq!(answer.code, 0);
-        let blobs: Vec<pb::SnapshotResponse> = answer
+        assert_eq!(response.code, 0);
+
+        let blobs: Vec<pb::SnapshotResponse> = response
             .messages
             .iter()
             .map(|message| pb::SnapshotResponse::decode(message.clone()).expect("a blob"))
             .collect();
-        let (sum, data) = blobs.split_last().expect("a sum");
+
+        let (checksum, data) = blobs.split_last().expect("a checksum");
         let sizes: Vec<(usize, u64)> =
             data.iter().map(|blob| (blob.blob.len(), blob.remaining_bytes)).collect();
         assert_eq!(sizes, [(32768, 67232), (32768, 34464), (32768, 1696), (1696, 0)]);
-        assert_eq!(sum.blob[..], Sha256::digest(vec![0; 100_000])[..]);
-        assert_eq!(sum.remaining_bytes, 0);
+        assert_eq!(checksum.blob[..], Sha256::digest(vec![0; 100_000])[..]);
+        assert_eq!(checksum.remaining_bytes, 0);
     });
 }
 
 #[test]
-fn a_range_stream_ends_with_its_header() {
-    let server = Running::plain();
+fn range_stream_sends_header_and_count_in_last_chunk() {
+    let server = FakeServer::start_default();
     for n in 0..100 {
-        server.member.set(format!("k{n:03}"), "v");
+        server.member.insert_key(format!("k{n:03}"), "v");
     }
+
     run(async {
-        let client = Client::connect(&server.address()).await;
-        let chunks = async |limit: i64| {
+        let client = GrpcClient::connect(&server.address()).await;
+        let read_chunks = async |limit: i64| {
             let request = pb::RangeRequest {
                 key: "k".into(),
                 range_end: "l".into(),
                 limit,
                 ..Default::default()
             };
-            let answer = client.call("/etcdserverpb.KV/RangeStream", &request).await;
-            assert_eq!(answer.code, 0, "{}", answer.text);
-            let parts = answer.messages.iter().map(|message| {
-                let part = pb::RangeStreamResponse::decode(message.clone()).expect("a chunk");
-                part.range_response.expect("a response")
+            let response = client.call("/etcdserverpb.KV/RangeStream", &request).await;
+            assert_eq!(response.code, 0, "{}", response.text);
+            let chunks = response.messages.iter().map(|message| {
+                let chunk = pb::RangeStreamResponse::decode(message.clone()).expect("a chunk");
+                chunk.range_response.expect("a response")
             });
-            parts.collect::<Vec<pb::RangeResponse>>()
+            chunks.collect::<Vec<pb::RangeResponse>>()
         };
-        let all = chunks(0).await;
-        let sizes: Vec<usize> = all.iter().map(|chunk| chunk.kvs.len()).collect();
+
+        let all_chunks = read_chunks(0).await;
+        let sizes: Vec<usize> = all_chunks.iter().map(|chunk| chunk.kvs.len()).collect();
         assert_eq!(sizes, [10, 90]);
-        let (last, rest) = all.split_last().expect("chunks");
-        assert!(rest.iter().all(|chunk| chunk.header.is_none() && chunk.count == 0 && !chunk.more));
-        assert_eq!((last.count, last.more), (100, false));
-        assert_eq!(last.header.expect("a header").revision, 101);
-        let keys: Vec<&Bytes> = all.iter().flat_map(|chunk| &chunk.kvs).map(|kv| &kv.key).collect();
+        let (last_chunk, earlier_chunks) = all_chunks.split_last().expect("chunks");
+        assert!(
+            earlier_chunks
+                .iter()
+                .all(|chunk| chunk.header.is_none() && chunk.count == 0 && !chunk.more)
+        );
+        assert_eq!((last_chunk.count, last_chunk.more), (100, false));
+        assert_eq!(last_chunk.header.expect("a header").revision, 101);
+        let keys: Vec<&Bytes> =
+            all_chunks.iter().flat_map(|chunk| &chunk.kvs).map(|kv| &kv.key).collect();
         assert!(keys.is_sorted() && keys.len() == 100);
-        let cut = chunks(15).await;
-        let last = cut.last().expect("chunks");
-        assert_eq!((cut.len(), last.count, last.more), (2, 100, true));
-        let sorted = pb::RangeRequest {
+
+        let limited_chunks = read_chunks(15).await;
+        let last_chunk = limited_chunks.last().expect("chunks");
+        assert_eq!((limited_chunks.len(), last_chunk.count, last_chunk.more), (2, 100, true));
+    });
+}
+
+#[test]
+fn range_stream_rejects_custom_sort_order() {
+    let server = FakeServer::start_default();
+    run(async {
+        let client = GrpcClient::connect(&server.address()).await;
+        let sorted_range = pb::RangeRequest {
             key: "k".into(),
             sort_order: 2,
             sort_target: 3,
             ..Default::default()
         };
-        let answer = client.call("/etcdserverpb.KV/RangeStream", &sorted).await;
+        let response = client.call("/etcdserverpb.KV/RangeStream", &sorted_range).await;
         let text = "RangeStream does not support custom sort orders";
-        answer.assert_refused(Code::Unimplemented, text);
+        response.assert_status(Code::Unimplemented, text);
     });
 }
 
 #[test]
-fn long_reads_go_to_the_pool() {
+fn large_range_runs_on_read_pool() {
     use std::sync::atomic::Ordering::SeqCst;
-    let server = Running::plain();
+    let server = FakeServer::start_default();
     for n in 0..1001 {
-        server.member.set(format!("k{n:04}"), "v");
+        server.member.insert_key(format!("k{n:04}"), "v");
     }
+
     run(async {
-        let client = Client::connect(&server.address()).await;
-        let read = async |limit: i64, end: &'static str| {
-            let before = server.member.0.pool_jobs.load(SeqCst);
+        let client = GrpcClient::connect(&server.address()).await;
+
+        // Returns the number of keys read and the number of read pool jobs used.
+        let read_range = async |limit: i64, end: &'static str| {
+            let jobs_before = server.member.state.pool_jobs.load(SeqCst);
             let request = pb::RangeRequest {
                 key: "k0000".into(),
                 range_end: end.into(),
                 limit,
                 ..Default::default()
             };
-            let answer = client.call("/etcdserverpb.KV/Range", &request).await;
-            let reply: pb::RangeResponse = answer.ok();
-            (reply.kvs.len(), server.member.0.pool_jobs.load(SeqCst) - before)
+            let response = client.call("/etcdserverpb.KV/Range", &request).await;
+            let reply: pb::RangeResponse = response.ok();
+            (reply.kvs.len(), server.member.state.pool_jobs.load(SeqCst) - jobs_before)
         };
-        assert_eq!(read(0, "l").await, (1001, 1));
-        assert_eq!(read(500, "l").await, (500, 0));
-        assert_eq!(read(0, "k0100").await, (100, 0));
-        assert_eq!(read(0, "").await, (1, 0));
+
+        assert_eq!(read_range(0, "l").await, (1001, 1));
+        assert_eq!(read_range(500, "l").await, (500, 0));
+        assert_eq!(read_range(0, "k0100").await, (100, 0));
+        assert_eq!(read_range(0, "").await, (1, 0));
     });
 }
 
 #[test]
-fn health_is_served() {
-    let server = Running::plain();
+fn grpc_health_service_supports_check_and_list() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
-        let check = |service: &str| health::HealthCheckRequest { service: service.to_owned() };
-        let answer = client.call("/grpc.health.v1.Health/Check", &check("")).await;
-        assert_eq!(answer.ok::<health::HealthCheckResponse>().status, 1);
-        let answer = client.call("/grpc.health.v1.Health/Check", &check("nope")).await;
-        answer.assert_refused(Code::NotFound, "unknown service");
-        let answer = client.call("/grpc.health.v1.Health/List", &check("")).await;
-        assert_eq!(answer.ok::<health::HealthListResponse>().statuses.len(), 1);
+        let client = GrpcClient::connect(&server.address()).await;
+        let check_request =
+            |service: &str| health::HealthCheckRequest { service: service.to_owned() };
+        let response = client.call("/grpc.health.v1.Health/Check", &check_request("")).await;
+        assert_eq!(response.ok::<health::HealthCheckResponse>().status, 1);
+
+        let response = client.call("/grpc.health.v1.Health/Check", &check_request("nope")).await;
+        response.assert_status(Code::NotFound, "unknown service");
+
+        let response = client.call("/grpc.health.v1.Health/List", &check_request("")).await;
+        assert_eq!(response.ok::<health::HealthListResponse>().statuses.len(), 1);
     });
 }
 
 #[test]
-fn a_lone_member_cannot_hand_over_or_step_down() {
-    let server = Running::plain();
+fn move_leader_rejects_unknown_target() {
+    let server = FakeServer::start_default();
     run(async {
-        let client = Client::connect(&server.address()).await;
+        let client = GrpcClient::connect(&server.address()).await;
         let path = "/etcdserverpb.Maintenance/MoveLeader";
-        let answer = client.call(path, &pb::MoveLeaderRequest { target_id: 99 }).await;
-        assert_error(&answer, errors::BAD_LEADER_TRANSFEREE);
-        let path = "/etcdserverpb.Maintenance/Downgrade";
-        let ask = |version: &str| pb::DowngradeRequest { action: 0, version: version.to_owned() };
-        let answer = client.call(path, &ask("x")).await;
-        assert_error(&answer, errors::WRONG_DOWNGRADE_VERSION_FORMAT);
-        let answer = client.call(path, &ask("3.5")).await;
-        assert_error(&answer, errors::INVALID_DOWNGRADE_TARGET_VERSION);
+        let response = client.call(path, &pb::MoveLeaderRequest { target_id: 99 }).await;
+        assert_error(&response, errors::BAD_LEADER_TRANSFEREE);
     });
 }
 
 #[test]
-fn large_requests_wait_for_the_memory_of_hanging_ones_and_small_ones_pass() {
+fn downgrade_rejects_malformed_or_unsupported_version() {
+    let server = FakeServer::start_default();
+    run(async {
+        let client = GrpcClient::connect(&server.address()).await;
+        let path = "/etcdserverpb.Maintenance/Downgrade";
+        let validate_request =
+            |version: &str| pb::DowngradeRequest { action: 0, version: version.to_owned() };
+        let response = client.call(path, &validate_request("x")).await;
+        assert_error(&response, errors::WRONG_DOWNGRADE_VERSION_FORMAT);
+        let response = client.call(path, &validate_request("3.5")).await;
+        assert_error(&response, errors::INVALID_DOWNGRADE_TARGET_VERSION);
+    });
+}
+
+#[test]
+fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
     const RANGE: &str = "/etcdserverpb.KV/Range";
     let budget = std::sync::Arc::new(Budget::new(256 << 20));
-    let server =
-        Running::start(crate::ServerConfig { budget: budget.clone(), ..super::fake::local() });
-    let state = &server.member.0;
+    let server = FakeServer::start(crate::ServerConfig {
+        budget: budget.clone(),
+        ..super::fake::local_config()
+    });
+    let state = &server.member.state;
     state.reads_hang.store(true, Ordering::SeqCst);
+
     run(async {
-        let client = Client::connect(&server.address()).await;
-        let small = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
-        let large = pb::RangeRequest { key: vec![1; 1 << 20].into(), ..small.clone() };
-        let _: pb::RangeResponse = client.call(RANGE, &large).await.ok();
-        let hanging = pb::RangeRequest { serializable: false, ..large.clone() };
-        let mut waiting = tokio::task::JoinSet::new();
+        let client = GrpcClient::connect(&server.address()).await;
+        let small_range =
+            pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
+        let large_range = pb::RangeRequest { key: vec![1; 1 << 20].into(), ..small_range.clone() };
+        let _: pb::RangeResponse = client.call(RANGE, &large_range).await.ok();
+
+        let hanging_range = pb::RangeRequest { serializable: false, ..large_range.clone() };
+        let mut hanging_calls = tokio::task::JoinSet::new();
         for _ in 0..20 {
             let client = client.clone();
-            let hanging = hanging.clone();
-            waiting.spawn(async move { client.call(RANGE, &hanging).await.code });
+            let hanging_range = hanging_range.clone();
+            hanging_calls.spawn(async move { client.call(RANGE, &hanging_range).await.code });
         }
-        eventually(|| state.hung.load(Ordering::SeqCst) == 7).await;
-        eventually(|| budget.waiting(Account::Requests) == 13).await;
-        let _: pb::RangeResponse = client.call(RANGE, &small).await.ok();
-        waiting.shutdown().await;
-        eventually(|| state.hung.load(Ordering::SeqCst) == 0).await;
-        let _: pb::RangeResponse = client.call(RANGE, &large).await.ok();
+        wait_until(|| state.hung_handlers.load(Ordering::SeqCst) == 7).await;
+        wait_until(|| budget.waiting(Account::Requests) == 13).await;
+
+        let _: pb::RangeResponse = client.call(RANGE, &small_range).await.ok();
+
+        hanging_calls.shutdown().await;
+        wait_until(|| state.hung_handlers.load(Ordering::SeqCst) == 0).await;
+        let _: pb::RangeResponse = client.call(RANGE, &large_range).await.ok();
     });
 }
 
 #[test]
-fn the_request_of_a_call_that_may_last_leaves_the_account_of_requests() {
+fn long_lived_call_moves_request_memory_to_calls_account() {
     use crate::api::{Call, ClientConn, Protocol};
-    use mainstay_grpc::method::Rpc;
+
     let client = std::rc::Rc::new(ClientConn::default());
     for (rpc, is_moved) in [(Rpc::Put, false), (Rpc::Campaign, true), (Rpc::Observe, true)] {
         let call = Call::new(rpc.method(), http::HeaderMap::new(), &client, Protocol::Grpc);
         let _request = call.keep(client.reservation().finish(vec![0; 1 << 20].into()));
-        let held = [Account::Requests, Account::Calls].map(|it| client.memory().held(it) > 0);
-        assert_eq!(held, [!is_moved, is_moved], "{rpc:?}");
+        let is_charged =
+            [Account::Requests, Account::Calls].map(|account| client.memory().held(account) > 0);
+        assert_eq!(is_charged, [!is_moved, is_moved], "{rpc:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Tests for TLS: accepted and refused certificates, and their reload.
+//! Tests for TLS listeners, and the helpers for creating test certificates.
 
 mod refused;
 mod revoked;
@@ -13,91 +13,92 @@ use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use super::client::{Client, eventually, get, http1, run};
-use super::fake::{Fake, Running, host};
-use super::net::scratch;
+use super::client::{GrpcClient, http_get, run, send_http1, wait_until};
+use super::fake::{FakeMember, FakeServer, host_port};
+use super::listeners::create_temp_dir;
 use crate::serve::{BindError, Server, ServerConfig};
 
-/// A test's CA.
-pub(super) struct Authority {
+/// A self-signed certificate authority for tests.
+pub(super) struct TestCa {
     issuer: Issuer<'static, KeyPair>,
     pub(super) pem: String,
 }
 
-/// A certificate and its key.
-pub(super) struct Leaf {
+/// A certificate and its private key, both PEM-encoded.
+pub(super) struct LeafCert {
     cert: String,
     key: String,
 }
 
-impl Authority {
-    pub(super) fn new() -> Authority {
+impl TestCa {
+    pub(super) fn new() -> TestCa {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let pem = params.self_signed(&key).expect("a certificate").pem();
-        Authority { issuer: Issuer::new(params, key), pem }
+        TestCa { issuer: Issuer::new(params, key), pem }
     }
 
-    pub(super) fn leaf(&self) -> Leaf {
-        let key = KeyPair::generate().expect("a key");
-        let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-        let params = CertificateParams::new(names).expect("parameters");
-        let cert = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
-        Leaf { cert, key: key.serialize_pem() }
+    /// Issues a certificate for `localhost` and `127.0.0.1`.
+    pub(super) fn issue_cert(&self) -> LeafCert {
+        self.issue_cert_with(|_| {})
     }
 
-    /// Makes a client certificate with a common name, for a host.
-    pub(super) fn named(&self, name: &str, host: &str) -> Leaf {
+    /// Issues a certificate with the common name `name` and the subject alternative name `host`.
+    pub(super) fn issue_named_cert(&self, name: &str, host: &str) -> LeafCert {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(vec![host.to_owned()]).expect("parameters");
         params.distinguished_name.push(DnType::CommonName, name);
         let cert = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
-        Leaf { cert, key: key.serialize_pem() }
+        LeafCert { cert, key: key.serialize_pem() }
     }
 
-    /// Makes a certificate for this machine, with the parameters that `change` sets.
-    fn made(&self, change: impl FnOnce(&mut CertificateParams)) -> Leaf {
+    /// Like [`Self::issue_cert`], but lets `customize` modify the parameters first.
+    fn issue_cert_with(&self, customize: impl FnOnce(&mut CertificateParams)) -> LeafCert {
         let key = KeyPair::generate().expect("a key");
         let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         let mut params = CertificateParams::new(names).expect("parameters");
-        change(&mut params);
+        customize(&mut params);
         let cert = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
-        Leaf { cert, key: key.serialize_pem() }
+        LeafCert { cert, key: key.serialize_pem() }
     }
 
     pub(super) fn roots(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
-        roots.add(der(&self.pem)).expect("an authority");
+        roots.add(parse_pem_cert(&self.pem)).expect("a valid CA certificate");
         roots
     }
 }
 
-fn der(pem: &str) -> CertificateDer<'static> {
+fn parse_pem_cert(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM")
 }
 
-pub(super) fn write(dir: &Path, name: &str, text: &str) -> PathBuf {
+/// Atomically replaces a file by renaming, as certificate managers do. Returns its path.
+pub(super) fn replace_file(dir: &Path, name: &str, text: &str) -> PathBuf {
     let path = dir.join(name);
-    // Replaces the file by renaming, as certificate managers do.
-    let new = dir.join(format!("{name}.new"));
-    std::fs::write(&new, text).expect("written");
-    std::fs::rename(new, &path).expect("renamed");
+    let temp_path = dir.join(format!("{name}.new"));
+    std::fs::write(&temp_path, text).expect("written");
+    std::fs::rename(temp_path, &path).expect("renamed");
     path
 }
 
-pub(super) fn files(dir: &Path, leaf: &Leaf) -> TlsSettings {
-    TlsSettings::new(write(dir, "cert.pem", &leaf.cert), write(dir, "key.pem", &leaf.key))
+/// Writes the certificate and its key to `dir`, and returns settings that use them.
+pub(super) fn write_cert_files(dir: &Path, leaf: &LeafCert) -> TlsSettings {
+    TlsSettings::new(
+        replace_file(dir, "cert.pem", &leaf.cert),
+        replace_file(dir, "key.pem", &leaf.key),
+    )
 }
 
-fn serve(files: TlsSettings) -> Running {
-    Running::start(ServerConfig {
+fn start_tls_server(tls_settings: TlsSettings) -> FakeServer {
+    FakeServer::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
-        client_tls: Some(files),
+        client_tls: Some(tls_settings),
         shards: 1,
         ..ServerConfig::default()
     })
@@ -105,27 +106,29 @@ fn serve(files: TlsSettings) -> Running {
 
 pub(super) fn client_config(
     roots: RootCertStore,
-    own: Option<&Leaf>,
+    client_cert: Option<&LeafCert>,
     alpn: &[&str],
 ) -> ClientConfig {
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_root_certificates(roots);
-    let mut config = match own {
+    let mut config = match client_cert {
         None => builder.with_no_client_auth(),
         Some(leaf) => {
             let key = PrivateKeyDer::from_pem_slice(leaf.key.as_bytes()).expect("PEM");
-            let certs = CertificateDer::pem_slice_iter(leaf.cert.as_bytes());
-            let certs = certs.collect::<Result<_, _>>().expect("PEM");
-            builder.with_client_auth_cert(certs, key).expect("a pair")
+            let certs = CertificateDer::pem_slice_iter(leaf.cert.as_bytes())
+                .collect::<Result<_, _>>()
+                .expect("PEM");
+            builder.with_client_auth_cert(certs, key).expect("a matching key")
         }
     };
+
     config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
     config
 }
 
-pub(super) async fn connect(
+pub(super) async fn connect_tls(
     address: &str,
     config: ClientConfig,
 ) -> std::io::Result<TlsStream<TcpStream>> {
@@ -137,19 +140,19 @@ pub(super) async fn connect(
 /// Returns whether the server closes the connection without a response, after a successful
 /// handshake.
 async fn is_closed_after_handshake(address: &str, config: ClientConfig) -> bool {
-    use tokio::io::AsyncWriteExt as _;
-    let mut stream = connect(address, config).await.expect("a handshake");
+    let mut stream = connect_tls(address, config).await.expect("a handshake");
+
     // The server may close the connection before the request is sent.
     let _ = stream.write_all(GET_HEALTH.as_bytes()).await;
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    answer.is_empty()
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    response.is_empty()
 }
 
 /// Returns whether the handshake fails. In TLS 1.3, the client sees a refused certificate only when
 /// it reads.
 async fn is_refused(address: &str, config: ClientConfig) -> bool {
-    match connect(address, config).await {
+    match connect_tls(address, config).await {
         Err(_) => true,
         Ok(mut stream) => stream.read(&mut [0; 64]).await.is_err(),
     }
@@ -159,18 +162,20 @@ const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const GET_HEALTH: &str = "GET /health HTTP/1.1\r\nhost: m\r\nconnection: close\r\n\r\n";
 
 #[test]
-fn grpc_and_http_over_one_encrypted_port() {
-    let dir = scratch("tls");
-    let authority = Authority::new();
-    let server = serve(files(&dir, &authority.leaf()));
-    assert!(server.client[0].starts_with("https://127.0.0.1:"));
+fn single_tls_port_serves_grpc_and_http() {
+    let dir = create_temp_dir("tls");
+    let authority = TestCa::new();
+    let server = start_tls_server(write_cert_files(&dir, &authority.issue_cert()));
+    assert!(server.client_urls[0].starts_with("https://127.0.0.1:"));
+
     run(async {
         let address = server.address();
         let config = client_config(authority.roots(), None, &["h2"]);
-        let stream = connect(&address, config).await.expect("a handshake");
+        let stream = connect_tls(&address, config).await.expect("a handshake");
         assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
-        let client = Client::over(stream, "https").await;
+        let client = GrpcClient::handshake(stream, "https").await;
         let _: pb::StatusResponse = client.call(STATUS, &pb::StatusRequest {}).await.ok();
+
         // Over TLS, HTTP/2 requests other than gRPC reach the HTTP endpoints.
         let mut request = client.request("/health");
         *request.method_mut() = http::Method::GET;
@@ -178,257 +183,321 @@ fn grpc_and_http_over_one_encrypted_port() {
         let (response, mut stream) = client.open(request).await;
         stream.send_data(bytes::Bytes::new(), true).expect("sent");
         assert_eq!(response.await.expect("a response").status(), 200);
+
         let config = client_config(authority.roots(), None, &["http/1.1"]);
-        let stream = connect(&address, config).await.expect("a handshake");
-        assert_eq!(http1(stream, GET_HEALTH).await.0, 200);
+        let stream = connect_tls(&address, config).await.expect("a handshake");
+        assert_eq!(send_http1(stream, GET_HEALTH).await.status, 200);
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]
-fn plain_text_on_an_encrypted_port_is_refused() {
-    let dir = scratch("plain-on-tls");
-    let authority = Authority::new();
-    let server = serve(files(&dir, &authority.leaf()));
+fn tls_port_closes_plaintext_connection() {
+    let dir = create_temp_dir("plain-on-tls");
+    let authority = TestCa::new();
+    let server = start_tls_server(write_cert_files(&dir, &authority.issue_cert()));
+
     run(async {
-        let mut socket = TcpStream::connect(server.address()).await.expect("it listens");
-        tokio::io::AsyncWriteExt::write_all(&mut socket, GET_HEALTH.as_bytes())
-            .await
-            .expect("sent");
-        let mut answer = Vec::new();
+        let mut socket = TcpStream::connect(server.address()).await.expect("the server listens");
+        socket.write_all(GET_HEALTH.as_bytes()).await.expect("sent");
+        let mut response = Vec::new();
+
         // The connection is closed, or reset if the request was not read completely.
-        let _ = socket.read_to_end(&mut answer).await;
-        assert_eq!(answer, b"");
+        let _ = socket.read_to_end(&mut response).await;
+        assert_eq!(response, b"");
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]
-fn one_port_may_be_plain_and_encrypted() {
-    let dir = scratch("both");
-    let authority = Authority::new();
+fn single_port_serves_plaintext_and_tls() {
+    let dir = create_temp_dir("both");
+    let authority = TestCa::new();
     let (port, _) = mainstay_testing::free_ports();
-    let server = Running::start(ServerConfig {
+    let server = FakeServer::start(ServerConfig {
         client_urls: vec![format!("http://127.0.0.1:{port}"), format!("https://127.0.0.1:{port}")],
-        client_tls: Some(files(&dir, &authority.leaf())),
+        client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
         shards: 1,
         ..ServerConfig::default()
     });
-    assert_eq!(server.client.len(), 2);
+    assert_eq!(server.client_urls.len(), 2);
+
     run(async {
-        assert_eq!(get(&host(&server.client[0]), "/health").await.0, 200);
+        assert_eq!(http_get(&host_port(&server.client_urls[0]), "/health").await.status, 200);
         let config = client_config(authority.roots(), None, &["http/1.1"]);
-        let stream = connect(&host(&server.client[1]), config).await.expect("a handshake");
-        assert_eq!(http1(stream, GET_HEALTH).await.0, 200);
+        let stream =
+            connect_tls(&host_port(&server.client_urls[1]), config).await.expect("a handshake");
+        assert_eq!(send_http1(stream, GET_HEALTH).await.status, 200);
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]
-fn a_trusted_ca_alone_demands_client_certificates() {
-    let dir = scratch("mutual");
-    let authority = Authority::new();
-    let stranger = Authority::new();
-    let mut files = files(&dir, &authority.leaf());
-    files.trusted_ca_file = Some(write(&dir, "ca.pem", &authority.pem));
-    let server = serve(files);
+fn trusted_ca_file_implies_client_cert_auth() {
+    let dir = create_temp_dir("mutual");
+    let authority = TestCa::new();
+    let untrusted_ca = TestCa::new();
+    let mut tls_settings = write_cert_files(&dir, &authority.issue_cert());
+    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &authority.pem));
+    let server = start_tls_server(tls_settings);
     let address = server.address();
+
     run(async {
         let roots = || authority.roots();
         assert!(is_refused(&address, client_config(roots(), None, &["http/1.1"])).await);
-        let foreign = stranger.leaf();
-        assert!(is_refused(&address, client_config(roots(), Some(&foreign), &["http/1.1"])).await);
-        let ours = authority.leaf();
-        let stream = connect(&address, client_config(roots(), Some(&ours), &["http/1.1"])).await;
-        assert_eq!(http1(stream.expect("a handshake"), GET_HEALTH).await.0, 200);
-        // A client that trusts another CA ends the handshake itself.
-        let wrong = client_config(stranger.roots(), Some(&ours), &["http/1.1"]);
-        assert!(connect(&address, wrong).await.is_err());
+        let untrusted_cert = untrusted_ca.issue_cert();
+        assert!(
+            is_refused(&address, client_config(roots(), Some(&untrusted_cert), &["http/1.1"]))
+                .await
+        );
+
+        let trusted_cert = authority.issue_cert();
+        let stream =
+            connect_tls(&address, client_config(roots(), Some(&trusted_cert), &["http/1.1"])).await;
+        assert_eq!(send_http1(stream.expect("a handshake"), GET_HEALTH).await.status, 200);
+
+        // A client that trusts a different CA aborts the handshake itself.
+        let wrong_roots_config =
+            client_config(untrusted_ca.roots(), Some(&trusted_cert), &["http/1.1"]);
+        assert!(connect_tls(&address, wrong_roots_config).await.is_err());
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]
-fn certificates_are_read_again_when_they_change() {
-    let dir = scratch("reload");
-    let authority = Authority::new();
-    let first = authority.leaf();
-    let server = serve(files(&dir, &first));
-    let shown = async || {
+fn server_certificate_is_reloaded_on_change() {
+    let dir = create_temp_dir("reload");
+    let authority = TestCa::new();
+    let old_cert = authority.issue_cert();
+    let server = start_tls_server(write_cert_files(&dir, &old_cert));
+    let fetch_server_cert = async || {
         let config = client_config(authority.roots(), None, &["h2"]);
-        let stream = connect(&server.address(), config).await.expect("a handshake");
+        let stream = connect_tls(&server.address(), config).await.expect("a handshake");
         let certs = stream.get_ref().1.peer_certificates().expect("a certificate");
         certs[0].clone()
     };
+
     run(async {
-        assert_eq!(shown().await, der(&first.cert));
+        assert_eq!(fetch_server_cert().await, parse_pem_cert(&old_cert.cert));
         let config = client_config(authority.roots(), None, &["h2"]);
-        let open = connect(&server.address(), config).await.expect("a handshake");
-        let open = Client::over(open, "https").await;
-        // After an invalid file, the old certificate stays in use.
-        write(&dir, "cert.pem", "not a certificate");
-        assert_eq!(shown().await, der(&first.cert));
-        let second = authority.leaf();
-        files(&dir, &second);
-        assert_eq!(shown().await, der(&second.cert));
-        // Open connections stay open.
-        let _: pb::StatusResponse = open.call(STATUS, &pb::StatusRequest {}).await.ok();
+        let stream = connect_tls(&server.address(), config).await.expect("a handshake");
+        let existing_client = GrpcClient::handshake(stream, "https").await;
+
+        // If the new file is invalid, the old certificate stays in use.
+        replace_file(&dir, "cert.pem", "not a certificate");
+        assert_eq!(fetch_server_cert().await, parse_pem_cert(&old_cert.cert));
+
+        let new_cert = authority.issue_cert();
+        write_cert_files(&dir, &new_cert);
+        assert_eq!(fetch_server_cert().await, parse_pem_cert(&new_cert.cert));
+
+        // The reload does not affect existing connections.
+        let _: pb::StatusResponse = existing_client.call(STATUS, &pb::StatusRequest {}).await.ok();
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]
-fn a_certificate_file_that_hangs_stops_no_handshake() {
-    let dir = scratch("reload-hangs");
-    let authority = Authority::new();
-    let server = serve(files(&dir, &authority.leaf()));
+fn blocked_certificate_reload_does_not_block_handshakes() {
+    let dir = create_temp_dir("reload-hangs");
+    let authority = TestCa::new();
+    let server = start_tls_server(write_cert_files(&dir, &authority.issue_cert()));
+
     let pipe = dir.join("pipe");
     let cert = dir.join("cert.pem");
-    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().expect("runs").success());
+    assert!(
+        std::process::Command::new("mkfifo").arg(&pipe).status().expect("mkfifo runs").success()
+    );
     std::fs::rename(&pipe, &cert).expect("renamed");
-    // The pipe opens once a reload reads it, and that read then hangs.
+
+    // Opening the FIFO blocks until a reload opens it too. The reload then hangs in its read.
     let writer = std::fs::File::create(&cert).expect("opened");
+
     run(async {
         let config = client_config(authority.roots(), None, &["h2"]);
-        connect(&server.address(), config).await.expect("a handshake");
+        connect_tls(&server.address(), config).await.expect("a handshake");
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
     drop(writer);
 }
 
 #[test]
-fn versions_are_bounded() {
-    let dir = scratch("versions");
-    let authority = Authority::new();
-    let mut files = files(&dir, &authority.leaf());
-    files.max_version = Some(TlsVersion::Tls12);
-    let server = serve(files.clone());
+fn tls_min_and_max_versions_are_enforced() {
+    let dir = create_temp_dir("versions");
+    let authority = TestCa::new();
+    let mut tls_settings = write_cert_files(&dir, &authority.issue_cert());
+    tls_settings.max_version = Some(TlsVersion::Tls12);
+    let server = start_tls_server(tls_settings.clone());
+
     run(async {
         let config = client_config(authority.roots(), None, &["h2"]);
-        let stream = connect(&server.address(), config).await.expect("a handshake");
+        let stream = connect_tls(&server.address(), config).await.expect("a handshake");
         let version = stream.get_ref().1.protocol_version();
         assert_eq!(version, Some(rustls::ProtocolVersion::TLSv1_2));
     });
-    files.min_version = TlsVersion::Tls13;
-    let error = refused(files);
+
+    tls_settings.min_version = TlsVersion::Tls13;
+    let error = expect_bind_error(tls_settings);
     assert!(matches!(error, BindError::Tls(TlsError::NoVersion)), "{error}");
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]
-fn errors_name_the_flag_and_the_file() {
-    let dir = scratch("errors");
-    let authority = Authority::new();
-    let good = files(&dir, &authority.leaf());
-    let missing = TlsSettings { cert_file: dir.join("nope.pem"), ..good.clone() };
-    let text = refused(missing).to_string();
-    assert!(text.starts_with("--cert-file ") && text.contains("nope.pem"), "{text}");
-    let empty = write(&dir, "empty.pem", "");
-    let text = refused(TlsSettings { key_file: empty.clone(), ..good.clone() }).to_string();
-    assert!(text.starts_with("--key-file ") && text.contains("empty.pem"), "{text}");
-    let other = write(&dir, "other.pem", &authority.leaf().key);
-    let text = refused(TlsSettings { key_file: other, ..good.clone() }).to_string();
-    assert!(text.contains("--cert-file ") && text.contains("--key-file "), "{text}");
-    let peer = TlsSettings { flag_prefix: "peer-", trusted_ca_file: Some(empty), ..good.clone() };
-    let text = refused(peer).to_string();
-    assert!(text.starts_with("--peer-trusted-ca-file "), "{text}");
-    let text = refused(TlsSettings { client_cert_auth: true, ..good }).to_string();
-    assert!(text.starts_with("--client-cert-auth needs --trusted-ca-file; "), "{text}");
+fn tls_config_errors_name_flag_and_file() {
+    let dir = create_temp_dir("errors");
+    let authority = TestCa::new();
+    let valid_settings = write_cert_files(&dir, &authority.issue_cert());
+
+    let missing_cert_settings =
+        TlsSettings { cert_file: dir.join("nope.pem"), ..valid_settings.clone() };
+    let message = expect_bind_error(missing_cert_settings).to_string();
+    assert!(message.starts_with("--cert-file ") && message.contains("nope.pem"), "{message}");
+
+    let empty_file = replace_file(&dir, "empty.pem", "");
+    let message =
+        expect_bind_error(TlsSettings { key_file: empty_file.clone(), ..valid_settings.clone() })
+            .to_string();
+    assert!(message.starts_with("--key-file ") && message.contains("empty.pem"), "{message}");
+
+    let mismatched_key = replace_file(&dir, "other.pem", &authority.issue_cert().key);
+    let message =
+        expect_bind_error(TlsSettings { key_file: mismatched_key, ..valid_settings.clone() })
+            .to_string();
+    assert!(message.contains("--cert-file ") && message.contains("--key-file "), "{message}");
+
+    let peer_settings = TlsSettings {
+        flag_prefix: "peer-",
+        trusted_ca_file: Some(empty_file),
+        ..valid_settings.clone()
+    };
+    let message = expect_bind_error(peer_settings).to_string();
+    assert!(message.starts_with("--peer-trusted-ca-file "), "{message}");
+
+    let message =
+        expect_bind_error(TlsSettings { client_cert_auth: true, ..valid_settings }).to_string();
+    assert!(message.starts_with("--client-cert-auth needs --trusted-ca-file; "), "{message}");
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
-fn refused(files: TlsSettings) -> BindError {
+fn expect_bind_error(tls_settings: TlsSettings) -> BindError {
     let config = ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
-        client_tls: Some(files),
+        client_tls: Some(tls_settings),
         ..ServerConfig::default()
     };
-    Server::bind(config, super::fake::Fake::default()).map(|_| ()).expect_err("refused")
+    Server::bind(config, super::fake::FakeMember::default()).map(|_| ()).expect_err("refused")
 }
 
 #[test]
-fn a_handshake_that_never_comes_frees_its_place() {
-    let dir = scratch("half");
-    let authority = Authority::new();
-    let server = Running::start(ServerConfig {
+fn abandoned_tls_handshake_frees_connection_slot() {
+    let dir = create_temp_dir("half");
+    let authority = TestCa::new();
+    let server = FakeServer::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
-        client_tls: Some(files(&dir, &authority.leaf())),
+        client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
         max_connections: Some(1),
         stall_timeout: mainstay_testing::TIMEOUT,
         shards: 1,
         ..ServerConfig::default()
     });
+
     run(async {
-        let half = TcpStream::connect(server.address()).await.expect("it listens");
-        tokio::io::AsyncWriteExt::write_all(&mut { half }, b"\x16\x03\x01").await.expect("sent");
-        // The half-open connection was closed, so its place is free.
+        let mut socket = TcpStream::connect(server.address()).await.expect("the server listens");
+        socket.write_all(b"\x16\x03\x01").await.expect("sent");
+        drop(socket);
+
+        // The only connection slot must be available again.
         let config = client_config(authority.roots(), None, &["http/1.1"]);
-        let stream = connect(&server.address(), config).await.expect("a handshake");
-        assert_eq!(http1(stream, GET_HEALTH).await.0, 200);
-        eventually(|| server.member.hung() == 0).await;
+        let stream = connect_tls(&server.address(), config).await.expect("a handshake");
+        assert_eq!(send_http1(stream, GET_HEALTH).await.status, 200);
+        wait_until(|| server.member.hung_handlers() == 0).await;
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]
-fn only_allowed_names_and_hosts_are_let_in() {
-    let dir = scratch("tls-allowed");
-    let authority = Authority::new();
-    let ca = write(&dir, "ca.pem", &authority.pem);
-    let some = |text: &str| vec![text.to_owned()];
-    let rules = [
-        AllowList { names: some("member"), hosts: Vec::new() },
-        AllowList { names: Vec::new(), hosts: some("m1.example") },
+fn tls_allowlist_admits_only_listed_names_and_hosts() {
+    let dir = create_temp_dir("tls-allowed");
+    let authority = TestCa::new();
+    let ca_file = replace_file(&dir, "ca.pem", &authority.pem);
+    let allowlists = [
+        AllowList { names: vec!["member".to_owned()], hosts: Vec::new() },
+        AllowList { names: Vec::new(), hosts: vec!["m1.example".to_owned()] },
     ];
-    for allowed in rules {
-        let files = files(&dir, &authority.leaf());
-        let server =
-            serve(TlsSettings { trusted_ca_file: Some(ca.clone()), allowlist: allowed, ..files });
+
+    for allowlist in allowlists {
+        let tls_settings = write_cert_files(&dir, &authority.issue_cert());
+        let server = start_tls_server(TlsSettings {
+            trusted_ca_file: Some(ca_file.clone()),
+            allowlist,
+            ..tls_settings
+        });
         run(async {
             let address = server.address();
-            let config = |leaf: &Leaf| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
-            let welcome = authority.named("member", "m1.example");
-            let stream = connect(&address, config(&welcome)).await.expect("a handshake");
-            assert_eq!(http1(stream, GET_HEALTH).await.0, 200);
-            let stranger = authority.named("members", "m2.example");
-            assert!(is_refused(&address, config(&stranger)).await);
-            // The error text is Go's.
-            let mut stream = match connect(&address, config(&stranger)).await {
-                Err(error) => panic!("TLS 1.3 ends for the client before that: {error}"),
+            let config_for =
+                |leaf: &LeafCert| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
+            let listed_cert = authority.issue_named_cert("member", "m1.example");
+            let stream =
+                connect_tls(&address, config_for(&listed_cert)).await.expect("a handshake");
+            assert_eq!(send_http1(stream, GET_HEALTH).await.status, 200);
+
+            let unlisted_cert = authority.issue_named_cert("members", "m2.example");
+            assert!(is_refused(&address, config_for(&unlisted_cert)).await);
+
+            // The TLS alert is the same as upstream's.
+            let mut stream = match connect_tls(&address, config_for(&unlisted_cert)).await {
+                Err(error) => panic!("a TLS 1.3 client sees the alert only on read: {error}"),
                 Ok(stream) => stream,
             };
             let error = stream.read(&mut [0; 1]).await.expect_err("refused");
             assert!(error.to_string().contains("BadCertificate"), "{error}");
         });
     }
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]
-fn a_peer_must_be_where_its_certificate_says() {
-    let dir = scratch("tls-place");
-    let authority = Authority::new();
-    let ca = write(&dir, "ca.pem", &authority.pem);
-    let files = TlsSettings {
-        trusted_ca_file: Some(ca),
+fn peer_certificate_san_must_match_remote_address() {
+    let dir = create_temp_dir("tls-place");
+    let authority = TestCa::new();
+    let ca_file = replace_file(&dir, "ca.pem", &authority.pem);
+    let tls_settings = TlsSettings {
+        trusted_ca_file: Some(ca_file),
         check_client_san: true,
-        ..files(&dir, &authority.leaf())
+        ..write_cert_files(&dir, &authority.issue_cert())
     };
-    let server = Running::start(ServerConfig {
+    let server = FakeServer::start(ServerConfig {
         peer_urls: vec!["https://127.0.0.1:0".into()],
-        peer_tls: Some(files),
+        peer_tls: Some(tls_settings),
         shards: 1,
         ..ServerConfig::default()
     });
+
     run(async {
-        let address = host(&server.peer[0]);
-        let config = |leaf: &Leaf| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
-        let here = authority.named("member", "127.0.0.1");
-        let stream = connect(&address, config(&here)).await.expect("a handshake");
+        let address = host_port(&server.peer_urls[0]);
+        let config_for =
+            |leaf: &LeafCert| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
+        let matching_cert = authority.issue_named_cert("member", "127.0.0.1");
+        let stream = connect_tls(&address, config_for(&matching_cert)).await.expect("a handshake");
         let probe = GET_HEALTH.replace("/health", "/raft/probing");
-        assert_eq!(http1(stream, &probe).await.0, 200);
-        assert!(is_refused(&address, config(&authority.named("member", "10.9.8.7"))).await);
+        assert_eq!(send_http1(stream, &probe).await.status, 200);
+
+        assert!(
+            is_refused(&address, config_for(&authority.issue_named_cert("member", "10.9.8.7")))
+                .await
+        );
     });
     drop(server);
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }

@@ -1,5 +1,5 @@
-//! Tests for the v2 API of a real member. The expected responses are those of etcd 3.5.16, with the
-//! indexes of our store.
+//! Tests for the v2 API of a real member. The expected responses come from etcd 3.5.16, with
+//! the indexes adjusted to Mainstay's store.
 
 use std::time::{Duration, Instant};
 
@@ -8,49 +8,64 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::auth::enable;
-use super::client::{Client, http1, run};
-use super::fake::local;
-use super::gateway::post;
+use super::auth::enable_auth;
+use super::client::{GrpcClient, HttpResponse, run, send_http1};
+use super::fake::local_config;
+use super::gateway::post_json;
 use super::real::RealMember;
-use crate::member::Login;
+use crate::Login;
 use crate::serve::ServerConfig;
 
-fn start(name: &str) -> RealMember {
-    let config = ServerConfig { v2: true, ..local() };
-    RealMember::start_logging_in(name, Options::default(), config, Login::new(4))
+fn start_v2_member(name: &str) -> RealMember {
+    let config = ServerConfig { v2: true, ..local_config() };
+    RealMember::start_with_login(name, Options::default(), config, Login::new(4))
 }
 
-/// Sends the request `METHOD PATH FORM`. Returns the status and the body.
-async fn ask(address: &str, line: &str) -> (u16, Value) {
-    let (status, _, body) = http1(open(address, line).await, "").await;
+/// Sends a request written as `METHOD PATH FORM`, and returns the status and the JSON body.
+async fn call_v2(address: &str, line: &str) -> (u16, Value) {
+    let HttpResponse { status, body, .. } =
+        send_http1(send_v2_request(address, line).await, "").await;
+
     // The response to a wait is chunked, so the JSON is between the chunk sizes.
-    let json = body.find('{').zip(body.rfind('}')).map_or("", |(from, to)| &body[from..=to]);
+    let json = body.find('{').zip(body.rfind('}')).map_or("", |(start, end)| &body[start..=end]);
     (status, serde_json::from_str(json).unwrap_or_else(|e| panic!("{e}: {line}: {body:?}")))
 }
 
-async fn open(address: &str, line: &str) -> TcpStream {
+/// Sends a request like [`call_v2`], but leaves the response unread.
+async fn send_v2_request(address: &str, line: &str) -> TcpStream {
     let mut parts = line.splitn(3, ' ');
-    let mut part = || parts.next().unwrap_or_default();
-    let method = part();
-    let path = part();
-    let form = part();
+    let mut next_part = || parts.next().unwrap_or_default();
+    let method = next_part();
+    let path = next_part();
+    let form = next_part();
+
     let request = format!(
         "{method} /v2/keys{path} HTTP/1.1\r\nhost: m\r\nconnection: close\r\ncontent-type: \
          application/x-www-form-urlencoded\r\ncontent-length: {}\r\n\r\n{form}",
         form.len()
     );
-    let mut socket = TcpStream::connect(address).await.expect("it listens");
+
+    let mut socket = TcpStream::connect(address).await.expect("the server listens");
     socket.write_all(request.as_bytes()).await.expect("sent");
     socket
 }
 
-fn file(key: &str, value: &str, modified: u64, created: u64) -> Value {
-    json!({ "key": key, "value": value, "modifiedIndex": modified, "createdIndex": created })
+fn file_node(key: &str, value: &str, modified_index: u64, created_index: u64) -> Value {
+    json!({
+        "key": key,
+        "value": value,
+        "modifiedIndex": modified_index,
+        "createdIndex": created_index,
+    })
 }
 
-fn dir(key: &str, modified: u64, created: u64) -> Value {
-    json!({ "key": key, "dir": true, "modifiedIndex": modified, "createdIndex": created })
+fn dir_node(key: &str, modified_index: u64, created_index: u64) -> Value {
+    json!({
+        "key": key,
+        "dir": true,
+        "modifiedIndex": modified_index,
+        "createdIndex": created_index,
+    })
 }
 
 fn without_value(mut node: Value) -> Value {
@@ -58,62 +73,88 @@ fn without_value(mut node: Value) -> Value {
     node
 }
 
-fn wrong(code: u64, message: &str, cause: &str, index: u64) -> Value {
+fn error_body(code: u64, message: &str, cause: &str, index: u64) -> Value {
     json!({ "errorCode": code, "message": message, "cause": cause, "index": index })
 }
 
 /// A request, and the status and body of its response.
-type Step = (&'static str, u16, Value);
-const QUEUED: &str = "/queue/00000000000000000005";
+type V2Exchange = (&'static str, u16, Value);
 
-fn changes() -> Vec<Step> {
+const QUEUE_ITEM_KEY: &str = "/queue/00000000000000000005";
+
+#[expect(clippy::too_many_lines, reason = "a table of test cases")]
+fn key_exchanges() -> Vec<V2Exchange> {
     vec![
-        ("PUT /foo value=bar", 201, json!({ "action": "set", "node": file("/foo", "bar", 2, 2) })),
+        (
+            "PUT /foo value=bar",
+            201,
+            json!({ "action": "set", "node": file_node("/foo", "bar", 2, 2) }),
+        ),
         (
             "PUT /foo?value=lost value=bar+2%21",
             200,
-            json!({ "action": "set", "node": file("/foo", "bar 2!", 3, 3), "prevNode": file("/foo", "bar", 2, 2) }),
+            json!({
+                "action": "set",
+                "node": file_node("/foo", "bar 2!", 3, 3),
+                "prevNode": file_node("/foo", "bar", 2, 2),
+            }),
         ),
-        ("PUT /d/e/f value=x", 201, json!({ "action": "set", "node": file("/d/e/f", "x", 4, 4) })),
+        (
+            "PUT /d/e/f value=x",
+            201,
+            json!({ "action": "set", "node": file_node("/d/e/f", "x", 4, 4) }),
+        ),
         (
             "POST /queue value=job",
             201,
-            json!({ "action": "create", "node": file(QUEUED, "job", 5, 5) }),
+            json!({ "action": "create", "node": file_node(QUEUE_ITEM_KEY, "job", 5, 5) }),
         ),
-        ("GET /nope/x", 404, wrong(100, "Key not found", "/nope", 5)),
-        ("PUT /foo?prevExist=false value=1", 412, wrong(105, "Key already exists", "/foo", 5)),
-        ("PUT /foo?prevValue=z value=1", 412, wrong(101, "Compare failed", "[z != bar 2!]", 5)),
+        ("GET /nope/x", 404, error_body(100, "Key not found", "/nope", 5)),
+        ("PUT /foo?prevExist=false value=1", 412, error_body(105, "Key already exists", "/foo", 5)),
+        (
+            "PUT /foo?prevValue=z value=1",
+            412,
+            error_body(101, "Compare failed", "[z != bar 2!]", 5),
+        ),
         (
             "PUT /foo?prevValue=z&prevIndex=9 value=1",
             412,
-            wrong(101, "Compare failed", "[z != bar 2!] [9 != 3]", 5),
+            error_body(101, "Compare failed", "[z != bar 2!] [9 != 3]", 5),
         ),
         (
             "PUT /foo?prevExist=true value=1",
             200,
-            json!({ "action": "update", "node": file("/foo", "1", 6, 3), "prevNode": file("/foo", "bar 2!", 3, 3) }),
+            json!({
+                "action": "update",
+                "node": file_node("/foo", "1", 6, 3),
+                "prevNode": file_node("/foo", "bar 2!", 3, 3),
+            }),
         ),
         (
             "PUT /foo?prevIndex=6 value=2&noValueOnSuccess=true",
             200,
             json!({ "action": "compareAndSwap" }),
         ),
-        ("DELETE /foo?prevValue=1", 412, wrong(101, "Compare failed", "[1 != 2]", 7)),
+        ("DELETE /foo?prevValue=1", 412, error_body(101, "Compare failed", "[1 != 2]", 7)),
         (
             "DELETE /foo?prevValue=2",
             200,
-            json!({ "action": "compareAndDelete", "node": without_value(file("/foo", "", 8, 3)), "prevNode": file("/foo", "2", 7, 3) }),
+            json!({
+                "action": "compareAndDelete",
+                "node": without_value(file_node("/foo", "", 8, 3)),
+                "prevNode": file_node("/foo", "2", 7, 3),
+            }),
         ),
-        ("DELETE /foo", 404, wrong(100, "Key not found", "/foo", 8)),
-        ("DELETE /queue", 403, wrong(102, "Not a file", "/queue", 8)),
-        ("DELETE /queue?dir=true", 403, wrong(108, "Directory not empty", "/queue", 8)),
-        ("PUT /d/e value=1", 403, wrong(102, "Not a file", "/d/e", 8)),
-        ("PUT /d/e/f/g value=1", 400, wrong(104, "Not a directory", "/d/e/f", 8)),
-        ("PUT / value=1", 400, wrong(107, "Root is read only", "/", 8)),
+        ("DELETE /foo", 404, error_body(100, "Key not found", "/foo", 8)),
+        ("DELETE /queue", 403, error_body(102, "Not a file", "/queue", 8)),
+        ("DELETE /queue?dir=true", 403, error_body(108, "Directory not empty", "/queue", 8)),
+        ("PUT /d/e value=1", 403, error_body(102, "Not a file", "/d/e", 8)),
+        ("PUT /d/e/f/g value=1", 400, error_body(104, "Not a directory", "/d/e/f", 8)),
+        ("PUT / value=1", 400, error_body(107, "Root is read only", "/", 8)),
         (
             "PUT /n ttl=abc",
             400,
-            wrong(
+            error_body(
                 202,
                 "The given TTL in POST form is not a number",
                 "invalid value for \"ttl\"",
@@ -123,12 +164,12 @@ fn changes() -> Vec<Step> {
     ]
 }
 
-fn directories() -> Vec<Step> {
+fn directory_exchanges() -> Vec<V2Exchange> {
     vec![
         (
             "PUT /_hidden/x value=1",
             201,
-            json!({ "action": "set", "node": file("/_hidden/x", "1", 9, 9) }),
+            json!({ "action": "set", "node": file_node("/_hidden/x", "1", 9, 9) }),
         ),
         (
             "GET /?recursive=true&sorted=true",
@@ -136,158 +177,206 @@ fn directories() -> Vec<Step> {
             json!({ "action": "get", "node": { "dir": true, "nodes": [
                 { "key": "/d", "dir": true, "modifiedIndex": 4, "createdIndex": 4, "nodes": [
                     { "key": "/d/e", "dir": true, "modifiedIndex": 4, "createdIndex": 4,
-                      "nodes": [file("/d/e/f", "x", 4, 4)] },
+                      "nodes": [file_node("/d/e/f", "x", 4, 4)] },
                 ] },
                 { "key": "/queue", "dir": true, "modifiedIndex": 5, "createdIndex": 5,
-                  "nodes": [file(QUEUED, "job", 5, 5)] },
+                  "nodes": [file_node(QUEUE_ITEM_KEY, "job", 5, 5)] },
             ] } }),
         ),
         (
             "GET /d?quorum=true",
             200,
-            json!({ "action": "get", "node": { "key": "/d", "dir": true, "nodes": [dir("/d/e", 4, 4)],
-                    "modifiedIndex": 4, "createdIndex": 4 } }),
+            json!({ "action": "get", "node": {
+                "key": "/d", "dir": true, "nodes": [dir_node("/d/e", 4, 4)],
+                "modifiedIndex": 4, "createdIndex": 4,
+            } }),
         ),
         (
             "DELETE /d?recursive=true",
             200,
-            json!({ "action": "delete", "node": dir("/d", 10, 4), "prevNode": dir("/d", 4, 4) }),
+            json!({
+                "action": "delete",
+                "node": dir_node("/d", 10, 4),
+                "prevNode": dir_node("/d", 4, 4),
+            }),
         ),
-        ("GET /d/e/f", 404, wrong(100, "Key not found", "/d", 10)),
-        ("PUT /empty dir=true", 201, json!({ "action": "set", "node": dir("/empty", 11, 11) })),
+        ("GET /d/e/f", 404, error_body(100, "Key not found", "/d", 10)),
+        (
+            "PUT /empty dir=true",
+            201,
+            json!({ "action": "set", "node": dir_node("/empty", 11, 11) }),
+        ),
         (
             "DELETE /empty?dir=true",
             200,
-            json!({ "action": "delete", "node": dir("/empty", 12, 11), "prevNode": dir("/empty", 11, 11) }),
+            json!({
+                "action": "delete",
+                "node": dir_node("/empty", 12, 11),
+                "prevNode": dir_node("/empty", 11, 11),
+            }),
         ),
     ]
 }
 
 #[test]
-fn keys_and_directories_as_in_etcd_3_5() {
-    let member = start("v2-keys");
+fn v2_key_and_directory_responses_match_etcd_3_5() {
+    let member = start_v2_member("v2-keys");
     run(async {
-        for (line, status, body) in changes().into_iter().chain(directories()) {
-            assert_eq!(ask(&member.address, line).await, (status, body), "{line}");
+        for (line, status, body) in key_exchanges().into_iter().chain(directory_exchanges()) {
+            assert_eq!(call_v2(&member.address, line).await, (status, body), "{line}");
         }
     });
 }
 
 #[test]
-fn a_wait_gets_the_next_event_and_older_ones() {
-    let member = start("v2-wait");
+fn v2_wait_returns_future_and_historical_events() {
+    let member = start_v2_member("v2-wait");
     run(async {
-        let ask = async |line: &str| ask(&member.address, line).await.1;
-        let mut waiting = open(&member.address, "GET /a?wait=true&recursive=true").await;
+        let call_v2 = async |line: &str| call_v2(&member.address, line).await.1;
+        let mut wait_socket =
+            send_v2_request(&member.address, "GET /a?wait=true&recursive=true").await;
         let mut head = [0; 4096];
-        let read = waiting.read(&mut head).await.expect("the head comes at once");
-        let head = String::from_utf8_lossy(&head[..read]).to_ascii_lowercase();
+        let read_len = wait_socket.read(&mut head).await.expect("the head arrives immediately");
+        let head = String::from_utf8_lossy(&head[..read_len]).to_ascii_lowercase();
         assert!(head.contains("x-etcd-index: 1\r\n"), "{head}");
+
         for line in ["PUT /b value=1", "PUT /a/_hidden value=1", "PUT /a/b/c value=1"] {
-            ask(line).await;
+            call_v2(line).await;
         }
         let mut event = String::new();
-        waiting.read_to_string(&mut event).await.expect("it ends");
+        wait_socket.read_to_string(&mut event).await.expect("the server closes the connection");
         assert!(event.contains(r#"{"action":"set","node":{"key":"/a/b/c","value":"1""#), "{event}");
-        let set = json!({ "action": "set", "node": file("/b", "1", 2, 2) });
-        assert_eq!(ask("GET /b?wait=true&waitIndex=1").await, set);
+
+        let set_event = json!({ "action": "set", "node": file_node("/b", "1", 2, 2) });
+        assert_eq!(call_v2("GET /b?wait=true&waitIndex=1").await, set_event);
+
         // A watcher gets an event when its directory is deleted.
-        ask("DELETE /a?recursive=true").await;
-        let deleted = ask("GET /a/b/c?wait=true&waitIndex=5").await;
-        assert_eq!((&deleted["action"], &deleted["node"]["key"]), (&json!("delete"), &json!("/a")));
-        post(&member.address, "/v3/kv/compaction", r#"{"revision":"5"}"#).await;
-        let cleared = ask("GET /b?wait=true&waitIndex=2").await;
-        assert_eq!(cleared["errorCode"], 401);
+        call_v2("DELETE /a?recursive=true").await;
+        let delete_event = call_v2("GET /a/b/c?wait=true&waitIndex=5").await;
+        assert_eq!(
+            (&delete_event["action"], &delete_event["node"]["key"]),
+            (&json!("delete"), &json!("/a"))
+        );
+
+        post_json(&member.address, "/v3/kv/compaction", r#"{"revision":"5"}"#).await;
+        let compacted_error = call_v2("GET /b?wait=true&waitIndex=2").await;
+        assert_eq!(compacted_error["errorCode"], 401);
     });
 }
 
 #[test]
-fn a_time_to_live_ends_a_node_and_what_is_in_it() {
-    let member = start("v2-ttl");
+fn v2_ttl_expires_directory_with_its_children() {
+    let member = start_v2_member("v2-ttl");
     run(async {
-        let ask = async |line: &str| ask(&member.address, line).await;
-        let begun = Instant::now();
-        // A response has the remaining time, rounded up.
-        let assert_ttl = |answer: &Value, ttl: u64| {
-            let left = answer["node"]["ttl"].as_u64().expect("a TTL");
-            assert!(left <= ttl && left + begun.elapsed().as_secs() >= ttl, "{answer}");
+        let call_v2 = async |line: &str| call_v2(&member.address, line).await;
+        let start = Instant::now();
+
+        // A response reports the remaining TTL, rounded up to whole seconds.
+        let assert_ttl = |response: &Value, ttl: u64| {
+            let remaining_secs = response["node"]["ttl"].as_u64().expect("a TTL");
+            assert!(
+                remaining_secs <= ttl && remaining_secs + start.elapsed().as_secs() >= ttl,
+                "{response}"
+            );
         };
-        let (_, made) = ask("PUT /d dir=true&ttl=300").await;
-        assert_ttl(&made, 300);
-        assert!(made["node"]["expiration"].as_str().is_some_and(|text| text.ends_with('Z')));
-        ask("PUT /d/x value=1").await;
-        // The TTL is longer than that of the directory.
-        ask("PUT /d/y value=1&ttl=900").await;
-        let (_, made) = ask("PUT /z value=1&ttl=600").await;
-        assert_ttl(&made, 600);
-        let (_, kept) = ask("PUT /z refresh=true&ttl=700&prevExist=true").await;
-        assert_eq!(kept["node"]["value"], "1");
-        assert_ttl(&kept, 700);
-        member.skip(Duration::from_secs(300));
+
+        let (_, create_response) = call_v2("PUT /d dir=true&ttl=300").await;
+        assert_ttl(&create_response, 300);
+        assert!(
+            create_response["node"]["expiration"].as_str().is_some_and(|text| text.ends_with('Z'))
+        );
+        call_v2("PUT /d/x value=1").await;
+
+        // This key's TTL is longer than its directory's.
+        call_v2("PUT /d/y value=1&ttl=900").await;
+
+        let (_, create_response) = call_v2("PUT /z value=1&ttl=600").await;
+        assert_ttl(&create_response, 600);
+        let (_, update_response) = call_v2("PUT /z refresh=true&ttl=700&prevExist=true").await;
+        assert_eq!(update_response["node"]["value"], "1");
+        assert_ttl(&update_response, 700);
+
+        member.advance_clock(Duration::from_secs(300));
+
         // The refresh causes no event.
-        let (_, expired) = ask("GET /?wait=true&recursive=true&waitIndex=6").await;
-        assert_eq!((&expired["action"], &expired["node"]["key"]), (&json!("expire"), &json!("/d")));
-        assert_eq!(ask("GET /d/x").await.0, 404);
-        let leases = post(&member.address, "/v3/lease/leases", "").await.2;
+        let (_, expire_event) = call_v2("GET /?wait=true&recursive=true&waitIndex=6").await;
+        assert_eq!(
+            (&expire_event["action"], &expire_event["node"]["key"]),
+            (&json!("expire"), &json!("/d"))
+        );
+        assert_eq!(call_v2("GET /d/x").await.0, 404);
+        let leases = post_json(&member.address, "/v3/lease/leases", "").await.body;
         assert_eq!(leases["leases"].as_array().map(Vec::len), Some(1), "{leases}");
-        let (_, kept) = ask("PUT /z value=2").await;
-        assert_eq!(kept["node"]["ttl"], Value::Null);
-        let leases = post(&member.address, "/v3/lease/leases", "").await.2;
-        assert_eq!(leases["leases"], Value::Null, "nothing hangs on it");
+
+        let (_, update_response) = call_v2("PUT /z value=2").await;
+        assert_eq!(update_response["node"]["ttl"], Value::Null);
+        let leases = post_json(&member.address, "/v3/lease/leases", "").await.body;
+        assert_eq!(leases["leases"], Value::Null, "the unused lease is revoked");
     });
 }
 
-/// A new leader extends leases, so a key may outlive its node.
+/// A new leader extends leases, so the v3 key of a v2 node may outlive the node's TTL.
 #[test]
-fn an_expired_node_has_its_event_before_it_is_replaced() {
-    let member = start("v2-overdue");
+fn v2_overdue_node_emits_expire_event_before_replacement() {
+    let member = start_v2_member("v2-overdue");
     run(async {
         let base64 = |text: &str| mainstay_types::base64::encode(text.as_bytes());
         let key = base64("etcd-v2/a");
         let value = base64(r#"{"value":"1","expiresMillis":1}"#);
-        post(&member.address, "/v3/lease/grant", r#"{"ID":7,"TTL":600}"#).await;
+        post_json(&member.address, "/v3/lease/grant", r#"{"ID":7,"TTL":600}"#).await;
         let put = json!({"key": key, "value": value, "lease": 7}).to_string();
-        post(&member.address, "/v3/kv/put", &put).await;
-        assert_eq!(ask(&member.address, "PUT /a value=2&prevExist=false").await.0, 201);
-        let (_, first) = ask(&member.address, "GET /a?wait=true&waitIndex=3").await;
-        assert_eq!(first["action"], "expire");
+        post_json(&member.address, "/v3/kv/put", &put).await;
+
+        assert_eq!(call_v2(&member.address, "PUT /a value=2&prevExist=false").await.0, 201);
+        let (_, first_event) = call_v2(&member.address, "GET /a?wait=true&waitIndex=3").await;
+        assert_eq!(first_event["action"], "expire");
     });
 }
 
-/// The names in a queue are in the order in which the keys were added.
 #[test]
-fn names_in_a_queue_follow_each_other() {
-    let member = start("v2-queue");
+fn v2_post_creates_keys_in_insertion_order() {
+    let member = start_v2_member("v2-queue");
     run(async {
         let address = member.address.clone();
-        let adding = (0..20).map(|n| {
+        let mut tasks = Vec::new();
+        for n in 0..20 {
             let address = address.clone();
-            tokio::spawn(async move { ask(&address, &format!("POST /q value={n}")).await })
-        });
-        let adding: Vec<_> = adding.collect();
-        for added in adding {
-            assert_eq!(added.await.expect("no panic").0, 201);
+            tasks.push(tokio::spawn(async move {
+                call_v2(&address, &format!("POST /q value={n}")).await
+            }));
         }
-        let (_, all) = ask(&address, "GET /q").await;
-        let all = all["node"]["nodes"].as_array().expect("a directory").clone();
-        let indexes: Vec<_> = all.iter().map(|node| node["createdIndex"].as_u64()).collect();
-        assert_eq!(all.len(), 20);
+        for task in tasks {
+            let (status, _) = task.await.expect("no panic");
+            assert_eq!(status, 201);
+        }
+
+        let (_, listing) = call_v2(&address, "GET /q").await;
+        let nodes = listing["node"]["nodes"].as_array().expect("a directory");
+        let indexes: Vec<_> = nodes.iter().map(|node| node["createdIndex"].as_u64()).collect();
+        assert_eq!(nodes.len(), 20);
         assert!(indexes.is_sorted(), "{indexes:?}");
     });
 }
 
 #[test]
-fn the_api_is_off_by_default_and_closed_to_all_while_there_are_users() {
-    let plain = RealMember::start_with("v2-off", Options::default(), local());
-    let member = start("v2-auth");
+fn v2_api_is_disabled_by_default() {
+    let default_member = RealMember::start_with("v2-off", Options::default(), local_config());
     run(async {
-        let socket = open(&plain.address, "GET /").await;
-        assert_eq!(http1(socket, "").await.0, 404);
-        ask(&member.address, "PUT /a value=secret").await;
-        enable(&Client::connect(&member.address).await).await;
+        let socket = send_v2_request(&default_member.address, "GET /").await;
+        assert_eq!(send_http1(socket, "").await.status, 404);
+    });
+}
+
+#[test]
+fn v2_api_rejects_all_requests_when_auth_is_enabled() {
+    let member = start_v2_member("v2-auth");
+    run(async {
+        call_v2(&member.address, "PUT /a value=secret").await;
+        enable_auth(&GrpcClient::connect(&member.address).await).await;
+
         for line in ["GET /a", "PUT /a value=1", "GET /a?wait=true&waitIndex=1", "DELETE /a"] {
-            let (status, refused) = ask(&member.address, line).await;
-            assert_eq!((status, &refused["errorCode"]), (401, &json!(110)), "{line}");
+            let (status, error) = call_v2(&member.address, line).await;
+            assert_eq!((status, &error["errorCode"]), (401, &json!(110)), "{line}");
         }
     });
 }

@@ -5,113 +5,132 @@ use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 
-use super::super::client::{Client, run};
-use super::super::real::{all, put};
 use super::*;
+use crate::tests::client::{GrpcClient, run};
+use crate::tests::real::{put_request, range_all_request};
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// Returns the tokens of root, and of a user who may write `a` and read nothing.
-async fn set_up(client: &Client) -> (String, String) {
-    let root = enable(client).await;
-    add_user(client, &root, "u").await;
-    change(client, &root, "RoleAdd", &pb::AuthRoleAddRequest { name: "r".into() }).await;
-    grant(client, &root, "r", permission(Type::Write, "a", "")).await;
-    grant_role(client, &root, "u", "r").await;
+async fn create_write_only_user(client: &GrpcClient) -> (String, String) {
+    let root_token = enable_auth(client).await;
+    add_user(client, &root_token, "u").await;
+    call_auth(client, &root_token, "RoleAdd", &pb::AuthRoleAddRequest { name: "r".into() }).await;
+    grant_permission(client, &root_token, "r", permission(Type::Write, "a", "")).await;
+    grant_role(client, &root_token, "u", "r").await;
     let token = log_in(client, "u").await;
-    (root, token)
+    (root_token, token)
 }
 
-/// The error for a response that is too long contains its length. A client without read permission
-/// must not get it, because it could count keys that way.
+/// The error for an oversized response reveals its length. A client without read permission
+/// must not see that error, because it could use it to count keys.
 #[test]
 fn response_length_is_hidden_from_unauthorized_users() {
-    let member = member("auth-told-length");
+    let member = start_auth_member("auth-told-length");
     run(async {
-        let client = Client::connect(&member.address).await;
-        let (root, token) = set_up(&client).await;
+        let client = GrpcClient::connect(&member.address).await;
+        let (root_token, token) = create_write_only_user(&client).await;
         for n in 0..30 {
-            let large = put(&format!("secret{n}"), &"x".repeat(1_500_000));
-            let put = call(&client, &root, "/etcdserverpb.KV/Put", &large).await;
-            let _: pb::PutResponse = put.ok();
+            let large_put = put_request(&format!("secret{n}"), &"x".repeat(1_500_000));
+            let _: pb::PutResponse =
+                call_with_token(&client, &root_token, "/etcdserverpb.KV/Put", &large_put)
+                    .await
+                    .ok();
         }
         // The estimate uses the size of the db file, which this call updates.
-        let hash = call(&client, &root, "/etcdserverpb.Maintenance/Hash", &pb::HashRequest {});
-        let _: pb::HashResponse = hash.await.ok();
-        let range = pb::RequestOp { request: Some(Op::RequestRange(all())) };
+        let _: pb::HashResponse = call_with_token(
+            &client,
+            &root_token,
+            "/etcdserverpb.Maintenance/Hash",
+            &pb::HashRequest {},
+        )
+        .await
+        .ok();
+
+        let range = pb::RequestOp { request: Some(Op::RequestRange(range_all_request())) };
         let txn = pb::TxnRequest { success: vec![range; 128], ..Default::default() };
-        let answer = call(&client, &root, TXN, &txn).await;
-        assert!(answer.text.contains("the call needs"), "{answer:?}");
-        let answer = call(&client, &token, TXN, &txn).await;
-        answer.assert_refused(PERMISSION_DENIED.code, PERMISSION_DENIED.text);
+        let response = call_with_token(&client, &root_token, TXN, &txn).await;
+        assert!(response.text.contains("the call needs"), "{response:?}");
+
+        let response = call_with_token(&client, &token, TXN, &txn).await;
+        response.assert_status(PERMISSION_DENIED.code, PERMISSION_DENIED.text);
     });
 }
 
-/// The alarm for a full quota blocks all writes. A request without permission must not raise it.
+/// The NOSPACE alarm blocks all writes, so an unauthorized request must not raise it.
 #[test]
 fn unauthorized_writes_do_not_raise_the_quota_alarm() {
     let options = Options { quota_bytes: 1_000_000, ..Options::default() };
-    let member = RealMember::start_logging_in("auth-told-quota", options, local(), Login::new(4));
+    let member =
+        RealMember::start_with_login("auth-told-quota", options, local_config(), Login::new(4));
+
     run(async {
-        let client = Client::connect(&member.address).await;
-        let (root, token) = set_up(&client).await;
-        let large = put("b", &"x".repeat(1_100_000));
-        let answer = call(&client, &token, "/etcdserverpb.KV/Put", &large).await;
-        answer.assert_refused(PERMISSION_DENIED.code, PERMISSION_DENIED.text);
-        let small = put("b", "v");
-        let _: pb::PutResponse = call(&client, &root, "/etcdserverpb.KV/Put", &small).await.ok();
+        let client = GrpcClient::connect(&member.address).await;
+        let (root_token, token) = create_write_only_user(&client).await;
+
+        let large_put = put_request("b", &"x".repeat(1_100_000));
+        let response = call_with_token(&client, &token, "/etcdserverpb.KV/Put", &large_put).await;
+        response.assert_status(PERMISSION_DENIED.code, PERMISSION_DENIED.text);
+
+        let small_put = put_request("b", "v");
+        let _: pb::PutResponse =
+            call_with_token(&client, &root_token, "/etcdserverpb.KV/Put", &small_put).await.ok();
     });
 }
 
-/// A key may be attached to a lease after the permission check, and must not be returned with the
-/// others.
+/// A key may be attached to a lease after the permission check. The response must not reveal
+/// that key.
 #[test]
-fn keys_of_a_lease_are_looked_at_when_they_are_told() {
-    let member = member("auth-told-lease");
+fn lease_time_to_live_hides_keys_attached_after_permission_check() {
+    let member = start_auth_member("auth-told-lease");
     run(async {
-        let client = Client::connect(&member.address).await;
-        let (root, token) = set_up(&client).await;
-        let lease = pb::LeaseGrantRequest { ttl: 600, id: 7 };
-        let lease = call(&client, &root, "/etcdserverpb.Lease/LeaseGrant", &lease).await;
-        let lease = lease.ok::<pb::LeaseGrantResponse>().id;
-        let hanging = async {
+        let client = GrpcClient::connect(&member.address).await;
+        let (root_token, token) = create_write_only_user(&client).await;
+        let grant = pb::LeaseGrantRequest { ttl: 600, id: 7 };
+        let response =
+            call_with_token(&client, &root_token, "/etcdserverpb.Lease/LeaseGrant", &grant).await;
+        let lease = response.ok::<pb::LeaseGrantResponse>().id;
+
+        let toggle_attachment = async {
             for n in 0..400 {
                 let lease = if n % 2 == 0 { lease } else { 0 };
-                let put = pb::PutRequest { lease, ..put("secret", "v") };
+                let put = pb::PutRequest { lease, ..put_request("secret", "v") };
                 let _: pb::PutResponse =
-                    call(&client, &root, "/etcdserverpb.KV/Put", &put).await.ok();
+                    call_with_token(&client, &root_token, "/etcdserverpb.KV/Put", &put).await.ok();
             }
         };
-        let asking = async {
+        let poll_lease_keys = async {
             loop {
-                let ask = pb::LeaseTimeToLiveRequest { id: lease, keys: true };
+                let request = pb::LeaseTimeToLiveRequest { id: lease, keys: true };
                 let path = "/etcdserverpb.Lease/LeaseTimeToLive";
-                let answer = call(&client, &token, path, &ask).await;
-                if answer.text != PERMISSION_DENIED.text {
-                    let times: pb::LeaseTimeToLiveResponse = answer.ok();
-                    assert_eq!(times.keys, Vec::<Bytes>::new());
+                let response = call_with_token(&client, &token, path, &request).await;
+                if response.text != PERMISSION_DENIED.text {
+                    let ttl_response: pb::LeaseTimeToLiveResponse = response.ok();
+                    assert_eq!(ttl_response.keys, Vec::<Bytes>::new());
                 }
             }
         };
+
         tokio::select! {
-            () = hanging => {}
-            () = asking => {}
+            () = toggle_attachment => {}
+            () = poll_lease_keys => {}
         }
     });
 }
 
 #[test]
-fn a_name_with_escapes_does_not_log_in_with_the_password_of_another() {
-    let member = member("auth-escaped-name");
+fn authenticate_distinguishes_escaped_and_unescaped_user_names() {
+    let member = start_auth_member("auth-escaped-name");
     run(async {
-        let client = Client::connect(&member.address).await;
-        let root = super::enable(&client).await;
+        let client = GrpcClient::connect(&member.address).await;
+        let root_token = super::enable_auth(&client).await;
         let name = "a\u{10ffe9}";
-        let escaped = mainstay_proto::name::text(name.as_bytes());
-        for user in [name, &escaped] {
-            super::add_user(&client, &root, user).await;
+        let escaped_name = mainstay_proto::name::text(name.as_bytes());
+        for user in [name, &escaped_name] {
+            super::add_user(&client, &root_token, user).await;
         }
-        let request = pb::AuthenticateRequest { name: escaped, password: format!("{name}'s") };
+
+        let request = pb::AuthenticateRequest { name: escaped_name, password: format!("{name}'s") };
         assert_ne!(client.call("/etcdserverpb.Auth/Authenticate", &request).await.code, 0);
     });
 }

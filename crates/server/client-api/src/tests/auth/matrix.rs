@@ -1,5 +1,5 @@
-//! Calls every method of the `.proto` files as every kind of caller, over every protocol
-//! ([`doors`]).
+//! Calls every method of the `.proto` files over gRPC, as every kind of caller. [`protocols`]
+//! repeats this over the other protocols.
 
 mod protocols;
 
@@ -15,36 +15,42 @@ use mainstay_proto::v3lockpb::{LockRequest, UnlockRequest};
 use mainstay_proto::{RPCS, etcdserverpb as pb};
 use mainstay_tls::TlsSettings;
 
-use super::super::client::{Client, run};
-use super::super::net::scratch;
-use super::super::real::put;
-use super::super::tls::{Authority, client_config, connect, files, write};
 use super::*;
 use crate::serve::ServerConfig;
+use crate::tests::client::{GrpcClient, run};
+use crate::tests::listeners::create_temp_dir;
+use crate::tests::real::put_request;
+use crate::tests::tls::{TestCa, client_config, connect_tls, replace_file, write_cert_files};
 
-/// Callers that etcd accepts (semantics 11.13 to 11.15), listed by hand as a second source.
+/// The callers that etcd accepts for a method (semantics 11.13 to 11.15).
+///
+/// These are listed by hand, independently of the server's own rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpectedAccess {
     Everybody,
     /// Every client, but if a token is sent, it must be valid.
     OptionalToken,
+    /// Every authenticated user.
     Users,
     Root,
-    /// Watches, which are refused by a message instead of a status.
+    /// Like `Root`, but the rejection arrives as a watch response instead of a status.
     Watchers,
     /// The method is not served.
     Nobody,
 }
 
-/// Returns a request for objects of root alone, and the callers that may make it.
-pub(super) fn row(path: &str, lease: i64) -> (ExpectedAccess, Vec<u8>) {
+/// Returns who may call the method at `path`, and an encoded request for it. The request names
+/// a key, lease, user or role that only root may access.
+pub(super) fn access_case(path: &str, lease: i64) -> (ExpectedAccess, Vec<u8>) {
     let (_, method) = path.rsplit_once('/').expect("a path");
-    let secret = || Bytes::from_static(b"secret");
-    let user = || "other".to_owned();
-    let of_key = pb::RangeRequest { key: secret(), ..Default::default() }.encode_to_vec();
+    let secret_key = || Bytes::from_static(b"secret");
+    let other_name = || "other".to_owned();
+    let range_request =
+        pb::RangeRequest { key: secret_key(), ..Default::default() }.encode_to_vec();
+
     match (path.split('.').next().expect("a package"), method) {
         ("/v3lockpb" | "/v3electionpb", _) => {
-            (ExpectedAccess::Root, lock_or_election(method, lease))
+            (ExpectedAccess::Root, encode_lock_or_election_request(method, lease))
         }
         (_, "Check" | "List" | "Authenticate") => (ExpectedAccess::Everybody, Vec::new()),
         ("/grpc", "Watch") => (ExpectedAccess::Nobody, Vec::new()),
@@ -55,15 +61,15 @@ pub(super) fn row(path: &str, lease: i64) -> (ExpectedAccess, Vec<u8>) {
         (_, "LeaseGrant") => {
             (ExpectedAccess::Users, pb::LeaseGrantRequest { ttl: 60, id: 0 }.encode_to_vec())
         }
-        (_, "Range" | "RangeStream" | "DeleteRange") => (ExpectedAccess::Root, of_key),
-        (_, "Put") => (ExpectedAccess::Root, put("secret", "v").encode_to_vec()),
+        (_, "Range" | "RangeStream" | "DeleteRange") => (ExpectedAccess::Root, range_request),
+        (_, "Put") => (ExpectedAccess::Root, put_request("secret", "v").encode_to_vec()),
         (_, "Txn") => {
-            let put = pb::request_op::Request::RequestPut(put("secret", "v"));
+            let put = pb::request_op::Request::RequestPut(put_request("secret", "v"));
             let success = vec![pb::RequestOp { request: Some(put) }];
             (ExpectedAccess::Root, pb::TxnRequest { success, ..Default::default() }.encode_to_vec())
         }
         (_, "Watch") => {
-            let create = pb::WatchCreateRequest { key: secret(), ..Default::default() };
+            let create = pb::WatchCreateRequest { key: secret_key(), ..Default::default() };
             let union = pb::watch_request::RequestUnion::CreateRequest(create);
             let watch = pb::WatchRequest { request_union: Some(union) };
             (ExpectedAccess::Watchers, watch.encode_to_vec())
@@ -79,28 +85,28 @@ pub(super) fn row(path: &str, lease: i64) -> (ExpectedAccess, Vec<u8>) {
             (ExpectedAccess::Root, request.encode_to_vec())
         }
         (_, "UserGet") => {
-            (ExpectedAccess::Root, pb::AuthUserGetRequest { name: user() }.encode_to_vec())
+            (ExpectedAccess::Root, pb::AuthUserGetRequest { name: other_name() }.encode_to_vec())
         }
         (_, "RoleGet") => {
-            (ExpectedAccess::Root, pb::AuthRoleGetRequest { role: user() }.encode_to_vec())
+            (ExpectedAccess::Root, pb::AuthRoleGetRequest { role: other_name() }.encode_to_vec())
         }
         // With an empty name, the error would look like one of those that the test expects.
         (_, "UserAdd") => (
             ExpectedAccess::Root,
             pb::AuthUserAddRequest { name: "x".into(), ..Default::default() }.encode_to_vec(),
         ),
-        // All other methods, whatever their names. New methods are expected to be for root until
-        // they have a row here.
+        // All other methods, including new ones, are expected to require root until they are
+        // listed above.
         (_, _) => (ExpectedAccess::Root, Vec::new()),
     }
 }
 
-/// Returns a request of the lock and election services for keys below the secret key.
-fn lock_or_election(method: &str, lease: i64) -> Vec<u8> {
+/// Encodes a lock or election request that uses the secret key as its name.
+fn encode_lock_or_election_request(method: &str, lease: i64) -> Vec<u8> {
     let name = Bytes::from_static(b"secret");
-    let leader = LeaderKey { name: name.clone(), key: name.clone(), rev: 1, lease };
-    let leader = Some(leader);
+    let leader = Some(LeaderKey { name: name.clone(), key: name.clone(), rev: 1, lease });
     let value = Bytes::new();
+
     match method {
         "Lock" => LockRequest { name, lease }.encode_to_vec(),
         "Unlock" => UnlockRequest { key: name }.encode_to_vec(),
@@ -114,196 +120,219 @@ fn lock_or_election(method: &str, lease: i64) -> Vec<u8> {
 /// A caller: its credentials, and the errors that it should get.
 struct TestCaller {
     name: &'static str,
-    /// Connection of the caller, with its certificate if there is one.
-    client: Client,
+    /// The caller's connection, which carries its client certificate, if any.
+    client: GrpcClient,
     token: String,
-    by_certificate: bool,
-    /// Error that the caller gets for calls of ordinary users.
-    unknown: Option<&'static str>,
+    has_certificate: bool,
+    /// The expected error if the caller's credentials are missing or invalid.
+    identity_error: Option<&'static str>,
     is_root: bool,
 }
 
 impl TestCaller {
-    /// Returns the error that etcd would give.
-    fn expected(&self, rule: ExpectedAccess) -> Option<&'static str> {
-        let shows = !self.token.is_empty();
-        match rule {
+    /// Returns the error that etcd would return to this caller, if any.
+    fn expected_error(&self, access: ExpectedAccess) -> Option<&'static str> {
+        let has_token = !self.token.is_empty();
+        match access {
             ExpectedAccess::Nobody | ExpectedAccess::Everybody => None,
-            ExpectedAccess::OptionalToken => self.unknown.filter(|_| shows),
-            ExpectedAccess::Users => self.unknown,
+            ExpectedAccess::OptionalToken => self.identity_error.filter(|_| has_token),
+            ExpectedAccess::Users => self.identity_error,
             ExpectedAccess::Root | ExpectedAccess::Watchers if self.is_root => None,
             ExpectedAccess::Root | ExpectedAccess::Watchers => {
-                Some(self.unknown.unwrap_or(PERMISSION_DENIED.text))
+                Some(self.identity_error.unwrap_or(PERMISSION_DENIED.text))
             }
         }
     }
 
-    /// Returns the error in a text, if it is about the caller's identity.
-    fn refusal(&self, text: &str) -> Option<&'static str> {
+    /// Returns the authentication or authorization error that `text` matches, if any.
+    fn parse_auth_error(&self, text: &str) -> Option<&'static str> {
         // A certificate may name an unknown user. Some of etcd's calls report that, and others deny
         // permission.
-        let names_nobody = [USER_EMPTY.text, USER_NOT_FOUND.text].contains(&text);
-        if self.by_certificate && !self.is_root && names_nobody {
+        let is_unknown_user = [USER_EMPTY.text, USER_NOT_FOUND.text].contains(&text);
+        if self.has_certificate && !self.is_root && is_unknown_user {
             return Some(PERMISSION_DENIED.text);
         }
-        REFUSALS.into_iter().find(|known| *known == text)
+        AUTH_ERRORS.into_iter().find(|error| *error == text)
     }
 
-    /// Returns whether a call must be left out, because it would break the rest of the test.
-    fn skips(&self, rule: ExpectedAccess, path: &str) -> bool {
-        let ends = ["AuthDisable", "MoveLeader", "LeaseRevoke", "Observe"];
-        rule == ExpectedAccess::Nobody
-            || self.is_root && ends.iter().any(|method| path.ends_with(method))
+    /// Returns whether to skip a call that is not served or would disrupt the rest of the test.
+    fn should_skip(&self, access: ExpectedAccess, path: &str) -> bool {
+        let disruptive_methods = ["AuthDisable", "MoveLeader", "LeaseRevoke", "Observe"];
+        access == ExpectedAccess::Nobody
+            || self.is_root && disruptive_methods.iter().any(|method| path.ends_with(method))
     }
 
-    /// Returns the error of a gRPC call.
-    async fn refusal_of(
+    /// Makes a gRPC call and returns its authentication or authorization error, if any.
+    async fn call_for_auth_error(
         &self,
-        rule: ExpectedAccess,
+        access: ExpectedAccess,
         path: &str,
         message: Vec<u8>,
     ) -> Option<&'static str> {
-        if rule == ExpectedAccess::Watchers {
-            let reason = watch_refusal(&self.client, &self.token, path, &message).await;
-            return self.refusal(&reason);
+        if access == ExpectedAccess::Watchers {
+            let reason = read_watch_cancel_reason(&self.client, &self.token, path, &message).await;
+            return self.parse_auth_error(&reason);
         }
-        self.refusal(&send(&self.client, &self.token, path, message).await.text)
+        self.parse_auth_error(&send_with_token(&self.client, &self.token, path, message).await.text)
     }
 }
 
-const REFUSALS: [&str; 3] = [PERMISSION_DENIED.text, USER_EMPTY.text, INVALID_AUTH_TOKEN.text];
+const AUTH_ERRORS: [&str; 3] = [PERMISSION_DENIED.text, USER_EMPTY.text, INVALID_AUTH_TOKEN.text];
 
 /// A member with a plain listener, and a TLS listener for clients with certificates.
-struct TestCluster {
+struct MatrixFixture {
     member: RealMember,
-    authority: Authority,
-    certificates: PathBuf,
+    authority: TestCa,
+    cert_dir: PathBuf,
 }
 
-impl Drop for TestCluster {
+impl Drop for MatrixFixture {
     fn drop(&mut self) {
-        // A directory that remains does not fail the test.
-        let _ = std::fs::remove_dir_all(&self.certificates);
+        // Cleanup is best effort and must not fail the test.
+        let _ = std::fs::remove_dir_all(&self.cert_dir);
     }
 }
 
-impl TestCluster {
-    fn new(name: &str) -> TestCluster {
-        let dir = scratch(&format!("{name}-tls"));
-        let authority = Authority::new();
-        let files = TlsSettings {
-            trusted_ca_file: Some(write(&dir, "ca.pem", &authority.pem)),
+impl MatrixFixture {
+    fn new(name: &str) -> MatrixFixture {
+        let dir = create_temp_dir(&format!("{name}-tls"));
+        let authority = TestCa::new();
+        let tls_settings = TlsSettings {
+            trusted_ca_file: Some(replace_file(&dir, "ca.pem", &authority.pem)),
             common_name_is_user: true,
-            ..files(&dir, &authority.leaf())
+            ..write_cert_files(&dir, &authority.issue_cert())
         };
+
         let config = ServerConfig {
             client_urls: vec!["http://127.0.0.1:0".into(), "https://127.0.0.1:0".into()],
-            client_tls: Some(files),
-            ..local()
+            client_tls: Some(tls_settings),
+            ..local_config()
         };
-        let member = RealMember::start_logging_in(name, Options::default(), config, Login::new(4));
-        TestCluster { member, authority, certificates: dir }
+        let member = RealMember::start_with_login(name, Options::default(), config, Login::new(4));
+        MatrixFixture { member, authority, cert_dir: dir }
     }
 
-    /// Returns the caller with a certificate for `name`.
-    async fn certified(&self, name: &'static str) -> TestCaller {
-        let own = self.authority.named(name, "127.0.0.1");
-        let config = client_config(self.authority.roots(), Some(&own), &["h2"]);
-        let stream = connect(&self.member.other_address, config).await.expect("a handshake");
-        let client = Client::over(stream, "https").await;
+    /// Connects with a client certificate whose common name is `name`.
+    async fn connect_with_certificate(&self, name: &'static str) -> TestCaller {
+        let client_cert = self.authority.issue_named_cert(name, "127.0.0.1");
+        let config = client_config(self.authority.roots(), Some(&client_cert), &["h2"]);
+        let stream = connect_tls(&self.member.last_address, config).await.expect("a handshake");
+        let client = GrpcClient::handshake(stream, "https").await;
+
         let token = String::new();
         let is_root = name == "root";
-        TestCaller { name, client, token, by_certificate: true, unknown: None, is_root }
+        TestCaller { name, client, token, has_certificate: true, identity_error: None, is_root }
     }
 
     /// Returns every kind of caller, with root last, and a lease to which root's secret is
     /// attached.
-    async fn callers(&self) -> (Vec<TestCaller>, i64) {
-        let client = Client::connect(&self.member.address).await;
-        let root = enable(&client).await;
+    async fn create_callers(&self) -> (Vec<TestCaller>, i64) {
+        let client = GrpcClient::connect(&self.member.address).await;
+        let root_token = enable_auth(&client).await;
         for name in ["alice", "bob", "gone", "changed"] {
-            add_user(&client, &root, name).await;
+            add_user(&client, &root_token, name).await;
         }
-        change(&client, &root, "RoleAdd", &pb::AuthRoleAddRequest { name: "b".into() }).await;
-        grant(&client, &root, "b", permission(Type::Readwrite, "b", "c")).await;
-        grant_role(&client, &root, "bob", "b").await;
-        let gone = log_in(&client, "gone").await;
-        let changed = log_in(&client, "changed").await;
+        call_auth(&client, &root_token, "RoleAdd", &pb::AuthRoleAddRequest { name: "b".into() })
+            .await;
+        grant_permission(&client, &root_token, "b", permission(Type::Readwrite, "b", "c")).await;
+        grant_role(&client, &root_token, "bob", "b").await;
+
+        // Invalidate two tokens, by deleting one user and changing another's password.
+        let deleted_user_token = log_in(&client, "gone").await;
+        let old_password_token = log_in(&client, "changed").await;
         let delete = pb::AuthUserDeleteRequest { name: "gone".into() };
-        change(&client, &root, "UserDelete", &delete).await;
+        call_auth(&client, &root_token, "UserDelete", &delete).await;
         let change_password = pb::AuthUserChangePasswordRequest {
             name: "changed".into(),
             password: "other".into(),
             ..Default::default()
         };
-        change(&client, &root, "UserChangePassword", &change_password).await;
-        let lease = pb::LeaseGrantRequest { ttl: 600, id: 0 };
-        let lease = call(&client, &root, "/etcdserverpb.Lease/LeaseGrant", &lease).await;
-        let lease = lease.ok::<pb::LeaseGrantResponse>().id;
-        let attached = pb::PutRequest { lease, ..put("secret", "v") };
-        let _: pb::PutResponse = call(&client, &root, "/etcdserverpb.KV/Put", &attached).await.ok();
-        let invalid = Some(INVALID_AUTH_TOKEN.text);
-        let alice = log_in(&client, "alice").await;
-        let bob = log_in(&client, "bob").await;
-        let mut callers: Vec<TestCaller> = [
-            ("nobody", "", Some(USER_EMPTY.text)),
-            ("garbage", "garbage", invalid),
-            ("a forger", "abcdefghijklmnop.1", invalid),
-            ("deleted", &gone, invalid),
-            ("with an old password", &changed, invalid),
-            ("without a role", &alice, None),
-            ("of another range", &bob, None),
-        ]
-        .map(|(name, token, unknown)| (name, token.to_owned(), unknown, false))
-        .into_iter()
-        .chain([("root", root.clone(), None, true)])
-        .map(|(name, token, unknown, is_root)| {
-            let client = client.clone();
-            TestCaller { name, client, token, by_certificate: false, unknown, is_root }
-        })
-        .collect();
+        call_auth(&client, &root_token, "UserChangePassword", &change_password).await;
+
+        let grant = pb::LeaseGrantRequest { ttl: 600, id: 0 };
+        let response =
+            call_with_token(&client, &root_token, "/etcdserverpb.Lease/LeaseGrant", &grant).await;
+        let lease = response.ok::<pb::LeaseGrantResponse>().id;
+        let leased_put = pb::PutRequest { lease, ..put_request("secret", "v") };
+        let _: pb::PutResponse =
+            call_with_token(&client, &root_token, "/etcdserverpb.KV/Put", &leased_put).await.ok();
+
+        let invalid_token = Some(INVALID_AUTH_TOKEN.text);
+        let alice_token = log_in(&client, "alice").await;
+        let bob_token = log_in(&client, "bob").await;
+        let token_caller = |name, token: &str, identity_error| TestCaller {
+            name,
+            client: client.clone(),
+            token: token.to_owned(),
+            has_certificate: false,
+            identity_error,
+            is_root: false,
+        };
+        let mut callers = vec![
+            token_caller("nobody", "", Some(USER_EMPTY.text)),
+            token_caller("garbage", "garbage", invalid_token),
+            token_caller("a forger", "abcdefghijklmnop.1", invalid_token),
+            token_caller("deleted", &deleted_user_token, invalid_token),
+            token_caller("with an old password", &old_password_token, invalid_token),
+            token_caller("without a role", &alice_token, None),
+            token_caller("of another range", &bob_token, None),
+            TestCaller { is_root: true, ..token_caller("root", &root_token, None) },
+        ];
         for name in ["alice", "bob", "gone", "", "root"] {
-            callers.push(self.certified(name).await);
+            callers.push(self.connect_with_certificate(name).await);
         }
-        callers.sort_by_key(|who| who.is_root);
+
+        callers.sort_by_key(|caller| caller.is_root);
         (callers, lease)
     }
 }
 
 #[test]
-fn every_call_and_every_caller() {
-    let scene = TestCluster::new("auth-matrix");
+fn grpc_enforces_access_rules_for_every_rpc_and_caller() {
+    let fixture = MatrixFixture::new("auth-matrix");
     run(async {
-        let (callers, lease) = scene.callers().await;
-        let mut asked = 0;
+        let (callers, lease) = fixture.create_callers().await;
+        let mut call_count = 0;
         for caller in &callers {
             for path in RPCS {
-                let (rule, message) = row(path, lease);
-                if caller.skips(rule, path) {
+                let (access, message) = access_case(path, lease);
+                if caller.should_skip(access, path) {
                     continue;
                 }
-                let found = caller.refusal_of(rule, path, message).await;
+
+                let actual_error = caller.call_for_auth_error(access, path, message).await;
                 let name = caller.name;
-                let certified = caller.by_certificate;
-                assert_eq!(found, caller.expected(rule), "{path} by {name:?} {certified}");
-                asked += 1;
+                let has_certificate = caller.has_certificate;
+                assert_eq!(
+                    actual_error,
+                    caller.expected_error(access),
+                    "{path} by {name:?} {has_certificate}"
+                );
+                call_count += 1;
             }
         }
-        assert!(asked > 13 * 45, "{asked} questions");
+
+        assert!(call_count > 13 * 45, "only {call_count} calls were made");
     });
 }
 
 /// Opens a watch and returns the error in the first response.
-async fn watch_refusal(client: &Client, token: &str, path: &str, message: &[u8]) -> String {
-    let mut stream = Stream::open(client, token, path).await;
+async fn read_watch_cancel_reason(
+    client: &GrpcClient,
+    token: &str,
+    path: &str,
+    message: &[u8],
+) -> String {
+    let mut stream = StreamingCall::open(client, token, path).await;
     stream.send(message);
-    let first = stream.next().await.expect("a watch is answered");
-    let first = pb::WatchResponse::decode(first).expect("a response");
-    assert!(first.created, "a refused watch is one that was created and cancelled");
-    reason_in(&first.cancel_reason)
+
+    let encoded_response = stream.next().await.expect("a watch response");
+    let response = pb::WatchResponse::decode(encoded_response).expect("a response");
+    assert!(response.created, "a rejected watch is reported as created and canceled");
+    strip_rpc_error_prefix(&response.cancel_reason)
 }
 
-/// Returns the description in Go's text of an error.
-fn reason_in(text: &str) -> String {
+/// Extracts the description from grpc-go's `rpc error: code = ... desc = ...` format.
+fn strip_rpc_error_prefix(text: &str) -> String {
     text.split_once("desc = ").map_or(text, |(_, reason)| reason).to_owned()
 }

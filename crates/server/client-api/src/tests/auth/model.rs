@@ -8,34 +8,34 @@ use mainstay_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use tokio::task::JoinSet;
 
-use super::super::client::{Client, run};
-use super::super::real::put;
 use super::*;
+use crate::tests::client::{GrpcClient, run};
+use crate::tests::real::put_request;
 
-/// Greater than every key.
-const TOP: [u8; 1] = [0xff];
+/// An upper bound that sorts after every generated key.
+const KEY_SPACE_END: [u8; 1] = [0xff];
 
-/// Keys from the first one on, and before the second.
-type Interval = (Vec<u8>, Vec<u8>);
+/// A half-open interval of keys.
+type Interval = std::ops::Range<Vec<u8>>;
 
-/// Returns the interval for a key and a range end of a request.
+/// Converts a request's key and range end to an interval.
 fn interval(key: &str, end: &str) -> Interval {
     let key = key.as_bytes().to_vec();
     let end = match end.as_bytes() {
         [] => [&key[..], &[0]].concat(),
-        [0] => TOP.to_vec(),
+        [0] => KEY_SPACE_END.to_vec(),
         end => end.to_vec(),
     };
-    (key, end)
+    key..end
 }
 
-/// Returns whether the intervals cover all keys of `asked`. Walks through them from its beginning.
-fn within(granted: &[Interval], asked: &Interval) -> bool {
-    let mut reached = asked.0.clone();
-    while reached < asked.1 {
-        let further = granted.iter().filter(|one| one.0 <= reached && reached < one.1);
-        match further.map(|one| &one.1).max() {
-            Some(end) => reached = end.clone(),
+/// Returns whether the union of `grants` contains every key in `target`.
+fn is_covered(grants: &[Interval], target: &Interval) -> bool {
+    let mut cursor = target.start.clone();
+    while cursor < target.end {
+        let covering_grants = grants.iter().filter(|grant| grant.contains(&cursor));
+        match covering_grants.map(|grant| &grant.end).max() {
+            Some(end) => cursor = end.clone(),
             None => return false,
         }
     }
@@ -43,82 +43,104 @@ fn within(granted: &[Interval], asked: &Interval) -> bool {
 }
 
 /// Number of requests in progress at the same time.
-const AT_ONCE: usize = 32;
-/// Number of permission changes that fit into the time limit of the test.
-const CHANGES: usize = 100;
+const CONCURRENT_REQUESTS: usize = 32;
+/// Number of permission changes that fit into the time limit of one [`run`].
+const CHANGES_PER_RUN: usize = 100;
 
+/// A deterministic source of random numbers and keys (a linear congruential generator).
 struct KeyGenerator(u64);
 
 impl KeyGenerator {
-    fn below(&mut self, bound: u64) -> u64 {
+    fn next_below(&mut self, bound: u64) -> u64 {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % bound
     }
 
-    fn key(&mut self) -> String {
-        let length = 1 + self.below(2);
-        (0..length).map(|_| char::from(b'a' + self.below(4) as u8)).collect()
+    fn random_key(&mut self) -> String {
+        let length = 1 + self.next_below(2);
+        (0..length).map(|_| char::from(b'a' + self.next_below(4) as u8)).collect()
     }
 
     /// Returns a valid key and range end.
-    fn range(&mut self) -> (String, String) {
-        match self.below(4) {
-            0 => (self.key(), String::new()),
-            1 => (self.key(), "\0".to_owned()),
+    fn random_range(&mut self) -> (String, String) {
+        match self.next_below(4) {
+            0 => (self.random_key(), String::new()),
+            1 => (self.random_key(), "\0".to_owned()),
             _ => {
-                let one = self.key();
-                let other = self.key();
-                if one == other {
-                    (one, String::new())
+                let first_key = self.random_key();
+                let second_key = self.random_key();
+                if first_key == second_key {
+                    (first_key, String::new())
                 } else {
-                    (one.clone().min(other.clone()), one.max(other))
+                    (first_key.clone().min(second_key.clone()), first_key.max(second_key))
                 }
             }
         }
     }
 }
 
-/// A kind of permission, its key, and its range end.
-type Access = (Type, String, String);
+/// A kind of access to a key range, which a role grants or a request requires.
+#[derive(Clone, Debug)]
+struct Access {
+    kind: Type,
+    key: String,
+    range_end: String,
+}
 
-/// The granted permissions.
+/// The permissions that role `r` is expected to have.
 #[derive(Clone, Default)]
-struct Model(Vec<Access>);
+struct PermissionModel {
+    grants: Vec<Access>,
+}
 
-impl Model {
-    fn allows(&self, (kind, key, end): &Access) -> bool {
-        let granted = self.0.iter().filter(|one| one.0 == *kind || one.0 == Type::Readwrite);
-        let granted: Vec<Interval> = granted.map(|one| interval(&one.1, &one.2)).collect();
-        within(&granted, &interval(key, end))
+impl PermissionModel {
+    fn allows_access(&self, access: &Access) -> bool {
+        let intervals: Vec<Interval> = self
+            .grants
+            .iter()
+            .filter(|grant| grant.kind == access.kind || grant.kind == Type::Readwrite)
+            .map(|grant| interval(&grant.key, &grant.range_end))
+            .collect();
+        is_covered(&intervals, &interval(&access.key, &access.range_end))
     }
 
     /// Returns whether all permissions that a request needs are granted.
-    fn permits(&self, question: &GeneratedRequest) -> bool {
-        question.needs.iter().all(|place| self.allows(place))
+    fn allows_request(&self, request: &GeneratedRequest) -> bool {
+        request.required_access.iter().all(|access| self.allows_access(access))
     }
 
-    /// Grants or revokes one permission, with at most twelve granted at a time.
-    async fn change(&mut self, rng: &mut KeyGenerator, client: &Client, root: &str) {
-        if !self.0.is_empty() && (self.0.len() > 12 || rng.below(3) == 0) {
-            let (_, key, end) = self.0.swap_remove(rng.below(self.0.len() as u64) as usize);
+    /// Grants or revokes a random permission, in the model and on the server. Always revokes
+    /// one if more than twelve are granted.
+    async fn apply_random_change(
+        &mut self,
+        rng: &mut KeyGenerator,
+        client: &GrpcClient,
+        root_token: &str,
+    ) {
+        if !self.grants.is_empty() && (self.grants.len() > 12 || rng.next_below(3) == 0) {
+            let index = rng.next_below(self.grants.len() as u64) as usize;
+            let Access { key, range_end, .. } = self.grants.swap_remove(index);
             let revoke = pb::AuthRoleRevokePermissionRequest {
                 role: "r".into(),
                 key: key.into(),
-                range_end: end.into(),
+                range_end: range_end.into(),
             };
-            change(client, root, "RoleRevokePermission", &revoke).await;
+            call_auth(client, root_token, "RoleRevokePermission", &revoke).await;
             return;
         }
-        let (key, end) = rng.range();
+
+        let (key, end) = rng.random_range();
+
         // Two permissions with the same key are a special case (semantics 11.6), which has its own
         // test.
-        if self.0.iter().any(|one| one.1 == key) {
+        if self.grants.iter().any(|grant| grant.key == key) {
             return;
         }
-        let kind = [Type::Read, Type::Write, Type::Readwrite][rng.below(3) as usize];
-        grant(client, root, "r", permission(kind, &key, &end)).await;
-        self.0.push((kind, key, end));
+
+        let kind = [Type::Read, Type::Write, Type::Readwrite][rng.next_below(3) as usize];
+        grant_permission(client, root_token, "r", permission(kind, &key, &end)).await;
+        self.grants.push(Access { kind, key, range_end: end });
     }
 }
 
@@ -126,146 +148,186 @@ impl Model {
 struct GeneratedRequest {
     path: &'static str,
     message: Vec<u8>,
-    needs: Vec<Access>,
+    required_access: Vec<Access>,
 }
 
 fn generate_request(rng: &mut KeyGenerator) -> GeneratedRequest {
-    let (key, end) = rng.range();
-    let wire = |text: &str| Bytes::from(text.to_owned());
-    let reads = (Type::Read, key.clone(), end.clone());
-    let writes = (Type::Write, key.clone(), end.clone());
+    let (key, end) = rng.random_range();
+    let to_bytes = |text: &str| Bytes::from(text.to_owned());
+    let read_access = Access { kind: Type::Read, key: key.clone(), range_end: end.clone() };
+    let write_access = Access { kind: Type::Write, ..read_access.clone() };
+
     let range = pb::RangeRequest {
-        key: wire(&key),
-        range_end: wire(&end),
-        serializable: rng.below(2) == 0,
-        count_only: rng.below(2) == 0,
+        key: to_bytes(&key),
+        range_end: to_bytes(&end),
+        serializable: rng.next_below(2) == 0,
+        count_only: rng.next_below(2) == 0,
         ..Default::default()
     };
-    let prev_kv = rng.below(2) == 0;
-    let delete = pb::DeleteRangeRequest { key: wire(&key), range_end: wire(&end), prev_kv };
-    let mut needs = vec![writes];
+    let prev_kv = rng.next_below(2) == 0;
+    let delete = pb::DeleteRangeRequest { key: to_bytes(&key), range_end: to_bytes(&end), prev_kv };
+
+    let mut required_access = vec![write_access];
     if prev_kv {
-        needs.push(reads.clone());
+        required_access.push(read_access.clone());
     }
-    let (path, message, needs) = match rng.below(5) {
-        0 => ("/etcdserverpb.KV/Range", range.encode_to_vec(), vec![reads]),
-        1 => ("/etcdserverpb.KV/RangeStream", range.encode_to_vec(), vec![reads]),
-        2 => ("/etcdserverpb.KV/DeleteRange", delete.encode_to_vec(), needs),
+
+    let (path, message, required_access) = match rng.next_below(5) {
+        0 => ("/etcdserverpb.KV/Range", range.encode_to_vec(), vec![read_access]),
+        1 => ("/etcdserverpb.KV/RangeStream", range.encode_to_vec(), vec![read_access]),
+        2 => ("/etcdserverpb.KV/DeleteRange", delete.encode_to_vec(), required_access),
         3 => {
-            let put = pb::PutRequest { prev_kv, ..put(&key, "v") };
-            needs.iter_mut().for_each(|place| place.2.clear());
-            ("/etcdserverpb.KV/Put", put.encode_to_vec(), needs)
+            let put = pb::PutRequest { prev_kv, ..put_request(&key, "v") };
+
+            // A put only accesses a single key.
+            for access in &mut required_access {
+                access.range_end.clear();
+            }
+            ("/etcdserverpb.KV/Put", put.encode_to_vec(), required_access)
         }
-        _ if rng.below(2) == 0 => return nested(rng, Op::RequestRange(range), vec![reads]),
-        _ => return nested(rng, Op::RequestDeleteRange(delete), needs),
+        _ if rng.next_below(2) == 0 => {
+            return wrap_in_txns(rng, Op::RequestRange(range), vec![read_access]);
+        }
+        _ => return wrap_in_txns(rng, Op::RequestDeleteRange(delete), required_access),
     };
-    GeneratedRequest { path, message, needs }
+    GeneratedRequest { path, message, required_access }
 }
 
-/// Puts the operation into nested transactions, in a branch that is executed or in one that is not.
-fn nested(rng: &mut KeyGenerator, op: Op, mut needs: Vec<Access>) -> GeneratedRequest {
+/// Wraps the operation in nested transactions, in branches that may or may not be executed.
+fn wrap_in_txns(
+    rng: &mut KeyGenerator,
+    op: Op,
+    mut required_access: Vec<Access>,
+) -> GeneratedRequest {
     let mut op = pb::RequestOp { request: Some(op) };
-    for _ in 0..rng.below(4) {
+    for _ in 0..rng.next_below(4) {
         let mut txn = pb::TxnRequest::default();
-        if rng.below(2) == 0 { &mut txn.success } else { &mut txn.failure }.push(op);
+        let branch = if rng.next_below(2) == 0 { &mut txn.success } else { &mut txn.failure };
+        branch.push(op);
         op = pb::RequestOp { request: Some(Op::RequestTxn(txn)) };
     }
+
     let mut txn = pb::TxnRequest::default();
-    if rng.below(3) == 0 {
-        let compared = rng.key();
+    if rng.next_below(3) == 0 {
+        let compare_key = rng.random_key();
         txn.compare.push(pb::Compare {
-            key: compared.clone().into(),
+            key: compare_key.clone().into(),
             target: pb::compare::CompareTarget::Version.into(),
             target_union: Some(pb::compare::TargetUnion::Version(0)),
             ..Default::default()
         });
-        needs.push((Type::Read, compared, String::new()));
+        required_access.push(Access {
+            kind: Type::Read,
+            key: compare_key,
+            range_end: String::new(),
+        });
     }
-    if rng.below(2) == 0 { &mut txn.success } else { &mut txn.failure }.push(op);
-    GeneratedRequest { path: "/etcdserverpb.KV/Txn", message: txn.encode_to_vec(), needs }
+
+    let branch = if rng.next_below(2) == 0 { &mut txn.success } else { &mut txn.failure };
+    branch.push(op);
+    GeneratedRequest { path: "/etcdserverpb.KV/Txn", message: txn.encode_to_vec(), required_access }
 }
 
-/// Sends many requests at the same time. Returns each with the text of its result.
+/// Sends random requests concurrently. Returns each request with its status message.
 async fn send_requests(
-    clients: &[Client],
+    clients: &[GrpcClient],
     token: &str,
     rng: &mut KeyGenerator,
 ) -> Vec<(GeneratedRequest, String)> {
-    let mut asking = JoinSet::new();
-    for client in clients.iter().cycle().take(AT_ONCE) {
+    let mut tasks = JoinSet::new();
+    for client in clients.iter().cycle().take(CONCURRENT_REQUESTS) {
         let client = client.clone();
         let token = token.to_owned();
-        let question = generate_request(rng);
-        asking.spawn(async move {
-            let answer = send(&client, &token, question.path, question.message.clone()).await;
-            (question, answer.text)
+        let request = generate_request(rng);
+        tasks.spawn(async move {
+            let response =
+                send_with_token(&client, &token, request.path, request.message.clone()).await;
+            (request, response.text)
         });
     }
-    asking.join_all().await
+    tasks.join_all().await
 }
 
 /// Returns the tokens of root and of a user with role `r`.
-async fn set_up(client: &Client) -> (String, String) {
-    let root = enable(client).await;
-    add_user(client, &root, "u").await;
-    change(client, &root, "RoleAdd", &pb::AuthRoleAddRequest { name: "r".into() }).await;
-    grant_role(client, &root, "u", "r").await;
-    (root, log_in(client, "u").await)
+async fn create_user_with_role(client: &GrpcClient) -> (String, String) {
+    let root_token = enable_auth(client).await;
+    add_user(client, &root_token, "u").await;
+    call_auth(client, &root_token, "RoleAdd", &pb::AuthRoleAddRequest { name: "r".into() }).await;
+    grant_role(client, &root_token, "u", "r").await;
+    (root_token, log_in(client, "u").await)
 }
 
 #[test]
-fn random_questions_are_answered_as_the_model_answers_them() {
-    let variable = std::env::var("MAINSTAY_PERMISSION_QUESTIONS").ok();
-    let questions: usize = variable.and_then(|text| text.parse().ok()).unwrap_or(4000);
-    let member = member("auth-model");
-    let (root, token) = run(async { set_up(&Client::connect(&member.address).await).await });
+fn authorization_of_random_requests_matches_permission_model() {
+    let env_value = std::env::var("MAINSTAY_PERMISSION_QUESTIONS").ok();
+    let target_count: usize = env_value.and_then(|text| text.parse().ok()).unwrap_or(4000);
+    let member = start_auth_member("auth-model");
+    let (root_token, token) =
+        run(async { create_user_with_role(&GrpcClient::connect(&member.address).await).await });
+
     let mut rng = KeyGenerator(42);
-    let mut model = Model::default();
-    let mut asked = 0;
-    let mut allowed = 0;
-    while asked < questions {
+    let mut model = PermissionModel::default();
+    let mut request_count = 0;
+    let mut allowed_count = 0;
+    while request_count < target_count {
         run(async {
             let mut clients = Vec::new();
             for _ in 0..4 {
-                clients.push(Client::connect(&member.address).await);
+                clients.push(GrpcClient::connect(&member.address).await);
             }
-            for _ in 0..CHANGES.min((questions - asked).div_ceil(2 * AT_ONCE)) {
-                let before = model.clone();
-                let mut others = KeyGenerator(rng.below(u64::MAX));
-                let change = model.change(&mut rng, &clients[0], &root);
-                let (racing, ()) =
-                    tokio::join!(send_requests(&clients, &token, &mut others), change);
-                let after = send_requests(&clients, &token, &mut rng).await;
-                let racing = racing.into_iter().map(|answer| (&before, answer));
-                let after = after.into_iter().map(|answer| (&model, answer));
-                for (earlier, (question, text)) in racing.chain(after) {
-                    let may = [earlier.permits(&question), model.permits(&question)];
-                    let right = match &*text {
-                        "" => may.contains(&true),
-                        text if text == PERMISSION_DENIED.text => may.contains(&false),
-                        // A read that races a change of permissions fails.
-                        text => text == AUTH_OLD_REVISION.text && !std::ptr::eq(earlier, &model),
+
+            for _ in 0..CHANGES_PER_RUN
+                .min((target_count - request_count).div_ceil(2 * CONCURRENT_REQUESTS))
+            {
+                // Send one batch of requests during a permission change, and one after it.
+                let old_model = model.clone();
+                let mut racing_rng = KeyGenerator(rng.next_below(u64::MAX));
+                let change = model.apply_random_change(&mut rng, &clients[0], &root_token);
+                let (racing_results, ()) =
+                    tokio::join!(send_requests(&clients, &token, &mut racing_rng), change);
+                let later_results = send_requests(&clients, &token, &mut rng).await;
+
+                // A racing request may be checked against either the old or the new permissions.
+                let racing_cases = racing_results.into_iter().map(|result| (true, result));
+                let later_cases = later_results.into_iter().map(|result| (false, result));
+                for (is_racing, (request, error)) in racing_cases.chain(later_cases) {
+                    let initial_model = if is_racing { &old_model } else { &model };
+                    let verdicts =
+                        [initial_model.allows_request(&request), model.allows_request(&request)];
+                    let is_correct = match &*error {
+                        "" => verdicts.contains(&true),
+                        error if error == PERMISSION_DENIED.text => verdicts.contains(&false),
+                        // A read that races with a permission change may fail.
+                        error => error == AUTH_OLD_REVISION.text && is_racing,
                     };
-                    let GeneratedRequest { path, message, .. } = question;
-                    let granted = (&earlier.0, &model.0);
-                    assert!(right, "{asked}: {text:?} to {path} {message:?} with {granted:?}");
-                    asked += 1;
-                    allowed += usize::from(text.is_empty());
+
+                    let GeneratedRequest { path, message, .. } = request;
+                    assert!(
+                        is_correct,
+                        "{request_count}: {error:?} for {path} {message:?} with {:?}, then {:?}",
+                        initial_model.grants, model.grants
+                    );
+                    request_count += 1;
+                    allowed_count += usize::from(error.is_empty());
                 }
             }
         });
     }
-    let share = allowed * 100 / asked.max(1);
-    assert!(asked < 100 || (10..90).contains(&share), "{share}% allowed: both happen");
+
+    let allowed_percent = allowed_count * 100 / request_count.max(1);
+    assert!(
+        request_count < 100 || (10..90).contains(&allowed_percent),
+        "{allowed_percent}% allowed, but both outcomes should be common"
+    );
 }
 
 #[test]
-fn the_model_knows_what_lies_within_what() {
-    let granted = [interval("a", "c"), interval("c", "d"), interval("x", "")];
-    assert!(within(&granted, &interval("a", "d")), "side by side");
-    assert!(within(&granted, &interval("x", "")));
-    assert!(!within(&granted, &interval("x", "y")));
-    assert!(!within(&granted, &interval("a", "dd")));
-    assert!(within(&[interval("b", "\0")], &interval("q", "\0")));
-    assert!(!within(&[interval("b", "\0")], &interval("a", "\0")));
+fn is_covered_handles_adjacent_and_unbounded_intervals() {
+    let grants = [interval("a", "c"), interval("c", "d"), interval("x", "")];
+    assert!(is_covered(&grants, &interval("a", "d")), "adjacent intervals");
+    assert!(is_covered(&grants, &interval("x", "")));
+    assert!(!is_covered(&grants, &interval("x", "y")));
+    assert!(!is_covered(&grants, &interval("a", "dd")));
+    assert!(is_covered(&[interval("b", "\0")], &interval("q", "\0")));
+    assert!(!is_covered(&[interval("b", "\0")], &interval("a", "\0")));
 }

@@ -1,26 +1,28 @@
-//! Tests for refused certificates, each with one fault, and for cipher suites.
+//! Tests for rejected client certificates, cipher suites, expiry metrics and TLS timeouts.
 
 use std::time::Duration;
 
 use mainstay_tls::TlsMaterial;
 use rcgen::{DistinguishedName, ExtendedKeyUsagePurpose, date_time_ymd};
 use rustls::{CipherSuite, ProtocolVersion};
+use tokio::io::AsyncWriteExt as _;
 
 use super::*;
 
 /// Sets the parameters of a client certificate.
-type Change = fn(&mut CertificateParams);
+type CustomizeCert = fn(&mut CertificateParams);
 
-/// Each case has one fault or none.
+/// Each certificate has at most one defect, so that the cause of a rejection is unambiguous.
 #[test]
-fn a_client_is_let_in_by_a_certificate_without_fault() {
-    let dir = scratch("tls-faults");
-    let authority = Authority::new();
-    let mut files = files(&dir, &authority.leaf());
-    files.trusted_ca_file = Some(write(&dir, "ca.pem", &authority.pem));
-    let server = serve(files);
+fn client_certificate_requires_valid_usage_dates_and_issuer() {
+    let dir = create_temp_dir("tls-faults");
+    let authority = TestCa::new();
+    let mut tls_settings = write_cert_files(&dir, &authority.issue_cert());
+    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &authority.pem));
+    let server = start_tls_server(tls_settings);
     let address = server.address();
-    let cases: [(&str, bool, Change); 9] = [
+
+    let cases: [(&str, bool, CustomizeCert); 9] = [
         ("plain", true, |_| {}),
         ("without a common name", true, |params| {
             params.distinguished_name = DistinguishedName::new();
@@ -45,166 +47,189 @@ fn a_client_is_let_in_by_a_certificate_without_fault() {
         }),
         ("not begun", false, |params| params.not_before = date_time_ymd(2090, 1, 1)),
     ];
+
     run(async {
-        for (name, good, change) in cases {
-            let leaf = authority.made(change);
+        for (name, is_valid, customize) in cases {
+            let leaf = authority.issue_cert_with(customize);
             let config = client_config(authority.roots(), Some(&leaf), &["http/1.1"]);
-            assert_eq!(is_refused_now(&address, config).await, !good, "{name}");
+            assert_eq!(is_request_refused(&address, config).await, !is_valid, "{name}");
         }
-        // Certificates of another CA with the same name, and a self-signed one.
-        let stranger = Authority::new().leaf();
-        let config = client_config(authority.roots(), Some(&stranger), &["http/1.1"]);
-        assert!(is_refused_now(&address, config).await);
+        // A certificate from a different CA with the same name is rejected.
+        let untrusted_cert = TestCa::new().issue_cert();
+        let config = client_config(authority.roots(), Some(&untrusted_cert), &["http/1.1"]);
+        assert!(is_request_refused(&address, config).await);
+
         let key = KeyPair::generate().expect("a key");
-        let own = CertificateParams::new(Vec::new()).expect("parameters").self_signed(&key);
-        let own = Leaf { cert: own.expect("a certificate").pem(), key: key.serialize_pem() };
-        let config = client_config(authority.roots(), Some(&own), &["http/1.1"]);
-        assert!(is_refused_now(&address, config).await);
-        let nobody = client_config(authority.roots(), None, &["http/1.1"]);
-        assert!(is_refused_now(&address, nobody).await);
+        let params = CertificateParams::new(Vec::new()).expect("parameters");
+        let cert = params.self_signed(&key).expect("a certificate").pem();
+        let self_signed_cert = LeafCert { cert, key: key.serialize_pem() };
+        let config = client_config(authority.roots(), Some(&self_signed_cert), &["http/1.1"]);
+        assert!(is_request_refused(&address, config).await);
+
+        let anonymous_config = client_config(authority.roots(), None, &["http/1.1"]);
+        assert!(is_request_refused(&address, anonymous_config).await);
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
-/// Returns whether the server sends no response, because it ended the connection during or after
-/// the handshake.
-async fn is_refused_now(address: &str, config: ClientConfig) -> bool {
-    use tokio::io::AsyncWriteExt as _;
-    let Ok(mut stream) = connect(address, config).await else { return true };
+/// Returns whether the server closes the connection without a response, either during or
+/// after the handshake.
+async fn is_request_refused(address: &str, config: ClientConfig) -> bool {
+    let Ok(mut stream) = connect_tls(address, config).await else { return true };
     let _ = stream.write_all(GET_HEALTH.as_bytes()).await;
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    answer.is_empty()
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    response.is_empty()
 }
 
-/// After a CA was removed, its certificates are refused for new connections. Open
-/// connections stay.
+/// Once a CA is removed, new connections with its certificates are rejected, but existing
+/// connections stay open.
 #[test]
-fn cas_are_read_again_when_they_change() {
-    let dir = scratch("tls-new-ca");
-    let before = Authority::new();
-    let after = Authority::new();
-    let mut files = files(&dir, &before.leaf());
-    files.trusted_ca_file = Some(write(&dir, "ca.pem", &before.pem));
-    let server = serve(files);
+fn trusted_ca_file_is_reloaded_on_change() {
+    let dir = create_temp_dir("tls-new-ca");
+    let old_ca = TestCa::new();
+    let new_ca = TestCa::new();
+    let mut tls_settings = write_cert_files(&dir, &old_ca.issue_cert());
+    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &old_ca.pem));
+    let server = start_tls_server(tls_settings);
     let address = server.address();
-    let old = before.leaf();
-    let new = after.leaf();
-    let config = |leaf: &Leaf| client_config(before.roots(), Some(leaf), &["h2"]);
+
+    let old_cert = old_ca.issue_cert();
+    let new_cert = new_ca.issue_cert();
+    let config_for = |leaf: &LeafCert| client_config(old_ca.roots(), Some(leaf), &["h2"]);
+
     run(async {
-        let stream = connect(&address, config(&old)).await.expect("a handshake");
-        let open = Client::over(stream, "https").await;
-        let _: pb::StatusResponse = open.call(STATUS, &pb::StatusRequest {}).await.ok();
-        assert!(is_refused(&address, config(&new)).await);
-        write(&dir, "ca.pem", &format!("{}{}", before.pem, after.pem));
-        for leaf in [&old, &new] {
-            let config = client_config(before.roots(), Some(leaf), &["http/1.1"]);
-            assert!(!is_refused_now(&address, config).await);
+        let stream = connect_tls(&address, config_for(&old_cert)).await.expect("a handshake");
+        let existing_client = GrpcClient::handshake(stream, "https").await;
+        let _: pb::StatusResponse = existing_client.call(STATUS, &pb::StatusRequest {}).await.ok();
+        assert!(is_refused(&address, config_for(&new_cert)).await);
+
+        replace_file(&dir, "ca.pem", &format!("{}{}", old_ca.pem, new_ca.pem));
+        for leaf in [&old_cert, &new_cert] {
+            let config = client_config(old_ca.roots(), Some(leaf), &["http/1.1"]);
+            assert!(!is_request_refused(&address, config).await);
         }
-        // The file is first invalid, and then no longer contains the first CA.
-        write(&dir, "ca.pem", "-----BEGIN CERTIFICATE-----\n");
-        let both = client_config(before.roots(), Some(&new), &["http/1.1"]);
-        assert!(!is_refused_now(&address, both).await);
-        write(&dir, "ca.pem", &after.pem);
-        assert!(is_refused(&address, config(&old)).await);
-        let _: pb::StatusResponse = open.call(STATUS, &pb::StatusRequest {}).await.ok();
+        // If the new file is invalid, the previous CAs stay trusted.
+        replace_file(&dir, "ca.pem", "-----BEGIN CERTIFICATE-----\n");
+        let new_cert_config = client_config(old_ca.roots(), Some(&new_cert), &["http/1.1"]);
+        assert!(!is_request_refused(&address, new_cert_config).await);
+
+        replace_file(&dir, "ca.pem", &new_ca.pem);
+        assert!(is_refused(&address, config_for(&old_cert)).await);
+        let _: pb::StatusResponse = existing_client.call(STATUS, &pb::StatusRequest {}).await.ok();
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
-/// With kubeadm, one CA signs the certificates of members and of clients. So a certificate
-/// that is valid for clients only counts as a member's only if it contains the client's address.
+/// With kubeadm, one CA signs the certificates of both members and clients. A client-only
+/// certificate is therefore accepted from a peer only if it names the peer's address.
 /// Members with `--peer-client-cert-file` have such certificates.
 #[test]
-fn a_certificate_for_clients_alone_is_a_members_where_it_names_its_place() {
-    let dir = scratch("tls-members");
-    let authority = Authority::new();
-    let ca = write(&dir, "ca.pem", &authority.pem);
-    let start = |servers_only: bool, check_client_place: bool| {
-        let files = files(&dir, &authority.leaf());
-        Running::start(ServerConfig {
+fn peer_listener_accepts_client_only_certificate_with_matching_san() {
+    let dir = create_temp_dir("tls-members");
+    let authority = TestCa::new();
+    let ca_file = replace_file(&dir, "ca.pem", &authority.pem);
+    let start_server = |servers_only: bool, check_client_san: bool| {
+        let tls_settings = write_cert_files(&dir, &authority.issue_cert());
+        FakeServer::start(ServerConfig {
             peer_urls: vec!["https://127.0.0.1:0".into()],
             peer_tls: Some(TlsSettings {
                 flag_prefix: "peer-",
-                trusted_ca_file: Some(ca.clone()),
-                check_client_san: check_client_place,
+                trusted_ca_file: Some(ca_file.clone()),
+                check_client_san,
                 servers_only,
-                ..files
+                ..tls_settings
             }),
             shards: 1,
             ..ServerConfig::default()
         })
     };
-    let usage = |all: &[ExtendedKeyUsagePurpose], names: &[&str]| {
-        authority.made(|params| {
-            params.extended_key_usages = all.to_vec();
+
+    let issue_cert = |usages: &[ExtendedKeyUsagePurpose], names: &[&str]| {
+        authority.issue_cert_with(|params| {
+            params.extended_key_usages = usages.to_vec();
             let names = names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
             params.subject_alt_names =
                 CertificateParams::new(names).expect("parameters").subject_alt_names;
         })
     };
+
     use ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
-    let members = [
-        usage(&[ClientAuth, ServerAuth], &[]),
-        usage(&[], &[]),
-        usage(&[ClientAuth, Any], &[]),
-        usage(&[ClientAuth], &["127.0.0.1"]),
-        usage(&[ClientAuth], &["m1.invalid", "localhost"]),
+    let peer_certs = [
+        issue_cert(&[ClientAuth, ServerAuth], &[]),
+        issue_cert(&[], &[]),
+        issue_cert(&[ClientAuth, Any], &[]),
+        issue_cert(&[ClientAuth], &["127.0.0.1"]),
+        issue_cert(&[ClientAuth], &["m1.invalid", "localhost"]),
     ];
-    let client = usage(&[ClientAuth], &[]);
-    let elsewhere = usage(&[ClientAuth], &["*.example"]);
-    for (servers_only, check_place) in [(true, true), (true, false), (false, true)] {
-        let server = start(servers_only, check_place);
-        let address = host(&server.peer[0]);
+    let client_only_cert = issue_cert(&[ClientAuth], &[]);
+    let wrong_san_cert = issue_cert(&[ClientAuth], &["*.example"]);
+
+    for (servers_only, check_client_san) in [(true, true), (true, false), (false, true)] {
+        let server = start_server(servers_only, check_client_san);
+        let address = host_port(&server.peer_urls[0]);
         run(async {
-            let config = |leaf: &Leaf| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
-            for member in &members {
-                assert!(!is_refused_now(&address, config(member)).await);
+            let config_for =
+                |leaf: &LeafCert| client_config(authority.roots(), Some(leaf), &["http/1.1"]);
+            for peer_cert in &peer_certs {
+                assert!(!is_request_refused(&address, config_for(peer_cert)).await);
             }
-            assert_eq!(is_refused_now(&address, config(&client)).await, servers_only);
-            assert!(is_refused_now(&address, config(&elsewhere)).await);
+            assert_eq!(
+                is_request_refused(&address, config_for(&client_only_cert)).await,
+                servers_only
+            );
+            assert!(is_request_refused(&address, config_for(&wrong_san_cert)).await);
         });
     }
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 /// An expired CA makes all its certificates invalid, even those that have not expired.
 #[test]
-fn an_expired_ca_lets_nobody_in() {
-    let dir = scratch("tls-expired-ca");
+fn expired_ca_rejects_all_client_certificates() {
+    let dir = create_temp_dir("tls-expired-ca");
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::new(Vec::new()).expect("parameters");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let mut pems = Vec::new();
-    for until in [2021, 2096] {
+    for expiry_year in [2021, 2096] {
         params.not_before = date_time_ymd(2020, 1, 1);
-        params.not_after = date_time_ymd(until, 1, 1);
+        params.not_after = date_time_ymd(expiry_year, 1, 1);
         pems.push(params.self_signed(&key).expect("a certificate").pem());
     }
+
     let pem = pems.swap_remove(1);
-    let authority = Authority { issuer: rcgen::Issuer::new(params, key), pem };
-    let leaf = authority.leaf();
-    for (trusted, is_refused) in [(&pems[0], true), (&authority.pem, false)] {
-        let mut files = files(&dir, &leaf);
-        files.trusted_ca_file = Some(write(&dir, "ca.pem", trusted));
-        let server = serve(files);
+    let authority = TestCa { issuer: rcgen::Issuer::new(params, key), pem };
+    let leaf = authority.issue_cert();
+
+    for (ca_pem, is_refused) in [(&pems[0], true), (&authority.pem, false)] {
+        let mut tls_settings = write_cert_files(&dir, &leaf);
+        tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", ca_pem));
+        let server = start_tls_server(tls_settings);
         run(async {
             let config = client_config(authority.roots(), Some(&leaf), &["http/1.1"]);
-            assert_eq!(is_refused_now(&server.address(), config).await, is_refused);
+            assert_eq!(is_request_refused(&server.address(), config).await, is_refused);
         });
     }
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 #[test]
-fn cipher_suites_are_those_that_were_named() {
-    let dir = scratch("tls-ciphers");
-    let authority = Authority::new();
-    let named = |names: &[&str]| {
+fn cipher_suites_flag_restricts_only_tls12() {
+    let dir = create_temp_dir("tls-ciphers");
+    let authority = TestCa::new();
+    let settings_with_suites = |names: &[&str]| {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        TlsSettings { cipher_suites: Some(names), ..files(&dir, &authority.leaf()) }
+        TlsSettings {
+            cipher_suites: Some(names),
+            ..write_cert_files(&dir, &authority.issue_cert())
+        }
     };
-    let client = |version, suites: &[CipherSuite]| {
+    let config_for = |version, suites: &[CipherSuite]| {
         let mut provider = aws_lc_rs::default_provider();
         provider.cipher_suites.retain(|suite| suites.contains(&suite.suite()));
         ClientConfig::builder_with_provider(Arc::new(provider))
@@ -213,141 +238,176 @@ fn cipher_suites_are_those_that_were_named() {
             .with_root_certificates(authority.roots())
             .with_no_client_auth()
     };
+
     use rustls::version::{TLS12, TLS13};
     const AES: CipherSuite = CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256;
     const CHACHA: CipherSuite = CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256;
-    const NEW: CipherSuite = CipherSuite::TLS13_AES_128_GCM_SHA256;
-    let server = serve(named(&["TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"]));
-    let none = serve(named(&[]));
+    const TLS13_AES: CipherSuite = CipherSuite::TLS13_AES_128_GCM_SHA256;
+
+    let server =
+        start_tls_server(settings_with_suites(&["TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"]));
+    let no_suites_server = start_tls_server(settings_with_suites(&[]));
+
     run(async {
         let address = server.address();
-        let stream = connect(&address, client(&TLS12, &[CHACHA, AES])).await.expect("one fits");
-        let spoken = stream.get_ref().1.negotiated_cipher_suite().map(|suite| suite.suite());
-        assert_eq!(spoken, Some(AES));
-        assert!(connect(&address, client(&TLS12, &[CHACHA])).await.is_err());
-        // Cipher suites of TLS 1.3 cannot be chosen.
-        for address in [address, none.address()] {
-            let stream = connect(&address, client(&TLS13, &[NEW])).await.expect("it is spoken");
+        let stream = connect_tls(&address, config_for(&TLS12, &[CHACHA, AES]))
+            .await
+            .expect("a common cipher suite");
+        let negotiated_suite =
+            stream.get_ref().1.negotiated_cipher_suite().map(|suite| suite.suite());
+        assert_eq!(negotiated_suite, Some(AES));
+        assert!(connect_tls(&address, config_for(&TLS12, &[CHACHA])).await.is_err());
+
+        // The TLS 1.3 cipher suites are not configurable.
+        for address in [address, no_suites_server.address()] {
+            let stream = connect_tls(&address, config_for(&TLS13, &[TLS13_AES]))
+                .await
+                .expect("a TLS 1.3 handshake");
             let version = stream.get_ref().1.protocol_version();
             assert_eq!(version, Some(ProtocolVersion::TLSv1_3));
         }
-        assert!(connect(&none.address(), client(&TLS12, &[AES])).await.is_err());
+        assert!(
+            connect_tls(&no_suites_server.address(), config_for(&TLS12, &[AES])).await.is_err()
+        );
     });
-    let error = refused(named(&["TLS_RSA_WITH_AES_128_CBC_SHA"]));
+
+    let error = expect_bind_error(settings_with_suites(&["TLS_RSA_WITH_AES_128_CBC_SHA"]));
     assert!(error.to_string().contains("--cipher-suites: TLS_RSA_WITH_AES_128_CBC_SHA"), "{error}");
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
-/// etcd has no such metric.
+/// These metrics are specific to Mainstay.
 #[test]
-fn metrics_say_when_certificates_end() {
-    let dir = scratch("tls-ends");
-    let authority = Authority::new();
-    let until = |year: i32| authority.made(|params| params.not_after = date_time_ymd(year, 1, 1));
-    let mut files = files(&dir, &until(2031));
-    files.trusted_ca_file = Some(write(&dir, "ca.pem", &authority.pem));
-    let expiry = Arc::clone(&files.expiry);
-    let server = Running::start(ServerConfig {
+fn metrics_report_certificate_expiry_and_reload_failures() {
+    let dir = create_temp_dir("tls-ends");
+    let authority = TestCa::new();
+    let issue_cert_until = |year: i32| {
+        authority.issue_cert_with(|params| params.not_after = date_time_ymd(year, 1, 1))
+    };
+    let mut tls_settings = write_cert_files(&dir, &issue_cert_until(2031));
+    tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &authority.pem));
+    let expiry = Arc::clone(&tls_settings.expiry);
+    let server = FakeServer::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
         metrics_urls: vec!["http://127.0.0.1:0".into()],
-        client_tls: Some(files.clone()),
+        client_tls: Some(tls_settings.clone()),
         expiry: Arc::clone(&expiry),
         shards: 1,
         ..ServerConfig::default()
     });
-    let line = |path: &Path, what: &str, at: &str| {
+
+    let format_expiry_line = |path: &Path, material: &str, timestamp: &str| {
         let file = path.display();
         format!(
-            "mainstay_tls_not_after_timestamp_seconds{{side=\"client\",what=\"{what}\",file=\"{file}\"}} {at}\n"
+            "mainstay_tls_not_after_timestamp_seconds\
+             {{side=\"client\",what=\"{material}\",file=\"{file}\"}} {timestamp}\n"
         )
     };
+
     run(async {
-        let shown = async || get(&host(&server.metrics[0]), "/metrics").await.2;
-        let text = shown().await;
-        let first = line(&files.cert_file, "certificate", "1924992000");
-        assert!(text.contains(&first), "no {first} in {text}");
+        let fetch_metrics =
+            async || http_get(&host_port(&server.metrics_urls[0]), "/metrics").await.body;
+        let text = fetch_metrics().await;
+        let expiry_line = format_expiry_line(&tls_settings.cert_file, "certificate", "1924992000");
+        assert!(text.contains(&expiry_line), "no {expiry_line} in {text}");
         assert!(text.contains("what=\"authority\""), "{text}");
         assert!(text.contains("mainstay_tls_reload_failures_total{side=\"client\"} 0\n"), "{text}");
-        let second = until(2032);
-        super::files(&dir, &second);
+
+        let renewed_cert = issue_cert_until(2032);
+        super::write_cert_files(&dir, &renewed_cert);
+
         // The file is reloaded even though no client connects.
-        let renewed = 1_956_528_000;
-        let certificate =
-            |ends: &mainstay_tls::ExpiryEntry| ends.material == TlsMaterial::Certificate;
-        eventually(|| {
-            expiry.all().iter().any(|ends| certificate(ends) && ends.expires_at == renewed)
+        let renewed_expiry = 1_956_528_000;
+        let is_certificate =
+            |entry: &mainstay_tls::ExpiryEntry| entry.material == TlsMaterial::Certificate;
+        wait_until(|| {
+            expiry
+                .all()
+                .iter()
+                .any(|entry| is_certificate(entry) && entry.expires_at == renewed_expiry)
         })
         .await;
+
         // The server may have seen the new certificate before its key, which counts as a failure.
-        let before = expiry.failures()[0].1;
-        write(&dir, "key.pem", "no key");
-        eventually(|| expiry.failures() == [("client", before + 1)]).await;
-        let line =
-            format!("mainstay_tls_reload_failures_total{{side=\"client\"}} {}\n", before + 1);
-        let text = shown().await;
+        let failures_before = expiry.failures()[0].1;
+        replace_file(&dir, "key.pem", "no key");
+        wait_until(|| expiry.failures() == [("client", failures_before + 1)]).await;
+        let line = format!(
+            "mainstay_tls_reload_failures_total{{side=\"client\"}} {}\n",
+            failures_before + 1
+        );
+        let text = fetch_metrics().await;
         assert!(text.contains(&line), "{text}");
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
-/// An incomplete handshake and an incomplete request head are ended by their time limits.
 #[test]
-fn half_a_handshake_and_half_a_header_have_a_deadline() {
-    let dir = scratch("tls-slow");
-    let authority = Authority::new();
-    let start = |handshake: u64, header: u64| {
-        Running::start(ServerConfig {
+fn incomplete_tls_handshake_and_request_head_time_out() {
+    let dir = create_temp_dir("tls-slow");
+    let authority = TestCa::new();
+    let start_server = |handshake_ms: u64, header_ms: u64| {
+        FakeServer::start(ServerConfig {
             client_urls: vec!["https://127.0.0.1:0".into()],
-            client_tls: Some(files(&dir, &authority.leaf())),
-            handshake_timeout: Duration::from_millis(handshake),
-            header_timeout: Duration::from_millis(header),
+            client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
+            handshake_timeout: Duration::from_millis(handshake_ms),
+            header_timeout: Duration::from_millis(header_ms),
             shards: 1,
             ..ServerConfig::default()
         })
     };
-    const LONG: u64 = 1_000_000;
-    let hasty = start(100, LONG);
-    let idle = start(LONG, 100);
+
+    const LONG_TIMEOUT_MS: u64 = 1_000_000;
+    let handshake_timeout_server = start_server(100, LONG_TIMEOUT_MS);
+    let header_timeout_server = start_server(LONG_TIMEOUT_MS, 100);
+
     run(async {
-        use tokio::io::AsyncWriteExt as _;
         // One client sends nothing, and one sends an incomplete handshake record.
-        for begun in [&b""[..], &[22, 3, 1, 2, 0, 1, 0]] {
-            let mut socket = TcpStream::connect(hasty.address()).await.expect("it listens");
-            socket.write_all(begun).await.expect("sent");
-            assert_eq!(socket.read(&mut [0; 64]).await.unwrap_or(0), 0, "it is closed");
+        for partial_input in [&b""[..], &[22, 3, 1, 2, 0, 1, 0]] {
+            let mut socket = TcpStream::connect(handshake_timeout_server.address())
+                .await
+                .expect("the server listens");
+            socket.write_all(partial_input).await.expect("sent");
+            assert_eq!(socket.read(&mut [0; 64]).await.unwrap_or(0), 0, "the connection is closed");
         }
-        for begun in ["", "GET /health HTTP/1.1\r\nx: "] {
+
+        for partial_input in ["", "GET /health HTTP/1.1\r\nx: "] {
             let config = client_config(authority.roots(), None, &["http/1.1"]);
-            let mut stream = connect(&idle.address(), config).await.expect("a handshake");
-            stream.write_all(begun.as_bytes()).await.expect("sent");
-            assert_eq!(stream.read(&mut [0; 64]).await.unwrap_or(0), 0, "it is closed");
+            let mut stream =
+                connect_tls(&header_timeout_server.address(), config).await.expect("a handshake");
+            stream.write_all(partial_input.as_bytes()).await.expect("sent");
+            assert_eq!(stream.read(&mut [0; 64]).await.unwrap_or(0), 0, "the connection is closed");
         }
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }
 
 /// If client certificates are not required, a completed handshake does not make the connection
 /// trusted.
 #[test]
-fn connections_after_a_mere_handshake_are_closed_for_others() {
-    let dir = scratch("tls-crowd");
-    let authority = Authority::new();
-    let server = Running::start(ServerConfig {
+fn anonymous_tls_connections_are_evicted_at_connection_limit() {
+    let dir = create_temp_dir("tls-crowd");
+    let authority = TestCa::new();
+    let server = FakeServer::start(ServerConfig {
         client_urls: vec!["https://127.0.0.1:0".into()],
-        client_tls: Some(files(&dir, &authority.leaf())),
+        client_tls: Some(write_cert_files(&dir, &authority.issue_cert())),
         max_connections: Some(4),
         shards: 1,
         ..ServerConfig::default()
     });
+
     run(async {
-        use tokio::io::AsyncWriteExt as _;
-        let mut crowd = Vec::new();
+        let mut connections = Vec::new();
         for _ in 0..5 {
             let config = client_config(authority.roots(), None, &["http/1.1"]);
-            let mut stream = connect(&server.address(), config).await.expect("a handshake");
+            let mut stream = connect_tls(&server.address(), config).await.expect("a handshake");
             stream.write_all(b"GET /").await.expect("sent");
-            crowd.push(stream);
+            connections.push(stream);
         }
     });
+
     std::fs::remove_dir_all(&dir).expect("removed");
 }

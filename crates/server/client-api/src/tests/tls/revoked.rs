@@ -10,81 +10,87 @@ use rustls::HandshakeKind;
 
 use super::*;
 
-/// Makes a revocation list with these serial numbers, whose next update is due in `year`.
-fn list_until(authority: &Authority, serials: &[&[u8]], year: i32) -> Vec<u8> {
-    let then = rcgen::date_time_ymd(2020, 1, 1);
-    let revoked = |serial: &&[u8]| RevokedCertParams {
+/// Builds a DER-encoded CRL that revokes `serials` and whose next update is due in `year`.
+fn build_crl_until(authority: &TestCa, serials: &[&[u8]], year: i32) -> Vec<u8> {
+    let issue_time = rcgen::date_time_ymd(2020, 1, 1);
+    let revocation_entry = |serial: &&[u8]| RevokedCertParams {
         serial_number: SerialNumber::from_slice(serial),
-        revocation_time: then,
+        revocation_time: issue_time,
         reason_code: None,
         invalidity_date: None,
     };
-    let list = CertificateRevocationListParams {
-        this_update: then,
+
+    let params = CertificateRevocationListParams {
+        this_update: issue_time,
         next_update: rcgen::date_time_ymd(year, 1, 1),
         crl_number: SerialNumber::from(1),
         issuing_distribution_point: None,
-        revoked_certs: serials.iter().map(revoked).collect(),
+        revoked_certs: serials.iter().map(revocation_entry).collect(),
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    list.signed_by(&authority.issuer).expect("a list").der().to_vec()
+    params.signed_by(&authority.issuer).expect("a list").der().to_vec()
 }
 
-fn list(authority: &Authority, serials: &[&[u8]]) -> Vec<u8> {
-    list_until(authority, serials, 2100)
+fn build_crl(authority: &TestCa, serials: &[&[u8]]) -> Vec<u8> {
+    build_crl_until(authority, serials, 2100)
 }
 
-fn as_pem(ders: &[Vec<u8>]) -> Vec<u8> {
-    let block = |der: &Vec<u8>| {
+fn encode_crls_as_pem(ders: &[Vec<u8>]) -> Vec<u8> {
+    let encode_block = |der: &Vec<u8>| {
         let text = base64::encode(der);
         format!("-----BEGIN X509 CRL-----\n{text}\n-----END X509 CRL-----\n")
     };
-    ders.iter().map(block).collect::<String>().into_bytes()
+    ders.iter().map(encode_block).collect::<String>().into_bytes()
 }
 
 /// Serial numbers with and without the highest bit. With the bit set, DER adds a leading zero.
 const SERIALS: [&[u8]; 2] = [&[0x91, 2, 3, 4], &[0x11, 2, 3, 4]];
 
-/// Files of a server with a revocation list, and two clients that may be on it.
+/// Server TLS files that include a CRL, and two client certificates that it can revoke.
 struct CrlFixture {
     dir: PathBuf,
-    authority: Authority,
-    clients: [Leaf; 2],
-    files: TlsSettings,
+    authority: TestCa,
+    clients: [LeafCert; 2],
+    tls_settings: TlsSettings,
 }
 
 impl CrlFixture {
     fn new(name: &str) -> CrlFixture {
-        let dir = scratch(name);
-        let authority = Authority::new();
+        let dir = create_temp_dir(name);
+        let authority = TestCa::new();
         let clients = SERIALS.map(|serial| {
-            authority.made(|params| params.serial_number = Some(SerialNumber::from_slice(serial)))
+            authority.issue_cert_with(|params| {
+                params.serial_number = Some(SerialNumber::from_slice(serial))
+            })
         });
-        let mut files = files(&dir, &authority.leaf());
-        files.trusted_ca_file = Some(write(&dir, "ca.pem", &authority.pem));
-        files.crl_file = Some(dir.join("revoked.crl"));
-        let world = CrlFixture { dir, authority, clients, files };
-        world.revoke(&[]);
-        world
+
+        let mut tls_settings = write_cert_files(&dir, &authority.issue_cert());
+        tls_settings.trusted_ca_file = Some(replace_file(&dir, "ca.pem", &authority.pem));
+        tls_settings.crl_file = Some(dir.join("revoked.crl"));
+
+        let fixture = CrlFixture { dir, authority, clients, tls_settings };
+        fixture.revoke(&[]);
+        fixture
     }
 
-    /// Replaces the file of the revocation list.
-    fn publish(&self, bytes: &[u8]) {
+    /// Atomically replaces the CRL file with `bytes`.
+    fn write_crl(&self, bytes: &[u8]) {
         std::fs::write(self.dir.join("new"), bytes).expect("written");
         std::fs::rename(self.dir.join("new"), self.dir.join("revoked.crl")).expect("renamed");
     }
 
+    /// Writes a CRL that revokes exactly the clients with these indexes.
     fn revoke(&self, clients: &[usize]) {
         let serials: Vec<&[u8]> = clients.iter().map(|n| SERIALS[*n]).collect();
-        self.publish(&list(&self.authority, &serials));
+        self.write_crl(&build_crl(&self.authority, &serials));
     }
 
     fn config(&self, client: usize) -> ClientConfig {
         client_config(self.authority.roots(), Some(&self.clients[client]), &["http/1.1"])
     }
 
-    /// Returns for each of the two clients whether it is refused.
-    async fn refused(&self, address: &str) -> [bool; 2] {
+    /// Connects as each of the two clients, and returns whether it was rejected.
+    async fn probe_rejections(&self, address: &str) -> [bool; 2] {
         [
             is_closed_after_handshake(address, self.config(0)).await,
             is_closed_after_handshake(address, self.config(1)).await,
@@ -99,210 +105,231 @@ impl Drop for CrlFixture {
 }
 
 #[test]
-fn revoked_certificates_are_refused() {
-    let world = CrlFixture::new("revoked");
-    world.revoke(&[0]);
-    let server = serve(world.files.clone());
+fn crl_rejects_revoked_certificates_and_is_reloaded() {
+    let fixture = CrlFixture::new("revoked");
+    fixture.revoke(&[0]);
+    let server = start_tls_server(fixture.tls_settings.clone());
     let address = server.address();
+
     run(async {
-        assert_eq!(world.refused(&address).await, [true, false]);
-        world.revoke(&[1]);
-        assert_eq!(world.refused(&address).await, [false, true]);
-        world.revoke(&[]);
-        assert_eq!(world.refused(&address).await, [false, false]);
+        assert_eq!(fixture.probe_rejections(&address).await, [true, false]);
+        fixture.revoke(&[1]);
+        assert_eq!(fixture.probe_rejections(&address).await, [false, true]);
+        fixture.revoke(&[]);
+        assert_eq!(fixture.probe_rejections(&address).await, [false, false]);
+
         // One file may contain several lists.
-        let lists = SERIALS.map(|serial| list(&world.authority, &[serial]));
-        world.publish(&as_pem(&lists));
-        assert_eq!(world.refused(&address).await, [true, true]);
-        world.publish(&as_pem(&lists[..1]));
-        assert_eq!(world.refused(&address).await, [true, false]);
+        let crls = SERIALS.map(|serial| build_crl(&fixture.authority, &[serial]));
+        fixture.write_crl(&encode_crls_as_pem(&crls));
+        assert_eq!(fixture.probe_rejections(&address).await, [true, true]);
+        fixture.write_crl(&encode_crls_as_pem(&crls[..1]));
+        assert_eq!(fixture.probe_rejections(&address).await, [true, false]);
     });
 }
 
 #[test]
-fn a_broken_list_leaves_the_last_good_one_in_force() {
-    let world = CrlFixture::new("crl-broken");
-    world.revoke(&[0]);
-    let server = serve(world.files.clone());
+fn invalid_crl_keeps_last_valid_crl_in_effect() {
+    let fixture = CrlFixture::new("crl-broken");
+    fixture.revoke(&[0]);
+    let server = start_tls_server(fixture.tls_settings.clone());
     let address = server.address();
-    let failures = || world.files.expiry.failures();
+    let reload_failures = || fixture.tls_settings.expiry.failures();
+
     run(async {
-        assert_eq!(world.refused(&address).await, [true, false]);
-        let half = list(&world.authority, &SERIALS);
-        let broken: [&[u8]; 5] = [
+        assert_eq!(fixture.probe_rejections(&address).await, [true, false]);
+
+        let valid_crl = build_crl(&fixture.authority, &SERIALS);
+        let invalid_crls: [&[u8]; 5] = [
             b"",
             b"-----BEGIN X509 CRL-----",
             b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n",
-            &half[..half.len() / 2],
-            &[&half[..], b"more"].concat(),
+            &valid_crl[..valid_crl.len() / 2],
+            &[&valid_crl[..], b"more"].concat(),
         ];
-        for (before, bytes) in broken.into_iter().enumerate() {
-            world.publish(bytes);
-            assert_eq!(world.refused(&address).await, [true, false]);
-            assert_eq!(failures(), [("client", 1 + before as u64)], "counted once each");
+        for (earlier_failures, bytes) in invalid_crls.into_iter().enumerate() {
+            fixture.write_crl(bytes);
+            assert_eq!(fixture.probe_rejections(&address).await, [true, false]);
+            assert_eq!(
+                reload_failures(),
+                [("client", 1 + earlier_failures as u64)],
+                "counted once each"
+            );
         }
-        std::fs::remove_file(world.dir.join("revoked.crl")).expect("removed");
-        assert_eq!(world.refused(&address).await, [true, false]);
-        world.revoke(&[1]);
-        assert_eq!(world.refused(&address).await, [false, true]);
+
+        std::fs::remove_file(fixture.dir.join("revoked.crl")).expect("removed");
+        assert_eq!(fixture.probe_rejections(&address).await, [true, false]);
+
+        fixture.revoke(&[1]);
+        assert_eq!(fixture.probe_rejections(&address).await, [false, true]);
     });
+
     // At startup there is no earlier list to keep, so an invalid file is an error.
-    world.publish(b"");
-    let error = super::refused(world.files.clone());
+    fixture.write_crl(b"");
+    let error = super::expect_bind_error(fixture.tls_settings.clone());
     assert!(error.to_string().contains("--client-crl-file "), "{error}");
 }
 
 #[test]
-fn every_listener_heeds_the_list() {
-    let world = CrlFixture::new("crl-everywhere");
-    world.revoke(&[0]);
+fn crl_applies_to_every_listener() {
+    let fixture = CrlFixture::new("crl-everywhere");
+    fixture.revoke(&[0]);
     let client_urls = || vec!["https://127.0.0.1:0".to_owned()];
-    let unix = format!("unixs://{}", world.dir.join("socket").display());
-    for split in [false, true] {
-        let server = Running::start(ServerConfig {
+    let unix_url = format!("unixs://{}", fixture.dir.join("socket").display());
+
+    for has_http_listener in [false, true] {
+        let server = FakeServer::start(ServerConfig {
             client_urls: client_urls(),
-            client_http_urls: if split { client_urls() } else { Vec::new() },
-            metrics_urls: vec!["https://127.0.0.1:0".into(), unix.clone()],
+            client_http_urls: if has_http_listener { client_urls() } else { Vec::new() },
+            metrics_urls: vec!["https://127.0.0.1:0".into(), unix_url.clone()],
             peer_urls: client_urls(),
-            client_tls: Some(world.files.clone()),
-            peer_tls: Some(TlsSettings { flag_prefix: "peer-", ..world.files.clone() }),
+            client_tls: Some(fixture.tls_settings.clone()),
+            peer_tls: Some(TlsSettings { flag_prefix: "peer-", ..fixture.tls_settings.clone() }),
             shards: 2,
             ..ServerConfig::default()
         });
         run(async {
-            let mut listeners = vec![&server.client[0], &server.metrics[0], &server.peer[0]];
-            listeners.extend(server.http.first());
-            assert_eq!(listeners.len(), if split { 4 } else { 3 });
+            let mut listeners =
+                vec![&server.client_urls[0], &server.metrics_urls[0], &server.peer_urls[0]];
+            listeners.extend(server.http_urls.first());
+            assert_eq!(listeners.len(), if has_http_listener { 4 } else { 3 });
             for listener in listeners {
-                let address = host(listener);
-                let revoked = connect(&address, world.config(0)).await.expect("a handshake");
-                assert!(is_silent(revoked).await, "{listener}");
-                let good = connect(&address, world.config(1)).await.expect("a handshake");
-                assert!(!is_silent(good).await, "{listener}");
+                let address = host_port(listener);
+                let revoked_stream =
+                    connect_tls(&address, fixture.config(0)).await.expect("a handshake");
+                assert!(gets_no_response(revoked_stream).await, "{listener}");
+                let valid_stream =
+                    connect_tls(&address, fixture.config(1)).await.expect("a handshake");
+                assert!(!gets_no_response(valid_stream).await, "{listener}");
             }
-            // Checks gRPC too, where HTTP has separate listeners.
-            let grpc = client_config(world.authority.roots(), Some(&world.clients[1]), &["h2"]);
-            let stream = connect(&server.address(), grpc).await.expect("a handshake");
-            let client = Client::over(stream, "https").await;
+            // gRPC must also work when HTTP has its own listeners.
+            let grpc_config =
+                client_config(fixture.authority.roots(), Some(&fixture.clients[1]), &["h2"]);
+            let stream = connect_tls(&server.address(), grpc_config).await.expect("a handshake");
+            let client = GrpcClient::handshake(stream, "https").await;
             let _: pb::StatusResponse = client.call(STATUS, &pb::StatusRequest {}).await.ok();
-            let socket = tokio::net::UnixStream::connect(world.dir.join("socket")).await;
+
+            let socket = tokio::net::UnixStream::connect(fixture.dir.join("socket")).await;
             let name = ServerName::try_from("localhost").expect("a name");
-            let connector = tokio_rustls::TlsConnector::from(Arc::new(world.config(0)));
-            let revoked = connector.connect(name, socket.expect("it listens")).await;
-            assert!(is_silent(revoked.expect("a handshake")).await);
+            let connector = tokio_rustls::TlsConnector::from(Arc::new(fixture.config(0)));
+            let revoked_stream = connector.connect(name, socket.expect("the server listens")).await;
+            assert!(gets_no_response(revoked_stream.expect("a handshake")).await);
         });
     }
 }
 
 /// Returns whether a request gets no response.
-async fn is_silent<IO>(mut stream: IO) -> bool
+async fn gets_no_response<IO>(mut stream: IO) -> bool
 where
     IO: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 {
     use tokio::io::AsyncWriteExt as _;
     let _ = stream.write_all(GET_HEALTH.as_bytes()).await;
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    answer.is_empty()
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    response.is_empty()
 }
 
 #[test]
-fn open_connections_end_when_their_certificate_is_revoked() {
-    let world = CrlFixture::new("crl-open");
-    let server = serve(world.files.clone());
+fn certificate_revocation_closes_existing_connections() {
+    let fixture = CrlFixture::new("crl-open");
+    let server = start_tls_server(fixture.tls_settings.clone());
     let address = server.address();
+
     run(async {
-        let grpc = async |n: usize| {
-            let own = Some(&world.clients[n]);
-            let config = client_config(world.authority.roots(), own, &["h2"]);
-            let stream = connect(&address, config).await.expect("a handshake");
-            Client::over(stream, "https").await
+        let connect_grpc = async |n: usize| {
+            let client_cert = Some(&fixture.clients[n]);
+            let config = client_config(fixture.authority.roots(), client_cert, &["h2"]);
+            let stream = connect_tls(&address, config).await.expect("a handshake");
+            GrpcClient::handshake(stream, "https").await
         };
-        let revoked = grpc(0).await;
-        let good = grpc(1).await;
-        // Opens a waiting call, and an idle HTTP/1 connection.
-        let (answer, _body) = revoked.open(revoked.request(WATCH)).await;
-        let mut idle = connect(&address, world.config(0)).await.expect("a handshake");
-        let (good_answer, _good_body) = good.open(good.request(WATCH)).await;
-        let _: pb::StatusResponse = good.call(STATUS, &pb::StatusRequest {}).await.ok();
-        world.revoke(&[0]);
-        // Both connections end even though no client connects.
-        let end = async {
-            match answer.await {
-                Err(_) => {}
-                Ok(response) => {
-                    let mut body = response.into_body();
-                    while let Some(Ok(_)) = body.data().await {}
-                }
-            }
-        };
-        end.await;
-        assert!(matches!(idle.read(&mut [0; 8]).await, Ok(0) | Err(_)));
+        let revoked_client = connect_grpc(0).await;
+        let valid_client = connect_grpc(1).await;
+
+        // Open a pending call and an idle HTTP/1 connection.
+        let (revoked_response, _body) = revoked_client.open(revoked_client.request(WATCH)).await;
+        let mut idle_stream = connect_tls(&address, fixture.config(0)).await.expect("a handshake");
+        let (valid_response, _valid_body) = valid_client.open(valid_client.request(WATCH)).await;
+        let _: pb::StatusResponse = valid_client.call(STATUS, &pb::StatusRequest {}).await.ok();
+
+        fixture.revoke(&[0]);
+
+        // Both connections are closed, without a new handshake to trigger the reload.
+        if let Ok(response) = revoked_response.await {
+            let mut body = response.into_body();
+            while let Some(Ok(_)) = body.data().await {}
+        }
+        assert!(matches!(idle_stream.read(&mut [0; 8]).await, Ok(0) | Err(_)));
+
         // The other client's connection and stream continue.
-        let _: pb::StatusResponse = good.call(STATUS, &pb::StatusRequest {}).await.ok();
-        drop(good_answer);
+        let _: pb::StatusResponse = valid_client.call(STATUS, &pb::StatusRequest {}).await.ok();
+        drop(valid_response);
     });
 }
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 #[test]
-fn no_session_is_resumed() {
-    let world = CrlFixture::new("resumed");
-    let server = serve(world.files.clone());
+fn tls_sessions_are_never_resumed() {
+    let fixture = CrlFixture::new("resumed");
+    let server = start_tls_server(fixture.tls_settings.clone());
     let address = server.address();
+
     run(async {
         for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
             let provider = Arc::new(aws_lc_rs::default_provider());
-            let leaf = &world.clients[0];
+            let leaf = &fixture.clients[0];
             let key = PrivateKeyDer::from_pem_slice(leaf.key.as_bytes()).expect("PEM");
             let config = ClientConfig::builder_with_provider(provider)
                 .with_protocol_versions(&[version])
                 .expect("a version")
-                .with_root_certificates(world.authority.roots())
-                .with_client_auth_cert(vec![der(&leaf.cert)], key)
-                .expect("a pair");
+                .with_root_certificates(fixture.authority.roots())
+                .with_client_auth_cert(vec![parse_pem_cert(&leaf.cert)], key)
+                .expect("a matching key");
+
             // The client would resume a session if the server offered one.
             for _ in 0..3 {
-                let stream = connect(&address, config.clone()).await.expect("a handshake");
+                let stream = connect_tls(&address, config.clone()).await.expect("a handshake");
                 let kind = stream.get_ref().1.handshake_kind();
                 assert_eq!(kind, Some(HandshakeKind::Full));
-                assert!(!is_silent(stream).await);
+                assert!(!gets_no_response(stream).await);
             }
-            world.revoke(&[0]);
+
+            fixture.revoke(&[0]);
             assert!(is_closed_after_handshake(&address, config).await);
-            world.revoke(&[]);
+            fixture.revoke(&[]);
         }
     });
 }
 
 #[test]
-fn a_revoked_intermediate_takes_its_leaves_along() {
-    let world = CrlFixture::new("crl-intermediate");
-    let root = Authority::new();
-    let between = |serial: &[u8]| {
+fn revoked_intermediate_ca_invalidates_its_leaf_certificates() {
+    let fixture = CrlFixture::new("crl-intermediate");
+    let root_ca = TestCa::new();
+    let create_intermediate_ca = |serial: &[u8]| {
         let key = KeyPair::generate().expect("a key");
         let mut params = ca_params();
         params.serial_number = Some(SerialNumber::from_slice(serial));
-        let pem = params.signed_by(&key, &root.issuer).expect("a certificate").pem();
-        Authority { issuer: Issuer::new(params, key), pem }
+        let pem = params.signed_by(&key, &root_ca.issuer).expect("a certificate").pem();
+        TestCa { issuer: Issuer::new(params, key), pem }
     };
-    let authorities = SERIALS.map(between);
+    let intermediate_cas = SERIALS.map(create_intermediate_ca);
     let clients = [0, 1].map(|n: usize| {
-        let leaf = authorities[n].leaf();
-        Leaf { cert: format!("{}{}", leaf.cert, authorities[n].pem), ..leaf }
+        let leaf = intermediate_cas[n].issue_cert();
+        LeafCert { cert: format!("{}{}", leaf.cert, intermediate_cas[n].pem), ..leaf }
     });
-    let mut files = world.files.clone();
-    files.trusted_ca_file = Some(write(&world.dir, "root.pem", &root.pem));
-    let server = serve(files);
-    let config =
-        |n: usize| client_config(world.authority.roots(), Some(&clients[n]), &["http/1.1"]);
+
+    let mut tls_settings = fixture.tls_settings.clone();
+    tls_settings.trusted_ca_file = Some(replace_file(&fixture.dir, "root.pem", &root_ca.pem));
+    let server = start_tls_server(tls_settings);
+    let config_for =
+        |n: usize| client_config(fixture.authority.roots(), Some(&clients[n]), &["http/1.1"]);
+
     run(async {
-        for revoked in [0, 1] {
-            world.publish(&list(&root, &[SERIALS[revoked]]));
+        for revoked_index in [0, 1] {
+            fixture.write_crl(&build_crl(&root_ca, &[SERIALS[revoked_index]]));
             for n in [0, 1] {
-                let is_out = is_closed_after_handshake(&server.address(), config(n)).await;
-                assert_eq!(is_out, n == revoked, "client {n}, {revoked} revoked");
+                let is_rejected = is_closed_after_handshake(&server.address(), config_for(n)).await;
+                assert_eq!(is_rejected, n == revoked_index, "client {n}, {revoked_index} revoked");
             }
         }
     });
@@ -314,25 +341,30 @@ fn ca_params() -> CertificateParams {
     params
 }
 
-/// An overdue list stays in force, as in etcd. The metrics show its age.
+/// A CRL stays in effect after its next update is due, as in etcd. Metrics report that date.
 #[test]
-fn a_list_that_is_overdue_goes_on_to_count() {
-    let world = CrlFixture::new("crl-overdue");
-    world.publish(&list_until(&world.authority, &SERIALS[..1], 2021));
+fn overdue_crl_stays_in_effect() {
+    let fixture = CrlFixture::new("crl-overdue");
+    fixture.write_crl(&build_crl_until(&fixture.authority, &SERIALS[..1], 2021));
     let expiry = Arc::<Expiry>::default();
-    let files = TlsSettings { expiry: Arc::clone(&expiry), ..world.files.clone() };
-    let server = serve(files);
+    let tls_settings = TlsSettings { expiry: Arc::clone(&expiry), ..fixture.tls_settings.clone() };
+    let server = start_tls_server(tls_settings);
+
     run(async {
-        assert_eq!(world.refused(&server.address()).await, [true, false]);
+        assert_eq!(fixture.probe_rejections(&server.address()).await, [true, false]);
     });
-    let ends = expiry.all();
-    let overdue =
-        ends.iter().find(|ends| ends.material == TlsMaterial::Revocations).expect("it is told");
-    assert_eq!(overdue.expires_at, 1_609_459_200, "the first of 2021");
-    assert_eq!(overdue.side, "client");
-    let others: Vec<TlsMaterial> = ends.iter().map(|ends| ends.material).collect();
+
+    let entries = expiry.all();
+    let crl_entry = entries
+        .iter()
+        .find(|entry| entry.material == TlsMaterial::Revocations)
+        .expect("the CRL's expiry is tracked");
+    assert_eq!(crl_entry.expires_at, 1_609_459_200, "2021-01-01");
+    assert_eq!(crl_entry.side, "client");
+
+    let materials: Vec<TlsMaterial> = entries.iter().map(|entry| entry.material).collect();
     assert_eq!(
-        others,
+        materials,
         [TlsMaterial::Certificate, TlsMaterial::Authority, TlsMaterial::Revocations]
     );
 }
@@ -340,46 +372,60 @@ fn a_list_that_is_overdue_goes_on_to_count() {
 /// The record names the client, its address and the reason. The member's own log may not be
 /// available to readers of the audit log.
 #[test]
-fn the_audit_log_tells_whom_a_handshake_has_refused() {
-    let world = CrlFixture::new("tls-audited");
-    world.revoke(&[0]);
-    let path = world.dir.join("audit.log");
+fn audit_log_records_rejected_tls_handshakes() {
+    let fixture = CrlFixture::new("tls-audited");
+    fixture.revoke(&[0]);
+    let path = fixture.dir.join("audit.log");
     let policy = Policy::default();
-    let trail = AuditLog::start(Settings { path: path.clone(), rotation: None, policy });
-    let trail = trail.expect("started");
+    let audit_log =
+        AuditLog::start(Settings { path: path.clone(), rotation: None, policy }).expect("started");
+
     let urls = || vec!["https://127.0.0.1:0".to_owned()];
     let config = ServerConfig {
         client_urls: urls(),
         peer_urls: urls(),
-        client_tls: Some(world.files.clone()),
-        peer_tls: Some(TlsSettings { flag_prefix: "peer-", ..world.files.clone() }),
+        client_tls: Some(fixture.tls_settings.clone()),
+        peer_tls: Some(TlsSettings { flag_prefix: "peer-", ..fixture.tls_settings.clone() }),
         shards: 1,
         ..ServerConfig::default()
     };
-    let audit = Some(trail.clone());
-    let server = Running::with(Fake::default(), config, |server| server.with_audit(audit));
-    let stranger = Authority::new().leaf();
-    let with = |own| client_config(world.authority.roots(), own, &["http/1.1"]);
+    let audit = Some(audit_log.clone());
+    let server =
+        FakeServer::start_with(FakeMember::default(), config, |server| server.with_audit(audit));
+    let untrusted_cert = TestCa::new().issue_cert();
+    let config_for =
+        |client_cert| client_config(fixture.authority.roots(), client_cert, &["http/1.1"]);
+
     run(async {
-        for address in [server.address(), host(&server.peer[0])] {
-            assert_eq!(world.refused(&address).await, [true, false]);
-            assert!(is_closed_after_handshake(&address, with(None)).await);
-            assert!(is_closed_after_handshake(&address, with(Some(&stranger))).await);
+        for address in [server.address(), host_port(&server.peer_urls[0])] {
+            assert_eq!(fixture.probe_rejections(&address).await, [true, false]);
+            assert!(is_closed_after_handshake(&address, config_for(None)).await);
+            assert!(is_closed_after_handshake(&address, config_for(Some(&untrusted_cert))).await);
+
             // A connection without a handshake is a port probe, and is not recorded.
-            drop(TcpStream::connect(&address).await.expect("it listens"));
+            drop(TcpStream::connect(&address).await.expect("the server listens"));
         }
-        eventually(|| trail.counts().written == 6).await;
+        wait_until(|| audit_log.counts().written == 6).await;
     });
+
     let text = std::fs::read_to_string(&path).expect("the file");
-    let lines = text.lines().map(|line| serde_json::from_str(line).expect("JSON"));
-    let lines: Vec<serde_json::Value> = lines.collect();
-    for (lines, call) in lines.chunks(3).zip(crate::HANDSHAKES) {
-        for (line, why) in lines.iter().zip(["revoked", "didn't provide", "unknown authority"]) {
-            assert_eq!((&line["call"], &line["api"]), (&call.into(), &"tls".into()), "{line}");
-            assert_eq!(line["code"], "Unauthenticated", "{line}");
-            assert!(line["message"].as_str().is_some_and(|text| text.contains(why)), "{line}");
-            let remote = line["remote"].as_str();
-            assert!(remote.is_some_and(|text| text.starts_with("127.0.0.1:")), "{line}");
+    let records: Vec<serde_json::Value> =
+        text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    for (listener_records, call) in records.chunks(3).zip(crate::HANDSHAKES) {
+        let reasons = ["revoked", "didn't provide", "unknown authority"];
+        for (record, reason) in listener_records.iter().zip(reasons) {
+            assert_eq!(
+                (&record["call"], &record["api"]),
+                (&call.into(), &"tls".into()),
+                "{record}"
+            );
+            assert_eq!(record["code"], "Unauthenticated", "{record}");
+            assert!(
+                record["message"].as_str().is_some_and(|text| text.contains(reason)),
+                "{record}"
+            );
+            let remote = record["remote"].as_str();
+            assert!(remote.is_some_and(|text| text.starts_with("127.0.0.1:")), "{record}");
         }
     }
 }

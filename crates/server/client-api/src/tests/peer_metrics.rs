@@ -1,4 +1,4 @@
-//! Tests for the metrics about other members.
+//! Tests for the `etcd_network_*` metrics about peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,24 +6,29 @@ use std::time::Duration;
 use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_types::MemberId;
 
-use super::client::{get, run};
-use super::fake::{Fake, host, local};
+use super::client::{HttpResponse, http_get, run};
+use super::fake::{FakeMember, host_port, local_config};
 use crate::serve::Server;
 
 #[test]
-fn only_peers_with_counts_are_shown() {
+fn peer_metrics_include_only_series_with_activity() {
     let network = Arc::new(NetworkStats::default());
     let peer = network.of(MemberId(0xb));
     peer.active.set(1);
     peer.sent_bytes.inc_by(100);
     peer.round_trip.observe(Duration::from_micros(150));
+
+    // A snapshot transfer that is dropped before it finishes counts as a failure.
     drop(peer.snapshots_sent.begin());
     network.of(MemberId::NONE).snapshots_received.failed.inc();
-    let server = Server::bind(local(), Fake::default()).expect("bound").with_network(network);
-    let address = host(&server.client_urls()[0]);
-    let serving = server.serve().expect("it serves");
-    let (status, _, text) = run(get(&address, "/metrics"));
-    serving.shutdown(Duration::from_secs(1));
+
+    let server =
+        Server::bind(local_config(), FakeMember::default()).expect("bound").with_network(network);
+    let address = host_port(&server.client_urls()[0]);
+    let running_server = server.serve().expect("the server is running");
+    let HttpResponse { status, body: text, .. } = run(http_get(&address, "/metrics"));
+    running_server.shutdown(Duration::from_secs(1));
+
     assert_eq!(status, 200);
     for line in [
         "etcd_network_active_peers{Local=\"a\",Remote=\"b\"} 1\n",
