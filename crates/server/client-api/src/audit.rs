@@ -1,10 +1,10 @@
 //! Records calls in the audit log.
 //!
-//! A unary call, or a stream with one request, is one record, written when the call ends. A call
-//! that its caller gives up is recorded as `Canceled`, since its request may have been applied. In
-//! a stream of requests (Watch, LeaseKeepAlive) each request is a record, written when it is
-//! accepted or refused. The lock and election services make calls in their caller's name. These
-//! calls are records of their own.
+//! A unary or server-streaming call produces one record, which is written when the call finishes.
+//! A call that the client abandons is recorded as `Canceled`, because its request may have been
+//! applied anyway. In a request stream (Watch, LeaseKeepAlive), each request gets its own record
+//! when it is accepted or rejected. The calls that the lock and election services make on behalf of
+//! a client are recorded separately.
 
 mod handshake_refusals;
 mod request_summary;
@@ -27,18 +27,19 @@ use request_summary::summarize;
 pub use handshake_refusals::HANDSHAKES;
 pub(crate) use handshake_refusals::HandshakeRefusals;
 
-/// A call that will be recorded when it ends.
+/// The audit record of a call in progress, which is written when the call finishes.
 pub(crate) struct PendingRecord {
     audit_log: AuditLog,
     rpc: Rpc,
+    /// The encoded request. For a streaming call, [`FirstMessageTap`] fills it in.
     request: Rc<RefCell<Option<Bytes>>>,
-    /// The record. `None` once it is written, and for a call that is not to be recorded.
+    /// `None` once the record has been written or discarded.
     record: Option<Record>,
-    begun: Instant,
+    start_time: Instant,
 }
 
 impl PendingRecord {
-    /// Begins the record of a call. Returns `None` if the policy excludes the call.
+    /// Starts recording a call. Returns `None` if auditing is off or the policy excludes the call.
     pub(crate) fn new(
         audit_log: Option<&AuditLog>,
         call: &Call,
@@ -49,33 +50,37 @@ impl PendingRecord {
         if !audit_log.may_record(record.call) {
             return None;
         }
-        let begun = Instant::now();
-        let request = Rc::new(RefCell::new(request.cloned()));
-        let audit_log = audit_log.clone();
-        let rpc = call.method.rpc;
-        Some(PendingRecord { audit_log, rpc, request, record: Some(record), begun })
+
+        Some(PendingRecord {
+            start_time: Instant::now(),
+            request: Rc::new(RefCell::new(request.cloned())),
+            audit_log: audit_log.clone(),
+            rpc: call.method.rpc,
+            record: Some(record),
+        })
     }
 
-    /// Waits until the log has room, so that no call is executed while its record would be lost.
+    /// Waits until the audit log has capacity, so that no call runs while records would be lost.
+    // RENAME wait_for_room=wait_for_capacity
     pub(crate) async fn wait_for_room(&self) {
-        // The slot is not kept: calls may wait for hours, and would block all other records.
+        // Release the slot immediately: a call may run for hours and would block other records.
         drop(self.audit_log.reserve().await);
     }
 
-    /// Sets the caller of the record.
+    /// Adds the authenticated user and the authentication method to the record.
     pub(crate) fn set_caller(&mut self, caller: &Caller) {
         if let Some(record) = &mut self.record {
             set_user(record, caller);
         }
     }
 
-    /// Writes the record; `answer` is the message that the client gets. Waits for room in the log,
-    /// so that no call is answered before it is recorded.
-    pub(crate) async fn end(mut self, result: Result<(), &Status>, answer: &[u8]) {
-        // The call has not ended while it waits here. If the caller gives up now, `Drop` records
-        // it.
+    /// Writes the record, given the encoded `response`. Waits for capacity in the audit log, so
+    /// that the client never receives a response before its call is recorded.
+    // RENAME end=finish
+    pub(crate) async fn end(mut self, result: Result<(), &Status>, response: &[u8]) {
+        // If the client cancels the call during this wait, `Drop` still records it.
         let slot = self.audit_log.reserve().await;
-        let revision = if result.is_ok() { revision_of(answer) } else { None };
+        let revision = if result.is_ok() { parse_header_revision(response) } else { None };
         self.write(slot, result, revision);
     }
 
@@ -86,11 +91,14 @@ impl PendingRecord {
 
     fn write(&mut self, slot: Option<Slot>, result: Result<(), &Status>, revision: Option<i64>) {
         let Some((slot, mut record)) = slot.zip(self.record.take()) else { return };
-        finish(&mut record, result);
+
+        set_result(&mut record, result);
         record.revision = revision;
-        record.took_micros = u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(u64::MAX);
+        record.took_micros =
+            u64::try_from(self.start_time.elapsed().as_micros()).unwrap_or(u64::MAX);
         let request = self.request.borrow_mut().take();
         record.request = request.map(|request| summarize(self.rpc, request));
+
         self.audit_log.record(slot, record);
     }
 }
@@ -98,10 +106,10 @@ impl PendingRecord {
 impl Drop for PendingRecord {
     fn drop(&mut self) {
         if self.record.is_some() {
-            let gone = Status::new(Code::Canceled, "the caller went away");
-            // `drop` cannot wait for room in the log.
+            let status = Status::new(Code::Canceled, "the caller went away");
+            // `drop` cannot wait for capacity in the audit log.
             let slot = self.audit_log.try_reserve();
-            self.write(slot, Err(&gone), None);
+            self.write(slot, Err(&status), None);
         }
     }
 }
@@ -111,7 +119,7 @@ pub(crate) fn record_message(
     audit_log: &AuditLog,
     call: &Call,
     caller: Option<&Caller>,
-    asked: impl FnOnce() -> RequestSummary,
+    build_summary: impl FnOnce() -> RequestSummary,
     result: Result<(), &Status>,
 ) {
     let mut record = new_record(call);
@@ -119,20 +127,21 @@ pub(crate) fn record_message(
         return;
     }
     let Some(slot) = audit_log.try_reserve() else { return };
+
     if let Some(caller) = caller {
         set_user(&mut record, caller);
     }
-    record.request = Some(asked());
-    finish(&mut record, result);
+    record.request = Some(build_summary());
+    set_result(&mut record, result);
     audit_log.record(slot, record);
 }
 
 fn new_record(call: &Call) -> Record {
-    let gateway = call.metadata.contains_key("grpcgateway-accept");
+    let is_gateway_call = call.metadata.contains_key("grpcgateway-accept");
     Record {
         begun_micros: now_micros(),
         call: &call.method.path[1..],
-        api: if gateway { Api::Gateway } else { Api::Grpc },
+        api: if is_gateway_call { Api::Gateway } else { Api::Grpc },
         remote: call.client.address.clone(),
         certificate: call.client.common_name.clone(),
         ..Record::default()
@@ -144,7 +153,7 @@ fn set_user(record: &mut Record, caller: &Caller) {
     record.auth_method = caller.auth_method();
 }
 
-fn finish(record: &mut Record, result: Result<(), &Status>) {
+fn set_result(record: &mut Record, result: Result<(), &Status>) {
     match result {
         Ok(()) => record.code = Code::Ok.name(),
         Err(status) => {
@@ -154,13 +163,14 @@ fn finish(record: &mut Record, result: Result<(), &Status>) {
     }
 }
 
-/// Returns the revision in the header of a response. Every response with a header has it in field
-/// 1.
-fn revision_of(answer: &[u8]) -> Option<i64> {
+/// Returns the revision in the header of an encoded response of any type.
+fn parse_header_revision(response: &[u8]) -> Option<i64> {
     use mainstay_proto::Message as _;
     use mainstay_proto::etcdserverpb::LeaseRevokeResponse;
-    // `LeaseRevokeResponse` consists of a header alone. Decoding it skips all other fields.
-    let header = LeaseRevokeResponse::decode(answer).ok()?.header?;
+
+    // The header is always field 1, and `LeaseRevokeResponse` has no other field. Decoding any
+    // response as this type therefore skips everything but the header.
+    let header = LeaseRevokeResponse::decode(response).ok()?.header?;
     Some(header.revision)
 }
 
@@ -171,8 +181,7 @@ pub(crate) struct FirstMessageTap<R> {
 }
 
 impl<R> FirstMessageTap<R> {
-    /// Wraps `requests`. The first message becomes the request in the record of `pending_record`,
-    /// if there is one.
+    /// Wraps `requests`, storing the first message in `pending_record` if the call is audited.
     pub(crate) fn new(requests: R, pending_record: Option<&PendingRecord>) -> FirstMessageTap<R> {
         FirstMessageTap {
             requests,
@@ -183,12 +192,12 @@ impl<R> FirstMessageTap<R> {
 
 impl<R: RequestMessages> RequestMessages for FirstMessageTap<R> {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        let next = self.requests.poll_next(cx);
-        if let Poll::Ready(Some(Ok(request))) = &next
-            && let Some(received) = self.first_message.take()
+        let poll_result = self.requests.poll_next(cx);
+        if let Poll::Ready(Some(Ok(request))) = &poll_result
+            && let Some(first_message) = self.first_message.take()
         {
-            *received.borrow_mut() = Some(request.clone());
+            *first_message.borrow_mut() = Some(request.clone());
         }
-        next
+        poll_result
     }
 }

@@ -1,8 +1,8 @@
-//! JSON gateway: every call of the client API below `/v3/`, for clients without gRPC.
+//! JSON gateway: serves the client API under `/v3/` for clients that do not use gRPC.
 //!
 //! The JSON of a request is converted to a protobuf message. The call then takes the same path as a
-//! gRPC call, with the same checks, and its response is converted to JSON. Streams are sent as
-//! lines, also over a websocket. Paths and formats are those of etcd 3.7 (grpc-gateway v2).
+//! gRPC call, with the same checks, and its response is converted to JSON. A stream is sent as one
+//! line per message, over HTTP or a websocket. Paths and formats match etcd 3.7 (grpc-gateway v2).
 
 mod json_stream;
 mod metadata;
@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
-use http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method as HttpMethod, Response, StatusCode};
 use mainstay_grpc::method::Kind;
 use mainstay_grpc::{Code, Status};
 use mainstay_proto::reflect::MessageDescriptor;
@@ -24,16 +24,16 @@ use crate::api::{Call, ClientConn, Protocol, ResponsePieces};
 use crate::grpc::{self, Body, Frame, Service, SingleMessage};
 use crate::http::request::HttpRequest;
 use crate::metrics::grpc::{CallMetrics, GrpcCounters};
-use json_stream::{JsonPieces, JsonStream};
+use json_stream::{ChunkedRangeJson, JsonStream};
 use requests::{BodyLimits, JsonRequests};
 use routes::Route;
 
-pub(crate) use metadata::{gateway_metadata, metadata as metadata_of_json};
-pub(crate) use requests::unknown_length;
+pub(crate) use metadata::{build_json_metadata, gateway_metadata};
+pub(crate) use requests::estimate_reservation_bytes;
 #[cfg(test)]
 pub(crate) use routes::PATHS;
 pub(crate) use routes::gateway_path;
-pub(crate) use websocket::{frames as websocket_frames, metadata as metadata_of_websocket};
+pub(crate) use websocket::{build_websocket_metadata, frames as websocket_frames};
 
 /// The gateway of one shard.
 pub(crate) struct Gateway<S> {
@@ -44,161 +44,202 @@ pub(crate) struct Gateway<S> {
 
 impl<S: Clone> Clone for Gateway<S> {
     fn clone(&self) -> Gateway<S> {
-        let services = self.services.clone();
-        let counters = Rc::clone(&self.counters);
-        Gateway { services, counters, limits: self.limits.clone() }
+        Gateway {
+            services: self.services.clone(),
+            counters: Rc::clone(&self.counters),
+            limits: self.limits.clone(),
+        }
     }
 }
 
 /// The response of a call that has started.
 enum StartedCall {
-    /// The response, or its start if pieces follow.
+    /// The complete JSON response, or its first part together with the remaining chunks.
     Unary(Bytes, Option<(ResponsePieces, MessageDescriptor)>),
     /// A stream of lines.
     Stream(JsonStream),
 }
 
 impl<S: Service> Gateway<S> {
-    /// Makes a gateway to `services` for messages of up to `message` bytes.
-    pub(crate) fn new(services: S, counters: &Rc<GrpcCounters>, message: usize) -> Gateway<S> {
-        Gateway { services, counters: Rc::clone(counters), limits: BodyLimits::new(message) }
+    /// Creates a gateway to `services` that accepts messages of up to `max_message_bytes`.
+    pub(crate) fn new(
+        services: S,
+        counters: &Rc<GrpcCounters>,
+        max_message_bytes: usize,
+    ) -> Gateway<S> {
+        Gateway {
+            services,
+            counters: Rc::clone(counters),
+            limits: BodyLimits::new(max_message_bytes),
+        }
     }
 
-    /// Answers a request whose path is [below](routes::gateway_path) the gateway.
-    pub(crate) async fn handle(&self, asked: &mut HttpRequest, path: &str) -> Response<Body> {
-        let headers = asked.request.headers();
+    /// Handles a request, given its normalized `path` from [`gateway_path`].
+    pub(crate) async fn handle(&self, request: &mut HttpRequest, path: &str) -> Response<Body> {
+        let headers = request.head.headers();
         if websocket::is_upgrade_request(headers)
-            && let Some(slot) = asked.upgrade.take()
+            && let Some(slot) = request.upgrade.take()
         {
-            return websocket::upgrade(self, asked, path.to_owned(), &slot);
+            return websocket::handle_upgrade(self, request, path.to_owned(), &slot);
         }
-        let verb = asked.request.method();
-        let body = asked.body.take();
-        let admitted = route(path, verb).and_then(|route| {
-            let metadata = metadata::metadata(headers);
-            Ok((route.clone(), call(&route, headers, metadata, &asked.client, Protocol::Json)?))
-        });
-        // Every request that gets here still has its body, so the second case does not occur.
-        let ((route, call), body) = match admitted.map(|admitted| body.map(|body| (admitted, body)))
-        {
-            Ok(Some(admitted)) => admitted,
-            Ok(None) => return error_response(&Status::internal("the body was taken")),
+
+        let body = request.body.take();
+        let route = match resolve_route(path, request.head.method()) {
+            Ok(route) => route,
             Err(status) => return error_response(&status),
         };
+        let metadata = build_json_metadata(headers);
+        let call = match build_call(&route, headers, metadata, &request.client, Protocol::Json) {
+            Ok(call) => call,
+            Err(status) => return error_response(&status),
+        };
+        // Nothing takes the body before the gateway does, so this error cannot occur in practice.
+        let Some(body) = body else {
+            return error_response(&Status::internal("the body was taken"));
+        };
+
         let mut response = match self.start_call(route, call, body, true).await {
             Err(status) => error_response(&status),
-            Ok(StartedCall::Unary(text, None)) => response(StatusCode::OK, Frame::plain(text)),
-            Ok(StartedCall::Unary(start, Some((pieces, descriptor)))) => {
-                response(StatusCode::OK, Frame::default())
-                    .map(|_| Body::Lines(Box::new(JsonPieces::new(start, pieces, descriptor))))
+            Ok(StartedCall::Unary(json_body, None)) => {
+                json_response(StatusCode::OK, Frame::plain(json_body))
             }
-            Ok(StartedCall::Stream(lines)) => stream(lines).await,
+            Ok(StartedCall::Unary(header_json, Some((chunks, descriptor)))) => {
+                let range = ChunkedRangeJson::new(header_json, chunks, descriptor);
+                json_response(StatusCode::OK, Frame::default())
+                    .map(|_| Body::Lines(Box::new(range)))
+            }
+            Ok(StartedCall::Stream(lines)) => streaming_response(lines).await,
         };
-        // grpc-gateway returns the headers of the gRPC call with this prefix.
-        let grpc = HeaderValue::from_static("application/grpc");
-        response.headers_mut().insert(FROM_CALL, grpc);
+
+        // grpc-gateway forwards the gRPC response headers with the prefix `Grpc-Metadata-`.
+        let content_type = HeaderValue::from_static("application/grpc");
+        response.headers_mut().insert(GRPC_METADATA_CONTENT_TYPE, content_type);
         response
     }
 
-    /// Starts the call with the messages in `body`. If `whole`, a call with one message starts only
-    /// after the complete body has arrived.
+    /// Starts the call with the messages in `body`. With `waits_for_full_body`, a call that has a
+    /// single request message starts only after the complete body has arrived.
     async fn start_call<B>(
         &self,
         route: Route,
         call: Call,
         body: B,
-        whole: bool,
+        waits_for_full_body: bool,
     ) -> Result<StartedCall, Status>
     where
         B: http_body::Body<Data = Bytes> + Unpin + 'static,
     {
         let method = route.method;
-        let types = route.call;
-        let held = call.client.reservation();
+        let descriptor = route.descriptor;
+        let reservation = call.client.reservation();
         if method.kind == Kind::BidiStream {
             let call_metrics = CallMetrics::start(&self.counters, method);
-            let requests =
-                JsonRequests::new(&self.limits, method, types.input(), &self.counters, body, held);
+            let requests = JsonRequests::new(
+                &self.limits,
+                method,
+                descriptor.input(),
+                &self.counters,
+                body,
+                reservation,
+            );
             let streaming = grpc::streaming(self.services.clone(), call, requests, call_metrics);
-            return Ok(StartedCall::Stream(JsonStream::new(streaming, types.output())));
+            return Ok(StartedCall::Stream(JsonStream::new(streaming, descriptor.output())));
         }
-        let message =
-            requests::read_single(&self.limits, &types.input(), body, whole, held).await?;
+
+        let message = requests::read_single_message(
+            &self.limits,
+            &descriptor.input(),
+            body,
+            waits_for_full_body,
+            reservation,
+        )
+        .await?;
         let message = call.keep(message)?;
         let mut call_metrics = CallMetrics::start(&self.counters, method);
         call_metrics.received(message.len());
         if method.kind == Kind::ServerStream {
-            let only = SingleMessage(Some(message));
-            let streaming = grpc::streaming(self.services.clone(), call, only, call_metrics);
-            return Ok(StartedCall::Stream(JsonStream::new(streaming, types.output())));
+            let requests = SingleMessage(Some(message));
+            let streaming = grpc::streaming(self.services.clone(), call, requests, call_metrics);
+            return Ok(StartedCall::Stream(JsonStream::new(streaming, descriptor.output())));
         }
-        let mut out = BytesMut::new();
-        grpc::unary(&self.services, &call, message, &mut out, &mut call_metrics).await?;
-        let mut text = Vec::with_capacity(out.len() * 2);
-        json::write(&types.output(), &out, &mut text).map_err(json_stream::encode_error)?;
-        text.shrink_to_fit();
-        let text = call.client.unread(text.into(), call.reservation.take());
-        Ok(StartedCall::Unary(text, call.pieces.take().map(|pieces| (pieces, types.output()))))
+
+        let mut encoded_response = BytesMut::new();
+        grpc::unary(&self.services, &call, message, &mut encoded_response, &mut call_metrics)
+            .await?;
+
+        let mut json_body = Vec::with_capacity(encoded_response.len() * 2);
+        json::write(&descriptor.output(), &encoded_response, &mut json_body)
+            .map_err(json_stream::encode_error)?;
+        json_body.shrink_to_fit();
+        let json_body = call.client.unread(json_body.into(), call.reservation.take());
+        let remaining_chunks = call.pieces.take().map(|chunks| (chunks, descriptor.output()));
+        Ok(StartedCall::Unary(json_body, remaining_chunks))
     }
 }
 
-const FROM_CALL: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
+const GRPC_METADATA_CONTENT_TYPE: HeaderName =
+    HeaderName::from_static("grpc-metadata-content-type");
 
-/// Finds the call for a request. All paths accept only POST.
-fn route(path: &str, verb: &Verb) -> Result<Route, Status> {
+/// Looks up the route for `path`, and rejects every HTTP method except POST.
+fn resolve_route(path: &str, http_method: &HttpMethod) -> Result<Route, Status> {
     let route = routes::find(path).ok_or_else(|| Status::new(Code::NotFound, "Not Found"))?;
-    if verb == Verb::POST { Ok(route) } else { Err(Status::unimplemented("Method Not Allowed")) }
+    if http_method == HttpMethod::POST {
+        Ok(route)
+    } else {
+        Err(Status::unimplemented("Method Not Allowed"))
+    }
 }
 
-fn call(
+fn build_call(
     route: &Route,
     headers: &HeaderMap,
     metadata: HeaderMap,
-    peer: &Rc<ClientConn>,
+    client: &Rc<ClientConn>,
     protocol: Protocol,
 ) -> Result<Call, Status> {
     let timeout = metadata::client_timeout(headers)?;
-    Ok(Call { timeout, ..Call::new(route.method, metadata, peer, protocol) })
+    Ok(Call { timeout, ..Call::new(route.method, metadata, client, protocol) })
 }
 
-/// Returns the response of a stream, once the stream has sent a message or ended.
-async fn stream(mut lines: JsonStream) -> Response<Body> {
+/// Waits until the stream has sent its first message or finished, then builds the HTTP response.
+async fn streaming_response(mut lines: JsonStream) -> Response<Body> {
     if let Some(Err(status)) = lines.first().await {
         // Returning drops the call and its request reader, so that the rest of the body can be
         // discarded.
-        let line = json_stream::error_line(&status);
-        return response(http_status(status.code), Frame::plain(line.into()));
+        let line = json_stream::format_error_line(&status);
+        return json_response(http_status(status.code), Frame::plain(line.into()));
     }
+
     let mut response = Response::new(Body::Lines(Box::new(lines)));
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response.headers_mut().insert(CONTENT_TYPE, JSON_CONTENT_TYPE);
     response
 }
 
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const JSON_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/json");
 
-fn response(code: StatusCode, text: Frame) -> Response<Body> {
-    let mut response = Response::new(Body::Plain(Some(text)));
+fn json_response(code: StatusCode, json_body: Frame) -> Response<Body> {
+    let mut response = Response::new(Body::Plain(Some(json_body)));
     *response.status_mut() = code;
-    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response.headers_mut().insert(CONTENT_TYPE, JSON_CONTENT_TYPE);
     response
 }
 
 /// Returns the response of a failed call.
 fn error_response(status: &Status) -> Response<Body> {
-    let mut text = Vec::new();
-    json_stream::write_error(status, &mut text);
-    let mut response = response(http_status(status.code), Frame::plain(text.into()));
+    let mut json_body = Vec::new();
+    json_stream::write_error(status, &mut json_body);
+    let mut response = json_response(http_status(status.code), Frame::plain(json_body.into()));
     if status.code == Code::Unauthenticated
-        && let Ok(why) = HeaderValue::from_str(&status.message)
+        && let Ok(challenge) = HeaderValue::from_str(&status.message)
     {
-        response.headers_mut().insert(WWW_AUTHENTICATE, why);
+        response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
     }
     response
 }
 
 /// Returns the HTTP status for a gRPC code (grpc-gateway v2).
 fn http_status(code: Code) -> StatusCode {
-    let number = match code {
+    let status_code = match code {
         Code::Ok => 200,
         Code::Canceled => 499,
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
@@ -212,5 +253,5 @@ fn http_status(code: Code) -> StatusCode {
         Code::Unavailable => 503,
         Code::DeadlineExceeded => 504,
     };
-    StatusCode::from_u16(number).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+    StatusCode::from_u16(status_code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }

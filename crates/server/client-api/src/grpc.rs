@@ -1,7 +1,7 @@
 //! gRPC framing over HTTP/2 bodies, independent of etcd.
 //!
-//! A [`Service`] receives message bytes and appends message bytes. Only this module knows the HTTP
-//! library (hyper).
+//! A [`Service`] receives encoded requests and produces encoded responses, so it does not depend on
+//! the HTTP library (hyper).
 
 mod body;
 mod frame;
@@ -19,17 +19,17 @@ use crate::api::{Call, RequestMessages, ResponseSink};
 pub(crate) use body::{Body, HandlerOutput, Lines, Streaming};
 pub(crate) use frame::Frame;
 pub(crate) use serve::{
-    SingleMessage, check_response_len, error_response, is_grpc, refuse_without_name, serve,
+    SingleMessage, check_response_len, error_response, is_grpc, reject_missing_authority, serve,
     streaming, unary,
 };
 
-/// Handler of all calls.
+/// Handles calls, regardless of the protocol over which they arrived.
 pub(crate) trait Service: Clone + 'static {
-    /// Refuses a call for its credentials before its message is complete. A call that passes is
+    /// Checks the credentials of a call before its request has fully arrived. A call that passes is
     /// checked again when it is served.
     fn check_credentials(&self, call: &Call) -> impl Future<Output = Result<(), Status>>;
 
-    /// Serves a unary call. `request` is the message. The response is appended to `out`.
+    /// Serves a unary call and appends the encoded response to `out`.
     fn unary(
         &self,
         call: &Call,
@@ -37,7 +37,7 @@ pub(crate) trait Service: Clone + 'static {
         out: &mut BytesMut,
     ) -> impl Future<Output = Result<(), Status>>;
 
-    /// Serves a streaming call until it ends.
+    /// Serves a streaming call to completion.
     fn stream<R: RequestMessages, W: ResponseSink>(
         self,
         call: Box<Call>,

@@ -1,4 +1,4 @@
-//! The HTTP endpoints besides gRPC, for each kind of listener.
+//! Routes non-gRPC HTTP requests to the endpoints that each kind of listener serves.
 
 mod access;
 mod health;
@@ -16,7 +16,7 @@ use mainstay_connections::ListenerKind;
 use mainstay_types::ETCD_VERSION;
 
 use self::request::HttpRequest;
-use self::response::{error, not_found, only_get, with_type};
+use self::response::{error, not_found, ok_response, reject_unless_get};
 use crate::gateway::{self, Gateway};
 use crate::grpc::Body;
 use crate::member::MemberApi;
@@ -26,138 +26,161 @@ use crate::v2::V2;
 
 pub use access::Access;
 
-/// State of the endpoints. One per shard, cheap to clone.
+/// Per-shard state of the HTTP endpoints.
+// RENAME Http=HttpEndpoints
 pub(crate) struct Http<M> {
     pub(crate) member: M,
     pub(crate) access: Arc<Access>,
     pub(crate) registry: Arc<Registry>,
-    /// `None` if turned off (`--enable-grpc-gateway`).
+    /// `None` with `--enable-grpc-gateway=false`.
     pub(crate) gateway: Option<Gateway<Services<M>>>,
     /// Present only with `--enable-v2`.
     pub(crate) v2: Option<V2<Services<M>>>,
-    /// `--enable-pprof`.
+    /// Whether `--enable-pprof` is set.
+    // RENAME pprof=is_pprof_enabled
     pub(crate) pprof: bool,
-    /// Whether the start has ended. The metrics listeners answer before that.
+    /// Whether startup has finished. The metrics listeners respond even before then.
     pub(crate) accepts_clients: tokio::sync::watch::Receiver<bool>,
 }
 
-/// A profiler within the process would unwind stacks in a signal handler, which can end a member.
-const NO_PROFILES: &str = "Mainstay has no profiler of its own. On the host of the member, run
+/// Response for `/debug/pprof`. An in-process profiler would have to unwind stacks in a signal
+/// handler, which can crash the member.
+const NO_PROFILER_MESSAGE: &str =
+    "Mainstay has no profiler of its own. On the host of the member, run
   perf record --call-graph dwarf -F 99 -p \"$(pidof etcd)\" -- sleep 30 && perf report";
 
-/// Answers a request.
-pub(crate) async fn handle<M: MemberApi>(http: &Http<M>, mut asked: HttpRequest) -> Response<Body> {
-    match asked.listener {
+/// Routes a request according to its listener and path.
+pub(crate) async fn handle<M: MemberApi>(
+    http: &Http<M>,
+    mut request: HttpRequest,
+) -> Response<Body> {
+    match request.listener {
         ListenerKind::Client | ListenerKind::ClientHttp => {
-            if let Some(refusal) = http.access.check_host(&asked) {
+            if let Some(refusal) = http.access.check_host(&request) {
                 return refusal;
             }
-            if let Some(refusal) = refuse_certificate(http, &asked) {
+            if let Some(refusal) = reject_gateway_client_cert(http, &request) {
                 return refusal;
             }
-            let mut response = if asked.request.method() == Method::OPTIONS {
+
+            let mut response = if request.head.method() == Method::OPTIONS {
                 Response::new(Body::Empty)
-            } else if let Some(redirect) = redirect_to_clean_path(&asked) {
+            } else if let Some(redirect) = redirect_to_clean_path(&request) {
                 redirect
             } else {
-                handle_client(http, &mut asked).await
+                handle_client(http, &mut request).await
             };
-            http.access.allow_origin(&asked, response.headers_mut());
+            http.access.allow_origin(&request, response.headers_mut());
             response
         }
-        ListenerKind::Metrics => match redirect_to_clean_path(&asked) {
+        ListenerKind::Metrics => match redirect_to_clean_path(&request) {
             Some(redirect) => redirect,
-            None => metrics_and_health(http, &asked).await.unwrap_or_else(not_found),
+            None => handle_metrics_or_health(http, &request).await.unwrap_or_else(not_found),
         },
-        ListenerKind::Peer => match redirect_to_clean_path(&asked) {
+        ListenerKind::Peer => match redirect_to_clean_path(&request) {
             Some(redirect) => redirect,
-            None => peer::handle(http, asked).await,
+            None => peer::handle(http, request).await,
         },
         ListenerKind::ClientGrpc => not_found(),
     }
 }
 
-/// Redirects a path that has `//`, `.` or `..`, as Go's router does. The v2 API cleans keys itself.
-fn redirect_to_clean_path(asked: &HttpRequest) -> Option<Response<Body>> {
-    let path = asked.path();
+/// Redirects a path containing `//`, `.` or `..` to its canonical form, as Go's router does. The v2
+/// API is exempt, because it normalizes its keys itself.
+fn redirect_to_clean_path(request: &HttpRequest) -> Option<Response<Body>> {
+    let path = request.path();
     if !(path.contains("//") || path.contains("/.")) || path.starts_with("/v2/") {
         return None;
     }
-    let mut parts = Vec::new();
-    for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
-        match part {
-            ".." => parts.truncate(parts.len().saturating_sub(1)),
-            _ => parts.push(part),
+
+    let mut segments = Vec::new();
+    for segment in path.split('/').filter(|segment| !matches!(*segment, "" | ".")) {
+        match segment {
+            ".." => segments.truncate(segments.len().saturating_sub(1)),
+            _ => segments.push(segment),
         }
     }
-    parts.extend(path.ends_with('/').then_some(""));
-    let clean = Some(format!("/{}", parts.join("/"))).filter(|clean| clean != path)?;
-    let query = asked.request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
-    // Browsers would take `/\host` for another host.
-    let location = (clean.replace('\\', "%5C") + &query).try_into().ok()?;
+    if path.ends_with('/') {
+        segments.push("");
+    }
+    let clean_path = format!("/{}", segments.join("/"));
+    if clean_path == path {
+        return None;
+    }
+
+    let query = request.head.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+    // Escape backslashes, because browsers would treat `/\host` as a redirect to another host.
+    let location = (clean_path.replace('\\', "%5C") + &query).try_into().ok()?;
     let mut response = error(StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect");
     response.headers_mut().insert(http::header::LOCATION, location);
     Some(response)
 }
 
-/// Refuses gateway requests of clients with a certificate while authentication is on. The gateway
-/// ignores certificates, so the client would get other permissions than it expects.
-fn refuse_certificate<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Option<Response<Body>> {
-    asked.client.common_name.as_ref().filter(|name| !name.is_empty())?;
-    http.gateway.as_ref()?;
-    gateway::gateway_path(asked.path())?;
-    let text = "CommonName of client sending a request against gateway will be ignored and not \
+/// Rejects a gateway request with a client certificate while authentication is enabled. The gateway
+/// ignores certificates, so the client would not get the permissions that it expects.
+fn reject_gateway_client_cert<M: MemberApi>(
+    http: &Http<M>,
+    request: &HttpRequest,
+) -> Option<Response<Body>> {
+    let has_common_name = request.client.common_name.as_ref().is_some_and(|name| !name.is_empty());
+    if !has_common_name || http.gateway.is_none() || gateway::gateway_path(request.path()).is_none()
+    {
+        return None;
+    }
+
+    let message = "CommonName of client sending a request against gateway will be ignored and not \
                 used as expected";
-    http.member.auth_enabled().then(|| error(StatusCode::BAD_REQUEST, text))
+    http.member.auth_enabled().then(|| error(StatusCode::BAD_REQUEST, message))
 }
 
-async fn handle_client<M: MemberApi>(http: &Http<M>, asked: &mut HttpRequest) -> Response<Body> {
+async fn handle_client<M: MemberApi>(http: &Http<M>, request: &mut HttpRequest) -> Response<Body> {
     if let Some(gateway) = &http.gateway
-        && let Some(path) = gateway::gateway_path(asked.path())
+        && let Some(path) = gateway::gateway_path(request.path())
     {
-        // Boxed, because the future for every other endpoint would otherwise be as large as this
-        // one.
-        return Box::pin(gateway.handle(asked, &path)).await;
+        // Boxed, so that this large future does not inflate the future of every other endpoint.
+        return Box::pin(gateway.handle(request, &path)).await;
     }
     if let Some(v2) = &http.v2
-        && asked.path().starts_with("/v2/")
+        && request.path().starts_with("/v2/")
     {
-        return Box::pin(v2.handle(&http.member, asked)).await;
+        return Box::pin(v2.handle(&http.member, request)).await;
     }
-    match asked.path() {
-        "/version" => version(http, asked),
-        "/debug/vars" => vars::handle(http, asked),
+
+    match request.path() {
+        "/version" => handle_version(http, request),
+        "/debug/vars" => vars::handle(http, request),
         path if http.pprof && path.starts_with("/debug/pprof") => {
-            error(StatusCode::NOT_IMPLEMENTED, NO_PROFILES)
+            error(StatusCode::NOT_IMPLEMENTED, NO_PROFILER_MESSAGE)
         }
-        _ => metrics_and_health(http, asked).await.unwrap_or_else(not_found),
+        _ => handle_metrics_or_health(http, request).await.unwrap_or_else(not_found),
     }
 }
 
-async fn metrics_and_health<M: MemberApi>(
+async fn handle_metrics_or_health<M: MemberApi>(
     http: &Http<M>,
-    asked: &HttpRequest,
+    request: &HttpRequest,
 ) -> Option<Response<Body>> {
-    if asked.path() == "/metrics" {
-        let text = http.registry.text(&http.member).await;
-        let kind = "text/plain; version=0.0.4; charset=utf-8";
-        return Some(with_type(kind, text));
+    if request.path() == "/metrics" {
+        let body = http.registry.text(&http.member).await;
+        let content_type = "text/plain; version=0.0.4; charset=utf-8";
+        return Some(ok_response(content_type, body));
     }
-    health::handle(http, asked).await
+    health::handle(http, request).await
 }
 
-/// Answers `/version`, on client and peer listeners.
-fn version<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<Body> {
-    if let Some(refusal) = only_get(asked) {
+/// Serves `/version` on client and peer listeners.
+fn handle_version<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Response<Body> {
+    if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }
-    let shown = |version: Option<mainstay_types::Version>, none: &str| {
-        version.map_or_else(|| none.to_owned(), |version| version.to_string())
+
+    let format_version = |version: Option<mainstay_types::Version>, fallback: &str| {
+        version.map_or_else(|| fallback.to_owned(), |version| version.to_string())
     };
-    let cluster = shown(http.member.cluster_version(), "not_decided");
-    let storage = shown(http.member.storage_version(), "unknown");
+    let cluster = format_version(http.member.cluster_version(), "not_decided");
+    let storage = format_version(http.member.storage_version(), "unknown");
     let body = format!(
         r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{cluster}","storage":"{storage}"}}"#
     );
-    with_type("application/json", body)
+    ok_response("application/json", body)
 }

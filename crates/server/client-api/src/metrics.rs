@@ -22,27 +22,32 @@ pub(crate) use client_versions::{ClientVersions, VersionCalls};
 pub(crate) use requests::{Kind, Requests};
 
 /// Feature gate that makes the health service report `NOT_SERVING` during a defragmentation.
-const STOPS_ON_DEFRAG: &str = "StopGRPCServiceOnDefrag";
+const STOP_ON_DEFRAG_GATE: &str = "StopGRPCServiceOnDefrag";
 
 /// A feature gate, as `/metrics` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Feature=FeatureGateStatus
 pub struct Feature {
     /// Name on the command line.
     pub name: &'static str,
     /// `ALPHA` or `BETA`. Empty for a stable feature.
     pub stage: &'static str,
-    /// Whether the feature is on.
+    /// Whether the feature is enabled.
+    // RENAME on=is_enabled
     pub on: bool,
 }
 
-/// All counters of the server itself.
+/// The metrics that the client-facing server owns, shared by all shards.
+// RENAME Registry=MetricsRegistry
 pub(crate) struct Registry {
     /// Counters of each shard.
     pub(crate) shards: Vec<Arc<grpc::ShardCounters>>,
+    // RENAME clients=client_versions
     pub(crate) clients: ClientVersions,
     pub(crate) requests: Requests,
     pub(crate) health: HealthCounters,
     /// State of the `grpc.health.v1` service.
+    // RENAME serving=serving_state
     pub(crate) serving: Health,
     /// `etcd_server_feature_enabled`.
     features: Vec<Feature>,
@@ -50,7 +55,7 @@ pub(crate) struct Registry {
     network: Arc<NetworkStats>,
     /// Sources of the `mainstay_tls_*` metrics.
     expiry: Arc<Expiry>,
-    /// The audit log, if it is on.
+    /// The audit log, if it is enabled.
     audit_log: Option<AuditLog>,
     /// `etcd_network_server_stream_failures_total{Type="receive"}`, by the value of `API`.
     pub(crate) stream_failures: [(&'static str, Counter); 2],
@@ -63,23 +68,24 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    /// Makes a registry for `shards` shards.
+    /// Creates a registry with separate gRPC counters for each shard.
     pub(crate) fn new(
-        shards: usize,
+        shard_count: usize,
         config: &crate::ServerConfig,
         network: Arc<NetworkStats>,
         audit_log: Option<AuditLog>,
     ) -> Registry {
-        let counters = |_| Arc::new(grpc::ShardCounters::new(config.extensive_metrics));
+        let new_counters = |_| Arc::new(grpc::ShardCounters::new(config.extensive_metrics));
         let features = config.features.clone();
-        let stops = |f: &Feature| f.on && f.name == STOPS_ON_DEFRAG;
-        let serving = Health::new(features.iter().any(stops));
+        let stops_on_defrag =
+            features.iter().any(|feature| feature.on && feature.name == STOP_ON_DEFRAG_GATE);
+
         Registry {
-            shards: (0..shards).map(counters).collect(),
+            shards: (0..shard_count).map(new_counters).collect(),
             clients: ClientVersions::default(),
             requests: Requests::default(),
             health: HealthCounters::default(),
-            serving,
+            serving: Health::new(stops_on_defrag),
             features,
             network,
             expiry: Arc::clone(&config.expiry),
@@ -92,16 +98,18 @@ impl Registry {
         }
     }
 
-    /// Returns the response of `/metrics`: text format 0.0.4, families sorted by name.
+    /// Counts a scrape and renders all metrics in Prometheus text format 0.0.4, sorted by name.
+    // RENAME text=scrape
     pub(crate) async fn text<M: MemberApi>(&self, member: &M) -> String {
         self.scrapes.inc();
         self.text_without_scrape(member).await
     }
 
-    /// Returns the same text for a report.
+    /// Renders all metrics without counting a scrape, for inclusion in a report.
+    // RENAME text_without_scrape=render
     pub(crate) async fn text_without_scrape<M: MemberApi>(&self, member: &M) -> String {
-        // A stopping member has no alarms to report, but all other metrics.
+        // A member that is stopping cannot list its alarms, but still reports everything else.
         let alarms = member.alarms().await.unwrap_or_default();
-        table::families(self, member, &alarms).text()
+        table::collect_families(self, member, &alarms).text()
     }
 }

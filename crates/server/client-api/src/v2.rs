@@ -1,9 +1,9 @@
 //! The v2 API (`--enable-v2`) on the v3 store, for old scripts and clients.
 //!
-//! Each request becomes calls of the v3 API. A change reads the node, and then runs a transaction
-//! that succeeds only if nothing has changed since the read. The calls go through the same checks
-//! as those of a client without a token. v2 has no users here, so all requests are refused while
-//! authentication is on.
+//! Each request is translated to v3 calls. A write first reads the node, and then runs a
+//! transaction that succeeds only if nothing has changed since the read. The calls are checked like
+//! calls from a client without a token. v2 users are not supported, so all requests are rejected
+//! while authentication is enabled.
 
 mod change;
 mod line_stream;
@@ -26,11 +26,11 @@ use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Status, errors};
 use mainstay_limits::Limit;
 use mainstay_proto::etcdserverpb as pb;
-use pb::response_op::Response as Answered;
+use pb::response_op::Response as OpResponse;
 
 use crate::api::bytes_with_source;
+use crate::gateway::estimate_reservation_bytes;
 use crate::gateway::gateway_metadata;
-use crate::gateway::unknown_length;
 use crate::grpc::{Body, Frame, Service};
 use crate::http::request::HttpRequest;
 use crate::http::response::{error, with_cluster_id};
@@ -43,7 +43,7 @@ use response::{Code, Event, V2Error};
 use tree::View;
 use watch::EventFilter;
 
-const FORM: &str = "application/x-www-form-urlencoded";
+const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
 
 /// Reason why the body of a request is refused.
 #[derive(Debug, thiserror::Error)]
@@ -63,305 +63,345 @@ enum BodyError {
 }
 
 /// The v2 API of one shard.
+// RENAME V2=V2Api
 pub(crate) struct V2<S> {
     services: S,
-    /// Maximum length of a request body in bytes.
-    body_max: usize,
+    max_body_bytes: usize,
 }
 
 impl<S: Service> V2<S> {
-    /// Makes the API for values of up to `message` bytes. An escaped byte in a form takes three
-    /// bytes.
-    pub(crate) fn new(services: S, message: usize) -> V2<S> {
-        V2 { services, body_max: message.saturating_mul(3) }
+    /// Creates the v2 API for values of up to `max_message_bytes`. A body may be three times
+    /// as long, because percent-encoding expands each byte to at most three.
+    pub(crate) fn new(services: S, max_message_bytes: usize) -> V2<S> {
+        V2 { services, max_body_bytes: max_message_bytes.saturating_mul(3) }
     }
 
-    /// Answers a request below `/v2/`.
+    /// Routes a request whose path starts with `/v2/`.
     pub(crate) async fn handle<M: MemberApi>(
         &self,
         member: &M,
-        asked: &mut HttpRequest,
+        request: &mut HttpRequest,
     ) -> Response<Body> {
-        let path = asked.request.uri().path().to_owned();
-        let below = |prefix: &str| {
+        let path = request.head.uri().path().to_owned();
+        let strip_path_prefix = |prefix: &str| {
             let rest = path.strip_prefix(prefix)?;
             (rest.is_empty() || rest.starts_with('/')).then(|| rest.to_owned())
         };
-        let response = if let Some(path) = below("/v2/keys") {
-            self.keys(member, asked, &path).await
-        } else if let Some(path) = below("/v2/members") {
-            self.members(member, asked, path.trim_start_matches('/')).await
+
+        let response = if let Some(path) = strip_path_prefix("/v2/keys") {
+            self.handle_keys(member, request, &path).await
+        } else if let Some(path) = strip_path_prefix("/v2/members") {
+            self.handle_members(member, request, path.trim_start_matches('/')).await
         } else {
-            members::handle_other(member, asked, &path)
+            members::handle_info_request(member, request, &path)
         };
         with_cluster_id(member, response)
     }
 
-    async fn keys<M: MemberApi>(
+    async fn handle_keys<M: MemberApi>(
         &self,
         member: &M,
-        asked: &mut HttpRequest,
+        request: &mut HttpRequest,
         path: &str,
     ) -> Response<Body> {
-        let method = asked.request.method().clone();
+        let method = request.head.method().clone();
         if ![Method::HEAD, Method::GET, Method::PUT, Method::POST, Method::DELETE].contains(&method)
         {
             let mut refusal = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-            let allowed = HeaderValue::from_static("HEAD,GET,PUT,POST,DELETE");
-            refusal.headers_mut().insert(ALLOW, allowed);
+            let allowed_methods = HeaderValue::from_static("HEAD,GET,PUT,POST,DELETE");
+            refusal.headers_mut().insert(ALLOW, allowed_methods);
             return refusal;
         }
-        match self.request(member, asked, &method, path).await {
-            Ok(response) => with_position(member, response),
-            Err(wrong) => {
-                let status = StatusCode::from_u16(wrong.status()).unwrap_or_default();
-                let mut response = json_response(status, wrong.text());
-                response.headers_mut().insert(INDEX, wrong.index.into());
+
+        match self.execute_keys_request(member, request, &method, path).await {
+            Ok(response) => with_raft_headers(member, response),
+            Err(v2_error) => {
+                let status = StatusCode::from_u16(v2_error.status()).unwrap_or_default();
+                let mut response = json_response(status, v2_error.text());
+                response.headers_mut().insert(ETCD_INDEX_HEADER, v2_error.index.into());
                 response
             }
         }
     }
 
-    async fn request<M: MemberApi>(
+    async fn execute_keys_request<M: MemberApi>(
         &self,
         member: &M,
-        asked: &mut HttpRequest,
+        request: &mut HttpRequest,
         method: &Method,
         path: &str,
     ) -> Result<Response<Body>, V2Error> {
         if member.auth_enabled() {
-            let why = "Insufficient credentials: there is no v2 API while authentication is on";
-            return Err(V2Error::new(Code::Unauthorized, why));
+            let cause = "Insufficient credentials: there is no v2 API while authentication is on";
+            return Err(V2Error::new(Code::Unauthorized, cause));
         }
-        let body = self.body(asked).await?;
-        let query = asked.request.uri().query().unwrap_or_default();
+
+        let body = self.read_form_body(request).await?;
+        let query = request.head.uri().query().unwrap_or_default();
         let form = Form::read([&body[..], query.as_bytes()]);
         let Request { path, operation } = Request::read(method, path, &form)?;
-        let calls =
-            InternalClient::with_metadata(self.services.clone(), gateway_metadata(), &asked.client);
-        let silent = matches!(&operation, Operation::Put(put) if put.silent);
+
+        let client = InternalClient::with_metadata(
+            self.services.clone(),
+            gateway_metadata(),
+            &request.client,
+        );
+        let omits_nodes = matches!(&operation, Operation::Put(put) if put.silent);
         let (mut event, revision) = match operation {
             Operation::Wait { recursive, stream, since } => {
                 return wait_for_event(
                     member,
-                    calls,
+                    client,
                     EventFilter { path, recursive },
                     since,
                     stream,
                 );
             }
             Operation::Get { recursive, quorum } => {
-                let view = read_view(&calls, &path, true, !quorum).await?;
+                let view = read_view(&client, &path, true, !quorum).await?;
                 let node = Some(view.listed(&path, recursive)?);
                 (Event { action: response::Action::Get, node, prev: None }, view.revision)
             }
             operation => {
                 let timeout = member.settings().request_timeout;
-                let changing = tokio::time::timeout(timeout, change(&calls, &path, &operation));
-                changing.await.map_err(|_| internal_error(&errors::TIMEOUT.status()))??
+                let change_future =
+                    tokio::time::timeout(timeout, apply_change(&client, &path, &operation));
+                change_future.await.map_err(|_| internal_error(&errors::TIMEOUT.status()))??
             }
         };
+
         let status = if event.has_created() { StatusCode::CREATED } else { StatusCode::OK };
-        if silent {
-            (event.node, event.prev) = (None, None);
+        if omits_nodes {
+            event.node = None;
+            event.prev = None;
         }
-        // The read has waited for the budget, and has returned its reservation since.
-        let text = asked.client.unread(event.text(since_epoch()).into(), None);
+
+        // No reservation is passed: the read already waited for the memory budget and released it.
+        let json = request.client.unread(event.text(since_epoch()).into(), None);
         let response = json_response(status, Vec::new());
-        let mut response = response.map(|_| Body::Plain(Some(Frame::plain(text))));
-        response.headers_mut().insert(INDEX, revision.into());
+        let mut response = response.map(|_| Body::Plain(Some(Frame::plain(json))));
+        response.headers_mut().insert(ETCD_INDEX_HEADER, revision.into());
         Ok(response)
     }
 
-    /// Reads the form in a request body, if there is one.
-    async fn body(&self, asked: &mut HttpRequest) -> Result<Bytes, V2Error> {
-        let kind = asked.request.headers().get(CONTENT_TYPE);
-        let has_form = kind.is_some_and(|kind| kind.as_bytes().starts_with(FORM.as_bytes()));
-        let body = if has_form { self.read(asked).await } else { Ok(Bytes::new()) };
-        body.map_err(|why| V2Error::new(Code::InvalidForm, why.to_string()))
+    /// Reads the request body if it is a URL-encoded form, and returns no bytes otherwise.
+    async fn read_form_body(&self, request: &mut HttpRequest) -> Result<Bytes, V2Error> {
+        let content_type = request.head.headers().get(CONTENT_TYPE);
+        let has_form = content_type.is_some_and(|content_type| {
+            content_type.as_bytes().starts_with(FORM_CONTENT_TYPE.as_bytes())
+        });
+        let body = if has_form { self.read_body(request).await } else { Ok(Bytes::new()) };
+        body.map_err(|read_error| V2Error::new(Code::InvalidForm, read_error.to_string()))
     }
 
-    /// Reads a complete body, within the limits for its length and for all incomplete bodies.
-    async fn read(&self, asked: &mut HttpRequest) -> Result<Bytes, BodyError> {
-        let Some(mut body) = asked.body.take() else { return Ok(Bytes::new()) };
-        let mut text = Vec::new();
-        let mut held = asked.client.reservation();
-        let announced = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
+    /// Reads a complete request body, subject to the size limit and the memory budget.
+    async fn read_body(&self, request: &mut HttpRequest) -> Result<Bytes, BodyError> {
+        let Some(mut body) = request.body.take() else { return Ok(Bytes::new()) };
+        let mut buffer = Vec::new();
+        let mut reservation = request.client.reservation();
+        let declared_len = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
+
         loop {
-            let length = announced.unwrap_or_else(|| unknown_length(text.len(), self.body_max));
-            held.reserve(length.min(self.body_max)).await?;
-            let next = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
-            let frame = tokio::time::timeout(Limit::HeaderSeconds.time(), next).await;
-            let frame = frame.inspect_err(|_| Limit::HeaderSeconds.refuse(""));
-            let Some(frame) = frame.map_err(|_| BodyError::Timeout)? else {
-                return Ok(held.finish(text.into()));
+            let bytes_to_reserve = declared_len
+                .unwrap_or_else(|| estimate_reservation_bytes(buffer.len(), self.max_body_bytes));
+            reservation.reserve(bytes_to_reserve.min(self.max_body_bytes)).await?;
+
+            let next_frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
+            let Ok(frame) = tokio::time::timeout(Limit::HeaderSeconds.time(), next_frame).await
+            else {
+                Limit::HeaderSeconds.refuse("");
+                return Err(BodyError::Timeout);
             };
-            let piece = frame
+            let Some(frame) = frame else {
+                return Ok(reservation.finish(buffer.into()));
+            };
+
+            let chunk = frame
                 .map_err(|error| BodyError::Http(error.into()))?
                 .into_data()
                 .unwrap_or_default();
-            if text.len() + piece.len() > self.body_max {
+            if buffer.len() + chunk.len() > self.max_body_bytes {
                 return Err(BodyError::TooLarge);
             }
-            held.count_received(piece.len());
-            text.extend_from_slice(&piece);
+            reservation.count_received(chunk.len());
+            buffer.extend_from_slice(&chunk);
         }
     }
 }
 
-const INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
-const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
-const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
+const ETCD_INDEX_HEADER: HeaderName = HeaderName::from_static("x-etcd-index");
+const RAFT_INDEX_HEADER: HeaderName = HeaderName::from_static("x-raft-index");
+const RAFT_TERM_HEADER: HeaderName = HeaderName::from_static("x-raft-term");
 
-/// Returns a JSON response.
-fn json_response(status: StatusCode, text: Vec<u8>) -> Response<Body> {
-    let mut response = Response::new(Body::Plain(Some(Frame::plain(text.into()))));
+fn json_response(status: StatusCode, json: Vec<u8>) -> Response<Body> {
+    let mut response = Response::new(Body::Plain(Some(Frame::plain(json.into()))));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-fn with_position<M: MemberApi>(member: &M, mut response: Response<Body>) -> Response<Body> {
+fn with_raft_headers<M: MemberApi>(member: &M, mut response: Response<Body>) -> Response<Body> {
     let raft_status = member.raft_status();
-    response.headers_mut().insert(RAFT_INDEX, raft_status.committed.0.into());
-    response.headers_mut().insert(RAFT_TERM, raft_status.term.0.into());
+    response.headers_mut().insert(RAFT_INDEX_HEADER, raft_status.committed.0.into());
+    response.headers_mut().insert(RAFT_TERM_HEADER, raft_status.term.0.into());
     response
 }
 
-/// Converts an error that the client has not caused.
+/// Reports a failed v3 call as a v2 `RaftInternal` error.
 fn internal_error(status: &Status) -> V2Error {
     V2Error::new(Code::RaftInternal, status.message.as_ref())
 }
 
-/// Reads a node with the directories above it. If `below`, also reads everything below it.
+/// Reads a node, its ancestor directories and optionally its descendants at a single revision.
 async fn read_view<S: Service>(
-    calls: &InternalClient<S>,
+    client: &InternalClient<S>,
     path: &str,
-    below: bool,
+    includes_descendants: bool,
     serializable: bool,
 ) -> Result<View, V2Error> {
     let mut ranges: Vec<_> =
-        tree::above(path).map(|above| (tree::key_of(above), Bytes::new())).collect();
-    ranges.push((tree::EVENT.into(), Bytes::new()));
+        tree::above(path).map(|ancestor| (tree::path_to_key(ancestor), Bytes::new())).collect();
+    ranges.push((tree::EVENT_KEY.into(), Bytes::new()));
     if !path.is_empty() {
-        ranges.push((tree::key_of(path), Bytes::new()));
+        ranges.push((tree::path_to_key(path), Bytes::new()));
     }
-    if below {
+    if includes_descendants {
         ranges.push(tree::below(path));
     }
-    let read = |(key, range_end)| {
+
+    let to_range_op = |(key, range_end)| {
         let range = pb::RangeRequest { key, range_end, serializable, ..Default::default() };
         pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) }
     };
-    let success = ranges.into_iter().map(read).collect();
-    let reply = calls.txn(&pb::TxnRequest { success, ..Default::default() }).await;
-    let reply = reply.map_err(|status| internal_error(&status))?;
+    let range_ops = ranges.into_iter().map(to_range_op).collect();
+    let reply = client
+        .txn(&pb::TxnRequest { success: range_ops, ..Default::default() })
+        .await
+        .map_err(|status| internal_error(&status))?;
+
     let kvs = reply.responses.into_iter().flat_map(|response| match response.response {
-        Some(Answered::ResponseRange(range)) => range.kvs,
+        Some(OpResponse::ResponseRange(range)) => range.kvs,
         _ => Vec::new(),
     });
     let revision = reply.header.map_or(0, |header| header.revision);
     Ok(View::new(revision, since_epoch(), kvs.collect()))
 }
 
-/// Makes a change, and retries while other clients change the same nodes. Returns its event and
-/// revision.
-async fn change<S: Service>(
-    calls: &InternalClient<S>,
+/// Applies a put or delete, retrying on conflicts with other clients. Returns the resulting event
+/// and revision.
+async fn apply_change<S: Service>(
+    client: &InternalClient<S>,
     path: &str,
     operation: &Operation,
 ) -> Result<(Event, i64), V2Error> {
     loop {
-        let empties = matches!(operation, Operation::Delete { dir: true, recursive: false, .. });
-        let view = read_view(calls, path, empties, false).await?;
+        let needs_empty_dir =
+            matches!(operation, Operation::Delete { dir: true, recursive: false, .. });
+        let view = read_view(client, path, needs_empty_dir, false).await?;
         let plan = match operation {
             Operation::Delete { dir, recursive, previous } => {
-                change::delete(&view, path, *dir, *recursive, previous)?
+                change::plan_delete(&view, path, *dir, *recursive, previous)?
             }
-            Operation::Put(put) => change::put(&view, path, put)?,
+            Operation::Put(put) => change::plan_put(&view, path, put)?,
             Operation::Get { .. } | Operation::Wait { .. } => {
                 return Err(V2Error::new(Code::InvalidField, "a read changes nothing"));
             }
         };
-        // Watchers get no `expire` for a node whose key is replaced. If a revocation succeeds, the
-        // transaction may fail, and the next view lacks the node.
-        for lease in view.overdue.iter().filter(|_| matches!(operation, Operation::Put(_))) {
-            revoke(calls, Some(*lease)).await;
+
+        // Revoke overdue leases first, or watchers would miss the `expire` event of a node that the
+        // put overwrites. This may fail the transaction, and the retry no longer sees that node.
+        if matches!(operation, Operation::Put(_)) {
+            for lease in &view.overdue {
+                revoke_lease(client, Some(*lease)).await;
+            }
         }
+
         let lease = match plan.ttl {
-            Some(ttl) => Some(grant(calls, ttl).await?),
+            Some(ttl) => Some(grant_lease(client, ttl).await?),
             None => None,
         };
-        match calls.txn(&plan.transaction(lease)).await {
+        match client.txn(&plan.transaction(lease)).await {
             Ok(reply) if reply.succeeded => {
-                revoke(calls, plan.released).await;
+                revoke_lease(client, plan.released).await;
                 let revision = reply.header.map_or(0, |header| header.revision);
                 return Ok((plan.done(revision), revision));
             }
             // Another client has made a change, or a directory has just expired.
-            Ok(_) => revoke(calls, lease).await,
+            Ok(_) => revoke_lease(client, lease).await,
             Err(status) if status.message == errors::LEASE_NOT_FOUND.text => {
-                revoke(calls, lease).await;
+                revoke_lease(client, lease).await;
             }
-            // The change may have succeeded, so its lease stays and expires on its own.
+            // The write may have succeeded, so keep its lease and let it expire on its own.
             Err(status) => return Err(internal_error(&status)),
         }
     }
 }
 
-async fn grant<S: Service>(calls: &InternalClient<S>, ttl: Duration) -> Result<i64, V2Error> {
+async fn grant_lease<S: Service>(
+    client: &InternalClient<S>,
+    ttl: Duration,
+) -> Result<i64, V2Error> {
     let ttl = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX).max(1);
     let request = pb::LeaseGrantRequest { ttl, id: 0 };
-    let granted = calls.unary::<pb::LeaseGrantResponse>(Rpc::LeaseGrant, &request).await;
-    Ok(granted.map_err(|status| internal_error(&status))?.id)
+    let response = client
+        .unary::<pb::LeaseGrantResponse>(Rpc::LeaseGrant, &request)
+        .await
+        .map_err(|status| internal_error(&status))?;
+    Ok(response.id)
 }
 
 /// Revokes a lease that no node needs. If that fails, the lease expires on its own.
-async fn revoke<S: Service>(calls: &InternalClient<S>, lease: Option<i64>) {
+async fn revoke_lease<S: Service>(client: &InternalClient<S>, lease: Option<i64>) {
     if let Some(id) = lease {
         let request = pb::LeaseRevokeRequest { id };
-        let _ = calls.unary::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request).await;
+        let _ = client.unary::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request).await;
     }
 }
 
-/// Answers with the next event, or with a stream of all events.
+/// Responds with the next matching event, or with all matching events if `is_stream` is set.
 fn wait_for_event<M: MemberApi, S: Service>(
     member: &M,
-    calls: InternalClient<S>,
-    wanted: EventFilter,
-    since: Option<u64>,
-    stream: bool,
+    client: InternalClient<S>,
+    filter: EventFilter,
+    wait_index: Option<u64>,
+    is_stream: bool,
 ) -> Result<Response<Body>, V2Error> {
     let revision = member.revision();
-    let compacted = member.sizes().compacted;
-    let since = since.map_or(revision + 1, |since| i64::try_from(since).unwrap_or(i64::MAX));
-    if since < compacted {
-        let cause = format!("the requested history has been cleared [{compacted}/{since}]");
+    let compacted_revision = member.sizes().compacted;
+    let start_revision =
+        wait_index.map_or(revision + 1, |index| i64::try_from(index).unwrap_or(i64::MAX));
+    if start_revision < compacted_revision {
+        let cause = format!(
+            "the requested history has been cleared [{compacted_revision}/{start_revision}]"
+        );
         return Err(V2Error { code: Code::EventIndexCleared, cause, index: revision });
     }
+
     let (key, range_end) = tree::everything();
-    let create = pb::WatchCreateRequest {
+    let create_request = pb::WatchCreateRequest {
         key,
         range_end,
-        start_revision: since,
+        start_revision,
         prev_kv: true,
         ..Default::default()
     };
-    let feed = LineStream::new(|lines| async move {
-        let mut watching = calls.open_watch(create);
-        // If the watch ends, the response ends too, and the client sends a new request.
-        while let Ok(response) = watching.next().await.map(Arc::new) {
-            for event in wanted.matching_events(&response.events) {
+
+    let line_stream = LineStream::new(|sink| async move {
+        let mut watch_stream = client.open_watch(create_request);
+        // If the watch closes, the response finishes too, and the client sends a new request.
+        while let Ok(response) = watch_stream.next().await.map(Arc::new) {
+            for event in filter.matching_events(&response.events) {
                 let line = bytes_with_source(event.text(since_epoch()), Arc::clone(&response));
-                lines.send(Frame::plain(line)).await;
-                if !stream {
+                sink.send(Frame::plain(line)).await;
+                if !is_stream {
                     return;
                 }
             }
         }
     });
-    let mut response = Response::new(Body::Lines(Box::new(feed)));
+
+    let mut response = Response::new(Body::Lines(Box::new(line_stream)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response.headers_mut().insert(INDEX, revision.into());
+    response.headers_mut().insert(ETCD_INDEX_HEADER, revision.into());
     Ok(response)
 }

@@ -13,70 +13,77 @@ use mainstay_logging::now_micros;
 use mainstay_types::limits::{AUDIT_REFUSALS_BURST, AUDIT_REFUSALS_INTERVAL};
 use parking_lot::Mutex;
 
-/// Names of refused handshakes in the audit log and its policy: from clients, and from members.
+/// Call names of refused client and peer TLS handshakes in the audit log and the audit policy.
+// RENAME HANDSHAKES=HANDSHAKE_CALL_NAMES
 pub const HANDSHAKES: [&str; 2] = ["tls.Client/Handshake", "tls.Peer/Handshake"];
 
 /// Rate-limited recorder of refused handshakes. Clones share the limit.
 #[derive(Clone)]
 pub(crate) struct HandshakeRefusals {
     audit_log: AuditLog,
-    rate_limit: Arc<Mutex<RateLimit>>,
+    rate_limit: Arc<Mutex<TokenBucket>>,
 }
 
-struct RateLimit {
-    /// Number of records that may be written now, and when it was last raised.
-    allowed: u32,
-    filled: Instant,
+struct TokenBucket {
+    /// Number of records that may be written before the next refill.
+    tokens: u32,
+    last_refill: Instant,
     /// Refusals that were not recorded since the last record.
-    skipped: u64,
+    skipped_count: u64,
 }
 
-impl RateLimit {
-    /// Returns how many refusals were skipped before this one, or `None` if this one is skipped
-    /// too.
-    fn next(&mut self, now: Instant) -> Option<u64> {
-        let since = now.saturating_duration_since(self.filled);
-        let more = since.as_nanos() / AUDIT_REFUSALS_INTERVAL.as_nanos();
-        if more > 0 {
-            let more = u32::try_from(more).unwrap_or(u32::MAX);
-            self.allowed = self.allowed.saturating_add(more).min(AUDIT_REFUSALS_BURST);
-            self.filled = now;
+impl TokenBucket {
+    /// Takes a token and returns the number of refusals skipped since the last record. If no token
+    /// is available, counts this refusal as skipped and returns `None`.
+    fn try_acquire(&mut self, now: Instant) -> Option<u64> {
+        let elapsed = now.saturating_duration_since(self.last_refill);
+        let new_tokens = elapsed.as_nanos() / AUDIT_REFUSALS_INTERVAL.as_nanos();
+        if new_tokens > 0 {
+            let new_tokens = u32::try_from(new_tokens).unwrap_or(u32::MAX);
+            self.tokens = self.tokens.saturating_add(new_tokens).min(AUDIT_REFUSALS_BURST);
+            self.last_refill = now;
         }
-        if self.allowed == 0 {
-            self.skipped += 1;
+
+        if self.tokens == 0 {
+            self.skipped_count += 1;
             return None;
         }
-        self.allowed -= 1;
-        Some(std::mem::take(&mut self.skipped))
+        self.tokens -= 1;
+        Some(std::mem::take(&mut self.skipped_count))
     }
 }
 
 impl HandshakeRefusals {
     pub(crate) fn new(audit_log: AuditLog) -> HandshakeRefusals {
-        let allowed = AUDIT_REFUSALS_BURST;
-        let filled = Instant::now();
-        let rate_limit = RateLimit { allowed, filled, skipped: 0 };
+        let rate_limit = TokenBucket {
+            tokens: AUDIT_REFUSALS_BURST,
+            last_refill: Instant::now(),
+            skipped_count: 0,
+        };
         HandshakeRefusals { audit_log, rate_limit: Arc::new(Mutex::new(rate_limit)) }
     }
 
     /// Records a refused handshake, unless the rate limit is reached.
-    pub(crate) fn record(&self, of_peer: bool, remote: &str, why: &str) {
-        let call = HANDSHAKES[usize::from(of_peer)];
+    pub(crate) fn record(&self, is_peer: bool, remote_addr: &str, reason: &str) {
+        let call = HANDSHAKES[usize::from(is_peer)];
         if !self.audit_log.may_record(call) {
             return;
         }
-        let Some(passed_over) = self.rate_limit.lock().next(Instant::now()) else { return };
+        let Some(skipped_count) = self.rate_limit.lock().try_acquire(Instant::now()) else {
+            return;
+        };
         let Some(slot) = self.audit_log.try_reserve() else { return };
-        let mut asked = RequestSummary::default();
-        asked.detail = (passed_over > 0).then(|| format!("{passed_over} more before it"));
+
+        let mut summary = RequestSummary::default();
+        summary.detail = (skipped_count > 0).then(|| format!("{skipped_count} more before it"));
         let record = Record {
             begun_micros: now_micros(),
             call,
             api: Api::Tls,
-            remote: remote.to_owned(),
-            request: Some(asked),
+            remote: remote_addr.to_owned(),
+            request: Some(summary),
             code: Code::Unauthenticated.name(),
-            message: why.to_owned(),
+            message: reason.to_owned(),
             ..Record::default()
         };
         self.audit_log.record(slot, record);
@@ -88,16 +95,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_refusals_is_a_few_lines_that_count_the_rest() {
-        let begun = Instant::now();
-        let mut rate_limit = RateLimit { allowed: AUDIT_REFUSALS_BURST, filled: begun, skipped: 0 };
-        let told = (0..100_000).filter(|_| rate_limit.next(begun).is_some()).count();
-        assert_eq!(told, AUDIT_REFUSALS_BURST as usize);
-        let later = begun + AUDIT_REFUSALS_INTERVAL;
-        assert_eq!(rate_limit.next(later), Some(100_000 - u64::from(AUDIT_REFUSALS_BURST)));
-        assert_eq!(rate_limit.next(later), None);
-        let much_later = later + AUDIT_REFUSALS_INTERVAL * 10 * AUDIT_REFUSALS_BURST;
-        let told = (0..100_000).filter(|_| rate_limit.next(much_later).is_some()).count();
-        assert_eq!(told, AUDIT_REFUSALS_BURST as usize, "no more is saved up");
+    fn handshake_rate_limit_caps_burst_and_counts_skipped_refusals() {
+        let start = Instant::now();
+        let mut rate_limit =
+            TokenBucket { tokens: AUDIT_REFUSALS_BURST, last_refill: start, skipped_count: 0 };
+        let recorded_count =
+            (0..100_000).filter(|_| rate_limit.try_acquire(start).is_some()).count();
+        assert_eq!(recorded_count, AUDIT_REFUSALS_BURST as usize);
+
+        let next_refill = start + AUDIT_REFUSALS_INTERVAL;
+        assert_eq!(
+            rate_limit.try_acquire(next_refill),
+            Some(100_000 - u64::from(AUDIT_REFUSALS_BURST))
+        );
+        assert_eq!(rate_limit.try_acquire(next_refill), None);
+
+        let time_after_long_idle =
+            next_refill + AUDIT_REFUSALS_INTERVAL * 10 * AUDIT_REFUSALS_BURST;
+        let recorded_count =
+            (0..100_000).filter(|_| rate_limit.try_acquire(time_after_long_idle).is_some()).count();
+        assert_eq!(
+            recorded_count, AUDIT_REFUSALS_BURST as usize,
+            "tokens are capped at the burst size"
+        );
     }
 }

@@ -12,15 +12,15 @@ use pb::request_op::Request as Op;
 
 /// Returns the summary of a request, or an empty one if the request cannot be decoded.
 pub(super) fn summarize(rpc: Rpc, request: Bytes) -> RequestSummary {
-    let mut asked = RequestSummary::default();
+    let mut summary = RequestSummary::default();
     // A request that cannot be decoded was refused, and the record contains that error.
-    let _ = fill(&mut asked, rpc, request);
-    asked
+    let _ = fill_summary(&mut summary, rpc, request);
+    summary
 }
 
 type SummaryResult = Result<(), mainstay_proto::prost::DecodeError>;
 
-fn fill(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
+fn fill_summary(summary: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
     match rpc {
         Rpc::Range
         | Rpc::RangeStream
@@ -28,12 +28,12 @@ fn fill(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
         | Rpc::DeleteRange
         | Rpc::Txn
         | Rpc::Compact
-        | Rpc::Watch => about_keys(asked, rpc, request),
+        | Rpc::Watch => summarize_kv_request(summary, rpc, request),
         Rpc::LeaseGrant
         | Rpc::LeaseRevoke
         | Rpc::LeaseKeepAlive
         | Rpc::LeaseTimeToLive
-        | Rpc::LeaseLeases => about_leases(asked, rpc, request),
+        | Rpc::LeaseLeases => summarize_lease_request(summary, rpc, request),
         Rpc::MemberAdd
         | Rpc::MemberRemove
         | Rpc::MemberUpdate
@@ -42,28 +42,28 @@ fn fill(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
         | Rpc::MoveLeader
         | Rpc::Alarm
         | Rpc::HashKv
-        | Rpc::Downgrade => about_members(asked, rpc, request),
+        | Rpc::Downgrade => summarize_cluster_request(summary, rpc, request),
         Rpc::Authenticate
         | Rpc::UserAdd
         | Rpc::UserGet
         | Rpc::UserDelete
         | Rpc::UserChangePassword
         | Rpc::UserGrantRole
-        | Rpc::UserRevokeRole => about_users(asked, rpc, request),
+        | Rpc::UserRevokeRole => summarize_user_request(summary, rpc, request),
         Rpc::RoleAdd
         | Rpc::RoleGet
         | Rpc::RoleDelete
         | Rpc::RoleGrantPermission
-        | Rpc::RoleRevokePermission => about_roles(asked, rpc, request),
+        | Rpc::RoleRevokePermission => summarize_role_request(summary, rpc, request),
         Rpc::Lock
         | Rpc::Unlock
         | Rpc::Campaign
         | Rpc::Proclaim
         | Rpc::Leader
         | Rpc::Observe
-        | Rpc::Resign => summarize_locks_and_elections(asked, rpc, request),
+        | Rpc::Resign => summarize_locks_and_elections(summary, rpc, request),
         Rpc::Usage | Rpc::Keys | Rpc::History | Rpc::ChangeSettings => {
-            about_insight(asked, rpc, request)
+            summarize_insight_request(summary, rpc, request)
         }
         // Requests without fields of interest.
         Rpc::Writers
@@ -87,255 +87,288 @@ fn fill(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
     }
 }
 
-fn read<T: Message + Default>(request: Bytes) -> Result<T, mainstay_proto::prost::DecodeError> {
+fn decode_request<T: Message + Default>(
+    request: Bytes,
+) -> Result<T, mainstay_proto::prost::DecodeError> {
     T::decode(request)
 }
 
-/// Position of an operation: alone, or in a branch of a transaction. Both branches are recorded,
-/// because the audit log does not know which one was executed.
+/// The transaction branch that contains an operation, if any. Both branches are recorded, because
+/// the audit log does not know which one was executed.
 #[derive(Clone, Copy)]
-enum Branch {
-    Alone,
+enum TxnBranch {
+    Standalone,
     Then,
     Else,
 }
 
-impl Branch {
-    /// Picks the word for this position from three.
-    fn word(self, words: [&'static str; 3]) -> &'static str {
-        words[self as usize]
+impl TxnBranch {
+    /// Selects this branch's label from `labels`, which are in the order of the variants.
+    fn select_label(self, labels: [&'static str; 3]) -> &'static str {
+        labels[self as usize]
     }
 }
 
-fn about_insight(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
+fn summarize_insight_request(
+    summary: &mut RequestSummary,
+    rpc: Rpc,
+    request: Bytes,
+) -> SummaryResult {
     let (key, range_end) = match rpc {
-        Rpc::Usage => {
-            mainstay_insight::prefix_range(&read::<mainstaypb::UsageRequest>(request)?.prefix)
-        }
-        Rpc::Keys => {
-            mainstay_insight::prefix_range(&read::<mainstaypb::KeysRequest>(request)?.prefix)
-        }
-        Rpc::History => (read::<mainstaypb::HistoryRequest>(request)?.key, Bytes::new()),
+        Rpc::Usage => mainstay_insight::prefix_range(
+            &decode_request::<mainstaypb::UsageRequest>(request)?.prefix,
+        ),
+        Rpc::Keys => mainstay_insight::prefix_range(
+            &decode_request::<mainstaypb::KeysRequest>(request)?.prefix,
+        ),
+        Rpc::History => (decode_request::<mainstaypb::HistoryRequest>(request)?.key, Bytes::new()),
         _ => {
-            let change: mainstaypb::ChangeSettingsRequest = read(request)?;
-            let set = change.set.iter().map(|it| format!("{}={}", it.name, it.value));
-            asked.detail = Some(
-                set.chain(change.reset).collect::<Vec<_>>().join(" ").chars().take(1024).collect(),
-            );
+            let change: mainstaypb::ChangeSettingsRequest = decode_request(request)?;
+            let assignments =
+                change.set.iter().map(|setting| format!("{}={}", setting.name, setting.value));
+            let detail = assignments.chain(change.reset).collect::<Vec<_>>().join(" ");
+            summary.detail = Some(detail.chars().take(1024).collect());
             return Ok(());
         }
     };
-    range(asked, Branch::Alone, &pb::RangeRequest { key, range_end, ..Default::default() });
+
+    let range = pb::RangeRequest { key, range_end, ..Default::default() };
+    summarize_range(summary, TxnBranch::Standalone, &range);
     Ok(())
 }
 
-fn about_keys(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
+fn summarize_kv_request(summary: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
     match rpc {
-        Rpc::Range | Rpc::RangeStream => range(asked, Branch::Alone, &read(request)?),
-        Rpc::Put => put(asked, Branch::Alone, &read(request)?),
-        Rpc::DeleteRange => delete_range(asked, Branch::Alone, &read(request)?),
-        Rpc::Txn => txn(asked, &nested::decode_txn(request)?),
+        Rpc::Range | Rpc::RangeStream => {
+            summarize_range(summary, TxnBranch::Standalone, &decode_request(request)?)
+        }
+        Rpc::Put => summarize_put(summary, TxnBranch::Standalone, &decode_request(request)?),
+        Rpc::DeleteRange => {
+            summarize_delete_range(summary, TxnBranch::Standalone, &decode_request(request)?)
+        }
+        Rpc::Txn => summarize_txn(summary, &nested::decode_txn(request)?),
         Rpc::Compact => {
-            let compact: pb::CompactionRequest = read(request)?;
-            asked.detail = Some(format!("to revision {}", compact.revision));
+            let compact: pb::CompactionRequest = decode_request(request)?;
+            summary.detail = Some(format!("to revision {}", compact.revision));
         }
         _ => {
             // Only the first message of a stream is summarized here, and only when its messages are
             // not recorded one by one.
-            let watch: pb::WatchRequest = read(request)?;
+            let watch: pb::WatchRequest = decode_request(request)?;
             if let Some(pb::watch_request::RequestUnion::CreateRequest(create)) =
                 &watch.request_union
             {
-                asked.push_item("watch", &create.key, &create.range_end);
+                summary.push_item("watch", &create.key, &create.range_end);
             }
         }
     }
     Ok(())
 }
 
-fn range(asked: &mut RequestSummary, branch: Branch, range: &pb::RangeRequest) {
-    asked.push_item(
-        branch.word(["range", "then range", "else range"]),
+fn summarize_range(summary: &mut RequestSummary, branch: TxnBranch, range: &pb::RangeRequest) {
+    summary.push_item(
+        branch.select_label(["range", "then range", "else range"]),
         &range.key,
         &range.range_end,
     );
 }
 
-fn put(asked: &mut RequestSummary, branch: Branch, put: &pb::PutRequest) {
-    asked.push_item(branch.word(["put", "then put", "else put"]), &put.key, b"");
-    asked.lease = asked.lease.or(Some(put.lease).filter(|lease| *lease != 0));
+fn summarize_put(summary: &mut RequestSummary, branch: TxnBranch, put: &pb::PutRequest) {
+    summary.push_item(branch.select_label(["put", "then put", "else put"]), &put.key, b"");
+    summary.lease = summary.lease.or(Some(put.lease).filter(|lease| *lease != 0));
 }
 
-fn delete_range(asked: &mut RequestSummary, branch: Branch, delete: &pb::DeleteRangeRequest) {
-    let words = ["delete_range", "then delete_range", "else delete_range"];
-    asked.push_item(branch.word(words), &delete.key, &delete.range_end);
+fn summarize_delete_range(
+    summary: &mut RequestSummary,
+    branch: TxnBranch,
+    delete: &pb::DeleteRangeRequest,
+) {
+    let labels = ["delete_range", "then delete_range", "else delete_range"];
+    summary.push_item(branch.select_label(labels), &delete.key, &delete.range_end);
 }
 
 /// Recursion depth is bounded by [`nested::decode_txn`].
-fn txn(asked: &mut RequestSummary, request: &pb::TxnRequest) {
+fn summarize_txn(summary: &mut RequestSummary, request: &pb::TxnRequest) {
     for compare in &request.compare {
-        asked.push_item("compare", &compare.key, &compare.range_end);
+        summary.push_item("compare", &compare.key, &compare.range_end);
     }
-    for (branch, ops) in [(Branch::Then, &request.success), (Branch::Else, &request.failure)] {
+
+    for (branch, ops) in [(TxnBranch::Then, &request.success), (TxnBranch::Else, &request.failure)]
+    {
         for op in ops {
             match &op.request {
-                Some(Op::RequestRange(one)) => range(asked, branch, one),
-                Some(Op::RequestPut(one)) => put(asked, branch, one),
-                Some(Op::RequestDeleteRange(one)) => delete_range(asked, branch, one),
-                Some(Op::RequestTxn(one)) => txn(asked, one),
+                Some(Op::RequestRange(range)) => summarize_range(summary, branch, range),
+                Some(Op::RequestPut(put)) => summarize_put(summary, branch, put),
+                Some(Op::RequestDeleteRange(delete)) => {
+                    summarize_delete_range(summary, branch, delete)
+                }
+                Some(Op::RequestTxn(nested_txn)) => summarize_txn(summary, nested_txn),
                 None => {}
             }
         }
     }
 }
 
-fn about_leases(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
+fn summarize_lease_request(
+    summary: &mut RequestSummary,
+    rpc: Rpc,
+    request: Bytes,
+) -> SummaryResult {
     match rpc {
         Rpc::LeaseGrant => {
-            let grant: pb::LeaseGrantRequest = read(request)?;
-            asked.lease = Some(grant.id).filter(|id| *id != 0);
-            asked.detail = Some(format!("TTL {} s", grant.ttl));
+            let grant: pb::LeaseGrantRequest = decode_request(request)?;
+            summary.lease = Some(grant.id).filter(|id| *id != 0);
+            summary.detail = Some(format!("TTL {} s", grant.ttl));
         }
         Rpc::LeaseRevoke => {
-            asked.lease = Some(read::<pb::LeaseRevokeRequest>(request)?.id);
+            summary.lease = Some(decode_request::<pb::LeaseRevokeRequest>(request)?.id);
         }
         Rpc::LeaseKeepAlive => {
-            asked.lease = Some(read::<pb::LeaseKeepAliveRequest>(request)?.id);
+            summary.lease = Some(decode_request::<pb::LeaseKeepAliveRequest>(request)?.id);
         }
         Rpc::LeaseTimeToLive => {
-            let times: pb::LeaseTimeToLiveRequest = read(request)?;
-            asked.lease = Some(times.id);
-            asked.detail = times.keys.then(|| "with its keys".to_owned());
+            let ttl_request: pb::LeaseTimeToLiveRequest = decode_request(request)?;
+            summary.lease = Some(ttl_request.id);
+            summary.detail = ttl_request.keys.then(|| "with its keys".to_owned());
         }
         _ => {}
     }
     Ok(())
 }
 
-fn about_members(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
+fn summarize_cluster_request(
+    summary: &mut RequestSummary,
+    rpc: Rpc,
+    request: Bytes,
+) -> SummaryResult {
     match rpc {
         Rpc::MemberAdd => {
-            let add: pb::MemberAddRequest = read(request)?;
-            let kind = if add.is_learner { "learner at" } else { "at" };
-            asked.detail = Some(format!("{kind} {}", add.peer_ur_ls.join(",")));
+            let add_request: pb::MemberAddRequest = decode_request(request)?;
+            let prefix = if add_request.is_learner { "learner at" } else { "at" };
+            summary.detail = Some(format!("{prefix} {}", add_request.peer_ur_ls.join(",")));
         }
         Rpc::MemberRemove => {
-            asked.member = Some(read::<pb::MemberRemoveRequest>(request)?.id);
+            summary.member = Some(decode_request::<pb::MemberRemoveRequest>(request)?.id);
         }
         Rpc::MemberUpdate => {
-            let update: pb::MemberUpdateRequest = read(request)?;
-            asked.member = Some(update.id);
-            asked.detail = Some(format!("at {}", update.peer_ur_ls.join(",")));
+            let update: pb::MemberUpdateRequest = decode_request(request)?;
+            summary.member = Some(update.id);
+            summary.detail = Some(format!("at {}", update.peer_ur_ls.join(",")));
         }
         Rpc::MemberPromote => {
-            asked.member = Some(read::<pb::MemberPromoteRequest>(request)?.id);
+            summary.member = Some(decode_request::<pb::MemberPromoteRequest>(request)?.id);
         }
         Rpc::MoveLeader => {
-            asked.member = Some(read::<pb::MoveLeaderRequest>(request)?.target_id);
+            summary.member = Some(decode_request::<pb::MoveLeaderRequest>(request)?.target_id);
         }
         Rpc::Alarm => {
-            let alarm: pb::AlarmRequest = read(request)?;
-            asked.member = Some(alarm.member_id).filter(|id| *id != 0);
-            let words = [alarm.action().as_str_name(), alarm.alarm().as_str_name()];
-            asked.detail = Some(words.join(" "));
+            let alarm: pb::AlarmRequest = decode_request(request)?;
+            summary.member = Some(alarm.member_id).filter(|id| *id != 0);
+            let labels = [alarm.action().as_str_name(), alarm.alarm().as_str_name()];
+            summary.detail = Some(labels.join(" "));
         }
         Rpc::HashKv => {
-            let hash: pb::HashKvRequest = read(request)?;
-            asked.detail = Some(format!("at revision {}", hash.revision));
+            let hash_request: pb::HashKvRequest = decode_request(request)?;
+            summary.detail = Some(format!("at revision {}", hash_request.revision));
         }
         Rpc::Downgrade => {
-            let downgrade: pb::DowngradeRequest = read(request)?;
+            let downgrade: pb::DowngradeRequest = decode_request(request)?;
             let action = downgrade.action().as_str_name();
-            asked.detail = Some(format!("{action} {}", downgrade.version));
+            summary.detail = Some(format!("{action} {}", downgrade.version));
         }
         _ => {}
     }
     Ok(())
 }
 
-fn about_users(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
+fn summarize_user_request(summary: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
     let name = match rpc {
-        Rpc::Authenticate => read::<pb::AuthenticateRequest>(request)?.name,
+        Rpc::Authenticate => decode_request::<pb::AuthenticateRequest>(request)?.name,
         Rpc::UserAdd => {
-            let add: pb::AuthUserAddRequest = read(request)?;
-            let without = add.options.is_some_and(|options| options.no_password);
-            asked.detail = without.then(|| "without a password".to_owned());
-            add.name
+            let add_request: pb::AuthUserAddRequest = decode_request(request)?;
+            let has_no_password = add_request.options.is_some_and(|options| options.no_password);
+            summary.detail = has_no_password.then(|| "without a password".to_owned());
+            add_request.name
         }
-        Rpc::UserGet => read::<pb::AuthUserGetRequest>(request)?.name,
-        Rpc::UserDelete => read::<pb::AuthUserDeleteRequest>(request)?.name,
-        Rpc::UserChangePassword => read::<pb::AuthUserChangePasswordRequest>(request)?.name,
+        Rpc::UserGet => decode_request::<pb::AuthUserGetRequest>(request)?.name,
+        Rpc::UserDelete => decode_request::<pb::AuthUserDeleteRequest>(request)?.name,
+        Rpc::UserChangePassword => {
+            decode_request::<pb::AuthUserChangePasswordRequest>(request)?.name
+        }
         Rpc::UserGrantRole => {
-            let grant: pb::AuthUserGrantRoleRequest = read(request)?;
-            asked.role = Some(grant.role);
+            let grant: pb::AuthUserGrantRoleRequest = decode_request(request)?;
+            summary.role = Some(grant.role);
             grant.user
         }
         _ => {
-            let revoke: pb::AuthUserRevokeRoleRequest = read(request)?;
-            asked.role = Some(revoke.role);
+            let revoke: pb::AuthUserRevokeRoleRequest = decode_request(request)?;
+            summary.role = Some(revoke.role);
             revoke.name
         }
     };
-    asked.user = Some(name);
+
+    summary.user = Some(name);
     Ok(())
 }
 
-fn about_roles(asked: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
+fn summarize_role_request(summary: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
     let name = match rpc {
-        Rpc::RoleAdd => read::<pb::AuthRoleAddRequest>(request)?.name,
-        Rpc::RoleGet => read::<pb::AuthRoleGetRequest>(request)?.role,
-        Rpc::RoleDelete => read::<pb::AuthRoleDeleteRequest>(request)?.role,
+        Rpc::RoleAdd => decode_request::<pb::AuthRoleAddRequest>(request)?.name,
+        Rpc::RoleGet => decode_request::<pb::AuthRoleGetRequest>(request)?.role,
+        Rpc::RoleDelete => decode_request::<pb::AuthRoleDeleteRequest>(request)?.role,
         Rpc::RoleGrantPermission => {
-            let grant: pb::AuthRoleGrantPermissionRequest = read(request)?;
+            let grant: pb::AuthRoleGrantPermissionRequest = decode_request(request)?;
             if let Some(permission) = &grant.perm {
-                asked.detail = Some(permission.perm_type().as_str_name().to_owned());
-                asked.push_item("grant", &permission.key, &permission.range_end);
+                summary.detail = Some(permission.perm_type().as_str_name().to_owned());
+                summary.push_item("grant", &permission.key, &permission.range_end);
             }
             grant.name
         }
         _ => {
-            let revoke: pb::AuthRoleRevokePermissionRequest = read(request)?;
-            asked.push_item("revoke", &revoke.key, &revoke.range_end);
+            let revoke: pb::AuthRoleRevokePermissionRequest = decode_request(request)?;
+            summary.push_item("revoke", &revoke.key, &revoke.range_end);
             revoke.role
         }
     };
-    asked.role = Some(name);
+
+    summary.role = Some(name);
     Ok(())
 }
 
-/// Locks and elections. Their names are key prefixes.
+/// Summarizes a lock or election request. The name of a lock or election is a key prefix.
 fn summarize_locks_and_elections(
-    asked: &mut RequestSummary,
+    summary: &mut RequestSummary,
     rpc: Rpc,
     request: Bytes,
 ) -> SummaryResult {
-    let leader = |leader: Option<v3electionpb::LeaderKey>| leader.unwrap_or_default();
     match rpc {
         Rpc::Lock => {
-            let lock: v3lockpb::LockRequest = read(request)?;
-            asked.push_item("lock", &lock.name, b"");
-            asked.lease = Some(lock.lease).filter(|lease| *lease != 0);
+            let lock: v3lockpb::LockRequest = decode_request(request)?;
+            summary.push_item("lock", &lock.name, b"");
+            summary.lease = Some(lock.lease).filter(|lease| *lease != 0);
         }
-        Rpc::Unlock => {
-            asked.push_item("unlock", &read::<v3lockpb::UnlockRequest>(request)?.key, b"")
-        }
+        Rpc::Unlock => summary.push_item(
+            "unlock",
+            &decode_request::<v3lockpb::UnlockRequest>(request)?.key,
+            b"",
+        ),
         Rpc::Campaign => {
-            let campaign: v3electionpb::CampaignRequest = read(request)?;
-            asked.push_item("campaign", &campaign.name, b"");
-            asked.lease = Some(campaign.lease).filter(|lease| *lease != 0);
+            let campaign: v3electionpb::CampaignRequest = decode_request(request)?;
+            summary.push_item("campaign", &campaign.name, b"");
+            summary.lease = Some(campaign.lease).filter(|lease| *lease != 0);
         }
         Rpc::Proclaim => {
-            let proclaim: v3electionpb::ProclaimRequest = read(request)?;
-            asked.push_item("proclaim", &leader(proclaim.leader).key, b"");
+            let proclaim: v3electionpb::ProclaimRequest = decode_request(request)?;
+            summary.push_item("proclaim", &proclaim.leader.unwrap_or_default().key, b"");
         }
         Rpc::Resign => {
-            let resign: v3electionpb::ResignRequest = read(request)?;
-            asked.push_item("resign", &leader(resign.leader).key, b"");
+            let resign: v3electionpb::ResignRequest = decode_request(request)?;
+            summary.push_item("resign", &resign.leader.unwrap_or_default().key, b"");
         }
-        // Leader and Observe have equal requests.
+        // Leader and Observe share one request type.
         _ => {
-            let which: v3electionpb::LeaderRequest = read(request)?;
-            asked.push_item("leader", &which.name, b"");
+            let leader_request: v3electionpb::LeaderRequest = decode_request(request)?;
+            summary.push_item("leader", &leader_request.name, b"");
         }
     }
     Ok(())

@@ -18,16 +18,17 @@ use crate::grpc::{Frame, HandlerOutput, Lines, Streaming};
 pub(crate) struct JsonStream {
     streaming: Streaming,
     descriptor: MessageDescriptor,
-    ended: bool,
+    is_finished: bool,
 }
 
 impl JsonStream {
     pub(crate) fn new(streaming: Streaming, descriptor: MessageDescriptor) -> JsonStream {
-        JsonStream { streaming, descriptor, ended: false }
+        JsonStream { streaming, descriptor, is_finished: false }
     }
 
-    /// Runs the call until it has sent a message or ended. If it ended without a message, returns
-    /// its result, which is also sent as the last line.
+    /// Runs the call until it has sent a message or finished. If it finished without a message,
+    /// returns its result. An error is still sent as the last line.
+    // RENAME first=wait_for_first_output
     pub(crate) async fn first(&mut self) -> Option<Result<(), Status>> {
         self.streaming.first().await
     }
@@ -37,7 +38,7 @@ impl JsonStream {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    fn result(&self, message: &[u8]) -> Result<Vec<u8>, Status> {
+    fn format_result_line(&self, message: &[u8]) -> Result<Vec<u8>, Status> {
         let mut line = b"{\"result\":".to_vec();
         json::write(&self.descriptor, message, &mut line).map_err(encode_error)?;
         line.extend_from_slice(b"}\n");
@@ -47,115 +48,126 @@ impl JsonStream {
 
 impl Lines for JsonStream {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
-        if self.ended {
+        if self.is_finished {
             return Poll::Ready(None);
         }
+
         let line = match ready!(self.streaming.poll_next(cx)) {
-            Some(HandlerOutput::Message(message)) => {
-                message.convert(|it| self.result(it)).map_err(Some)
+            Some(HandlerOutput::Message(frame)) => {
+                frame.convert(|message| self.format_result_line(message))
             }
-            Some(HandlerOutput::End(Err(status))) => Err(Some(status)),
-            Some(HandlerOutput::End(Ok(()))) | None => Err(None),
+            Some(HandlerOutput::End(Err(status))) => Err(status),
+            Some(HandlerOutput::End(Ok(()))) | None => {
+                self.is_finished = true;
+                return Poll::Ready(None);
+            }
         };
-        self.ended = line.is_err();
-        Poll::Ready(
-            line.map_or_else(
-                |end| end.map(|status| Frame::plain(error_line(&status).into())),
-                Some,
-            ),
-        )
+
+        self.is_finished = line.is_err();
+        let frame = line.unwrap_or_else(|status| Frame::plain(format_error_line(&status).into()));
+        Poll::Ready(Some(frame))
     }
 
-    fn has_ended(&self) -> bool {
-        self.ended
+    fn is_finished(&self) -> bool {
+        self.is_finished
     }
 }
 
-/// The JSON of a range response that is read in pieces. After an error the JSON stays incomplete.
-pub(crate) struct JsonPieces {
-    /// The object with the header, without its end.
-    start: Option<Bytes>,
-    pieces: Option<ResponsePieces>,
+/// The JSON of a range response that is read in chunks. An error leaves the JSON truncated.
+pub(crate) struct ChunkedRangeJson {
+    /// The JSON object that holds the response header, without its closing brace.
+    header_json: Option<Bytes>,
+    chunks: Option<ResponsePieces>,
     descriptor: MessageDescriptor,
-    has_pairs: bool,
+    has_sent_kvs: bool,
 }
 
-impl JsonPieces {
-    /// At least one of the `pieces` has pairs, and the last one has the count.
+impl ChunkedRangeJson {
+    /// Expects one or more chunks of key-value pairs, followed by a final chunk with the count.
     pub(crate) fn new(
-        start: Bytes,
-        pieces: ResponsePieces,
+        header_json: Bytes,
+        chunks: ResponsePieces,
         descriptor: MessageDescriptor,
-    ) -> JsonPieces {
-        let start = Some(start.slice(..start.len() - "}".len()));
-        JsonPieces { start, pieces: Some(pieces), descriptor, has_pairs: false }
+    ) -> ChunkedRangeJson {
+        let header_json = Some(header_json.slice(..header_json.len() - "}".len()));
+        ChunkedRangeJson { header_json, chunks: Some(chunks), descriptor, has_sent_kvs: false }
     }
 
-    fn convert(&mut self, piece: Bytes) -> Option<Bytes> {
-        const PAIRS: &[u8] = b"{\"kvs\":[";
-        let mut text = Vec::with_capacity(piece.len() * 3 / 2);
-        json::write(&self.descriptor, &piece, &mut text).ok()?;
-        if text.starts_with(PAIRS) {
-            text.truncate(text.len() - "]}".len());
-            let opening =
-                if std::mem::replace(&mut self.has_pairs, true) { PAIRS.len() } else { 1 };
-            text.splice(..opening, *b",");
+    /// Converts a protobuf chunk to a fragment that continues the JSON sent so far.
+    fn chunk_to_json(&mut self, chunk: Bytes) -> Option<Bytes> {
+        const KVS_PREFIX: &[u8] = b"{\"kvs\":[";
+
+        let mut fragment = Vec::with_capacity(chunk.len() * 3 / 2);
+        json::write(&self.descriptor, &chunk, &mut fragment).ok()?;
+
+        if fragment.starts_with(KVS_PREFIX) {
+            // Only the first chunk opens the `kvs` array, and every chunk leaves it open.
+            fragment.truncate(fragment.len() - "]}".len());
+            let prefix_len = if self.has_sent_kvs { KVS_PREFIX.len() } else { 1 };
+            fragment.splice(..prefix_len, *b",");
+            self.has_sent_kvs = true;
         } else {
-            text.splice(..1, *b"],");
+            // The final chunk closes the array and appends the remaining fields.
+            fragment.splice(..1, *b"],");
         }
-        Some(bytes_with_source(text, piece))
+        Some(bytes_with_source(fragment, chunk))
     }
 }
 
-impl Lines for JsonPieces {
+impl Lines for ChunkedRangeJson {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
-        let text = match (self.start.take(), &mut self.pieces) {
-            (None, Some(pieces)) => {
-                ready!(pieces.poll_next(cx)).ok().flatten().and_then(|it| self.convert(it))
-            }
-            (start, _) => start,
-        };
-        self.pieces.take_if(|_| text.is_none());
-        Poll::Ready(text.map(Frame::plain))
+        if let Some(header_json) = self.header_json.take() {
+            return Poll::Ready(Some(Frame::plain(header_json)));
+        }
+        let Some(chunks) = &mut self.chunks else { return Poll::Ready(None) };
+
+        let chunk = ready!(chunks.poll_next(cx)).ok().flatten();
+        let fragment = chunk.and_then(|chunk| self.chunk_to_json(chunk));
+        if fragment.is_none() {
+            self.chunks = None;
+        }
+        Poll::Ready(fragment.map(Frame::plain))
     }
 
-    fn has_ended(&self) -> bool {
-        self.pieces.is_none()
+    fn is_finished(&self) -> bool {
+        self.chunks.is_none()
     }
 }
 
-/// Converts a failure to encode our own response, which is caused by a bug or by damaged data.
+/// Maps a failure to encode a response to `Internal`, since only a bug or corruption can cause it.
+// RENAME encode_error=encoding_error_status
 pub(crate) fn encode_error(error: json::Malformed) -> Status {
     Status::internal(error.to_string())
 }
 
 /// Formats the last line of a failed stream: `google.rpc.Status` as etcd 3.6 sends it, and the
 /// fields of etcd 3.5's `StreamError`.
-pub(super) fn error_line(status: &Status) -> Vec<u8> {
+pub(super) fn format_error_line(status: &Status) -> Vec<u8> {
     let mut line = b"{\"error\":{".to_vec();
-    status_fields(status, &mut line);
-    let http = http_status_before_3_6(status.code);
-    let words = http.canonical_reason().unwrap_or_default();
-    let older = format!(
-        ",\"grpc_code\":{},\"http_code\":{},\"http_status\":\"{words}\"}}}}\n",
+    write_status_fields(status, &mut line);
+
+    let http_code = http_status_before_3_6(status.code);
+    let reason_phrase = http_code.canonical_reason().unwrap_or_default();
+    let legacy_fields = format!(
+        ",\"grpc_code\":{},\"http_code\":{},\"http_status\":\"{reason_phrase}\"}}}}\n",
         status.code as u8,
-        http.as_u16(),
+        http_code.as_u16(),
     );
-    line.extend_from_slice(older.as_bytes());
+    line.extend_from_slice(legacy_fields.as_bytes());
     line
 }
 
-/// Writes the body of a failed call: `google.rpc.Status` as JSON. The text is repeated as `error`,
-/// which clients of etcd 3.4 and 3.5 read.
+/// Writes the body of a failed call: `google.rpc.Status` as JSON. The message is repeated in the
+/// `error` field, which clients of etcd 3.4 and 3.5 read.
 pub(super) fn write_error(status: &Status, out: &mut Vec<u8>) {
     out.push(b'{');
-    status_fields(status, out);
+    write_status_fields(status, out);
     out.extend_from_slice(b",\"error\":");
     json::text(&status.message, out);
     out.push(b'}');
 }
 
-fn status_fields(status: &Status, out: &mut Vec<u8>) {
+fn write_status_fields(status: &Status, out: &mut Vec<u8>) {
     out.extend_from_slice(format!("\"code\":{},\"message\":", status.code as u8).as_bytes());
     json::text(&status.message, out);
 }

@@ -21,53 +21,63 @@ use crate::metrics::grpc::GrpcCounters;
 /// Limits for request bodies.
 #[derive(Clone)]
 pub(crate) struct BodyLimits {
-    /// Maximum length of a message in bytes.
-    pub(crate) message: usize,
-    /// Maximum length of its JSON in bytes.
+    /// Maximum length of a request once it is encoded as protobuf.
+    pub(crate) max_message_bytes: usize,
+    /// Maximum length of the JSON text of a request.
+    // RENAME text=max_json_bytes
     pub(crate) text: usize,
 }
 
 impl BodyLimits {
-    /// Makes limits for messages of up to `message` bytes. The JSON may be twice as long. Base64
-    /// needs a third more than the bytes, and the rest is for field names and quotes. Larger JSON,
-    /// with much white space or many escapes, must be sent over gRPC.
-    pub(crate) fn new(message: usize) -> BodyLimits {
-        BodyLimits { message, text: message.saturating_mul(2) }
+    /// Creates limits that allow the JSON to be twice as long as the protobuf message. Base64 adds
+    /// a third, and the rest is for field names and quotes. A request whose JSON is even larger,
+    /// because of whitespace or escapes, must be sent over gRPC.
+    pub(crate) fn new(max_message_bytes: usize) -> BodyLimits {
+        BodyLimits { max_message_bytes, text: max_message_bytes.saturating_mul(2) }
     }
 
-    fn message(&self, descriptor: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
-        match read(descriptor, text, self.message) {
+    fn json_to_protobuf(
+        &self,
+        descriptor: &MessageDescriptor,
+        json: &[u8],
+    ) -> Result<Bytes, Status> {
+        match read(descriptor, json, self.max_message_bytes) {
             Ok(message) => Ok(message.into()),
-            Err(ReadError::TooLong { .. }) => Err(too_long(text.len(), self.message)),
+            Err(ReadError::TooLong { .. }) => {
+                Err(message_too_large_error(json.len(), self.max_message_bytes))
+            }
             Err(error) => Err(Status::new(Code::InvalidArgument, error.to_string())),
         }
     }
 }
 
-/// Returns the length to reserve for a text of unknown length, of which `received` bytes have
-/// arrived. A text that is not small may be as long as `max`.
-pub(crate) fn unknown_length(received: usize, max: usize) -> usize {
-    const SMALL_TEXT_BYTES_MAX: usize = 16 << 10;
-    if received > SMALL_TEXT_BYTES_MAX { max.min(UNKNOWN_LENGTH_BYTES_MAX) } else { 0 }
+/// Returns how many bytes to reserve for a body of unknown length. A small body needs no
+/// reservation. Once it is no longer small, assume that it may grow to `max_len`.
+pub(crate) fn estimate_reservation_bytes(received_len: usize, max_len: usize) -> usize {
+    const SMALL_BODY_BYTES_MAX: usize = 16 << 10;
+    if received_len > SMALL_BODY_BYTES_MAX { max_len.min(UNKNOWN_LENGTH_BYTES_MAX) } else { 0 }
 }
 
-fn too_long(len: usize, max: usize) -> Status {
-    let text = format!("grpc: received message larger than max ({len} vs. {max})");
-    Status::new(Code::ResourceExhausted, text)
+fn message_too_large_error(len: usize, max_len: usize) -> Status {
+    let message = format!("grpc: received message larger than max ({len} vs. {max_len})");
+    Status::new(Code::ResourceExhausted, message)
 }
 
-fn cancelled() -> Status {
+fn canceled_error() -> Status {
     Status::new(Code::Canceled, "context canceled")
 }
 
 async fn next_chunk<B: Body<Data = Bytes> + Unpin>(body: &mut B) -> Result<Option<Bytes>, Status> {
     loop {
-        let next = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
-        let frame = tokio::time::timeout(Limit::HeaderSeconds.time(), next).await;
-        let frame = frame.inspect_err(|_| Limit::HeaderSeconds.refuse(""));
-        match frame.map_err(|_| Status::deadline_exceeded())? {
+        let next_frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
+        let Ok(frame) = tokio::time::timeout(Limit::HeaderSeconds.time(), next_frame).await else {
+            Limit::HeaderSeconds.refuse("");
+            return Err(Status::deadline_exceeded());
+        };
+
+        match frame {
             None => return Ok(None),
-            Some(Err(_)) => return Err(cancelled()),
+            Some(Err(_)) => return Err(canceled_error()),
             Some(Ok(frame)) => {
                 if let Ok(data) = frame.into_data() {
                     return Ok(Some(data));
@@ -77,48 +87,59 @@ async fn next_chunk<B: Body<Data = Bytes> + Unpin>(body: &mut B) -> Result<Optio
     }
 }
 
-/// Reads the only message of a body: its first object, or an empty message if the body is empty. If
-/// `whole`, waits for the rest of the body and discards it, as etcd does.
-pub(crate) async fn read_single<B: Body<Data = Bytes> + Unpin>(
-    bounds: &BodyLimits,
+/// Reads the first JSON object of a body as a message. An empty body yields an empty message. With
+/// `waits_for_full_body`, also reads and discards the rest of the body, as upstream does.
+pub(crate) async fn read_single_message<B: Body<Data = Bytes> + Unpin>(
+    limits: &BodyLimits,
     descriptor: &MessageDescriptor,
     mut body: B,
-    whole: bool,
-    mut held: MessageReservation,
+    waits_for_full_body: bool,
+    mut reservation: MessageReservation,
 ) -> Result<Bytes, Status> {
-    // A body whose announced length is too large is refused before it is read.
-    let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    if announced > bounds.text {
-        return Err(too_long(announced, bounds.text));
+    // Reject a body whose declared length is too large before reading any of it.
+    let declared_len = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+    if declared_len > limits.text {
+        return Err(message_too_large_error(declared_len, limits.text));
     }
-    let mut values = ObjectSplitter::default();
+
+    let mut splitter = ObjectSplitter::default();
     let mut object = None;
-    let mut total = 0;
-    while whole || object.is_none() {
-        let length = if announced > 0 { announced } else { unknown_length(total, bounds.text) };
-        held.reserve(length).await?;
-        let Some(piece) = next_chunk(&mut body).await? else { break };
-        total += piece.len();
-        held.count_received(piece.len());
-        if total > bounds.text {
-            return Err(too_long(total, bounds.text));
+    let mut total_len = 0;
+    while waits_for_full_body || object.is_none() {
+        let bytes_to_reserve = if declared_len > 0 {
+            declared_len
+        } else {
+            estimate_reservation_bytes(total_len, limits.text)
+        };
+        reservation.reserve(bytes_to_reserve).await?;
+        let Some(chunk) = next_chunk(&mut body).await? else { break };
+
+        total_len += chunk.len();
+        reservation.count_received(chunk.len());
+        if total_len > limits.text {
+            return Err(message_too_large_error(total_len, limits.text));
         }
+
         if object.is_some() {
             continue;
         }
-        values.add(&piece);
-        match values.next_object() {
-            NextObject::Object(found) => object = Some(found),
+        splitter.add(&chunk);
+        match splitter.next_object() {
+            NextObject::Object(first_object) => object = Some(first_object),
             NextObject::Incomplete { .. } => {}
             NextObject::NotAnObject => {
-                let text = "proto: syntax error (line 1:1): unexpected token, want an object";
-                return Err(Status::new(Code::InvalidArgument, text));
+                let message = "proto: syntax error (line 1:1): unexpected token, want an object";
+                return Err(Status::new(Code::InvalidArgument, message));
             }
         }
     }
+
     match object {
-        Some(object) => bounds.message(descriptor, &object).map(|it| held.finish(it)),
-        None if values.buffered_bytes() > 0 => {
+        Some(object) => {
+            let message = limits.json_to_protobuf(descriptor, &object)?;
+            Ok(reservation.finish(message))
+        }
+        None if splitter.buffered_bytes() > 0 => {
             Err(Status::new(Code::InvalidArgument, "unexpected EOF"))
         }
         None => Ok(Bytes::new()),
@@ -131,16 +152,16 @@ pub(crate) struct JsonRequests<B> {
     method: &'static Method,
     descriptor: MessageDescriptor,
     counters: Rc<GrpcCounters>,
-    values: ObjectSplitter,
+    splitter: ObjectSplitter,
     reservation: MessageReservation,
-    /// `None` once the body has ended or contained invalid JSON. After invalid JSON the call
-    /// continues as if the client had closed its side, as in etcd's gateway.
+    /// `None` after the end of the body or after invalid JSON. In the latter case the call
+    /// continues as if the client had closed its side, as in upstream's gateway.
     body: Option<B>,
 }
 
 impl<B> JsonRequests<B> {
     pub(crate) fn new(
-        bounds: &BodyLimits,
+        limits: &BodyLimits,
         method: &'static Method,
         descriptor: MessageDescriptor,
         counters: &Rc<GrpcCounters>,
@@ -148,20 +169,20 @@ impl<B> JsonRequests<B> {
         reservation: MessageReservation,
     ) -> JsonRequests<B> {
         JsonRequests {
-            limits: bounds.clone(),
+            limits: limits.clone(),
             method,
             descriptor,
             counters: Rc::clone(counters),
-            values: ObjectSplitter::default(),
+            splitter: ObjectSplitter::default(),
             reservation,
             body: Some(body),
         }
     }
 
     /// Returns the next message that has arrived completely.
-    fn next_buffered(&mut self) -> Option<Result<Bytes, Status>> {
+    fn next_buffered_message(&mut self) -> Option<Result<Bytes, Status>> {
         self.body.as_ref()?;
-        let object = match self.values.next_object() {
+        let object = match self.splitter.next_object() {
             NextObject::Object(object) => object,
             NextObject::Incomplete { .. } => return None,
             NextObject::NotAnObject => {
@@ -169,21 +190,22 @@ impl<B> JsonRequests<B> {
                 return None;
             }
         };
-        let message = self.limits.message(&self.descriptor, &object);
-        let message = message.map(|it| self.reservation.finish(it));
-        if let Ok(message) = &message {
-            self.counters.received(self.method, message.len());
-        }
-        Some(message)
+
+        let message = match self.limits.json_to_protobuf(&self.descriptor, &object) {
+            Ok(message) => self.reservation.finish(message),
+            Err(status) => return Some(Err(status)),
+        };
+        self.counters.received(self.method, message.len());
+        Some(Ok(message))
     }
 
-    fn take(&mut self, piece: &[u8]) -> Result<(), Status> {
-        let total = self.values.buffered_bytes() + piece.len();
-        if total > self.limits.text {
-            return Err(too_long(total, self.limits.text));
+    fn buffer_chunk(&mut self, chunk: &[u8]) -> Result<(), Status> {
+        let total_len = self.splitter.buffered_bytes() + chunk.len();
+        if total_len > self.limits.text {
+            return Err(message_too_large_error(total_len, self.limits.text));
         }
-        self.reservation.count_received(piece.len());
-        self.values.add(piece);
+        self.reservation.count_received(chunk.len());
+        self.splitter.add(chunk);
         Ok(())
     }
 }
@@ -191,23 +213,26 @@ impl<B> JsonRequests<B> {
 impl<B: Body<Data = Bytes> + Unpin + 'static> RequestMessages for JsonRequests<B> {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
-            match self.next_buffered() {
+            match self.next_buffered_message() {
                 Some(Err(status)) if status.code == Code::InvalidArgument => self.body = None,
                 Some(message) => return Poll::Ready(Some(message)),
                 None => {}
             }
+
             let Some(body) = &mut self.body else {
                 self.reservation.release();
                 return Poll::Ready(None);
             };
-            let length = unknown_length(self.values.buffered_bytes(), self.limits.text);
-            ready!(self.reservation.poll_reserve(length, cx))?;
+
+            let bytes_to_reserve =
+                estimate_reservation_bytes(self.splitter.buffered_bytes(), self.limits.text);
+            ready!(self.reservation.poll_reserve(bytes_to_reserve, cx))?;
             match ready!(Pin::new(body).poll_frame(cx)) {
                 None => self.body = None,
-                Some(Err(_)) => return Poll::Ready(Some(Err(cancelled()))),
+                Some(Err(_)) => return Poll::Ready(Some(Err(canceled_error()))),
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data()
-                        && let Err(status) = self.take(&data)
+                        && let Err(status) = self.buffer_chunk(&data)
                     {
                         return Poll::Ready(Some(Err(status)));
                     }

@@ -1,22 +1,21 @@
 //! Mapping of the gateway's paths to calls.
 //!
-//! The paths are etcd's, which are annotations in its `rpc.proto`, `v3lock.proto` and
+//! The paths come from the HTTP annotations in upstream's `rpc.proto`, `v3lock.proto` and
 //! `v3election.proto`.
 
 use mainstay_grpc::method::{Method, Rpc};
 use mainstay_proto::descriptors;
 use mainstay_proto::reflect::MethodDescriptor;
 
-/// The call for a path.
+/// The gRPC method that a gateway path maps to.
 #[derive(Clone, Debug)]
 pub(crate) struct Route {
-    /// Row in the table of methods.
     pub(crate) method: &'static Method,
-    /// Types of its messages.
-    pub(crate) call: MethodDescriptor,
+    /// Describes the request and response types, for the conversion from and to JSON.
+    pub(crate) descriptor: MethodDescriptor,
 }
 
-/// All paths. Each accepts only POST.
+/// All gateway paths and their RPCs. Each path accepts only POST.
 #[rustfmt::skip]
 pub(crate) static PATHS: &[(Rpc, &str)] = &[
     (Rpc::Range, "/v3/kv/range"),
@@ -72,8 +71,8 @@ pub(crate) static PATHS: &[(Rpc, &str)] = &[
     (Rpc::Resign, "/v3/election/resign"),
 ];
 
-/// Returns the gateway path of a request, unescaped and with the newest prefix. Returns `None` if
-/// the path does not belong to the gateway.
+/// Percent-decodes a request path and rewrites `/v3beta/` to `/v3/`. Returns `None` if the path
+/// does not belong to the gateway.
 pub(crate) fn gateway_path(path: &str) -> Option<String> {
     let path = unescape(path)?;
     match path.strip_prefix("/v3beta/") {
@@ -82,18 +81,19 @@ pub(crate) fn gateway_path(path: &str) -> Option<String> {
     }
 }
 
-/// Returns the call for a path.
+/// Returns the route whose path matches exactly.
 pub(crate) fn find(path: &str) -> Option<Route> {
-    let (rpc, _) = PATHS.iter().find(|(_, known)| *known == path)?;
+    let (rpc, _) = PATHS.iter().find(|(_, route_path)| *route_path == path)?;
     let method = rpc.method();
-    Some(Route { method, call: descriptors::call(method.path)? })
+    Some(Route { method, descriptor: descriptors::call(method.path)? })
 }
 
-/// Decodes the escapes of a path. Returns `None` if an escape is invalid.
+/// Percent-decodes a path. Returns `None` if an escape sequence or the resulting UTF-8 is invalid.
 fn unescape(path: &str) -> Option<String> {
-    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    let decoded = percent_encoding::percent_decode_str(path).decode_utf8().ok()?;
-    path.split('%').skip(1).all(is_escape).then(|| decoded.into_owned())
+    let starts_with_hex_pair =
+        |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let decoded_path = percent_encoding::percent_decode_str(path).decode_utf8().ok()?;
+    path.split('%').skip(1).all(starts_with_hex_pair).then(|| decoded_path.into_owned())
 }
 
 #[cfg(test)]
@@ -102,22 +102,23 @@ mod tests {
     use mainstay_grpc::method::METHODS;
 
     #[test]
-    fn every_call_of_etcd_has_a_path_or_a_reason_for_having_none() {
+    fn gateway_routes_all_methods_except_grpc_only_ones() {
         for method in METHODS {
-            let named = PATHS.iter().any(|(rpc, _)| *rpc == method.rpc);
-            // etcd has no paths for RangeStream and the health service. The others are our own.
-            let without = method.rpc == Rpc::RangeStream
+            let has_path = PATHS.iter().any(|(rpc, _)| *rpc == method.rpc);
+            // Upstream has no paths for RangeStream, the health service or Mainstay's extensions.
+            let is_grpc_only = method.rpc == Rpc::RangeStream
                 || method.service() == "grpc.health.v1.Health"
                 || method.service().starts_with("mainstaypb.");
-            assert_eq!(named, !without, "{}", method.path);
+            assert_eq!(has_path, !is_grpc_only, "{}", method.path);
         }
+
         for (rpc, path) in PATHS {
             assert_eq!(find(path).map(|route| route.method.rpc), Some(*rpc), "{path}");
         }
     }
 
     #[test]
-    fn paths_are_compared_whole() {
+    fn gateway_path_normalizes_v3_paths_and_rejects_others() {
         assert_eq!(gateway_path("/v3beta/kv/range").as_deref(), Some("/v3/kv/range"));
         assert_eq!(gateway_path("/v3/kv%2frange").as_deref(), Some("/v3/kv/range"));
         assert_eq!(gateway_path("/v3"), None);
@@ -126,6 +127,10 @@ mod tests {
         assert_eq!(gateway_path("/v3/%+f"), None);
         assert_eq!(gateway_path("/v3alpha/kv/range"), None);
         assert_eq!(gateway_path("/V3/kv/range"), None);
+    }
+
+    #[test]
+    fn gateway_route_lookup_requires_exact_path() {
         for path in ["/v3/kv/range/", "/v3//kv/range", "/v3/kv/Range", "/v3/kv/range:x", "/v3/"] {
             assert!(find(path).is_none(), "{path}");
         }

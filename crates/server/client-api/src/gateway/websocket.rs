@@ -2,8 +2,8 @@
 //! (etcd's wsproxy).
 //!
 //! The call is a POST, whatever the method of the upgrade request. The token is in the subprotocol
-//! (`Sec-WebSocket-Protocol: Bearer, TOKEN`) or in the cookie `token`. The server answers pings
-//! but, like etcd, sends none.
+//! (`Sec-WebSocket-Protocol: Bearer, TOKEN`) or in the cookie `token`. The server responds to
+//! pings but, like upstream, never sends any.
 
 mod body_pipe;
 pub(crate) mod frames;
@@ -18,7 +18,7 @@ use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
     SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method as HttpMethod, Response, StatusCode};
 use mainstay_connections::MessageReservation;
 use mainstay_grpc::Status;
 use mainstay_types::base64;
@@ -30,34 +30,36 @@ use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 
 use super::metadata::gateway_metadata;
-use super::requests::unknown_length;
-use super::{Gateway, StartedCall, call, json_stream, route};
+use super::requests::estimate_reservation_bytes;
+use super::{Gateway, StartedCall, build_call, json_stream, resolve_route};
 use crate::api::Protocol;
 use crate::grpc::{Body, Service};
 use crate::http::request::HttpRequest;
 use crate::http::response::error;
 use crate::http::upgrade::{Io, Upgrade, UpgradeTask};
-use frames::{Buffers, Decoded};
+use frames::{Buffers, DecodeOutcome};
 
 /// Returns whether a request asks for a websocket.
 pub(super) fn is_upgrade_request(headers: &HeaderMap) -> bool {
     has_token(headers, CONNECTION, "upgrade") && has_token(headers, UPGRADE, "websocket")
 }
 
-fn has_token(headers: &HeaderMap, name: HeaderName, wanted: &str) -> bool {
+fn has_token(headers: &HeaderMap, name: HeaderName, expected_token: &str) -> bool {
     let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|value| value.split(',')).any(|token| token.trim().eq_ignore_ascii_case(wanted))
+    values
+        .flat_map(|value| value.split(','))
+        .any(|token| token.trim().eq_ignore_ascii_case(expected_token))
 }
 
-/// Answers an upgrade request. The session starts once the response is sent.
-pub(super) fn upgrade<S: Service>(
+/// Responds to an upgrade request. The session starts once the response has been sent.
+pub(super) fn handle_upgrade<S: Service>(
     gateway: &Gateway<S>,
-    asked: &HttpRequest,
+    request: &HttpRequest,
     path: String,
     upgrade: &Upgrade,
 ) -> Response<Body> {
-    let headers = asked.request.headers();
-    let key = match handshake(asked.request.method(), headers) {
+    let headers = request.head.headers();
+    let key = match validate_handshake(request.head.method(), headers) {
         Ok(key) => key,
         Err(code) => {
             let mut refusal = error(code, code.canonical_reason().unwrap_or_default());
@@ -66,54 +68,64 @@ pub(super) fn upgrade<S: Service>(
             return refusal;
         }
     };
+
     let subprotocol = headers.get(SEC_WEBSOCKET_PROTOCOL);
-    let bearer = subprotocol.is_some_and(|value| value.as_bytes().starts_with(b"Bearer"));
-    let made = route(&path, &Verb::POST).and_then(|route| {
-        Ok((
-            route.clone(),
-            call(&route, &HeaderMap::new(), metadata(headers), &asked.client, Protocol::Converted)?,
-        ))
+    let has_bearer_subprotocol =
+        subprotocol.is_some_and(|value| value.as_bytes().starts_with(b"Bearer"));
+    // A routing error does not fail the handshake. It is sent as a message over the websocket.
+    let routed_call = resolve_route(&path, &HttpMethod::POST).and_then(|route| {
+        let metadata = build_websocket_metadata(headers);
+        let call =
+            build_call(&route, &HeaderMap::new(), metadata, &request.client, Protocol::Converted)?;
+        Ok((route, call))
     });
-    let (gateway, max) = (gateway.clone(), gateway.limits.text);
-    let held = asked.client.reservation();
-    let session: UpgradeTask = Box::new(move |io, read| {
-        let socket =
-            WebSocket { io, protocol: frames::protocol(&read, max), max, reservation: held };
+
+    let gateway = gateway.clone();
+    let max_message_bytes = gateway.limits.text;
+    let reservation = request.client.reservation();
+    let session: UpgradeTask = Box::new(move |io, buffered_input| {
+        let protocol = frames::protocol(&buffered_input, max_message_bytes);
+        let socket = WebSocket { io, protocol, max_message_bytes, reservation };
         Box::pin(async move {
-            let (feed, fed) = body_pipe::pair();
-            let begun = async move {
-                let (route, call) = made?;
-                gateway.start_call(route, call, fed, false).await
+            let (body_writer, body_reader) = body_pipe::pair();
+            let call_start = async move {
+                let (route, call) = routed_call?;
+                gateway.start_call(route, call, body_reader, false).await
             };
-            serve(socket, &feed, begun).await;
+            serve_session(socket, &body_writer, call_start).await;
         })
     });
     upgrade.set(session);
+
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let answer = response.headers_mut();
-    answer.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    answer.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    let accept = HeaderValue::try_from(derive_accept_key(key.as_bytes()));
-    answer.insert(SEC_WEBSOCKET_ACCEPT, accept.expect("base64 is printable"));
-    if bearer {
-        answer.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
+    let response_headers = response.headers_mut();
+    response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    let accept_key = HeaderValue::try_from(derive_accept_key(key.as_bytes()));
+    response_headers.insert(SEC_WEBSOCKET_ACCEPT, accept_key.expect("base64 is printable"));
+    if has_bearer_subprotocol {
+        response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
     }
     response
 }
 
-/// Returns the client's key, or the HTTP status that refuses the handshake.
-fn handshake(verb: &Verb, headers: &HeaderMap) -> Result<HeaderValue, StatusCode> {
-    if verb != Verb::GET {
+/// Returns the client's `Sec-WebSocket-Key`, or the HTTP status with which to reject the handshake.
+fn validate_handshake(
+    http_method: &HttpMethod,
+    headers: &HeaderMap,
+) -> Result<HeaderValue, StatusCode> {
+    if http_method != HttpMethod::GET {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
     }
     if !has_token(headers, SEC_WEBSOCKET_VERSION, "13") {
         return Err(StatusCode::BAD_REQUEST);
     }
+
     let key = headers.get(SEC_WEBSOCKET_KEY).ok_or(StatusCode::BAD_REQUEST)?;
     let mut nonce = Vec::new();
-    let decoded = key.to_str().ok().and_then(|key| base64::decode_lenient(key, &mut nonce));
-    if decoded.is_none() || nonce.len() != NONCE_BYTES {
+    let decode_result = key.to_str().ok().and_then(|key| base64::decode_lenient(key, &mut nonce));
+    if decode_result.is_none() || nonce.len() != NONCE_BYTES {
         return Err(StatusCode::BAD_REQUEST);
     }
     Ok(key.clone())
@@ -121,66 +133,72 @@ fn handshake(verb: &Verb, headers: &HeaderMap) -> Result<HeaderValue, StatusCode
 
 const NONCE_BYTES: usize = 16;
 
-/// Returns metadata with the token of a websocket: from its cookie, else from its subprotocol.
-pub(crate) fn metadata(headers: &HeaderMap) -> HeaderMap {
+/// Builds the metadata of a websocket call. A token in the cookie overrides one in the subprotocol.
+pub(crate) fn build_websocket_metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = gateway_metadata();
-    let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-    let cookies = text(COOKIE).unwrap_or_default().split(';');
+    let get_header = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
+    let cookies = get_header(COOKIE).unwrap_or_default().split(';');
     let cookie = cookies.filter_map(|pair| pair.trim().strip_prefix("token=")).next();
-    let subprotocol = text(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.split_once("Bearer,"));
+    let subprotocol =
+        get_header(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.split_once("Bearer,"));
     let token = cookie.or(subprotocol.map(|(_, token)| token.trim()));
+
     if let Some(Ok(value)) = token.map(|token| HeaderValue::from_str(&format!("Bearer {token}"))) {
         metadata.insert(AUTHORIZATION, value);
     }
     metadata
 }
 
-/// Serves a call over a websocket until the call or the connection ends.
-async fn serve(
+/// Serves a call over a websocket until the call finishes or the connection closes.
+async fn serve_session(
     mut socket: WebSocket,
-    feed: &body_pipe::BodyWriter,
-    begun: impl Future<Output = Result<StartedCall, Status>>,
+    body_writer: &body_pipe::BodyWriter,
+    call_start: impl Future<Output = Result<StartedCall, Status>>,
 ) {
-    let ended = async {
-        let mut many = match socket.run_with_input(feed, begun).await? {
+    let send_responses = async {
+        let mut lines = match socket.forward_input_while(body_writer, call_start).await? {
             Ok(StartedCall::Stream(lines)) => lines,
-            Ok(StartedCall::Unary(text, _)) => return socket.send(&text[..]).await,
+            Ok(StartedCall::Unary(json, _)) => return socket.send(&json[..]).await,
             Err(status) => {
-                let mut text = Vec::new();
-                json_stream::write_error(&status, &mut text);
-                return socket.send(&text[..]).await;
+                let mut json = Vec::new();
+                json_stream::write_error(&status, &mut json);
+                return socket.send(&json[..]).await;
             }
         };
-        while let Some(line) = socket.run_with_input(feed, many.next()).await? {
-            let without_newline = line.remaining() - 1;
-            socket.send(line.take(without_newline)).await?;
+
+        while let Some(line) = socket.forward_input_while(body_writer, lines.next()).await? {
+            let len_without_newline = line.remaining() - 1;
+            socket.send(line.take(len_without_newline)).await?;
         }
         Ok(())
     };
-    let code = match ended.await {
+
+    let code = match send_responses.await {
         Ok(()) => CloseCode::Normal,
-        Err(SessionEnd::Failed(code)) => code,
+        Err(SessionEnd::Aborted(code)) => code,
         // The close frame was already sent, or the connection is gone.
         Err(SessionEnd::Closed | SessionEnd::Disconnected) => return,
     };
+
     let _ = socket.protocol.close(Some(CloseFrame { code, reason: Utf8Bytes::default() }));
     let _ = socket.flush().await;
-    // Gives the client time to close the connection first.
-    let rest = async { while socket.read().await.is_ok() {} };
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, rest).await;
+
+    // Give the client time to close the connection first.
+    let wait_for_close = async { while socket.read().await.is_ok() {} };
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, wait_for_close).await;
 }
 
-/// Time that a client has to answer our close frame. Not part of etcd.
+/// How long to wait for the client to acknowledge a close frame. Upstream has no such timeout.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reasons for a session to end before its call does.
 enum SessionEnd {
     /// The client closed the session.
     Closed,
-    /// The connection is gone.
+    /// The connection was lost.
     Disconnected,
-    /// The client violated the protocol.
-    Failed(CloseCode),
+    /// The client violated the protocol, or no memory could be reserved for its message.
+    Aborted(CloseCode),
 }
 
 impl From<io::Error> for SessionEnd {
@@ -192,31 +210,30 @@ impl From<io::Error> for SessionEnd {
 struct WebSocket {
     io: Box<dyn Io>,
     protocol: tungstenite::WebSocket<Buffers>,
-    /// Maximum length of a message in bytes.
-    max: usize,
+    max_message_bytes: usize,
     reservation: MessageReservation,
 }
 
 impl WebSocket {
-    /// Runs `work`, and passes the client's messages on in the meantime.
-    async fn run_with_input<T>(
+    /// Awaits `future` while forwarding the client's messages to the request body.
+    async fn forward_input_while<T>(
         &mut self,
-        feed: &body_pipe::BodyWriter,
-        work: impl Future<Output = T>,
+        body_writer: &body_pipe::BodyWriter,
+        future: impl Future<Output = T>,
     ) -> Result<T, SessionEnd> {
-        let mut work = pin!(work);
+        let mut future = pin!(future);
         loop {
-            let read = async {
-                feed.drained().await;
+            let next_message = async {
+                body_writer.drained().await;
                 self.read().await
             };
             let message = tokio::select! {
                 biased;
-                value = &mut work => return Ok(value),
-                message = read => message?,
+                value = &mut future => return Ok(value),
+                message = next_message => message?,
             };
-            feed.write(message);
-            feed.write(Bytes::from_static(b"\n"));
+            body_writer.write(message);
+            body_writer.write(Bytes::from_static(b"\n"));
         }
     }
 
@@ -225,20 +242,26 @@ impl WebSocket {
         loop {
             self.flush().await?;
             match frames::decode(&mut self.protocol) {
-                Decoded::Message(message) => return Ok(self.reservation.finish(message)),
-                Decoded::Control => continue,
-                Decoded::Closed => return self.flush().await.and(Err(SessionEnd::Closed)),
-                Decoded::Refused(code) => return Err(SessionEnd::Failed(code)),
-                Decoded::Incomplete => {}
+                DecodeOutcome::Message(message) => return Ok(self.reservation.finish(message)),
+                DecodeOutcome::Control => continue,
+                DecodeOutcome::Closed => return self.flush().await.and(Err(SessionEnd::Closed)),
+                DecodeOutcome::Refused(code) => return Err(SessionEnd::Aborted(code)),
+                DecodeOutcome::Incomplete => {}
             }
+
             let buffers = self.protocol.get_mut();
-            let length = unknown_length(buffers.unfinished.min(self.max), self.max);
-            let reserved = self.reservation.reserve(length).await;
-            reserved.map_err(|_| SessionEnd::Failed(CloseCode::Again))?;
+            let bytes_to_reserve = estimate_reservation_bytes(
+                buffers.unfinished.min(self.max_message_bytes),
+                self.max_message_bytes,
+            );
+            if self.reservation.reserve(bytes_to_reserve).await.is_err() {
+                return Err(SessionEnd::Aborted(CloseCode::Again));
+            }
+
             buffers.inbox.reserve(frames::READ_BYTES);
             match self.io.read_buf(&mut buffers.inbox).await? {
                 0 => return Err(SessionEnd::Disconnected),
-                count => self.reservation.count_received(count),
+                bytes_read => self.reservation.count_received(bytes_read),
             }
         }
     }
@@ -249,15 +272,16 @@ impl WebSocket {
         Ok(self.io.flush().await?)
     }
 
-    /// Sends a text message. The text bypasses the buffers of the protocol, which would copy it and
-    /// keep their largest size for the rest of the session.
+    /// Sends a text message. The payload bypasses tungstenite's buffers, which would copy it and
+    /// retain their peak capacity for the rest of the session.
     async fn send(&mut self, json: impl Buf) -> Result<(), SessionEnd> {
         if !self.protocol.can_write() {
             return Err(SessionEnd::Closed);
         }
+
         let header = FrameHeader { opcode: OpCode::Data(Data::Text), ..FrameHeader::default() };
         let buffers = self.protocol.get_mut();
-        header.format(json.remaining() as u64, buffers).expect("memory takes all that is written");
+        header.format(json.remaining() as u64, buffers).expect("writing to memory cannot fail");
         self.io.write_all_buf(&mut (&mut buffers.outbox).chain(json)).await?;
         self.flush().await
     }

@@ -24,7 +24,8 @@ use super::unsent::{UnsentBytes, UnsentReservation};
 use crate::api::{ResponsePieces, ResponseSink};
 use crate::metrics::grpc::CallMetrics;
 
-/// The body of any response that this server gives.
+/// The body type of all responses that this server sends.
+// RENAME Body=ResponseBody
 pub(crate) enum Body {
     /// No body: the headers contain everything.
     Empty,
@@ -32,23 +33,24 @@ pub(crate) enum Body {
     Plain(Option<Frame>),
     /// One message, then trailers.
     Unary(Option<Frame>, Option<HeaderMap>),
-    /// The start of one message, its other pieces, then trailers.
-    Pieces(Option<Frame>, Option<Box<ResponsePieces>>),
+    /// The first chunk of a large message, its remaining chunks, then trailers.
+    Chunked(Option<Frame>, Option<Box<ResponsePieces>>),
     /// Messages that a handler sends while it runs, then trailers.
     Stream(Box<Streaming>),
-    /// Lines of another protocol than gRPC.
+    /// A streamed JSON response of the gateway or the v2 API.
     Lines(Box<dyn Lines>),
-    /// A response of the raft handler, outside gRPC. Counted while it is open.
+    /// A response of the Raft HTTP handler, which counts as in flight until it is dropped.
     Raft(RaftBody, #[expect(dead_code, reason = "dropped with the body")] InFlightGuard),
 }
 
 /// A stream of lines: messages of a handler as JSON, or events of the v2 API.
+// RENAME Lines=LineSource
 pub(crate) trait Lines {
     /// Returns the next line, including its newline, or `None` after the last.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>>;
 
-    /// Returns whether the last line was taken.
-    fn has_ended(&self) -> bool;
+    /// Returns whether the last line has been consumed.
+    fn is_finished(&self) -> bool;
 }
 
 impl http_body::Body for Body {
@@ -66,9 +68,9 @@ impl http_body::Body for Body {
                 Some(message) => Some(HttpFrame::data(message)),
                 None => trailers.take().map(HttpFrame::trailers),
             },
-            Body::Pieces(start, pieces) => match start.take() {
-                Some(start) => Some(HttpFrame::data(start)),
-                None => std::task::ready!(poll_piece(pieces, cx)),
+            Body::Chunked(first_chunk, chunks) => match first_chunk.take() {
+                Some(first_chunk) => Some(HttpFrame::data(first_chunk)),
+                None => std::task::ready!(poll_chunk(chunks, cx)),
             },
             Body::Stream(streaming) => return streaming.poll_frame(cx).map(|frame| frame.map(Ok)),
             Body::Lines(lines) => std::task::ready!(lines.poll_next(cx)).map(HttpFrame::data),
@@ -85,9 +87,9 @@ impl http_body::Body for Body {
             Body::Empty => true,
             Body::Plain(data) => data.is_none(),
             Body::Unary(message, trailers) => message.is_none() && trailers.is_none(),
-            Body::Pieces(_, pieces) => pieces.is_none(),
-            Body::Stream(streaming) => streaming.phase == Phase::Finished,
-            Body::Lines(lines) => lines.has_ended(),
+            Body::Chunked(_, chunks) => chunks.is_none(),
+            Body::Stream(streaming) => streaming.phase == StreamPhase::Finished,
+            Body::Lines(lines) => lines.is_finished(),
             Body::Raft(body, _) => body.is_end_stream(),
         }
     }
@@ -96,7 +98,7 @@ impl http_body::Body for Body {
         match self {
             Body::Plain(Some(data)) => SizeHint::with_exact(data.remaining() as u64),
             Body::Empty | Body::Plain(None) => SizeHint::with_exact(0),
-            Body::Unary(..) | Body::Pieces(..) | Body::Stream(_) | Body::Lines(_) => {
+            Body::Unary(..) | Body::Chunked(..) | Body::Stream(_) | Body::Lines(_) => {
                 SizeHint::default()
             }
             Body::Raft(body, _) => body.size_hint(),
@@ -104,62 +106,67 @@ impl http_body::Body for Body {
     }
 }
 
-/// Returns the next piece of a message, or the trailers. Then `pieces` becomes `None`.
-fn poll_piece(
-    pieces: &mut Option<Box<ResponsePieces>>,
+/// Returns the next chunk of a message. After the last one, returns trailers and clears `chunks`.
+fn poll_chunk(
+    chunks: &mut Option<Box<ResponsePieces>>,
     cx: &mut Context<'_>,
 ) -> Poll<Option<HttpFrame<Frame>>> {
-    let Some(unsent) = pieces else { return Poll::Ready(None) };
-    Poll::Ready(Some(match std::task::ready!(unsent.poll_next(cx)) {
-        Ok(Some(bytes)) => HttpFrame::data(Frame::plain(bytes)),
-        end => {
-            *pieces = None;
-            HttpFrame::trailers(trailers(&end.map(drop)))
-        }
-    }))
+    let Some(unsent_chunks) = chunks else { return Poll::Ready(None) };
+    let result = match std::task::ready!(unsent_chunks.poll_next(cx)) {
+        Ok(Some(chunk)) => return Poll::Ready(Some(HttpFrame::data(Frame::plain(chunk)))),
+        Ok(None) => Ok(()),
+        Err(status) => Err(status),
+    };
+
+    *chunks = None;
+    Poll::Ready(Some(HttpFrame::trailers(trailers(&result))))
 }
 
-type Handler = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
+type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
 
-/// A handler and its unsent messages. The handler is polled when the connection asks for more of
-/// the response. So it needs no task and no channel, and a closed flow control window stops it.
-/// A handler that waits for anything that other calls share needs [`Streaming::detach`].
+/// The handler of a streaming call, together with its unsent messages.
+///
+/// The handler is polled only when the connection wants more of the response. It therefore needs no
+/// task or channel, and an exhausted flow control window pauses it. A handler that waits for a
+/// resource shared with other calls must use [`Streaming::detach`].
+// RENAME Streaming=StreamingCall
 pub(crate) struct Streaming {
-    handler: Handler,
+    handler: HandlerFuture,
     queue: Rc<RefCell<ResponseQueue>>,
     metrics: CallMetrics,
-    phase: Phase,
-    /// Counts the response as open until this is dropped.
+    phase: StreamPhase,
+    /// Counts the response as in flight until it is dropped.
     in_flight: Option<InFlightGuard>,
 }
 
 /// Output of a handler.
 pub(crate) enum HandlerOutput {
-    /// A gRPC message with its prefix. Several messages if coalescing is on.
+    /// A length-prefixed gRPC message, or several if coalescing is enabled.
     Message(Frame),
     /// The result of the call.
     End(Result<(), Status>),
 }
 
 #[derive(PartialEq, Eq)]
-enum Phase {
+enum StreamPhase {
     Running,
-    /// The handler has ended. Some of its messages may still be unsent.
-    Ended(Result<(), Status>),
+    /// The handler has returned, but some of its messages may still be queued.
+    Draining(Result<(), Status>),
     Finished,
 }
 
-/// Messages that the connection has not taken yet.
+/// Response messages that the connection has not consumed yet.
 #[derive(Default)]
 struct ResponseQueue {
     frames: VecDeque<Frame>,
     /// Small messages after `frames`, which will be sent as one frame.
     coalesced: Option<(BytesMut, UnsentReservation)>,
     /// Whether a frame may contain several messages.
-    coalesces: bool,
-    sent: u64,
-    /// Waker of the connection, while it waits for a handler that has a task of its own.
-    reader: Option<Waker>,
+    is_coalescing: bool,
+    /// Number of messages pushed since the metrics were last updated.
+    unreported_messages: u64,
+    /// Wakes the connection when a detached handler pushes a message.
+    reader_waker: Option<Waker>,
 }
 
 impl ResponseQueue {
@@ -167,71 +174,77 @@ impl ResponseQueue {
         self.frames.is_empty() && self.coalesced.is_none()
     }
 
-    fn push(&mut self, head: Bytes, tail: Tail, unread: &UnsentBytes) {
-        self.sent += 1;
-        self.reader.take().into_iter().for_each(Waker::wake);
+    fn push(&mut self, head: Bytes, tail: Tail, unsent_bytes: &UnsentBytes) {
+        self.unreported_messages += 1;
+        if let Some(waker) = self.reader_waker.take() {
+            waker.wake();
+        }
+
         let len = head.len() + tail.remaining();
-        let part = unread.count(PREFIX_BYTES + len);
-        if !self.coalesces || len > STREAM_COALESCED_MESSAGE_BYTES_MAX {
-            self.close();
-            return self.frames.push_back(Frame::message(head, tail).with_unsent(part));
+        let reservation = unsent_bytes.reserve(PREFIX_BYTES + len);
+        if !self.is_coalescing || len > STREAM_COALESCED_MESSAGE_BYTES_MAX {
+            self.flush_coalesced();
+            self.frames.push_back(Frame::message(head, tail).with_unsent(reservation));
+            return;
         }
-        if self
-            .coalesced
-            .as_ref()
-            .is_some_and(|(all, _)| all.len() >= STREAM_COALESCED_FRAME_BYTES_MAX)
+
+        if let Some((buffer, _)) = &self.coalesced
+            && buffer.len() >= STREAM_COALESCED_FRAME_BYTES_MAX
         {
-            self.close();
+            self.flush_coalesced();
         }
-        let all = match &mut self.coalesced {
-            Some((all, before)) => {
-                before.merge(part);
-                all
+        let buffer = match &mut self.coalesced {
+            Some((buffer, frame_reservation)) => {
+                frame_reservation.merge(reservation);
+                buffer
             }
-            // Most messages are sent alone, so the buffer starts with room for one.
-            none => &mut none.insert((BytesMut::with_capacity(PREFIX_BYTES + len), part)).0,
+            empty_slot => {
+                // Most frames hold a single message, so allocate only enough for this one.
+                let new_buffer = BytesMut::with_capacity(PREFIX_BYTES + len);
+                let (buffer, _) = empty_slot.insert((new_buffer, reservation));
+                buffer
+            }
         };
-        all.reserve(PREFIX_BYTES + len);
-        all.put_slice(&prefix(len));
-        all.put_slice(&head);
-        all.put(tail);
+
+        buffer.reserve(PREFIX_BYTES + len);
+        buffer.put_slice(&prefix(len));
+        buffer.put_slice(&head);
+        buffer.put(tail);
     }
 
-    /// Ends the frame of coalesced messages.
-    fn close(&mut self) {
-        if let Some((all, part)) = self.coalesced.take() {
-            self.frames.push_back(Frame::plain(all.freeze()).with_unsent(part));
+    /// Moves the coalesced messages to the queue as one frame.
+    fn flush_coalesced(&mut self) {
+        if let Some((buffer, reservation)) = self.coalesced.take() {
+            self.frames.push_back(Frame::plain(buffer.freeze()).with_unsent(reservation));
         }
     }
 
     fn pop(&mut self) -> Option<Frame> {
         if self.frames.is_empty() {
-            self.close();
+            self.flush_coalesced();
         }
         self.frames.pop_front()
     }
 }
 
 /// The response sink of one call.
-pub(crate) struct Sink {
+pub(crate) struct QueueSink {
     queue: Rc<RefCell<ResponseQueue>>,
     unsent_bytes: UnsentBytes,
 }
 
-/// The receiving end of a [`Sink`].
+/// The receiving end of a [`QueueSink`].
 pub(crate) struct ResponseReceiver(Rc<RefCell<ResponseQueue>>);
 
 impl ResponseReceiver {
-    pub(crate) fn new() -> (Sink, ResponseReceiver) {
-        let waiting = Rc::new(RefCell::new(ResponseQueue::default()));
-        (
-            Sink { queue: Rc::clone(&waiting), unsent_bytes: UnsentBytes::default() },
-            ResponseReceiver(waiting),
-        )
+    pub(crate) fn new() -> (QueueSink, ResponseReceiver) {
+        let queue = Rc::new(RefCell::new(ResponseQueue::default()));
+        let sink = QueueSink { queue: Rc::clone(&queue), unsent_bytes: UnsentBytes::default() };
+        (sink, ResponseReceiver(queue))
     }
 }
 
-impl ResponseSink for Sink {
+impl ResponseSink for QueueSink {
     async fn send_parts(&mut self, head: Bytes, tail: Tail) {
         poll_fn(|cx| self.unsent_bytes.poll_capacity(cx)).await;
         self.queue.borrow_mut().push(head, tail, &self.unsent_bytes);
@@ -240,7 +253,7 @@ impl ResponseSink for Sink {
 
 impl Streaming {
     pub(crate) fn new(
-        handler: Handler,
+        handler: HandlerFuture,
         receiver: ResponseReceiver,
         call_metrics: CallMetrics,
     ) -> Streaming {
@@ -248,95 +261,99 @@ impl Streaming {
             handler,
             queue: receiver.0,
             metrics: call_metrics,
-            phase: Phase::Running,
+            phase: StreamPhase::Running,
             in_flight: None,
         }
     }
 
-    /// Moves the handler to a task, where it runs until its sink is full. A handler that is not
-    /// polled would keep its permits, and its place in the lines for them, while its client reads
-    /// nothing.
+    /// Moves the handler to its own task, where it runs until its sink is full. Otherwise a client
+    /// that stops reading would leave the handler suspended while it holds shared permits or is
+    /// queued for them.
     pub(crate) fn detach(mut self) -> Streaming {
         let mut task = AbortOnDropHandle::new(tokio::task::spawn_local(self.handler));
         let queue = Rc::clone(&self.queue);
         self.handler = Box::pin(poll_fn(move |cx| {
-            queue.borrow_mut().reader = Some(cx.waker().clone());
-            let ended = std::task::ready!(Pin::new(&mut task).poll(cx));
-            Poll::Ready(ended.unwrap_or_else(|_| Err(errors::STOPPED.status())))
+            queue.borrow_mut().reader_waker = Some(cx.waker().clone());
+            let join_result = std::task::ready!(Pin::new(&mut task).poll(cx));
+            Poll::Ready(join_result.unwrap_or_else(|_| Err(errors::STOPPED.status())))
         }));
         self
     }
 
-    /// Counts the response as open for as long as it lasts.
-    pub(crate) fn count_in_flight(&mut self, open: InFlightGuard) {
-        self.in_flight = Some(open);
+    /// Counts the response as in flight until the stream is dropped.
+    pub(crate) fn count_in_flight(&mut self, guard: InFlightGuard) {
+        self.in_flight = Some(guard);
     }
 
-    /// Turns coalescing on: small messages that wait together are sent as one frame. A frame costs
-    /// HTTP/2 more than a small message does, and frame boundaries mean nothing to gRPC.
+    /// Sends consecutive small messages in the queue as one frame. An HTTP/2 frame costs more than
+    /// a small message does, and frame boundaries have no meaning in gRPC.
+    // RENAME coalesce=enable_coalescing
     pub(crate) fn coalesce(&mut self) {
-        self.queue.borrow_mut().coalesces = true;
+        self.queue.borrow_mut().is_coalescing = true;
     }
 
-    /// Runs the handler until it has sent a message or ended. If it ended without a message,
-    /// returns its status, for a response that consists of trailers only.
+    /// Runs the handler until it has sent a message or returned. If it returned without sending a
+    /// message, yields its status for a trailers-only response.
+    // RENAME first=wait_for_first_output
     pub(crate) async fn first(&mut self) -> Option<Result<(), Status>> {
-        poll_fn(|cx| self.poll_first(cx)).await
+        poll_fn(|cx| self.poll_first_output(cx)).await
     }
 
-    fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Status>>> {
+    fn poll_first_output(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Status>>> {
         self.poll_handler(cx);
         if !self.queue.borrow().is_empty() {
             return Poll::Ready(None);
         }
+
         match &self.phase {
-            Phase::Running => Poll::Pending,
-            Phase::Ended(result) => Poll::Ready(Some(result.clone())),
-            Phase::Finished => Poll::Ready(None),
+            StreamPhase::Running => Poll::Pending,
+            StreamPhase::Draining(result) => Poll::Ready(Some(result.clone())),
+            StreamPhase::Finished => Poll::Ready(None),
         }
     }
 
     fn poll_handler(&mut self, cx: &mut Context<'_>) {
-        if self.phase != Phase::Running {
+        if self.phase != StreamPhase::Running {
             return;
         }
         if let Poll::Ready(result) = self.handler.as_mut().poll(cx) {
             self.metrics.end(&result);
-            self.phase = Phase::Ended(result);
+            self.phase = StreamPhase::Draining(result);
         }
     }
 
-    fn take(&mut self) -> Option<Frame> {
+    fn pop_frame(&mut self) -> Option<Frame> {
         let frame = self.queue.borrow_mut().pop()?;
-        self.metrics.sent(std::mem::take(&mut self.queue.borrow_mut().sent));
+        let message_count = std::mem::take(&mut self.queue.borrow_mut().unreported_messages);
+        self.metrics.sent(message_count);
         self.metrics.sent_bytes(frame.remaining() as u64);
         Some(frame)
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<HttpFrame<Frame>>> {
-        self.poll_next(cx).map(|sent| {
-            sent.map(|sent| match sent {
-                HandlerOutput::Message(frame) => HttpFrame::data(frame),
-                HandlerOutput::End(result) => HttpFrame::trailers(trailers(&result)),
-            })
-        })
+        let output = std::task::ready!(self.poll_next(cx));
+        Poll::Ready(output.map(|output| match output {
+            HandlerOutput::Message(frame) => HttpFrame::data(frame),
+            HandlerOutput::End(result) => HttpFrame::trailers(trailers(&result)),
+        }))
     }
 
-    /// Returns the next output of the handler, or `None` after its end.
+    /// Returns the next output of the handler, or `None` after [`HandlerOutput::End`].
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<HandlerOutput>> {
         if self.queue.borrow().is_empty() {
             self.poll_handler(cx);
         }
-        if let Some(frame) = self.take() {
+        if let Some(frame) = self.pop_frame() {
             return Poll::Ready(Some(HandlerOutput::Message(frame)));
         }
-        match std::mem::replace(&mut self.phase, Phase::Finished) {
-            Phase::Running => {
-                self.phase = Phase::Running;
+
+        match std::mem::replace(&mut self.phase, StreamPhase::Finished) {
+            StreamPhase::Running => {
+                self.phase = StreamPhase::Running;
                 Poll::Pending
             }
-            Phase::Ended(result) => Poll::Ready(Some(HandlerOutput::End(result))),
-            Phase::Finished => Poll::Ready(None),
+            StreamPhase::Draining(result) => Poll::Ready(Some(HandlerOutput::End(result))),
+            StreamPhase::Finished => Poll::Ready(None),
         }
     }
 }
@@ -348,52 +365,57 @@ mod tests {
     use super::*;
     use crate::metrics::grpc::{GrpcCounters, ShardCounters};
 
-    fn frames(gathers: bool, lengths: &[usize]) -> Vec<Vec<u8>> {
-        let mut waiting = ResponseQueue { coalesces: gathers, ..ResponseQueue::default() };
-        let unread = UnsentBytes::default();
-        for (n, len) in lengths.iter().enumerate() {
-            let head = vec![n as u8; len / 3];
-            let tail = vec![n as u8; len - len / 3];
-            waiting.push(head.into(), Bytes::from(tail).into(), &unread);
+    /// Queues messages of the given lengths and returns the resulting frames.
+    fn encode_frames(is_coalescing: bool, lengths: &[usize]) -> Vec<Vec<u8>> {
+        let mut queue = ResponseQueue { is_coalescing, ..ResponseQueue::default() };
+        let unsent_bytes = UnsentBytes::default();
+        for (index, len) in lengths.iter().enumerate() {
+            let head = vec![index as u8; len / 3];
+            let tail = vec![index as u8; len - len / 3];
+            queue.push(head.into(), Bytes::from(tail).into(), &unsent_bytes);
         }
-        assert_eq!(waiting.sent, lengths.len() as u64);
-        let frames = std::iter::from_fn(|| waiting.pop());
+        assert_eq!(queue.unreported_messages, lengths.len() as u64);
+
+        let frames = std::iter::from_fn(|| queue.pop());
         frames.map(|mut frame| frame.copy_to_bytes(frame.remaining()).into()).collect()
     }
 
     #[test]
-    fn small_messages_that_wait_together_leave_as_one_frame() {
+    fn response_queue_coalesces_small_messages_into_one_frame() {
         let lengths = [10, 0, 2_000, STREAM_COALESCED_MESSAGE_BYTES_MAX + 1, 7, 8];
-        let [all, alone] = [true, false].map(|gathers| frames(gathers, &lengths));
-        assert_eq!(all.iter().map(Vec::len).collect::<Vec<_>>(), [2_025, 2_054, 25]);
-        assert_eq!(alone.len(), lengths.len());
-        assert_eq!(all.concat(), alone.concat());
+        let coalesced_frames = encode_frames(true, &lengths);
+        let separate_frames = encode_frames(false, &lengths);
+
+        assert_eq!(coalesced_frames.iter().map(Vec::len).collect::<Vec<_>>(), [2_025, 2_054, 25]);
+        assert_eq!(separate_frames.len(), lengths.len());
+        assert_eq!(coalesced_frames.concat(), separate_frames.concat());
     }
 
     #[tokio::test]
-    async fn a_detached_handler_goes_on_while_nobody_takes_its_messages() {
+    async fn detached_handler_keeps_running_while_responses_are_unread() {
         let (mut sink, receiver) = ResponseReceiver::new();
-        let (done, is_done) = tokio::sync::oneshot::channel();
+        let (completion_tx, completion_rx) = tokio::sync::oneshot::channel();
         let handler = Box::pin(async move {
             sink.send(Bytes::new()).await;
             tokio::task::yield_now().await;
-            done.send(()).map_err(|()| Status::internal("nobody waits"))
+            completion_tx.send(()).map_err(|()| Status::internal("nobody waits"))
         });
         let counters = GrpcCounters::new(ShardCounters::new(false).into());
         let metrics = CallMetrics::start(&counters, Rpc::Observe.method());
-        let test = async {
+
+        let scenario = async {
             let mut streaming = Streaming::new(handler, receiver, metrics).detach();
             assert_eq!(streaming.first().await, None);
-            tokio::time::timeout(mainstay_testing::TIMEOUT, is_done).await.unwrap().unwrap();
+            tokio::time::timeout(mainstay_testing::TIMEOUT, completion_rx).await.unwrap().unwrap();
         };
-        tokio::task::LocalSet::new().run_until(test).await;
+        tokio::task::LocalSet::new().run_until(scenario).await;
     }
 
     #[test]
-    fn a_frame_is_closed_when_it_is_long() {
-        let all = frames(true, &[1_000; 100]);
-        assert_eq!(all.concat().len(), 100 * 1_005);
-        assert!(all.iter().all(|frame| frame.len() < STREAM_COALESCED_FRAME_BYTES_MAX + 1_005));
-        assert_eq!(all.len(), 7);
+    fn response_queue_splits_coalesced_frames_at_size_limit() {
+        let frames = encode_frames(true, &[1_000; 100]);
+        assert_eq!(frames.concat().len(), 100 * 1_005);
+        assert!(frames.iter().all(|frame| frame.len() < STREAM_COALESCED_FRAME_BYTES_MAX + 1_005));
+        assert_eq!(frames.len(), 7);
     }
 }

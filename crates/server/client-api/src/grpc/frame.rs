@@ -1,4 +1,4 @@
-//! One piece of a response body.
+//! One chunk of a response body.
 
 use std::io::IoSlice;
 
@@ -11,9 +11,10 @@ use super::unsent::UnsentReservation;
 /// Up to three parts that are sent in one DATA frame: gRPC's prefix, the head of a message, and its
 /// shared tail.
 #[derive(Debug, Default)]
+// RENAME Frame=ResponseFrame
 pub(crate) struct Frame {
     prefix: [u8; PREFIX_BYTES],
-    /// Number of bytes of `prefix` that are sent.
+    /// Number of bytes of `prefix` that have already been sent.
     prefix_sent: usize,
     head: Bytes,
     tail: Tail,
@@ -23,32 +24,30 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
-    /// Makes a frame of plain bytes, without gRPC's prefix.
+    /// Creates a frame of raw bytes, without the gRPC length prefix.
     pub(crate) fn plain(bytes: Bytes) -> Frame {
         Frame { prefix_sent: PREFIX_BYTES, head: bytes, ..Frame::default() }
     }
 
-    /// Makes a frame of an uncompressed gRPC message.
+    /// Creates a frame that holds one uncompressed gRPC message.
     pub(crate) fn message(head: Bytes, tail: Tail) -> Frame {
         Frame { prefix: prefix(head.len() + tail.remaining()), head, tail, ..Frame::default() }
     }
 
     /// Counts the frame among the unsent bytes of its call.
-    pub(crate) fn with_unsent(self, part: UnsentReservation) -> Frame {
-        Frame { unsent: Some(part), ..self }
+    pub(crate) fn with_unsent(self, reservation: UnsentReservation) -> Frame {
+        Frame { unsent: Some(reservation), ..self }
     }
-}
 
-impl Frame {
-    /// Converts the message for another protocol than gRPC. The new frame keeps all reservations.
+    /// Re-encodes the message for a non-gRPC protocol. The new frame keeps all memory reservations.
     pub(crate) fn convert<E>(
         mut self,
         convert: impl FnOnce(&[u8]) -> Result<Vec<u8>, E>,
     ) -> Result<Frame, E> {
         let source = self.head.clone();
         let mut message = (&mut self.head).chain(&mut self.tail);
-        let copy = convert(&message.copy_to_bytes(message.remaining()))?;
-        let head = crate::api::bytes_with_source(copy, source);
+        let converted_message = convert(&message.copy_to_bytes(message.remaining()))?;
+        let head = crate::api::bytes_with_source(converted_message, source);
         Ok(Frame { prefix_sent: PREFIX_BYTES, head, ..self })
     }
 }
@@ -69,25 +68,26 @@ impl Buf for Frame {
     }
 
     fn chunks_vectored<'a>(&'a self, out: &mut [IoSlice<'a>]) -> usize {
-        let pieces = [&self.prefix[self.prefix_sent..], &self.head];
-        let mut filled = 0;
-        for piece in pieces.into_iter().filter(|piece| !piece.is_empty()) {
-            if filled == out.len() {
+        let parts = [&self.prefix[self.prefix_sent..], &self.head];
+        let mut slice_count = 0;
+        for part in parts.into_iter().filter(|part| !part.is_empty()) {
+            if slice_count == out.len() {
                 break;
             }
-            out[filled] = IoSlice::new(piece);
-            filled += 1;
+            out[slice_count] = IoSlice::new(part);
+            slice_count += 1;
         }
-        filled + self.tail.chunks_vectored(&mut out[filled..])
+        slice_count + self.tail.chunks_vectored(&mut out[slice_count..])
     }
 
     fn advance(&mut self, mut count: usize) {
-        let prefix = count.min(PREFIX_BYTES - self.prefix_sent);
-        self.prefix_sent += prefix;
-        count -= prefix;
-        let head = count.min(self.head.len());
-        self.head.advance(head);
-        self.tail.advance(count - head);
+        let prefix_len = count.min(PREFIX_BYTES - self.prefix_sent);
+        self.prefix_sent += prefix_len;
+        count -= prefix_len;
+
+        let head_len = count.min(self.head.len());
+        self.head.advance(head_len);
+        self.tail.advance(count - head_len);
     }
 }
 
@@ -96,19 +96,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_the_same_in_steps_of_any_size() {
-        let frame =
+    fn frame_yields_same_bytes_for_any_read_size() {
+        let new_frame =
             || Frame::message(Bytes::from_static(b"head"), Bytes::from_static(b"tail!").into());
-        let whole = frame().copy_to_bytes(frame().remaining());
-        assert_eq!(&whole[..], b"\0\0\0\0\x09headtail!");
-        for step in 1..whole.len() {
-            let mut frame = frame();
-            let mut seen = Vec::new();
+        let expected = new_frame().copy_to_bytes(new_frame().remaining());
+        assert_eq!(&expected[..], b"\0\0\0\0\x09headtail!");
+
+        for chunk_len in 1..expected.len() {
+            let mut frame = new_frame();
+            let mut actual = Vec::new();
             while frame.has_remaining() {
-                let piece = frame.copy_to_bytes(step.min(frame.remaining()));
-                seen.extend_from_slice(&piece);
+                let chunk = frame.copy_to_bytes(chunk_len.min(frame.remaining()));
+                actual.extend_from_slice(&chunk);
             }
-            assert_eq!(seen, whole);
+            assert_eq!(actual, expected);
         }
     }
 }

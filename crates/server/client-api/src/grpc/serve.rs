@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
-use http::{HeaderMap, HeaderValue, Method as Verb, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method as HttpMethod, Request, Response, StatusCode};
 use mainstay_connections::Messages;
 use mainstay_grpc::method::{Kind, Method, Rpc, route};
 use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
@@ -21,41 +21,42 @@ use super::{Service, timeout};
 use crate::api::{Call, ClientConn, Protocol, RequestMessages};
 use crate::metrics::grpc::{CallMetrics, GrpcCounters};
 
-const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+const GRPC_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Returns whether the content type is gRPC's: `application/grpc`, bare or with a subtype or
 /// parameters.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     let Some(value) = headers.get(CONTENT_TYPE) else { return false };
     let value = value.as_bytes();
-    if value == GRPC.as_bytes() {
+    if value == GRPC_CONTENT_TYPE.as_bytes() {
         return true;
     }
-    let lower = value.to_ascii_lowercase();
-    match lower.strip_prefix(GRPC.as_bytes()) {
+
+    let lowercase_value = value.to_ascii_lowercase();
+    match lowercase_value.strip_prefix(GRPC_CONTENT_TYPE.as_bytes()) {
         Some(rest) => matches!(rest.first(), None | Some(b'+' | b';')),
         None => false,
     }
 }
 
-/// Returns the refusal of a request that names no server, neither in `:authority` nor in `Host`
-/// (grpc-go since 1.83.2, advisory GHSA-2v4p-qf9q-27wj).
-pub(crate) fn refuse_without_name<B>(request: &Request<B>) -> Option<Response<Body>> {
+/// Returns an error response if a gRPC request has neither an `:authority` nor a `Host` header, as
+/// grpc-go does since 1.83.2 (advisory GHSA-2v4p-qf9q-27wj).
+pub(crate) fn reject_missing_authority<B>(request: &Request<B>) -> Option<Response<Body>> {
     let headers = request.headers();
-    let is_named = request.uri().authority().is_some() || headers.contains_key(HOST);
-    // [`serve`] refuses other content types first.
-    (!is_named && is_grpc(headers)).then(|| {
+    let has_authority = request.uri().authority().is_some() || headers.contains_key(HOST);
+    // A wrong content type takes precedence, and is reported by `serve`.
+    (!has_authority && is_grpc(headers)).then(|| {
         let status = Status::internal("no host or :authority header present");
         error_response(StatusCode::BAD_REQUEST, &status)
     })
 }
 
-/// Answers one request with messages of up to `message_bytes`.
+/// Serves one gRPC call, accepting request messages of up to `max_message_bytes`.
 pub(crate) async fn serve<S, B>(
     service: &S,
-    message_bytes: usize,
+    max_message_bytes: usize,
     counters: &Rc<GrpcCounters>,
-    peer: &Rc<ClientConn>,
+    client: &Rc<ClientConn>,
     request: Request<B>,
 ) -> Response<Body>
 where
@@ -63,95 +64,112 @@ where
     B: http_body::Body<Data = Bytes> + Unpin + 'static,
 {
     let (parts, body) = request.into_parts();
-    let (method, timeout, encoding) = match check_request(&parts) {
-        Ok(admitted) => admitted,
-        Err((http, status)) => return error_response(http, &status),
+    let CallHeaders { method, timeout, encoding } = match parse_call_headers(&parts) {
+        Ok(call_headers) => call_headers,
+        Err((http_status, status)) => return error_response(http_status, &status),
     };
-    let call = Call { timeout, ..Call::new(method, parts.headers, peer, Protocol::Grpc) };
-    // The client has reset the call, or the connection is gone.
+    let call = Call { timeout, ..Call::new(method, parts.headers, client, Protocol::Grpc) };
+
+    // A body error means that the client has reset the stream or the connection was lost.
     let on_error = |_: &_| Status::new(Code::Canceled, "context canceled");
-    let messages = Messages::new(body, (encoding, message_bytes), peer.reservation(), on_error);
+    let messages =
+        Messages::new(body, (encoding, max_message_bytes), client.reservation(), on_error);
     if method.kind == Kind::BidiStream {
-        // Boxed, like all futures that run a call, so that a call without a message takes little
-        // memory.
-        return Box::pin(stream(service.clone(), call, messages, counters)).await;
+        // All futures that run a call are boxed, so that a call uses little memory while it is
+        // still waiting for its request.
+        return Box::pin(serve_bidi_stream(service.clone(), call, messages, counters)).await;
     }
-    let first = with_timeout(timeout, pin!(read_request(service, &call, messages))).await;
-    match first.map(|it| it.map(|message| call.keep(message?))) {
-        Err(status) | Ok(Some(Err(status))) => error_response(StatusCode::OK, &status),
-        Ok(None) => error_response(StatusCode::OK, &Status::internal("unexpected EOF")),
-        Ok(Some(Ok(message))) if method.kind == Kind::ServerStream => {
+
+    let read_result = with_timeout(timeout, pin!(read_request(service, &call, messages))).await;
+    let message = match read_result {
+        Ok(Some(Ok(message))) => call.keep(message),
+        Ok(None) => Err(Status::internal("unexpected EOF")),
+        Ok(Some(Err(status))) | Err(status) => Err(status),
+    };
+
+    match message {
+        Err(status) => error_response(StatusCode::OK, &status),
+        Ok(message) if method.kind == Kind::ServerStream => {
             let mut call_metrics = CallMetrics::start(counters, method);
             call_metrics.received(message.len());
             let streaming =
                 streaming(service.clone(), call, SingleMessage(Some(message)), call_metrics);
-            Box::pin(begin(streaming)).await
+            Box::pin(start_streaming_response(streaming)).await
         }
-        Ok(Some(Ok(message))) => Box::pin(unary_response(service, &call, message, counters)).await,
+        Ok(message) => Box::pin(serve_unary(service, &call, message, counters)).await,
     }
 }
 
-/// Reads the only message of a call.
+/// Reads the request message of a unary or server-streaming call.
 ///
-/// Many large messages of an untrusted client may never be complete, and on a new connection it
-/// would send them again. So its credentials are checked meanwhile: the client is then trusted, or
-/// learns that it has to log in.
+/// If an untrusted client sends many large messages concurrently, none of them may ever complete,
+/// and the client would just resend them on a new connection. Its credentials are therefore checked
+/// during the read: the client either becomes trusted or learns that it must authenticate.
 async fn read_request(
     service: &impl Service,
     call: &Call,
     mut messages: impl RequestMessages,
 ) -> Option<Result<Bytes, Status>> {
-    let early = poll_fn(|cx| match messages.poll_next(cx) {
+    let message_within_limit = poll_fn(|cx| match messages.poll_next(cx) {
         Poll::Pending if call.client.admission.has_large_untrusted_requests() => Poll::Ready(None),
         message => message.map(Some),
     });
-    if let Some(message) = early.await {
+    if let Some(message) = message_within_limit.await {
         return message;
     }
-    let check = Box::pin(service.check_credentials(call));
+
+    let credentials_check = Box::pin(service.check_credentials(call));
     tokio::select! {
         biased;
-        Err(status) = check => Some(Err(status)),
+        Err(status) = credentials_check => Some(Err(status)),
         message = messages.next() => message,
     }
 }
 
-/// Returns the call that a request names, or the HTTP status and gRPC status that refuse it. The
-/// order of the checks and the texts are those of grpc-go.
-fn check_request(
-    parts: &http::request::Parts,
-) -> Result<(&'static Method, Option<Duration>, Encoding), (StatusCode, Status)> {
+/// The parameters of a call that come from its HTTP/2 headers.
+struct CallHeaders {
+    method: &'static Method,
+    timeout: Option<Duration>,
+    encoding: Encoding,
+}
+
+/// Validates the request headers, or returns the HTTP and gRPC statuses with which to reject them.
+/// The order of the checks and the error messages match grpc-go.
+fn parse_call_headers(parts: &http::request::Parts) -> Result<CallHeaders, (StatusCode, Status)> {
     let headers = &parts.headers;
     if !is_grpc(headers) {
-        let given = headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
-        let given = String::from_utf8_lossy(given);
-        let text = format!("invalid gRPC request content-type {given:?}");
-        let status = Status::new(Code::InvalidArgument, text);
+        let content_type = headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+        let content_type = String::from_utf8_lossy(content_type);
+        let message = format!("invalid gRPC request content-type {content_type:?}");
+        let status = Status::new(Code::InvalidArgument, message);
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, status));
     }
-    if parts.method != Verb::POST {
-        let verb = parts.method.as_str();
-        let text = format!("Received a HEADERS frame with :method {verb:?} which should be POST");
-        return Err((StatusCode::METHOD_NOT_ALLOWED, Status::internal(text)));
+    if parts.method != HttpMethod::POST {
+        let http_method = parts.method.as_str();
+        let message =
+            format!("Received a HEADERS frame with :method {http_method:?} which should be POST");
+        return Err((StatusCode::METHOD_NOT_ALLOWED, Status::internal(message)));
     }
+
     let timeout = match headers.get("grpc-timeout") {
         None => None,
         Some(value) => Some(timeout::parse(value.as_bytes()).map_err(|error| {
-            let text = format!("malformed grpc-timeout: {error}");
-            (StatusCode::BAD_REQUEST, Status::internal(text))
+            let message = format!("malformed grpc-timeout: {error}");
+            (StatusCode::BAD_REQUEST, Status::internal(message))
         })?),
     };
-    let ok = |status| (StatusCode::OK, status);
+
+    let with_http_ok = |status| (StatusCode::OK, status);
     let method = route(parts.uri.path())
-        .map_err(|unknown| ok(Status::unimplemented(unknown.to_string())))?;
-    let encoding = Encoding::of(headers).map_err(ok)?;
+        .map_err(|error| with_http_ok(Status::unimplemented(error.to_string())))?;
+    let encoding = Encoding::of(headers).map_err(with_http_ok)?;
     if timeout == Some(Duration::ZERO) {
-        return Err(ok(Status::deadline_exceeded()));
+        return Err(with_http_ok(Status::deadline_exceeded()));
     }
-    Ok((method, timeout, encoding))
+    Ok(CallHeaders { method, timeout, encoding })
 }
 
-async fn unary_response<S: Service>(
+async fn serve_unary<S: Service>(
     service: &S,
     call: &Call,
     message: Bytes,
@@ -159,11 +177,14 @@ async fn unary_response<S: Service>(
 ) -> Response<Body> {
     let mut call_metrics = CallMetrics::start(counters, call.method);
     call_metrics.received(message.len());
-    let mut out = BytesMut::with_capacity(UNARY_BYTES_GUESS);
+
+    // Leave space for the length prefix, which is filled in once the length is known.
+    let mut out = BytesMut::with_capacity(UNARY_RESPONSE_INITIAL_CAPACITY);
     out.put_bytes(0, PREFIX_BYTES);
     if let Err(status) = unary(service, call, message, &mut out, &mut call_metrics).await {
         return error_response(StatusCode::OK, &status);
     }
+
     let len = out.len() - PREFIX_BYTES + call.bytes_in_pieces();
     if let Err(status) = check_response_len(len) {
         return error_response(StatusCode::OK, &status);
@@ -171,24 +192,26 @@ async fn unary_response<S: Service>(
     out[..PREFIX_BYTES].copy_from_slice(&prefix(len));
     call_metrics.sent(1);
     call_metrics.sent_bytes(len as u64);
-    let message = Frame::plain(call.client.unread(out.freeze(), call.reservation.take()));
-    respond(match call.pieces.take() {
-        Some(pieces) => Body::Pieces(Some(message), Some(Box::new(pieces))),
-        None => Body::Unary(Some(message), Some(trailers(&Ok(())))),
+
+    let frame = Frame::plain(call.client.unread(out.freeze(), call.reservation.take()));
+    grpc_response(match call.pieces.take() {
+        Some(chunks) => Body::Chunked(Some(frame), Some(Box::new(chunks))),
+        None => Body::Unary(Some(frame), Some(trailers(&Ok(())))),
     })
 }
 
-/// Refuses a response of `len` bytes that is too long to send, in the words of grpc-go.
+/// Rejects a response of `len` bytes if it is too large to send, with grpc-go's error message.
 pub(crate) fn check_response_len(len: usize) -> Result<(), Status> {
     if len <= RESPONSE_BYTES_MAX {
         return Ok(());
     }
-    let text =
+    let message =
         format!("grpc: trying to send message larger than max ({len} vs. {RESPONSE_BYTES_MAX})");
-    Err(Status::new(Code::ResourceExhausted, text))
+    Err(Status::new(Code::ResourceExhausted, message))
 }
 
 /// Runs a unary call within its timeout. The response is appended to `out`.
+// RENAME unary=run_unary
 pub(crate) async fn unary<S: Service>(
     service: &S,
     call: &Call,
@@ -196,16 +219,17 @@ pub(crate) async fn unary<S: Service>(
     out: &mut BytesMut,
     call_metrics: &mut CallMetrics,
 ) -> Result<(), Status> {
-    let answer = with_timeout(call.timeout, pin!(service.unary(call, message, out))).await;
-    let result = answer.and_then(|result| result);
+    let result = with_timeout(call.timeout, pin!(service.unary(call, message, out)))
+        .await
+        .and_then(|result| result);
     call_metrics.end(&result);
     result
 }
 
-/// First capacity of a unary response: a header and a small value.
-const UNARY_BYTES_GUESS: usize = 256;
+/// Initial buffer size of a unary response in bytes, enough for a header and a small value.
+const UNARY_RESPONSE_INITIAL_CAPACITY: usize = 256;
 
-async fn stream<S, B>(
+async fn serve_bidi_stream<S, B>(
     service: S,
     call: Call,
     messages: Messages<B>,
@@ -216,11 +240,12 @@ where
     B: http_body::Body<Data = Bytes> + Unpin + 'static,
 {
     let call_metrics = CallMetrics::start(counters, call.method);
-    let counted = CountedMessages { messages, counters: Rc::clone(counters), method: call.method };
-    begin(streaming(service, call, counted, call_metrics)).await
+    let requests = CountedMessages { messages, counters: Rc::clone(counters), method: call.method };
+    start_streaming_response(streaming(service, call, requests, call_metrics)).await
 }
 
-/// Makes a streaming call, which ends at its timeout.
+/// Starts a streaming call that fails with `DeadlineExceeded` when its timeout expires.
+// RENAME streaming=start_streaming_call
 pub(crate) fn streaming<S: Service>(
     service: S,
     call: Call,
@@ -230,23 +255,26 @@ pub(crate) fn streaming<S: Service>(
     let (sink, receiver) = ResponseReceiver::new();
     let timeout = call.timeout;
     let rpc = call.method.rpc;
+
     // Boxed, because each future that passes these values on would have its own copy of them.
     let call = Box::new(call);
     let requests = Box::new(requests);
     let handler = async move {
-        let serving = pin!(service.stream(call, requests, sink));
-        with_timeout(timeout, serving).await.and_then(|result| result)
+        let service_future = pin!(service.stream(call, requests, sink));
+        with_timeout(timeout, service_future).await.and_then(|result| result)
     };
+
     let streaming = Streaming::new(Box::pin(handler), receiver, call_metrics);
-    // Watches are many, and wait only for their own outbox once they have sent a message.
+    // Watches are not worth a task each: they are numerous, and after their first message they wait
+    // only for their own outbox, never for a shared resource.
     if rpc == Rpc::Watch { streaming } else { streaming.detach() }
 }
 
-async fn begin(mut streaming: Streaming) -> Response<Body> {
+async fn start_streaming_response(mut streaming: Streaming) -> Response<Body> {
     streaming.coalesce();
     match streaming.first().await {
-        Some(result) => respond_with_trailers(&result),
-        None => respond(Body::Stream(Box::new(streaming))),
+        Some(result) => trailers_only_response(&result),
+        None => grpc_response(Body::Stream(Box::new(streaming))),
     }
 }
 
@@ -259,7 +287,7 @@ impl RequestMessages for SingleMessage {
     }
 }
 
-/// Counts messages as the handler takes them.
+/// A request stream that updates the metrics for each message that the handler receives.
 struct CountedMessages<B: http_body::Body> {
     messages: Messages<B>,
     counters: Rc<GrpcCounters>,
@@ -271,16 +299,16 @@ where
     B: http_body::Body<Data = Bytes> + Unpin + 'static,
 {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        let next = RequestMessages::poll_next(&mut self.messages, cx);
-        if let Poll::Ready(Some(Ok(message))) = &next {
+        let poll_result = RequestMessages::poll_next(&mut self.messages, cx);
+        if let Poll::Ready(Some(Ok(message))) = &poll_result {
             self.counters.received(self.method, message.len());
         }
-        next
+        poll_result
     }
 }
 
-/// Awaits `future` until the client's timeout. The future is pinned by the caller, because each
-/// function that takes a future by value adds its size once more.
+/// Awaits `future`, subject to the client's timeout. The caller pins the future, because an async
+/// function that took it by value would store another copy of it in its own state.
 async fn with_timeout<T>(
     timeout: Option<Duration>,
     future: Pin<&mut impl Future<Output = T>>,
@@ -293,22 +321,22 @@ async fn with_timeout<T>(
     }
 }
 
-fn respond(body: Body) -> Response<Body> {
+fn grpc_response(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, GRPC);
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }
 
 /// Returns a response that consists of trailers only.
-pub(crate) fn error_response(http: StatusCode, status: &Status) -> Response<Body> {
-    let mut response = respond_with_trailers(&Err(status.clone()));
-    *response.status_mut() = http;
+pub(crate) fn error_response(http_status: StatusCode, status: &Status) -> Response<Body> {
+    let mut response = trailers_only_response(&Err(status.clone()));
+    *response.status_mut() = http_status;
     response
 }
 
-fn respond_with_trailers(result: &Result<(), Status>) -> Response<Body> {
+fn trailers_only_response(result: &Result<(), Status>) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     *response.headers_mut() = trailers(result);
-    response.headers_mut().insert(CONTENT_TYPE, GRPC);
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }

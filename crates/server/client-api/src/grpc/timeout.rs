@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Reason why a header is no timeout, in Go's words. Each variant has the header's value.
+/// A malformed `grpc-timeout` header. Each variant holds its value, and the messages match grpc-go.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TimeoutError {
     #[error("transport: timeout string is too short: {0:?}")]
@@ -10,26 +10,27 @@ pub(crate) enum TimeoutError {
     #[error("transport: timeout string is too long: {0:?}")]
     TooLong(String),
     #[error("transport: timeout unit is not recognized: {0:?}")]
-    Unit(String),
+    InvalidUnit(String),
     #[error("strconv.ParseUint: parsing {0:?}: invalid syntax")]
-    Digits(String),
+    InvalidDigits(String),
 }
 
-/// Parses a timeout.
+/// Parses the value of a `grpc-timeout` header.
 ///
 /// # Errors
-/// The error text of grpc-go.
+/// Fails unless the value consists of one to eight digits followed by a valid unit.
 pub(crate) fn parse(text: &[u8]) -> Result<Duration, TimeoutError> {
-    let shown = || String::from_utf8_lossy(text).into_owned();
+    let header_text = || String::from_utf8_lossy(text).into_owned();
     let Some((unit, digits)) = text.split_last() else {
-        return Err(TimeoutError::TooShort(shown()));
+        return Err(TimeoutError::TooShort(header_text()));
     };
     if digits.is_empty() {
-        return Err(TimeoutError::TooShort(shown()));
+        return Err(TimeoutError::TooShort(header_text()));
     }
     if digits.len() > 8 {
-        return Err(TimeoutError::TooLong(shown()));
+        return Err(TimeoutError::TooLong(header_text()));
     }
+
     let nanos_per_unit: u64 = match unit {
         b'H' => 3_600_000_000_000,
         b'M' => 60_000_000_000,
@@ -37,16 +38,18 @@ pub(crate) fn parse(text: &[u8]) -> Result<Duration, TimeoutError> {
         b'm' => 1_000_000,
         b'u' => 1_000,
         b'n' => 1,
-        _ => return Err(TimeoutError::Unit(shown())),
+        _ => return Err(TimeoutError::InvalidUnit(header_text())),
     };
+
     let mut count = 0u64;
     for digit in digits {
         if !digit.is_ascii_digit() {
-            return Err(TimeoutError::Digits(shown()));
+            return Err(TimeoutError::InvalidDigits(header_text()));
         }
         count = count * 10 + u64::from(digit - b'0');
     }
-    // The largest values overflow u64 nanoseconds. They become the maximum, which is 580 years.
+
+    // The largest timeouts overflow `u64` nanoseconds, so saturate at about 580 years.
     Ok(Duration::from_nanos(count.saturating_mul(nanos_per_unit)))
 }
 
@@ -55,14 +58,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_and_bounds() {
+    fn grpc_timeout_parses_units_and_saturates_on_overflow() {
         assert_eq!(parse(b"5S"), Ok(Duration::from_secs(5)));
         assert_eq!(parse(b"250m"), Ok(Duration::from_millis(250)));
         assert_eq!(parse(b"7u"), Ok(Duration::from_micros(7)));
         assert_eq!(parse(b"0n"), Ok(Duration::ZERO));
         assert_eq!(parse(b"99999999H"), Ok(Duration::from_nanos(u64::MAX)));
-        for bad in [&b""[..], b"S", b"123456789S", b"5", b"5s", b"-5S", b"5 S"] {
-            assert!(parse(bad).is_err(), "{bad:?}");
+    }
+
+    #[test]
+    fn grpc_timeout_rejects_malformed_values() {
+        for invalid_header in [&b""[..], b"S", b"123456789S", b"5", b"5s", b"-5S", b"5 S"] {
+            assert!(parse(invalid_header).is_err(), "{invalid_header:?}");
         }
     }
 }

@@ -1,10 +1,9 @@
 //! Limits for the unsent messages of streaming calls.
 //!
-//! A message counts from when its handler sends it until HTTP/2 has written it. Its size includes
-//! the overhead of the queues, which for a small event exceeds the event itself. A call with many
-//! unsent bytes has to wait. If all calls of a thread together exceed a threshold, the limit for
-//! each of them is lowered. So ten thousand watchers that never read use no more memory than a few
-//! do.
+//! A message counts as unsent from the moment its handler queues it until HTTP/2 has written it.
+//! Its size includes the queue overhead, which for a small event exceeds the event itself. A call
+//! that reaches its limit has to wait. If the total for a thread exceeds a threshold, the per-call
+//! limit is lowered, which keeps memory use low even with thousands of watchers that never read.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,12 +13,12 @@ use mainstay_types::limits::{
     STREAM_UNSENT_BYTES_MAX, STREAM_UNSENT_BYTES_MAX_UNDER_LOAD, STREAMS_UNSENT_BYTES_THRESHOLD,
 };
 
-/// Memory that a message takes in our queues and HTTP/2's, besides its bytes.
+/// Per-message memory overhead of the response queue and the HTTP/2 queues.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 
 thread_local! {
     /// Unsent bytes of all calls that this thread serves.
-    static THREAD_TOTAL: Cell<usize> = const { Cell::new(0) };
+    static THREAD_UNSENT_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Counter for the unsent bytes of one call. Cheap to clone.
@@ -29,11 +28,11 @@ pub(crate) struct UnsentBytes(Rc<CallState>);
 #[derive(Default)]
 struct CallState {
     bytes: Cell<usize>,
-    /// Waker of the handler, while it waits for the count to fall.
-    waiting: Cell<Option<Waker>>,
+    /// Set while the handler waits for the unsent bytes to drop below the limit.
+    handler_waker: Cell<Option<Waker>>,
 }
 
-/// One message, counted until this value is dropped.
+/// Counts the bytes of a message as unsent until it is dropped.
 #[derive(Debug)]
 pub(crate) struct UnsentReservation {
     call: UnsentBytes,
@@ -41,35 +40,38 @@ pub(crate) struct UnsentReservation {
 }
 
 impl UnsentBytes {
-    /// Ready while the call may send one more message.
+    /// Returns `Ready` if the call is below its limit and may send another message.
     pub(crate) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
-        if self.0.bytes.get() < limit() {
+        if self.0.bytes.get() < per_call_limit() {
             return Poll::Ready(());
         }
-        self.0.waiting.set(Some(cx.waker().clone()));
+        self.0.handler_waker.set(Some(cx.waker().clone()));
         Poll::Pending
     }
 
-    /// Counts a message of `bytes` bytes.
-    pub(crate) fn count(&self, bytes: usize) -> UnsentReservation {
-        let bytes = bytes + MESSAGE_OVERHEAD_BYTES;
+    /// Counts a message and its overhead as unsent. Does not enforce the limit.
+    pub(crate) fn reserve(&self, message_len: usize) -> UnsentReservation {
+        let bytes = message_len + MESSAGE_OVERHEAD_BYTES;
         self.0.bytes.set(self.0.bytes.get() + bytes);
-        THREAD_TOTAL.set(THREAD_TOTAL.get() + bytes);
+        THREAD_UNSENT_BYTES.set(THREAD_UNSENT_BYTES.get() + bytes);
         UnsentReservation { call: self.clone(), bytes }
     }
 }
 
 impl UnsentReservation {
-    /// Takes over the count of `other`, which must belong to the same call.
+    /// Absorbs the reservation `other`, which must belong to the same call.
     pub(crate) fn merge(&mut self, mut other: UnsentReservation) {
-        debug_assert!(Rc::ptr_eq(&self.call.0, &other.call.0), "both are of one call");
+        debug_assert!(
+            Rc::ptr_eq(&self.call.0, &other.call.0),
+            "reservations belong to different calls"
+        );
         self.bytes += std::mem::take(&mut other.bytes);
     }
 }
 
-/// Returns the current limit for one call.
-fn limit() -> usize {
-    if THREAD_TOTAL.get() < STREAMS_UNSENT_BYTES_THRESHOLD {
+/// Returns the maximum number of unsent bytes per call at this thread's current load.
+fn per_call_limit() -> usize {
+    if THREAD_UNSENT_BYTES.get() < STREAMS_UNSENT_BYTES_THRESHOLD {
         STREAM_UNSENT_BYTES_MAX
     } else {
         STREAM_UNSENT_BYTES_MAX_UNDER_LOAD
@@ -78,14 +80,16 @@ fn limit() -> usize {
 
 impl Drop for UnsentReservation {
     fn drop(&mut self) {
-        THREAD_TOTAL.set(THREAD_TOTAL.get() - self.bytes);
-        let CallState { bytes, waiting } = &*self.call.0;
+        THREAD_UNSENT_BYTES.set(THREAD_UNSENT_BYTES.get() - self.bytes);
+        let CallState { bytes, handler_waker } = &*self.call.0;
         bytes.set(bytes.get() - self.bytes);
-        // A waiting handler always has unsent messages, so the last of them wakes it at the latest.
-        if bytes.get() <= limit() / 2
-            && let Some(handler) = waiting.take()
+
+        // The wakeup cannot be missed: a waiting handler always has unsent messages, and dropping
+        // the last of them satisfies this condition.
+        if bytes.get() <= per_call_limit() / 2
+            && let Some(waker) = handler_waker.take()
         {
-            handler.wake();
+            waker.wake();
         }
     }
 }
@@ -101,44 +105,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_has_much_while_all_have_little() {
+    fn unsent_limit_is_high_and_per_call_when_thread_is_idle() {
         let cx = Context::from_waker(Waker::noop());
-        let one = UnsentBytes::default();
-        let other = UnsentBytes::default();
-        let mut sent = Vec::new();
-        while one.poll_capacity(&cx).is_ready() {
-            sent.push(one.count(1_000));
+        let call = UnsentBytes::default();
+        let other_call = UnsentBytes::default();
+
+        let mut reservations = Vec::new();
+        while call.poll_capacity(&cx).is_ready() {
+            reservations.push(call.reserve(1_000));
         }
-        assert!(sent.len() > STREAM_UNSENT_BYTES_MAX / 2_000, "{}", sent.len());
-        assert!(other.poll_capacity(&cx).is_ready());
-        drop(sent);
-        assert!(one.poll_capacity(&cx).is_ready());
-        assert_eq!(THREAD_TOTAL.get(), 0);
+        assert!(reservations.len() > STREAM_UNSENT_BYTES_MAX / 2_000, "{}", reservations.len());
+        assert!(other_call.poll_capacity(&cx).is_ready());
+
+        drop(reservations);
+        assert!(call.poll_capacity(&cx).is_ready());
+        assert_eq!(THREAD_UNSENT_BYTES.get(), 0);
     }
 
     #[test]
-    fn when_all_have_much_each_has_little_and_goes_on_with_it() {
-        let woken = std::sync::Arc::new(Woken::default());
-        let waker = Waker::from(std::sync::Arc::clone(&woken));
+    fn unsent_limit_shrinks_under_load_and_handler_is_still_woken() {
+        let wake_flag = std::sync::Arc::new(WakeFlag::default());
+        let waker = Waker::from(std::sync::Arc::clone(&wake_flag));
         let cx = Context::from_waker(&waker);
-        let others = UnsentBytes::default().count(STREAMS_UNSENT_BYTES_THRESHOLD);
-        let one = UnsentBytes::default();
-        let mut sent = Vec::new();
-        while one.poll_capacity(&cx).is_ready() {
-            sent.push(one.count(100));
+        let background_load = UnsentBytes::default().reserve(STREAMS_UNSENT_BYTES_THRESHOLD);
+        let call = UnsentBytes::default();
+
+        let mut reservations = Vec::new();
+        while call.poll_capacity(&cx).is_ready() {
+            reservations.push(call.reserve(100));
         }
-        assert!(sent.len() <= STREAM_UNSENT_BYTES_MAX_UNDER_LOAD / 100, "{}", sent.len());
-        while !woken.0.load(std::sync::atomic::Ordering::Relaxed) {
-            drop(sent.pop().expect("it is woken before all is read"));
+        assert!(
+            reservations.len() <= STREAM_UNSENT_BYTES_MAX_UNDER_LOAD / 100,
+            "{}",
+            reservations.len()
+        );
+
+        while !wake_flag.0.load(std::sync::atomic::Ordering::Relaxed) {
+            drop(reservations.pop().expect("handler is woken by the time the queue is empty"));
         }
-        assert!(one.poll_capacity(&cx).is_ready());
-        drop(others);
+        assert!(call.poll_capacity(&cx).is_ready());
+        drop(background_load);
     }
 
     #[derive(Default)]
-    struct Woken(std::sync::atomic::AtomicBool);
+    struct WakeFlag(std::sync::atomic::AtomicBool);
 
-    impl std::task::Wake for Woken {
+    impl std::task::Wake for WakeFlag {
         fn wake(self: std::sync::Arc<Self>) {
             self.0.store(true, std::sync::atomic::Ordering::Relaxed);
         }

@@ -7,8 +7,9 @@ use super::request::HttpRequest;
 use super::response::error;
 use crate::grpc::Body;
 
-/// The lists of `--host-whitelist` and `--cors`.
+/// The hosts and origins allowed by `--host-whitelist` and `--cors`.
 #[derive(Clone, Debug)]
+// RENAME Access=HttpAccessPolicy
 pub struct Access {
     /// Host names that requests without TLS may use. An empty list, or `*`, allows all.
     pub hosts: Vec<String>,
@@ -26,54 +27,61 @@ impl Default for Access {
 impl Access {
     /// Refuses a request without TLS whose host name is not in the list. Prevents DNS rebinding
     /// (CVE-2018-5702). With TLS, the client has verified the name already.
-    pub(super) fn check_host(&self, asked: &HttpRequest) -> Option<Response<Body>> {
-        if asked.client.tls || is_open(&self.hosts) {
+    pub(super) fn check_host(&self, request: &HttpRequest) -> Option<Response<Body>> {
+        if request.client.tls || allows_any_host(&self.hosts) {
             return None;
         }
-        let host = host_of(asked);
-        if self.hosts.iter().any(|allowed| allowed == host) {
+        let host = request_host(request);
+        if self.hosts.iter().any(|allowed_host| allowed_host == host) {
             return None;
         }
+
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
-        let text = format!(
+        let message = format!(
             "\nThe Host header of this request names {host:?}, which this member does not \
              accept.\n\nEither use TLS, which verifies the name itself,\nor list the name: etcd \
              --host-whitelist {host:?}\n\nWithout this check a web page could reach the member \
              through a name of its own\n(DNS rebinding, CVE-2018-5702).\n"
         );
-        Some(error(StatusCode::MISDIRECTED_REQUEST, &text))
+        Some(error(StatusCode::MISDIRECTED_REQUEST, &message))
     }
 
-    /// Adds the CORS headers.
-    pub(super) fn allow_origin(&self, asked: &HttpRequest, headers: &mut HeaderMap) {
-        let origin = asked.request.headers().get(ORIGIN);
-        let allowed = if self.origins.iter().any(|origin| origin == "*") {
+    /// Adds the CORS headers to a response if the request's origin is allowed.
+    // RENAME allow_origin=add_cors_headers
+    pub(super) fn allow_origin(&self, request: &HttpRequest, headers: &mut HeaderMap) {
+        let origin = request.head.headers().get(ORIGIN);
+        let allowed_origin = if self.origins.iter().any(|origin| origin == "*") {
             HeaderValue::from_static("*")
         } else {
             match origin {
-                Some(origin) if self.origins.iter().any(|known| origin == known) => origin.clone(),
+                Some(origin)
+                    if self.origins.iter().any(|listed_origin| origin == listed_origin) =>
+                {
+                    origin.clone()
+                }
                 _ => return,
             }
         };
+
         for (name, value) in [
             ("access-control-allow-methods", "POST, GET, OPTIONS, PUT, DELETE"),
             ("access-control-allow-headers", "accept, content-type, authorization"),
         ] {
             headers.insert(HeaderName::from_static(name), HeaderValue::from_static(value));
         }
-        headers.insert(HeaderName::from_static("access-control-allow-origin"), allowed);
+        headers.insert(HeaderName::from_static("access-control-allow-origin"), allowed_origin);
     }
 }
 
-fn is_open(hosts: &[String]) -> bool {
+fn allows_any_host(hosts: &[String]) -> bool {
     hosts.is_empty() || hosts.iter().any(|host| host == "*")
 }
 
-/// Returns the host that the request names, without its port.
-fn host_of(asked: &HttpRequest) -> &str {
-    let uri = asked.request.uri().authority().map(|authority| authority.as_str());
-    let header = asked.request.headers().get(HOST).and_then(|host| host.to_str().ok());
-    let host = uri.or(header).unwrap_or_default();
+/// Returns the host from the request's authority or `Host` header, without the port.
+fn request_host(request: &HttpRequest) -> &str {
+    let authority = request.head.uri().authority().map(|authority| authority.as_str());
+    let host_header = request.head.headers().get(HOST).and_then(|host| host.to_str().ok());
+    let host = authority.or(host_header).unwrap_or_default();
     match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),
         None => host.rsplit_once(':').map_or(host, |(name, _)| name),

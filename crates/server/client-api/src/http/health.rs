@@ -9,137 +9,155 @@ use mainstay_types::MemberId;
 
 use super::Http;
 use super::request::HttpRequest;
-use super::response::{SNIFF, TEXT, error, only_get, with_type};
+use super::response::{
+    CONTENT_TYPE_OPTIONS_HEADER, TEXT_CONTENT_TYPE, error, ok_response, reject_unless_get,
+};
 use crate::authz::Authorized;
 use crate::grpc::Body;
 use crate::member::{DISK_IS_FULL, MemberApi};
-use crate::metrics::health::{Check, ENDPOINTS};
+use crate::metrics::health::{Check, PROBE_ENDPOINTS};
 
-/// Name of the check for stuck threads. etcd has no such check, so it shows only when it fails.
-const PROGRESS: &str = "progress";
-/// Name of the check for a full disk, which also shows only when it fails.
-const DISK_SPACE: &str = "disk_space";
-/// Name of the check for the end of the start, which also shows only when it fails.
-const STARTED: &str = "started";
+/// Name of the check for stuck threads. Upstream lacks it, so it is listed only when it fails.
+const PROGRESS_CHECK: &str = "progress";
+/// Name of the check for a full disk, which is listed only when it fails.
+const DISK_SPACE_CHECK: &str = "disk_space";
+/// Name of the check for completed startup, which is listed only when it fails.
+const STARTED_CHECK: &str = "started";
 
-/// Answers a health endpoint. Returns `None` for other paths.
+/// Serves a health endpoint. Returns `None` for other paths.
 pub(super) async fn handle<M: MemberApi>(
     http: &Http<M>,
-    asked: &HttpRequest,
+    request: &HttpRequest,
 ) -> Option<Response<Body>> {
-    let path = asked.path();
+    let path = request.path();
     if path == "/health" {
-        return Some(match only_get(asked) {
+        return Some(match reject_unless_get(request) {
             Some(refusal) => refusal,
-            None => health(http, asked).await,
+            None => handle_health(http, request).await,
         });
     }
-    for (position, (endpoint, checks)) in ENDPOINTS.iter().enumerate() {
-        let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(endpoint)) else {
+
+    for (endpoint_index, (endpoint, checks)) in PROBE_ENDPOINTS.iter().enumerate() {
+        let Some(path_suffix) = path.strip_prefix('/').and_then(|path| path.strip_prefix(endpoint))
+        else {
             continue;
         };
-        let named = rest.strip_prefix('/');
-        let chosen: Vec<usize> = match (rest, named) {
+
+        // `/readyz` runs all checks that are not excluded, and `/readyz/NAME` runs a single one.
+        let check_name = path_suffix.strip_prefix('/');
+        let check_indices: Vec<usize> = match (path_suffix, check_name) {
             ("", _) => {
-                let excluded: Vec<String> = asked.query("exclude").collect();
-                let keep = |n: &usize| !excluded.iter().any(|name| name == checks[*n].name());
-                (0..checks.len()).filter(keep).collect()
+                let excluded_names: Vec<String> = request.query("exclude").collect();
+                let is_included = |index: &usize| {
+                    !excluded_names.iter().any(|name| name == checks[*index].name())
+                };
+                (0..checks.len()).filter(is_included).collect()
             }
-            (_, Some(name)) => (0..checks.len()).filter(|n| checks[*n].name() == name).collect(),
+            (_, Some(name)) => {
+                (0..checks.len()).filter(|index| checks[*index].name() == name).collect()
+            }
             _ => return None,
         };
-        if !rest.is_empty() && chosen.is_empty() {
+        if !path_suffix.is_empty() && check_indices.is_empty() {
             return None;
         }
-        if let Some(refusal) = only_get(asked) {
+        if let Some(refusal) = reject_unless_get(request) {
             return Some(refusal);
         }
-        let is_checked =
-            |name: &str| rest.is_empty() && !asked.query("exclude").any(|out| out == name);
+
+        let is_enabled = |name: &str| {
+            path_suffix.is_empty()
+                && !request.query("exclude").any(|excluded_name| excluded_name == name)
+        };
         let is_liveness = *endpoint == "livez";
         let problems = [
-            (DISK_SPACE, full_disk(&http.member, is_liveness)),
-            (PROGRESS, stuck_threads(&http.member, is_liveness)),
-            (STARTED, starting(http, is_liveness)),
+            (DISK_SPACE_CHECK, diagnose_full_disk(&http.member, is_liveness)),
+            (PROGRESS_CHECK, diagnose_stuck_threads(&http.member, is_liveness)),
+            (STARTED_CHECK, diagnose_startup(http, is_liveness)),
         ];
         let failures: String = problems
             .into_iter()
-            .filter(|(name, _)| is_checked(name))
-            .filter_map(|(name, why)| Some(format!("[-]{name} failed: {}\n", why?)))
+            .filter(|(name, _)| is_enabled(name))
+            .filter_map(|(name, reason)| Some(format!("[-]{name} failed: {}\n", reason?)))
             .collect();
-        // Answered at once, because the other checks would wait for the disk or the stuck thread.
+        // Respond immediately, because the other checks would wait for the disk or a stuck thread.
         if !failures.is_empty() {
             return Some(error(StatusCode::SERVICE_UNAVAILABLE, &failures));
         }
-        return Some(run(http, asked, position, &chosen).await);
+        return Some(run_checks(http, request, endpoint_index, &check_indices).await);
     }
     None
 }
 
-/// Says why a member with a full disk is not ready. A member that the cluster needs stays
-/// ready, as under the alarm of a quota, so that deletions reach it.
-fn full_disk<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
+/// Returns a failure reason if a full disk makes the member unready. A member that the cluster
+/// needs stays ready, as it does during a NOSPACE alarm, so that deletions can still reach it.
+fn diagnose_full_disk<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
     let is_full = member.disk_state() == DiskState::NotNeeded;
-    let fails = !is_liveness && is_full;
-    fails.then(|| DISK_IS_FULL.to_owned())
+    let is_failing = !is_liveness && is_full;
+    is_failing.then(|| DISK_IS_FULL.to_owned())
 }
 
-/// Says why a member is not ready before it accepts clients. Its initial corruption check may still
-/// fail, for example.
-fn starting<M: MemberApi>(http: &Http<M>, is_liveness: bool) -> Option<String> {
-    let fails = !is_liveness && !*http.accepts_clients.borrow();
-    fails.then(|| "this member does not accept clients yet".to_owned())
+/// Returns a readiness failure reason until the member accepts clients, since startup may still
+/// fail, for example in the initial corruption check.
+fn diagnose_startup<M: MemberApi>(http: &Http<M>, is_liveness: bool) -> Option<String> {
+    let is_failing = !is_liveness && !*http.accepts_clients.borrow();
+    is_failing.then(|| "this member does not accept clients yet".to_owned())
 }
 
-/// Names the stuck threads, if there are any. A liveness probe fails only after a minute, because
-/// most stalls end by themselves.
-fn stuck_threads<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
-    let stuck = member.stats().stuck.load();
-    let fails = if is_liveness { stuck.is_long } else { !stuck.names.is_empty() };
-    fails.then(|| format!("stuck threads: {}", stuck.names.join(", ")))
+/// Returns a failure reason that lists the stuck threads, if any. A liveness probe fails only after
+/// a minute, because most stalls resolve themselves.
+fn diagnose_stuck_threads<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
+    let stuck_threads = member.stats().stuck.load();
+    let is_failing =
+        if is_liveness { stuck_threads.is_long } else { !stuck_threads.names.is_empty() };
+    is_failing.then(|| format!("stuck threads: {}", stuck_threads.names.join(", ")))
 }
 
-async fn run<M: MemberApi>(
+async fn run_checks<M: MemberApi>(
     http: &Http<M>,
-    asked: &HttpRequest,
-    endpoint: usize,
-    chosen: &[usize],
+    request: &HttpRequest,
+    endpoint_index: usize,
+    check_indices: &[usize],
 ) -> Response<Body> {
-    let (_, checks) = ENDPOINTS[endpoint];
-    let mut lines = String::new();
-    let mut failed = false;
-    for n in chosen.iter().copied() {
-        let name = checks[n].name();
-        let counters = &http.registry.health.checks[endpoint][n];
-        match check(&http.member, checks[n]).await {
+    let (_, checks) = PROBE_ENDPOINTS[endpoint_index];
+    let mut report = String::new();
+    let mut has_failed = false;
+    for index in check_indices.iter().copied() {
+        let name = checks[index].name();
+        let counters = &http.registry.health.checks[endpoint_index][index];
+        match run_check(&http.member, checks[index]).await {
             Ok(()) => {
-                lines.push_str(&format!("[+]{name} ok\n"));
+                report.push_str(&format!("[+]{name} ok\n"));
                 counters.success.inc();
                 counters.last.set(1);
             }
-            Err(why) => {
-                lines.push_str(&format!("[-]{name} failed: {why}\n"));
+            Err(reason) => {
+                report.push_str(&format!("[-]{name} failed: {reason}\n"));
                 counters.failures.inc();
                 counters.last.set(0);
-                failed = true;
+                has_failed = true;
             }
         }
     }
-    if failed {
-        return error(StatusCode::SERVICE_UNAVAILABLE, &lines);
+
+    if has_failed {
+        return error(StatusCode::SERVICE_UNAVAILABLE, &report);
     }
-    if asked.query("verbose").next().is_none() {
-        lines.clear();
+
+    if request.query("verbose").next().is_none() {
+        report.clear();
     }
-    lines.push_str("ok\n");
-    let mut response = with_type(TEXT, lines);
-    response.headers_mut().insert(SNIFF, http::HeaderValue::from_static("nosniff"));
+    report.push_str("ok\n");
+    let mut response = ok_response(TEXT_CONTENT_TYPE, report);
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE_OPTIONS_HEADER, http::HeaderValue::from_static("nosniff"));
     response
 }
 
 /// Reason why a check fails.
 #[derive(Debug, thiserror::Error)]
-enum CheckError {
+enum HealthCheckError {
     #[error("alarm activated: CORRUPT")]
     Corrupt,
     #[error("not supported for learner")]
@@ -148,18 +166,18 @@ enum CheckError {
     Call(#[from] Status),
 }
 
-async fn check<M: MemberApi>(member: &M, check: Check) -> Result<(), CheckError> {
+async fn run_check<M: MemberApi>(member: &M, check: Check) -> Result<(), HealthCheckError> {
     match check {
         Check::DataCorruption => {
             let alarms = member.alarms().await?;
-            let corrupt = alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
-            if corrupt { Err(CheckError::Corrupt) } else { Ok(()) }
+            let is_corrupt = alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
+            if is_corrupt { Err(HealthCheckError::Corrupt) } else { Ok(()) }
         }
-        Check::SerializableRead => Ok(read(member, true).await?),
-        Check::LinearizableRead => Ok(read(member, false).await?),
+        Check::SerializableRead => Ok(read_one_key(member, true).await?),
+        Check::LinearizableRead => Ok(read_one_key(member, false).await?),
         Check::NonLearner => {
             if member.raft_status().learner {
-                Err(CheckError::Learner)
+                Err(HealthCheckError::Learner)
             } else {
                 Ok(())
             }
@@ -168,37 +186,39 @@ async fn check<M: MemberApi>(member: &M, check: Check) -> Result<(), CheckError>
 }
 
 /// Reads one key, as a client would.
-async fn read<M: MemberApi>(member: &M, serializable: bool) -> Result<(), Status> {
-    let reading = async {
-        if !serializable {
+async fn read_one_key<M: MemberApi>(member: &M, is_serializable: bool) -> Result<(), Status> {
+    let read_future = async {
+        if !is_serializable {
             member.linearizable().await?;
-            // A cluster with one voter serves reads without the log. So the log is checked too,
-            // since its disk may hang.
+            // A single-voter cluster serves reads without touching the WAL, so check separately
+            // that its disk is not hanging.
             member.wait_until_persisted().await?;
         }
-        // The key is the smallest one, which stands for etcd's read of the empty key.
+
+        // Upstream reads the empty key. The smallest valid key is the equivalent here.
         let request = RangeRequest {
             key: Bytes::from_static(b"\0"),
             limit: 1,
             keys_only: true,
-            serializable,
+            serializable: is_serializable,
             ..RangeRequest::default()
         };
         member.range(&Authorized::from_member(request)).map(drop)
     };
+
     let timeout = member.settings().request_timeout;
-    match tokio::time::timeout(timeout, reading).await {
+    match tokio::time::timeout(timeout, read_future).await {
         Ok(result) => result,
         Err(_) => Err(errors::TIMEOUT.status()),
     }
 }
 
-async fn health<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<Body> {
+async fn handle_health<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Response<Body> {
     let counters = &http.registry.health;
-    match health_problem(http, asked).await {
+    match find_health_problem(http, request).await {
         None => {
             counters.success.inc();
-            with_type(TEXT, r#"{"health":"true","reason":""}"#)
+            ok_response(TEXT_CONTENT_TYPE, r#"{"health":"true","reason":""}"#)
         }
         Some(reason) => {
             counters.failures.inc();
@@ -210,11 +230,15 @@ async fn health<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<B
     }
 }
 
-/// Returns the reason why the member is not healthy, if it is not.
-async fn health_problem<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Option<String> {
+/// Returns the reason why the member is unhealthy, or `None` if it is healthy.
+async fn find_health_problem<M: MemberApi>(
+    http: &Http<M>,
+    request: &HttpRequest,
+) -> Option<String> {
     let member = &http.member;
-    let excluded: Vec<String> = asked.query("exclude").collect();
-    let serializable = asked.query("serializable").next().is_some_and(|value| value == "true");
+    let excluded_names: Vec<String> = request.query("exclude").collect();
+    let is_serializable = request.query("serializable").next().is_some_and(|value| value == "true");
+
     let alarms = match member.alarms().await {
         Ok(alarms) => alarms,
         Err(status) => return Some(format!("RANGE ERROR:{}", status.message)),
@@ -225,23 +249,28 @@ async fn health_problem<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Op
             AlarmType::Corrupt => "CORRUPT",
             AlarmType::None => "UNKNOWN",
         };
-        if !excluded.iter().any(|excluded| excluded == name) {
+        if !excluded_names.iter().any(|excluded_name| excluded_name == name) {
             tracing::warn!(alarm = name, "serving /health false due to an alarm");
             return Some(format!("ALARM {name}"));
         }
     }
-    if !serializable && member.raft_status().leader == MemberId::NONE {
+
+    if !is_serializable && member.raft_status().leader == MemberId::NONE {
         tracing::warn!("serving /health false; no leader");
         return Some("RAFT NO LEADER".to_owned());
     }
+
     // Older manifests use the serializable check as their liveness probe.
-    if let Some(why) = full_disk(member, serializable).or_else(|| starting(http, serializable)) {
-        return Some(why);
+    if let Some(reason) = diagnose_full_disk(member, is_serializable)
+        .or_else(|| diagnose_startup(http, is_serializable))
+    {
+        return Some(reason);
     }
-    if let Some(why) = stuck_threads(member, serializable) {
-        return Some(format!("RANGE ERROR:{why}"));
+    if let Some(reason) = diagnose_stuck_threads(member, is_serializable) {
+        return Some(format!("RANGE ERROR:{reason}"));
     }
-    let failed = read(member, serializable).await.err()?.message;
-    tracing::warn!(error = &*failed, "serving /health false; Range fails");
-    Some(format!("RANGE ERROR:{failed}"))
+
+    let message = read_one_key(member, is_serializable).await.err()?.message;
+    tracing::warn!(error = &*message, "serving /health false; Range fails");
+    Some(format!("RANGE ERROR:{message}"))
 }

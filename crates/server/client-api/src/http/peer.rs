@@ -1,5 +1,5 @@
-//! HTTP endpoints for other members, outside raft: member list, requests to the leader, and hashes
-//! (http.md 3.3).
+//! Peer HTTP endpoints other than the Raft transport: the member list, requests forwarded to the
+//! leader, and KV hashes (http.md 3.3).
 
 mod leases;
 
@@ -17,63 +17,70 @@ use mainstay_types::limits::PEER_REQUEST_BYTES_MAX;
 use serde_json::{Value, json};
 
 use super::request::HttpRequest;
-use super::response::{CLUSTER_ID, error, not_found, only_get, with_cluster_id, with_type};
-use super::time::{rfc3339, since_epoch};
-use super::{Http, version};
+use super::response::{
+    CLUSTER_ID_HEADER, error, not_found, ok_response, reject_unless_get, with_cluster_id,
+};
+use super::time::{format_rfc3339, since_epoch};
+use super::{Http, handle_version};
 use crate::authz::{self, Authorized};
 use crate::grpc::Body;
 use crate::member::MemberApi;
 use crate::services::forward_to_leader;
 
-const PROMOTE: &str = "/members/promote/";
+const PROMOTE_PATH_PREFIX: &str = "/members/promote/";
 
-/// Answers a request on the peer listener.
-pub(super) async fn handle<M: MemberApi>(http: &Http<M>, asked: HttpRequest) -> Response<Body> {
-    match asked.path() {
-        "/version" => version(http, &asked),
-        "/members" => members(http, &asked),
-        "/members/hashkv" => hash_kv(http, asked).await,
-        "/leases" => leases::renew(http, asked).await,
-        "/leases/internal" => leases::times(http, asked).await,
-        "/downgrade/enabled" => downgrade_enabled(http, &asked).await,
-        "/raft/probing" => probing(),
-        path if path.starts_with(PROMOTE) => promote(http, &asked).await,
+/// Routes a request that arrived on a peer listener.
+pub(super) async fn handle<M: MemberApi>(http: &Http<M>, request: HttpRequest) -> Response<Body> {
+    match request.path() {
+        "/version" => handle_version(http, &request),
+        "/members" => handle_members(http, &request),
+        "/members/hashkv" => handle_hash_kv(http, request).await,
+        "/leases" => leases::handle_renew(http, request).await,
+        "/leases/internal" => leases::handle_time_to_live(http, request).await,
+        "/downgrade/enabled" => handle_downgrade_enabled(http, &request).await,
+        "/raft/probing" => handle_probe(),
+        path if path.starts_with(PROMOTE_PATH_PREFIX) => handle_promote(http, &request).await,
         _ => not_found(),
     }
 }
 
-/// Reasons to refuse a body.
-enum BadBody {
+/// Reasons why a request body could not be read.
+enum ReadBodyError {
     TooLarge,
-    Broken,
+    Incomplete,
 }
 
 impl HttpRequest {
     /// Reads the body within `timeout`.
-    async fn read(&mut self, timeout: Duration) -> Result<Bytes, BadBody> {
+    async fn read_body(&mut self, timeout: Duration) -> Result<Bytes, ReadBodyError> {
         let Some(body) = self.body.take() else { return Ok(Bytes::new()) };
-        let reading = Limited::new(body, PEER_REQUEST_BYTES_MAX).collect();
-        match tokio::time::timeout(timeout, reading).await {
+        let read_future = Limited::new(body, PEER_REQUEST_BYTES_MAX).collect();
+        match tokio::time::timeout(timeout, read_future).await {
             Ok(Ok(body)) => Ok(body.to_bytes()),
-            Ok(Err(why)) if why.is::<LengthLimitError>() => Err(BadBody::TooLarge),
-            Ok(Err(_)) | Err(_) => Err(BadBody::Broken),
+            Ok(Err(read_error)) if read_error.is::<LengthLimitError>() => {
+                Err(ReadBodyError::TooLarge)
+            }
+            Ok(Err(_)) | Err(_) => Err(ReadBodyError::Incomplete),
         }
     }
 }
 
-fn members<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<Body> {
-    if let Some(refusal) = only_get(asked) {
+fn handle_members<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Response<Body> {
+    if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }
     let cluster = http.member.membership();
-    with_cluster_id(&http.member, with_type("application/json", members_json(cluster.members())))
+    with_cluster_id(
+        &http.member,
+        ok_response("application/json", encode_members_json(cluster.members())),
+    )
 }
 
-/// Formats members like Go's encoder: ids are numbers up to 2^64-1.
-fn members_json<'a>(members: impl IntoIterator<Item = &'a membership::Member>) -> Vec<u8> {
+/// Encodes members as Go's JSON encoder does, with IDs as unsigned 64-bit numbers.
+fn encode_members_json<'a>(members: impl IntoIterator<Item = &'a membership::Member>) -> Vec<u8> {
     let mut body = vec![b'['];
-    for (n, member) in members.into_iter().enumerate() {
-        if n > 0 {
+    for (index, member) in members.into_iter().enumerate() {
+        if index > 0 {
             body.push(b',');
         }
         body.extend_from_slice(&member.to_json());
@@ -82,66 +89,73 @@ fn members_json<'a>(members: impl IntoIterator<Item = &'a membership::Member>) -
     body
 }
 
-/// Refuses every method but POST.
-fn only_post(asked: &HttpRequest) -> Option<Response<Body>> {
-    let refusal = || error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-    (asked.request.method() != Method::POST).then(refusal)
+/// Returns a 405 response unless the request is a POST.
+fn reject_unless_post(request: &HttpRequest) -> Option<Response<Body>> {
+    if request.head.method() == Method::POST {
+        return None;
+    }
+    Some(error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"))
 }
 
-async fn promote<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<Body> {
-    if let Some(mut refusal) = only_post(asked) {
+async fn handle_promote<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Response<Body> {
+    if let Some(mut refusal) = reject_unless_post(request) {
         refusal.headers_mut().insert(http::header::ALLOW, HeaderValue::from_static("POST"));
         return refusal;
     }
-    let id = asked.path().strip_prefix(PROMOTE).unwrap_or_default();
-    // The id is decimal, without a sign.
-    let number = id.bytes().all(|b| b.is_ascii_digit()).then(|| id.parse().ok()).flatten();
-    let Some(number) = number else {
-        let text = format!("member {id} not found in cluster");
-        return with_cluster_id(&http.member, error(StatusCode::NOT_FOUND, &text));
+
+    let id_text = request.path().strip_prefix(PROMOTE_PATH_PREFIX).unwrap_or_default();
+    // The ID must be plain decimal digits, whereas `parse` would also accept a leading `+`.
+    let is_decimal = id_text.bytes().all(|byte| byte.is_ascii_digit());
+    let Some(id) = id_text.parse().ok().filter(|_| is_decimal) else {
+        let message = format!("member {id_text} not found in cluster");
+        return with_cluster_id(&http.member, error(StatusCode::NOT_FOUND, &message));
     };
-    let request = MemberPromoteRequest { id: number };
-    let headers = asked.request.headers();
-    let token = headers.get(http::header::AUTHORIZATION).and_then(|it| it.to_str().ok());
+
+    let promote_request = MemberPromoteRequest { id };
+    let headers = request.head.headers();
+    let token = headers.get(http::header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let promotion = async {
-        // Older members, and those with a user from a certificate, send no token.
-        let request =
-            match token.filter(|it| !it.is_empty() && !headers.contains_key(AUTHORIZED_HEADER)) {
-                Some(token) => authz::authorize_forwarded(&http.member, token, request).await?,
-                None => Authorized::from_member(request),
-            };
-        forward_to_leader::promote(&http.member, &request, token).await
+        // There is no token if the sender is an older version or its client used a certificate.
+        let authorized_request = match token {
+            Some(token) if !token.is_empty() && !headers.contains_key(AUTHORIZED_HEADER) => {
+                authz::authorize_forwarded(&http.member, token, promote_request).await?
+            }
+            _ => Authorized::from_member(promote_request),
+        };
+        forward_to_leader::promote(&http.member, &authorized_request, token).await
     };
+
     let response = match promotion.await {
-        Ok(members) => with_type("application/json", members_json(&members)),
+        Ok(members) => ok_response("application/json", encode_members_json(&members)),
         Err(status) => {
             tracing::warn!(
-                "member-id" = %MemberId(number),
+                "member-id" = %MemberId(id),
                 error = %status,
                 "failed to promote a member"
             );
-            promotion_error(&status.message)
+            promotion_error_response(&status.message)
         }
     };
     with_cluster_id(&http.member, response)
 }
 
-/// Returns the error for a failed promotion. The asking members compare these texts.
-fn promotion_error(message: &str) -> Response<Body> {
-    let is_error = |known: EtcdError| known.text == message;
+/// Builds the response to a failed promotion. The forwarding member matches on the exact message.
+fn promotion_error_response(message: &str) -> Response<Body> {
+    let is_error = |etcd_error: EtcdError| etcd_error.text == message;
     if is_error(errors::MEMBER_NOT_FOUND) {
-        let text = membership::ValidateError::IdNotFound.to_string();
-        return error(StatusCode::NOT_FOUND, &text);
+        let body = membership::ValidateError::IdNotFound.to_string();
+        return error(StatusCode::NOT_FOUND, &body);
     }
     if is_error(errors::MEMBER_NOT_LEARNER) {
-        let text = membership::ValidateError::NotLearner.to_string();
-        return error(StatusCode::PRECONDITION_FAILED, &text);
+        let body = membership::ValidateError::NotLearner.to_string();
+        return error(StatusCode::PRECONDITION_FAILED, &body);
     }
     if is_error(errors::LEARNER_NOT_READY) {
         return error(StatusCode::PRECONDITION_FAILED, errors::LEARNER_NOT_READY.text);
     }
+
     let body = json!({ "message": "Internal Server Error" }).to_string();
-    let mut response = with_type("application/json", body);
+    let mut response = ok_response("application/json", body);
     *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
     response
 }
@@ -150,49 +164,55 @@ fn hash_request(revision: i64) -> Authorized<HashKvRequest> {
     Authorized::from_member(HashKvRequest { revision })
 }
 
-async fn hash_kv<M: MemberApi>(http: &Http<M>, mut asked: HttpRequest) -> Response<Body> {
-    if let Some(refusal) = only_get(&asked) {
+async fn handle_hash_kv<M: MemberApi>(http: &Http<M>, mut request: HttpRequest) -> Response<Body> {
+    if let Some(refusal) = reject_unless_get(&request) {
         return refusal;
     }
-    let cluster = http.member.identity().cluster.to_string();
-    let theirs = asked.request.headers().get(CLUSTER_ID);
-    if theirs.is_some_and(|theirs| !theirs.is_empty() && theirs.as_bytes() != cluster.as_bytes()) {
+    let cluster_id = http.member.identity().cluster.to_string();
+    let sender_cluster_id = request.head.headers().get(CLUSTER_ID_HEADER);
+    if sender_cluster_id.is_some_and(|sender_cluster_id| {
+        !sender_cluster_id.is_empty() && sender_cluster_id.as_bytes() != cluster_id.as_bytes()
+    }) {
         return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
-    let Ok(body) = asked.read(http.member.settings().request_timeout).await else {
+
+    let Ok(body) = request.read_body(http.member.settings().request_timeout).await else {
         return error(StatusCode::BAD_REQUEST, "error reading body");
     };
-    let Some(revision) = wanted_revision(&body) else {
+    let Some(revision) = parse_requested_revision(&body) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
-    let hashed = match http.member.hash_kv(&hash_request(revision)).await {
-        Ok(hashed) => hashed,
+
+    let kv_hash = match http.member.hash_kv(&hash_request(revision)).await {
+        Ok(kv_hash) => kv_hash,
         Err(status) => {
-            // Other members expect the store's text, without this prefix.
-            let text = status.message.strip_prefix("etcdserver: ").unwrap_or(&status.message);
-            return error(StatusCode::BAD_REQUEST, text);
+            // Peers expect the MVCC store's error message, which has no `etcdserver: ` prefix.
+            let message = status.message.strip_prefix("etcdserver: ").unwrap_or(&status.message);
+            return error(StatusCode::BAD_REQUEST, message);
         }
     };
+
+    // Fields that are zero are omitted, as with Go's `omitempty`.
     let mut body = String::from("{\"header\":{");
-    if hashed.revision != 0 {
-        body.push_str(&format!("\"revision\":{}", hashed.revision));
+    if kv_hash.revision != 0 {
+        body.push_str(&format!("\"revision\":{}", kv_hash.revision));
     }
     body.push('}');
     for (name, value) in [
-        ("hash", i64::from(hashed.hash)),
-        ("compact_revision", hashed.compact_revision),
-        ("hash_revision", hashed.hash_revision),
+        ("hash", i64::from(kv_hash.hash)),
+        ("compact_revision", kv_hash.compact_revision),
+        ("hash_revision", kv_hash.hash_revision),
     ] {
         if value != 0 {
             body.push_str(&format!(",\"{name}\":{value}"));
         }
     }
     body.push('}');
-    with_cluster_id(&http.member, with_type("application/json", body))
+    with_cluster_id(&http.member, ok_response("application/json", body))
 }
 
 /// Returns the revision in `{"revision":N}`, or 0 if it is missing.
-fn wanted_revision(body: &[u8]) -> Option<i64> {
+fn parse_requested_revision(body: &[u8]) -> Option<i64> {
     let value: Value = serde_json::from_slice(body).ok()?;
     match value {
         Value::Null => Some(0),
@@ -204,19 +224,23 @@ fn wanted_revision(body: &[u8]) -> Option<i64> {
     }
 }
 
-async fn downgrade_enabled<M: MemberApi>(http: &Http<M>, asked: &HttpRequest) -> Response<Body> {
-    if let Some(refusal) = only_get(asked) {
+async fn handle_downgrade_enabled<M: MemberApi>(
+    http: &Http<M>,
+    request: &HttpRequest,
+) -> Response<Body> {
+    if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }
     if let Err(status) = http.member.linearizable().await {
-        let text = format!("failed linearized read: {}", status.message);
-        return with_cluster_id(&http.member, error(StatusCode::INTERNAL_SERVER_ERROR, &text));
+        let message = format!("failed linearized read: {}", status.message);
+        return with_cluster_id(&http.member, error(StatusCode::INTERNAL_SERVER_ERROR, &message));
     }
-    let enabled = http.member.membership().downgrade().enabled;
-    with_cluster_id(&http.member, with_type("text/plain", enabled.to_string()))
+
+    let is_enabled = http.member.membership().downgrade().enabled;
+    with_cluster_id(&http.member, ok_response("text/plain", is_enabled.to_string()))
 }
 
-fn probing() -> Response<Body> {
-    let body = format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", rfc3339(since_epoch()));
-    with_type("application/json", body)
+fn handle_probe() -> Response<Body> {
+    let body = format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", format_rfc3339(since_epoch()));
+    ok_response("application/json", body)
 }

@@ -1,4 +1,4 @@
-//! Responses of the endpoints.
+//! Helpers that build the responses of the HTTP endpoints.
 
 use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE};
@@ -8,24 +8,26 @@ use super::request::HttpRequest;
 use crate::grpc::{Body, Frame};
 use crate::member::MemberApi;
 
-pub(super) const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+pub(super) const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 
-/// Returns a response with this content type.
-pub(crate) fn with_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+/// Returns a `200 OK` response with the given content type and body.
+pub(crate) fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::Plain(Some(Frame::plain(body.into()))));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-pub(super) const TEXT: &str = "text/plain; charset=utf-8";
-pub(super) const SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
+pub(super) const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
+pub(super) const CONTENT_TYPE_OPTIONS_HEADER: HeaderName =
+    HeaderName::from_static("x-content-type-options");
 
-/// Returns an error response like Go's `http.Error`: the text, a newline, and the header that
-/// disables content sniffing.
-pub(crate) fn error(status: StatusCode, text: &str) -> Response<Body> {
-    let mut response = with_type(TEXT, format!("{text}\n"));
+/// Returns an error response like Go's `http.Error`: the message and a newline, with the header
+/// that disables content sniffing.
+// RENAME error=plain_text_error
+pub(crate) fn error(status: StatusCode, message: &str) -> Response<Body> {
+    let mut response = ok_response(TEXT_CONTENT_TYPE, format!("{message}\n"));
     *response.status_mut() = status;
-    response.headers_mut().insert(SNIFF, HeaderValue::from_static("nosniff"));
+    response.headers_mut().insert(CONTENT_TYPE_OPTIONS_HEADER, HeaderValue::from_static("nosniff"));
     response
 }
 
@@ -34,9 +36,9 @@ pub(super) fn not_found() -> Response<Body> {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// Refuses every method but GET.
-pub(super) fn only_get(asked: &HttpRequest) -> Option<Response<Body>> {
-    if asked.request.method() == Method::GET {
+/// Returns a 405 response unless the request is a GET.
+pub(super) fn reject_unless_get(request: &HttpRequest) -> Option<Response<Body>> {
+    if request.head.method() == Method::GET {
         return None;
     }
     let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
@@ -44,13 +46,14 @@ pub(super) fn only_get(asked: &HttpRequest) -> Option<Response<Body>> {
     Some(response)
 }
 
-/// Adds the cluster id to a response.
+/// Adds the `X-Etcd-Cluster-ID` header to a response.
 pub(crate) fn with_cluster_id<M: MemberApi>(
     member: &M,
     mut response: Response<Body>,
 ) -> Response<Body> {
-    let cluster = member.identity().cluster.to_string();
-    let cluster = HeaderValue::from_str(&cluster).expect("hex digits are a header value");
-    response.headers_mut().insert(CLUSTER_ID, cluster);
+    let cluster_id = member.identity().cluster.to_string();
+    let header_value =
+        HeaderValue::from_str(&cluster_id).expect("hex digits are valid in a header");
+    response.headers_mut().insert(CLUSTER_ID_HEADER, header_value);
     response
 }

@@ -1,12 +1,13 @@
-//! The wall clock, and times as text.
+//! Reads the wall clock and formats timestamps.
 
-/// Returns the wall clock time since 1970.
+/// Returns the current wall clock time as a duration since the Unix epoch.
+// RENAME since_epoch=unix_time_now
 pub(crate) fn since_epoch() -> std::time::Duration {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
 }
 
 /// Formats a time since the epoch as RFC 3339 in UTC, with nanoseconds.
-pub(crate) fn rfc3339(since_epoch: std::time::Duration) -> String {
+pub(crate) fn format_rfc3339(since_epoch: std::time::Duration) -> String {
     let time = jiff::Timestamp::UNIX_EPOCH.checked_add(since_epoch);
     format!("{:.9}", time.unwrap_or(jiff::Timestamp::MAX))
 }
@@ -15,13 +16,16 @@ pub(crate) fn rfc3339(since_epoch: std::time::Duration) -> String {
 mod tests {
     use std::time::Duration;
 
-    use super::rfc3339;
+    use super::format_rfc3339;
 
     #[test]
-    fn dates_of_known_instants() {
-        assert_eq!(rfc3339(Duration::ZERO), "1970-01-01T00:00:00.000000000Z");
-        let leap = Duration::new(951_782_400, 5);
-        assert_eq!(rfc3339(leap), "2000-02-29T00:00:00.000000005Z");
-        assert_eq!(rfc3339(Duration::from_secs(1_795_247_999)), "2026-11-21T07:59:59.000000000Z");
+    fn format_rfc3339_matches_known_timestamps() {
+        assert_eq!(format_rfc3339(Duration::ZERO), "1970-01-01T00:00:00.000000000Z");
+        let leap_day = Duration::new(951_782_400, 5);
+        assert_eq!(format_rfc3339(leap_day), "2000-02-29T00:00:00.000000005Z");
+        assert_eq!(
+            format_rfc3339(Duration::from_secs(1_795_247_999)),
+            "2026-11-21T07:59:59.000000000Z"
+        );
     }
 }

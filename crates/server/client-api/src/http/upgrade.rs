@@ -1,4 +1,4 @@
-//! Switch of a connection to another protocol than HTTP.
+//! Hands an HTTP/1 connection over to another protocol, such as websocket.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -8,26 +8,27 @@ use std::rc::Rc;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// A connection's bytes in both directions.
+/// The bidirectional byte stream of an upgraded connection.
+// RENAME Io=UpgradedIo
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 
-/// A task that takes a connection over.
+/// A task that takes over a connection, given its stream and the input that was already buffered.
 pub(crate) type UpgradeTask =
     Box<dyn FnOnce(Box<dyn Io>, Bytes) -> Pin<Box<dyn Future<Output = ()>>>>;
 
-/// Slot for the task that takes a connection over after the response that switches protocols. The
-/// task gets the connection and the bytes that were already read.
+/// Slot for the task that takes over the connection after a `101 Switching Protocols` response.
 #[derive(Clone, Default)]
+// RENAME Upgrade=UpgradeSlot
 pub(crate) struct Upgrade(Rc<RefCell<Option<UpgradeTask>>>);
 
 impl Upgrade {
-    /// Leaves a task that takes the connection over after the response.
+    /// Stores the task to run once the response has been sent.
     pub(crate) fn set(&self, task: UpgradeTask) {
         *self.0.borrow_mut() = Some(task);
     }
 
-    /// Takes the task, if the request has left one.
+    /// Takes the task, if a request handler has stored one.
     pub(crate) fn take(&self) -> Option<UpgradeTask> {
         self.0.borrow_mut().take()
     }

@@ -7,32 +7,34 @@ use mainstay_metrics::Counter;
 use mainstay_types::limits::CLIENT_API_VERSIONS_MAX;
 use parking_lot::RwLock;
 
-/// Number of calls of one version.
+/// Call counters for one client API version.
 #[derive(Debug, Default)]
 pub(crate) struct VersionCalls {
     pub(crate) unary: Counter,
     pub(crate) stream: Counter,
 }
 
-/// Calls by version. Clients choose the text, so the table has a maximum size. Further versions are
-/// counted as `other`.
+/// Call counters by client API version. Clients control the version string, so the table is
+/// bounded. Once it is full, new versions are counted as `other`.
 #[derive(Debug, Default)]
 pub(crate) struct ClientVersions(RwLock<BTreeMap<String, Arc<VersionCalls>>>);
 
 impl ClientVersions {
-    /// Returns the counters of a version. Callers should keep them, because each look-up takes a
-    /// lock.
+    /// Returns the counters of a version. Callers should cache them, as each lookup takes a lock.
+    // RENAME of=get_or_insert
     pub(crate) fn of(&self, version: &str) -> Arc<VersionCalls> {
         if let Some(calls) = self.0.read().get(version) {
             return Arc::clone(calls);
         }
+
         let mut table = self.0.write();
-        let full = table.len() >= CLIENT_API_VERSIONS_MAX;
-        let name = if full { "other" } else { version };
+        let is_full = table.len() >= CLIENT_API_VERSIONS_MAX;
+        let name = if is_full { "other" } else { version };
         Arc::clone(table.entry(name.to_owned()).or_default())
     }
 
     /// Returns all versions and their counters.
+    // RENAME all=entries
     pub(crate) fn all(&self) -> Vec<(String, Arc<VersionCalls>)> {
         self.0.read().iter().map(|(name, calls)| (name.clone(), Arc::clone(calls))).collect()
     }
@@ -43,11 +45,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_cannot_grow_the_table() {
+    fn client_versions_table_stays_bounded_and_counts_all_calls() {
         let clients = ClientVersions::default();
-        for n in 0..10 * CLIENT_API_VERSIONS_MAX {
-            clients.of(&n.to_string()).unary.inc();
+        for version in 0..10 * CLIENT_API_VERSIONS_MAX {
+            clients.of(&version.to_string()).unary.inc();
         }
+
         assert!(clients.all().len() <= CLIENT_API_VERSIONS_MAX + 1);
         let total: u64 = clients.all().iter().map(|(_, calls)| calls.unary.get()).sum();
         assert_eq!(total, 10 * CLIENT_API_VERSIONS_MAX as u64);

@@ -1,5 +1,5 @@
-//! Counters per call. Each shard has its own set, so that counting does not touch the cache of
-//! another core.
+//! Per-method gRPC counters. Each shard has its own set, so that cores do not contend for the same
+//! cache lines.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use mainstay_grpc::method::{METHODS, Method};
 use mainstay_grpc::{Code, Status};
 use mainstay_metrics::Histogram;
 
-/// The counters of one call.
+/// The counters of one gRPC method.
 #[derive(Debug, Default)]
 pub(crate) struct MethodCounters {
     /// `grpc_server_started_total`.
@@ -26,7 +26,7 @@ pub(crate) struct MethodCounters {
 /// The counters of one shard.
 #[derive(Debug)]
 pub(crate) struct ShardCounters {
-    /// In the order of [`METHODS`].
+    /// One entry per method, in the order of [`METHODS`].
     pub(crate) methods: Vec<MethodCounters>,
     /// `etcd_network_client_grpc_received_bytes_total`.
     pub(crate) received_bytes: AtomicU64,
@@ -34,24 +34,26 @@ pub(crate) struct ShardCounters {
     pub(crate) sent_bytes: AtomicU64,
     /// `grpc_server_handling_seconds`, in the order of [`METHODS`]. Only with
     /// `--metrics=extensive`.
+    // RENAME handling=handling_durations
     pub(crate) handling: Option<Vec<Histogram>>,
 }
 
 impl ShardCounters {
-    /// Makes counters at zero. `extensive` adds histograms of call durations.
-    pub(crate) fn new(extensive: bool) -> ShardCounters {
-        let histogram = |_| Histogram::with_bounds(HANDLING_BOUNDS.to_vec());
+    /// Creates zeroed counters, plus histograms of call durations if `is_extensive` is set.
+    pub(crate) fn new(is_extensive: bool) -> ShardCounters {
+        let new_histogram = |_| Histogram::with_bounds(HANDLING_SECONDS_BUCKETS.to_vec());
         ShardCounters {
             methods: METHODS.iter().map(|_| MethodCounters::default()).collect(),
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
-            handling: extensive.then(|| METHODS.iter().map(histogram).collect()),
+            handling: is_extensive.then(|| METHODS.iter().map(new_histogram).collect()),
         }
     }
 }
 
 /// Histogram buckets for call durations in seconds: the defaults of Prometheus, which etcd uses.
-const HANDLING_BOUNDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+const HANDLING_SECONDS_BUCKETS: [f64; 11] =
+    [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// A shard's handle for its counters.
 #[derive(Debug)]
@@ -63,69 +65,79 @@ impl GrpcCounters {
     }
 
     /// Counts a received message.
+    // RENAME received=record_received
     pub(crate) fn received(&self, method: &Method, bytes: usize) {
-        add(&self.0.methods[method.rpc as usize].received, 1);
-        add(&self.0.received_bytes, bytes as u64);
+        increment(&self.0.methods[method.rpc as usize].received, 1);
+        increment(&self.0.received_bytes, bytes as u64);
     }
 }
 
-/// Counts one call. If a tally is dropped before the call ended, the client has cancelled the call.
+/// Records the metrics of one call. Dropping it before the call has a result records `Canceled`.
 pub(crate) struct CallMetrics {
     counters: Rc<GrpcCounters>,
     method: &'static Method,
     /// Start of the call, if durations are measured.
-    begun: Option<Instant>,
-    ended: bool,
+    start_time: Option<Instant>,
+    is_finished: bool,
 }
 
 impl CallMetrics {
     pub(crate) fn start(counters: &Rc<GrpcCounters>, method: &'static Method) -> CallMetrics {
-        let begun = counters.0.handling.as_ref().map(|_| Instant::now());
+        let start_time = counters.0.handling.as_ref().map(|_| Instant::now());
         let call_metrics =
-            CallMetrics { counters: Rc::clone(counters), method, begun, ended: false };
-        add(&call_metrics.own().started, 1);
+            CallMetrics { counters: Rc::clone(counters), method, start_time, is_finished: false };
+        increment(&call_metrics.method_counters().started, 1);
         call_metrics
     }
 
+    // RENAME received=record_received
     pub(crate) fn received(&mut self, bytes: usize) {
         self.counters.received(self.method, bytes);
     }
 
-    pub(crate) fn sent(&mut self, messages: u64) {
-        if messages > 0 {
-            add(&self.own().sent, messages);
+    // RENAME sent=record_sent_messages
+    pub(crate) fn sent(&mut self, message_count: u64) {
+        if message_count > 0 {
+            increment(&self.method_counters().sent, message_count);
         }
     }
 
+    // RENAME sent_bytes=record_sent_bytes
     pub(crate) fn sent_bytes(&mut self, bytes: u64) {
-        add(&self.counters.0.sent_bytes, bytes);
+        increment(&self.counters.0.sent_bytes, bytes);
     }
 
+    // RENAME end=record_result
     pub(crate) fn end(&mut self, result: &Result<(), Status>) {
         let code = result.as_ref().err().map_or(Code::Ok, |status| status.code);
-        self.end_with(code);
+        self.record_code(code);
     }
 
-    fn end_with(&mut self, code: Code) {
-        if !std::mem::replace(&mut self.ended, true) {
-            add(&self.own().handled[code as usize], 1);
-            if let Some((begun, handling)) = self.begun.zip(self.counters.0.handling.as_ref()) {
-                handling[self.method.rpc as usize].observe(begun.elapsed());
-            }
+    fn record_code(&mut self, code: Code) {
+        if self.is_finished {
+            return;
+        }
+        self.is_finished = true;
+
+        increment(&self.method_counters().handled[code as usize], 1);
+        if let Some(start_time) = self.start_time
+            && let Some(histograms) = &self.counters.0.handling
+        {
+            histograms[self.method.rpc as usize].observe(start_time.elapsed());
         }
     }
 
-    fn own(&self) -> &MethodCounters {
+    fn method_counters(&self) -> &MethodCounters {
         &self.counters.0.methods[self.method.rpc as usize]
     }
 }
 
 impl Drop for CallMetrics {
     fn drop(&mut self) {
-        self.end_with(Code::Canceled);
+        self.record_code(Code::Canceled);
     }
 }
 
-fn add(cell: &AtomicU64, n: u64) {
-    cell.fetch_add(n, Ordering::Relaxed);
+fn increment(counter: &AtomicU64, amount: u64) {
+    counter.fetch_add(amount, Ordering::Relaxed);
 }

@@ -6,6 +6,7 @@ use tokio::sync::watch;
 
 /// One check of `/livez` or `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Check=ProbeCheck
 pub(crate) enum Check {
     DataCorruption,
     SerializableRead,
@@ -14,7 +15,7 @@ pub(crate) enum Check {
 }
 
 impl Check {
-    /// Returns the name in paths and metrics.
+    /// Returns the name of the check in URL paths and metric labels.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Check::DataCorruption => "data_corruption",
@@ -25,9 +26,8 @@ impl Check {
     }
 }
 
-/// The endpoints and their checks, in the order in which results are printed. etcd's order is
-/// random.
-pub(crate) const ENDPOINTS: [(&str, &[Check]); 2] = [
+/// The probe endpoints and their checks, in output order. Upstream prints them in random order.
+pub(crate) const PROBE_ENDPOINTS: [(&str, &[Check]); 2] = [
     ("livez", &[Check::SerializableRead]),
     (
         "readyz",
@@ -40,14 +40,14 @@ pub(crate) const ENDPOINTS: [(&str, &[Check]); 2] = [
     ),
 ];
 
-/// Counters of the endpoints.
+/// Result counters of `/health`, `/livez` and `/readyz`.
 #[derive(Debug, Default)]
 pub(crate) struct HealthCounters {
     /// `etcd_server_health_success`.
     pub(crate) success: Counter,
     /// `etcd_server_health_failures`.
     pub(crate) failures: Counter,
-    /// Counters per endpoint and check, in the order of [`ENDPOINTS`].
+    /// Counters per endpoint and check, in the order of [`PROBE_ENDPOINTS`].
     pub(crate) checks: [[CheckCounters; 4]; 2],
 }
 
@@ -55,15 +55,17 @@ pub(crate) struct HealthCounters {
 #[derive(Debug, Default)]
 pub(crate) struct CheckCounters {
     /// 1 if the last run succeeded.
+    // RENAME last=last_result
     pub(crate) last: Gauge,
     pub(crate) success: Counter,
     pub(crate) failures: Counter,
 }
 
-/// Counters of one check, for the metrics.
-pub(crate) struct CheckCount {
+/// The values of one check's counters at the time of a scrape.
+pub(crate) struct CheckCountersSnapshot {
     pub(crate) endpoint: &'static str,
     pub(crate) check: &'static str,
+    // RENAME last=last_result
     pub(crate) last: i64,
     pub(crate) success: u64,
     pub(crate) failures: u64,
@@ -71,16 +73,20 @@ pub(crate) struct CheckCount {
 
 impl HealthCounters {
     /// Returns the counters of all checks that have run.
-    pub(crate) fn counts(&self) -> Vec<CheckCount> {
+    pub(crate) fn counts(&self) -> Vec<CheckCountersSnapshot> {
         let mut counts = Vec::new();
-        for ((endpoint, checks), counters) in ENDPOINTS.iter().zip(&self.checks) {
+        for ((endpoint, checks), counters) in PROBE_ENDPOINTS.iter().zip(&self.checks) {
             for (check, counters) in checks.iter().zip(counters) {
                 let success = counters.success.get();
                 let failures = counters.failures.get();
                 if success + failures > 0 {
-                    let last = counters.last.get();
-                    let check = check.name();
-                    counts.push(CheckCount { endpoint, check, last, success, failures });
+                    counts.push(CheckCountersSnapshot {
+                        endpoint,
+                        check: check.name(),
+                        last: counters.last.get(),
+                        success,
+                        failures,
+                    });
                 }
             }
         }
@@ -88,33 +94,36 @@ impl HealthCounters {
     }
 }
 
-/// The only service name with a status, which stands for all services.
+/// The empty service name, which stands for the whole server. No other name has a status.
 pub(crate) const ALL_SERVICES: &str = "";
 
-/// Health status, shared by all shards.
+/// The status that the gRPC health service reports, shared by all shards.
 #[derive(Debug)]
+// RENAME Health=ServingState
 pub(crate) struct Health {
     /// Whether a defragmentation changes the status.
     stops_on_defrag: bool,
-    /// Number of current reasons not to serve.
-    reasons: watch::Sender<usize>,
+    /// Number of running operations that force the status to `NOT_SERVING`.
+    blocker_count: watch::Sender<usize>,
 }
 
-/// A reason not to serve, until dropped.
+/// Holds the status at `NOT_SERVING` until it is dropped. Has no effect if it contains `None`.
 pub(crate) struct NotServingGuard<'a>(Option<&'a Health>);
 
 impl Health {
-    /// Makes the status `SERVING`. `stops_on_defrag` is the gate `StopGRPCServiceOnDefrag`.
+    /// Starts as `SERVING`. `stops_on_defrag` is the feature gate `StopGRPCServiceOnDefrag`.
     pub(crate) fn new(stops_on_defrag: bool) -> Health {
-        Health { stops_on_defrag, reasons: watch::Sender::new(0) }
+        Health { stops_on_defrag, blocker_count: watch::Sender::new(0) }
     }
 
     /// Marks a defragmentation as running until the returned value is dropped.
+    // RENAME defragmenting=begin_defrag
     pub(crate) fn defragmenting(&self) -> NotServingGuard<'_> {
         if !self.stops_on_defrag {
             return NotServingGuard(None);
         }
-        self.reasons.send_modify(|reasons| *reasons += 1);
+
+        self.blocker_count.send_modify(|blocker_count| *blocker_count += 1);
         tracing::warn!(
             service = ALL_SERVICES,
             status = "NOT_SERVING",
@@ -124,22 +133,21 @@ impl Health {
         NotServingGuard(Some(self))
     }
 
-    /// Returns the status.
     pub(crate) fn status(&self) -> ServingStatus {
-        status(*self.reasons.borrow())
+        status(*self.blocker_count.borrow())
     }
 
-    /// Returns a receiver that is notified when the status may have changed. Its value belongs into
-    /// [`status`].
+    /// Returns a receiver that is notified when the status may have changed. Pass its value to
+    /// [`status`] to obtain the new status.
     pub(crate) fn subscribe(&self) -> watch::Receiver<usize> {
-        self.reasons.subscribe()
+        self.blocker_count.subscribe()
     }
 }
 
 impl Drop for NotServingGuard<'_> {
     fn drop(&mut self) {
         let Some(health) = self.0 else { return };
-        health.reasons.send_modify(|reasons| *reasons -= 1);
+        health.blocker_count.send_modify(|blocker_count| *blocker_count -= 1);
         if health.status() == ServingStatus::Serving {
             tracing::info!(
                 service = ALL_SERVICES,
@@ -150,7 +158,8 @@ impl Drop for NotServingGuard<'_> {
     }
 }
 
-/// Returns the status for this number of reasons not to serve.
-pub(crate) fn status(reasons: usize) -> ServingStatus {
-    if reasons == 0 { ServingStatus::Serving } else { ServingStatus::NotServing }
+/// Returns `SERVING` unless at least one operation blocks it.
+// RENAME status=status_from_blocker_count
+pub(crate) fn status(blocker_count: usize) -> ServingStatus {
+    if blocker_count == 0 { ServingStatus::Serving } else { ServingStatus::NotServing }
 }

@@ -6,6 +6,7 @@ use mainstay_metrics::Histogram;
 
 /// Kinds of requests, by the value of the label `type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Kind=RequestKind
 pub(crate) enum Kind {
     Range,
     ReadonlyTxn,
@@ -46,62 +47,75 @@ impl Kind {
     }
 }
 
-/// Durations per outcome.
+/// Latency histograms of successful and of failed requests.
 #[derive(Debug)]
-struct Outcomes {
+struct OutcomeHistograms {
     success: Histogram,
     failure: Histogram,
 }
 
-/// Durations per kind.
+/// Latency histograms for each kind of request.
 #[derive(Debug)]
+// RENAME Requests=RequestDurations
 pub(crate) struct Requests {
-    kinds: [Outcomes; Kind::ALL.len()],
-    ranges: Outcomes,
+    kinds: [OutcomeHistograms; Kind::ALL.len()],
+    ranges: OutcomeHistograms,
 }
 
 impl Default for Requests {
     fn default() -> Requests {
-        let request = || Histogram::exponential(0.001, 2.0, 14);
-        let range = || Histogram::exponential(0.0001, 2.0, 20);
+        let new_request_histogram = || Histogram::exponential(0.001, 2.0, 14);
+        let new_range_histogram = || Histogram::exponential(0.0001, 2.0, 20);
         Requests {
-            kinds: std::array::from_fn(|_| Outcomes { success: request(), failure: request() }),
-            ranges: Outcomes { success: range(), failure: range() },
+            kinds: std::array::from_fn(|_| OutcomeHistograms {
+                success: new_request_histogram(),
+                failure: new_request_histogram(),
+            }),
+            ranges: OutcomeHistograms {
+                success: new_range_histogram(),
+                failure: new_range_histogram(),
+            },
         }
     }
 }
 
 impl Requests {
     /// Records a request that began at `start`.
-    pub(crate) fn record(&self, kind: Kind, start: Instant, success: bool) {
-        self.kinds[kind as usize].pick(success).observe(start.elapsed());
+    pub(crate) fn record(&self, kind: Kind, start: Instant, is_success: bool) {
+        self.kinds[kind as usize].histogram_for(is_success).observe(start.elapsed());
     }
 
     /// Records a read of the key space that began at `start`.
-    pub(crate) fn record_range(&self, start: Instant, success: bool) {
-        self.ranges.pick(success).observe(start.elapsed());
+    pub(crate) fn record_range(&self, start: Instant, is_success: bool) {
+        self.ranges.histogram_for(is_success).observe(start.elapsed());
     }
 
-    /// Returns all histograms with values: kind, success, histogram.
+    /// Returns each non-empty request histogram, with its `type` and `success` labels.
+    // RENAME kinds=request_histograms
     pub(crate) fn kinds(&self) -> impl Iterator<Item = (&'static str, bool, &Histogram)> {
         Kind::ALL.iter().zip(&self.kinds).flat_map(|(kind, outcomes)| {
-            outcomes.used().map(|(success, histogram)| (kind.label(), success, histogram))
+            outcomes
+                .non_empty_histograms()
+                .map(|(is_success, histogram)| (kind.label(), is_success, histogram))
         })
     }
 
-    /// Returns the histograms of reads that have values.
+    /// Returns each non-empty range histogram, with the value of its `success` label.
+    // RENAME ranges=range_histograms
     pub(crate) fn ranges(&self) -> impl Iterator<Item = (bool, &Histogram)> {
-        self.ranges.used()
+        self.ranges.non_empty_histograms()
     }
 }
 
-impl Outcomes {
-    fn pick(&self, success: bool) -> &Histogram {
-        if success { &self.success } else { &self.failure }
+impl OutcomeHistograms {
+    fn histogram_for(&self, is_success: bool) -> &Histogram {
+        if is_success { &self.success } else { &self.failure }
     }
 
-    fn used(&self) -> impl Iterator<Item = (bool, &Histogram)> {
-        let both = [(true, &self.success), (false, &self.failure)];
-        both.into_iter().filter(|(_, histogram)| histogram.counts().iter().any(|n| *n > 0))
+    fn non_empty_histograms(&self) -> impl Iterator<Item = (bool, &Histogram)> {
+        let histograms = [(true, &self.success), (false, &self.failure)];
+        histograms
+            .into_iter()
+            .filter(|(_, histogram)| histogram.counts().iter().any(|count| *count > 0))
     }
 }

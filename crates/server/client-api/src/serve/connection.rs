@@ -1,4 +1,4 @@
-//! Serves one connection, from its first byte to its last.
+//! Serves one accepted connection over HTTP/1 or HTTP/2 until it closes.
 
 use std::convert::Infallible;
 use std::error::Error as _;
@@ -34,14 +34,14 @@ use crate::member::MemberApi;
 
 /// Time limit for sending the last bytes to a client.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the connection of a refused, untrusted client stays open without being read. A client
-/// that floods the server waits for the end before it connects again. Without the delay it would
-/// return at once, and each attempt costs as much as hundreds of requests.
-const REFUSED_LINGER: Duration = Duration::from_secs(1);
-/// Time for which a probe may keep a spare place of its listener.
-const SPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long to keep the connection of a refused, untrusted client open without reading from it. A
+/// flooding client reconnects when its connection closes. Without this delay it would do so
+/// immediately, and each new connection costs as much as hundreds of requests.
+const REFUSED_CONNECTION_LINGER: Duration = Duration::from_secs(1);
+/// How long a health probe may occupy one of its listener's spare connection slots.
+const SPARE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves a connection until it ends.
+/// Serves a connection until it closes or the client's certificate is revoked.
 pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Accepted) {
     let Accepted {
         mut io,
@@ -56,11 +56,12 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
     if io.register().is_err() {
         return;
     }
-    let tls = matches!(io, ClientStream::Tls(_));
+
+    let is_tls = matches!(io, ClientStream::Tls(_));
     let admission = Rc::new(admission);
     let client = Rc::new(ClientConn {
         address: admission.remote().to_owned(),
-        tls,
+        tls: is_tls,
         common_name,
         admission: Rc::clone(&admission),
         name: Default::default(),
@@ -73,14 +74,15 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
         is_spare,
         calls: InFlightCount::default(),
     });
-    // Boxed, because each of the futures around this one would store it again.
-    let serving = Box::pin(run_protocol(context, protocol, io));
-    let serving = pin!(run_until_revoked(revocation_guard.as_ref(), serving));
-    let serving = admission.run(serving);
+
+    // Boxed, because each wrapping future would otherwise store its own copy of this large one.
+    let protocol_future = Box::pin(run_protocol(context, protocol, io));
+    let revocable_future = pin!(run_until_revoked(revocation_guard.as_ref(), protocol_future));
+    let connection_future = admission.run(revocable_future);
     if is_spare {
-        let _ = tokio::time::timeout(SPARE_TIMEOUT, serving).await;
+        let _ = tokio::time::timeout(SPARE_CONNECTION_TIMEOUT, connection_future).await;
     } else {
-        serving.await;
+        connection_future.await;
     }
     drop(permit);
 }
@@ -91,12 +93,12 @@ async fn run_protocol<M: MemberApi>(
     io: ClientStream,
 ) {
     // Errors of one connection are caused by its client, so they are logged at debug level only.
-    let outcome = match protocol {
+    let result = match protocol {
         Protocol::Http2 => run_http2(context, io).await,
         Protocol::Http1 | Protocol::Tls => run_http1(context, io).await,
         Protocol::Closed => Ok(()),
     };
-    if let Err(error) = outcome {
+    if let Err(error) = result {
         tracing::debug!(error = %error, "connection ended");
     }
 }
@@ -110,85 +112,97 @@ async fn run_http2<M: MemberApi>(
     let builder = http2_builder(&context.shard, budget);
     let window = stream_window(budget);
     let goaway = GoAway::default();
-    // grpc-go limits pings only on connections that it serves itself. Encrypted connections that
-    // also serve HTTP belong to Go's HTTP server, which has no limit.
-    let counts_pings = match context.listener {
+
+    // Upstream limits pings only on connections that grpc-go serves directly. TLS connections that
+    // also carry plain HTTP requests are served by Go's HTTP server, which has no limit.
+    let limits_pings = match context.listener {
         ListenerKind::Client => !context.client.tls,
         ListenerKind::ClientGrpc => true,
         ListenerKind::ClientHttp | ListenerKind::Metrics | ListenerKind::Peer => false,
     };
-    let min_time = context.shard.keepalive.min_time;
-    let pings =
-        counts_pings.then(|| PingPolicy::new(min_time, context.calls.clone(), goaway.clone()));
+    let min_ping_interval = context.shard.keepalive.min_time;
+    let ping_policy = limits_pings
+        .then(|| PingPolicy::new(min_ping_interval, context.calls.clone(), goaway.clone()));
+
     let tick = PollTick::default();
     let admission = Rc::clone(&context.admission);
-    let guarded = FloodGuard::http2(io, Rc::clone(&admission), tick.clone(), pings);
+    let guarded_io = FloodGuard::http2(io, Rc::clone(&admission), tick.clone(), ping_policy);
     // Boxed, because hyper and tokio move the future of a call four times before its first poll.
-    let service = service_fn(move |request| Box::pin(http2_request(Rc::clone(&context), request)));
-    let mut writes = CoalescedWrites::new(AuthorityFilter::new(guarded), window);
-    let io = TokioIo::new(writes.clone());
-    let outcome = {
+    let service =
+        service_fn(move |request| Box::pin(handle_http2_request(Rc::clone(&context), request)));
+    let mut coalesced_io = CoalescedWrites::new(AuthorityFilter::new(guarded_io), window);
+    let io = TokioIo::new(coalesced_io.clone());
+    let result = {
         let connection = pin!(builder.serve_connection(io, service));
-        drive(connection, &writes, &tick, &shutdown).await
+        drive_connection(connection, &coalesced_io, &tick, &shutdown).await
     };
-    let frame = goaway.frame();
-    if let Some(frame) = &frame {
-        let sending = async {
-            writes.write_all(frame).await?;
-            poll_fn(|cx| writes.poll_write_buffer(cx)).await
+
+    let goaway_frame = goaway.frame();
+    if let Some(goaway_frame) = &goaway_frame {
+        let send_goaway = async {
+            coalesced_io.write_all(goaway_frame).await?;
+            poll_fn(|cx| coalesced_io.poll_write_buffer(cx)).await
         };
-        let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, sending).await;
+        let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, send_goaway).await;
     }
-    if outcome.as_ref().is_err_and(is_refusal) && !admission.is_trusted() {
-        // The received data is freed, so it no longer counts against the limit while the connection
-        // waits.
+
+    if result.as_ref().is_err_and(is_refusal) && !admission.is_trusted() {
+        // The received data has been freed, so stop counting it while the connection lingers.
         admission.mark_idle();
-        let _ = tokio::time::timeout(REFUSED_LINGER, shutdown.wait()).await;
+        let _ = tokio::time::timeout(REFUSED_CONNECTION_LINGER, shutdown.wait()).await;
     }
-    if frame.is_some() {
-        let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, writes.shutdown()).await;
+    if goaway_frame.is_some() {
+        let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, coalesced_io.shutdown()).await;
     }
-    outcome
+    result
 }
 
-/// Returns whether a connection ended because the server refused the client's data, and not because
-/// the client disconnected.
+/// Returns whether a connection closed because the server rejected the client's data, rather than
+/// because the client disconnected.
 fn is_refusal(error: &hyper::Error) -> bool {
-    let io = error.source().and_then(|source| source.downcast_ref::<io::Error>());
-    io.is_none_or(|io| io.kind() == io::ErrorKind::Other)
+    let io_error = error.source().and_then(|source| source.downcast_ref::<io::Error>());
+    io_error.is_none_or(|io_error| io_error.kind() == io::ErrorKind::Other)
 }
 
-/// Serves HTTP/1, and then the protocol to which a request has switched the connection.
+/// Serves HTTP/1, followed by the upgraded protocol if a request has switched to one.
 async fn run_http1<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
     io: ClientStream,
 ) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
     let upgrade = Upgrade::default();
-    let slot = upgrade.clone();
+    let upgrade_slot = upgrade.clone();
     let admission = Rc::clone(&context.admission);
     let header_timeout = context.shard.header_timeout;
-    // Only peer connections are closed after an idle time, as in etcd.
-    let idles = context.listener != ListenerKind::Peer;
-    let guarded = FloodGuard::http1(io, Rc::clone(&admission));
+    // Only peer connections have an idle timeout, as in upstream.
+    let allows_idle = context.listener != ListenerKind::Peer;
+
+    let guarded_io = FloodGuard::http1(io, Rc::clone(&admission));
     let service = service_fn(move |request| {
-        Box::pin(http1_request(Rc::clone(&context), Some(slot.clone()), request))
+        Box::pin(handle_http_request(Rc::clone(&context), Some(upgrade_slot.clone()), request))
     });
-    let writes = CoalescedWrites::new(guarded, stream_window(admission.client().budget()));
-    let ended = serve_http1(writes.clone(), service, header_timeout, idles, async |connection| {
-        drive(connection, &writes, &PollTick::default(), &shutdown).await
-    });
-    let (outcome, mut io, read) = ended.await;
-    drop(writes);
-    outcome?;
+    let coalesced_io = CoalescedWrites::new(guarded_io, stream_window(admission.client().budget()));
+    let connection_future = serve_http1(
+        coalesced_io.clone(),
+        service,
+        header_timeout,
+        allows_idle,
+        async |connection| {
+            drive_connection(connection, &coalesced_io, &PollTick::default(), &shutdown).await
+        },
+    );
+    let (result, mut io, buffered_input) = connection_future.await;
+    drop(coalesced_io);
+    result?;
+
     match upgrade.take() {
         None => {
-            let shutdown = poll_fn(|cx| Pin::new(&mut io).poll_shutdown(cx));
-            let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, shutdown).await;
+            let close_socket = poll_fn(|cx| Pin::new(&mut io).poll_shutdown(cx));
+            let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, close_socket).await;
         }
         Some(session) => {
             if let Some(io) = io.into_inner() {
-                session(Box::new(io), read).await;
+                session(Box::new(io), buffered_input).await;
             }
         }
     }
@@ -201,31 +215,37 @@ struct ConnectionContext<M> {
     listener: ListenerKind,
     client: Rc<ClientConn>,
     admission: Rc<Admission>,
-    /// Whether the connection is a probe beyond the limit of connections.
+    /// Whether this is a health probe that was admitted in excess of the connection limit.
     is_spare: bool,
-    /// gRPC calls that have not ended.
+    /// Number of gRPC calls in flight on this connection.
     calls: InFlightCount,
 }
 
 impl<M: MemberApi> ConnectionContext<M> {
-    /// Trusts a client with a valid token before its request is read. Without authentication the
-    /// request has to be complete.
+    /// Marks a client with a valid token as trusted before its request body is read. While
+    /// authentication is disabled, a client must instead send a complete request.
     fn check_access(&self, headers: &HeaderMap) {
         let member = &self.shard.http.member;
         self.admission.set_access(!member.auth_enabled());
-        let names = ["token", "grpc-metadata-token", "authorization"];
-        let of_websocket = crate::gateway::metadata_of_websocket(headers);
-        let token = names.into_iter().find_map(|name| headers.get(name));
-        let token = token.or(of_websocket.get("authorization")).and_then(|it| it.to_str().ok());
-        let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token));
+
+        let token_headers = ["token", "grpc-metadata-token", "authorization"];
+        let upgrade_metadata = crate::gateway::build_websocket_metadata(headers);
+        let token = token_headers
+            .into_iter()
+            .find_map(|name| headers.get(name))
+            .or(upgrade_metadata.get("authorization"))
+            .and_then(|value| value.to_str().ok())
+            .map(|token| token.strip_prefix("Bearer ").unwrap_or(token));
         if token.is_some_and(|token| member.auth_enabled() && member.token_owner(token).is_some()) {
             self.admission.mark_trusted();
         }
     }
 
-    /// Looks at the headers of a new request. Returns whether a successful response would make the
-    /// client trusted. While authentication is on, that needs a certificate: many requests succeed
-    /// for everybody. The services trust a client whose login or token they accept.
+    /// Checks the headers of a new request, and returns whether a successful response should make
+    /// the client trusted.
+    ///
+    /// With authentication enabled this requires a client certificate, because many requests
+    /// succeed for anyone. The services separately trust a client whose login or token they accept.
     fn begin_request(&self, headers: &HeaderMap) -> bool {
         if !self.admission.is_trusted() {
             self.check_access(headers);
@@ -235,80 +255,88 @@ impl<M: MemberApi> ConnectionContext<M> {
     }
 }
 
-async fn http2_request<M: MemberApi>(
+async fn handle_http2_request<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
     request: Request<Incoming>,
 ) -> Result<Response<Counted<Body>>, Infallible> {
-    let proves_access = context.begin_request(request.headers());
-    let open = match OpenRequest::begin(&context.admission, &request) {
-        Ok(open) => Some(open),
+    let trusts_on_success = context.begin_request(request.headers());
+    let open_request = match OpenRequest::begin(&context.admission, &request) {
+        Ok(open_request) => Some(open_request),
         Err(status) => {
             let is_grpc = grpc::is_grpc(request.headers());
             let code = if is_grpc { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
             return Ok(grpc::error_response(code, &status).map(|body| Counted::new(body, None)));
         }
     };
+
     let shard = &context.shard;
-    let grpc = match context.listener {
-        // Without TLS, all HTTP/2 requests are gRPC, as behind etcd's connection multiplexer.
+    let is_grpc = match context.listener {
+        // Without TLS, all HTTP/2 requests are gRPC, as with upstream's connection multiplexer.
         ListenerKind::Client => !context.client.tls || grpc::is_grpc(request.headers()),
         ListenerKind::ClientGrpc => true,
         ListenerKind::ClientHttp | ListenerKind::Metrics | ListenerKind::Peer => false,
     };
-    if grpc {
-        let call = context.calls.enter();
-        // With TLS gRPC is a part of etcd's HTTP server, which needs no name.
-        let needs_name = !context.client.tls || context.listener == ListenerKind::ClientGrpc;
+    if is_grpc {
+        let in_flight_guard = context.calls.enter();
+        // With TLS, upstream serves gRPC through its HTTP server, which requires no authority.
+        let needs_authority = !context.client.tls || context.listener == ListenerKind::ClientGrpc;
         let services = &shard.services;
         let counters = &shard.counters;
-        let mut response = match grpc::refuse_without_name(&request).filter(|_| needs_name) {
-            Some(refusal) => refusal,
-            None => {
-                let client = &context.client;
-                grpc::serve(services, shard.message_bytes, counters, client, request).await
-            }
-        };
+        let mut response =
+            match grpc::reject_missing_authority(&request).filter(|_| needs_authority) {
+                Some(refusal) => refusal,
+                None => {
+                    let client = &context.client;
+                    grpc::serve(services, shard.max_message_bytes, counters, client, request).await
+                }
+            };
+
         if let Body::Stream(streaming) = response.body_mut() {
-            streaming.count_in_flight(call);
+            streaming.count_in_flight(in_flight_guard);
         }
-        // A refused call has its status in the headers.
-        if proves_access && !response.headers().contains_key("grpc-status") {
+        // A rejected call gets a trailers-only response, which has its status in the headers.
+        if trusts_on_success && !response.headers().contains_key("grpc-status") {
             context.admission.mark_trusted();
         }
-        return Ok(response.map(|body| Counted::new(body, open)));
+        return Ok(response.map(|body| Counted::new(body, open_request)));
     }
+
     // Boxed, because otherwise the future of every gRPC call would be as large as this one.
-    let response = Box::pin(http1_request(context, None, request)).await?;
-    Ok(response.map(|body| Counted::new(body, open)))
+    let response = Box::pin(handle_http_request(context, None, request)).await?;
+    Ok(response.map(|body| Counted::new(body, open_request)))
 }
 
-async fn http1_request<M: MemberApi>(
+/// Handles a non-gRPC request, which may have arrived over HTTP/1 or HTTP/2.
+async fn handle_http_request<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
     upgrade: Option<Upgrade>,
     request: Request<Incoming>,
 ) -> Result<Response<Body>, Infallible> {
-    let proves_access = context.begin_request(request.headers());
-    let one_at_a_time = request.version() < Version::HTTP_2;
-    let _open = one_at_a_time.then(|| OpenRequest::begin(&context.admission, &request));
-    let unread = UnreadBody::default();
-    let mut response = handle_http(&context, upgrade, request, &unread).await;
-    if one_at_a_time {
-        unread.drain_before(&mut response, context.shard.drain_timeout).await;
+    let trusts_on_success = context.begin_request(request.headers());
+    let is_http1 = request.version() < Version::HTTP_2;
+    let _open_request =
+        if is_http1 { Some(OpenRequest::begin(&context.admission, &request)) } else { None };
+
+    let unread_body = UnreadBody::default();
+    let mut response = route_http_request(&context, upgrade, request, &unread_body).await;
+    if is_http1 {
+        unread_body.drain_before(&mut response, context.shard.drain_timeout).await;
         if context.is_spare {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
     }
-    if proves_access && response.status().is_success() {
+
+    if trusts_on_success && response.status().is_success() {
         context.admission.mark_trusted();
     }
     Ok(response)
 }
 
-async fn handle_http<M: MemberApi>(
+async fn route_http_request<M: MemberApi>(
     context: &ConnectionContext<M>,
     upgrade: Option<Upgrade>,
     request: Request<Incoming>,
-    unread: &UnreadBody,
+    unread_body: &UnreadBody,
 ) -> Response<Body> {
     if context.listener == ListenerKind::Peer
         && is_raft(request.uri().path())
@@ -317,15 +345,16 @@ async fn handle_http<M: MemberApi>(
         context.admission.set_exempt(true);
         let response = raft.handle(request, &context.client.address).await;
         context.admission.set_exempt(false);
-        let open = context.shard.raft_responses.enter();
-        return response.map(|body| Body::Raft(body, open));
+        let in_flight_guard = context.shard.raft_responses.enter();
+        return response.map(|body| Body::Raft(body, in_flight_guard));
     }
+
     let (parts, body) = request.into_parts();
-    let body = Some(RequestBody::new(body, &parts.headers, unread));
-    let request = Request::from_parts(parts, ());
+    let body = Some(RequestBody::new(body, &parts.headers, unread_body));
+    let head = Request::from_parts(parts, ());
     let listener = context.listener;
     let client = Rc::clone(&context.client);
-    let request = HttpRequest { listener, client, request, body, upgrade };
+    let request = HttpRequest { listener, client, head, body, upgrade };
     crate::http::handle(&context.shard.http, request).await
 }
 
@@ -346,11 +375,12 @@ fn http2_builder<M: MemberApi>(
 
 /// Common interface of hyper's HTTP/1 and HTTP/2 connections.
 trait Connection {
-    /// Whether the output of the last poll may be part of a response that the client still reads.
+    /// Whether the final poll may leave buffered response data that the client is still reading.
     const ENDS_WITH_RESPONSE: bool;
 
-    /// Runs the connection to its end. For HTTP/1, the caller has to close the socket.
+    /// Drives the connection to completion. For HTTP/1, the caller must then close the socket.
     fn poll_run(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<hyper::Result<()>>;
+
     fn start_shutdown(self: Pin<&mut Self>);
 }
 
@@ -396,7 +426,7 @@ where
 }
 
 /// Polls hyper, and sends all of its output in one write after each poll.
-async fn drive<C, IO>(
+async fn drive_connection<C, IO>(
     mut connection: Pin<&mut C>,
     io: &CoalescedWrites<IO>,
     tick: &PollTick,
@@ -406,37 +436,38 @@ where
     C: Connection,
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut stopping = pin!(shutdown.wait());
-    let mut watched = false;
-    let mut winding_down = false;
-    let outcome = poll_fn(|cx| {
+    let mut shutdown_signal = pin!(shutdown.wait());
+    let mut is_waker_registered = false;
+    let mut is_shutting_down = false;
+    let result = poll_fn(|cx| {
         tick.begin();
-        if !watched || (shutdown.is_set() && !winding_down) {
-            // One poll registers the waker for the shutdown. Later polls check a flag, which is
-            // cheaper.
-            watched = true;
-            if stopping.as_mut().poll(cx).is_ready() || shutdown.is_set() {
-                winding_down = true;
+        if !is_waker_registered || (shutdown.is_set() && !is_shutting_down) {
+            // The first poll registers the shutdown waker. Later polls only check a cheaper flag.
+            is_waker_registered = true;
+            if shutdown_signal.as_mut().poll(cx).is_ready() || shutdown.is_set() {
+                is_shutting_down = true;
                 connection.as_mut().start_shutdown();
             }
         }
-        let outcome = connection.as_mut().poll_run(cx);
+
+        let result = connection.as_mut().poll_run(cx);
         match io.poll_write_buffer(cx) {
-            // A failed write ends the connection. hyper would see the error only at its next read.
+            // Close the connection on a write error, which hyper would only see on its next read.
             Poll::Ready(Err(_)) => Poll::Ready(Ok(())),
-            Poll::Ready(Ok(())) | Poll::Pending => outcome,
+            Poll::Ready(Ok(())) | Poll::Pending => result,
         }
     })
     .await;
-    // Sends the output of the last poll.
-    let writing = poll_fn(|cx| io.poll_write_buffer(cx));
-    if C::ENDS_WITH_RESPONSE && outcome.is_ok() {
-        // With `Connection: close`, a slow client gets as much time as without.
-        let _ = writing.await;
+
+    // Flush the output of the final poll.
+    let final_write = poll_fn(|cx| io.poll_write_buffer(cx));
+    if C::ENDS_WITH_RESPONSE && result.is_ok() {
+        // No timeout: a slow client must not lose its response because of `Connection: close`.
+        let _ = final_write.await;
     } else {
-        let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, writing).await;
+        let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, final_write).await;
     }
-    outcome
+    result
 }
 
 /// Runs hyper's tasks on the current thread.
@@ -445,8 +476,8 @@ struct LocalExecutor;
 
 impl<F: Future<Output = ()> + 'static> Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {
-        // The task lives as long as its call, and no task awaits it. An async block around the
-        // future would store it twice and copy it once more.
+        // The task is detached and exits with its call. Wrapping the future in an async block would
+        // double its size and add another copy.
         drop(tokio::task::spawn_local(future));
     }
 }
@@ -458,24 +489,30 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn a_client_that_pauses_gets_the_whole_last_response_of_its_connection() {
+    async fn slow_client_receives_full_response_with_connection_close() {
         let (io, mut client) = tokio::io::duplex(256);
         let (_trigger, shutdown) = Shutdown::pair();
         let body = "x".repeat(10_000);
-        let serving = async {
-            let writes = CoalescedWrites::new(io, u32::MAX);
+
+        let server_future = async {
+            let coalesced_io = CoalescedWrites::new(io, u32::MAX);
             let respond = |_| std::future::ready(Ok::<_, io::Error>(Response::new(body.clone())));
-            let io = hyper_util::rt::TokioIo::new(writes.clone());
+            let io = hyper_util::rt::TokioIo::new(coalesced_io.clone());
             let connection = pin!(http1::Builder::new().serve_connection(io, service_fn(respond)));
-            drive(connection, &writes, &PollTick::default(), &shutdown).await.expect("served");
+            drive_connection(connection, &coalesced_io, &PollTick::default(), &shutdown)
+                .await
+                .expect("serve connection");
         };
-        let reading = async {
-            client.write_all(b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n").await.expect("sent");
+        let client_future = async {
+            let request = b"GET / HTTP/1.1\r\nconnection: close\r\n\r\n";
+            client.write_all(request).await.expect("send request");
             tokio::time::sleep(6 * FINAL_WRITE_TIMEOUT).await;
             let mut response = String::new();
-            client.read_to_string(&mut response).await.expect("read");
+            client.read_to_string(&mut response).await.expect("read response");
             response
         };
-        assert!(tokio::join!(serving, reading).1.ends_with(&body));
+
+        let ((), response) = tokio::join!(server_future, client_future);
+        assert!(response.ends_with(&body));
     }
 }

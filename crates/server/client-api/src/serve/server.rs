@@ -39,16 +39,15 @@ use crate::v2::V2;
 /// Settings of the server, which the binary fills from its flags.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
-    /// `--listen-client-urls`.
+    /// URLs on which to serve clients (`--listen-client-urls`).
     pub client_urls: Vec<String>,
     /// `--listen-client-http-urls`. If set, [`ServerConfig::client_urls`] serve gRPC only.
     pub client_http_urls: Vec<String>,
-    /// `--listen-metrics-urls`.
+    /// URLs that serve only metrics and health checks (`--listen-metrics-urls`).
     pub metrics_urls: Vec<String>,
-    /// `--listen-peer-urls`.
+    /// URLs on which to serve other members (`--listen-peer-urls`).
     pub peer_urls: Vec<String>,
-    /// `--socket-reuse-port`: other processes may listen on the same ports, if they set the option
-    /// too.
+    /// Whether to set `SO_REUSEPORT`, so that processes can share a port (`--socket-reuse-port`).
     pub reuse_port: bool,
     /// TLS files for client and metrics URLs that begin with `https` or `unixs`.
     pub client_tls: Option<TlsSettings>,
@@ -58,9 +57,9 @@ pub struct ServerConfig {
     pub expiry: Arc<Expiry>,
     /// Number of shards. 0 means one per core.
     pub shards: usize,
-    /// `--max-concurrent-streams`, per connection.
+    /// Maximum number of HTTP/2 streams per connection (`--max-concurrent-streams`).
     pub max_concurrent_streams: u32,
-    /// `--grpc-keepalive-interval`, `-timeout` and `-min-time`.
+    /// HTTP/2 ping settings from the `--grpc-keepalive-*` flags.
     pub keepalive: Keepalive,
     /// `--raft-write-timeout`: time after which a peer connection is closed if the peer has not
     /// acknowledged written data.
@@ -69,29 +68,32 @@ pub struct ServerConfig {
     pub handshake_timeout: Duration,
     /// Time limit for the first bytes of a connection and for the headers of an HTTP/1 request.
     pub header_timeout: Duration,
-    /// Time limit for the rest of an HTTP/1 request body that the response does not need.
+    /// Time limit for discarding the unread part of an HTTP/1 request body.
     pub drain_timeout: Duration,
-    /// Time for which a connection may hold memory without progress while others wait. Also the age
-    /// from which an untrusted connection is closed to admit a new one.
+    /// How long a connection may hold memory without making progress while others wait for it. Also
+    /// the minimum age at which an untrusted connection is closed to admit a new one.
     pub stall_timeout: Duration,
-    /// `--host-whitelist` and `--cors`.
+    /// Allowed hosts and origins (`--host-whitelist` and `--cors`).
     pub access: Access,
-    /// `--enable-grpc-gateway`: whether client listeners serve JSON below `/v3/`.
+    /// Whether client listeners serve JSON under `/v3/` (`--enable-grpc-gateway`).
+    // RENAME gateway=enable_gateway
     pub gateway: bool,
-    /// `--enable-v2`: whether client listeners serve the v2 API below `/v2/`.
+    /// Whether client listeners serve the v2 API under `/v2/` (`--enable-v2`).
+    // RENAME v2=enable_v2
     pub v2: bool,
-    /// The memory for connections and their calls.
+    /// The memory budget that all connections and their calls share.
     pub budget: Arc<Budget>,
-    /// Takes the counts of requests, and has the settings that change without a restart.
+    /// Collects request statistics, and holds the settings that can change at runtime.
     pub insight: Arc<Insight>,
-    /// `--enable-pprof`.
+    /// Whether `/debug/pprof` responds with profiling instructions (`--enable-pprof`).
+    // RENAME pprof=enable_pprof
     pub pprof: bool,
-    /// `--metrics=extensive`: also measures the duration of calls.
+    /// Whether to record histograms of call durations (`--metrics=extensive`).
     pub extensive_metrics: bool,
     /// The feature gates, for `/metrics`.
     pub features: Vec<Feature>,
-    /// Maximum number of open connections. `None` means the limit for file descriptors, less those
-    /// that the member needs itself.
+    /// Maximum number of open connections. `None` derives it from the file descriptor limit, minus
+    /// the descriptors that the member needs itself.
     pub max_connections: Option<usize>,
 }
 
@@ -132,24 +134,24 @@ impl Default for ServerConfig {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BindError {
-    /// The URL cannot be listened on.
+    /// The URL is malformed or has an unsupported scheme.
     #[error("{flag}: {url:?} is not of the form http://host:port, https://, unix:// or unixs://")]
     Url {
         /// The flag that contains the URL.
         flag: &'static str,
-        /// The URL.
+        /// The rejected URL.
         url: String,
     },
     /// The URL needs TLS, but no certificate is configured.
-    #[error("{tls} TLS key/cert ({certs}) must be provided for {what} url {url}")]
+    #[error("{side} TLS key/cert ({cert_flags}) must be provided for {url_kind} url {url}")]
     NoCertificate {
-        /// `client` or `peer`.
-        tls: &'static str,
-        /// The flags that configure a certificate.
-        certs: &'static str,
-        /// Kind of URL.
-        what: &'static str,
-        /// The URL.
+        /// Which TLS settings are missing: `client` or `peer`.
+        side: &'static str,
+        /// The flags that configure the missing certificate.
+        cert_flags: &'static str,
+        /// The purpose of the URL, such as `client-http`.
+        url_kind: &'static str,
+        /// The URL that requires TLS.
         url: String,
     },
     /// The certificate cannot be used.
@@ -160,8 +162,9 @@ pub enum BindError {
     Listen(#[from] io::Error),
 }
 
-/// Bound listeners. Clients can connect, and wait until a [`Server`] uses the listeners. Binding is
-/// a separate step, so that an address in use is detected before the member is created.
+/// Listeners that are bound but not served yet. Connections queue up until a [`Server`] accepts
+/// them. Binding is a separate step, so that an address in use is detected before the member is
+/// created.
 pub struct BoundListeners {
     config: ServerConfig,
     listeners: Arc<[Listener]>,
@@ -171,14 +174,15 @@ impl BoundListeners {
     /// Binds every listener.
     ///
     /// # Errors
-    /// A URL, certificate or address that cannot be used.
+    /// Fails if a URL is invalid, a certificate is missing or unusable, or binding fails.
     pub fn bind(config: ServerConfig) -> Result<BoundListeners, BindError> {
         let listeners = bind_all(&config)?.into();
         Ok(BoundListeners { config, listeners })
     }
 }
 
-/// A server with bound listeners that does not serve yet.
+/// A server whose listeners are bound, but which has not started serving yet.
+// RENAME Server=ApiServer
 pub struct Server<M> {
     config: ServerConfig,
     member: M,
@@ -191,17 +195,18 @@ pub struct Server<M> {
 }
 
 impl<M: MemberApi> Server<M> {
-    /// Binds every listener. From now on, clients can connect and wait.
+    /// Binds every listener. Incoming connections queue up until the server starts serving.
     ///
     /// # Errors
-    /// A URL, certificate or address that cannot be used.
+    /// Fails for the same reasons as [`BoundListeners::bind`].
     pub fn bind(config: ServerConfig, member: M) -> Result<Server<M>, BindError> {
         Ok(Server::new(BoundListeners::bind(config)?, member))
     }
 
-    /// Makes a server for `member` with listeners that are already bound.
-    pub fn new(bound: BoundListeners, member: M) -> Server<M> {
-        let BoundListeners { config, listeners } = bound;
+    /// Creates a server for `member` with listeners that are already bound.
+    pub fn new(bound_listeners: BoundListeners, member: M) -> Server<M> {
+        let BoundListeners { config, listeners } = bound_listeners;
+        let (_, accepts_clients) = watch::channel(true);
         Server {
             config,
             member,
@@ -209,15 +214,15 @@ impl<M: MemberApi> Server<M> {
             raft: None,
             network: Arc::default(),
             audit_log: None,
-            accepts_clients: watch::channel(true).1,
+            accepts_clients,
         }
     }
 
-    /// Makes client listeners accept only after `ready` becomes true. Until then, clients wait in
-    /// the queues of the sockets. Metrics and health are served at once.
+    /// Delays accepting clients until `is_ready` becomes true, leaving them in the listen backlog.
+    /// The metrics listeners are served immediately.
     #[must_use]
-    pub fn accept_clients_when(self, ready: watch::Receiver<bool>) -> Server<M> {
-        Server { accepts_clients: ready, ..self }
+    pub fn accept_clients_when(self, is_ready: watch::Receiver<bool>) -> Server<M> {
+        Server { accepts_clients: is_ready, ..self }
     }
 
     /// Records all calls in `audit_log`.
@@ -226,13 +231,13 @@ impl<M: MemberApi> Server<M> {
         Server { audit_log, ..self }
     }
 
-    /// Sets the handler for raft's paths on the peer listeners.
+    /// Sets the handler for Raft transport requests on the peer listeners.
     #[must_use]
     pub fn with_raft(self, raft: Arc<dyn RaftHttpHandler>) -> Server<M> {
         Server { raft: Some(raft), ..self }
     }
 
-    /// Adds `network` to the metrics.
+    /// Exports the peer statistics in `network` as metrics.
     #[must_use]
     pub fn with_network(self, network: Arc<NetworkStats>) -> Server<M> {
         Server { network, ..self }
@@ -259,60 +264,64 @@ impl<M: MemberApi> Server<M> {
     }
 
     fn urls(&self, kinds: &[ListenerKind]) -> Vec<String> {
-        let wanted = self.listeners.iter().filter(|listener| kinds.contains(&listener.kind));
-        wanted.flat_map(Listener::urls).collect()
+        self.listeners
+            .iter()
+            .filter(|listener| kinds.contains(&listener.kind))
+            .flat_map(Listener::urls)
+            .collect()
     }
 
-    /// Starts the shards.
+    /// Starts serving, with a dedicated thread for each shard.
     ///
     /// # Errors
-    /// A thread could not be started.
+    /// Fails if a listener is already in use or a thread cannot be spawned.
     pub fn serve(self) -> io::Result<RunningServer> {
-        let count = match self.config.shards {
+        let shard_count = match self.config.shards {
             0 => std::thread::available_parallelism().map_or(1, usize::from).min(SHARDS_MAX),
             shards => shards,
         };
-        let (mut running, shards) = self.shards(count)?;
-        for (number, (shard, make_context)) in shards.into_iter().enumerate() {
-            let name = format!("shard-{number}");
+
+        let (mut running_server, shards) = self.prepare_shards(shard_count)?;
+        for (shard_index, (shard, make_context)) in shards.into_iter().enumerate() {
+            let name = format!("shard-{shard_index}");
             let thread = std::thread::Builder::new().name(name).spawn(move || {
                 if let Err(error) = shard.run(make_context) {
                     tracing::error!(error = %error, "a network shard could not run");
                 }
             })?;
-            running.threads.push(thread);
+            running_server.threads.push(thread);
         }
-        Ok(running)
+        Ok(running_server)
     }
 
-    /// Serves with one shard on an existing thread. `host` must run the [`LocalTask`] on that
-    /// thread.
+    /// Serves with one shard on an existing thread, where `spawn_task` must run the [`LocalTask`].
     ///
     /// # Errors
-    /// A listener is already in use.
-    pub fn serve_on(self, host: impl FnOnce(LocalTask)) -> io::Result<RunningServer> {
-        let (mut running, mut shards) = self.shards(1)?;
-        let (shard, make_context) = shards.pop().expect("one was asked for");
-        let (ended, end) = std::sync::mpsc::channel();
-        running.local_shards.push(end);
-        host(Box::new(move || {
+    /// Fails if a listener is already in use or a thread cannot be spawned.
+    pub fn serve_on(self, spawn_task: impl FnOnce(LocalTask)) -> io::Result<RunningServer> {
+        let (mut running_server, mut shards) = self.prepare_shards(1)?;
+        let (shard, make_context) = shards.pop().expect("one shard was created");
+
+        let (exit_sender, exit_receiver) = std::sync::mpsc::channel();
+        running_server.local_shards.push(exit_receiver);
+        spawn_task(Box::new(move || {
             Box::pin(async move {
                 shard.serve(Rc::new(make_context())).await;
-                drop(ended);
+                drop(exit_sender);
             })
         }));
-        Ok(running)
+        Ok(running_server)
     }
 
-    /// Makes `count` shards and starts the accept threads.
-    #[expect(clippy::type_complexity, reason = "a shard, and a function that makes its context")]
-    fn shards(
+    /// Creates the shards without running them, and starts the accept and TLS reload threads.
+    #[expect(clippy::type_complexity, reason = "the closure type cannot be named in an alias")]
+    fn prepare_shards(
         &self,
-        count: usize,
+        shard_count: usize,
     ) -> io::Result<(RunningServer, Vec<(Shard, impl FnOnce() -> ShardContext<M> + Send + use<M>)>)>
     {
         let registry = Arc::new(Registry::new(
-            count,
+            shard_count,
             &self.config,
             Arc::clone(&self.network),
             self.audit_log.clone(),
@@ -320,19 +329,23 @@ impl<M: MemberApi> Server<M> {
         let access = Arc::new(self.config.access.clone());
         let (shutdown_trigger, shutdown) = Shutdown::pair();
         let (drain_timeout, drain_timeout_receiver) = watch::channel(Duration::ZERO);
+
         let (senders, receivers): (Vec<_>, Vec<_>) =
-            (0..count).map(|_| mpsc::unbounded_channel()).unzip();
-        let mut shards = Vec::with_capacity(count);
+            (0..shard_count).map(|_| mpsc::unbounded_channel()).unzip();
+        let mut shards = Vec::with_capacity(shard_count);
         let permits = BuildPermits::default();
-        for (number, accepted) in receivers.into_iter().enumerate() {
-            let shard = Shard { accepted, drain_timeout: drain_timeout_receiver.clone() };
-            shards
-                .push((shard, self.shard_context(&registry, &access, &shutdown, &permits, number)));
+        for (shard_index, connections) in receivers.into_iter().enumerate() {
+            let shard =
+                Shard { accepted: connections, drain_timeout: drain_timeout_receiver.clone() };
+            let make_context =
+                self.shard_context_factory(&registry, &access, &shutdown, &permits, shard_index);
+            shards.push((shard, make_context));
         }
+
         let threads = self.spawn_accept_threads(senders, &shutdown)?;
-        let encrypted = self.listeners.iter().filter_map(|listener| listener.tls.as_ref());
-        let reload_thread = ReloadThread::start(encrypted)?;
-        let running = RunningServer {
+        let tls_configs = self.listeners.iter().filter_map(|listener| listener.tls.as_ref());
+        let reload_thread = ReloadThread::start(tls_configs)?;
+        let running_server = RunningServer {
             shutdown_trigger,
             drain_timeout,
             budget: Arc::clone(&self.config.budget),
@@ -340,71 +353,82 @@ impl<M: MemberApi> Server<M> {
             local_shards: Vec::new(),
             reload_thread,
         };
-        Ok((running, shards))
+        Ok((running_server, shards))
     }
 
-    /// Starts the accept threads. TLS handshakes need much CPU time, so with TLS there are
-    /// several. Only the first thread accepts.
+    /// Starts the accept threads. TLS handshakes are CPU-intensive, so they are spread over
+    /// several threads. Only the first thread accepts connections from the sockets.
     fn spawn_accept_threads(
         &self,
         shards: Vec<mpsc::UnboundedSender<Accepted>>,
         shutdown: &Shutdown,
     ) -> io::Result<Vec<JoinHandle<()>>> {
-        let encrypted = self.listeners.iter().any(|listener| listener.tls.is_some());
-        let count = if encrypted { shards.len().min(ACCEPT_THREADS_MAX) } else { 1 };
+        let has_tls = self.listeners.iter().any(|listener| listener.tls.is_some());
+        let thread_count = if has_tls { shards.len().min(ACCEPT_THREADS_MAX) } else { 1 };
+
         let ServerConfig { budget, stall_timeout, .. } = &self.config;
-        let control =
+        let new_admission_control =
             |budget, limit| Arc::new(AdmissionControl::new(budget, limit, *stall_timeout));
         let accept_loop = AcceptLoop {
             listeners: Arc::clone(&self.listeners),
-            admission: control(Arc::clone(budget), self.connection_limit(shards.len() + count)),
-            // Probes must not wait for the memory of clients.
-            metrics_admission: control(
+            admission: new_admission_control(
+                Arc::clone(budget),
+                self.connection_limit(shards.len() + thread_count),
+            ),
+            // A separate budget keeps health probes from waiting for memory that clients hold.
+            metrics_admission: new_admission_control(
                 Arc::new(Budget::new(budget.limit() / 4)),
                 self.metrics_connection_limit(),
             ),
             shards,
             shutdown: shutdown.clone(),
             accepts_clients: self.accepts_clients.clone(),
-            on_refusal: self.audit_log.clone().map(record_refusals),
+            on_refusal: self.audit_log.clone().map(audit_refusal_hook),
             peer_write_timeout: self.config.peer_write_timeout,
             handshake_timeout: self.config.handshake_timeout,
             header_timeout: self.config.header_timeout,
         };
+
         let mut acceptors = Vec::new();
-        for (n, listener) in self.listeners.iter().enumerate() {
-            acceptors.push((n, listener.acceptor()?));
+        for (listener_index, listener) in self.listeners.iter().enumerate() {
+            acceptors.push((listener_index, listener.acceptor()?));
         }
+
         let (negotiators, new_connections): (Vec<_>, Vec<_>) =
-            (0..count).map(|_| mpsc::unbounded_channel()).unzip();
-        let mut threads = Vec::with_capacity(count);
-        for (number, new_connections) in new_connections.into_iter().enumerate() {
+            (0..thread_count).map(|_| mpsc::unbounded_channel()).unzip();
+        let mut threads = Vec::with_capacity(thread_count);
+        for (thread_index, new_connections) in new_connections.into_iter().enumerate() {
             let accept_loop = accept_loop.clone();
             let acceptors = std::mem::take(&mut acceptors);
             let negotiators = if acceptors.is_empty() { Vec::new() } else { negotiators.clone() };
-            let name = format!("accept-{number}");
+            let name = format!("accept-{thread_index}");
             let member = self.member.clone();
-            threads.push(std::thread::Builder::new().name(name).spawn(move || {
-                let report = member.report_progress();
-                if let Err(error) =
-                    accept_loop.run(number, acceptors, negotiators, new_connections, report)
-                {
+            let thread = std::thread::Builder::new().name(name).spawn(move || {
+                let progress_reporter = member.report_progress();
+                if let Err(error) = accept_loop.run(
+                    thread_index,
+                    acceptors,
+                    negotiators,
+                    new_connections,
+                    progress_reporter,
+                ) {
                     tracing::error!(error = %error, "no accept thread is running");
                 }
-            })?);
+            })?;
+            threads.push(thread);
         }
         Ok(threads)
     }
 
-    /// Returns a function that makes a shard's resources. The function runs on the thread of the
-    /// shard.
-    fn shard_context(
+    /// Returns a closure that builds a shard's context. The context is not `Send`, so the closure
+    /// must run on the shard's own thread.
+    fn shard_context_factory(
         &self,
         registry: &Arc<Registry>,
         access: &Arc<Access>,
         shutdown: &Shutdown,
         permits: &BuildPermits,
-        number: usize,
+        shard_index: usize,
     ) -> impl FnOnce() -> ShardContext<M> + Send + use<M> {
         let registry = Arc::clone(registry);
         let access = Arc::clone(access);
@@ -414,22 +438,24 @@ impl<M: MemberApi> Server<M> {
         let raft = self.raft.clone();
         let audit_log = self.audit_log.clone();
         let permits = permits.clone();
-        let message_bytes = self.message_bytes();
+        let max_message_bytes = self.max_message_bytes();
         let accepts_clients = self.accepts_clients.clone();
+
         move || {
-            let counters = GrpcCounters::new(Arc::clone(&registry.shards[number]));
+            let counters = GrpcCounters::new(Arc::clone(&registry.shards[shard_index]));
             let services = Services::new(
                 member.clone(),
                 Arc::clone(&registry),
                 shutdown.clone(),
-                (Arc::clone(&config.insight), number),
+                (Arc::clone(&config.insight), shard_index),
                 audit_log,
                 permits,
             );
-            let gateway = || Gateway::new(services.clone(), &counters, message_bytes);
-            let gateway = config.gateway.then(gateway);
-            let v2 = || V2::new(services.clone(), message_bytes);
-            let v2 = config.v2.then(v2);
+            let gateway = config
+                .gateway
+                .then(|| Gateway::new(services.clone(), &counters, max_message_bytes));
+            let v2 = config.v2.then(|| V2::new(services.clone(), max_message_bytes));
+
             ShardContext {
                 http: Http {
                     member,
@@ -442,7 +468,7 @@ impl<M: MemberApi> Server<M> {
                 },
                 services,
                 counters,
-                message_bytes,
+                max_message_bytes,
                 max_concurrent_streams: config.max_concurrent_streams,
                 keepalive: config.keepalive,
                 header_timeout: config.header_timeout,
@@ -455,33 +481,36 @@ impl<M: MemberApi> Server<M> {
     }
 
     /// Returns the maximum length of a request message in bytes.
-    fn message_bytes(&self) -> usize {
-        let max = self.member.settings().max_request_bytes + GRPC_OVERHEAD_BYTES;
-        usize::try_from(max).unwrap_or(usize::MAX)
+    fn max_message_bytes(&self) -> usize {
+        let max_bytes = self.member.settings().max_request_bytes + GRPC_OVERHEAD_BYTES;
+        usize::try_from(max_bytes).unwrap_or(usize::MAX)
     }
 
-    /// Returns the maximum number of connections. File descriptors are divided, so that clients,
-    /// peers, the event loops of `threads` and the member's files
-    /// cannot take those of each other.
-    fn connection_limit(&self, threads: usize) -> usize {
-        self.config.max_connections.unwrap_or_else(|| {
-            let all = process::fd_limit();
-            let peers = limits::peer_connections(all);
-            let of_peers =
-                self.listeners.iter().all(|listener| listener.kind == ListenerKind::Peer);
-            // After an election, the connections to the former leader are still open.
-            let queries = 2 * limits::query_connections(all);
-            let clients = all.saturating_sub(RESERVED_FDS - PEER_CONNECTIONS_MIN + peers + queries);
-            if of_peers {
-                return usize::try_from(peers).unwrap_or(usize::MAX);
-            }
-            // The reserved descriptors include the spare connections of the peer listener.
-            let others = self.metrics_connection_limit()
-                + SPARE_CONNECTIONS * self.listeners.len()
-                + EVENT_LOOP_FDS * threads;
-            let clients = usize::try_from(clients).unwrap_or(usize::MAX);
-            clients.saturating_sub(others).max(clients / 2)
-        })
+    /// Returns the maximum number of connections. File descriptors are partitioned among clients,
+    /// peers, event loops and the member's files, so that none of them can starve the others.
+    fn connection_limit(&self, thread_count: usize) -> usize {
+        if let Some(max_connections) = self.config.max_connections {
+            return max_connections;
+        }
+
+        let fd_limit = process::fd_limit();
+        let peer_fds = limits::peer_connections(fd_limit);
+        let is_peer_only =
+            self.listeners.iter().all(|listener| listener.kind == ListenerKind::Peer);
+        if is_peer_only {
+            return usize::try_from(peer_fds).unwrap_or(usize::MAX);
+        }
+
+        // Doubled, because after an election the connections to the former leader are still open.
+        let query_fds = 2 * limits::query_connections(fd_limit);
+        let member_fds = RESERVED_FDS - PEER_CONNECTIONS_MIN + peer_fds + query_fds;
+        let client_fds = usize::try_from(fd_limit.saturating_sub(member_fds)).unwrap_or(usize::MAX);
+
+        // `RESERVED_FDS` already includes the spare connections of the peer listener.
+        let overhead_fds = self.metrics_connection_limit()
+            + SPARE_CONNECTIONS * self.listeners.len()
+            + EVENT_LOOP_FDS * thread_count;
+        client_fds.saturating_sub(overhead_fds).max(client_fds / 2)
     }
 
     /// Returns the maximum number of connections of the metrics listeners.
@@ -495,14 +524,15 @@ impl<M: MemberApi> Server<M> {
 }
 
 /// Returns a function that records refused handshakes in `audit_log`.
-fn record_refusals(audit_log: AuditLog) -> RefusalHook {
+fn audit_refusal_hook(audit_log: AuditLog) -> RefusalHook {
     let refusals = HandshakeRefusals::new(audit_log);
     Arc::new(move |listener, remote, reason| {
         refusals.record(listener == ListenerKind::Peer, remote, reason);
     })
 }
 
-/// Time for large responses at a shutdown (etcd, `ReqTimeout` with the default election timeout).
+/// Grace period for large responses during shutdown. Equals upstream's `ReqTimeout` with the
+/// default election timeout.
 const LARGE_RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A running server. Dropping it does not stop the server. Use [`RunningServer::shutdown`].
@@ -511,83 +541,86 @@ pub struct RunningServer {
     drain_timeout: watch::Sender<Duration>,
     budget: Arc<Budget>,
     threads: Vec<JoinHandle<()>>,
-    /// Each channel closes when a shard on an existing thread has ended.
+    /// One channel per shard started by [`Server::serve_on`], which closes when that shard exits.
     local_shards: Vec<std::sync::mpsc::Receiver<Infallible>>,
     /// Reloads changed certificates.
     reload_thread: Option<ReloadThread>,
 }
 
 impl RunningServer {
-    /// Shuts the server down: stops accepting, ends streaming calls, and gives unary calls up to
-    /// `deadline` to finish. Large responses on their way get etcd's time, seven seconds. Returns
-    /// when every connection is closed.
-    pub fn shutdown(self, mut deadline: Duration) {
+    /// Stops accepting connections, terminates streaming calls, and gives unary calls up to
+    /// `grace_period` to finish. If large responses are in flight, the grace period is at least
+    /// seven seconds, as in upstream. Blocks until every connection is closed.
+    pub fn shutdown(self, mut grace_period: Duration) {
         if self.budget.used(Account::Responses) > 0 {
-            deadline = deadline.max(LARGE_RESPONSE_DRAIN_TIMEOUT);
+            grace_period = grace_period.max(LARGE_RESPONSE_DRAIN_TIMEOUT);
         }
-        // An error means that the shards have already ended.
-        let _ = self.drain_timeout.send(deadline);
+
+        // Sending fails only if the shards have already exited.
+        let _ = self.drain_timeout.send(grace_period);
         self.shutdown_trigger.trigger();
         drop(self.reload_thread);
+
         for thread in self.threads {
             if thread.join().is_err() {
                 tracing::error!("a network shard has panicked");
             }
         }
-        for shard in self.local_shards {
+        for exit_receiver in self.local_shards {
             // No value is ever sent. This waits until the sender is dropped.
-            let _ = shard.recv();
+            let _ = exit_receiver.recv();
         }
     }
 }
 
-/// Properties of the URLs of one flag.
+/// The URLs of one `--listen-*-urls` flag, and the settings that they share.
 struct ListenerGroup<'a> {
     flag: &'static str,
-    what: &'static str,
+    url_kind: &'static str,
     kind: ListenerKind,
     urls: &'a [String],
     tls: &'a Option<TlsSettings>,
 }
 
 fn bind_all(config: &ServerConfig) -> Result<Vec<Listener>, BindError> {
-    let split = !config.client_http_urls.is_empty();
+    let has_http_only_urls = !config.client_http_urls.is_empty();
     let groups = [
         ListenerGroup {
             flag: "--listen-client-urls",
-            what: "client",
-            kind: if split { ListenerKind::ClientGrpc } else { ListenerKind::Client },
+            url_kind: "client",
+            kind: if has_http_only_urls { ListenerKind::ClientGrpc } else { ListenerKind::Client },
             urls: &config.client_urls,
             tls: &config.client_tls,
         },
         ListenerGroup {
             flag: "--listen-client-http-urls",
-            what: "client-http",
+            url_kind: "client-http",
             kind: ListenerKind::ClientHttp,
             urls: &config.client_http_urls,
             tls: &config.client_tls,
         },
         ListenerGroup {
             flag: "--listen-metrics-urls",
-            what: "metrics secure",
+            url_kind: "metrics secure",
             kind: ListenerKind::Metrics,
             urls: &config.metrics_urls,
             tls: &config.client_tls,
         },
         ListenerGroup {
             flag: "--listen-peer-urls",
-            what: "peer",
+            url_kind: "peer",
             kind: ListenerKind::Peer,
             urls: &config.peer_urls,
             tls: &config.peer_tls,
         },
     ];
+
     let mut listeners = Vec::new();
     // Certificates are loaded once for all client listeners, and once for all peer listeners.
-    let mut clients = None;
-    let mut peers = None;
+    let mut client_tls = None;
+    let mut peer_tls = None;
     for group in groups {
-        let tls = if group.kind == ListenerKind::Peer { &mut peers } else { &mut clients };
+        let tls = if group.kind == ListenerKind::Peer { &mut peer_tls } else { &mut client_tls };
         bind_group(&group, config.reuse_port, tls, &mut listeners)?;
     }
     Ok(listeners)
@@ -600,40 +633,42 @@ fn bind_group(
     listeners: &mut Vec<Listener>,
 ) -> Result<(), BindError> {
     // If an address has both an http and an https URL, one socket serves both protocols.
-    let mut bound: Vec<(Address, Listener)> = Vec::new();
+    let mut bound_listeners: Vec<(Address, Listener)> = Vec::new();
     for url in group.urls {
-        let wrong = || BindError::Url { flag: group.flag, url: url.clone() };
-        let parsed = Origin::parse(url).ok_or_else(wrong)?;
-        let addr = parsed.addr.clone();
-        if parsed.tls && tls.is_none() {
-            let files = group.tls.clone().ok_or_else(|| no_certificate(group, url))?;
-            *tls = Some(Arc::new(ServerTls::load(files)?));
+        let invalid_url_error = || BindError::Url { flag: group.flag, url: url.clone() };
+        let origin = Origin::parse(url).ok_or_else(invalid_url_error)?;
+        let addr = origin.addr.clone();
+        if origin.tls && tls.is_none() {
+            let tls_settings = group.tls.clone().ok_or_else(|| no_certificate_error(group, url))?;
+            *tls = Some(Arc::new(ServerTls::load(tls_settings)?));
         }
-        let at = match bound.iter().position(|(known, _)| *known == addr) {
-            Some(at) => at,
+
+        let index = match bound_listeners.iter().position(|(bound_addr, _)| *bound_addr == addr) {
+            Some(index) => index,
             None => {
-                bound.push((addr.clone(), Listener::bind(group.kind, addr, reuse_port)?));
-                bound.len() - 1
+                bound_listeners.push((addr.clone(), Listener::bind(group.kind, addr, reuse_port)?));
+                bound_listeners.len() - 1
             }
         };
-        let listener = &mut bound[at].1;
-        if parsed.tls {
+        let (_, listener) = &mut bound_listeners[index];
+        if origin.tls {
             listener.tls = tls.clone();
         } else {
             listener.plain = true;
         }
     }
-    listeners.extend(bound.into_iter().map(|(_, listener)| listener));
+
+    listeners.extend(bound_listeners.into_iter().map(|(_, listener)| listener));
     Ok(())
 }
 
-fn no_certificate(group: &ListenerGroup<'_>, url: &str) -> BindError {
-    let (tls, certs) = match group.kind {
+fn no_certificate_error(group: &ListenerGroup<'_>, url: &str) -> BindError {
+    let (side, cert_flags) = match group.kind {
         ListenerKind::Peer => ("peer", "--peer-cert-file, --peer-key-file"),
         ListenerKind::Client
         | ListenerKind::ClientGrpc
         | ListenerKind::ClientHttp
         | ListenerKind::Metrics => ("client", "--cert-file, --key-file"),
     };
-    BindError::NoCertificate { tls, certs, what: group.what, url: url.to_owned() }
+    BindError::NoCertificate { side, cert_flags, url_kind: group.url_kind, url: url.to_owned() }
 }

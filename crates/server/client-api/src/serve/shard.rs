@@ -11,10 +11,11 @@ use super::connection;
 use super::shard_context::ShardContext;
 use crate::member::MemberApi;
 
-/// Channels of a new shard.
+/// The channels over which a shard receives its connections and its shutdown grace period.
 pub(crate) struct Shard {
+    // RENAME accepted=connections
     pub(crate) accepted: mpsc::UnboundedReceiver<Accepted>,
-    /// Time that connections have to end after the server begins to shut down.
+    /// How long open connections may take to finish once shutdown has begun.
     pub(crate) drain_timeout: watch::Receiver<Duration>,
 }
 
@@ -22,23 +23,25 @@ impl Shard {
     /// Serves connections on the current thread until the server shuts down.
     ///
     /// # Errors
-    /// The runtime could not be built.
+    /// Fails if the Tokio runtime cannot be built.
     pub(crate) fn run<M: MemberApi>(
         self,
         make_context: impl FnOnce() -> ShardContext<M>,
     ) -> std::io::Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let local = LocalSet::new();
-        let served = local.run_until(async move { self.serve(Rc::new(make_context())).await });
-        runtime.block_on(served);
+        let local_set = LocalSet::new();
+        let shard_future =
+            local_set.run_until(async move { self.serve(Rc::new(make_context())).await });
+        runtime.block_on(shard_future);
         Ok(())
     }
 
     /// Serves connections until the server shuts down. Must run in a `LocalSet`.
     pub(crate) async fn serve<M: MemberApi>(mut self, context: Rc<ShardContext<M>>) {
-        // The spawned tasks end with the shard's `LocalSet`, after the last connection.
+        // The spawned tasks are dropped with the shard's `LocalSet`, after the last connection.
         let member = context.http.member.clone();
         tokio::task::spawn_local(async move { member.run_on_shard().await });
+
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
@@ -52,18 +55,21 @@ impl Shard {
                 () = context.shutdown.wait() => break,
             }
         }
-        // Connections that are still in the channel are closed at once. Their clients do not have
-        // to wait for the shutdown.
+
+        // Close queued connections immediately, so that their clients need not wait for shutdown.
         self.accepted.close();
         while self.accepted.try_recv().is_ok() {}
+
         let timeout = *self.drain_timeout.borrow();
-        // Raft streams end only with the other member or with the transport, which stops after the
-        // server. So the shard does not wait for them.
-        let raft = &context.raft_responses;
-        let ended = async {
-            while connections.len() > raft.count() && connections.join_next().await.is_some() {}
+        // Do not wait for Raft streams. They stay open until the peer closes them or the transport
+        // stops, which happens only after the server has shut down.
+        let raft_responses = &context.raft_responses;
+        let drain_connections = async {
+            while connections.len() > raft_responses.count()
+                && connections.join_next().await.is_some()
+            {}
         };
-        if tokio::time::timeout(timeout, ended).await.is_err() {
+        if tokio::time::timeout(timeout, drain_connections).await.is_err() {
             tracing::debug!(left = connections.len(), "closing connections that are still open");
         }
     }

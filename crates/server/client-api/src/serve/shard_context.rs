@@ -16,13 +16,14 @@ pub(crate) struct ShardContext<M> {
     pub(crate) http: Http<M>,
     pub(crate) counters: Rc<GrpcCounters>,
     /// Maximum length of one request message in bytes.
-    pub(crate) message_bytes: usize,
+    pub(crate) max_message_bytes: usize,
     pub(crate) max_concurrent_streams: u32,
     pub(crate) keepalive: Keepalive,
     pub(crate) header_timeout: Duration,
     pub(crate) drain_timeout: Duration,
     pub(crate) shutdown: Shutdown,
-    /// Handler for raft's paths. `None` in a server without peers.
+    /// Handler for Raft transport requests. `None` if the server does not serve peers.
     pub(crate) raft: Option<Arc<dyn RaftHttpHandler>>,
+    /// Number of open Raft responses, which shutdown does not wait for.
     pub(crate) raft_responses: InFlightCount,
 }

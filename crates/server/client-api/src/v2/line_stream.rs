@@ -1,4 +1,4 @@
-//! Response body that is written while its client reads.
+//! A response body that is produced on demand, one line at a time.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -10,17 +10,17 @@ use crate::grpc::{Frame, Lines};
 
 /// Lines that a future writes, one at a time. The future runs only while the client reads.
 pub(crate) struct LineStream {
-    writing: Option<Pin<Box<dyn Future<Output = ()>>>>,
+    producer: Option<Pin<Box<dyn Future<Output = ()>>>>,
     line: Rc<RefCell<Option<Frame>>>,
 }
 
-/// Sink for the lines.
+/// The handle through which the producer passes lines to its [`LineStream`].
 pub(super) struct LineSink(Rc<RefCell<Option<Frame>>>);
 
 impl LineSink {
-    /// Sends a line. Waits until the previous line was taken.
+    /// Sends a line, after waiting until the previous one has been consumed.
     pub(super) async fn send(&self, line: Frame) {
-        // No waker is needed, because the reader polls the writer again after it takes a line.
+        // No waker is needed, because the stream polls the producer whenever the slot is empty.
         poll_fn(|_| if self.0.borrow().is_some() { Poll::Pending } else { Poll::Ready(()) }).await;
         *self.0.borrow_mut() = Some(line);
     }
@@ -28,28 +28,29 @@ impl LineSink {
 
 impl LineStream {
     pub(super) fn new<F: Future<Output = ()> + 'static>(
-        write: impl FnOnce(LineSink) -> F,
+        start_producer: impl FnOnce(LineSink) -> F,
     ) -> LineStream {
         let line = Rc::default();
-        let writing = write(LineSink(Rc::clone(&line)));
-        LineStream { writing: Some(Box::pin(writing)), line }
+        let producer = start_producer(LineSink(Rc::clone(&line)));
+        LineStream { producer: Some(Box::pin(producer)), line }
     }
 }
 
 impl Lines for LineStream {
-    fn has_ended(&self) -> bool {
-        self.writing.is_none() && self.line.borrow().is_none()
+    fn is_finished(&self) -> bool {
+        self.producer.is_none() && self.line.borrow().is_none()
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
-        if let Some(writing) = &mut self.writing
+        if let Some(producer) = &mut self.producer
             && self.line.borrow().is_none()
-            && writing.as_mut().poll(cx).is_ready()
+            && producer.as_mut().poll(cx).is_ready()
         {
-            self.writing = None;
+            self.producer = None;
         }
+
         match self.line.borrow_mut().take() {
-            None if self.writing.is_some() => Poll::Pending,
+            None if self.producer.is_some() => Poll::Pending,
             line => Poll::Ready(line),
         }
     }

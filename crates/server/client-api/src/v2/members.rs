@@ -14,96 +14,113 @@ use super::{BodyError, V2, json_response};
 use crate::gateway::gateway_metadata;
 use crate::grpc::{Body, Service};
 use crate::http::request::HttpRequest;
-use crate::http::response::{error, with_type};
+use crate::http::response::{error, ok_response};
 use crate::member::MemberApi;
 use crate::services::internal_client::InternalClient;
 
 impl<S: Service> V2<S> {
-    /// Answers a request for all members, for the member with this id, or for `leader`.
-    pub(super) async fn members<M: MemberApi>(
+    /// Serves `/v2/members/NAME`, where `name` is empty, a hexadecimal member ID, or `leader`.
+    pub(super) async fn handle_members<M: MemberApi>(
         &self,
         member: &M,
-        asked: &mut HttpRequest,
+        request: &mut HttpRequest,
         name: &str,
     ) -> Response<Body> {
         if member.auth_enabled() {
             return error_response(StatusCode::UNAUTHORIZED, "Insufficient credentials");
         }
-        if asked.request.method() == Method::GET {
-            return listed(member, name);
+        if request.head.method() == Method::GET {
+            return handle_get_members(member, name);
         }
-        let calls =
-            InternalClient::with_metadata(self.services.clone(), gateway_metadata(), &asked.client);
+
+        let client = InternalClient::with_metadata(
+            self.services.clone(),
+            gateway_metadata(),
+            &request.client,
+        );
         let id = u64::from_str_radix(name, 16).ok();
-        let urls = match *asked.request.method() {
+        let parse_result = match *request.head.method() {
             Method::DELETE => Ok(Vec::new()),
-            _ => self.read(asked).await.and_then(|body| urls(&body)),
+            _ => self.read_body(request).await.and_then(|body| parse_peer_urls(&body)),
         };
-        let peer_ur_ls = match urls {
-            Ok(urls) => urls,
-            Err(why) => return error_response(StatusCode::BAD_REQUEST, &why.to_string()),
+        let peer_urls = match parse_result {
+            Ok(peer_urls) => peer_urls,
+            Err(body_error) => {
+                return error_response(StatusCode::BAD_REQUEST, &body_error.to_string());
+            }
         };
-        let done = match (asked.request.method(), id) {
+
+        let result = match (request.head.method(), id) {
             (&Method::POST, None) if name.is_empty() => {
-                let request = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
-                let added = calls.unary::<pb::MemberAddResponse>(Rpc::MemberAdd, &request).await;
-                return match added {
-                    Ok(added) => json_response(StatusCode::CREATED, line(&added_member(added))),
-                    Err(status) => from_status(&status),
+                let add_request = pb::MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false };
+                let add_result =
+                    client.unary::<pb::MemberAddResponse>(Rpc::MemberAdd, &add_request).await;
+                return match add_result {
+                    Ok(response) => json_response(
+                        StatusCode::CREATED,
+                        to_json_line(&added_member_json(response)),
+                    ),
+                    Err(status) => status_to_response(&status),
                 };
             }
             (&Method::DELETE, Some(id)) => {
-                let request = pb::MemberRemoveRequest { id };
-                let removed = calls.unary::<pb::MemberRemoveResponse>(Rpc::MemberRemove, &request);
-                removed.await.map(drop)
+                let remove_request = pb::MemberRemoveRequest { id };
+                client
+                    .unary::<pb::MemberRemoveResponse>(Rpc::MemberRemove, &remove_request)
+                    .await
+                    .map(drop)
             }
             (&Method::PUT, Some(id)) => {
-                let request = pb::MemberUpdateRequest { id, peer_ur_ls };
-                let updated = calls.unary::<pb::MemberUpdateResponse>(Rpc::MemberUpdate, &request);
-                updated.await.map(drop)
+                let update_request = pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls };
+                client
+                    .unary::<pb::MemberUpdateResponse>(Rpc::MemberUpdate, &update_request)
+                    .await
+                    .map(drop)
             }
             _ => return error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"),
         };
-        match done {
+
+        match result {
             Ok(()) => {
                 let mut response = Response::new(Body::Empty);
                 *response.status_mut() = StatusCode::NO_CONTENT;
                 response
             }
-            Err(status) => from_status(&status),
+            Err(status) => status_to_response(&status),
         }
     }
 }
 
-/// Returns the peer URLs in a body.
-fn urls(body: &[u8]) -> Result<Vec<String>, BodyError> {
+/// Parses the `peerURLs` field of a JSON body, which must contain at least one URL.
+fn parse_peer_urls(body: &[u8]) -> Result<Vec<String>, BodyError> {
     let fields: Value = serde_json::from_slice(body)?;
-    let urls = fields["peerURLs"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let urls: Vec<_> = urls.iter().filter_map(|url| url.as_str().map(str::to_owned)).collect();
+    let url_values = fields["peerURLs"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let urls: Vec<_> =
+        url_values.iter().filter_map(|url| url.as_str().map(str::to_owned)).collect();
     if urls.is_empty() { Err(BodyError::NoPeerUrls) } else { Ok(urls) }
 }
 
-fn line(value: &Value) -> Vec<u8> {
+fn to_json_line(value: &Value) -> Vec<u8> {
     let mut text = value.to_string();
     text.push('\n');
     text.into()
 }
 
-fn error_response(status: StatusCode, why: &str) -> Response<Body> {
-    json_response(status, line(&json!({ "message": why })))
+fn error_response(status: StatusCode, message: &str) -> Response<Body> {
+    json_response(status, to_json_line(&json!({ "message": message })))
 }
 
 /// Converts an error of the v3 API to a v2 response.
-fn from_status(status: &Status) -> Response<Body> {
-    let text = status.message.as_ref();
-    let code = if text == errors::MEMBER_NOT_FOUND.text {
+fn status_to_response(status: &Status) -> Response<Body> {
+    let message = status.message.as_ref();
+    let code = if message == errors::MEMBER_NOT_FOUND.text {
         StatusCode::NOT_FOUND
-    } else if [errors::MEMBER_EXIST.text, errors::PEER_URL_EXIST.text].contains(&text) {
+    } else if [errors::MEMBER_EXIST.text, errors::PEER_URL_EXIST.text].contains(&message) {
         StatusCode::CONFLICT
     } else {
         StatusCode::INTERNAL_SERVER_ERROR
     };
-    error_response(code, text)
+    error_response(code, message)
 }
 
 fn member_json(member: &membership::Member) -> Value {
@@ -115,39 +132,40 @@ fn member_json(member: &membership::Member) -> Value {
     })
 }
 
-fn added_member(added: pb::MemberAddResponse) -> Value {
-    let added = added.member.unwrap_or_default();
-    let id = MemberId(added.id).to_string();
-    json!({ "id": id, "name": "", "peerURLs": added.peer_ur_ls, "clientURLs": [] })
+fn added_member_json(response: pb::MemberAddResponse) -> Value {
+    let member = response.member.unwrap_or_default();
+    let id = MemberId(member.id).to_string();
+    json!({ "id": id, "name": "", "peerURLs": member.peer_ur_ls, "clientURLs": [] })
 }
 
-fn listed<M: MemberApi>(member: &M, name: &str) -> Response<Body> {
+fn handle_get_members<M: MemberApi>(member: &M, name: &str) -> Response<Body> {
     let cluster = member.membership();
     let leader = member.raft_status().leader;
     match name {
         "" => {
             let members: Vec<_> = cluster.members().map(member_json).collect();
-            json_response(StatusCode::OK, line(&json!({ "members": members })))
+            json_response(StatusCode::OK, to_json_line(&json!({ "members": members })))
         }
         "leader" => match cluster.members().find(|member| member.id == leader) {
-            Some(leader) => json_response(StatusCode::OK, line(&member_json(leader))),
+            Some(leader) => json_response(StatusCode::OK, to_json_line(&member_json(leader))),
             None => error_response(StatusCode::SERVICE_UNAVAILABLE, "During election"),
         },
         _ => error_response(StatusCode::NOT_FOUND, "Not found"),
     }
 }
 
-/// Answers requests for other paths than keys and members.
-pub(super) fn handle_other<M: MemberApi>(
+/// Serves `/v2/machines` and `/v2/stats/self`, and responds with 404 to any other path.
+pub(super) fn handle_info_request<M: MemberApi>(
     member: &M,
-    asked: &HttpRequest,
+    request: &HttpRequest,
     path: &str,
 ) -> Response<Body> {
-    if asked.request.method() != Method::GET {
+    if request.head.method() != Method::GET {
         return error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
+
     let cluster = member.membership();
-    let own = member.identity().member;
+    let local_id = member.identity().member;
     let leader = member.raft_status().leader;
     match path {
         "/v2/machines" => {
@@ -156,16 +174,17 @@ pub(super) fn handle_other<M: MemberApi>(
                 let separator = if text.is_empty() { "" } else { ", " };
                 let _ = write!(text, "{separator}{url}");
             }
-            with_type("text/plain; charset=utf-8", text)
+            ok_response("text/plain; charset=utf-8", text)
         }
         "/v2/stats/self" => {
-            let name = cluster.members().find(|member| member.id == own).map(|member| &member.name);
-            let state = if leader == own { "StateLeader" } else { "StateFollower" };
+            let name =
+                cluster.members().find(|member| member.id == local_id).map(|member| &member.name);
+            let state = if leader == local_id { "StateLeader" } else { "StateFollower" };
             let stats = json!({
-                "name": name, "id": own.to_string(), "state": state,
+                "name": name, "id": local_id.to_string(), "state": state,
                 "leaderInfo": { "leader": leader.to_string() },
             });
-            json_response(StatusCode::OK, line(&stats))
+            json_response(StatusCode::OK, to_json_line(&stats))
         }
         _ => error(StatusCode::NOT_FOUND, "404 page not found"),
     }

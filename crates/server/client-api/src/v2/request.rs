@@ -7,16 +7,18 @@ use mainstay_types::limits::V2_PATH_DEPTH_MAX;
 
 use super::response::{Code, V2Error};
 
-/// A valid request.
+/// A parsed and validated `/v2/keys` request.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Request=KeysRequest
 pub(super) struct Request {
     /// Path without a trailing slash. Empty for the root.
     pub(super) path: String,
     pub(super) operation: Operation,
 }
 
-/// Operation of a request.
+/// What a request does with the node at its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Operation=KeysOperation
 pub(super) enum Operation {
     Get { recursive: bool, quorum: bool },
     Wait { recursive: bool, stream: bool, since: Option<u64> },
@@ -26,28 +28,31 @@ pub(super) enum Operation {
 
 /// A write that creates or changes a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME Put=PutOperation
 pub(super) struct Put {
     pub(super) mode: PutMode,
     pub(super) value: String,
     pub(super) dir: bool,
     pub(super) ttl: Option<Duration>,
-    /// Keeps the value, and does not notify watchers.
+    /// Whether to reset only the TTL, keeping the value and not notifying watchers.
     pub(super) refresh: bool,
-    /// Leaves the nodes out of the response.
+    /// Whether to omit the nodes from the response (`noValueOnSuccess`).
+    // RENAME silent=omits_nodes
     pub(super) silent: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum PutMode {
-    /// Writes regardless of an existing node.
+    /// Writes whether or not the node exists.
     #[default]
     Set,
-    /// Only if the node does not exist.
+    /// Writes only if the node does not exist.
     Create,
-    /// Creates a node below the path, with a name greater than all others.
+    /// Creates a child of the path, with a name that sorts after all earlier generated names.
     CreateInOrder,
-    /// Only if the node exists.
+    /// Writes only if the node exists.
     Update,
+    /// Writes only if the node exists and satisfies the precondition.
     Compare(Precondition),
 }
 
@@ -59,13 +64,13 @@ pub(super) struct Precondition {
 }
 
 impl Precondition {
-    pub(super) fn is_any(&self) -> bool {
+    pub(super) fn is_unconditional(&self) -> bool {
         self.value.is_empty() && self.index == 0
     }
 }
 
-/// Known fields.
-const FIELDS: [&str; 14] = [
+/// The form fields that the v2 API understands.
+const KNOWN_FIELDS: [&str; 14] = [
     "prevIndex",
     "prevValue",
     "prevExist",
@@ -82,16 +87,19 @@ const FIELDS: [&str; 14] = [
     "refresh",
 ];
 
-/// Fields of a form. If a name is repeated, the first value counts.
+/// The fields of a URL-encoded form. If a name is repeated, the first value wins.
 pub(super) struct Form(Vec<(String, String)>);
 
 impl Form {
     /// Parses the body and the query of a request, in order of precedence.
-    pub(super) fn read<'a>(texts: impl IntoIterator<Item = &'a [u8]>) -> Form {
+    // RENAME read=parse
+    pub(super) fn read<'a>(encoded_forms: impl IntoIterator<Item = &'a [u8]>) -> Form {
         let mut fields: Vec<(String, String)> = Vec::new();
-        for (name, value) in texts.into_iter().flat_map(form_urlencoded::parse) {
+        for (name, value) in encoded_forms.into_iter().flat_map(form_urlencoded::parse) {
             // Unknown fields are dropped to save memory.
-            if FIELDS.contains(&&*name) && fields.iter().all(|(known, _)| *known != name) {
+            if KNOWN_FIELDS.contains(&&*name)
+                && fields.iter().all(|(existing_name, _)| *existing_name != name)
+            {
                 fields.push((name.into_owned(), value.into_owned()));
             }
         }
@@ -103,82 +111,93 @@ impl Form {
     }
 
     /// Parses a flag like Go's `ParseBool`. A missing flag is false.
-    fn flag(&self, name: &str) -> Result<bool, V2Error> {
+    fn parse_bool(&self, name: &str) -> Result<bool, V2Error> {
         match self.get(name) {
             None | Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
             Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
-            Some(_) => Err(invalid(Code::InvalidField, name)),
+            Some(_) => Err(invalid_value_error(Code::InvalidField, name)),
         }
     }
 
-    fn number(&self, name: &str, code: Code) -> Result<Option<u64>, V2Error> {
+    fn parse_u64(&self, name: &str, code: Code) -> Result<Option<u64>, V2Error> {
         let Some(text) = self.get(name) else { return Ok(None) };
-        let digits = text.bytes().all(|byte| byte.is_ascii_digit());
-        let number = digits.then(|| text.parse().ok()).flatten();
-        number.map(Some).ok_or_else(|| invalid(code, name))
+        let is_decimal = text.bytes().all(|byte| byte.is_ascii_digit());
+        match text.parse() {
+            Ok(number) if is_decimal => Ok(Some(number)),
+            _ => Err(invalid_value_error(code, name)),
+        }
     }
 }
 
-fn invalid(code: Code, name: &str) -> V2Error {
+fn invalid_value_error(code: Code, name: &str) -> V2Error {
     V2Error::new(code, format!("invalid value for \"{name}\""))
 }
 
-/// Cleans a path below `/v2/keys`: removes empty parts, dots and a trailing slash.
-fn clean(path: &str) -> Result<String, V2Error> {
+/// Percent-decodes a key path, resolves `.` and `..`, and removes redundant slashes.
+fn normalize_path(path: &str) -> Result<String, V2Error> {
     let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
-    let mut parts = Vec::new();
-    for part in path.split('/') {
-        match part {
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
             "" | "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
+            ".." => {
+                segments.pop();
+            }
+            segment => segments.push(segment),
         }
     }
-    if parts.len() > V2_PATH_DEPTH_MAX {
-        let text = format!("a path has at most {V2_PATH_DEPTH_MAX} parts");
-        return Err(V2Error::new(Code::InvalidField, text));
+
+    if segments.len() > V2_PATH_DEPTH_MAX {
+        let cause = format!("a path has at most {V2_PATH_DEPTH_MAX} parts");
+        return Err(V2Error::new(Code::InvalidField, cause));
     }
-    Ok(parts.iter().flat_map(|part| ["/", part]).collect())
+    Ok(segments.iter().flat_map(|segment| ["/", segment]).collect())
 }
 
 impl Request {
     /// Parses a request. `path` is the part after `/v2/keys`.
+    // RENAME read=parse
     pub(super) fn read(method: &Method, path: &str, form: &Form) -> Result<Request, V2Error> {
-        let path = clean(path)?;
-        let previous = Precondition {
-            index: form.number("prevIndex", Code::IndexNaN)?.unwrap_or_default(),
+        let path = normalize_path(path)?;
+        let precondition = Precondition {
+            index: form.parse_u64("prevIndex", Code::IndexNaN)?.unwrap_or_default(),
             value: form.get("prevValue").unwrap_or_default().to_owned(),
         };
-        let since = form.number("waitIndex", Code::IndexNaN)?.filter(|index| *index > 0);
-        let recursive = form.flag("recursive")?;
-        let wait = form.flag("wait")?;
-        let dir = form.flag("dir")?;
-        let stream = form.flag("stream")?;
-        let quorum = form.flag("quorum")?;
-        let _ = form.flag("sorted")?;
+        let wait_index = form.parse_u64("waitIndex", Code::IndexNaN)?.filter(|index| *index > 0);
+        let is_recursive = form.parse_bool("recursive")?;
+        let is_wait = form.parse_bool("wait")?;
+        let is_dir = form.parse_bool("dir")?;
+        let is_stream = form.parse_bool("stream")?;
+        let needs_quorum = form.parse_bool("quorum")?;
+        // Listings are always sorted, so this field is only validated.
+        form.parse_bool("sorted")?;
+
         let is_read = [Method::GET, Method::HEAD].contains(method);
-        if wait && method != Method::GET {
-            let text = "\"wait\" can only be used with GET requests";
-            return Err(V2Error::new(Code::InvalidField, text));
+        if is_wait && method != Method::GET {
+            let cause = "\"wait\" can only be used with GET requests";
+            return Err(V2Error::new(Code::InvalidField, cause));
         }
-        if form.get("prevValue").is_some() && previous.value.is_empty() {
+        if form.get("prevValue").is_some() && precondition.value.is_empty() {
             return Err(V2Error::new(Code::PrevValueRequired, "\"prevValue\" cannot be empty"));
         }
+
         let mut put = Put::read(form)?;
-        let operation = if wait {
-            Operation::Wait { recursive, stream, since }
+        let operation = if is_wait {
+            Operation::Wait { recursive: is_recursive, stream: is_stream, since: wait_index }
         } else if is_read {
-            Operation::Get { recursive, quorum }
+            Operation::Get { recursive: is_recursive, quorum: needs_quorum }
         } else if method == Method::DELETE {
-            Operation::Delete { dir, recursive, previous }
+            Operation::Delete { dir: is_dir, recursive: is_recursive, previous: precondition }
         } else {
-            put.dir = dir;
-            put.mode = match form.get("prevExist").map(|_| form.flag("prevExist")).transpose()? {
+            put.dir = is_dir;
+            let must_exist =
+                form.get("prevExist").map(|_| form.parse_bool("prevExist")).transpose()?;
+            put.mode = match must_exist {
                 _ if method == Method::POST => PutMode::CreateInOrder,
                 Some(false) => PutMode::Create,
-                Some(true) if previous.is_any() => PutMode::Update,
-                None if previous.is_any() => PutMode::Set,
-                _ => PutMode::Compare(previous),
+                Some(true) if precondition.is_unconditional() => PutMode::Update,
+                None if precondition.is_unconditional() => PutMode::Set,
+                _ => PutMode::Compare(precondition),
             };
             Operation::Put(put)
         };
@@ -187,22 +206,25 @@ impl Request {
 }
 
 impl Put {
+    // RENAME read=parse
     fn read(form: &Form) -> Result<Put, V2Error> {
         let value = form.get("value").unwrap_or_default().to_owned();
-        let silent = form.flag("noValueOnSuccess")?;
-        let seconds = match form.get("ttl") {
+        let omits_nodes = form.parse_bool("noValueOnSuccess")?;
+        let ttl_secs = match form.get("ttl") {
             None | Some("") => None,
-            Some(_) => form.number("ttl", Code::TtlNaN)?,
+            Some(_) => form.parse_u64("ttl", Code::TtlNaN)?,
         };
-        let refresh = form.flag("refresh")?;
-        if refresh && !value.is_empty() {
+
+        let is_refresh = form.parse_bool("refresh")?;
+        if is_refresh && !value.is_empty() {
             return Err(V2Error::new(Code::RefreshValue, "A value was provided on a refresh"));
         }
-        if refresh && seconds.is_none() {
+        if is_refresh && ttl_secs.is_none() {
             return Err(V2Error::new(Code::RefreshTtlRequired, "No TTL value set"));
         }
-        let ttl = seconds.map(Duration::from_secs);
-        Ok(Put { value, ttl, refresh, silent, ..Put::default() })
+
+        let ttl = ttl_secs.map(Duration::from_secs);
+        Ok(Put { value, ttl, refresh: is_refresh, silent: omits_nodes, ..Put::default() })
     }
 }
 
@@ -211,9 +233,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_and_repeated_fields_take_no_room() {
+    fn v2_form_drops_unknown_and_repeated_fields() {
         let form = Form::read([&b"a&a&a=1&dir=true"[..], b"dir=false&value=x"]);
-        let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-        assert_eq!(form.0, [pair("dir", "true"), pair("value", "x")]);
+        let to_field = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        assert_eq!(form.0, [to_field("dir", "true"), to_field("value", "x")]);
     }
 }

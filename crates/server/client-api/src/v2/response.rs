@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use mainstay_proto_json as json;
 
-use crate::http::time::rfc3339;
+use crate::http::time::format_rfc3339;
 
-/// Action of an event. The response to a read has `get`.
+/// The `action` field of an event. The response to a read uses `get`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Action=EventAction
 pub(super) enum Action {
     Get,
     Set,
@@ -51,116 +52,134 @@ impl Action {
 
 /// A key or a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME Node=V2Node
 pub(super) struct Node {
     /// Path of the node. Empty for the root.
     pub(super) path: String,
+    // RENAME dir=is_dir
     pub(super) dir: bool,
-    /// `None` in a directory, and in the event of a deletion.
+    /// `None` for a directory, and in a deletion event.
     pub(super) value: Option<String>,
-    /// Expiry time since 1970.
+    /// Expiry time as a duration since the Unix epoch.
+    // RENAME expires=expires_at
     pub(super) expires: Option<Duration>,
-    /// Nodes in the directory, if requested.
+    /// The children of a directory, if they were requested.
     pub(super) nodes: Vec<Node>,
-    /// Revisions of the v3 store.
+    /// The v3 revision of the last change, reported as `modifiedIndex`.
+    // RENAME modified=mod_revision
     pub(super) modified: i64,
+    /// The v3 revision at which the node was created, reported as `createdIndex`.
+    // RENAME created=create_revision
     pub(super) created: i64,
 }
 
 impl Node {
-    /// Writes the node as JSON, without empty fields, like Go.
-    fn write(&self, now: Duration, out: &mut Vec<u8>) {
-        let mut fields = Fields::new(out);
+    /// Writes the node as JSON, omitting empty fields as upstream does.
+    fn write_json(&self, now: Duration, out: &mut Vec<u8>) {
+        let mut object = JsonObjectWriter::new(out);
         if !self.path.is_empty() {
-            json::text(&self.path, fields.field("key"));
+            json::text(&self.path, object.begin_field("key"));
         }
         if let Some(value) = &self.value {
-            json::text(value, fields.field("value"));
+            json::text(value, object.begin_field("value"));
         }
         if self.dir {
-            fields.field("dir").extend_from_slice(b"true");
+            object.begin_field("dir").extend_from_slice(b"true");
         }
         if let Some(expires) = self.expires {
-            json::text(&rfc3339(expires), fields.field("expiration"));
-            let left = expires.saturating_sub(now);
-            fields.number("ttl", left.as_secs() + u64::from(left.subsec_nanos() > 0));
+            json::text(&format_rfc3339(expires), object.begin_field("expiration"));
+            let remaining_ttl = expires.saturating_sub(now);
+            object.write_nonzero(
+                "ttl",
+                remaining_ttl.as_secs() + u64::from(remaining_ttl.subsec_nanos() > 0),
+            );
         }
+
         if !self.nodes.is_empty() {
-            let out = fields.field("nodes");
-            for (number, node) in self.nodes.iter().enumerate() {
-                out.push(if number == 0 { b'[' } else { b',' });
-                node.write(now, out);
+            let out = object.begin_field("nodes");
+            for (index, node) in self.nodes.iter().enumerate() {
+                out.push(if index == 0 { b'[' } else { b',' });
+                node.write_json(now, out);
             }
             out.push(b']');
         }
-        fields.number("modifiedIndex", self.modified.unsigned_abs());
-        fields.number("createdIndex", self.created.unsigned_abs());
-        fields.end();
+
+        object.write_nonzero("modifiedIndex", self.modified.unsigned_abs());
+        object.write_nonzero("createdIndex", self.created.unsigned_abs());
+        object.finish();
     }
 }
 
 /// A successful response, or a change for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Event=V2Event
 pub(super) struct Event {
     pub(super) action: Action,
     pub(super) node: Option<Node>,
     /// The node before the change.
+    // RENAME prev=prev_node
     pub(super) prev: Option<Node>,
 }
 
 impl Event {
     /// Returns the event as a line of JSON.
+    // RENAME text=to_json_line
     pub(super) fn text(&self, now: Duration) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut fields = Fields::new(&mut out);
-        json::text(self.action.name(), fields.field("action"));
+        let mut object = JsonObjectWriter::new(&mut out);
+        json::text(self.action.name(), object.begin_field("action"));
         for (name, node) in [("node", &self.node), ("prevNode", &self.prev)] {
             if let Some(node) = node {
-                node.write(now, fields.field(name));
+                node.write_json(now, object.begin_field(name));
             }
         }
-        fields.end();
+        object.finish();
+
         out.push(b'\n');
         out
     }
 
-    /// Returns whether the response is `201 Created`.
+    /// Returns whether the event created a node, in which case the status is `201 Created`.
+    // RENAME has_created=is_creation
     pub(super) fn has_created(&self) -> bool {
-        self.action == Action::Create || self.action == Action::Set && self.prev.is_none()
+        self.action == Action::Create || (self.action == Action::Set && self.prev.is_none())
     }
 }
 
-/// Writer for a JSON object.
-struct Fields<'a> {
+/// Writes a JSON object field by field, preserving the order.
+struct JsonObjectWriter<'a> {
     out: &'a mut Vec<u8>,
-    first: bool,
+    is_first_field: bool,
 }
 
-impl<'a> Fields<'a> {
-    fn new(out: &'a mut Vec<u8>) -> Fields<'a> {
+impl<'a> JsonObjectWriter<'a> {
+    fn new(out: &'a mut Vec<u8>) -> JsonObjectWriter<'a> {
         out.push(b'{');
-        Fields { out, first: true }
+        JsonObjectWriter { out, is_first_field: true }
     }
 
     /// Begins the next field, and returns the buffer for its value.
-    fn field(&mut self, name: &str) -> &mut Vec<u8> {
-        let separator = if std::mem::take(&mut self.first) { "" } else { "," };
+    fn begin_field(&mut self, name: &str) -> &mut Vec<u8> {
+        let separator = if self.is_first_field { "" } else { "," };
+        self.is_first_field = false;
         self.out.extend_from_slice(format!("{separator}\"{name}\":").as_bytes());
         self.out
     }
 
-    fn number(&mut self, name: &str, value: u64) {
+    fn write_nonzero(&mut self, name: &str, value: u64) {
         if value != 0 {
-            self.field(name).extend_from_slice(value.to_string().as_bytes());
+            self.begin_field(name).extend_from_slice(value.to_string().as_bytes());
         }
     }
 
-    fn end(self) {
+    fn finish(self) {
         self.out.push(b'}');
     }
 }
 
 /// Error codes of etcd's v2 API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Code=V2ErrorCode
 pub(super) enum Code {
     KeyNotFound = 100,
     TestFailed = 101,
@@ -183,7 +202,7 @@ pub(super) enum Code {
 
 impl Code {
     /// Returns etcd's message and the HTTP status.
-    fn row(self) -> (&'static str, u16) {
+    fn message_and_status(self) -> (&'static str, u16) {
         match self {
             Code::KeyNotFound => ("Key not found", 404),
             Code::TestFailed => ("Compare failed", 412),
@@ -222,20 +241,25 @@ impl V2Error {
         V2Error { code, cause: cause.into(), index: 0 }
     }
 
+    // RENAME status=http_status
     pub(super) fn status(&self) -> u16 {
-        self.code.row().1
+        let (_, status) = self.code.message_and_status();
+        status
     }
 
+    // RENAME text=to_json_line
     pub(super) fn text(&self) -> Vec<u8> {
+        let (message, _) = self.code.message_and_status();
         let mut out = Vec::new();
-        let mut fields = Fields::new(&mut out);
-        fields.number("errorCode", self.code as u64);
-        json::text(self.code.row().0, fields.field("message"));
+        let mut object = JsonObjectWriter::new(&mut out);
+        object.write_nonzero("errorCode", self.code as u64);
+        json::text(message, object.begin_field("message"));
         if !self.cause.is_empty() {
-            json::text(&self.cause, fields.field("cause"));
+            json::text(&self.cause, object.begin_field("cause"));
         }
-        fields.field("index").extend_from_slice(self.index.to_string().as_bytes());
-        fields.end();
+        object.begin_field("index").extend_from_slice(self.index.to_string().as_bytes());
+        object.finish();
+
         out.push(b'\n');
         out
     }

@@ -1,8 +1,8 @@
 //! Storage of the v2 tree in keys of the v3 store.
 //!
-//! The key of a node is [`PREFIX`] and its path, and the value is a [`Record`]. So everything below
-//! a directory is one range of keys. Each change also puts [`EVENT`], which describes the change.
-//! Expired leases delete keys without such an event.
+//! A node's key is [`PREFIX`] followed by its path, and its value is a [`Record`]. The descendants
+//! of a directory therefore form one key range. Each write also stores a description of itself in
+//! [`EVENT_KEY`]. When a lease expires, its keys are deleted without such a description.
 //!
 //! A directory's record never changes. A node that is older than its directory belonged to an
 //! earlier directory that has expired, so it counts as deleted.
@@ -19,46 +19,54 @@ use super::response::{Code, Node, V2Error};
 
 /// Prefix of the keys of all nodes.
 pub(super) const PREFIX: &str = "etcd-v2";
-/// Key with a description of the last change. Not a node.
-pub(super) const EVENT: &str = "etcd-v2:event";
+/// The key that holds a description of the latest write. It is not part of the tree.
+pub(super) const EVENT_KEY: &str = "etcd-v2:event";
 
-/// Returns the range of all nodes and [`EVENT`].
+/// Returns the key range that covers all nodes and [`EVENT_KEY`].
+// RENAME everything=full_range
 pub(super) fn everything() -> (Bytes, Bytes) {
+    // `;` is the character after the colon in the event key.
     (format!("{PREFIX}/").into(), format!("{PREFIX};").into())
 }
 
-pub(super) fn key_of(path: &str) -> Bytes {
+pub(super) fn path_to_key(path: &str) -> Bytes {
     format!("{PREFIX}{path}").into()
 }
 
 /// Returns the path of a node's key.
-pub(super) fn path_of(key: &[u8]) -> Option<&str> {
+pub(super) fn key_to_path(key: &[u8]) -> Option<&str> {
     let path = std::str::from_utf8(key).ok()?.strip_prefix(PREFIX)?;
     path.starts_with('/').then_some(path)
 }
 
-/// Returns the range of all nodes below a path.
+/// Returns the key range of all descendants of a path.
+// RENAME below=descendant_range
 pub(super) fn below(path: &str) -> (Bytes, Bytes) {
     // `0` is the character after the slash.
     (format!("{PREFIX}{path}/").into(), format!("{PREFIX}{path}0").into())
 }
 
-/// Returns the directories above a path, the highest first, without the root.
+/// Returns the ancestor directories of a path from the top down, excluding the root.
+// RENAME above=ancestors
 pub(super) fn above(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').skip(1).map(|(end, _)| &path[..end])
 }
 
-/// Value of a node's key.
+/// The data of a node, which is stored as JSON in the value of its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME Record=NodeRecord
 pub(super) struct Record {
     /// `None` for a directory.
     pub(super) value: Option<String>,
     /// Revision at which the node was created. `None` if the node has not changed since.
+    // RENAME created=create_revision
     pub(super) created: Option<i64>,
+    // RENAME expires=expires_at
     pub(super) expires: Option<Duration>,
 }
 
 impl Record {
+    // RENAME text=encode
     pub(super) fn text(&self) -> Bytes {
         let mut fields = match &self.value {
             Some(value) => json!({ "value": value }),
@@ -73,8 +81,8 @@ impl Record {
         fields.to_string().into()
     }
 
-    /// Parses a record. Returns `None` if another client has written something else.
-    fn read(bytes: &[u8]) -> Option<Record> {
+    /// Parses a record. Returns `None` if a v3 client has stored something else in the key.
+    fn decode(bytes: &[u8]) -> Option<Record> {
         let fields: Value = serde_json::from_slice(bytes).ok()?;
         let value = match fields.get("value") {
             Some(value) => Some(value.as_str()?.to_owned()),
@@ -86,16 +94,18 @@ impl Record {
     }
 }
 
-/// Returns the node of a key, without its children.
+/// Decodes a key-value pair as a node without children. Returns `None` if it is not a valid node.
+// RENAME node=decode_node
 pub(super) fn node(kv: &KeyValue) -> Option<Node> {
-    let path = path_of(&kv.key)?;
-    let record = Record::read(&kv.value)?;
-    // Deeper keys were written by a v3 client. They are ignored, because listing is recursive and
-    // would need too much stack. One more level than the maximum is valid, because a POST adds one
-    // part to the path.
+    let path = key_to_path(&kv.key)?;
+    let record = Record::decode(&kv.value)?;
+
+    // Only a v3 client can have written a deeper key. Ignore it, because listing is recursive and
+    // could overflow the stack. One extra level is valid, since a POST appends a path segment.
     if path.matches('/').count() > V2_PATH_DEPTH_MAX + 1 {
         return None;
     }
+
     Some(Node {
         path: path.to_owned(),
         dir: record.value.is_none(),
@@ -107,16 +117,18 @@ pub(super) fn node(kv: &KeyValue) -> Option<Node> {
     })
 }
 
-/// Part of the tree at one revision: the directories above a path, and the nodes that were read
-/// with them.
+/// Part of the tree at one revision: a node, its ancestors, and possibly its descendants.
+// RENAME View=TreeView
 pub(super) struct View {
     pub(super) revision: i64,
-    /// Time since 1970.
+    /// The time of the read, as a duration since the Unix epoch.
     pub(super) now: Duration,
     nodes: BTreeMap<String, StoredNode>,
-    /// Last revisions of all keys that were read, including keys that are not valid nodes.
-    changed: BTreeMap<Bytes, i64>,
-    /// Leases of nodes that have expired and still have their keys. A new leader extends leases.
+    /// Mod revisions of all keys that were read, including keys that are not valid nodes.
+    mod_revisions: BTreeMap<Bytes, i64>,
+    /// Leases of expired nodes whose keys still exist, for example because a new leader has
+    /// extended all leases.
+    // RENAME overdue=overdue_leases
     pub(super) overdue: Vec<i64>,
 }
 
@@ -129,17 +141,23 @@ pub(super) struct StoredNode {
 
 impl View {
     pub(super) fn new(revision: i64, now: Duration, mut kvs: Vec<KeyValue>) -> View {
-        // Directories sort before their nodes.
+        // Sorting puts each directory before its children, which `has_valid_parent` relies on.
         kvs.sort_by(|a, b| a.key.cmp(&b.key));
-        let (nodes, changed, overdue) = Default::default();
-        let mut view = View { revision, now, nodes, changed, overdue };
+
+        let mut view = View {
+            revision,
+            now,
+            nodes: BTreeMap::new(),
+            mod_revisions: BTreeMap::new(),
+            overdue: Vec::new(),
+        };
         for kv in kvs {
-            view.changed.insert(kv.key.clone(), kv.mod_revision);
+            view.mod_revisions.insert(kv.key.clone(), kv.mod_revision);
             let Some(node) = node(&kv) else { continue };
-            let is_over = node.expires.is_some_and(|end| end <= now);
-            if is_over && kv.lease != 0 {
+            let is_expired = node.expires.is_some_and(|expires_at| expires_at <= now);
+            if is_expired && kv.lease != 0 {
                 view.overdue.push(kv.lease);
-            } else if !is_over && view.holds(&node) {
+            } else if !is_expired && view.has_valid_parent(&node) {
                 view.nodes.insert(node.path.clone(), StoredNode { node, lease: kv.lease });
             }
         }
@@ -147,16 +165,16 @@ impl View {
     }
 
     /// Returns whether the parent directory exists and is not newer than the node.
-    fn holds(&self, node: &Node) -> bool {
+    fn has_valid_parent(&self, node: &Node) -> bool {
         let Some(parent) = above(&node.path).last() else { return true };
-        self.nodes
-            .get(parent)
-            .is_some_and(|found| found.node.dir && found.node.modified <= node.modified)
+        self.nodes.get(parent).is_some_and(|stored_node| {
+            stored_node.node.dir && stored_node.node.modified <= node.modified
+        })
     }
 
-    /// Returns the last revision of a key, or 0 if the key does not exist.
-    pub(super) fn changed(&self, key: &Bytes) -> i64 {
-        self.changed.get(key).copied().unwrap_or_default()
+    /// Returns the mod revision of a key, or 0 if the key does not exist.
+    pub(super) fn mod_revision(&self, key: &Bytes) -> i64 {
+        self.mod_revisions.get(key).copied().unwrap_or_default()
     }
 
     pub(super) fn error(&self, code: Code, cause: impl Into<String>) -> V2Error {
@@ -171,12 +189,14 @@ impl View {
     /// Returns the node at a path.
     ///
     /// # Errors
-    /// The first part of the path that is missing or is not a directory.
+    /// Returns `KeyNotFound` or `NotDir` for the first segment that is missing or not a directory.
     pub(super) fn get(&self, path: &str) -> Result<&StoredNode, V2Error> {
-        for above in above(path) {
-            match self.find(above) {
-                None => return Err(self.error(Code::KeyNotFound, above)),
-                Some(found) if !found.node.dir => return Err(self.error(Code::NotDir, above)),
+        for ancestor in above(path) {
+            match self.find(ancestor) {
+                None => return Err(self.error(Code::KeyNotFound, ancestor)),
+                Some(stored_node) if !stored_node.node.dir => {
+                    return Err(self.error(Code::NotDir, ancestor));
+                }
                 Some(_) => {}
             }
         }
@@ -185,37 +205,40 @@ impl View {
 
     /// Returns the direct children of a path.
     pub(super) fn children<'a>(&'a self, path: &'a str) -> impl Iterator<Item = &'a StoredNode> {
-        let from = format!("{path}/");
-        let below =
-            self.nodes.range(from.clone()..).take_while(move |(at, _)| at.starts_with(&from));
-        below
-            .map(|(_, found)| found)
-            .filter(move |found| !found.node.path[path.len() + 1..].contains('/'))
+        let prefix = format!("{path}/");
+        self.nodes
+            .range(prefix.clone()..)
+            .take_while(move |(descendant_path, _)| descendant_path.starts_with(&prefix))
+            .map(|(_, stored_node)| stored_node)
+            .filter(move |stored_node| !stored_node.node.path[path.len() + 1..].contains('/'))
     }
 
     /// Returns a node with its direct children, or with all nodes below it if `recursive`.
     ///
     /// # Errors
-    /// As [`View::get`].
+    /// Fails for the same reasons as [`View::get`].
+    // RENAME listed=get_with_children
     pub(super) fn listed(&self, path: &str, recursive: bool) -> Result<Node, V2Error> {
         let root = Node { dir: true, ..Node::default() };
         let mut node = if path.is_empty() { root } else { self.get(path)?.node.clone() };
         if node.dir {
-            node.nodes = self.nodes_in(path, recursive);
+            node.nodes = self.list_children(path, recursive);
         }
         Ok(node)
     }
 
-    fn nodes_in(&self, path: &str, recursive: bool) -> Vec<Node> {
-        let shown = |found: &&StoredNode| !found.node.path[path.len()..].starts_with("/_");
-        let listed = self.children(path).filter(shown).map(|found| {
-            let mut node = found.node.clone();
+    fn list_children(&self, path: &str, recursive: bool) -> Vec<Node> {
+        // Nodes whose name starts with an underscore are hidden from listings.
+        let is_visible =
+            |stored_node: &&StoredNode| !stored_node.node.path[path.len()..].starts_with("/_");
+        let children = self.children(path).filter(is_visible).map(|stored_node| {
+            let mut node = stored_node.node.clone();
             if recursive && node.dir {
-                node.nodes = self.nodes_in(&node.path, true);
+                node.nodes = self.list_children(&node.path, true);
             }
             node
         });
-        listed.collect()
+        children.collect()
     }
 }
 
@@ -224,16 +247,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_that_are_too_deep_to_list_are_no_nodes() {
-        let deep = |parts: usize| {
-            let key = format!("{PREFIX}{}", "/a".repeat(parts));
+    fn v2_tree_ignores_keys_beyond_max_path_depth() {
+        let decode_at_depth = |depth: usize| {
+            let key = format!("{PREFIX}{}", "/a".repeat(depth));
             node(&KeyValue {
                 key: key.into(),
                 value: r#"{"dir":true}"#.into(),
                 ..KeyValue::default()
             })
         };
-        assert!(deep(V2_PATH_DEPTH_MAX + 1).is_some());
-        assert!(deep(V2_PATH_DEPTH_MAX + 2).is_none());
+
+        assert!(decode_at_depth(V2_PATH_DEPTH_MAX + 1).is_some());
+        assert!(decode_at_depth(V2_PATH_DEPTH_MAX + 2).is_none());
     }
 }

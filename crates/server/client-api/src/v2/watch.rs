@@ -5,9 +5,9 @@ use mvccpb::event::EventType;
 use serde_json::Value;
 
 use super::response::{Action, Event, Node};
-use super::tree::{self, path_of};
+use super::tree::{self, key_to_path};
 
-/// Filter for the events of a waiting client.
+/// Selects the events that a `wait=true` request is interested in.
 #[derive(Clone, Debug)]
 pub(super) struct EventFilter {
     pub(super) path: String,
@@ -15,39 +15,45 @@ pub(super) struct EventFilter {
 }
 
 impl EventFilter {
-    /// Returns whether the client waits for this event.
-    fn concerns(&self, event: &Event) -> bool {
+    fn matches(&self, event: &Event) -> bool {
         let Some(node) = &event.node else { return false };
-        let below =
-            |path: &str, of: &str| path.strip_prefix(of).is_some_and(|rest| rest.starts_with('/'));
         if node.path == self.path {
             return true;
         }
-        let deletes = matches!(event.action, Action::Delete | Action::Expire);
+
         // Events of hidden nodes are sent only to clients that wait for exactly that path.
-        self.recursive
-            && below(&node.path, &self.path)
-            && !node.path[self.path.len()..].contains("/_")
-            || deletes && node.dir && below(&self.path, &node.path)
+        let is_visible_descendant =
+            is_descendant(&node.path, &self.path) && !node.path[self.path.len()..].contains("/_");
+        let is_deletion = matches!(event.action, Action::Delete | Action::Expire);
+        let deletes_ancestor = is_deletion && node.dir && is_descendant(&self.path, &node.path);
+        (self.recursive && is_visible_descendant) || deletes_ancestor
     }
 
-    /// Returns the matching events of `changes`, which must be in the order of their revisions. All
-    /// changes of one revision must be in the same call.
+    /// Converts v3 `changes` to v2 events and returns those that match. The changes must be sorted
+    /// by revision, and a revision must not be split across calls.
     pub(super) fn matching_events(&self, changes: &[mvccpb::Event]) -> Vec<Event> {
         let mut events = Vec::new();
-        for group in changes.chunk_by(|a, b| revision(a) == revision(b)) {
-            let primary = group.iter().find(|change| key(change) == tree::EVENT.as_bytes());
-            match primary {
-                Some(primary) => events.extend(made(primary, group)),
-                None => events.extend(expired(group)),
+        for revision_changes in changes.chunk_by(|a, b| mod_revision(a) == mod_revision(b)) {
+            let event_key_change =
+                revision_changes.iter().find(|change| key(change) == tree::EVENT_KEY.as_bytes());
+            match event_key_change {
+                Some(event_key_change) => {
+                    events.extend(build_write_event(event_key_change, revision_changes))
+                }
+                None => events.extend(build_expire_events(revision_changes)),
             }
         }
-        events.retain(|event| self.concerns(event));
+
+        events.retain(|event| self.matches(event));
         events
     }
 }
 
-fn revision(change: &mvccpb::Event) -> i64 {
+fn is_descendant(path: &str, ancestor: &str) -> bool {
+    path.strip_prefix(ancestor).is_some_and(|suffix| suffix.starts_with('/'))
+}
+
+fn mod_revision(change: &mvccpb::Event) -> i64 {
     change.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
@@ -55,49 +61,54 @@ fn key(change: &mvccpb::Event) -> &[u8] {
     change.kv.as_ref().map_or(&[], |kv| &kv.key)
 }
 
-/// Returns the event of a change that was made through the v2 API.
-fn made(primary: &mvccpb::Event, group: &[mvccpb::Event]) -> Option<Event> {
-    let fields: Value = serde_json::from_slice(&primary.kv.as_ref()?.value).ok()?;
+/// Returns the event for a write through the v2 API. A TTL refresh has no event.
+fn build_write_event(
+    event_key_change: &mvccpb::Event,
+    revision_changes: &[mvccpb::Event],
+) -> Option<Event> {
+    let fields: Value = serde_json::from_slice(&event_key_change.kv.as_ref()?.value).ok()?;
     let action = Action::from_name(fields["action"].as_str()?)?;
     let path = fields["key"].as_str()?;
     if fields["refresh"] == true {
         return None;
     }
-    let change = group.iter().find(|change| path_of(key(change)) == Some(path))?;
-    Some(event(action, path, change))
+
+    let change = revision_changes.iter().find(|change| key_to_path(key(change)) == Some(path))?;
+    Some(build_event(action, path, change))
 }
 
-/// Returns the events of an expired lease. An expired directory has one event, without events for
-/// its nodes.
-fn expired(group: &[mvccpb::Event]) -> Vec<Event> {
-    let mut gone: Vec<_> = group
+/// Returns the events for an expired lease. An expired directory yields a single event, which also
+/// covers its descendants.
+fn build_expire_events(revision_changes: &[mvccpb::Event]) -> Vec<Event> {
+    let mut deletions: Vec<_> = revision_changes
         .iter()
         .filter(|change| change.r#type() == EventType::Delete)
-        .filter_map(|change| Some((path_of(key(change))?, change)))
+        .filter_map(|change| Some((key_to_path(key(change))?, change)))
         .collect();
-    gone.sort_by_key(|(path, _)| *path);
+    deletions.sort_by_key(|(path, _)| *path);
+
     let mut events: Vec<Event> = Vec::new();
-    for (path, change) in gone {
-        let is_in = |event: &Event| {
+    for (path, change) in deletions {
+        let is_ancestor_event = |event: &Event| {
             let node = event.node.as_ref();
-            node.is_some_and(|node| tree::above(path).any(|above| above == node.path))
+            node.is_some_and(|node| tree::above(path).any(|ancestor| ancestor == node.path))
         };
-        if !events.iter().rev().any(is_in) {
-            events.push(event(Action::Expire, path, change));
+        if !events.iter().rev().any(is_ancestor_event) {
+            events.push(build_event(Action::Expire, path, change));
         }
     }
     events
 }
 
-fn event(action: Action, path: &str, change: &mvccpb::Event) -> Event {
-    let prev = change.prev_kv.as_ref().and_then(tree::node);
-    let put = change.kv.as_ref().filter(|_| change.r#type() == EventType::Put);
-    let node = put.and_then(tree::node).unwrap_or_else(|| Node {
+fn build_event(action: Action, path: &str, change: &mvccpb::Event) -> Event {
+    let prev_node = change.prev_kv.as_ref().and_then(tree::node);
+    let new_kv = change.kv.as_ref().filter(|_| change.r#type() == EventType::Put);
+    let node = new_kv.and_then(tree::node).unwrap_or_else(|| Node {
         path: path.to_owned(),
-        dir: prev.as_ref().is_some_and(|prev| prev.dir),
-        created: prev.as_ref().map_or(0, |prev| prev.created),
-        modified: revision(change),
+        dir: prev_node.as_ref().is_some_and(|prev_node| prev_node.dir),
+        created: prev_node.as_ref().map_or(0, |prev_node| prev_node.created),
+        modified: mod_revision(change),
         ..Node::default()
     });
-    Event { action, node: Some(node), prev }
+    Event { action, node: Some(node), prev: prev_node }
 }

@@ -1,4 +1,4 @@
-//! A request body for data from a websocket, which is written while the call reads it.
+//! An in-memory pipe that presents incoming websocket messages as a request body.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,51 +12,52 @@ use bytes::Bytes;
 use http_body::Frame;
 
 #[derive(Default)]
-struct Inner {
-    pieces: VecDeque<Bytes>,
-    ended: bool,
-    reader: Option<Waker>,
-    writer: Option<Waker>,
+struct PipeState {
+    chunks: VecDeque<Bytes>,
+    is_writer_closed: bool,
+    reader_waker: Option<Waker>,
+    writer_waker: Option<Waker>,
 }
 
-/// The writing end.
-pub(super) struct BodyWriter(Rc<RefCell<Inner>>);
+/// The write half of the pipe. Dropping it marks the end of the body.
+pub(super) struct BodyWriter(Rc<RefCell<PipeState>>);
 
-/// The reading end.
-pub(super) struct BodyReader(Rc<RefCell<Inner>>);
+/// The read half of the pipe, which the call consumes as its request body.
+pub(super) struct BodyReader(Rc<RefCell<PipeState>>);
 
 pub(super) fn pair() -> (BodyWriter, BodyReader) {
-    let inner = Rc::default();
-    (BodyWriter(Rc::clone(&inner)), BodyReader(inner))
+    let state = Rc::default();
+    (BodyWriter(Rc::clone(&state)), BodyReader(state))
 }
 
 impl BodyWriter {
-    /// Ready once all written data has been read. A client that sends faster than the call reads
-    /// has to wait.
+    /// Waits until all written data has been read. This applies backpressure to a client that sends
+    /// faster than the call reads.
+    // RENAME drained=wait_until_drained
     pub(super) async fn drained(&self) {
         poll_fn(|cx| {
-            let mut inner = self.0.borrow_mut();
-            if inner.pieces.is_empty() {
+            let mut state = self.0.borrow_mut();
+            if state.chunks.is_empty() {
                 return Poll::Ready(());
             }
-            inner.writer = Some(cx.waker().clone());
+            state.writer_waker = Some(cx.waker().clone());
             Poll::Pending
         })
         .await;
     }
 
-    pub(super) fn write(&self, piece: Bytes) {
-        let mut inner = self.0.borrow_mut();
-        inner.pieces.push_back(piece);
-        wake(&mut inner.reader);
+    pub(super) fn write(&self, chunk: Bytes) {
+        let mut state = self.0.borrow_mut();
+        state.chunks.push_back(chunk);
+        wake(&mut state.reader_waker);
     }
 }
 
 impl Drop for BodyWriter {
     fn drop(&mut self) {
-        let mut inner = self.0.borrow_mut();
-        inner.ended = true;
-        wake(&mut inner.reader);
+        let mut state = self.0.borrow_mut();
+        state.is_writer_closed = true;
+        wake(&mut state.reader_waker);
     }
 }
 
@@ -68,10 +69,10 @@ fn wake(waker: &mut Option<Waker>) {
 
 impl Drop for BodyReader {
     fn drop(&mut self) {
-        // After the reader is gone, written data is discarded.
-        let mut inner = self.0.borrow_mut();
-        inner.pieces.clear();
-        wake(&mut inner.writer);
+        // Discard the unread data, so that a waiting writer can continue.
+        let mut state = self.0.borrow_mut();
+        state.chunks.clear();
+        wake(&mut state.writer_waker);
     }
 }
 
@@ -83,15 +84,16 @@ impl http_body::Body for BodyReader {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let mut inner = self.0.borrow_mut();
-        if let Some(piece) = inner.pieces.pop_front() {
-            wake(&mut inner.writer);
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        let mut state = self.0.borrow_mut();
+        if let Some(chunk) = state.chunks.pop_front() {
+            wake(&mut state.writer_waker);
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
-        if inner.ended {
+        if state.is_writer_closed {
             return Poll::Ready(None);
         }
-        inner.reader = Some(cx.waker().clone());
+
+        state.reader_waker = Some(cx.waker().clone());
         Poll::Pending
     }
 }

@@ -1,4 +1,4 @@
-//! The websocket protocol of `tungstenite` on buffers in memory.
+//! Runs `tungstenite`'s websocket protocol on in-memory buffers.
 //!
 //! The session moves bytes between these buffers and its connection, so that it can wait for the
 //! memory budget before each read.
@@ -10,24 +10,25 @@ use tungstenite::protocol::frame::coding::CloseCode;
 use tungstenite::protocol::{Role, WebSocketConfig};
 use tungstenite::{Error, Message, WebSocket};
 
-/// Bytes that a session decodes at once. An idle session holds a buffer of this size.
+/// Number of bytes that a session reads at a time. An idle session holds a buffer of this size.
 pub(super) const READ_BYTES: usize = 4096;
 
-/// Bytes from the client that are not decoded yet, and frames for it that are not sent yet.
+/// Input that has not been decoded yet, and output frames that have not been sent yet.
 pub(crate) struct Buffers {
     pub(crate) inbox: BytesMut,
     pub(crate) outbox: BytesMut,
-    /// Bytes that were taken from the inbox for the next message.
+    /// Number of bytes consumed from the inbox for the message that is still incomplete.
+    // RENAME unfinished=partial_message_len
     pub(crate) unfinished: usize,
 }
 
 impl io::Read for Buffers {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let count = to.len().min(self.inbox.len());
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let count = buf.len().min(self.inbox.len());
         if count == 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        self.inbox.copy_to_slice(&mut to[..count]);
+        self.inbox.copy_to_slice(&mut buf[..count]);
         self.unfinished = self.unfinished.saturating_add(count);
         Ok(count)
     }
@@ -44,49 +45,54 @@ impl io::Write for Buffers {
     }
 }
 
-/// Returns the server's side of a session with messages of up to `max` bytes.
-pub(crate) fn protocol(received: &[u8], max: usize) -> WebSocket<Buffers> {
-    let config = WebSocketConfig::default().read_buffer_size(READ_BYTES).write_buffer_size(0);
-    let config = config.max_message_size(Some(max)).max_frame_size(Some(max));
-    let buffers = Buffers { inbox: received.into(), outbox: BytesMut::new(), unfinished: 0 };
+/// Creates the server side of a session, with `buffered_input` already in its inbox.
+// RENAME protocol=new_server_protocol
+pub(crate) fn protocol(buffered_input: &[u8], max_message_bytes: usize) -> WebSocket<Buffers> {
+    let config = WebSocketConfig::default()
+        .read_buffer_size(READ_BYTES)
+        .write_buffer_size(0)
+        .max_message_size(Some(max_message_bytes))
+        .max_frame_size(Some(max_message_bytes));
+    let buffers = Buffers { inbox: buffered_input.into(), outbox: BytesMut::new(), unfinished: 0 };
     WebSocket::from_raw_socket(buffers, Role::Server, Some(config))
 }
 
 /// Result of decoding the inbox.
-pub(crate) enum Decoded {
+pub(crate) enum DecodeOutcome {
     Message(Bytes),
-    /// A ping or a pong. The outbox has the response.
+    /// A ping or a pong. Any reply is queued in the outbox.
     Control,
     /// More bytes are needed.
     Incomplete,
-    /// The client has closed the session. The outbox has the response.
+    /// The client has closed the session. The reply is queued in the outbox.
     Closed,
     /// The client has violated the protocol.
     Refused(CloseCode),
 }
 
-pub(crate) fn decode(protocol: &mut WebSocket<Buffers>) -> Decoded {
-    let read = protocol.read();
+pub(crate) fn decode(protocol: &mut WebSocket<Buffers>) -> DecodeOutcome {
+    let read_result = protocol.read();
     // Writing to memory fails only once the session is closed.
     let _ = protocol.flush();
-    let control = |protocol: &mut WebSocket<Buffers>, payload: Bytes| {
-        // Two bytes of header and four of the mask.
-        let buffers = protocol.get_mut();
-        buffers.unfinished = buffers.unfinished.saturating_sub(6 + payload.len());
-        Decoded::Control
-    };
-    match read {
-        Ok(Message::Ping(payload) | Message::Pong(payload)) => control(protocol, payload),
+
+    match read_result {
+        Ok(Message::Ping(payload) | Message::Pong(payload)) => {
+            // A control frame does not count toward the incomplete message. In addition to its
+            // payload, it has a 2-byte header and a 4-byte mask.
+            let buffers = protocol.get_mut();
+            buffers.unfinished = buffers.unfinished.saturating_sub(6 + payload.len());
+            DecodeOutcome::Control
+        }
         Ok(Message::Close(_)) | Err(Error::ConnectionClosed | Error::AlreadyClosed) => {
-            Decoded::Closed
+            DecodeOutcome::Closed
         }
         Ok(message) => {
             protocol.get_mut().unfinished = 0;
-            Decoded::Message(message.into_data())
+            DecodeOutcome::Message(message.into_data())
         }
-        Err(Error::Io(_)) => Decoded::Incomplete,
-        Err(Error::Capacity(_)) => Decoded::Refused(CloseCode::Size),
-        Err(Error::Utf8(_)) => Decoded::Refused(CloseCode::Invalid),
-        Err(_) => Decoded::Refused(CloseCode::Protocol),
+        Err(Error::Io(_)) => DecodeOutcome::Incomplete,
+        Err(Error::Capacity(_)) => DecodeOutcome::Refused(CloseCode::Size),
+        Err(Error::Utf8(_)) => DecodeOutcome::Refused(CloseCode::Invalid),
+        Err(_) => DecodeOutcome::Refused(CloseCode::Protocol),
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_member_runtime::peer_stats::{NetworkStats, PeerStats, SnapshotStats};
-use mainstay_metrics::{Histogram, Labels, Sample, Table, Type};
+use mainstay_metrics::{Histogram, Sample, Table, Type};
 use mainstay_types::MemberId;
 
 use crate::member::MemberApi;
@@ -11,29 +11,41 @@ use crate::member::MemberApi;
 type Peers = [(MemberId, Arc<PeerStats>)];
 
 /// Adds the metric families about other members. Without peers, the families stay empty.
-pub(super) fn show<M: MemberApi>(t: &mut Table, member: &M, network: &NetworkStats) {
-    let me = member.identity().member;
+pub(super) fn report_peers<M: MemberApi>(table: &mut Table, member: &M, network: &NetworkStats) {
+    let local_id = member.identity().member;
     let peers = network.all();
-    let both = |remote: MemberId| vec![("Local", me.to_string()), ("Remote", remote.to_string())];
-    let membership = member.membership();
-    let known = membership.members().map(|member| Sample::Value(both(member.id), 1.0));
-    let help = "Known members, including this one.";
-    t.add(Type::Gauge, "etcd_network_known_peers", help, known.collect());
-    // Peers that never had a connection are left out.
-    let met = |(_, stats): &&(MemberId, Arc<PeerStats>)| {
-        stats.active.get() > 0 || stats.disconnected.get() > 0
+    let link_labels = |remote_id: MemberId| {
+        vec![("Local", local_id.to_string()), ("Remote", remote_id.to_string())]
     };
-    let active = peers.iter().filter(met);
-    let active = active.map(|(id, stats)| Sample::Value(both(*id), stats.active.get() as f64));
+
+    let membership = member.membership();
+    let known_peers = membership.members().map(|member| Sample::Value(link_labels(member.id), 1.0));
+    let help = "Known members, including this one.";
+    table.add(Type::Gauge, "etcd_network_known_peers", help, known_peers.collect());
+
+    // Peers that have never been connected are omitted.
+    let active_peers = peers
+        .iter()
+        .filter(|(_, stats)| stats.active.get() > 0 || stats.disconnected.get() > 0)
+        .map(|(id, stats)| Sample::Value(link_labels(*id), stats.active.get() as f64));
     let help = "Peers with an active connection.";
-    t.add(Type::Gauge, "etcd_network_active_peers", help, active.collect());
-    let lost = peers.iter().filter(|(_, stats)| stats.disconnected.get() > 0);
-    let lost = lost.map(|(id, stats)| Sample::Value(both(*id), stats.disconnected.get() as f64));
+    table.add(Type::Gauge, "etcd_network_active_peers", help, active_peers.collect());
+
+    let disconnections = peers
+        .iter()
+        .filter(|(_, stats)| stats.disconnected.get() > 0)
+        .map(|(id, stats)| Sample::Value(link_labels(*id), stats.disconnected.get() as f64));
     let help = "Total number of peer disconnections.";
-    t.add(Type::Counter, "etcd_network_disconnected_peers_total", help, lost.collect());
-    traffic(t, &peers);
-    snapshots(
-        t,
+    table.add(
+        Type::Counter,
+        "etcd_network_disconnected_peers_total",
+        help,
+        disconnections.collect(),
+    );
+
+    report_traffic(table, &peers);
+    report_snapshots(
+        table,
         &peers,
         "To",
         |stats| &stats.snapshots_sent,
@@ -44,8 +56,8 @@ pub(super) fn show<M: MemberApi>(t: &mut Table, member: &M, network: &NetworkSta
             "etcd_network_snapshot_send_total_duration_seconds",
         ],
     );
-    snapshots(
-        t,
+    report_snapshots(
+        table,
         &peers,
         "From",
         |stats| &stats.snapshots_received,
@@ -58,105 +70,118 @@ pub(super) fn show<M: MemberApi>(t: &mut Table, member: &M, network: &NetworkSta
     );
 }
 
-fn traffic(t: &mut Table, peers: &Peers) {
-    let sent = |pick| counts(peers, "To", pick);
-    let received = |pick| counts(peers, "From", pick);
-    t.add(
+fn report_traffic(table: &mut Table, peers: &Peers) {
+    table.add(
         Type::Counter,
         "etcd_network_peer_sent_bytes_total",
         "Bytes sent to peers.",
-        sent(|stats| stats.sent_bytes.get()),
+        counter_samples(peers, "To", |stats| stats.sent_bytes.get()),
     );
-    t.add(
+    table.add(
         Type::Counter,
         "etcd_network_peer_received_bytes_total",
         "Bytes received from peers.",
-        received(|stats| stats.received_bytes.get()),
+        counter_samples(peers, "From", |stats| stats.received_bytes.get()),
     );
-    t.add(
+    table.add(
         Type::Counter,
         "etcd_network_peer_sent_failures_total",
         "Messages that could not be sent to peers.",
-        sent(|stats| stats.sent_failures.get()),
+        counter_samples(peers, "To", |stats| stats.sent_failures.get()),
     );
-    t.add(
+    table.add(
         Type::Counter,
         "etcd_network_peer_received_failures_total",
         "Messages from peers that could not be processed.",
-        received(|stats| stats.received_failures.get()),
+        counter_samples(peers, "From", |stats| stats.received_failures.get()),
     );
-    t.add(
+    table.add(
         Type::Histogram,
         "etcd_network_peer_round_trip_time_seconds",
         "Round-trip time of probes to peers.",
-        histograms(peers, "To", |stats| &stats.round_trip),
+        histogram_samples(peers, "To", |stats| &stats.round_trip),
     );
 }
 
-/// Adds the four families of one direction: completed, failed, in progress, duration.
-fn snapshots(
-    t: &mut Table,
+/// Reports the snapshot transfers in one direction: successes, failures, in flight, and duration.
+fn report_snapshots(
+    table: &mut Table,
     peers: &Peers,
     label: &'static str,
-    pick: fn(&PeerStats) -> &SnapshotStats,
+    select: fn(&PeerStats) -> &SnapshotStats,
     names: [&'static str; 4],
 ) {
-    let [done, failed, in_flight, duration] = names;
-    let values = |pick_one: fn(&SnapshotStats) -> u64| {
-        let of = peers.iter().map(|(id, stats)| (*id, pick_one(pick(stats))));
-        samples(label, of.filter(|(_, count)| *count > 0))
-    };
-    t.add(
+    let [success_name, failure_name, in_flight_name, duration_name] = names;
+    table.add(
         Type::Counter,
-        done,
+        success_name,
         "Total number of successful snapshot transfers.",
-        values(|s| s.done.get()),
+        counter_samples(peers, label, |stats| select(stats).done.get()),
     );
-    t.add(
+    table.add(
         Type::Counter,
-        failed,
+        failure_name,
         "Total number of failed snapshot transfers.",
-        values(|s| s.failed.get()),
+        counter_samples(peers, label, |stats| select(stats).failed.get()),
     );
-    let open = peers.iter().filter(|(_, stats)| {
-        let stats = pick(stats);
+
+    let peers_with_transfers = peers.iter().filter(|(_, stats)| {
+        let stats = select(stats);
         stats.in_flight.get() + (stats.done.get() + stats.failed.get()) as i64 > 0
     });
-    let open = open.map(|(id, stats)| {
-        let value = pick(stats).in_flight.get() as f64;
-        Sample::Value(vec![(label, name(*id))], value)
+    let in_flight_samples = peers_with_transfers.map(|(id, stats)| {
+        let value = select(stats).in_flight.get() as f64;
+        Sample::Value(vec![(label, peer_label(*id))], value)
     });
-    t.add(Type::Gauge, in_flight, "Number of snapshot transfers in progress.", open.collect());
-    let long = peers.iter().filter(|(_, stats)| is_used(&pick(stats).duration));
-    let long = long.map(|(id, s)| Sample::of(vec![(label, name(*id))], &pick(s).duration));
-    t.add(Type::Histogram, duration, "Duration of complete snapshot transfers.", long.collect());
+    table.add(
+        Type::Gauge,
+        in_flight_name,
+        "Number of snapshot transfers in progress.",
+        in_flight_samples.collect(),
+    );
+
+    let duration_samples = histogram_samples(peers, label, |stats| &select(stats).duration);
+    table.add(
+        Type::Histogram,
+        duration_name,
+        "Duration of complete snapshot transfers.",
+        duration_samples,
+    );
 }
 
-fn counts(peers: &Peers, label: &'static str, pick: fn(&PeerStats) -> u64) -> Vec<Sample> {
-    let of = peers.iter().map(|(id, stats)| (*id, pick(stats)));
-    samples(label, of.filter(|(_, count)| *count > 0))
-}
-
-fn samples(label: &'static str, of: impl Iterator<Item = (MemberId, u64)>) -> Vec<Sample> {
-    of.map(|(id, count)| Sample::Value(vec![(label, name(id))], count as f64)).collect()
-}
-
-fn histograms(
+/// Returns one sample for each peer whose selected counter is nonzero.
+fn counter_samples(
     peers: &Peers,
     label: &'static str,
-    pick: fn(&PeerStats) -> &Histogram,
+    select: impl Fn(&PeerStats) -> u64,
 ) -> Vec<Sample> {
-    let used = peers.iter().filter(|(_, stats)| is_used(pick(stats)));
-    let labels = |id: MemberId| -> Labels { vec![(label, name(id))] };
-    used.map(|(id, stats)| Sample::of(labels(*id), pick(stats))).collect()
+    peers
+        .iter()
+        .map(|(id, stats)| (*id, select(stats)))
+        .filter(|(_, count)| *count > 0)
+        .map(|(id, count)| Sample::Value(vec![(label, peer_label(id))], count as f64))
+        .collect()
 }
 
-/// Returns whether the histogram has values. Go's client library leaves out unused ones.
-fn is_used(histogram: &Histogram) -> bool {
+/// Returns one sample for each peer whose selected histogram is not empty.
+fn histogram_samples(
+    peers: &Peers,
+    label: &'static str,
+    select: impl Fn(&PeerStats) -> &Histogram,
+) -> Vec<Sample> {
+    peers
+        .iter()
+        .filter(|(_, stats)| has_observations(select(stats)))
+        .map(|(id, stats)| Sample::of(vec![(label, peer_label(*id))], select(stats)))
+        .collect()
+}
+
+/// Empty histograms are omitted from the output, as in Go's Prometheus client.
+fn has_observations(histogram: &Histogram) -> bool {
     histogram.counts().iter().any(|count| *count > 0)
 }
 
-/// Returns the label of a peer. etcd has a special name for unknown senders.
-fn name(peer: MemberId) -> String {
+/// Returns the label value for a peer, using upstream's placeholder for an unknown sender.
+fn peer_label(peer: MemberId) -> String {
     if peer == MemberId::NONE { "UNKNOWN_SNAPSHOT_SENDER".to_owned() } else { peer.to_string() }
 }
