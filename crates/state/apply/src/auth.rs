@@ -1,4 +1,4 @@
-//! Requests about users, roles and permissions, and the permission checks.
+//! Auth service requests and permission checks.
 
 mod execute;
 pub mod permission;

@@ -1,4 +1,4 @@
-//! Checks of a request before it is proposed or read.
+//! Validation of client requests before they are proposed or served as reads.
 //!
 //! etcd performs these checks in its API layer (`v3rpc/key.go`), on the member that received the
 //! request. The checks must not change the effect of an entry in the log. The first failing check
@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::TXN_DEPTH_MAX;
-use pb::request_op::Request as Op;
+use pb::request_op::Request as TxnOp;
 
-/// The reason for refusing a request before its proposal. The messages are etcd's. The gRPC code is
-/// always `InvalidArgument`.
+/// The reason a request is rejected before it is proposed. The messages match etcd's, and the
+/// gRPC code is always `InvalidArgument`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME CheckError=InvalidRequestError
 pub enum CheckError {
     /// The key of an operation or a comparison is empty.
     #[error("etcdserver: key is not provided")]
@@ -37,17 +38,26 @@ pub enum CheckError {
     DuplicateKey,
 }
 
-/// Checks a range request (etcd, `checkRangeRequest`).
+/// Validates a range request like etcd's `checkRangeRequest`.
+///
+/// # Errors
+/// Fails if the key is empty or a sort option is unknown.
+// RENAME range=validate_range
 pub fn range(request: &pb::RangeRequest) -> Result<(), CheckError> {
     if request.key.is_empty() {
         return Err(CheckError::EmptyKey);
     }
-    let known = pb::range_request::SortOrder::try_from(request.sort_order).is_ok()
+
+    let has_valid_sort_options = pb::range_request::SortOrder::try_from(request.sort_order).is_ok()
         && pb::range_request::SortTarget::try_from(request.sort_target).is_ok();
-    if known { Ok(()) } else { Err(CheckError::InvalidSortOption) }
+    if has_valid_sort_options { Ok(()) } else { Err(CheckError::InvalidSortOption) }
 }
 
-/// Checks a put request (etcd, `checkPutRequest`).
+/// Validates a put request like etcd's `checkPutRequest`.
+///
+/// # Errors
+/// Fails if the key is empty, or if the request both sets and ignores the value or the lease.
+// RENAME put=validate_put
 pub fn put(request: &pb::PutRequest) -> Result<(), CheckError> {
     if request.key.is_empty() {
         return Err(CheckError::EmptyKey);
@@ -61,71 +71,103 @@ pub fn put(request: &pb::PutRequest) -> Result<(), CheckError> {
     Ok(())
 }
 
-/// Checks a delete request (etcd, `checkDeleteRequest`).
+/// Validates a delete request like etcd's `checkDeleteRequest`.
+///
+/// # Errors
+/// Fails if the key is empty.
+// RENAME delete_range=validate_delete_range
 pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), CheckError> {
     if request.key.is_empty() { Err(CheckError::EmptyKey) } else { Ok(()) }
 }
 
-/// Checks a transaction (semantics 4.1 to 4.4). The first check covers the size and every operation
-/// of both branches. The second check ensures that no branch changes a key twice. `ops_max` is
-/// `--max-txn-ops`.
+/// Validates a transaction (semantics 4.1 to 4.4). `ops_max` is the value of `--max-txn-ops`.
+///
+/// # Errors
+/// Fails if the transaction is too large or has an invalid operation in either branch. Otherwise,
+/// returns [`CheckError::DuplicateKey`] if a branch would change a key twice.
+// RENAME txn=validate_txn
 pub fn txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), CheckError> {
-    txn_ops(request, ops_max, TXN_DEPTH_MAX)?;
-    branch_overlaps(&request.success)?;
-    branch_overlaps(&request.failure)?;
-    if needs_deleted_key(request, &mut None) {
+    validate_txn_ops(request, ops_max, TXN_DEPTH_MAX)?;
+    collect_write_set(&request.success)?;
+    collect_write_set(&request.failure)?;
+    if put_depends_on_deleted_key(request, &mut None) {
         return Err(CheckError::DuplicateKey);
     }
     Ok(())
 }
 
-/// Returns whether a put needs the old value or lease of a key that the transaction may already
-/// have deleted. Such a put has `ignore_value` or `ignore_lease`. The overlap checks do not detect
-/// deletes without an upper bound. etcd panics when it applies such a transaction, on every member
-/// and at every start, so the transaction must not enter a log. `gone` is the first deleted key.
-fn needs_deleted_key<'a>(txn: &'a pb::TxnRequest, gone: &mut Option<&'a [u8]>) -> bool {
-    let before = *gone;
-    [&txn.success, &txn.failure].into_iter().any(|ops| {
-        let mut here = before;
-        let found = ops.iter().any(|op| match &op.request {
-            Some(Op::RequestDeleteRange(delete)) if *delete.range_end == *b"\0" => {
-                here = Some(here.map_or(&*delete.key, |from| from.min(&delete.key)));
-                false
+/// Returns whether a put with `ignore_value` or `ignore_lease` targets a key that the transaction
+/// may already have deleted.
+///
+/// The overlap checks miss this case if the delete has no upper bound. etcd panics when it applies
+/// such a transaction, on every member and again at every startup, so it must never be proposed.
+///
+/// `first_deleted_key` is the lowest start key of the unbounded deletes that may run before `txn`.
+/// It is updated to include the deletes in both branches of `txn`.
+fn put_depends_on_deleted_key<'a>(
+    txn: &'a pb::TxnRequest,
+    first_deleted_key: &mut Option<&'a [u8]>,
+) -> bool {
+    let initial_deleted_key = *first_deleted_key;
+
+    for ops in [&txn.success, &txn.failure] {
+        // Only one branch runs, so neither is affected by the deletes of the other.
+        let mut branch_deleted_key = initial_deleted_key;
+        for op in ops {
+            match &op.request {
+                Some(TxnOp::RequestDeleteRange(delete)) if *delete.range_end == *b"\0" => {
+                    branch_deleted_key = min_key(branch_deleted_key, Some(&delete.key));
+                }
+                Some(TxnOp::RequestPut(put)) => {
+                    let needs_prev_kv = put.ignore_value || put.ignore_lease;
+                    if needs_prev_kv && branch_deleted_key.is_some_and(|start| put.key >= start) {
+                        return true;
+                    }
+                }
+                Some(TxnOp::RequestTxn(nested_txn)) => {
+                    if put_depends_on_deleted_key(nested_txn, &mut branch_deleted_key) {
+                        return true;
+                    }
+                }
+                Some(TxnOp::RequestDeleteRange(_) | TxnOp::RequestRange(_)) | None => {}
             }
-            Some(Op::RequestPut(put)) => {
-                (put.ignore_value || put.ignore_lease) && here.is_some_and(|from| put.key >= from)
-            }
-            Some(Op::RequestTxn(nested)) => needs_deleted_key(nested, &mut here),
-            Some(Op::RequestDeleteRange(_) | Op::RequestRange(_)) | None => false,
-        });
-        *gone = match (*gone, here) {
-            (Some(a), Some(b)) => Some(a.min(b)),
-            (a, b) => a.or(b),
-        };
-        found
-    })
+        }
+        *first_deleted_key = min_key(*first_deleted_key, branch_deleted_key);
+    }
+    false
 }
 
-/// Checks the size and the operations of a transaction. Each nesting level reduces `ops_left` by
-/// the length of its longest list. The default of 128 operations therefore also limits the nesting.
-/// `depth_left` limits the nesting for larger settings.
-fn txn_ops(request: &pb::TxnRequest, ops_left: usize, depth_left: usize) -> Result<(), CheckError> {
+/// Returns the lower of two optional keys, ignoring `None`.
+fn min_key<'a>(first_key: Option<&'a [u8]>, second_key: Option<&'a [u8]>) -> Option<&'a [u8]> {
+    first_key.into_iter().chain(second_key).min()
+}
+
+/// Validates the size of a transaction and each of its operations.
+///
+/// Each nesting level reduces `remaining_ops` by the length of its longest list, so the default
+/// limit of 128 operations also bounds the depth. `remaining_depth` bounds it for larger limits.
+fn validate_txn_ops(
+    request: &pb::TxnRequest,
+    remaining_ops: usize,
+    remaining_depth: usize,
+) -> Result<(), CheckError> {
     let success = &request.success;
     let failure = &request.failure;
-    let longest = request.compare.len().max(success.len()).max(failure.len());
-    if longest > ops_left || depth_left == 0 {
+    let longest_list_len = request.compare.len().max(success.len()).max(failure.len());
+    if longest_list_len > remaining_ops || remaining_depth == 0 {
         return Err(CheckError::TooManyOps);
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(CheckError::EmptyKey);
     }
+
     for op in success.iter().chain(failure) {
         match &op.request {
-            Some(Op::RequestRange(request)) => range(request)?,
-            Some(Op::RequestPut(request)) => put(request)?,
-            Some(Op::RequestDeleteRange(request)) => delete_range(request)?,
-            Some(Op::RequestTxn(request)) => {
-                txn_ops(request, ops_left - longest, depth_left - 1)?;
+            Some(TxnOp::RequestRange(request)) => range(request)?,
+            Some(TxnOp::RequestPut(request)) => put(request)?,
+            Some(TxnOp::RequestDeleteRange(request)) => delete_range(request)?,
+            Some(TxnOp::RequestTxn(request)) => {
+                validate_txn_ops(request, remaining_ops - longest_list_len, remaining_depth - 1)?;
             }
             None => return Err(CheckError::EmptyOperation),
         }
@@ -136,124 +178,135 @@ fn txn_ops(request: &pb::TxnRequest, ops_left: usize, depth_left: usize) -> Resu
 /// The keys that a branch may put and the ranges that it may delete, including those of nested
 /// transactions.
 #[derive(Default)]
-struct Changes<'a> {
+struct TxnWriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
-    deletes: Intervals<'a>,
+    deletes: IntervalSet<'a>,
 }
 
-/// Returns the changes of one branch, or [`CheckError::DuplicateKey`] (etcd, `checkIntervals`). The
-/// order is that of etcd: first the branch's own deletes, then each nested transaction, then the
-/// branch's own puts. Therefore a delete in a nested transaction conflicts with puts in later
-/// nested transactions and with the branch's own puts. Earlier nested transactions do not conflict
-/// with the delete.
-fn branch_overlaps(ops: &[pb::RequestOp]) -> Result<Changes<'_>, CheckError> {
-    let mut changes = Changes::default();
+/// Collects the writes of one branch, and fails with [`CheckError::DuplicateKey`] if they overlap.
+///
+/// The order matches etcd's `checkIntervals`: first the branch's own deletes, then each nested
+/// transaction, then the branch's own puts. A delete in a nested transaction therefore conflicts
+/// with the branch's own puts and with puts in later nested transactions, but not in earlier ones.
+fn collect_write_set(ops: &[pb::RequestOp]) -> Result<TxnWriteSet<'_>, CheckError> {
+    let mut write_set = TxnWriteSet::default();
     for op in ops {
-        if let Some(Op::RequestDeleteRange(delete)) = &op.request {
-            changes.deletes.add(&delete.key, &delete.range_end);
+        if let Some(TxnOp::RequestDeleteRange(delete)) = &op.request {
+            write_set.deletes.add(&delete.key, &delete.range_end);
         }
     }
+
     for op in ops {
-        let Some(Op::RequestTxn(nested)) = &op.request else { continue };
-        let then = branch_overlaps(&nested.success)?;
-        let otherwise = branch_overlaps(&nested.failure)?;
-        for key in &then.puts {
-            changes.add_put(key, None)?;
+        let Some(TxnOp::RequestTxn(nested_txn)) = &op.request else { continue };
+        let success_writes = collect_write_set(&nested_txn.success)?;
+        let failure_writes = collect_write_set(&nested_txn.failure)?;
+        for key in &success_writes.puts {
+            write_set.add_put(key, None)?;
         }
-        for key in &otherwise.puts {
+        for key in &failure_writes.puts {
             // Only one of the two branches runs, so both may put the same key.
-            changes.add_put(key, Some(&then.puts))?;
+            write_set.add_put(key, Some(&success_writes.puts))?;
         }
-        changes.deletes.merge(then.deletes);
-        changes.deletes.merge(otherwise.deletes);
+        write_set.deletes.merge(success_writes.deletes);
+        write_set.deletes.merge(failure_writes.deletes);
     }
+
     for op in ops {
-        if let Some(Op::RequestPut(put)) = &op.request {
-            changes.add_put(&put.key, None)?;
+        if let Some(TxnOp::RequestPut(put)) = &op.request {
+            write_set.add_put(&put.key, None)?;
         }
     }
-    Ok(changes)
+    Ok(write_set)
 }
 
-impl<'a> Changes<'a> {
+impl<'a> TxnWriteSet<'a> {
+    /// Records a put. It conflicts with a delete of the key, and with an earlier put of the key
+    /// unless that is in `other_branch_puts`.
     fn add_put(
         &mut self,
         key: &'a [u8],
-        exclusive: Option<&BTreeSet<&[u8]>>,
+        other_branch_puts: Option<&BTreeSet<&[u8]>>,
     ) -> Result<(), CheckError> {
-        let shared = exclusive.is_some_and(|others| others.contains(key));
-        if (!self.puts.insert(key) && !shared) || self.deletes.contains(key) {
+        let is_in_other_branch = other_branch_puts.is_some_and(|keys| keys.contains(key));
+        let is_duplicate = !self.puts.insert(key);
+        if (is_duplicate && !is_in_other_branch) || self.deletes.contains(key) {
             return Err(CheckError::DuplicateKey);
         }
         Ok(())
     }
 }
 
-/// Disjoint ranges of keys, indexed by their start. The end is exclusive.
+/// A set of disjoint key ranges.
 ///
-/// For these checks etcd's interval tree treats a `range_end` of one zero byte as that key, not as
-/// "no upper bound". A delete without an upper bound therefore conflicts with no put. We accept the
-/// same requests as etcd.
+/// In these checks etcd treats a `range_end` of one zero byte as a literal key, not as "no upper
+/// bound". An unbounded delete therefore never conflicts with a put. This set does the same, so
+/// that Mainstay accepts the same requests.
 #[derive(Default)]
-struct Intervals<'a> {
-    ends: BTreeMap<&'a [u8], End<'a>>,
+struct IntervalSet<'a> {
+    ends_by_start: BTreeMap<&'a [u8], IntervalEnd<'a>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum End<'a> {
-    /// The range contains only its start.
-    Point,
-    Before(&'a [u8]),
+enum IntervalEnd<'a> {
+    /// The range contains only its start key.
+    SingleKey,
+    /// The range extends up to, but does not include, this key.
+    Exclusive(&'a [u8]),
 }
 
-impl<'a> Intervals<'a> {
+impl<'a> IntervalSet<'a> {
     fn add(&mut self, start: &'a [u8], range_end: &'a [u8]) {
         if range_end.is_empty() {
             if !self.contains(start) {
-                self.ends.insert(start, End::Point);
+                self.ends_by_start.insert(start, IntervalEnd::SingleKey);
             }
         } else if range_end > start {
             self.add_interval(start, range_end);
         }
     }
 
-    /// Merges the new range with all ranges that it touches. [`Intervals::contains`] then needs
-    /// only one lookup.
+    /// Inserts a range and merges it with all overlapping or adjacent ones, so that
+    /// [`IntervalSet::contains`] needs only one lookup.
     fn add_interval(&mut self, start: &'a [u8], end: &'a [u8]) {
-        let mut from = start;
-        let mut to = end;
-        if let Some((left, End::Before(left_end))) = self.ends.range(..=start).next_back()
-            && *left_end >= start
+        let mut merged_start = start;
+        let mut merged_end = end;
+        if let Some((previous_start, IntervalEnd::Exclusive(previous_end))) =
+            self.ends_by_start.range(..=start).next_back()
+            && *previous_end >= start
         {
-            from = *left;
-            to = to.max(left_end);
+            merged_start = *previous_start;
+            merged_end = merged_end.max(previous_end);
         }
-        while let Some((at, inside)) = self.ends.range(from..=to).next() {
-            let at = *at;
-            match *inside {
-                End::Before(inside_end) => to = to.max(inside_end),
+
+        while let Some((next_start, next_end)) =
+            self.ends_by_start.range(merged_start..=merged_end).next()
+        {
+            let next_start = *next_start;
+            match *next_end {
+                IntervalEnd::Exclusive(end_key) => merged_end = merged_end.max(end_key),
                 // The exclusive end does not cover a single key at exactly this position.
-                End::Point if at == to => break,
-                End::Point => {}
+                IntervalEnd::SingleKey if next_start == merged_end => break,
+                IntervalEnd::SingleKey => {}
             }
-            self.ends.remove(at);
+            self.ends_by_start.remove(next_start);
         }
-        self.ends.insert(from, End::Before(to));
+
+        self.ends_by_start.insert(merged_start, IntervalEnd::Exclusive(merged_end));
     }
 
-    fn merge(&mut self, other: Intervals<'a>) {
-        for (start, end) in other.ends {
+    fn merge(&mut self, other: IntervalSet<'a>) {
+        for (start, end) in other.ends_by_start {
             match end {
-                End::Point => self.add(start, b""),
-                End::Before(end) => self.add_interval(start, end),
+                IntervalEnd::SingleKey => self.add(start, b""),
+                IntervalEnd::Exclusive(end) => self.add_interval(start, end),
             }
         }
     }
 
     fn contains(&self, key: &[u8]) -> bool {
-        match self.ends.range(..=key).next_back() {
-            Some((start, End::Point)) => *start == key,
-            Some((_, End::Before(end))) => key < *end,
+        match self.ends_by_start.range(..=key).next_back() {
+            Some((start, IntervalEnd::SingleKey)) => *start == key,
+            Some((_, IntervalEnd::Exclusive(end))) => key < *end,
             None => false,
         }
     }

@@ -1,9 +1,8 @@
-//! Classification of transactions into those that need the log and those that do not (semantics
-//! 4.9).
+//! Decides whether a transaction must go through the Raft log (semantics 4.9).
 
 use mainstay_mvcc::View;
 use mainstay_proto::etcdserverpb as pb;
-use pb::request_op::Request as Op;
+use pb::request_op::Request as TxnOp;
 
 use crate::{ApplyError, txn};
 
@@ -11,32 +10,36 @@ use crate::{ApplyError, txn};
 /// writer's lock. For a linearizable transaction the caller must first wait for the read index.
 ///
 /// # Errors
-/// When a revision is not available, or when the disk fails.
+/// Fails if a requested revision is compacted or in the future, or if a disk read fails.
 ///
 /// # Panics
-/// When the transaction contains a write.
+/// Panics if the transaction is not read-only.
+// RENAME read_only_txn=execute_read_only_txn
 pub fn read_only_txn(view: &View, request: &pb::TxnRequest) -> Result<pb::TxnResponse, ApplyError> {
     assert!(is_read_only(request), "a transaction that writes goes through the log");
-    txn::read_only_txn(view, request)
+    txn::execute_read_only_txn(view, request)
 }
 
 /// Returns whether a transaction is read-only and needs no log entry. Every operation of both
 /// branches must be a range. A nested transaction counts as a write, regardless of its contents
-/// (etcd, `IsTxnReadonly`).
+/// (`IsTxnReadonly` in etcd).
 pub fn is_read_only(txn: &pb::TxnRequest) -> bool {
-    all_ranges(txn, |_| true)
+    has_only_matching_ranges(txn, |_| true)
 }
 
 /// Returns whether a transaction may be executed on local state without the leader's read index.
 /// All operations must be serializable ranges. An empty transaction is serializable, too (etcd,
 /// `IsTxnSerializable`).
 pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
-    all_ranges(txn, |range| range.serializable)
+    has_only_matching_ranges(txn, |range| range.serializable)
 }
 
-fn all_ranges(txn: &pb::TxnRequest, holds: impl Fn(&pb::RangeRequest) -> bool) -> bool {
+fn has_only_matching_ranges(
+    txn: &pb::TxnRequest,
+    predicate: impl Fn(&pb::RangeRequest) -> bool,
+) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
-        Some(Op::RequestRange(range)) => holds(range),
+        Some(TxnOp::RequestRange(range)) => predicate(range),
         _ => false,
     })
 }
@@ -45,21 +48,24 @@ fn all_ranges(txn: &pb::TxnRequest, holds: impl Fn(&pb::RangeRequest) -> bool) -
 mod tests {
     use super::*;
 
-    fn range(serializable: bool) -> pb::RequestOp {
+    fn range_op(serializable: bool) -> pb::RequestOp {
         let range = pb::RangeRequest { serializable, ..Default::default() };
-        pb::RequestOp { request: Some(Op::RequestRange(range)) }
+        pb::RequestOp { request: Some(TxnOp::RequestRange(range)) }
     }
 
     #[test]
-    fn only_ranges_read() {
+    fn txn_is_read_only_only_if_all_operations_are_ranges() {
         let mut txn = pb::TxnRequest::default();
         assert!(is_read_only(&txn) && is_serializable(&txn));
-        txn.success.push(range(true));
+
+        txn.success.push(range_op(true));
         assert!(is_read_only(&txn) && is_serializable(&txn));
-        txn.failure.push(range(false));
+
+        txn.failure.push(range_op(false));
         assert!(is_read_only(&txn) && !is_serializable(&txn));
-        let nested = Op::RequestTxn(pb::TxnRequest::default());
-        txn.failure.push(pb::RequestOp { request: Some(nested) });
+
+        let nested_txn = TxnOp::RequestTxn(pb::TxnRequest::default());
+        txn.failure.push(pb::RequestOp { request: Some(nested_txn) });
         assert!(!is_read_only(&txn));
     }
 }

@@ -1,4 +1,4 @@
-//! The last committed state of the database file, for a snapshot.
+//! Reads the last committed state of the database file, to send or save it as a snapshot.
 
 use bytes::Bytes;
 use mainstay_backend::Backend;
@@ -9,7 +9,7 @@ use mainstay_raft::{ConfState, Snapshot};
 use crate::LoadError;
 use crate::load::load_membership;
 
-/// A snapshot message and the database file of the same commit.
+/// A Raft snapshot together with the version of the database file that it describes.
 pub struct CommittedState {
     /// The index, the term, the configuration, and the v2 store from which etcd 3.5 boots.
     pub snapshot: Snapshot,
@@ -17,30 +17,32 @@ pub struct CommittedState {
     pub reader: Reader,
 }
 
-/// Returns the last committed state of `backend`. All parts are read from the file, so the index,
-/// the members and the rows are consistent. etcd-io/etcd#20426 describes an inconsistency between
-/// two of them.
+/// Returns the last committed state of `backend`.
+///
+/// Everything is read from the same commit, so the index, the membership and the rows are
+/// consistent with each other. See etcd-io/etcd#20426 for an upstream bug in which they are not.
 ///
 /// # Errors
-/// When the disk fails or a row cannot be decoded.
+/// Fails if a row cannot be read or decoded.
 pub fn committed_state(backend: &Backend) -> Result<CommittedState, LoadError> {
-    // One view for all parts, because the apply thread may install another file meanwhile.
+    // Use a single view, because the applier may install another database file concurrently.
     let view = backend.snapshot();
     let reader = view.reader().clone();
     let meta = view.meta()?;
     let membership = load_membership(&view)?;
+
     let snapshot = Snapshot {
         index: meta.applied,
         term: meta.term,
-        conf_state: conf_state_of(&membership),
+        conf_state: derive_conf_state(&membership),
         data: Bytes::from(membership.to_v2_json()),
     };
     Ok(CommittedState { snapshot, reader })
 }
 
-/// Returns the raft configuration for a membership. A member uses this configuration at its start
-/// and ignores those in files, as etcd 3.7 does.
-pub(crate) fn conf_state_of(membership: &Membership) -> ConfState {
+/// Derives the Raft configuration from a membership. Like etcd 3.7, a member uses this at startup
+/// and ignores the configurations stored on disk.
+pub(crate) fn derive_conf_state(membership: &Membership) -> ConfState {
     ConfState {
         voters: membership.voters(),
         learners: membership.learners(),

@@ -18,13 +18,13 @@ use crate::{EntryFault, StopError, nested};
 
 /// A decoded log entry.
 #[derive(Debug)]
+// RENAME Decoded=DecodedEntry
 pub struct Decoded {
     /// The index of the entry.
     pub index: Index,
     /// The term of the entry.
     pub term: Term,
-    /// The proposer's request ID, which identifies the waiting client. 0 means that no client can
-    /// wait.
+    /// The ID by which the proposer finds the waiting client, or 0 if there is no client.
     pub request_id: u64,
     /// The user on whose behalf the request was proposed.
     pub auth_info: AuthInfo,
@@ -34,25 +34,26 @@ pub struct Decoded {
 
 /// The command in a log entry.
 #[derive(Debug)]
+// RENAME Command=EntryCommand
 pub enum Command {
     /// The first entry of a leader's term, which changes no data.
     FirstOfTerm,
-    /// A change of the membership.
+    /// A membership change.
     ConfChange {
-        /// The type of the change, for raft.
+        /// The type of change to pass to Raft.
         kind: ConfChangeKind,
-        /// The change of the membership.
+        /// The change to apply to the membership.
         change: Change,
-        /// The context in the proposal, for raft.
+        /// The opaque context from the proposal, which is passed back to Raft.
         context: Bytes,
     },
-    /// A request.
+    /// A request from a client or from a member.
     Request(Request),
 }
 
-/// All types of requests in log entries.
+/// A request stored in a normal log entry.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "each variant is the request of that name")]
+#[expect(missing_docs, reason = "the variants are named after the etcd requests")]
 pub enum Request {
     Range(pb::RangeRequest),
     Put(pb::PutRequest),
@@ -67,159 +68,185 @@ pub enum Request {
     ClusterVersionSet(Version),
     MemberAttributesSet(MemberId, Attributes),
     DowngradeInfoSet(membershippb::DowngradeInfoSetRequest),
-    /// A request without effect, which only etcd's own tests write.
+    /// A no-op that only etcd's own tests propose.
     DowngradeVersionTest,
-    /// A v2 request of etcd 3.5 that stores nothing: a quorum read, or a tick of the v2 clock.
+    /// A v2 request from etcd 3.5 that stores nothing: a quorum read or a tick of the v2 clock.
     V2NoOp,
 }
 
-/// Decodes an entry. An error occurs on every member of our version alike.
+/// Decodes the command, request ID and user of a log entry.
+///
+/// # Errors
+/// Fails if the entry is malformed or unsupported. Every member that runs this version fails on
+/// the same entries.
 pub fn decode(entry: &Entry) -> Result<Decoded, StopError> {
-    let stop = |why| StopError { index: entry.index, why };
-    let (head, command) = match entry.kind {
-        EntryKind::Normal if entry.data.is_empty() => (Head::default(), Command::FirstOfTerm),
+    let to_fatal_error = |reason| StopError { index: entry.index, why: reason };
+    let (origin, command) = match entry.kind {
+        EntryKind::Normal if entry.data.is_empty() => {
+            (RequestOrigin::default(), Command::FirstOfTerm)
+        }
         EntryKind::Normal => {
-            let (head, request) = decode_request(&entry.data).map_err(stop)?;
-            (head, Command::Request(request))
+            let (origin, request) = decode_request(&entry.data).map_err(to_fatal_error)?;
+            (origin, Command::Request(request))
         }
         EntryKind::ConfChange => {
-            let (id, change) = decode_change(&entry.data).map_err(stop)?;
-            (Head::without_user(id), change)
+            let (id, change) = decode_conf_change(&entry.data).map_err(to_fatal_error)?;
+            (RequestOrigin::without_user(id), change)
         }
-        EntryKind::ConfChangeV2 => return Err(stop(EntryFault::ConfChangeV2)),
+        EntryKind::ConfChangeV2 => return Err(to_fatal_error(EntryFault::ConfChangeV2)),
     };
-    let Head { id: request_id, auth_info } = head;
+
+    let RequestOrigin { id: request_id, auth_info } = origin;
     Ok(Decoded { index: entry.index, term: entry.term, request_id, auth_info, command })
 }
 
-/// Returns the entry without the password and the token of a login. A replay needs neither, and
-/// the token could still be valid.
+/// Removes the password and the token from an `Authenticate` entry, and returns other entries
+/// unchanged. A replay needs neither, and the token could still be valid.
 pub fn without_credentials(entry: Entry) -> Entry {
-    let top = TopLevel::scan(&entry.data).ok().filter(|_| entry.kind == EntryKind::Normal);
-    if top.and_then(|top| top.request).is_none_or(|(field, _)| field != FIELD_AUTHENTICATE) {
+    let request_field = TopLevelFields::scan(&entry.data).ok().and_then(|fields| fields.request);
+    let is_login =
+        entry.kind == EntryKind::Normal && matches!(request_field, Some((FIELD_AUTHENTICATE, _)));
+    if !is_login {
         return entry;
     }
-    let Ok(mut request) = message::<pb::InternalRaftRequest>(entry.data.clone()) else {
+
+    let Ok(mut request) = decode_message::<pb::InternalRaftRequest>(entry.data.clone()) else {
         return entry;
     };
     if let Some(login) = &mut request.authenticate {
-        (login.password, login.simple_token) = Default::default();
+        login.password.clear();
+        login.simple_token.clear();
     }
     Entry { data: request.encode_to_vec().into(), ..entry }
 }
 
-fn decode_change(data: &Bytes) -> Result<(u64, Command), EntryFault> {
-    let entry = raftpb::ConfChange::decode(data.clone())
+/// Decodes a `ConfChange` entry into its request ID and command.
+fn decode_conf_change(data: &Bytes) -> Result<(u64, Command), EntryFault> {
+    let conf_change = raftpb::ConfChange::decode(data.clone())
         .map_err(|error| EntryFault::Undecodable(error.to_string()))?;
-    let change = Change::decode(&entry)?;
-    let kind = entry.r#type.unwrap_or(0);
-    let kind = match raftpb::ConfChangeType::try_from(kind) {
+    let change = Change::decode(&conf_change)?;
+
+    let type_number = conf_change.r#type.unwrap_or(0);
+    let kind = match raftpb::ConfChangeType::try_from(type_number) {
         Ok(raftpb::ConfChangeType::ConfChangeAddNode) => ConfChangeKind::AddNode,
         Ok(raftpb::ConfChangeType::ConfChangeRemoveNode) => ConfChangeKind::RemoveNode,
         Ok(raftpb::ConfChangeType::ConfChangeUpdateNode) => ConfChangeKind::UpdateNode,
         Ok(raftpb::ConfChangeType::ConfChangeAddLearnerNode) => ConfChangeKind::AddLearnerNode,
-        Err(_) => return Err(ChangeError::UnknownType(kind).into()),
+        Err(_) => return Err(ChangeError::UnknownType(type_number).into()),
     };
-    let context = entry.context.unwrap_or_default();
-    Ok((entry.id.unwrap_or(0), Command::ConfChange { kind, change, context }))
+
+    let context = conf_change.context.unwrap_or_default();
+    Ok((conf_change.id.unwrap_or(0), Command::ConfChange { kind, change, context }))
 }
 
-/// The field numbers of an `InternalRaftRequest` that do not contain a request.
+// Field numbers of `InternalRaftRequest`.
 const FIELD_ID: u32 = 1;
 const FIELD_V2: u32 = 2;
 const FIELD_HEADER: u32 = 100;
-/// The field number of a login.
 const FIELD_AUTHENTICATE: u32 = 1012;
 
-/// The request ID and the user, which accompany a request.
+/// The ID of a request and the user who sent it.
 #[derive(Default)]
-struct Head {
+struct RequestOrigin {
     id: u64,
     auth_info: AuthInfo,
 }
 
-impl Head {
-    fn without_user(id: u64) -> Head {
-        Head { id, auth_info: AuthInfo::default() }
+impl RequestOrigin {
+    fn without_user(id: u64) -> RequestOrigin {
+        RequestOrigin { id, auth_info: AuthInfo::default() }
     }
 }
 
-fn decode_request(data: &Bytes) -> Result<(Head, Request), EntryFault> {
-    let top = match TopLevel::scan(data) {
-        Ok(top) if top.v2.is_none() => top,
-        // etcd 3.5 writes a v2 request either in a field of an `InternalRaftRequest` or without
-        // one.
-        Ok(TopLevel { v2: Some(inner), .. }) => {
-            let request = pb::Request::decode(inner.clone())
+fn decode_request(data: &Bytes) -> Result<(RequestOrigin, Request), EntryFault> {
+    let top_level = match TopLevelFields::scan(data) {
+        Ok(top_level) if top_level.v2_request.is_none() => top_level,
+        // etcd 3.5 writes a v2 request either wrapped in an `InternalRaftRequest` or bare.
+        // Both forms have a field 2, so try each.
+        Ok(TopLevelFields { v2_request: Some(v2_body), .. }) => {
+            let request = pb::Request::decode(v2_body.clone())
                 .or_else(|_| pb::Request::decode(data.clone()))
-                .or_else(|_| lenient::decode(inner))
+                .or_else(|_| lenient::decode(v2_body))
                 .or_else(|_| lenient::decode(data.clone()))
-                .map_err(undecodable)?;
-            return v2_request(request);
+                .map_err(to_entry_fault)?;
+            return convert_v2_request(request);
         }
         Ok(_) | Err(_) => {
-            return v2_request(message(data.clone())?);
+            return convert_v2_request(decode_message(data.clone())?);
         }
     };
-    let header = top.header.map(with_names::<pb::RequestHeader>).transpose()?;
+
+    let header = top_level.header.map(decode_with_names::<pb::RequestHeader>).transpose()?;
     let pb::RequestHeader { id, username: user, auth_revision: revision } =
         header.unwrap_or_default();
-    let id = if top.id == 0 { id } else { top.id };
-    let head = Head { id, auth_info: AuthInfo { user, revision } };
-    match top.request {
-        Some((field, body)) if top.more.is_empty() => Ok((head, decode_field(field, body)?)),
-        first => {
-            let fields = first.map(|(field, _)| field).into_iter().chain(top.more).collect();
-            Err(EntryFault::UnknownRequest { ours: ETCD_VERSION, fields })
+    let id = if top_level.id == 0 { id } else { top_level.id };
+    let origin = RequestOrigin { id, auth_info: AuthInfo { user, revision } };
+
+    match top_level.request {
+        Some((field_number, body)) if top_level.extra_field_numbers.is_empty() => {
+            Ok((origin, decode_request_field(field_number, body)?))
+        }
+        first_request => {
+            let fields = first_request
+                .map(|(field_number, _)| field_number)
+                .into_iter()
+                .chain(top_level.extra_field_numbers)
+                .collect();
+            Err(EntryFault::UnknownRequest { supported_version: ETCD_VERSION, fields })
         }
     }
 }
 
-fn decode_field(field: u32, body: Bytes) -> Result<Request, EntryFault> {
-    Ok(match field {
-        3 => Request::Range(message(body)?),
-        4 => Request::Put(message(body)?),
-        5 => Request::DeleteRange(message(body)?),
-        6 => Request::Txn(txn(body).map_err(undecodable)?),
-        7 => Request::Compaction(message(body)?),
-        8 => Request::LeaseGrant(message(body)?),
-        9 => Request::LeaseRevoke(message(body)?),
-        10 => Request::Alarm(message(body)?),
-        11 => Request::LeaseCheckpoint(message(body)?),
-        1300 => cluster_version_set(message(body)?)?,
-        1301 => member_attributes_set(message(body)?),
-        1302 => Request::DowngradeInfoSet(message(body)?),
+fn decode_request_field(field_number: u32, body: Bytes) -> Result<Request, EntryFault> {
+    Ok(match field_number {
+        3 => Request::Range(decode_message(body)?),
+        4 => Request::Put(decode_message(body)?),
+        5 => Request::DeleteRange(decode_message(body)?),
+        6 => Request::Txn(decode_txn_leniently(body).map_err(to_entry_fault)?),
+        7 => Request::Compaction(decode_message(body)?),
+        8 => Request::LeaseGrant(decode_message(body)?),
+        9 => Request::LeaseRevoke(decode_message(body)?),
+        10 => Request::Alarm(decode_message(body)?),
+        11 => Request::LeaseCheckpoint(decode_message(body)?),
+        1300 => convert_cluster_version_set(decode_message(body)?)?,
+        1301 => convert_member_attributes_set(decode_message(body)?),
+        1302 => Request::DowngradeInfoSet(decode_message(body)?),
         9900 => Request::DowngradeVersionTest,
-        other => match AuthRequest::decode(other, body)? {
+        field_number => match AuthRequest::decode(field_number, body)? {
             Some(request) => Request::Auth(Box::new(request)),
             None => {
-                let fields = vec![other];
-                return Err(EntryFault::UnknownRequest { ours: ETCD_VERSION, fields });
+                let fields = vec![field_number];
+                return Err(EntryFault::UnknownRequest { supported_version: ETCD_VERSION, fields });
             }
         },
     })
 }
 
-fn message<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault> {
-    lenient::decode(body).map_err(undecodable)
+fn decode_message<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault> {
+    lenient::decode(body).map_err(to_entry_fault)
 }
 
-/// Decodes a message that has names of users or roles.
-pub(crate) fn with_names<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault> {
-    let escaped = name::may_need_escapes(&body).then(|| lenient::rewrite::<M>(&body));
-    message(escaped.flatten().unwrap_or(body))
+/// Decodes a message with user or role names, which etcd does not require to be valid UTF-8.
+/// Such names are escaped so that their bytes survive in a `String`.
+pub(crate) fn decode_with_names<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault> {
+    let escaped_body =
+        if name::may_need_escapes(&body) { lenient::rewrite::<M>(&body) } else { None };
+    decode_message(escaped_body.unwrap_or(body))
 }
 
-fn txn(body: Bytes) -> Result<pb::TxnRequest, prost::DecodeError> {
-    let rewritten = |error| lenient::rewrite::<pb::TxnRequest>(&body).ok_or(error);
-    nested::decode_txn(body.clone()).or_else(|error| nested::decode_txn(rewritten(error)?))
+/// Decodes a transaction. On failure, retries without the fields that Go's decoder would ignore.
+fn decode_txn_leniently(body: Bytes) -> Result<pb::TxnRequest, prost::DecodeError> {
+    nested::decode_txn(body.clone()).or_else(|error| {
+        let rewritten_body = lenient::rewrite::<pb::TxnRequest>(&body).ok_or(error)?;
+        nested::decode_txn(rewritten_body)
+    })
 }
 
-fn undecodable(error: mainstay_proto::prost::DecodeError) -> EntryFault {
+fn to_entry_fault(error: mainstay_proto::prost::DecodeError) -> EntryFault {
     EntryFault::Undecodable(error.to_string())
 }
 
-fn cluster_version_set(
+fn convert_cluster_version_set(
     request: membershippb::ClusterVersionSetRequest,
 ) -> Result<Request, EntryFault> {
     match request.ver.parse() {
@@ -228,7 +255,7 @@ fn cluster_version_set(
     }
 }
 
-fn member_attributes_set(request: membershippb::ClusterMemberAttrSetRequest) -> Request {
+fn convert_member_attributes_set(request: membershippb::ClusterMemberAttrSetRequest) -> Request {
     let attributes = request.member_attributes.unwrap_or_default();
     Request::MemberAttributesSet(
         MemberId(request.member_id),
@@ -236,7 +263,7 @@ fn member_attributes_set(request: membershippb::ClusterMemberAttrSetRequest) -> 
     )
 }
 
-/// The attributes that a member of etcd 3.5 publishes, as JSON.
+/// The JSON form in which an etcd 3.5 member publishes its attributes.
 #[derive(Deserialize)]
 struct AttributesJson {
     #[serde(default)]
@@ -245,102 +272,110 @@ struct AttributesJson {
     client_urls: Option<Vec<String>>,
 }
 
-/// Converts the v2 requests that etcd 3.5 writes by itself (disk.md 10). All others changed
-/// a store that no longer exists.
-fn v2_request(request: pb::Request) -> Result<(Head, Request), EntryFault> {
-    let head = Head::without_user(request.id.unwrap_or(0));
+/// Converts the v2 requests that etcd 3.5 proposes internally (disk.md 10). Any other v2 request
+/// is an error, because it modifies the v2 key space, which Mainstay does not have.
+fn convert_v2_request(request: pb::Request) -> Result<(RequestOrigin, Request), EntryFault> {
+    let origin = RequestOrigin::without_user(request.id.unwrap_or(0));
     let method = request.method.clone().unwrap_or_default();
     let path = request.path.clone().unwrap_or_default();
     if matches!(method.as_str(), "QGET" | "SYNC") {
-        return Ok((head, Request::V2NoOp));
+        return Ok((origin, Request::V2NoOp));
     }
-    let unconditional = request.prev_exist.is_none()
+
+    let is_unconditional = request.prev_exist.is_none()
         && request.prev_index.unwrap_or(0) == 0
         && request.prev_value.as_deref().unwrap_or_default().is_empty();
-    if method != "PUT" || !unconditional {
+    if method != "PUT" || !is_unconditional {
         return Err(EntryFault::V2Request { method, path });
     }
+
     let value = request.val.unwrap_or_default();
     if path == "/0/version" {
         return match value.parse() {
-            Ok(version) => Ok((head, Request::ClusterVersionSet(version))),
+            Ok(version) => Ok((origin, Request::ClusterVersionSet(version))),
             Err(_) => Err(EntryFault::V2Value { path, value }),
         };
     }
-    let Some(member) = attributes_path(&path) else {
+
+    let Some(member_id) = parse_attributes_path(&path) else {
         return Err(EntryFault::V2Request { method, path });
     };
     match serde_json::from_str::<AttributesJson>(&value) {
         Ok(json) => {
             let client_urls = json.client_urls.unwrap_or_default();
             let attributes = Attributes { name: json.name, client_urls };
-            Ok((head, Request::MemberAttributesSet(member, attributes)))
+            Ok((origin, Request::MemberAttributesSet(member_id, attributes)))
         }
         Err(_) => Err(EntryFault::V2Value { path, value }),
     }
 }
 
 /// Returns the member ID in the path `/0/members/ID/attributes`.
-fn attributes_path(path: &str) -> Option<MemberId> {
+fn parse_attributes_path(path: &str) -> Option<MemberId> {
     parse_member_id(path.strip_prefix("/0/members/")?.strip_suffix("/attributes")?)
 }
 
 /// The top level of an `InternalRaftRequest`, without decoding the nested messages.
 #[derive(Default)]
-struct TopLevel {
+struct TopLevelFields {
     id: u64,
     header: Option<Bytes>,
-    v2: Option<Bytes>,
+    v2_request: Option<Bytes>,
+    /// The field number and body of the first request field.
     request: Option<(u32, Bytes)>,
-    /// The numbers of further request fields. A valid entry has none.
-    more: Vec<u32>,
+    /// The numbers of any additional request fields. A valid entry has none.
+    extra_field_numbers: Vec<u32>,
 }
 
-impl TopLevel {
-    fn scan(data: &Bytes) -> Result<TopLevel, ()> {
-        let mut top = TopLevel::default();
-        let mut at = 0;
-        while at < data.len() {
-            let tag = varint(data, &mut at)?;
-            let field = u32::try_from(tag >> 3).map_err(|_| ())?;
+impl TopLevelFields {
+    /// Splits a protobuf message into its fields, or fails if it is malformed.
+    fn scan(data: &Bytes) -> Result<TopLevelFields, ()> {
+        let mut top_level = TopLevelFields::default();
+        let mut offset = 0;
+        while offset < data.len() {
+            let tag = read_varint(data, &mut offset)?;
+            let field_number = u32::try_from(tag >> 3).map_err(|_| ())?;
+            // The wire types are 0 (varint), 1 (64-bit), 2 (length-delimited) and 5 (32-bit).
             match tag & 7 {
                 0 => {
-                    let value = varint(data, &mut at)?;
-                    if field == FIELD_ID {
-                        top.id = value;
+                    let value = read_varint(data, &mut offset)?;
+                    if field_number == FIELD_ID {
+                        top_level.id = value;
                     }
                 }
-                1 => at += 8,
+                1 => offset += 8,
                 2 => {
-                    let len = usize::try_from(varint(data, &mut at)?).map_err(|_| ())?;
-                    let end = at.checked_add(len).filter(|end| *end <= data.len()).ok_or(())?;
-                    top.add_field(field, data.slice(at..end))?;
-                    at = end;
+                    let len = usize::try_from(read_varint(data, &mut offset)?).map_err(|_| ())?;
+                    let end = offset.checked_add(len).filter(|end| *end <= data.len()).ok_or(())?;
+                    top_level.add_field(field_number, data.slice(offset..end))?;
+                    offset = end;
                 }
-                5 => at += 4,
+                5 => offset += 4,
                 _ => return Err(()),
             }
         }
-        if at == data.len() { Ok(top) } else { Err(()) }
+
+        if offset == data.len() { Ok(top_level) } else { Err(()) }
     }
 
-    fn add_field(&mut self, field: u32, body: Bytes) -> Result<(), ()> {
-        match field {
+    fn add_field(&mut self, field_number: u32, body: Bytes) -> Result<(), ()> {
+        match field_number {
             0 | FIELD_ID => return Err(()),
-            FIELD_V2 => self.v2 = Some(body),
+            FIELD_V2 => self.v2_request = Some(body),
             FIELD_HEADER => self.header = Some(body),
-            _ if self.request.is_none() => self.request = Some((field, body)),
-            _ => self.more.push(field),
+            _ if self.request.is_none() => self.request = Some((field_number, body)),
+            _ => self.extra_field_numbers.push(field_number),
         }
         Ok(())
     }
 }
 
-pub(crate) fn varint(data: &[u8], at: &mut usize) -> Result<u64, ()> {
+/// Reads the protobuf varint at `offset` and advances `offset` past it.
+pub(crate) fn read_varint(data: &[u8], offset: &mut usize) -> Result<u64, ()> {
     let mut value = 0u64;
     for shift in (0..64).step_by(7) {
-        let byte = *data.get(*at).ok_or(())?;
-        *at += 1;
+        let byte = *data.get(*offset).ok_or(())?;
+        *offset += 1;
         value |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
             return Ok(value);

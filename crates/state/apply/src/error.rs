@@ -1,11 +1,13 @@
-//! Errors of applied requests, and errors that stop a member.
+//! Errors that reject a single request, and fatal errors that stop the member.
 
 use mainstay_auth::AuthError;
 use mainstay_membership::{ChangeError, UpdateAttributesError, ValidateError};
 use mainstay_types::{Index, Version};
 
-/// The reason for refusing a request at apply. The result is the same on every member, except for
-/// the quota, where the state changes regardless. The messages are etcd's.
+/// The reason a request is rejected when it is applied. The messages match etcd's.
+///
+/// Every member reaches the same result. The exception is an exceeded quota, which depends on the
+/// local database size and therefore does not prevent the state change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// The requested revision is below the compacted one.
@@ -23,22 +25,23 @@ pub enum ApplyError {
     /// A lease with this ID already exists.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
-    /// The time to live is above 9,000,000,000 s.
+    /// The TTL exceeds 9,000,000,000 seconds.
     #[error("etcdserver: too large lease TTL")]
     LeaseTtlTooLarge,
     /// The NOSPACE alarm is active, or this member has exceeded its quota.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
-    /// No quorum has room on its disks. etcd has no such error, because a full disk ends it.
+    /// Too few members have free disk space to form a quorum. etcd has no such error, because it
+    /// exits when its disk is full.
     #[error("etcdserver: no space left on device: the disk of a member is full")]
     DiskFull,
     /// The CORRUPT alarm is active.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
-    /// The configuration change is invalid for the present membership.
+    /// The configuration change is invalid for the current membership.
     #[error(transparent)]
     Membership(#[from] ValidateError),
-    /// The user lacks the permission, or the request about users or roles is invalid.
+    /// The user lacks a permission, or an auth request is invalid.
     #[error(transparent)]
     Auth(#[from] AuthError),
     /// The disk failed during a read. The state is unchanged.
@@ -46,30 +49,32 @@ pub enum ApplyError {
     Storage(String),
 }
 
-/// An entry that this member cannot apply like the other members, or rows that it cannot decode.
-/// The states of the members would diverge if the member continued. Therefore the member stops and
-/// reports the entry.
+/// A fatal failure to apply an entry, because the entry is unsupported or storage has failed.
+///
+/// If the member continued, its state would diverge from its peers, so it must stop.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot apply entry {index}: {why}")]
+// RENAME StopError=FatalApplyError
 pub struct StopError {
     /// The index of the entry.
     pub index: Index,
-    /// The reason.
+    /// Why the entry cannot be applied.
     #[source]
+    // RENAME why=reason
     pub why: EntryFault,
 }
 
-/// The reason of a [`StopError`].
+/// The cause of a [`StopError`].
 #[derive(Debug, thiserror::Error)]
 pub enum EntryFault {
-    /// The data is not a request.
+    /// The entry data cannot be decoded as a request.
     #[error("the data is neither an InternalRaftRequest nor a v2 request: {0}")]
     Undecodable(String),
     /// The entry contains no known request.
-    #[error("the entry holds no request known to {ours}; its fields are {fields:?}")]
+    #[error("the entry holds no request known to {supported_version}; its fields are {fields:?}")]
     UnknownRequest {
         /// The version of this member.
-        ours: Version,
+        supported_version: Version,
         /// The field numbers in the entry.
         fields: Vec<u32>,
     },
@@ -102,18 +107,19 @@ pub enum EntryFault {
     /// The attributes belong to an unknown member.
     #[error(transparent)]
     Attributes(#[from] UpdateAttributesError),
-    /// The cluster version in the entry is not a version.
+    /// The cluster version in the entry cannot be parsed.
     #[error("cluster version {0:?} is not a version")]
     ClusterVersion(String),
     /// The cluster version in the entry is above the version of this member.
     #[error(
-        "invalid downgrade: the cluster version becomes {cluster} and this member supports {ours}"
+        "invalid downgrade: the cluster version becomes {cluster_version} and this member \
+         supports {supported_version}"
     )]
     InvalidDowngrade {
         /// The cluster version in the entry.
-        cluster: Version,
+        cluster_version: Version,
         /// The version of this member.
-        ours: Version,
+        supported_version: Version,
     },
     /// The store failed, or its rows are damaged.
     #[error("the store failed: {0}")]

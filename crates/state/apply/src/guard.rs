@@ -1,4 +1,4 @@
-//! Checks between the decoding of a request and its execution.
+//! Guards that reject requests while an alarm is active.
 
 use mainstay_proto::etcdserverpb::AlarmType;
 
@@ -7,46 +7,50 @@ use crate::entry::Request;
 use crate::quota::{lease_cost, put_cost, txn_cost};
 use crate::{ApplyError, EntryFault};
 
-/// A check that can refuse a request before it has any effect.
+/// A check that can reject a request before it has any effect.
 type Guard = fn(&Alarms, &Request) -> Result<(), ApplyError>;
 
-/// All guards, in etcd's order. The first guard that refuses a request determines the error. The
-/// permission check (`auth::permission`) follows them. The quota is not a guard, because the sizes
-/// of the members' stores differ. A request that exceeds the quota is still executed (semantics
-/// 9.4).
-const GUARDS: [Guard; 2] = [no_corruption, enough_space];
+/// All guards, in etcd's order. The first guard to reject a request determines the error, and the
+/// permission check (`auth::permission`) runs after them.
+///
+/// The quota is not a guard, because database sizes differ between members. A request that exceeds
+/// the quota is still executed (semantics 9.4).
+const GUARDS: [Guard; 2] = [check_corrupt_alarm, check_nospace_alarm];
 
 /// The reason why a request produced no reply.
-pub(crate) enum Failure {
-    /// The request was refused, on every member alike.
-    Refused(ApplyError),
+pub(crate) enum ExecutionError {
+    /// Every member rejects the request, and the client receives this error.
+    Rejected(ApplyError),
     /// The member must stop.
-    Stop(EntryFault),
+    Fatal(EntryFault),
 }
 
-impl From<ApplyError> for Failure {
-    fn from(error: ApplyError) -> Failure {
+impl From<ApplyError> for ExecutionError {
+    fn from(error: ApplyError) -> ExecutionError {
         match error {
-            // Other members could read the row, so this member must stop.
-            ApplyError::Storage(why) => Failure::Stop(EntryFault::Storage(why)),
-            refused => Failure::Refused(refused),
+            // A storage error is local. Other members apply the entry, so this one must stop.
+            ApplyError::Storage(reason) => ExecutionError::Fatal(EntryFault::Storage(reason)),
+            rejection => ExecutionError::Rejected(rejection),
         }
     }
 }
 
-impl From<EntryFault> for Failure {
-    fn from(why: EntryFault) -> Failure {
-        Failure::Stop(why)
+impl From<EntryFault> for ExecutionError {
+    fn from(reason: EntryFault) -> ExecutionError {
+        ExecutionError::Fatal(reason)
     }
 }
 
-/// Runs every guard.
-pub(crate) fn check(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
-    GUARDS.iter().try_for_each(|guard| guard(alarms, request))
+/// Runs the guards in order and returns the first error.
+pub(crate) fn check_alarms(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
+    for guard in GUARDS {
+        guard(alarms, request)?;
+    }
+    Ok(())
 }
 
-/// Refuses requests that change or read keys while the CORRUPT alarm is active (semantics 9.7).
-fn no_corruption(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
+/// Rejects requests that change or read keys while the CORRUPT alarm is active (semantics 9.7).
+fn check_corrupt_alarm(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
     let touches_keys = match request {
         Request::Put(_)
         | Request::Range(_)
@@ -64,16 +68,17 @@ fn no_corruption(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
         | Request::DowngradeVersionTest
         | Request::V2NoOp => false,
     };
+
     if touches_keys && alarms.has(AlarmType::Corrupt) {
         return Err(ApplyError::Corrupt);
     }
     Ok(())
 }
 
-/// Refuses requests that need space while the NOSPACE alarm of any member is active (semantics
+/// Rejects requests that need space while the NOSPACE alarm of any member is active (semantics
 /// 9.5).
-fn enough_space(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
-    if cost(request) > 0 && alarms.has(AlarmType::Nospace) {
+fn check_nospace_alarm(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
+    if request_cost(request) > 0 && alarms.has(AlarmType::Nospace) {
         return Err(if alarms.has_full_disk() {
             ApplyError::DiskFull
         } else {
@@ -84,7 +89,7 @@ fn enough_space(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
 }
 
 /// Returns the estimated number of bytes that a request adds to the store (semantics 9.2).
-pub(crate) fn cost(request: &Request) -> u64 {
+pub(crate) fn request_cost(request: &Request) -> u64 {
     match request {
         Request::Put(put) => put_cost(put),
         Request::Txn(txn) => txn_cost(txn),

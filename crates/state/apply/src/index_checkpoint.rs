@@ -1,12 +1,13 @@
-//! Checkpoint of the key index, from which a start continues with the newer rows of the db
-//! (docs/design/index-checkpoint.md).
+//! Checkpoints of the key index (docs/design/index-checkpoint.md).
+//!
+//! At startup a member loads the checkpoint and scans only the database rows written after it.
 //!
 //! ```text
 //! file:   header block | blocks of the index | blocks of attached keys | end block
 //! block:  length of the body u32 | crc32c of all bodies so far u32 | body
 //! body:   kind u8 | content
-//! header: magic "msindex2" | lineage u64 | applied index u64 | revision i64 | compacted revision i64
-//!         | crc32c of the first row of that revision u32
+//! header: magic "msindex2" | lineage u64 | applied index u64 | revision i64
+//!         | compacted revision i64 | crc32c of the first row of the revision u32
 //! attached key: lease i64 | length u32 | key
 //! ```
 
@@ -28,38 +29,41 @@ use crate::load::LoadError;
 use crate::machine::{Machine, Options};
 
 const MAGIC: &[u8; 8] = b"msindex2";
-/// Size of a block, give or take a key.
+/// The target size of a block. A block may exceed it by one key.
 const BLOCK_BYTES: usize = 1 << 20;
-/// Size of the length and the checksum before a body.
-const FRAME_BYTES: usize = 8;
+/// The size of the length and checksum fields that precede each block body.
+const BLOCK_PREFIX_BYTES: usize = 8;
 
-/// The kinds of blocks.
-const HEADER: u8 = 1;
-const CHANGES: u8 = 2;
-const ATTACHED_KEYS: u8 = 3;
-const END: u8 = 4;
+// The block kinds, stored in the first byte of a block body.
+const HEADER_BLOCK: u8 = 1;
+const INDEX_BLOCK: u8 = 2;
+const ATTACHED_KEYS_BLOCK: u8 = 3;
+const END_BLOCK: u8 = 4;
 
-/// Reason why a checkpoint is of no use for a db.
+/// The reason an index checkpoint cannot be used with a database.
 #[derive(Debug, thiserror::Error)]
+// RENAME CheckpointError=IndexCheckpointError
 pub enum CheckpointError {
     /// The file cannot be read.
     #[error("it cannot be read: {0}")]
     Disk(#[from] io::Error),
-    /// The block that ends at this offset is damaged, or of another version.
+    /// The block that ends at this byte offset is damaged or has an unknown format version.
     #[error("it is damaged before offset {0}")]
     Damaged(u64),
-    /// The db does not have the lineage of the checkpoint.
+    /// The database and the checkpoint belong to different lineages.
     #[error(
         "another etcd has written to the database, the database was replaced, or power was lost"
     )]
+    // RENAME OtherLineage=LineageMismatch
     OtherLineage,
-    /// The db does not have all changes of the checkpoint.
+    /// The checkpoint contains changes that are not committed to the database.
     #[error("it is newer than the database")]
+    // RENAME Ahead=NewerThanDatabase
     Ahead,
-    /// A compaction may have deleted rows that the checkpoint does not know.
+    /// A compaction may have deleted rows that are needed to bring the checkpoint up to date.
     #[error("its revision has been compacted")]
     Compacted,
-    /// The db cannot be loaded.
+    /// The database cannot be loaded.
     #[error(transparent)]
     Load(#[from] LoadError),
 }
@@ -70,41 +74,45 @@ impl From<BackendError> for CheckpointError {
     }
 }
 
-/// The state to which a checkpoint belongs.
+/// Identifies the database state at which a checkpoint was taken.
 #[derive(Clone, Copy, Debug)]
-struct Header {
+struct CheckpointHeader {
     lineage: Lineage,
-    applied: Index,
+    applied_index: Index,
     revision: i64,
-    compacted: i64,
-    /// Tells apart copies of one directory, which share their lineage, once they have diverged.
-    newest_row: u32,
+    compact_revision: i64,
+    /// Distinguishes diverged copies of a data directory, which still share their lineage.
+    newest_row_checksum: u32,
 }
 
-impl Header {
+impl CheckpointHeader {
     fn encode(&self) -> Vec<u8> {
-        let mut out = MAGIC.to_vec();
-        out.put_u64_le(self.lineage.0);
-        out.put_u64_le(self.applied.0);
-        out.put_i64_le(self.revision);
-        out.put_i64_le(self.compacted);
-        out.put_u32_le(self.newest_row);
-        out
+        let mut bytes = MAGIC.to_vec();
+        bytes.put_u64_le(self.lineage.0);
+        bytes.put_u64_le(self.applied_index.0);
+        bytes.put_i64_le(self.revision);
+        bytes.put_i64_le(self.compact_revision);
+        bytes.put_u32_le(self.newest_row_checksum);
+        bytes
     }
 
-    fn decode(bytes: &[u8]) -> Option<Header> {
+    fn decode(bytes: &[u8]) -> Option<CheckpointHeader> {
         let mut fields = bytes.strip_prefix(MAGIC)?;
-        Some(Header {
+        Some(CheckpointHeader {
             lineage: Lineage(fields.try_get_u64_le().ok()?),
-            applied: Index(fields.try_get_u64_le().ok()?),
-            revision: fields.try_get_i64_le().ok().filter(|it| (1..=REVISION_MAX).contains(it))?,
-            compacted: fields.try_get_i64_le().ok()?,
-            newest_row: fields.try_get_u32_le().ok()?,
+            applied_index: Index(fields.try_get_u64_le().ok()?),
+            revision: fields
+                .try_get_i64_le()
+                .ok()
+                .filter(|revision| (1..=REVISION_MAX).contains(revision))?,
+            compact_revision: fields.try_get_i64_le().ok()?,
+            newest_row_checksum: fields.try_get_u32_le().ok()?,
         })
     }
 
-    /// Checks that the committed rows above `revision` lead from this state to that of the db.
-    fn check(&self, backend: &Backend) -> Result<Meta, CheckpointError> {
+    /// Checks that replaying the committed rows above `revision` on top of the checkpoint yields
+    /// the state of the database.
+    fn check_against(&self, backend: &Backend) -> Result<Meta, CheckpointError> {
         let meta = backend.meta()?;
         if backend.lineage() != self.lineage {
             return Err(CheckpointError::OtherLineage);
@@ -112,68 +120,74 @@ impl Header {
         if meta.scheduled_compaction.max(meta.finished_compaction) > Some(self.revision) {
             return Err(CheckpointError::Compacted);
         }
-        if meta.applied < self.applied || meta.finished_compaction.unwrap_or(-1) < self.compacted {
+        if meta.applied < self.applied_index
+            || meta.finished_compaction.unwrap_or(-1) < self.compact_revision
+        {
             return Err(CheckpointError::Ahead);
         }
-        if row_checksum(backend, self.revision)? != self.newest_row {
+        if row_checksum(backend, self.revision)? != self.newest_row_checksum {
             return Err(CheckpointError::OtherLineage);
         }
         Ok(meta)
     }
 }
 
-/// Returns the checksum of the first row of `revision`, or 0 if that is a deletion.
+/// Returns the checksum of the first row of `revision`, or 0 if it is missing or a tombstone.
 fn row_checksum(backend: &Backend, revision: i64) -> Result<u32, BackendError> {
     let mut rows = backend.snapshot().rows(Revision::new(revision, 0), revision)?;
     Ok(rows.next()?.filter(|row| !row.tombstone).map_or(0, |row| crc32c::crc32c(&row.value)))
 }
 
-/// A checkpoint in memory. It shares its content with the state machine, and holds no page of the db.
+/// An index checkpoint in memory. It shares its data with the state machine and does not pin any
+/// database pages.
 pub struct IndexCheckpoint {
-    header: Header,
+    header: CheckpointHeader,
     index: KeyIndex,
     leases: LeaseTable,
 }
 
 impl IndexCheckpoint {
-    /// Returns the key index.
+    /// Returns the key index as it was when the checkpoint was taken.
     pub fn index(&self) -> &KeyIndex {
         &self.index
     }
 
-    /// Returns the compacted revision, or -1.
+    /// Returns the compacted revision, or -1 if the store has never been compacted.
     pub fn compact_revision(&self) -> i64 {
-        self.header.compacted
+        self.header.compact_revision
     }
 
-    /// Checks that a start could use the checkpoint with the committed state of the db.
+    /// Checks that a restart could use this checkpoint with the committed state of the database.
     ///
     /// # Errors
-    /// Only [`CheckpointError::Ahead`] ends with a later commit.
+    /// Fails if the checkpoint does not match the database. Only [`CheckpointError::Ahead`] is
+    /// temporary: a later commit resolves it.
     pub fn check(&self, backend: &Backend) -> Result<(), CheckpointError> {
-        self.header.check(backend).map(drop)
+        self.header.check_against(backend).map(drop)
     }
 
     /// Passes the bytes of the file to `write`, one block at a time.
     ///
     /// # Errors
-    /// The first error of `write`.
+    /// Returns the first error from `write`.
     pub fn encode<E>(&self, write: &mut dyn FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
-        let mut sum = 0;
+        let mut checksum = 0;
         let mut frame = Vec::new();
         let mut write_block = |kind: u8, content: &[u8]| {
-            sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &[kind]), content);
+            checksum = crc32c::crc32c_append(crc32c::crc32c_append(checksum, &[kind]), content);
             frame.clear();
             frame.put_u32_le(
                 u32::try_from(1 + content.len()).expect("a key is shorter than a request"),
             );
-            frame.put_u32_le(sum);
+            frame.put_u32_le(checksum);
             frame.put_u8(kind);
             frame.put_slice(content);
             write(&frame)
         };
-        write_block(HEADER, &self.header.encode())?;
-        self.index.encode(BLOCK_BYTES, &mut |block| write_block(CHANGES, block))?;
+
+        write_block(HEADER_BLOCK, &self.header.encode())?;
+        self.index.encode(BLOCK_BYTES, &mut |block| write_block(INDEX_BLOCK, block))?;
+
         let mut block = Vec::new();
         let mut keys = self.leases.attached_keys().peekable();
         while let Some((key, lease)) = keys.next() {
@@ -181,130 +195,142 @@ impl IndexCheckpoint {
             block.put_u32_le(key.len() as u32);
             block.put_slice(key);
             if block.len() >= BLOCK_BYTES || keys.peek().is_none() {
-                write_block(ATTACHED_KEYS, &block)?;
+                write_block(ATTACHED_KEYS_BLOCK, &block)?;
                 block.clear();
             }
         }
-        write_block(END, &[])
+
+        write_block(END_BLOCK, &[])
     }
 }
 
 impl Machine {
-    /// Returns a checkpoint of the present state, in constant time. No compaction may be running,
-    /// because the index then lacks rows that the db still has.
+    /// Takes a checkpoint of the current state in constant time.
+    ///
+    /// This must not be called during a compaction, when the index lacks rows that are still in
+    /// the database.
     pub fn index_checkpoint(&self) -> IndexCheckpoint {
         let view = self.store.view();
-        let header = Header {
+        let header = CheckpointHeader {
             lineage: self.backend.lineage(),
-            applied: self.applied().0,
+            applied_index: self.applied().0,
             revision: view.revision(),
-            compacted: view.compact_revision(),
-            // The checkpoint then fails its check, and is not written.
-            newest_row: row_checksum(&self.backend, view.revision()).unwrap_or(0),
+            compact_revision: view.compact_revision(),
+            // After a read error the checksum does not match, so the checkpoint is never written.
+            newest_row_checksum: row_checksum(&self.backend, view.revision()).unwrap_or(0),
         };
         IndexCheckpoint { header, index: view.key_index().clone(), leases: self.leases.clone() }
     }
 
-    /// Loads the state from the file `checkpoint`, and from the newer rows of the db at `path`.
+    /// Loads the state from an index checkpoint file and the database rows written after it.
     ///
     /// # Errors
-    /// After any error the caller may use [`Machine::open`].
+    /// Fails if the checkpoint is unreadable or does not match the database. After any error the
+    /// caller can fall back to [`Machine::open`].
     pub fn resume(
         disk: Arc<dyn Disk>,
-        (path, checkpoint): (&Path, &Path),
-        file: OpenOptions,
+        (db_path, checkpoint_path): (&Path, &Path),
+        open_options: OpenOptions,
         options: Options,
     ) -> Result<Machine, CheckpointError> {
-        let mut blocks = Blocks::open(&*disk, checkpoint)?;
-        let header = match blocks.next()? {
-            (HEADER, content) => Header::decode(content),
+        let mut reader = BlockReader::open(&*disk, checkpoint_path)?;
+        let header = match reader.read_block()? {
+            (HEADER_BLOCK, content) => CheckpointHeader::decode(content),
             _ => None,
         };
-        let header = header.ok_or(blocks.damaged())?;
-        let backend = Backend::resume(disk, path, file, header.lineage)?
+        let header = header.ok_or(reader.damage_error())?;
+
+        let backend = Backend::resume(disk, db_path, open_options, header.lineage)?
             .ok_or(CheckpointError::OtherLineage)?;
-        let compacted_since =
-            header.check(&backend)?.finished_compaction.filter(|at| *at > header.compacted);
-        let mut loading = blocks.load(header.revision, compacted_since)?;
-        let mut newer = backend.snapshot().rows(Revision::new(header.revision + 1, 0), i64::MAX)?;
-        while let Some(row) = newer.next()? {
-            loading.row(row.revision, row.tombstone, &row.value);
+        let meta = header.check_against(&backend)?;
+        let later_compaction =
+            meta.finished_compaction.filter(|revision| *revision > header.compact_revision);
+
+        let mut loader = reader.load_index(header.revision, later_compaction)?;
+        let mut newer_rows =
+            backend.snapshot().rows(Revision::new(header.revision + 1, 0), i64::MAX)?;
+        while let Some(row) = newer_rows.next()? {
+            loader.row(row.revision, row.tombstone, &row.value);
         }
-        Ok(Machine::load(backend, loading, options)?)
+        Ok(Machine::load(backend, loader, options)?)
     }
 }
 
-/// Reader of the blocks of a checkpoint.
-struct Blocks {
+/// Reads and verifies the blocks of a checkpoint file.
+struct BlockReader {
     file: Box<dyn File>,
-    len: u64,
+    file_len: u64,
     offset: u64,
-    sum: u32,
+    /// The running CRC-32C of all block bodies read so far.
+    checksum: u32,
     body: Vec<u8>,
 }
 
-impl Blocks {
-    fn open(disk: &dyn Disk, path: &Path) -> io::Result<Blocks> {
+impl BlockReader {
+    fn open(disk: &dyn Disk, path: &Path) -> io::Result<BlockReader> {
         let file = disk.open(path, OpenMode::Read)?;
-        Ok(Blocks { len: file.len()?, file, offset: 0, sum: 0, body: Vec::new() })
+        Ok(BlockReader { file_len: file.len()?, file, offset: 0, checksum: 0, body: Vec::new() })
     }
 
-    fn damaged(&self) -> CheckpointError {
+    fn damage_error(&self) -> CheckpointError {
         CheckpointError::Damaged(self.offset)
     }
 
     /// Returns the kind and the content of the next block.
-    fn next(&mut self) -> Result<(u8, &[u8]), CheckpointError> {
-        let mut frame = [0; FRAME_BYTES];
-        self.file.read_exact_at(self.offset, &mut frame)?;
-        let mut frame = &frame[..];
-        let length = frame.get_u32_le();
-        let sum = frame.get_u32_le();
-        let start = self.offset + FRAME_BYTES as u64;
-        self.offset = start + u64::from(length);
-        if length == 0 || self.offset > self.len {
-            return Err(self.damaged());
+    fn read_block(&mut self) -> Result<(u8, &[u8]), CheckpointError> {
+        let mut prefix = [0; BLOCK_PREFIX_BYTES];
+        self.file.read_exact_at(self.offset, &mut prefix)?;
+        let mut prefix = &prefix[..];
+        let body_len = prefix.get_u32_le();
+        let expected_checksum = prefix.get_u32_le();
+
+        let body_offset = self.offset + BLOCK_PREFIX_BYTES as u64;
+        self.offset = body_offset + u64::from(body_len);
+        if body_len == 0 || self.offset > self.file_len {
+            return Err(self.damage_error());
         }
-        self.body.resize(length as usize, 0);
-        self.file.read_exact_at(start, &mut self.body)?;
-        self.sum = crc32c::crc32c_append(self.sum, &self.body);
-        if self.sum != sum {
-            return Err(self.damaged());
+
+        self.body.resize(body_len as usize, 0);
+        self.file.read_exact_at(body_offset, &mut self.body)?;
+        self.checksum = crc32c::crc32c_append(self.checksum, &self.body);
+        if self.checksum != expected_checksum {
+            return Err(self.damage_error());
         }
         Ok((self.body[0], &self.body[1..]))
     }
 
-    /// Reads all blocks behind the header.
-    fn load(
+    /// Reads all blocks after the header, and compacts the index at `compact_revision` if set.
+    fn load_index(
         mut self,
         revision: i64,
-        compact_at: Option<i64>,
+        compact_revision: Option<i64>,
     ) -> Result<StoreLoader, CheckpointError> {
-        let mut index = IndexDecoder::new(revision, compact_at);
-        let mut attached = Vec::new();
+        let mut decoder = IndexDecoder::new(revision, compact_revision);
+        let mut attached_keys = Vec::new();
+
         loop {
-            let decoded = match self.next()? {
-                (CHANGES, content) => index.add_block(content),
-                (ATTACHED_KEYS, content) => decode_attached(content, &mut attached),
-                (END, _) => {
+            let decode_result = match self.read_block()? {
+                (INDEX_BLOCK, content) => decoder.add_block(content),
+                (ATTACHED_KEYS_BLOCK, content) => decode_attached_keys(content, &mut attached_keys),
+                (END_BLOCK, _) => {
                     return Ok(StoreLoader::resume(
-                        index.finish(),
+                        decoder.finish(),
                         revision,
-                        BTreeMap::from_iter(attached),
+                        BTreeMap::from_iter(attached_keys),
                     ));
                 }
                 _ => None,
             };
-            decoded.ok_or(self.damaged())?;
+            decode_result.ok_or(self.damage_error())?;
         }
     }
 }
 
-fn decode_attached(mut block: &[u8], out: &mut Vec<(Bytes, LeaseId)>) -> Option<()> {
+fn decode_attached_keys(mut block: &[u8], attached_keys: &mut Vec<(Bytes, LeaseId)>) -> Option<()> {
     while !block.is_empty() {
         let lease = LeaseId(block.try_get_i64_le().ok()?);
-        let length = block.try_get_u32_le().ok()? as usize;
-        out.push((Bytes::copy_from_slice(block.split_off(..length)?), lease));
+        let key_len = block.try_get_u32_le().ok()? as usize;
+        attached_keys.push((Bytes::copy_from_slice(block.split_off(..key_len)?), lease));
     }
     Some(())
 }

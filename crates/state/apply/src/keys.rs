@@ -1,4 +1,4 @@
-//! The key space for transactions: the mvcc store combined with the leases of the keys.
+//! The key space that transactions operate on: the MVCC store and the lease table.
 
 use bytes::Bytes;
 use mainstay_lease::LeaseTable;
@@ -9,37 +9,37 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::{KeyRange, LeaseId};
 
 use crate::ApplyError;
-use crate::txn::{Reads, Writes, header};
+use crate::txn::{KeySpaceReader, KeySpaceWriter, response_header};
 
 impl From<MvccError> for ApplyError {
     fn from(error: MvccError) -> ApplyError {
         match error {
             MvccError::Compacted => ApplyError::Compacted,
             MvccError::FutureRevision => ApplyError::FutureRevision,
-            damage @ (MvccError::Backend(_) | MvccError::Row { .. }) => {
-                ApplyError::Storage(damage.to_string())
+            storage_error @ (MvccError::Backend(_) | MvccError::Row { .. }) => {
+                ApplyError::Storage(storage_error.to_string())
             }
         }
     }
 }
 
-/// A write transaction that also updates the keys of the leases.
-pub(crate) struct Keys<'a> {
+/// A write transaction that also keeps track of which keys are attached to which lease.
+pub(crate) struct KeySpaceTxn<'a> {
     txn: WriteTxn<'a>,
     leases: &'a mut LeaseTable,
 }
 
-impl<'a> Keys<'a> {
-    pub(crate) fn new(txn: WriteTxn<'a>, leases: &'a mut LeaseTable) -> Keys<'a> {
-        Keys { txn, leases }
+impl<'a> KeySpaceTxn<'a> {
+    pub(crate) fn new(txn: WriteTxn<'a>, leases: &'a mut LeaseTable) -> KeySpaceTxn<'a> {
+        KeySpaceTxn { txn, leases }
     }
 
-    pub(crate) fn end(self) -> TxnEnd {
+    pub(crate) fn finish(self) -> TxnEnd {
         self.txn.end()
     }
 }
 
-impl Reads for Keys<'_> {
+impl KeySpaceReader for KeySpaceTxn<'_> {
     fn revision(&self) -> i64 {
         self.txn.revision()
     }
@@ -49,7 +49,7 @@ impl Reads for Keys<'_> {
     }
 
     fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError> {
-        respond(self.txn.range(request)?)
+        to_range_response(self.txn.range(request)?)
     }
 
     fn has_lease(&self, lease: LeaseId) -> bool {
@@ -64,23 +64,23 @@ impl Reads for Keys<'_> {
         Ok(self.txn.get_revisions(key))
     }
 
-    fn all(
+    fn all_keys_match(
         &self,
         range: &KeyRange,
-        holds: &mut dyn FnMut(&KeyValue) -> bool,
+        predicate: &mut dyn FnMut(&KeyValue) -> bool,
     ) -> Result<Option<bool>, ApplyError> {
-        Ok(self.txn.all(range, holds)?)
+        Ok(self.txn.all(range, predicate)?)
     }
 }
 
-impl Writes for Keys<'_> {
+impl KeySpaceWriter for KeySpaceTxn<'_> {
     fn put(&mut self, key: Bytes, value: Bytes, lease: LeaseId) -> Result<(), ApplyError> {
         self.txn.put(&key, &value, lease);
         if lease == LeaseId::NONE {
             self.leases.detach(&key);
         } else {
-            let there = self.leases.attach(lease, &key);
-            assert!(there, "a put was checked for lease {lease} and the lease is gone");
+            let lease_exists = self.leases.attach(lease, &key);
+            assert!(lease_exists, "a put was checked for lease {lease} and the lease is gone");
         }
         Ok(())
     }
@@ -88,14 +88,15 @@ impl Writes for Keys<'_> {
     fn delete_range(
         &mut self,
         range: &KeyRange,
-        prev: bool,
+        needs_prev_kvs: bool,
     ) -> Result<(i64, Vec<KeyValue>), ApplyError> {
-        let deleted = self.txn.delete_range(range, prev)?;
-        let count = deleted.len() as i64;
-        let mut prev_kvs = Vec::with_capacity(if prev { deleted.len() } else { 0 });
-        for pair in deleted {
-            self.leases.detach(&pair.key);
-            prev_kvs.extend(pair.prev);
+        let deleted_keys = self.txn.delete_range(range, needs_prev_kvs)?;
+        let count = deleted_keys.len() as i64;
+
+        let mut prev_kvs = Vec::with_capacity(if needs_prev_kvs { deleted_keys.len() } else { 0 });
+        for deleted_key in deleted_keys {
+            self.leases.detach(&deleted_key.key);
+            prev_kvs.extend(deleted_key.prev);
         }
         Ok((count, prev_kvs))
     }
@@ -105,7 +106,7 @@ impl Writes for Keys<'_> {
     }
 }
 
-impl Reads for View {
+impl KeySpaceReader for View {
     fn revision(&self) -> i64 {
         View::revision(self)
     }
@@ -115,7 +116,7 @@ impl Reads for View {
     }
 
     fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError> {
-        respond(View::range(self, request)?)
+        to_range_response(View::range(self, request)?)
     }
 
     /// Returns false. Read-only transactions contain no puts, so the result is never used.
@@ -131,19 +132,23 @@ impl Reads for View {
         Ok(View::get_revisions(self, key))
     }
 
-    fn all(
+    fn all_keys_match(
         &self,
         range: &KeyRange,
-        holds: &mut dyn FnMut(&KeyValue) -> bool,
+        predicate: &mut dyn FnMut(&KeyValue) -> bool,
     ) -> Result<Option<bool>, ApplyError> {
-        Ok(View::all(self, range, holds)?)
+        Ok(View::all(self, range, predicate)?)
     }
 }
 
-/// Decodes the key-value pairs, which are slices of the data that was read.
-pub(crate) fn respond(reply: RangeReply) -> Result<pb::RangeResponse, ApplyError> {
-    let kvs: Result<Vec<KeyValue>, _> = reply.kvs.into_iter().map(KeyValue::decode).collect();
-    let kvs = kvs.map_err(|error| ApplyError::Storage(format!("a row is damaged: {error}")))?;
-    let header = header(reply.revision);
+/// Builds a range response by decoding the stored rows. Keys and values are not copied.
+pub(crate) fn to_range_response(reply: RangeReply) -> Result<pb::RangeResponse, ApplyError> {
+    let kvs = reply
+        .kvs
+        .into_iter()
+        .map(KeyValue::decode)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| ApplyError::Storage(format!("a row is damaged: {error}")))?;
+    let header = response_header(reply.revision);
     Ok(pb::RangeResponse { header, kvs, more: reply.more, count: reply.count })
 }

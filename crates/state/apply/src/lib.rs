@@ -1,10 +1,55 @@
-//! The replicated state machine, which applies log entries.
+//! The replicated state machine, which applies committed Raft log entries.
 //!
-//! [`Machine::apply`] decodes an entry ([`entry`]), runs the guards, and executes the request in
-//! one exhaustive match. All results are returned as an [`Applied`]: the rows, the outcome and the
-//! events. The function itself has no side effects outside the machine. The changes of the rows are
-//! exactly those of etcd 3.7.1, on every member (invariant 7). Stricter rules of our own are
-//! checked before a proposal, in [`check`].
+//! Applying an entry produces database rows, a response for the client and events for watchers.
+//! They are returned as an [`Applied`], and the caller decides when to persist and deliver them.
+//!
+//! Every member must write exactly the rows that etcd 3.7.1 writes for the same entry. This crate
+//! therefore must not depend on clocks, the network or the async runtime. Where Mainstay is
+//! stricter than etcd, the rule is enforced before the request is proposed, in [`check`].
+//!
+//! Start reading at [`Machine::apply`]. It decodes an entry ([`entry`]), checks alarms and
+//! permissions, and executes the request.
+//!
+//! # Example
+//!
+//! ```
+//! use std::path::Path;
+//! use std::sync::Arc;
+//!
+//! use mainstay_apply::quota::Quota;
+//! use mainstay_apply::{Machine, Options};
+//! use mainstay_backend::OpenOptions;
+//! use mainstay_env::Disk;
+//! use mainstay_env_sim::SimDisk;
+//! use mainstay_proto::{Message as _, etcdserverpb as pb};
+//! use mainstay_raft::{Entry, EntryKind};
+//! use mainstay_types::{Index, Term};
+//!
+//! let disk = Arc::new(SimDisk::new(1));
+//! disk.create_dir_all(Path::new("/snap"))?;
+//! let options = Options {
+//!     lease_ttl_min: 2,
+//!     learners_max: 1,
+//!     quota: Quota::from_flag(0),
+//!     persist_checkpoints: false,
+//!     allow_auth: false,
+//! };
+//! let db_path = Path::new("/snap/db");
+//! let mut machine = Machine::open(disk, db_path, OpenOptions::default(), options)?;
+//!
+//! let put = pb::PutRequest { key: "key".into(), value: "value".into(), ..Default::default() };
+//! let request = pb::InternalRaftRequest { id: 1, put: Some(put), ..Default::default() };
+//! let data = request.encode_to_vec().into();
+//! let entry = Entry { term: Term(1), index: Index(1), kind: EntryKind::Normal, data };
+//!
+//! let result = machine.apply(&entry, |_request_id| true)?;
+//! // The rows must be appended before the state machine is used again.
+//! machine.backend().append(result.batch.expect("a new entry has a batch"));
+//!
+//! assert_eq!(result.events.len(), 1);
+//! assert_eq!(machine.view().revision(), 2);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod alarms;
 mod auth;

@@ -1,4 +1,4 @@
-//! Construction of the state machine from the rows of the database file.
+//! Loads the state machine from the database file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,10 +13,11 @@ use mainstay_proto::{Message as _, leasepb};
 use mainstay_types::{ETCD_VERSION, LeaseId, Version};
 
 use crate::alarms::Alarms;
-use crate::machine::{Machine, Options, Parts};
+use crate::machine::{LoadedState, Machine, Options};
 
 /// The reason why the state cannot be loaded.
 #[derive(Debug, thiserror::Error)]
+// RENAME LoadError=StateLoadError
 pub enum LoadError {
     /// The database file cannot be opened or read.
     #[error(transparent)]
@@ -30,62 +31,67 @@ pub enum LoadError {
     /// The users and roles cannot be loaded.
     #[error(transparent)]
     Auth(#[from] auth::RowError),
-    /// A row of another bucket cannot be decoded.
-    #[error("row {key:02x?} of bucket {bucket} cannot be read: {why}")]
+    /// A row of the `meta`, `alarm` or `lease` bucket cannot be decoded.
+    #[error("row {key:02x?} of bucket {bucket} cannot be read: {reason}")]
     Row {
         /// The name of the bucket.
         bucket: &'static str,
         /// The key of the row.
         key: Vec<u8>,
-        /// The reason.
-        why: String,
+        /// The decoder's error message.
+        reason: String,
     },
-    /// A newer etcd wrote the data.
-    #[error("invalid downgrade: the {what} is {found}, above the {ours} that this member supports")]
+    /// The data was written by a newer version of etcd.
+    #[error(
+        "invalid downgrade: the {version_kind} is {stored_version}, above the {supported_version} \
+         that this member supports"
+    )]
     TooNew {
-        /// The name of the version, such as "cluster version".
-        what: &'static str,
-        /// The version in the data.
-        found: Version,
+        /// Either "cluster version" or "storage version".
+        version_kind: &'static str,
+        /// The version recorded in the database.
+        stored_version: Version,
         /// The version of this member.
-        ours: Version,
+        supported_version: Version,
     },
     /// Authentication is enabled, but the caller does not authenticate clients, so the data would
     /// be accessible to everyone ([`Options::allow_auth`]).
     #[error(
-        "authentication is enabled in this data directory, which this version of Mainstay does not support yet; disable it with etcd first (etcdctl auth disable)"
+        "authentication is enabled in this data directory, which this version of Mainstay does \
+         not support yet; disable it with etcd first (etcdctl auth disable)"
     )]
     AuthEnabled,
 }
 
 impl Machine {
-    /// Opens or creates the database file and loads all state from its rows. Opening the file
-    /// already reads bucket `key` once, and no second pass is necessary.
+    /// Opens or creates the database file and loads all state from it. The key index is built
+    /// from the scan that opening the file performs anyway, so the `key` bucket is read only once.
     ///
     /// # Errors
-    /// When the file cannot be opened, a row cannot be decoded, or a newer etcd wrote the data.
-    /// Also when authentication is enabled without [`Options::allow_auth`].
+    /// Fails if the file cannot be opened, a row cannot be decoded, a newer etcd wrote the data, or
+    /// authentication is enabled without [`Options::allow_auth`].
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
-        file: OpenOptions,
+        open_options: OpenOptions,
         options: Options,
     ) -> Result<Machine, LoadError> {
-        let mut loading = StoreLoader::default();
-        let backend = Backend::open(disk, path, file, &mut |revision, tombstone, value| {
-            loading.row(revision, tombstone, value);
-        })?;
-        Machine::load(backend, loading, options)
+        let mut loader = StoreLoader::default();
+        let backend =
+            Backend::open(disk, path, open_options, &mut |revision, is_tombstone, value| {
+                loader.row(revision, is_tombstone, value);
+            })?;
+        Machine::load(backend, loader, options)
     }
 
     /// Loads all state from the rows of an open database file. The caller must have passed every
-    /// row of bucket `key` to `loading`.
+    /// row of the `key` bucket to `loader`.
     ///
     /// # Errors
-    /// As [`Machine::open`].
+    /// Fails for the same reasons as [`Machine::open`].
     pub fn load(
         backend: Backend,
-        loading: StoreLoader,
+        loader: StoreLoader,
         options: Options,
     ) -> Result<Machine, LoadError> {
         let meta = backend.meta()?;
@@ -94,49 +100,65 @@ impl Machine {
         if auth.is_enabled() && !options.allow_auth {
             return Err(LoadError::AuthEnabled);
         }
+
         let membership = load_membership(&backend.snapshot())?;
         let alarms = load_alarms(&backend)?;
-        let LoadedStore { store, attached } = loading.finish(&backend)?;
+        let LoadedStore { store, attached: attached_keys } = loader.finish(&backend)?;
+
         let mut leases = load_leases(&backend, options.lease_ttl_min)?;
-        for (key, lease) in attached {
+        for (key, lease) in attached_keys {
             // A key whose lease does not exist is kept, as in etcd. No revocation will delete it.
             leases.attach(lease, &key);
         }
-        let applied = (meta.applied, meta.term);
-        Ok(Machine::from_parts(
-            options,
-            Parts { backend, store, leases, auth, membership, alarms, applied, storage_version },
-        ))
+
+        let state = LoadedState {
+            backend,
+            store,
+            leases,
+            auth,
+            membership,
+            alarms,
+            applied_index: meta.applied,
+            applied_term: meta.term,
+            storage_version,
+        };
+        Ok(Machine::from_loaded_state(options, state))
     }
 
-    /// Replaces the database file with that of a snapshot from the leader, and reloads all state
-    /// from its rows. Clones of the backend use the new file, too.
+    /// Replaces the database file with a snapshot received from the leader and reloads all state.
+    /// Existing clones of the backend also switch to the new file.
     ///
     /// # Errors
-    /// As [`Machine::open`]. After an error the member must stop.
-    pub fn install(&mut self, received: &Path) -> Result<(), LoadError> {
+    /// Fails for the same reasons as [`Machine::open`]. After an error the member must stop.
+    // RENAME install=install_snapshot
+    pub fn install(&mut self, snapshot_path: &Path) -> Result<(), LoadError> {
         let backend = self.backend.clone();
-        let mut loading = StoreLoader::default();
-        backend.replace_db(received, &mut |revision, tombstone, value| {
-            loading.row(revision, tombstone, value);
+        let mut loader = StoreLoader::default();
+        backend.replace_db(snapshot_path, &mut |revision, is_tombstone, value| {
+            loader.row(revision, is_tombstone, value);
         })?;
-        *self = Machine::load(backend, loading, self.options)?;
+        *self = Machine::load(backend, loader, self.options)?;
         Ok(())
     }
 }
 
 fn check_storage_version(meta: &Meta) -> Result<Option<Version>, LoadError> {
-    let Some(text) = &meta.storage_version else { return Ok(None) };
-    let text = String::from_utf8_lossy(text);
-    let version: Version =
-        text.parse().map_err(|error| row_error("meta", b"storageVersion", format!("{error}")))?;
+    let Some(version_bytes) = &meta.storage_version else { return Ok(None) };
+    let version_string = String::from_utf8_lossy(version_bytes);
+    let version: Version = version_string
+        .parse()
+        .map_err(|error| row_error("meta", b"storageVersion", format!("{error}")))?;
     check_version("storage version", version)?;
     Ok(Some(version.without_patch()))
 }
 
-fn check_version(what: &'static str, found: Version) -> Result<(), LoadError> {
-    if found.without_patch() > ETCD_VERSION.without_patch() {
-        return Err(LoadError::TooNew { what, found, ours: ETCD_VERSION });
+fn check_version(version_kind: &'static str, stored_version: Version) -> Result<(), LoadError> {
+    if stored_version.without_patch() > ETCD_VERSION.without_patch() {
+        return Err(LoadError::TooNew {
+            version_kind,
+            stored_version,
+            supported_version: ETCD_VERSION,
+        });
     }
     Ok(())
 }
@@ -164,6 +186,7 @@ pub(crate) fn load_membership(view: &BackendView) -> Result<Membership, LoadErro
             _ => {}
         }
     }
+
     if let Some(version) = membership.version() {
         check_version("cluster version", version)?;
     }
@@ -178,16 +201,16 @@ fn load_alarms(backend: &Backend) -> Result<Alarms, LoadError> {
     Ok(alarms)
 }
 
-fn load_leases(backend: &Backend, ttl_min: i64) -> Result<LeaseTable, LoadError> {
+fn load_leases(backend: &Backend, min_ttl_secs: i64) -> Result<LeaseTable, LoadError> {
     let mut leases = Vec::new();
     for (key, value) in backend.rows_of(Bucket::Lease)? {
         let row = leasepb::Lease::decode(value)
             .map_err(|error| row_error("lease", &key, error.to_string()))?;
         leases.push(Lease { id: LeaseId(row.id), ttl: row.ttl, remaining: row.remaining_ttl });
     }
-    Ok(LeaseTable::load(ttl_min, leases))
+    Ok(LeaseTable::load(min_ttl_secs, leases))
 }
 
-fn row_error(bucket: &'static str, key: &[u8], why: String) -> LoadError {
-    LoadError::Row { bucket, key: key.to_vec(), why }
+fn row_error(bucket: &'static str, key: &[u8], reason: String) -> LoadError {
+    LoadError::Row { bucket, key: key.to_vec(), reason }
 }

@@ -1,124 +1,151 @@
-//! Requests as etcd's log lines about slow requests have them: with keys, and without values.
+//! Formats requests like etcd's slow request warnings, which include keys but never values.
 
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::Entry;
 use pb::compare::TargetUnion;
-use pb::request_op::Request as Op;
+use pb::request_op::Request as TxnOp;
 
 use crate::Reply;
 use crate::entry::{Command, Request, decode};
 
-/// Length at which a key is cut, in bytes.
+/// Keys longer than this many bytes are truncated.
 const KEY_BYTES_MAX: usize = 512;
-/// Items of each list of a transaction that are shown.
+/// The maximum number of comparisons, or of operations per branch, to print for a transaction.
 const ITEMS_MAX: usize = 4;
 
-fn quoted(key: &[u8]) -> String {
-    let (shown, rest) = key.split_at(key.len().min(KEY_BYTES_MAX));
-    format!("\"{}{}\"", shown.escape_ascii(), if rest.is_empty() { "" } else { "..." })
+fn quote_key(key: &[u8]) -> String {
+    let prefix = &key[..key.len().min(KEY_BYTES_MAX)];
+    let ellipsis = if key.len() > KEY_BYTES_MAX { "..." } else { "" };
+    format!("\"{}{ellipsis}\"", prefix.escape_ascii())
 }
 
-fn keys(key: &[u8], range_end: &[u8]) -> String {
-    let end = (!range_end.is_empty()).then(|| format!(" range_end:{}", quoted(range_end)));
-    format!("key:{}{}", quoted(key), end.unwrap_or_default())
+fn format_key_range(key: &[u8], range_end: &[u8]) -> String {
+    let range_end_field =
+        (!range_end.is_empty()).then(|| format!(" range_end:{}", quote_key(range_end)));
+    format!("key:{}{}", quote_key(key), range_end_field.unwrap_or_default())
 }
 
 /// Returns ` name:value`, or nothing for the default value.
-fn field<T: Default + PartialEq + std::fmt::Display>(name: &str, value: T) -> String {
+fn format_field<T: Default + PartialEq + std::fmt::Display>(name: &str, value: T) -> String {
     if value == T::default() { String::new() } else { format!(" {name}:{value}") }
 }
 
-/// Describes a read.
-pub fn range(it: &pb::RangeRequest) -> String {
+/// Formats the keys, limit, revision and flags of a range request.
+// RENAME range=format_range
+pub fn range(request: &pb::RangeRequest) -> String {
     let flags = [
-        ("serializable", it.serializable),
-        ("keys_only", it.keys_only),
-        ("count_only", it.count_only),
+        ("serializable", request.serializable),
+        ("keys_only", request.keys_only),
+        ("count_only", request.count_only),
     ];
-    let flags = flags.map(|(name, value)| field(name, value)).concat();
-    keys(&it.key, &it.range_end)
-        + &field("limit", it.limit)
-        + &field("revision", it.revision)
-        + &flags
+    let flag_fields = flags.map(|(name, value)| format_field(name, value)).concat();
+
+    format_key_range(&request.key, &request.range_end)
+        + &format_field("limit", request.limit)
+        + &format_field("revision", request.revision)
+        + &flag_fields
 }
 
-/// Describes a put.
-pub fn put(it: &pb::PutRequest) -> String {
-    format!("key:{} value_size:{}{} ", quoted(&it.key), it.value.len(), field("lease", it.lease))
-}
-
-/// Describes a deletion.
-pub fn delete_range(it: &pb::DeleteRangeRequest) -> String {
-    keys(&it.key, &it.range_end) + &field("prev_kv", it.prev_kv)
-}
-
-/// Describes a transaction, without the content of nested ones.
-pub fn txn(it: &pb::TxnRequest) -> String {
-    fn list<T>(items: &[T], describe: fn(&T) -> String) -> String {
-        let more =
-            (items.len() > ITEMS_MAX).then(|| format!("and {} more", items.len() - ITEMS_MAX));
-        items.iter().take(ITEMS_MAX).map(describe).chain(more).collect::<Vec<_>>().join(" ")
-    }
-    let [success, failure] = [&it.success, &it.failure].map(|ops| list(ops, operation));
-    format!("compare:<{}> success:<{success}> failure:<{failure}>", list(&it.compare, comparison))
-}
-
-fn comparison(it: &pb::Compare) -> String {
-    let value = match &it.target_union {
-        Some(TargetUnion::Version(version)) => format!(" version:{version}"),
-        Some(TargetUnion::CreateRevision(revision)) => format!(" create_revision:{revision}"),
-        Some(TargetUnion::ModRevision(revision)) => format!(" mod_revision:{revision}"),
-        Some(TargetUnion::Value(value)) => format!(" value_size:{}", value.len()),
-        Some(TargetUnion::Lease(lease)) => format!(" lease:{lease}"),
-        None => String::new(),
-    };
-    let result = (it.result != 0).then(|| format!("result:{} ", it.result().as_str_name()));
+/// Formats a put request, with the size of the value in place of the value.
+// RENAME put=format_put
+pub fn put(request: &pb::PutRequest) -> String {
     format!(
-        "{}target:{} {}{value}",
-        result.unwrap_or_default(),
-        it.target().as_str_name(),
-        keys(&it.key, &it.range_end)
+        "key:{} value_size:{}{} ",
+        quote_key(&request.key),
+        request.value.len(),
+        format_field("lease", request.lease)
     )
 }
 
-fn operation(it: &pb::RequestOp) -> String {
-    match &it.request {
-        Some(Op::RequestRange(it)) => format!("request_range:<{}>", range(it)),
-        Some(Op::RequestPut(it)) => format!("request_put:<{}>", put(it)),
-        Some(Op::RequestDeleteRange(it)) => format!("request_delete_range:<{}>", delete_range(it)),
-        Some(Op::RequestTxn(_)) => "request_txn:<...>".to_owned(),
+/// Formats the keys and the `prev_kv` flag of a delete request.
+// RENAME delete_range=format_delete_range
+pub fn delete_range(request: &pb::DeleteRangeRequest) -> String {
+    format_key_range(&request.key, &request.range_end) + &format_field("prev_kv", request.prev_kv)
+}
+
+/// Formats a transaction, omitting the contents of nested transactions.
+// RENAME txn=format_txn
+pub fn txn(request: &pb::TxnRequest) -> String {
+    let comparisons = format_list(&request.compare, format_compare);
+    let success_ops = format_list(&request.success, format_operation);
+    let failure_ops = format_list(&request.failure, format_operation);
+    format!("compare:<{comparisons}> success:<{success_ops}> failure:<{failure_ops}>")
+}
+
+/// Formats the first [`ITEMS_MAX`] items, followed by the number of omitted items.
+fn format_list<T>(items: &[T], format_item: fn(&T) -> String) -> String {
+    let mut parts: Vec<String> = items.iter().take(ITEMS_MAX).map(format_item).collect();
+    if items.len() > ITEMS_MAX {
+        parts.push(format!("and {} more", items.len() - ITEMS_MAX));
+    }
+    parts.join(" ")
+}
+
+fn format_compare(compare: &pb::Compare) -> String {
+    let operand = match &compare.target_union {
+        Some(TargetUnion::Version(version)) => format!(" version:{version}"),
+        Some(TargetUnion::CreateRevision(revision)) => format!(" create_revision:{revision}"),
+        Some(TargetUnion::ModRevision(revision)) => format!(" mod_revision:{revision}"),
+        Some(TargetUnion::Value(operand)) => format!(" value_size:{}", operand.len()),
+        Some(TargetUnion::Lease(lease)) => format!(" lease:{lease}"),
+        None => String::new(),
+    };
+
+    let result_field =
+        (compare.result != 0).then(|| format!("result:{} ", compare.result().as_str_name()));
+    format!(
+        "{}target:{} {}{operand}",
+        result_field.unwrap_or_default(),
+        compare.target().as_str_name(),
+        format_key_range(&compare.key, &compare.range_end)
+    )
+}
+
+fn format_operation(op: &pb::RequestOp) -> String {
+    match &op.request {
+        Some(TxnOp::RequestRange(request)) => format!("request_range:<{}>", range(request)),
+        Some(TxnOp::RequestPut(request)) => format!("request_put:<{}>", put(request)),
+        Some(TxnOp::RequestDeleteRange(request)) => {
+            format!("request_delete_range:<{}>", delete_range(request))
+        }
+        Some(TxnOp::RequestTxn(_)) => "request_txn:<...>".to_owned(),
         None => String::new(),
     }
 }
 
-/// Describes the request in an entry.
+/// Formats the request in a log entry. Returns an empty string if the entry cannot be decoded.
+// RENAME entry=format_entry
 pub fn entry(entry: &Entry) -> String {
-    let Ok(decoded) = decode(entry) else { return String::new() };
-    let request = match &decoded.command {
-        Command::Request(Request::Put(it)) => format!("put:<{}>", put(it)),
-        Command::Request(Request::DeleteRange(it)) => {
-            format!("delete_range:<{}>", delete_range(it))
+    let Ok(decoded_entry) = decode(entry) else { return String::new() };
+    let description = match &decoded_entry.command {
+        Command::Request(Request::Put(request)) => format!("put:<{}>", put(request)),
+        Command::Request(Request::DeleteRange(request)) => {
+            format!("delete_range:<{}>", delete_range(request))
         }
-        Command::Request(Request::Txn(it)) => format!("txn:<{}>", txn(it)),
-        Command::Request(Request::Compaction(it)) => {
-            format!("compaction:<revision:{}>", it.revision)
+        Command::Request(Request::Txn(request)) => format!("txn:<{}>", txn(request)),
+        Command::Request(Request::Compaction(request)) => {
+            format!("compaction:<revision:{}>", request.revision)
         }
-        Command::Request(Request::LeaseGrant(it)) => {
-            format!("lease_grant:<ttl:{}-second id:{:016x}>", it.ttl, it.id)
+        Command::Request(Request::LeaseGrant(request)) => {
+            format!("lease_grant:<ttl:{}-second id:{:016x}>", request.ttl, request.id)
         }
-        Command::Request(Request::LeaseRevoke(it)) => format!("lease_revoke:<id:{:016x}>", it.id),
-        Command::Request(Request::Auth(it)) => format!("{}:<>", it.name()),
+        Command::Request(Request::LeaseRevoke(request)) => {
+            format!("lease_revoke:<id:{:016x}>", request.id)
+        }
+        Command::Request(Request::Auth(request)) => format!("{}:<>", request.name()),
         _ => format!("index:{}", entry.index),
     };
-    format!("header:<ID:{}> {request}", decoded.request_id)
+
+    format!("header:<ID:{}> {description}", decoded_entry.request_id)
 }
 
-/// Describes the response to a request about keys.
+/// Formats the size of a put, delete or transaction response. Other replies yield an empty string.
+// RENAME reply=format_reply
 pub fn reply(reply: &Reply) -> String {
     match reply {
-        Reply::Put(it) => format!("size:{}", it.encoded_len()),
-        Reply::DeleteRange(it) => format!("size:{}", it.encoded_len()),
-        Reply::Txn(it) => format!("size:{}", it.encoded_len()),
+        Reply::Put(response) => format!("size:{}", response.encoded_len()),
+        Reply::DeleteRange(response) => format!("size:{}", response.encoded_len()),
+        Reply::Txn(response) => format!("size:{}", response.encoded_len()),
         _ => String::new(),
     }
 }

@@ -15,30 +15,31 @@ use serde::Serialize;
 
 use crate::alarms::Alarms;
 use crate::auth::permission;
-use crate::committed::conf_state_of;
+use crate::committed::derive_conf_state;
 use crate::entry::{Command, Request, decode};
-use crate::guard::{self, Failure};
+use crate::guard::{self, ExecutionError};
 use crate::quota::Quota;
 use crate::reply::{Applied, ConfEffect, Effects, LeaseChange, MemberChange, Reply};
 use crate::{ApplyError, Op, StopError};
 
-/// The first version that writes a storage version.
+/// The first etcd version that records a storage version in the database.
 const STORAGE_VERSION_SINCE: Version = Version::major_minor(3, 6);
 
 /// The local configuration of a member. All options except `quota` must be equal on all members, as
 /// in etcd. Otherwise the states of the members diverge.
 #[derive(Clone, Copy, Debug)]
+// RENAME Options=StateMachineOptions
 pub struct Options {
     /// The minimum time to live of a lease in seconds: `ceil(1.5 * election timeout)`.
     pub lease_ttl_min: i64,
-    /// `--max-learners`.
+    /// The maximum number of learners in the cluster (`--max-learners`).
     pub learners_max: usize,
-    /// `--quota-backend-bytes`.
+    /// The maximum size of the database (`--quota-backend-bytes`).
     pub quota: Quota,
     /// Whether lease checkpoints are persisted below cluster version 3.6 (feature gate
     /// `LeaseCheckpointPersist`).
     pub persist_checkpoints: bool,
-    /// Whether a data directory with enabled authentication may be opened. Only a caller that
+    /// Whether a data directory with authentication enabled may be opened. Only a caller that
     /// authenticates every client may set this option.
     pub allow_auth: bool,
 }
@@ -48,6 +49,7 @@ pub struct Options {
 ///
 /// After each [`Machine::apply`] the caller must append the batch to [`Machine::backend`] before
 /// any other use of the machine. Later operations read the rows of the entry from there.
+// RENAME Machine=StateMachine
 pub struct Machine {
     pub(crate) options: Options,
     pub(crate) backend: Backend,
@@ -56,26 +58,28 @@ pub struct Machine {
     pub(crate) auth: Arc<Auth>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) alarms: Arc<Alarms>,
-    applied: (Index, Term),
-    /// The value of row `storageVersion` in bucket `meta`.
+    applied_index: Index,
+    applied_term: Term,
+    /// The value of the `storageVersion` row in the `meta` bucket.
     storage_version: Option<Version>,
     /// Members whose rows etcd 3.5 did not update. The next batch corrects these rows.
     pub(crate) members_to_repair: BTreeSet<MemberId>,
 }
 
 /// The state that [`Machine::load`] has loaded from the rows.
-pub(crate) struct Parts {
+pub(crate) struct LoadedState {
     pub(crate) backend: Backend,
     pub(crate) store: Store,
     pub(crate) leases: LeaseTable,
     pub(crate) auth: Auth,
     pub(crate) membership: Membership,
     pub(crate) alarms: Alarms,
-    pub(crate) applied: (Index, Term),
+    pub(crate) applied_index: Index,
+    pub(crate) applied_term: Term,
     pub(crate) storage_version: Option<Version>,
 }
 
-/// The results of the present entry so far.
+/// Accumulates the results of the entry that is being applied.
 pub(crate) struct EntryContext {
     pub(crate) batch: Batch,
     pub(crate) events: Vec<Event>,
@@ -83,114 +87,133 @@ pub(crate) struct EntryContext {
     pub(crate) effects: Effects,
     pub(crate) op: Option<Op>,
     pub(crate) counts: Counts,
-    /// Whether a client of this member waits for the outcome.
-    pub(crate) local: bool,
+    /// Whether a client of this member is waiting for the outcome.
+    pub(crate) is_local: bool,
 }
 
 impl EntryContext {
     /// Adds the rows, events and counts of a finished transaction.
-    pub(crate) fn add_txn(&mut self, end: TxnEnd) {
-        end.rows.into_iter().for_each(|row| self.batch.put_revision(row));
-        self.events = end.events;
-        self.counts = end.counts;
+    pub(crate) fn add_txn(&mut self, txn_result: TxnEnd) {
+        for row in txn_result.rows {
+            self.batch.put_revision(row);
+        }
+        self.events = txn_result.events;
+        self.counts = txn_result.counts;
     }
 }
 
 impl Machine {
-    pub(crate) fn from_parts(options: Options, parts: Parts) -> Machine {
+    pub(crate) fn from_loaded_state(options: Options, state: LoadedState) -> Machine {
         Machine {
             options,
-            backend: parts.backend,
-            store: parts.store,
-            leases: parts.leases,
-            auth: Arc::new(parts.auth),
-            membership: Arc::new(parts.membership),
-            alarms: Arc::new(parts.alarms),
-            applied: parts.applied,
-            storage_version: parts.storage_version,
+            backend: state.backend,
+            store: state.store,
+            leases: state.leases,
+            auth: Arc::new(state.auth),
+            membership: Arc::new(state.membership),
+            alarms: Arc::new(state.alarms),
+            applied_index: state.applied_index,
+            applied_term: state.applied_term,
+            storage_version: state.storage_version,
             members_to_repair: BTreeSet::new(),
         }
     }
 
-    /// Applies the next entry. `is_local` returns whether the proposer of the request with the
-    /// given ID waits on this member. The result affects only which responses are built, never the
-    /// state. For an entry that the store had applied before the start, the function only decodes
-    /// the entry.
+    /// Applies the next log entry. An entry at or below the applied index, as replayed after a
+    /// restart, is decoded but not executed again.
+    ///
+    /// `is_local` is called with the request ID and returns whether a client of this member is
+    /// waiting for it. This affects only how much of the response is built, never the state.
     ///
     /// # Errors
-    /// When the entry cannot be applied like on the other members. The member must then stop, and
-    /// must neither publish nor persist anything more.
+    /// Fails if this member cannot apply the entry the way its peers do. The member must then stop
+    /// without publishing or persisting anything further.
     ///
     /// # Panics
-    /// When an entry is skipped, or applied twice after the start.
+    /// Panics if there is a gap between the applied index and the entry.
     pub fn apply(
         &mut self,
         entry: &Entry,
         is_local: impl FnOnce(u64) -> bool,
     ) -> Result<Applied, StopError> {
-        let decoded = decode(entry)?;
-        let request_id = decoded.request_id;
-        if decoded.index <= self.applied.0 {
-            return Ok(Applied::before_start(request_id));
+        let decoded_entry = decode(entry)?;
+        let request_id = decoded_entry.request_id;
+        if decoded_entry.index <= self.applied_index {
+            return Ok(Applied::already_applied(request_id));
         }
-        assert!(decoded.index == self.applied.0.next(), "entries are applied one by one");
-        let applied = (decoded.index, decoded.term);
-        let mut turn = EntryContext {
-            batch: Batch::new(applied),
+        assert!(decoded_entry.index == self.applied_index.next(), "entries are applied one by one");
+
+        let mut context = EntryContext {
+            batch: Batch::new((decoded_entry.index, decoded_entry.term)),
             events: Vec::new(),
             leases: Vec::new(),
             effects: Effects::default(),
             op: None,
             counts: Counts::default(),
-            local: request_id != 0 && is_local(request_id),
+            is_local: request_id != 0 && is_local(request_id),
         };
-        self.repair_member_rows(&mut turn);
+
+        self.repair_member_rows(&mut context);
         if !self.auth.is_stored() {
-            Arc::make_mut(&mut self.auth).store_first_revision(&mut turn.batch);
+            Arc::make_mut(&mut self.auth).store_first_revision(&mut context.batch);
         }
-        let result = match decoded.command {
+
+        let result = match decoded_entry.command {
             Command::FirstOfTerm => {
-                turn.effects.first_of_term = true;
-                self.update_storage_version(&mut turn);
+                context.effects.first_of_term = true;
+                self.update_storage_version(&mut context);
                 Ok(Reply::Done)
             }
-            Command::ConfChange { kind, change, context } => {
-                let raft = ConfChange { id: request_id, kind, node: change.member(), context };
-                self.change_membership(&mut turn, change, raft).map_err(Failure::from)
+            Command::ConfChange { kind, change, context: raft_context } => {
+                let raft_change = ConfChange {
+                    id: request_id,
+                    kind,
+                    node: change.member(),
+                    context: raft_context,
+                };
+                self.change_membership(&mut context, change, raft_change)
+                    .map_err(ExecutionError::from)
             }
             Command::Request(request) => {
-                turn.op = Some(Op::of(&request));
-                self.check_and_execute(&mut turn, &decoded.auth_info, request)
+                context.op = Some(Op::from_request(&request));
+                self.check_and_execute(&mut context, &decoded_entry.auth_info, request)
             }
         };
         let outcome = match result {
             Ok(reply) => Ok(reply),
-            Err(Failure::Refused(error)) => Err(error),
-            Err(Failure::Stop(why)) => return Err(StopError { index: decoded.index, why }),
+            Err(ExecutionError::Rejected(error)) => Err(error),
+            Err(ExecutionError::Fatal(reason)) => {
+                return Err(StopError { index: decoded_entry.index, why: reason });
+            }
         };
-        self.applied = applied;
-        let EntryContext { batch, events, leases, effects, op, counts, local: _ } = turn;
+
+        self.applied_index = decoded_entry.index;
+        self.applied_term = decoded_entry.term;
+        let EntryContext { batch, events, leases, effects, op, counts, is_local: _ } = context;
         let batch = Some(batch);
         Ok(Applied { request_id, batch, outcome, events, leases, op, counts, effects })
     }
 
-    /// Runs the guards, the permission check, the request, and the quota check. The order is that
-    /// of etcd's nested appliers.
+    /// Checks alarms and permissions, executes the request, and then reports an exceeded quota.
+    /// This is the order of etcd's nested appliers.
     fn check_and_execute(
         &mut self,
-        turn: &mut EntryContext,
+        context: &mut EntryContext,
         auth_info: &AuthInfo,
         request: Request,
-    ) -> Result<Reply, Failure> {
-        let cost = guard::cost(&request);
-        let fits = cost == 0 || self.options.quota.allows(self.backend.size(), cost);
-        guard::check(&self.alarms, &request)?;
+    ) -> Result<Reply, ExecutionError> {
+        let cost_bytes = guard::request_cost(&request);
+        let is_within_quota =
+            cost_bytes == 0 || self.options.quota.allows(self.backend.size(), cost_bytes);
+
+        guard::check_alarms(&self.alarms, &request)?;
         permission::check(&self.auth, &self.leases, auth_info, &request)
             .map_err(ApplyError::from)?;
-        let reply = self.execute(turn, request)?;
-        if !fits {
-            // The NOSPACE alarm is not active, because the guard would have refused the request.
-            turn.effects.raise_nospace = true;
+
+        let reply = self.execute(context, request)?;
+        if !is_within_quota {
+            // The NOSPACE alarm is not active, because the guard would have rejected the request.
+            context.effects.raise_nospace = true;
             return Err(ApplyError::NoSpace.into());
         }
         Ok(reply)
@@ -198,14 +221,16 @@ impl Machine {
 
     fn change_membership(
         &mut self,
-        turn: &mut EntryContext,
+        context: &mut EntryContext,
         change: Change,
-        raft: ConfChange,
+        raft_change: ConfChange,
     ) -> Result<Reply, ApplyError> {
         if let Err(error) = self.membership.validate(&change, self.options.learners_max) {
-            turn.effects.conf_change = Some(Box::new(refused_change(raft, error)));
+            context.effects.conf_change =
+                Some(Box::new(rejected_change_effect(raft_change, error)));
             return Err(error.into());
         }
+
         let id = change.member();
         let membership = Arc::make_mut(&mut self.membership);
         membership.apply(change.clone());
@@ -215,34 +240,43 @@ impl Machine {
             Change::Remove(id) => MemberChange::Removed(id),
             Change::UpdatePeerUrls(id, urls) => MemberChange::PeerUrls(id, urls),
         };
-        self.write_member(&mut turn.batch, id);
+
+        self.write_member(&mut context.batch, id);
         let conf_state = self.conf_state();
-        turn.batch.put(Bucket::Meta, meta::CONF_STATE, conf_state_json(&conf_state));
-        turn.effects.membership_changed = true;
-        turn.effects.conf_change =
-            Some(Box::new(ConfEffect { raft, conf_state: Some(conf_state), outcome: Ok(outcome) }));
+        context.batch.put(Bucket::Meta, meta::CONF_STATE, conf_state_json(&conf_state));
+
+        context.effects.membership_changed = true;
+        context.effects.conf_change = Some(Box::new(ConfEffect {
+            raft: raft_change,
+            conf_state: Some(conf_state),
+            outcome: Ok(outcome),
+        }));
         Ok(Reply::Members(self.membership.members().cloned().collect()))
     }
 
     /// Sets the storage version to the cluster version (etcd 3.6+, `UpdateStorageVersionIfNeeded`).
-    /// Below 3.6 the row is deleted, because etcd 3.5 does not know it. The schemas have no other
-    /// difference.
-    pub(crate) fn update_storage_version(&mut self, turn: &mut EntryContext) {
-        let version = self.membership.version().map(Version::without_patch);
-        let version = version.filter(|version| *version >= STORAGE_VERSION_SINCE);
+    /// Below 3.6 the row is deleted, because etcd 3.5 does not support it. This row is the only
+    /// difference between the schemas.
+    pub(crate) fn update_storage_version(&mut self, context: &mut EntryContext) {
+        let version = self
+            .membership
+            .version()
+            .map(Version::without_patch)
+            .filter(|version| *version >= STORAGE_VERSION_SINCE);
         if version == self.storage_version {
             return;
         }
+
         match version {
             Some(version) => {
-                turn.batch.put(Bucket::Meta, meta::STORAGE_VERSION, version.to_string());
+                context.batch.put(Bucket::Meta, meta::STORAGE_VERSION, version.to_string());
             }
-            None => turn.batch.delete(Bucket::Meta, meta::STORAGE_VERSION),
+            None => context.batch.delete(Bucket::Meta, meta::STORAGE_VERSION),
         }
         self.storage_version = version;
     }
 
-    /// Writes the rows of member `id` according to the present membership.
+    /// Writes the rows of member `id` according to the current membership.
     pub(crate) fn write_member(&self, batch: &mut Batch, id: MemberId) {
         let key = id.to_string();
         match self.membership.member(id) {
@@ -262,25 +296,31 @@ impl Machine {
         Arc::new(self.store.view())
     }
 
-    /// Returns the storage version, which data of etcd 3.5 does not have.
+    /// Returns the storage version, or `None` for a database in the etcd 3.5 format.
     pub fn storage_version(&self) -> Option<Version> {
         self.storage_version
     }
 
     /// Returns the index and the term of the last applied entry.
+    // RENAME applied=last_applied
     pub fn applied(&self) -> (Index, Term) {
-        self.applied
+        (self.applied_index, self.applied_term)
     }
 
-    /// Sets the term of the last applied entry. The caller must append the batch, if there is one.
+    /// Sets the term of the last applied entry. If the term changes, returns a batch that the
+    /// caller must append.
     pub fn correct_term(&mut self, term: Term) -> Option<Batch> {
-        (std::mem::replace(&mut self.applied.1, term) != term).then(|| Batch::new(self.applied))
+        if self.applied_term == term {
+            return None;
+        }
+        self.applied_term = term;
+        Some(Batch::new(self.applied()))
     }
 
-    /// Returns the raft configuration for the present membership. A member uses this configuration
-    /// at its start and ignores those in files, as etcd 3.7 does.
+    /// Returns the Raft configuration for the current membership. Like etcd 3.7, a member uses this
+    /// at startup and ignores the configurations stored on disk.
     pub fn conf_state(&self) -> ConfState {
-        conf_state_of(&self.membership)
+        derive_conf_state(&self.membership)
     }
 
     /// Returns the members, the removed members, the cluster version and the downgrade job. The
@@ -310,7 +350,7 @@ impl Machine {
         &self.backend
     }
 
-    /// Replaces the options, for a replay of entries that members with other flags have applied.
+    /// Replaces the options, to replay entries that were originally applied with different flags.
     pub fn set_options(&mut self, options: Options) {
         self.options = options;
     }
@@ -326,23 +366,23 @@ impl Machine {
         self.store.is_compacting()
     }
 
-    /// Deletes the next rows of a compaction, up to about `limit`. The caller must append the batch
-    /// immediately. Without a compaction in progress the result is `None`.
+    /// Advances the running compaction by up to about `limit` rows, or returns `None` if there is
+    /// no compaction. The caller must append the batch immediately.
     pub fn compaction_slice(&mut self, limit: usize) -> Option<(Batch, Slice)> {
-        let mut batch = Batch::new(self.applied);
+        let mut batch = Batch::new(self.applied());
         let slice = self.store.compaction_slice(limit, &mut batch)?;
         Some((batch, slice))
     }
 }
 
-/// Returns the effect of a refused change. Raft still receives a change, but for no member, and can
-/// then accept the next proposal.
-fn refused_change(raft: ConfChange, error: ValidateError) -> ConfEffect {
-    let raft = ConfChange { node: MemberId::NONE, ..raft };
-    ConfEffect { raft, conf_state: None, outcome: Err(error) }
+/// Returns the effect of a rejected membership change. Raft receives it without a member ID, which
+/// leaves the configuration as it is but unblocks the next change.
+fn rejected_change_effect(raft_change: ConfChange, error: ValidateError) -> ConfEffect {
+    let raft_change = ConfChange { node: MemberId::NONE, ..raft_change };
+    ConfEffect { raft: raft_change, conf_state: None, outcome: Err(error) }
 }
 
-/// A `ConfState` in the format of Go's JSON (disk.md 5).
+/// A `ConfState` in the JSON format that etcd writes (disk.md 5).
 #[derive(Serialize)]
 struct ConfStateJson {
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -353,10 +393,10 @@ struct ConfStateJson {
 }
 
 pub(crate) fn conf_state_json(conf_state: &ConfState) -> Vec<u8> {
-    let ids = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
+    let to_raw_ids = |ids: &[MemberId]| ids.iter().map(|id| id.0).collect();
     gojson::to_vec(&ConfStateJson {
-        voters: ids(&conf_state.voters),
-        learners: ids(&conf_state.learners),
+        voters: to_raw_ids(&conf_state.voters),
+        learners: to_raw_ids(&conf_state.learners),
         auto_leave: false,
     })
 }

@@ -1,10 +1,11 @@
-//! Types of requests, with the names in etcd's metrics.
+//! Request types, named as in etcd's metrics.
 
 use crate::entry::{AuthRequest, Request};
 
-/// The type of a request, which is the label `op` of `etcd_server_apply_duration_seconds`.
+/// The type of a request, as reported in the `op` label of `etcd_server_apply_duration_seconds`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each variant is the request of that name")]
+#[expect(missing_docs, reason = "the variants are named after the etcd requests")]
+// RENAME Op=ApplyOp
 pub enum Op {
     Range,
     Put,
@@ -35,7 +36,7 @@ pub enum Op {
     AuthRoleRevokePermission,
     AuthRoleDelete,
     AuthRoleList,
-    /// `AuthStatus`, for which etcd has no name.
+    /// A request that has no label of its own: `AuthStatus` or a v2 no-op.
     Unknown,
 }
 
@@ -74,7 +75,7 @@ impl Op {
         Op::Unknown,
     ];
 
-    /// Returns etcd's name for the type.
+    /// Returns the value of the `op` metric label.
     pub fn name(self) -> &'static str {
         match self {
             Op::Range => "Range",
@@ -110,7 +111,7 @@ impl Op {
         }
     }
 
-    pub(crate) fn of(request: &Request) -> Op {
+    pub(crate) fn from_request(request: &Request) -> Op {
         match request {
             Request::Range(_) => Op::Range,
             Request::Put(_) => Op::Put,
@@ -121,7 +122,7 @@ impl Op {
             Request::LeaseRevoke(_) => Op::LeaseRevoke,
             Request::LeaseCheckpoint(_) => Op::LeaseCheckpoint,
             Request::Alarm(_) => Op::Alarm,
-            Request::Auth(request) => Op::of_auth(request),
+            Request::Auth(request) => Op::from_auth_request(request),
             Request::ClusterVersionSet(_) => Op::ClusterVersionSet,
             Request::MemberAttributesSet(..) => Op::ClusterMemberAttrSet,
             Request::DowngradeInfoSet(_) => Op::DowngradeInfoSet,
@@ -130,15 +131,15 @@ impl Op {
         }
     }
 
-    /// Finds the type by the request's name in the protocol. The names in the metric differ only in
-    /// case and underscores.
-    fn of_auth(request: &AuthRequest) -> Op {
-        let letters = || request.name().chars().filter(|letter| *letter != '_');
-        let named = |op: &Op| {
-            let lower = op.name().chars().map(|letter| letter.to_ascii_lowercase());
-            lower.eq(letters())
+    /// Looks up an auth request by its protobuf field name, which differs from the metric label
+    /// only in case and underscores.
+    fn from_auth_request(request: &AuthRequest) -> Op {
+        let field_name_letters = || request.name().chars().filter(|letter| *letter != '_');
+        let has_matching_name = |op: &Op| {
+            let lowercase_label = op.name().chars().map(|letter| letter.to_ascii_lowercase());
+            lowercase_label.eq(field_name_letters())
         };
-        Op::ALL.into_iter().find(named).unwrap_or(Op::Unknown)
+        Op::ALL.into_iter().find(has_matching_name).unwrap_or(Op::Unknown)
     }
 }
 
@@ -147,9 +148,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_is_at_its_place_under_its_name() {
-        for (at, op) in Op::ALL.into_iter().enumerate() {
-            assert_eq!(op as usize, at);
+    fn op_list_is_in_discriminant_order_and_labels_match_variants() {
+        for (position, op) in Op::ALL.into_iter().enumerate() {
+            assert_eq!(op as usize, position);
             if op != Op::Unknown {
                 assert_eq!(op.name(), format!("{op:?}"));
             }

@@ -1,36 +1,36 @@
-//! Estimated space requirements of requests, and the quota (semantics 9).
+//! The backend quota, and estimates of the space that requests need (semantics 9).
 
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::QUOTA_BYTES_DEFAULT;
-use pb::request_op::Request as Op;
+use pb::request_op::Request as TxnOp;
 
-/// The estimated overhead of a key-value pair in bytes (etcd, `kvOverhead`).
-const KEY_OVERHEAD: u64 = 256;
-/// The estimated size of a lease in bytes (etcd, `leaseOverhead`).
-const LEASE_COST: u64 = 64;
+/// The estimated overhead of a key-value pair in bytes (`kvOverhead` in etcd).
+const KV_OVERHEAD_BYTES: u64 = 256;
+/// The estimated size of a lease in bytes (`leaseOverhead` in etcd).
+const LEASE_OVERHEAD_BYTES: u64 = 64;
 
 /// Returns the estimated size of a put in bytes.
 pub fn put_cost(request: &pb::PutRequest) -> u64 {
-    KEY_OVERHEAD + request.key.len() as u64 + request.value.len() as u64
+    KV_OVERHEAD_BYTES + request.key.len() as u64 + request.value.len() as u64
 }
 
-/// Returns the estimated size of a transaction, which is that of its larger branch. Reads and
-/// deletes need no space.
+/// Returns the estimated size in bytes of the larger branch of a transaction. Reads and deletes
+/// need no space.
 pub fn txn_cost(request: &pb::TxnRequest) -> u64 {
-    let branch = |ops: &[pb::RequestOp]| ops.iter().map(op_cost).sum::<u64>();
-    branch(&request.success).max(branch(&request.failure))
+    let branch_cost = |ops: &[pb::RequestOp]| ops.iter().map(op_cost).sum::<u64>();
+    branch_cost(&request.success).max(branch_cost(&request.failure))
 }
 
-/// Returns the estimated size of a new lease.
+/// Returns the estimated size of a new lease in bytes.
 pub fn lease_cost() -> u64 {
-    LEASE_COST
+    LEASE_OVERHEAD_BYTES
 }
 
 fn op_cost(op: &pb::RequestOp) -> u64 {
     match &op.request {
-        Some(Op::RequestPut(request)) => put_cost(request),
-        Some(Op::RequestTxn(request)) => txn_cost(request),
-        Some(Op::RequestRange(_) | Op::RequestDeleteRange(_)) | None => 0,
+        Some(TxnOp::RequestPut(request)) => put_cost(request),
+        Some(TxnOp::RequestTxn(request)) => txn_cost(request),
+        Some(TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_)) | None => 0,
     }
 }
 
@@ -41,17 +41,19 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Converts the value of the flag. 0 means etcd's default, and a negative number means no
-    /// limit.
+    /// Interprets `--quota-backend-bytes`: 0 selects etcd's default, and a negative value disables
+    /// the quota.
     pub fn from_flag(bytes: i64) -> Quota {
         let bytes = if bytes == 0 { QUOTA_BYTES_DEFAULT } else { bytes };
         Quota { limit: u64::try_from(bytes).ok() }
     }
 
-    /// Returns whether a request of size `cost` fits into a store of size `size`. A request of size
-    /// 0 always fits. `size` counts all allocated pages, including free ones.
-    pub fn allows(&self, size: u64, cost: u64) -> bool {
-        cost == 0 || self.limit.is_none_or(|limit| size.saturating_add(cost) < limit)
+    /// Returns whether the database stays below the quota after growing by `cost_bytes`.
+    ///
+    /// A request that costs nothing is always allowed. `db_size_bytes` includes free pages.
+    pub fn allows(&self, db_size_bytes: u64, cost_bytes: u64) -> bool {
+        cost_bytes == 0
+            || self.limit.is_none_or(|limit| db_size_bytes.saturating_add(cost_bytes) < limit)
     }
 
     /// Returns the limit in bytes, or `None` for no limit.
@@ -66,28 +68,34 @@ mod tests {
 
     fn put_op(key: &'static [u8], value: &'static [u8]) -> pb::RequestOp {
         let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-        pb::RequestOp { request: Some(Op::RequestPut(put)) }
+        pb::RequestOp { request: Some(TxnOp::RequestPut(put)) }
     }
 
     #[test]
-    fn a_transaction_costs_its_costlier_branch() {
-        let nested = pb::TxnRequest { success: vec![put_op(b"k", b"vv")], ..Default::default() };
+    fn txn_cost_is_cost_of_larger_branch() {
+        let nested_txn =
+            pb::TxnRequest { success: vec![put_op(b"k", b"vv")], ..Default::default() };
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let txn = pb::TxnRequest {
-            success: vec![pb::RequestOp { request: Some(Op::RequestDeleteRange(delete)) }],
+            success: vec![pb::RequestOp { request: Some(TxnOp::RequestDeleteRange(delete)) }],
             failure: vec![
                 put_op(b"a", b""),
-                pb::RequestOp { request: Some(Op::RequestTxn(nested)) },
+                pb::RequestOp { request: Some(TxnOp::RequestTxn(nested_txn)) },
             ],
             ..Default::default()
         };
+
         assert_eq!(txn_cost(&txn), 257 + 259);
     }
 
     #[test]
-    fn the_flag_means_what_it_means_in_etcd() {
+    fn quota_flag_zero_is_default_and_negative_is_unlimited() {
         assert_eq!(Quota::from_flag(0).limit(), Some(2 << 30));
         assert_eq!(Quota::from_flag(-1).limit(), None);
+    }
+
+    #[test]
+    fn quota_allows_requests_below_limit_or_without_cost() {
         let quota = Quota::from_flag(1000);
         assert!(quota.allows(900, 99));
         assert!(!quota.allows(900, 100));

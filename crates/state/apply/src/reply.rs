@@ -15,7 +15,8 @@ use crate::{ApplyError, Op};
 /// The response to an applied request. The header contains only the revision. The server adds the
 /// IDs of the cluster and the member, and the term.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(missing_docs, reason = "each variant is the response of that name")]
+#[expect(missing_docs, reason = "the variants are named after the etcd responses")]
+// RENAME Reply=ApplyReply
 pub enum Reply {
     Range(pb::RangeResponse),
     Put(pb::PutResponse),
@@ -47,12 +48,13 @@ pub enum Reply {
     AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse),
     /// The members after an accepted configuration change.
     Members(Vec<Member>),
-    /// The result of a request without a response of its own.
+    /// The entry succeeded and has no response message.
     Done,
 }
 
-/// A token of `--auth-token simple`. The token is secret, so `Debug` omits it.
+/// A token issued under `--auth-token simple`. It is secret, so `Debug` omits it.
 #[derive(Clone, PartialEq, Eq)]
+// RENAME Token=SimpleToken
 pub struct Token(pub String);
 
 impl fmt::Debug for Token {
@@ -61,11 +63,11 @@ impl fmt::Debug for Token {
     }
 }
 
-/// A change of the tokens that this member knows. Tokens are not replicated state, and a member
-/// loses them when it stops.
+/// A change to this member's set of valid tokens. Tokens are kept only in memory and are lost on
+/// restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenChange {
-    /// A user has authenticated with its password on some member.
+    /// A user has logged in with a password, on any member.
     Issued {
         /// The name of the user.
         user: String,
@@ -73,25 +75,28 @@ pub enum TokenChange {
         /// the proposer responds with a token of its own.
         token: Token,
     },
-    /// All tokens of a user are invalid, because its password was changed or the user was deleted.
+    /// All tokens of this user are invalid, because the password changed or the user was deleted.
+    // RENAME Void=InvalidatedForUser
     Void(String),
     /// All tokens are invalid, because authentication was disabled.
+    // RENAME AllVoid=InvalidatedAll
     AllVoid,
 }
 
-/// A change of the leases, for the leader's timer.
+/// A lease change that the leader's expiry timer must track.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseChange {
     /// A lease was granted.
     Granted(Lease),
     /// A lease and its keys were deleted.
     Revoked(LeaseId),
-    /// The remaining time of a lease was set, in seconds. 0 clears the remaining time.
+    /// The remaining TTL of a lease was recorded, in seconds. 0 clears the checkpoint.
     Checkpointed(LeaseId, i64),
 }
 
 /// A compaction that has been applied, but whose rows are not yet deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Compaction=AppliedCompaction
 pub struct Compaction {
     /// The compacted revision. Readers no longer see older revisions, and their rows can now be
     /// deleted.
@@ -102,13 +107,15 @@ pub struct Compaction {
 
 /// An applied configuration change.
 #[derive(Clone, Debug, PartialEq)]
+// RENAME ConfEffect=ConfChangeEffect
 pub struct ConfEffect {
-    /// The change for raft. A refused change is passed without a member, and only allows the next
-    /// proposal.
+    /// The change to pass to Raft. A rejected change has no member ID and only unblocks the next
+    /// configuration change.
+    // RENAME raft=raft_change
     pub raft: ConfChange,
-    /// The configuration after the change, or `None` when the change was refused.
+    /// The configuration after the change, or `None` when the change was rejected.
     pub conf_state: Option<ConfState>,
-    /// The change of the membership, for the connections to peers.
+    /// How the membership changed. The runtime updates its peer connections accordingly.
     pub outcome: Result<MemberChange, ValidateError>,
 }
 
@@ -125,33 +132,36 @@ pub enum MemberChange {
     PeerUrls(MemberId, Vec<String>),
 }
 
-/// All results of one entry.
+/// Everything that applying one log entry produced.
 #[derive(Debug)]
+// RENAME Applied=AppliedEntry
 pub struct Applied {
-    /// The proposer's request ID. 0 means that no client can wait.
+    /// The ID by which the proposer finds the waiting client, or 0 if there is no client.
     pub request_id: u64,
-    /// The rows, with the index and the term of the entry. `None` only for an entry that the store
-    /// had applied before the start.
+    /// The rows to write, with the index and term of the entry. `None` if the entry had already
+    /// been applied before startup.
     pub batch: Option<Batch>,
     /// The response for the proposer's client.
     pub outcome: Result<Reply, ApplyError>,
-    /// The events of one revision, in the order of their sub revisions.
+    /// The watch events, which share one revision and are ordered by sub-revision.
     pub events: Vec<mainstay_mvcc::Event>,
     /// The changes for the leader's lease timer, in order.
+    // RENAME leases=lease_changes
     pub leases: Vec<LeaseChange>,
     /// The type of the request, for metrics. `None` for an entry without a request.
     pub op: Option<Op>,
-    /// The numbers of operations on keys, for metrics.
+    /// Counts of key operations, for metrics.
     pub counts: Counts,
     /// Further effects, which most entries do not have.
     pub effects: Effects,
 }
 
-/// The less frequent effects of an entry, for the driver.
+/// The less common effects of an entry, which the runtime must act on.
 #[derive(Clone, Debug, Default, PartialEq)]
+// RENAME Effects=EntryEffects
 pub struct Effects {
     /// Whether the entry is the first of a leader's term. If this member is the leader, it starts
-    /// its lease timer and sends the waiting reads again.
+    /// its lease timer and retries pending reads.
     pub first_of_term: bool,
     /// The effect of a configuration change.
     pub conf_change: Option<Box<ConfEffect>>,
@@ -160,14 +170,16 @@ pub struct Effects {
     /// Whether the alarms changed.
     pub alarms_changed: bool,
     /// Whether users, roles or permissions changed, or authentication was enabled or disabled. The
-    /// driver must then publish `Machine::auth`.
+    /// runtime must then publish the new auth state.
     pub auth_changed: bool,
-    /// Whether the entry enabled authentication. The rows of the change are in the batch. A member
-    /// that does not authenticate its clients must immediately stop serving them and report the
-    /// reason. The store of this member is still correct. A member that authenticates clients can
-    /// use the data directory (`LoadError::AuthEnabled`).
+    /// Whether the entry enabled authentication.
+    ///
+    /// A member that does not authenticate its clients must immediately stop serving them and
+    /// report why. The change is still in the batch, so the data directory remains correct and
+    /// can be opened by a member that does authenticate clients.
     pub auth_enabled: bool,
-    /// The change of the tokens.
+    /// The tokens that the entry issued or invalidated.
+    // RENAME tokens=token_change
     pub tokens: Option<Box<TokenChange>>,
     /// A compaction whose rows must be deleted.
     pub compaction: Option<Compaction>,
@@ -175,11 +187,13 @@ pub struct Effects {
     /// itself.
     pub raise_nospace: bool,
     /// Whether the cluster version changed, which requires an immediate snapshot (disk.md 9).
+    // RENAME snapshot_now=needs_snapshot
     pub snapshot_now: bool,
 }
 
 impl Applied {
-    pub(crate) fn before_start(request_id: u64) -> Applied {
+    /// Returns the empty result for an entry that the database already contains.
+    pub(crate) fn already_applied(request_id: u64) -> Applied {
         Applied {
             request_id,
             batch: None,

@@ -1,223 +1,247 @@
-//! Transactions (semantics 4), in three steps.
+//! Executes puts, deletes and transactions (semantics 4). A transaction has three steps:
 //!
 //! - All comparisons are evaluated on the state before the transaction, including those of nested
 //!   transactions.
 //! - All operations on the chosen path are checked, so that the execution cannot fail halfway.
 //! - The operations are executed. Reads see the earlier writes of the transaction.
 //!
-//! Once a response is longer than [`RESPONSE_BYTES_MAX`], further pairs are not read. The caller
-//! must not send such a response.
+//! Once a response exceeds [`RESPONSE_BYTES_MAX`], no more key-value pairs are read for it. The
+//! caller must not send such an incomplete response.
 
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 use mainstay_types::{KeyRange, LeaseId};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pb::request_op::Request as Op;
+use pb::request_op::Request as TxnOp;
 use pb::response_op::Response;
 
 use crate::ApplyError;
 
 /// The source of a transaction's reads: an immutable view, or a write transaction, which sees its
 /// own changes.
-pub(crate) trait Reads {
+pub(crate) trait KeySpaceReader {
     /// Returns the revision that reads see. In a write transaction the first change increments the
     /// revision.
     fn revision(&self) -> i64;
-    /// Returns the compacted revision, or -1 without a compaction.
+
+    /// Returns the compacted revision, or -1 if the store has never been compacted.
     fn compact_revision(&self) -> i64;
+
     /// Executes a range request.
     fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError>;
+
     /// Returns whether a lease exists. Only puts need this check.
     fn has_lease(&self, lease: LeaseId) -> bool;
+
     /// Returns the current value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError>;
+
     /// Returns the current revisions and version of a key. The value and the lease may be missing.
     fn get_revisions(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError>;
-    /// Returns whether `holds` is true for every current key in the range, or `None` when there is
-    /// no key.
-    fn all(
+
+    /// Returns whether `predicate` holds for every key in the range, or `None` if it has no keys.
+    fn all_keys_match(
         &self,
         range: &KeyRange,
-        holds: &mut dyn FnMut(&KeyValue) -> bool,
+        predicate: &mut dyn FnMut(&KeyValue) -> bool,
     ) -> Result<Option<bool>, ApplyError>;
 }
 
-/// The destination of a transaction's writes. The implementation also updates the keys of the
-/// leases: a put attaches its key to the given lease or detaches it, and a delete detaches it.
-pub(crate) trait Writes: Reads {
-    /// Writes a key.
+/// The destination of a transaction's writes. Implementations also maintain lease attachments: a
+/// put moves its key to the given lease, if any, and a delete detaches the key.
+pub(crate) trait KeySpaceWriter: KeySpaceReader {
+    /// Writes a key and attaches it to `lease`.
     fn put(
         &mut self,
         key: bytes::Bytes,
         value: bytes::Bytes,
         lease: LeaseId,
     ) -> Result<(), ApplyError>;
-    /// Deletes a range and returns the number of deleted keys. With `prev` the deleted pairs are
-    /// returned, too.
+
+    /// Deletes a range. Returns the number of deleted keys and, if `needs_prev_kvs` is set, their
+    /// last key-value pairs.
     fn delete_range(
         &mut self,
         range: &KeyRange,
-        prev: bool,
+        needs_prev_kvs: bool,
     ) -> Result<(i64, Vec<KeyValue>), ApplyError>;
-    /// Marks the end of the comparisons and checks. The call only affects the counts of reads.
+
+    /// Marks the end of the comparisons and checks. This affects only the read metrics.
     fn end_comparisons(&mut self) {}
 }
 
 /// Checks and executes a put.
-pub(crate) fn put(
-    writes: &mut impl Writes,
+pub(crate) fn execute_put(
+    key_space: &mut impl KeySpaceWriter,
     request: pb::PutRequest,
-    local: bool,
+    is_local: bool,
 ) -> Result<pb::PutResponse, ApplyError> {
-    check_lease(writes, &request)?;
-    let prev = previous(writes, &request, local)?;
-    if prev.is_none() && (request.ignore_value || request.ignore_lease) {
+    check_lease(key_space, &request)?;
+    let prev_kv = read_prev_kv_if_needed(key_space, &request, is_local)?;
+    if prev_kv.is_none() && (request.ignore_value || request.ignore_lease) {
         return Err(ApplyError::KeyNotFound);
     }
-    execute_put(writes, request, prev)
+    write_put(key_space, request, prev_kv)
 }
 
-/// Executes a delete.
-pub(crate) fn delete_range(
-    writes: &mut impl Writes,
+/// Executes a delete. Only the proposer (`is_local`) reads the previous key-value pairs.
+pub(crate) fn execute_delete_range(
+    key_space: &mut impl KeySpaceWriter,
     request: pb::DeleteRangeRequest,
-    local: bool,
+    is_local: bool,
 ) -> Result<pb::DeleteRangeResponse, ApplyError> {
     let range = KeyRange::from_wire(request.key, request.range_end);
-    let (deleted, prev_kvs) = writes.delete_range(&range, request.prev_kv && local)?;
-    Ok(pb::DeleteRangeResponse { header: header(writes.revision()), deleted, prev_kvs })
+    let (deleted_count, prev_kvs) = key_space.delete_range(&range, request.prev_kv && is_local)?;
+    Ok(pb::DeleteRangeResponse {
+        header: response_header(key_space.revision()),
+        deleted: deleted_count,
+        prev_kvs,
+    })
 }
 
-/// Executes a transaction. Only the proposer (`local`) needs the results of range requests, and
-/// other members skip these requests.
-pub(crate) fn txn(
-    writes: &mut impl Writes,
+/// Executes a transaction. Only the proposer (`is_local`) needs the results of range requests, so
+/// other members skip them.
+pub(crate) fn execute_txn(
+    key_space: &mut impl KeySpaceWriter,
     request: pb::TxnRequest,
-    local: bool,
+    is_local: bool,
 ) -> Result<pb::TxnResponse, ApplyError> {
-    let mut path = Vec::new();
-    evaluate_comparisons(writes, &request, &mut path)?;
-    check(writes, &request, &mut path.iter())?;
-    writes.end_comparisons();
-    let mut room = local.then_some(RESPONSE_BYTES_MAX);
-    let mut response = execute(writes, request, &mut path.iter(), &mut room)?;
-    response.header = header(writes.revision());
+    let mut branch_path = Vec::new();
+    evaluate_comparisons(key_space, &request, &mut branch_path)?;
+    validate_ops(key_space, &request, &mut branch_path.iter())?;
+    key_space.end_comparisons();
+
+    let mut remaining_bytes = is_local.then_some(RESPONSE_BYTES_MAX);
+    let mut response =
+        execute_ops(key_space, request, &mut branch_path.iter(), &mut remaining_bytes)?;
+    response.header = response_header(key_space.revision());
     Ok(response)
 }
 
 /// Executes a read-only transaction ([`crate::classify::is_read_only`]) on a view.
-pub(crate) fn read_only_txn(
-    reads: &impl Reads,
+pub(crate) fn execute_read_only_txn(
+    key_space: &impl KeySpaceReader,
     request: &pb::TxnRequest,
 ) -> Result<pb::TxnResponse, ApplyError> {
-    let mut path = Vec::new();
-    evaluate_comparisons(reads, request, &mut path)?;
-    check(reads, request, &mut path.iter())?;
-    let succeeded = path[0];
+    let mut branch_path = Vec::new();
+    evaluate_comparisons(key_space, request, &mut branch_path)?;
+    validate_ops(key_space, request, &mut branch_path.iter())?;
+
+    let succeeded = branch_path[0];
     let ops = if succeeded { &request.success } else { &request.failure };
     let mut responses = Vec::with_capacity(ops.len());
-    let mut bytes = 0;
+    let mut response_bytes = 0;
     for op in ops {
-        let Some(Op::RequestRange(range)) = &op.request else {
-            unreachable!("the caller has made sure that it only reads");
+        let Some(TxnOp::RequestRange(range)) = &op.request else {
+            unreachable!("the caller checked that the transaction is read-only");
         };
-        let response = reads.range(range)?;
-        bytes += response.encoded_len();
-        responses.push(respond(Response::ResponseRange(response)));
-        if bytes > RESPONSE_BYTES_MAX {
+        let response = key_space.range(range)?;
+        response_bytes += response.encoded_len();
+        responses.push(to_response_op(Response::ResponseRange(response)));
+        if response_bytes > RESPONSE_BYTES_MAX {
             break;
         }
     }
-    Ok(pb::TxnResponse { header: header(reads.revision()), succeeded, responses })
+
+    Ok(pb::TxnResponse { header: response_header(key_space.revision()), succeeded, responses })
 }
 
 /// Returns a header with only the revision. The server sets the other fields.
-pub(crate) fn header(revision: i64) -> Option<pb::ResponseHeader> {
+pub(crate) fn response_header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..Default::default() })
 }
 
-fn respond(response: Response) -> pb::ResponseOp {
+fn to_response_op(response: Response) -> pb::ResponseOp {
     pb::ResponseOp { response: Some(response) }
 }
 
-fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
+fn selected_branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }
 
 /// Evaluates the comparisons of `txn`, then those of the nested transactions on the chosen branch.
-/// The outcomes are appended to `path` in the order of execution.
+/// The outcomes are appended to `branch_path` in the order of execution.
 fn evaluate_comparisons(
-    reads: &impl Reads,
+    key_space: &impl KeySpaceReader,
     txn: &pb::TxnRequest,
-    path: &mut Vec<bool>,
+    branch_path: &mut Vec<bool>,
 ) -> Result<(), ApplyError> {
     let mut succeeded = true;
     for compare in &txn.compare {
-        if !compare_holds(reads, compare)? {
+        if !evaluate_compare(key_space, compare)? {
             succeeded = false;
             break;
         }
     }
-    path.push(succeeded);
-    for op in branch(txn, succeeded) {
-        if let Some(Op::RequestTxn(nested)) = &op.request {
-            evaluate_comparisons(reads, nested, path)?;
+    branch_path.push(succeeded);
+
+    for op in selected_branch(txn, succeeded) {
+        if let Some(TxnOp::RequestTxn(nested_txn)) = &op.request {
+            evaluate_comparisons(key_space, nested_txn, branch_path)?;
         }
     }
     Ok(())
 }
 
-fn compare_holds(reads: &impl Reads, compare: &pb::Compare) -> Result<bool, ApplyError> {
+fn evaluate_compare(
+    key_space: &impl KeySpaceReader,
+    compare: &pb::Compare,
+) -> Result<bool, ApplyError> {
     if compare.range_end.is_empty() {
-        let of_the_index = [CompareTarget::Create, CompareTarget::Mod, CompareTarget::Version];
-        let found = match CompareTarget::try_from(compare.target) {
-            Ok(target) if of_the_index.contains(&target) => reads.get_revisions(&compare.key)?,
-            _ => reads.get(&compare.key)?,
+        // These targets are available from the key index, without reading the row.
+        let indexed_targets = [CompareTarget::Create, CompareTarget::Mod, CompareTarget::Version];
+        let current_kv = match CompareTarget::try_from(compare.target) {
+            Ok(target) if indexed_targets.contains(&target) => {
+                key_space.get_revisions(&compare.key)?
+            }
+            _ => key_space.get(&compare.key)?,
         };
-        return Ok(match found {
+        return Ok(match current_kv {
             Some(kv) => kv_matches(compare, &kv),
-            None => missing_matches(compare),
+            None => missing_key_matches(compare),
         });
     }
+
     let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
-    let all = reads.all(&range, &mut |kv| kv_matches(compare, kv))?;
-    Ok(all.unwrap_or_else(|| missing_matches(compare)))
+    let range_result = key_space.all_keys_match(&range, &mut |kv| kv_matches(compare, kv))?;
+    Ok(range_result.unwrap_or_else(|| missing_key_matches(compare)))
 }
 
 /// Returns the result of a comparison with a missing key. A comparison of its value always fails,
 /// and all other fields count as 0.
-fn missing_matches(compare: &pb::Compare) -> bool {
+fn missing_key_matches(compare: &pb::Compare) -> bool {
     compare.target != CompareTarget::Value as i32 && kv_matches(compare, &KeyValue::default())
 }
 
 fn kv_matches(compare: &pb::Compare, kv: &KeyValue) -> bool {
-    let union = compare.target_union.as_ref();
-    // If the union does not match the target, the operand is zero or empty.
+    let operand = compare.target_union.as_ref();
+    // An operand of the wrong type for the target counts as zero or empty.
     let ordering = match CompareTarget::try_from(compare.target) {
-        Ok(CompareTarget::Value) => match union {
+        Ok(CompareTarget::Value) => match operand {
             Some(TargetUnion::Value(value)) => kv.value.cmp(value),
             _ => kv.value.as_ref().cmp(b""),
         },
-        Ok(CompareTarget::Create) => match union {
+        Ok(CompareTarget::Create) => match operand {
             Some(TargetUnion::CreateRevision(revision)) => kv.create_revision.cmp(revision),
             _ => kv.create_revision.cmp(&0),
         },
-        Ok(CompareTarget::Mod) => match union {
+        Ok(CompareTarget::Mod) => match operand {
             Some(TargetUnion::ModRevision(revision)) => kv.mod_revision.cmp(revision),
             _ => kv.mod_revision.cmp(&0),
         },
-        Ok(CompareTarget::Version) => match union {
+        Ok(CompareTarget::Version) => match operand {
             Some(TargetUnion::Version(version)) => kv.version.cmp(version),
             _ => kv.version.cmp(&0),
         },
-        Ok(CompareTarget::Lease) => match union {
+        Ok(CompareTarget::Lease) => match operand {
             Some(TargetUnion::Lease(lease)) => kv.lease.cmp(lease),
             _ => kv.lease.cmp(&0),
         },
-        // etcd compares nothing for an unknown target.
+        // etcd treats both sides as equal if the target is unknown.
         Err(_) => std::cmp::Ordering::Equal,
     };
+
     match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => ordering.is_eq(),
         Ok(CompareResult::NotEqual) => ordering.is_ne(),
@@ -227,24 +251,26 @@ fn kv_matches(compare: &pb::Compare, kv: &KeyValue) -> bool {
     }
 }
 
-/// Checks all operations on the path.
-fn check<'p>(
-    reads: &impl Reads,
+/// Checks every operation that will run, so that execution cannot be rejected halfway.
+fn validate_ops<'p>(
+    key_space: &impl KeySpaceReader,
     txn: &pb::TxnRequest,
-    path: &mut impl Iterator<Item = &'p bool>,
+    branch_path: &mut impl Iterator<Item = &'p bool>,
 ) -> Result<(), ApplyError> {
-    let succeeded = *path.next().expect("the path has one step per transaction on it");
-    for op in branch(txn, succeeded) {
+    let succeeded = *branch_path.next().expect("each executed transaction has a comparison result");
+    for op in selected_branch(txn, succeeded) {
         match &op.request {
-            Some(Op::RequestRange(range)) => check_revision(reads, range.revision)?,
-            Some(Op::RequestPut(put)) => {
-                check_lease(reads, put)?;
-                if (put.ignore_value || put.ignore_lease) && reads.get(&put.key)?.is_none() {
+            Some(TxnOp::RequestRange(range)) => check_revision(key_space, range.revision)?,
+            Some(TxnOp::RequestPut(put)) => {
+                check_lease(key_space, put)?;
+                if (put.ignore_value || put.ignore_lease) && key_space.get(&put.key)?.is_none() {
                     return Err(ApplyError::KeyNotFound);
                 }
             }
-            Some(Op::RequestTxn(nested)) => check(reads, nested, path)?,
-            Some(Op::RequestDeleteRange(_)) | None => {}
+            Some(TxnOp::RequestTxn(nested_txn)) => {
+                validate_ops(key_space, nested_txn, branch_path)?
+            }
+            Some(TxnOp::RequestDeleteRange(_)) | None => {}
         }
     }
     Ok(())
@@ -252,106 +278,115 @@ fn check<'p>(
 
 /// Checks a requested revision like etcd's `checkRange`. A negative revision counts as compacted
 /// here, although a range request outside of a transaction treats it as the current revision.
-fn check_revision(reads: &impl Reads, revision: i64) -> Result<(), ApplyError> {
+fn check_revision(key_space: &impl KeySpaceReader, revision: i64) -> Result<(), ApplyError> {
     if revision == 0 {
         return Ok(());
     }
-    if revision > reads.revision() {
+    if revision > key_space.revision() {
         return Err(ApplyError::FutureRevision);
     }
-    if revision < reads.compact_revision() {
+    if revision < key_space.compact_revision() {
         return Err(ApplyError::Compacted);
     }
     Ok(())
 }
 
-fn check_lease(reads: &impl Reads, put: &pb::PutRequest) -> Result<(), ApplyError> {
-    if put.lease != 0 && !reads.has_lease(LeaseId(put.lease)) {
+fn check_lease(key_space: &impl KeySpaceReader, put: &pb::PutRequest) -> Result<(), ApplyError> {
+    if put.lease != 0 && !key_space.has_lease(LeaseId(put.lease)) {
         return Err(ApplyError::LeaseNotFound);
     }
     Ok(())
 }
 
-/// Executes the operations on the path. `room` is the number of bytes that the response may still
-/// take, or `None` if nobody gets its pairs.
-fn execute<'p>(
-    writes: &mut impl Writes,
+/// Executes the operations of the selected branches.
+///
+/// `remaining_bytes` is how much the response may still grow. It is `None` if no client will
+/// receive the key-value pairs, because this member is not the proposer or the limit is exceeded.
+fn execute_ops<'p>(
+    key_space: &mut impl KeySpaceWriter,
     txn: pb::TxnRequest,
-    path: &mut impl Iterator<Item = &'p bool>,
-    room: &mut Option<usize>,
+    branch_path: &mut impl Iterator<Item = &'p bool>,
+    remaining_bytes: &mut Option<usize>,
 ) -> Result<pb::TxnResponse, ApplyError> {
-    let succeeded = *path.next().expect("the path has one step per transaction on it");
+    let succeeded = *branch_path.next().expect("each executed transaction has a comparison result");
     let ops = if succeeded { txn.success } else { txn.failure };
     let mut responses = Vec::with_capacity(ops.len());
+
     for op in ops {
-        let local = room.is_some();
+        let needs_kvs = remaining_bytes.is_some();
         let response = match op.request {
-            Some(Op::RequestRange(range)) if local => {
-                Response::ResponseRange(writes.range(&range)?)
+            Some(TxnOp::RequestRange(range)) if needs_kvs => {
+                Response::ResponseRange(key_space.range(&range)?)
             }
-            Some(Op::RequestRange(_)) => Response::ResponseRange(pb::RangeResponse {
-                header: header(writes.revision()),
+            Some(TxnOp::RequestRange(_)) => Response::ResponseRange(pb::RangeResponse {
+                header: response_header(key_space.revision()),
                 ..Default::default()
             }),
-            Some(Op::RequestPut(put)) => {
-                let prev = previous(writes, &put, local)?;
-                Response::ResponsePut(execute_put(writes, put, prev)?)
+            Some(TxnOp::RequestPut(put)) => {
+                let prev_kv = read_prev_kv_if_needed(key_space, &put, needs_kvs)?;
+                Response::ResponsePut(write_put(key_space, put, prev_kv)?)
             }
-            Some(Op::RequestDeleteRange(delete)) => {
-                Response::ResponseDeleteRange(delete_range(writes, delete, local)?)
+            Some(TxnOp::RequestDeleteRange(delete)) => {
+                Response::ResponseDeleteRange(execute_delete_range(key_space, delete, needs_kvs)?)
             }
-            Some(Op::RequestTxn(nested)) => {
-                Response::ResponseTxn(execute(writes, nested, path, room)?)
-            }
+            Some(TxnOp::RequestTxn(nested_txn)) => Response::ResponseTxn(execute_ops(
+                key_space,
+                nested_txn,
+                branch_path,
+                remaining_bytes,
+            )?),
             None => {
                 responses.push(pb::ResponseOp { response: None });
                 continue;
             }
         };
+
+        // A nested transaction has already subtracted the size of its own responses.
         if !matches!(response, Response::ResponseTxn(_)) {
-            *room = room.and_then(|room| room.checked_sub(response.encoded_len()));
+            *remaining_bytes =
+                remaining_bytes.and_then(|bytes| bytes.checked_sub(response.encoded_len()));
         }
-        responses.push(respond(response));
+        responses.push(to_response_op(response));
     }
-    // The header of a nested transaction stays empty. The caller sets the outermost header at the
-    // end.
+
+    // Nested transactions keep an empty header. The caller fills in the outermost one.
     Ok(pb::TxnResponse { header: Some(pb::ResponseHeader::default()), succeeded, responses })
 }
 
 /// Returns the previous key-value pair if the put or its client needs it.
-fn previous(
-    reads: &impl Reads,
+fn read_prev_kv_if_needed(
+    key_space: &impl KeySpaceReader,
     put: &pb::PutRequest,
-    local: bool,
+    is_local: bool,
 ) -> Result<Option<KeyValue>, ApplyError> {
-    if put.ignore_value || put.ignore_lease || (put.prev_kv && local) {
-        return reads.get(&put.key);
+    if put.ignore_value || put.ignore_lease || (put.prev_kv && is_local) {
+        return key_space.get(&put.key);
     }
     Ok(None)
 }
 
-fn execute_put(
-    writes: &mut impl Writes,
+fn write_put(
+    key_space: &mut impl KeySpaceWriter,
     request: pb::PutRequest,
-    prev: Option<KeyValue>,
+    prev_kv: Option<KeyValue>,
 ) -> Result<pb::PutResponse, ApplyError> {
-    // A pair that existed at the check can be missing now, if the same transaction deleted it with
-    // a delete without an upper bound. The overlap checks do not detect such a delete. etcd panics
-    // in this case, and we treat the pair as empty.
-    let before = prev.as_ref();
-    let value = match before {
-        _ if !request.ignore_value => request.value,
-        Some(prev) => prev.value.clone(),
-        None => bytes::Bytes::new(),
+    // A key that existed during validation can be missing now if the same transaction removed it
+    // with an unbounded delete, which the overlap checks miss. etcd panics in this case. Mainstay
+    // uses an empty value and no lease instead.
+    let value = if request.ignore_value {
+        prev_kv.as_ref().map(|kv| kv.value.clone()).unwrap_or_default()
+    } else {
+        request.value
     };
-    let lease = match before {
-        _ if !request.ignore_lease => request.lease,
-        Some(prev) => prev.lease,
-        None => 0,
+    let lease = if request.ignore_lease {
+        prev_kv.as_ref().map_or(0, |kv| kv.lease)
+    } else {
+        request.lease
     };
-    writes.put(request.key, value, LeaseId(lease))?;
-    let prev_kv = if request.prev_kv { prev } else { None };
-    Ok(pb::PutResponse { header: header(writes.revision()), prev_kv })
+    key_space.put(request.key, value, LeaseId(lease))?;
+
+    let prev_kv = if request.prev_kv { prev_kv } else { None };
+    Ok(pb::PutResponse { header: response_header(key_space.revision()), prev_kv })
 }
 
 #[cfg(test)]

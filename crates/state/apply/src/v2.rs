@@ -1,9 +1,9 @@
-//! The membership of an etcd 3.5 data directory, whose database file does not contain it.
+//! Recovers the membership of an etcd 3.5 data directory, whose member rows can be stale.
 //!
-//! etcd 3.5 writes the row of a member only once, when the member is added. At its start etcd 3.5
-//! uses the v2 store in the `.snap` file and the later log entries. The row therefore keeps the
-//! original peer URLs, has no client URLs, and marks a promoted member as a learner. With the
-//! membership from these rows a member would count other voters than the rest of the cluster.
+//! etcd 3.5 writes the row of a member only once, when the member is added. At startup it relies on
+//! the v2 store in the `.snap` file and the later log entries instead. The row therefore keeps the
+//! original peer URLs, has no client URLs, and marks a promoted member as a learner. A member that
+//! trusted these rows would disagree with its peers about who the voters are.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,19 +18,18 @@ use crate::machine::{EntryContext, Machine, conf_state_json};
 use crate::{EntryFault, LoadError, StopError};
 
 impl Machine {
-    /// Replaces the membership from the rows with that of the v2 store, if etcd 3.5 wrote the rows.
-    /// Since etcd 3.6 the rows are correct, and the function changes nothing.
+    /// Replaces the membership loaded from the database with the one in the v2 store, if etcd 3.5
+    /// wrote the database. Does nothing for etcd 3.6 and later, whose rows are correct.
     ///
-    /// `membership` is the content of the newest `.snap` file, or empty without one. `entries` are
-    /// the later log entries, of which only those are used that the database file contains. If
-    /// neither names a member, the rows are used. The caller must call this function after opening
-    /// or installing, before any other use of the machine.
+    /// `membership` comes from the newest `.snap` file, and is empty if there is none. `entries`
+    /// are the log entries after that snapshot, and are replayed up to the applied index. If the
+    /// result has no members, the rows are kept. Call this right after opening the database or
+    /// installing a snapshot, before any other use of the state machine.
     ///
-    /// Returns the members whose rows were wrong. [`Machine::take_repair_batch`] corrects these
-    /// rows.
+    /// Returns the members whose rows are stale, which [`Machine::take_repair_batch`] corrects.
     ///
     /// # Errors
-    /// When an entry cannot be decoded, or names an unknown member.
+    /// Fails if an entry cannot be decoded or refers to an unknown member.
     pub fn adopt_v2_membership(
         &mut self,
         mut membership: Membership,
@@ -39,8 +38,9 @@ impl Machine {
         if self.storage_version().is_some() {
             return Ok(BTreeSet::new());
         }
-        let applied = self.applied().0;
-        for entry in entries.iter().take_while(|entry| entry.index <= applied) {
+
+        let applied_index = self.applied().0;
+        for entry in entries.iter().take_while(|entry| entry.index <= applied_index) {
             self.apply_to_membership(&mut membership, entry)?;
         }
         if membership.members().len() == 0 {
@@ -48,67 +48,77 @@ impl Machine {
             // store.
             return Ok(BTreeSet::new());
         }
+
         membership.set_downgrade(self.membership.downgrade().clone());
         if membership.version().is_none()
             && let Some(version) = self.membership.version()
         {
             membership.set_version(version);
         }
-        // A restore by etcd 3.4 also leaves the rows of the old cluster, whose ids may come again.
-        let rows = &*self.membership;
-        let known = membership.members().chain(rows.members()).map(|member| member.id);
-        let wrong: BTreeSet<MemberId> = known
+
+        // A restore by etcd 3.4 leaves the old cluster's rows in place, and their IDs can be
+        // reused, so the removed status is compared as well.
+        let stored_membership = &*self.membership;
+        let member_ids =
+            membership.members().chain(stored_membership.members()).map(|member| member.id);
+        let stale_ids: BTreeSet<MemberId> = member_ids
             .filter(|id| {
-                membership.member(*id) != rows.member(*id)
-                    || membership.is_removed(*id) != rows.is_removed(*id)
+                membership.member(*id) != stored_membership.member(*id)
+                    || membership.is_removed(*id) != stored_membership.is_removed(*id)
             })
             .collect();
+
         self.membership = Arc::new(membership);
-        self.members_to_repair.extend(&wrong);
-        Ok(wrong)
+        self.members_to_repair.extend(&stale_ids);
+        Ok(stale_ids)
     }
 
-    /// Returns whether the row `confState` names the same voters and learners as the membership.
-    /// Either may be wrong otherwise: a restore keeps the row of the old cluster, etcd 3.4 does not
-    /// write it, and etcd 3.5 leaves the rows of members outdated.
+    /// Returns whether the `confState` row lists the same voters and learners as the membership.
+    ///
+    /// If not, either one may be wrong: a restore keeps the old cluster's `confState`, etcd 3.4
+    /// does not write it, and etcd 3.5 leaves member rows stale.
     ///
     /// # Errors
-    /// When the db cannot be read.
+    /// Fails if the database cannot be read.
     pub fn has_matching_conf_state(&self) -> Result<bool, LoadError> {
         let row = self.backend().snapshot().meta()?.conf_state;
         Ok(row.and_then(|json| parse_conf_state(&json)).unwrap_or_default() == self.conf_state())
     }
 
-    /// Returns a batch that corrects the row `confState`, if it is wrong. The caller must have
+    /// Returns a batch that corrects the `confState` row, if it is wrong. The caller must have
     /// called [`Machine::adopt_v2_membership`], and must append the batch.
     ///
     /// # Errors
-    /// When the db cannot be read.
+    /// Fails if the database cannot be read.
+    // RENAME conf_state_repair=conf_state_repair_batch
     pub fn conf_state_repair(&self) -> Result<Option<Batch>, LoadError> {
         if self.membership.members().len() == 0 || self.has_matching_conf_state()? {
             return Ok(None);
         }
+
         let mut batch = Batch::new(self.applied());
         batch.put(Bucket::Meta, meta::CONF_STATE, conf_state_json(&self.conf_state()));
         Ok(Some(batch))
     }
 
-    /// Returns the members once the unapplied ones of `entries` are applied. A change in the log
-    /// may be refused.
+    /// Returns the membership that will result from the unapplied configuration changes in
+    /// `entries`. Changes that would be rejected are skipped.
     ///
     /// # Errors
-    /// When a change cannot be decoded.
+    /// Fails if a configuration change cannot be decoded.
     pub fn membership_after(&self, entries: &[Entry]) -> Result<Membership, StopError> {
         let mut membership = Membership::clone(&self.membership);
-        let applied = self.applied().0;
-        for entry in entries.iter().filter(|it| it.index > applied && it.kind != EntryKind::Normal)
+        let applied_index = self.applied().0;
+        for entry in entries
+            .iter()
+            .filter(|entry| entry.index > applied_index && entry.kind != EntryKind::Normal)
         {
             self.apply_to_membership(&mut membership, entry)?;
         }
         Ok(membership)
     }
 
-    /// Applies the effect of an entry on a membership, as when the entry was first applied.
+    /// Applies an entry to `membership` alone, with the same result as a full apply.
     fn apply_to_membership(
         &self,
         membership: &mut Membership,
@@ -116,16 +126,15 @@ impl Machine {
     ) -> Result<(), StopError> {
         match decode(entry)?.command {
             Command::ConfChange { change, .. } => {
-                if membership
-                    .validate(&change, self.learners_max_at(entry, change.member()))
-                    .is_ok()
-                {
+                let learners_max = self.learners_max_at(entry, change.member());
+                if membership.validate(&change, learners_max).is_ok() {
                     membership.apply(change);
                 }
             }
             Command::Request(Request::MemberAttributesSet(id, attributes)) => {
-                let stop = |why| StopError { index: entry.index, why: EntryFault::from(why) };
-                membership.update_attributes(id, attributes).map_err(stop)?;
+                let to_fatal_error =
+                    |error| StopError { index: entry.index, why: EntryFault::from(error) };
+                membership.update_attributes(id, attributes).map_err(to_fatal_error)?;
             }
             Command::Request(Request::ClusterVersionSet(version)) => {
                 membership.set_version(version);
@@ -135,23 +144,26 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns a limit of learners with which an entry about member `id` has its original result.
-    /// `--max-learners` may have changed since the entry was applied, so the rows decide.
+    /// Returns a learner limit under which a change to member `id` has its original result.
+    ///
+    /// `--max-learners` may have changed since the entry was applied. If the database has a row
+    /// for the member, the change was accepted, whatever the limit is now.
     fn learners_max_at(&self, entry: &Entry, id: MemberId) -> usize {
         if entry.index > self.applied().0 {
             self.options.learners_max
         } else if self.membership.member(id).is_some() || self.membership.is_removed(id) {
             usize::MAX
         } else {
-            // A row may be missing, and the first learner needs none as a proof.
+            // The change was rejected or its row is missing. Accept only the first learner, which
+            // any nonzero limit would have allowed.
             self.options.learners_max.min(1)
         }
     }
 
     /// Corrects the rows that [`Machine::adopt_v2_membership`] found to be wrong.
-    pub(crate) fn repair_member_rows(&mut self, turn: &mut EntryContext) {
+    pub(crate) fn repair_member_rows(&mut self, context: &mut EntryContext) {
         for id in std::mem::take(&mut self.members_to_repair) {
-            self.repair_member(&mut turn.batch, id);
+            self.repair_member(&mut context.batch, id);
         }
     }
 
@@ -159,10 +171,16 @@ impl Machine {
     /// wrong, if any. The caller must append the batch immediately, so that no snapshot of the
     /// database file contains the wrong rows.
     pub fn take_repair_batch(&mut self) -> Option<Batch> {
-        let wrong = std::mem::take(&mut self.members_to_repair);
+        let stale_ids = std::mem::take(&mut self.members_to_repair);
+        if stale_ids.is_empty() {
+            return None;
+        }
+
         let mut batch = Batch::new(self.applied());
-        wrong.iter().for_each(|id| self.repair_member(&mut batch, *id));
-        (!wrong.is_empty()).then_some(batch)
+        for id in stale_ids {
+            self.repair_member(&mut batch, id);
+        }
+        Some(batch)
     }
 
     fn repair_member(&self, batch: &mut Batch, id: MemberId) {
@@ -173,20 +191,22 @@ impl Machine {
     }
 }
 
-/// Parses the row `confState`, which is Go's JSON of raft's configuration.
+/// Parses the `confState` row, which holds the Raft configuration as JSON. Returns `None` if it is
+/// malformed.
 pub fn parse_conf_state(json: &[u8]) -> Option<ConfState> {
     let value: serde_json::Value = serde_json::from_slice(json).ok()?;
-    let ids = |name: &str| -> Option<Vec<MemberId>> {
+    let parse_ids = |name: &str| -> Option<Vec<MemberId>> {
         let Some(list) = value.get(name).filter(|list| !list.is_null()) else {
             return Some(Vec::new());
         };
         list.as_array()?.iter().map(|id| id.as_u64().map(MemberId)).collect()
     };
+
     Some(ConfState {
-        voters: ids("voters")?,
-        learners: ids("learners")?,
-        voters_outgoing: ids("voters_outgoing")?,
-        learners_next: ids("learners_next")?,
+        voters: parse_ids("voters")?,
+        learners: parse_ids("learners")?,
+        voters_outgoing: parse_ids("voters_outgoing")?,
+        learners_next: parse_ids("learners_next")?,
         auto_leave: value.get("auto_leave").and_then(serde_json::Value::as_bool).unwrap_or(false),
     })
 }

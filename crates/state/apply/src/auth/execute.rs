@@ -1,4 +1,4 @@
-//! Execution of requests about authentication that have passed the permission check.
+//! Execution of Auth service requests that have passed the permission check.
 
 use std::sync::Arc;
 
@@ -8,86 +8,103 @@ use mainstay_proto::etcdserverpb as pb;
 
 use crate::ApplyError;
 use crate::auth::AuthRequest;
-use crate::guard::Failure;
+use crate::guard::ExecutionError;
 use crate::machine::{EntryContext, Machine};
 use crate::reply::{Reply, Token, TokenChange};
-use crate::txn::header;
+use crate::txn::response_header;
 
 impl Machine {
+    /// Executes an auth request and records its effects on the auth state and on tokens.
     pub(crate) fn execute_auth(
         &mut self,
-        turn: &mut EntryContext,
+        context: &mut EntryContext,
         request: AuthRequest,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, ExecutionError> {
         if request.is_query() {
-            return if turn.local { self.execute_auth_query(request) } else { Ok(Reply::Done) };
+            return if context.is_local {
+                self.execute_auth_query(request)
+            } else {
+                Ok(Reply::Done)
+            };
         }
         if let AuthRequest::Authenticate(request) = request {
-            return self.authenticate(turn, request);
+            return self.authenticate(context, request);
         }
-        let before = (self.auth.is_enabled(), self.auth.revision());
-        let voided = user_with_voided_tokens(&request);
+
+        let was_enabled = self.auth.is_enabled();
+        let previous_auth_revision = self.auth.revision();
+        let invalidated_user = user_losing_tokens(&request);
+
         let auth = Arc::make_mut(&mut self.auth);
-        let reply = change(auth, &mut turn.batch, request, self.store.revision());
-        let reply = reply.map_err(ApplyError::from)?;
-        let after = (self.auth.is_enabled(), self.auth.revision());
-        turn.effects.auth_changed = before != after;
-        turn.effects.auth_enabled = !before.0 && after.0;
-        turn.effects.tokens = if before.0 && !after.0 {
+        let reply = execute_auth_change(auth, &mut context.batch, request, self.store.revision())
+            .map_err(ApplyError::from)?;
+
+        let is_enabled = self.auth.is_enabled();
+        context.effects.auth_changed =
+            is_enabled != was_enabled || self.auth.revision() != previous_auth_revision;
+        context.effects.auth_enabled = !was_enabled && is_enabled;
+        context.effects.tokens = if was_enabled && !is_enabled {
             Some(Box::new(TokenChange::AllVoid))
         } else {
-            voided.map(|user| Box::new(TokenChange::Void(user)))
+            invalidated_user.map(|user| Box::new(TokenChange::Void(user)))
         };
         Ok(reply)
     }
 
-    fn execute_auth_query(&self, request: AuthRequest) -> Result<Reply, Failure> {
-        use AuthRequest as A;
+    fn execute_auth_query(&self, request: AuthRequest) -> Result<Reply, ExecutionError> {
         let auth = &self.auth;
-        let header = header(self.store.revision());
+        let header = response_header(self.store.revision());
+
         Ok(match request {
-            A::UserGet(request) => {
+            AuthRequest::UserGet(request) => {
                 let roles = auth.roles_of(&request.name).map_err(ApplyError::from)?;
                 Reply::AuthUserGet(pb::AuthUserGetResponse { header, roles })
             }
-            A::RoleGet(request) => {
-                let perm = auth.permissions_of(&request.role).map_err(ApplyError::from)?;
-                Reply::AuthRoleGet(pb::AuthRoleGetResponse { header, perm })
+            AuthRequest::RoleGet(request) => {
+                let permissions = auth.permissions_of(&request.role).map_err(ApplyError::from)?;
+                Reply::AuthRoleGet(pb::AuthRoleGetResponse { header, perm: permissions })
             }
-            A::UserList => {
+            AuthRequest::UserList => {
                 Reply::AuthUserList(pb::AuthUserListResponse { header, users: auth.users() })
             }
-            A::RoleList => {
+            AuthRequest::RoleList => {
                 Reply::AuthRoleList(pb::AuthRoleListResponse { header, roles: auth.roles() })
             }
-            // The remaining request is Status. The caller passes only queries.
+            // The caller passes only queries, and `Status` is the only one left.
             _ => {
-                let enabled = auth.is_enabled();
+                let is_enabled = auth.is_enabled();
                 let auth_revision = auth.revision();
-                Reply::AuthStatus(pb::AuthStatusResponse { header, enabled, auth_revision })
+                Reply::AuthStatus(pb::AuthStatusResponse {
+                    header,
+                    enabled: is_enabled,
+                    auth_revision,
+                })
             }
         })
     }
 
-    /// Creates a token on every member. The proposer checked the password before the proposal. The
-    /// token consists of the proposer's random letters and the index of the previous entry. A
-    /// member must have applied the entries up to this index before it can know the token.
+    /// Issues a simple token on every member. The proposer has already verified the password.
+    ///
+    /// The token consists of random letters chosen by the proposer and the index of the previous
+    /// entry. A member cannot validate the token until it has applied the log past that index.
     fn authenticate(
         &self,
-        turn: &mut EntryContext,
+        context: &mut EntryContext,
         request: pb::InternalAuthenticateRequest,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, ExecutionError> {
         self.auth.may_have_token(&request.name).map_err(ApplyError::from)?;
+
         let token = format!("{}.{}", request.simple_token, self.applied().0);
-        let issued = TokenChange::Issued { user: request.name, token: Token(token.clone()) };
-        turn.effects.tokens = Some(Box::new(issued));
-        let header = header(self.store.revision());
+        let token_change = TokenChange::Issued { user: request.name, token: Token(token.clone()) };
+        context.effects.tokens = Some(Box::new(token_change));
+
+        let header = response_header(self.store.revision());
         Ok(Reply::Authenticate(pb::AuthenticateResponse { header, token }))
     }
 }
 
-/// Returns the user whose tokens a successful change invalidates.
-fn user_with_voided_tokens(request: &AuthRequest) -> Option<String> {
+/// Returns the user whose tokens become invalid if the request succeeds.
+fn user_losing_tokens(request: &AuthRequest) -> Option<String> {
     match request {
         AuthRequest::UserDelete(request) => Some(request.name.clone()),
         AuthRequest::UserChangePassword(request) => Some(request.name.clone()),
@@ -95,65 +112,66 @@ fn user_with_voided_tokens(request: &AuthRequest) -> Option<String> {
     }
 }
 
-/// Executes a change. `revision` is the store's revision, for the header of the response.
-fn change(
+/// Executes a request that modifies the auth state. `revision` is the store revision to report
+/// in the response header.
+fn execute_auth_change(
     auth: &mut Auth,
     batch: &mut Batch,
     request: AuthRequest,
     revision: i64,
 ) -> Result<Reply, AuthError> {
-    use AuthRequest as A;
-    let header = header(revision);
+    let header = response_header(revision);
+
     Ok(match request {
-        A::Enable => {
+        AuthRequest::Enable => {
             auth.enable(batch)?;
             Reply::AuthEnable(pb::AuthEnableResponse { header })
         }
-        A::Disable => {
+        AuthRequest::Disable => {
             auth.disable(batch);
             Reply::AuthDisable(pb::AuthDisableResponse { header })
         }
-        A::UserAdd(request) => {
+        AuthRequest::UserAdd(request) => {
             auth.add_user(&request, batch)?;
             Reply::AuthUserAdd(pb::AuthUserAddResponse { header })
         }
-        A::UserDelete(request) => {
+        AuthRequest::UserDelete(request) => {
             auth.delete_user(&request.name, batch)?;
             Reply::AuthUserDelete(pb::AuthUserDeleteResponse { header })
         }
-        A::UserChangePassword(request) => {
+        AuthRequest::UserChangePassword(request) => {
             auth.change_password(&request, batch)?;
             Reply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse { header })
         }
-        A::UserGrantRole(request) => {
+        AuthRequest::UserGrantRole(request) => {
             auth.grant_role(&request.user, &request.role, batch)?;
             Reply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse { header })
         }
-        A::UserRevokeRole(request) => {
+        AuthRequest::UserRevokeRole(request) => {
             auth.revoke_role(&request.name, &request.role, batch)?;
             Reply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse { header })
         }
-        A::RoleAdd(request) => {
+        AuthRequest::RoleAdd(request) => {
             auth.add_role(&request.name, batch)?;
             Reply::AuthRoleAdd(pb::AuthRoleAddResponse { header })
         }
-        A::RoleDelete(request) => {
+        AuthRequest::RoleDelete(request) => {
             auth.delete_role(&request.role, batch)?;
             Reply::AuthRoleDelete(pb::AuthRoleDeleteResponse { header })
         }
-        A::RoleGrantPermission(request) => {
+        AuthRequest::RoleGrantPermission(request) => {
             auth.grant_permission(request, batch)?;
             Reply::AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse { header })
         }
-        A::RoleRevokePermission(request) => {
+        AuthRequest::RoleRevokePermission(request) => {
             auth.revoke_permission(&request, batch)?;
             Reply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header })
         }
-        A::Status
-        | A::Authenticate(_)
-        | A::UserGet(_)
-        | A::UserList
-        | A::RoleList
-        | A::RoleGet(_) => unreachable!("the caller has answered it"),
+        AuthRequest::Status
+        | AuthRequest::Authenticate(_)
+        | AuthRequest::UserGet(_)
+        | AuthRequest::UserList
+        | AuthRequest::RoleList
+        | AuthRequest::RoleGet(_) => unreachable!("execute_auth handles queries and logins"),
     })
 }

@@ -1,24 +1,25 @@
-//! Permission checks when an entry is applied, with the same results as in etcd 3.7.1.
+//! Permission checks for requests, with the same results as in etcd 3.7.1.
 //!
-//! Some requests are checked only on the proposing member: compactions, alarms, membership changes,
-//! and all others that require role root. As in etcd, this module does not repeat these checks. An
-//! entry must have the same effect on every member.
+//! Compactions, alarms and membership changes require the root role, but etcd checks this only on
+//! the proposing member. This module does not repeat those checks either, because an entry must
+//! have the same effect on Mainstay and upstream members.
 
 use bytes::Bytes;
 use mainstay_auth::{Auth, AuthError, AuthInfo};
 use mainstay_lease::LeaseTable;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::LeaseId;
-use pb::request_op::Request as Op;
+use pb::request_op::Request as TxnOp;
 
 use crate::auth::AuthRequest;
 use crate::entry::Request;
 
-/// The empty range end, which makes a range a single key.
-const POINT: Bytes = Bytes::new();
+/// An empty `range_end`, which selects a single key.
+const EMPTY_RANGE_END: Bytes = Bytes::new();
 
 /// Checks that the user may execute a request. While authentication is disabled, every request is
 /// allowed.
+// RENAME check=check_request
 pub(crate) fn check(
     auth: &Auth,
     leases: &LeaseTable,
@@ -28,14 +29,15 @@ pub(crate) fn check(
     if !auth.is_enabled() {
         return Ok(());
     }
-    let asked = PermissionCheck { auth, leases: Some(leases), auth_info };
+
+    let checker = PermissionChecker { auth, leases: Some(leases), auth_info };
     match request {
         Request::Range(range) => auth.check_read(auth_info, &range.key, &range.range_end),
-        Request::Put(put) => asked.put(put),
-        Request::DeleteRange(delete) => asked.delete(delete),
-        Request::Txn(txn) => asked.txn(txn),
-        Request::LeaseRevoke(revoke) => asked.lease(LeaseId(revoke.id)),
-        Request::Auth(request) => asked.auth_request(request),
+        Request::Put(put) => checker.check_put(put),
+        Request::DeleteRange(delete) => checker.check_delete_range(delete),
+        Request::Txn(txn) => checker.check_txn(txn),
+        Request::LeaseRevoke(revoke) => checker.check_lease(LeaseId(revoke.id)),
+        Request::Auth(request) => checker.check_auth_request(request),
         Request::Compaction(_)
         | Request::LeaseGrant(_)
         | Request::LeaseCheckpoint(_)
@@ -48,80 +50,85 @@ pub(crate) fn check(
     }
 }
 
-/// Checks before a proposal that the user may access the keys of a put. The keys of its lease are
-/// checked only at apply.
+/// Checks the permissions for a put before it is proposed. Access to the other keys of its lease
+/// is checked only when the put is applied.
 ///
 /// # Errors
-/// The reason for a refusal.
+/// Fails if the user may not write the key, or requests `prev_kv` and may not read it.
+// RENAME put=check_put
 pub fn put(auth: &Auth, auth_info: &AuthInfo, put: &pb::PutRequest) -> Result<(), AuthError> {
-    check_before_proposal(auth, auth_info, |asked| asked.put(put))
+    check_before_proposal(auth, auth_info, |checker| checker.check_put(put))
 }
 
-/// Checks a delete before its proposal, as [`put`] does.
+/// Checks the permissions for a delete before it is proposed.
 ///
 /// # Errors
-/// The reason for a refusal.
+/// Fails if the user may not write the range, or requests `prev_kv` and may not read it.
+// RENAME delete_range=check_delete_range
 pub fn delete_range(
     auth: &Auth,
     auth_info: &AuthInfo,
     delete: &pb::DeleteRangeRequest,
 ) -> Result<(), AuthError> {
-    check_before_proposal(auth, auth_info, |asked| asked.delete(delete))
+    check_before_proposal(auth, auth_info, |checker| checker.check_delete_range(delete))
 }
 
-/// Checks all operations of a transaction before its proposal, as [`put`] does.
+/// Checks the permissions for a transaction before it is proposed. Access to the keys of leases
+/// is checked only when the transaction is applied.
 ///
 /// # Errors
-/// The reason for a refusal.
+/// Fails if any comparison or operation is not permitted, in either branch and at any depth.
+// RENAME txn=check_txn
 pub fn txn(auth: &Auth, auth_info: &AuthInfo, txn: &pb::TxnRequest) -> Result<(), AuthError> {
-    check_before_proposal(auth, auth_info, |asked| asked.txn(txn))
+    check_before_proposal(auth, auth_info, |checker| checker.check_txn(txn))
 }
 
-/// Checks a request about users and roles before its proposal, as [`put`] does.
+/// Checks the permissions for an Auth service request before it is proposed.
 ///
 /// # Errors
-/// The reason for a refusal.
+/// Fails if the request requires the root role and the user does not have it.
+// RENAME auth_request=check_auth_request
 pub fn auth_request(
     auth: &Auth,
     auth_info: &AuthInfo,
     request: &AuthRequest,
 ) -> Result<(), AuthError> {
-    check_before_proposal(auth, auth_info, |asked| asked.auth_request(request))
+    check_before_proposal(auth, auth_info, |checker| checker.check_auth_request(request))
 }
 
 fn check_before_proposal(
     auth: &Auth,
     auth_info: &AuthInfo,
-    check: impl FnOnce(&PermissionCheck<'_>) -> Result<(), AuthError>,
+    check: impl FnOnce(&PermissionChecker<'_>) -> Result<(), AuthError>,
 ) -> Result<(), AuthError> {
     if auth.is_enabled() {
-        check(&PermissionCheck { auth, leases: None, auth_info })
+        check(&PermissionChecker { auth, leases: None, auth_info })
     } else {
         Ok(())
     }
 }
 
-/// A permission check on behalf of one user.
-struct PermissionCheck<'a> {
+/// Checks requests against the permissions of one user.
+struct PermissionChecker<'a> {
     auth: &'a Auth,
-    /// The leases, or `None` before a proposal, when they are not available.
+    /// `None` before a proposal, when the lease table is not available.
     leases: Option<&'a LeaseTable>,
     auth_info: &'a AuthInfo,
 }
 
-impl PermissionCheck<'_> {
+impl PermissionChecker<'_> {
     /// Checks a put, which writes its key and may attach the key to a lease. For `prev_kv` the put
     /// also reads the key.
-    fn put(&self, put: &pb::PutRequest) -> Result<(), AuthError> {
-        self.auth.check_write(self.auth_info, &put.key, &POINT)?;
-        self.lease(LeaseId(put.lease))?;
+    fn check_put(&self, put: &pb::PutRequest) -> Result<(), AuthError> {
+        self.auth.check_write(self.auth_info, &put.key, &EMPTY_RANGE_END)?;
+        self.check_lease(LeaseId(put.lease))?;
         if put.prev_kv {
-            self.auth.check_read(self.auth_info, &put.key, &POINT)?;
+            self.auth.check_read(self.auth_info, &put.key, &EMPTY_RANGE_END)?;
         }
         Ok(())
     }
 
-    fn delete(&self, delete: &pb::DeleteRangeRequest) -> Result<(), AuthError> {
+    fn check_delete_range(&self, delete: &pb::DeleteRangeRequest) -> Result<(), AuthError> {
         self.auth.check_write(self.auth_info, &delete.key, &delete.range_end)?;
         if delete.prev_kv {
             self.auth.check_read(self.auth_info, &delete.key, &delete.range_end)?;
@@ -130,18 +137,19 @@ impl PermissionCheck<'_> {
     }
 
     /// Checks all operations of a transaction, in both branches and in nested transactions.
-    fn txn(&self, txn: &pb::TxnRequest) -> Result<(), AuthError> {
+    fn check_txn(&self, txn: &pb::TxnRequest) -> Result<(), AuthError> {
         for compare in &txn.compare {
             self.auth.check_read(self.auth_info, &compare.key, &compare.range_end)?;
         }
+
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
-                Some(Op::RequestRange(range)) => {
+                Some(TxnOp::RequestRange(range)) => {
                     self.auth.check_read(self.auth_info, &range.key, &range.range_end)?;
                 }
-                Some(Op::RequestPut(put)) => self.put(put)?,
-                Some(Op::RequestDeleteRange(delete)) => self.delete(delete)?,
-                Some(Op::RequestTxn(nested)) => self.txn(nested)?,
+                Some(TxnOp::RequestPut(put)) => self.check_put(put)?,
+                Some(TxnOp::RequestDeleteRange(delete)) => self.check_delete_range(delete)?,
+                Some(TxnOp::RequestTxn(nested_txn)) => self.check_txn(nested_txn)?,
                 None => {}
             }
         }
@@ -149,43 +157,44 @@ impl PermissionCheck<'_> {
     }
 
     /// Checks that the user may attach a key to a lease, or revoke the lease. Both require write
-    /// permission for all keys of the lease. Users with role root are allowed at any auth revision.
-    /// A missing lease is refused later, with its own error.
-    fn lease(&self, id: LeaseId) -> Result<(), AuthError> {
+    /// permission for all keys of the lease. Users with the root role pass at any auth revision.
+    /// A missing lease also passes, and fails later with `LeaseNotFound`.
+    fn check_lease(&self, id: LeaseId) -> Result<(), AuthError> {
         let Some(leases) = self.leases.filter(|leases| leases.contains(id)) else { return Ok(()) };
         if self.auth.check_admin(self.auth_info).is_ok() {
             return Ok(());
         }
-        // The check must be fast, because it runs for every attached key and a lease may have very
-        // many keys.
-        self.auth.check_write_all(self.auth_info, |from| leases.key_from(id, from))
+
+        // This runs for every put with a lease, and a lease can have very many keys. The callback
+        // lets the check seek through the keys instead of visiting each one.
+        self.auth.check_write_all(self.auth_info, |start_key| leases.key_from(id, start_key))
     }
 
-    fn auth_request(&self, request: &AuthRequest) -> Result<(), AuthError> {
-        use AuthRequest as A;
-        let admin = || self.auth.check_admin(self.auth_info);
+    fn check_auth_request(&self, request: &AuthRequest) -> Result<(), AuthError> {
         match request {
-            A::Status | A::Authenticate(_) => Ok(()),
-            // Every user may read its own entry and the roles that it has.
-            A::UserGet(request) if request.name == self.auth_info.user => Ok(()),
-            A::RoleGet(request) if self.auth.has_role(&self.auth_info.user, &request.role) => {
+            AuthRequest::Status | AuthRequest::Authenticate(_) => Ok(()),
+            // Users may read their own account and their own roles.
+            AuthRequest::UserGet(request) if request.name == self.auth_info.user => Ok(()),
+            AuthRequest::RoleGet(request)
+                if self.auth.has_role(&self.auth_info.user, &request.role) =>
+            {
                 Ok(())
             }
-            A::UserGet(_)
-            | A::RoleGet(_)
-            | A::Enable
-            | A::Disable
-            | A::UserAdd(_)
-            | A::UserDelete(_)
-            | A::UserChangePassword(_)
-            | A::UserGrantRole(_)
-            | A::UserRevokeRole(_)
-            | A::UserList
-            | A::RoleList
-            | A::RoleAdd(_)
-            | A::RoleDelete(_)
-            | A::RoleGrantPermission(_)
-            | A::RoleRevokePermission(_) => admin(),
+            AuthRequest::UserGet(_)
+            | AuthRequest::RoleGet(_)
+            | AuthRequest::Enable
+            | AuthRequest::Disable
+            | AuthRequest::UserAdd(_)
+            | AuthRequest::UserDelete(_)
+            | AuthRequest::UserChangePassword(_)
+            | AuthRequest::UserGrantRole(_)
+            | AuthRequest::UserRevokeRole(_)
+            | AuthRequest::UserList
+            | AuthRequest::RoleList
+            | AuthRequest::RoleAdd(_)
+            | AuthRequest::RoleDelete(_)
+            | AuthRequest::RoleGrantPermission(_)
+            | AuthRequest::RoleRevokePermission(_) => self.auth.check_admin(self.auth_info),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The seventeen requests of the Auth service, as stored in log entries.
+//! The requests of the Auth service, as stored in log entries.
 
 use std::fmt;
 
@@ -6,11 +6,11 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::EntryFault;
-use crate::entry::with_names as message;
+use crate::entry::decode_with_names;
 
-/// A request about users, roles, permissions, tokens, or authentication as a whole.
+/// A request to manage users and roles, log in, or enable or disable authentication.
 #[derive(Clone, PartialEq)]
-#[expect(missing_docs, reason = "each variant is the request of that name")]
+#[expect(missing_docs, reason = "the variants are named after the etcd requests")]
 pub enum AuthRequest {
     Enable,
     Disable,
@@ -39,73 +39,86 @@ impl fmt::Debug for AuthRequest {
 }
 
 impl AuthRequest {
-    /// Decodes a field of an `InternalRaftRequest`. If the field is not a request about
-    /// authentication, the result is `None`.
-    pub(crate) fn decode(field: u32, body: Bytes) -> Result<Option<AuthRequest>, EntryFault> {
-        use AuthRequest as A;
-        Ok(Some(match field {
-            1000 => message::<pb::AuthEnableRequest>(body).map(|_| A::Enable)?,
-            1011 => message::<pb::AuthDisableRequest>(body).map(|_| A::Disable)?,
-            1012 => A::Authenticate(message(body)?),
-            1013 => message::<pb::AuthStatusRequest>(body).map(|_| A::Status)?,
-            1100 => A::UserAdd(message(body)?),
-            1101 => A::UserDelete(message(body)?),
-            1102 => A::UserGet(message(body)?),
-            1103 => A::UserChangePassword(message(body)?),
-            1104 => A::UserGrantRole(message(body)?),
-            1105 => A::UserRevokeRole(message(body)?),
-            1106 => message::<pb::AuthUserListRequest>(body).map(|_| A::UserList)?,
-            1107 => message::<pb::AuthRoleListRequest>(body).map(|_| A::RoleList)?,
-            1200 => A::RoleAdd(message(body)?),
-            1201 => A::RoleDelete(message(body)?),
-            1202 => A::RoleGet(message(body)?),
-            1203 => A::RoleGrantPermission(message(body)?),
-            1204 => A::RoleRevokePermission(message(body)?),
+    /// Decodes a field of an `InternalRaftRequest`. Returns `None` if it is not an auth request.
+    pub(crate) fn decode(
+        field_number: u32,
+        body: Bytes,
+    ) -> Result<Option<AuthRequest>, EntryFault> {
+        Ok(Some(match field_number {
+            1000 => {
+                decode_with_names::<pb::AuthEnableRequest>(body).map(|_| AuthRequest::Enable)?
+            }
+            1011 => {
+                decode_with_names::<pb::AuthDisableRequest>(body).map(|_| AuthRequest::Disable)?
+            }
+            1012 => AuthRequest::Authenticate(decode_with_names(body)?),
+            1013 => {
+                decode_with_names::<pb::AuthStatusRequest>(body).map(|_| AuthRequest::Status)?
+            }
+            1100 => AuthRequest::UserAdd(decode_with_names(body)?),
+            1101 => AuthRequest::UserDelete(decode_with_names(body)?),
+            1102 => AuthRequest::UserGet(decode_with_names(body)?),
+            1103 => AuthRequest::UserChangePassword(decode_with_names(body)?),
+            1104 => AuthRequest::UserGrantRole(decode_with_names(body)?),
+            1105 => AuthRequest::UserRevokeRole(decode_with_names(body)?),
+            1106 => {
+                decode_with_names::<pb::AuthUserListRequest>(body).map(|_| AuthRequest::UserList)?
+            }
+            1107 => {
+                decode_with_names::<pb::AuthRoleListRequest>(body).map(|_| AuthRequest::RoleList)?
+            }
+            1200 => AuthRequest::RoleAdd(decode_with_names(body)?),
+            1201 => AuthRequest::RoleDelete(decode_with_names(body)?),
+            1202 => AuthRequest::RoleGet(decode_with_names(body)?),
+            1203 => AuthRequest::RoleGrantPermission(decode_with_names(body)?),
+            1204 => AuthRequest::RoleRevokePermission(decode_with_names(body)?),
             _ => return Ok(None),
         }))
     }
 
     /// Returns whether the request is a query. Members other than the proposer skip queries.
     pub fn is_query(&self) -> bool {
-        use AuthRequest as A;
         match self {
-            A::Status | A::UserGet(_) | A::UserList | A::RoleGet(_) | A::RoleList => true,
-            A::Enable
-            | A::Disable
-            | A::Authenticate(_)
-            | A::UserAdd(_)
-            | A::UserDelete(_)
-            | A::UserChangePassword(_)
-            | A::UserGrantRole(_)
-            | A::UserRevokeRole(_)
-            | A::RoleAdd(_)
-            | A::RoleDelete(_)
-            | A::RoleGrantPermission(_)
-            | A::RoleRevokePermission(_) => false,
+            AuthRequest::Status
+            | AuthRequest::UserGet(_)
+            | AuthRequest::UserList
+            | AuthRequest::RoleGet(_)
+            | AuthRequest::RoleList => true,
+            AuthRequest::Enable
+            | AuthRequest::Disable
+            | AuthRequest::Authenticate(_)
+            | AuthRequest::UserAdd(_)
+            | AuthRequest::UserDelete(_)
+            | AuthRequest::UserChangePassword(_)
+            | AuthRequest::UserGrantRole(_)
+            | AuthRequest::UserRevokeRole(_)
+            | AuthRequest::RoleAdd(_)
+            | AuthRequest::RoleDelete(_)
+            | AuthRequest::RoleGrantPermission(_)
+            | AuthRequest::RoleRevokePermission(_) => false,
         }
     }
 
-    /// Returns the name of the request in etcd's protocol.
+    /// Returns the name of the request's field in `InternalRaftRequest`.
     pub fn name(&self) -> &'static str {
-        use AuthRequest as A;
         match self {
-            A::Enable => "auth_enable",
-            A::Disable => "auth_disable",
-            A::Status => "auth_status",
-            A::Authenticate(_) => "authenticate",
-            A::UserAdd(_) => "auth_user_add",
-            A::UserDelete(_) => "auth_user_delete",
-            A::UserGet(_) => "auth_user_get",
-            A::UserChangePassword(_) => "auth_user_change_password",
-            A::UserGrantRole(_) => "auth_user_grant_role",
-            A::UserRevokeRole(_) => "auth_user_revoke_role",
-            A::UserList => "auth_user_list",
-            A::RoleList => "auth_role_list",
-            A::RoleAdd(_) => "auth_role_add",
-            A::RoleDelete(_) => "auth_role_delete",
-            A::RoleGet(_) => "auth_role_get",
-            A::RoleGrantPermission(_) => "auth_role_grant_permission",
-            A::RoleRevokePermission(_) => "auth_role_revoke_permission",
+            AuthRequest::Enable => "auth_enable",
+            AuthRequest::Disable => "auth_disable",
+            AuthRequest::Status => "auth_status",
+            AuthRequest::Authenticate(_) => "authenticate",
+            AuthRequest::UserAdd(_) => "auth_user_add",
+            AuthRequest::UserDelete(_) => "auth_user_delete",
+            AuthRequest::UserGet(_) => "auth_user_get",
+            AuthRequest::UserChangePassword(_) => "auth_user_change_password",
+            AuthRequest::UserGrantRole(_) => "auth_user_grant_role",
+            AuthRequest::UserRevokeRole(_) => "auth_user_revoke_role",
+            AuthRequest::UserList => "auth_user_list",
+            AuthRequest::RoleList => "auth_role_list",
+            AuthRequest::RoleAdd(_) => "auth_role_add",
+            AuthRequest::RoleDelete(_) => "auth_role_delete",
+            AuthRequest::RoleGet(_) => "auth_role_get",
+            AuthRequest::RoleGrantPermission(_) => "auth_role_grant_permission",
+            AuthRequest::RoleRevokePermission(_) => "auth_role_revoke_permission",
         }
     }
 }

@@ -12,13 +12,13 @@ use mainstay_proto::authpb::{Permission, UserAddOptions, permission::Type};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{Entry, EntryKind};
 use mainstay_types::Term;
-use pb::InternalRaftRequest as Raft;
-use pb::request_op::Request as Op;
+use pb::InternalRaftRequest as RaftRequest;
+use pb::request_op::Request as TxnOp;
 
 use crate::quota::Quota;
 use crate::{Applied, ApplyError, LoadError, Machine, Options, Reply, TokenChange};
 
-fn options() -> Options {
+fn default_options() -> Options {
     Options {
         lease_ttl_min: 2,
         learners_max: 1,
@@ -28,17 +28,18 @@ fn options() -> Options {
     }
 }
 
-struct Rig {
+/// A state machine on a simulated disk, to which requests are applied on behalf of users.
+struct AuthFixture {
     disk: SimDisk,
     machine: Machine,
 }
 
-impl Rig {
-    fn with(options: Options) -> Rig {
+impl AuthFixture {
+    fn with_options(options: Options) -> AuthFixture {
         let disk = SimDisk::new(1);
         disk.create_dir_all(Path::new("/snap")).unwrap();
-        let machine = Rig::open(&disk, options).unwrap();
-        Rig { disk, machine }
+        let machine = AuthFixture::open(&disk, options).unwrap();
+        AuthFixture { disk, machine }
     }
 
     fn open(disk: &SimDisk, options: Options) -> Result<Machine, LoadError> {
@@ -46,55 +47,61 @@ impl Rig {
         Machine::open(disk, Path::new("/snap/db"), OpenOptions::default(), options)
     }
 
-    /// Returns a machine with enabled authentication and the users root, alice (role r) and cert
-    /// (no password). Role r may read and write a..c, and may read x.
-    fn enabled() -> Rig {
-        let mut rig = Rig::with(options());
-        for request in setup() {
-            rig.run("", request).outcome.unwrap();
+    /// Enables authentication with the users `root`, `alice` (role `r`) and `cert` (no password).
+    /// Role `r` may read and write the range `a..c`, and may read the key `x`.
+    fn with_auth_enabled() -> AuthFixture {
+        let mut fixture = AuthFixture::with_options(default_options());
+        for request in auth_setup_requests() {
+            fixture.apply_as("", request).outcome.unwrap();
         }
-        rig
+        fixture
     }
 
-    /// Applies a request of a user at the current auth revision. `""` means the empty identity.
-    fn run(&mut self, user: &str, request: Raft) -> Applied {
+    /// Applies a request as `user`, at the current auth revision. An empty name is anonymous.
+    fn apply_as(&mut self, user: &str, request: RaftRequest) -> Applied {
         let revision = if user.is_empty() { 0 } else { self.machine.auth().revision() };
-        self.run_at(user, revision, request)
+        self.apply_at_auth_revision(user, revision, request)
     }
 
-    fn run_at(&mut self, user: &str, auth_revision: u64, request: Raft) -> Applied {
+    fn apply_at_auth_revision(
+        &mut self,
+        user: &str,
+        auth_revision: u64,
+        request: RaftRequest,
+    ) -> Applied {
         let header = pb::RequestHeader { id: 9, username: user.to_owned(), auth_revision };
-        self.apply(Raft { header: Some(header), ..request }, true)
+        self.apply(RaftRequest { header: Some(header), ..request }, true)
     }
 
-    fn apply(&mut self, request: Raft, local: bool) -> Applied {
+    fn apply(&mut self, request: RaftRequest, is_local: bool) -> Applied {
         let data = request.encode_to_vec().into();
         let index = self.machine.applied().0.next();
         let entry = Entry { term: Term(2), index, kind: EntryKind::Normal, data };
-        let applied = self.machine.apply(&entry, |_| local).unwrap();
-        self.machine.backend().append(applied.batch.clone().unwrap());
-        applied
+        let result = self.machine.apply(&entry, |_| is_local).unwrap();
+        self.machine.backend().append(result.batch.clone().unwrap());
+        result
     }
 
+    /// Commits the rows and reopens the state machine on a copy of the database file.
     fn restart(&mut self, options: Options) -> Result<(), LoadError> {
         self.machine.backend().commit().unwrap();
-        let fresh = SimDisk::new(2);
-        fresh.create_dir_all(Path::new("/snap")).unwrap();
-        fresh.install("/snap/db", &self.disk.contents("/snap/db").unwrap());
-        self.machine = Rig::open(&fresh, options)?;
-        self.disk = fresh;
+        let new_disk = SimDisk::new(2);
+        new_disk.create_dir_all(Path::new("/snap")).unwrap();
+        new_disk.install("/snap/db", &self.disk.contents("/snap/db").unwrap());
+        self.machine = AuthFixture::open(&new_disk, options)?;
+        self.disk = new_disk;
         Ok(())
     }
 
-    fn row(&self, bucket: Bucket, key: &str) -> Option<Bytes> {
+    fn committed_row(&self, bucket: Bucket, key: &str) -> Option<Bytes> {
         self.machine.backend().commit().unwrap();
         let rows = self.machine.backend().rows_of(bucket).unwrap();
-        rows.into_iter().find(|row| *row.0 == *key.as_bytes()).map(|row| row.1)
+        rows.into_iter().find(|(row_key, _)| **row_key == *key.as_bytes()).map(|(_, value)| value)
     }
 }
 
-fn user_add(name: &str, no_password: bool) -> Raft {
-    Raft {
+fn user_add_request(name: &str, no_password: bool) -> RaftRequest {
+    RaftRequest {
         auth_user_add: Some(pb::AuthUserAddRequest {
             name: name.to_owned(),
             hashed_password: "aGFzaA==".to_owned(),
@@ -105,43 +112,50 @@ fn user_add(name: &str, no_password: bool) -> Raft {
     }
 }
 
-fn user_grant(user: &str, role: &str) -> Raft {
+fn grant_role_request(user: &str, role: &str) -> RaftRequest {
     let user = user.to_owned();
     let role = role.to_owned();
     let request = Some(pb::AuthUserGrantRoleRequest { user, role });
-    Raft { auth_user_grant_role: request, ..Default::default() }
+    RaftRequest { auth_user_grant_role: request, ..Default::default() }
 }
 
-fn role_add(name: &str) -> Raft {
+fn role_add_request(name: &str) -> RaftRequest {
     let request = Some(pb::AuthRoleAddRequest { name: name.to_owned() });
-    Raft { auth_role_add: request, ..Default::default() }
+    RaftRequest { auth_role_add: request, ..Default::default() }
 }
 
-fn role_grant(role: &str, kind: Type, key: &'static str, end: &'static str) -> Raft {
-    let perm = Permission { perm_type: kind as i32, key: key.into(), range_end: end.into() };
-    let request = pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(perm) };
-    Raft { auth_role_grant_permission: Some(request), ..Default::default() }
+fn grant_permission_request(
+    role: &str,
+    kind: Type,
+    key: &'static str,
+    range_end: &'static str,
+) -> RaftRequest {
+    let permission =
+        Permission { perm_type: kind as i32, key: key.into(), range_end: range_end.into() };
+    let request =
+        pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(permission) };
+    RaftRequest { auth_role_grant_permission: Some(request), ..Default::default() }
 }
 
-fn enable() -> Raft {
-    Raft { auth_enable: Some(pb::AuthEnableRequest {}), ..Default::default() }
+fn auth_enable_request() -> RaftRequest {
+    RaftRequest { auth_enable: Some(pb::AuthEnableRequest {}), ..Default::default() }
 }
 
-fn disable() -> Raft {
-    Raft { auth_disable: Some(pb::AuthDisableRequest {}), ..Default::default() }
+fn auth_disable_request() -> RaftRequest {
+    RaftRequest { auth_disable: Some(pb::AuthDisableRequest {}), ..Default::default() }
 }
 
-fn setup() -> Vec<Raft> {
+fn auth_setup_requests() -> Vec<RaftRequest> {
     vec![
-        user_add("root", false),
-        user_grant("root", "root"),
-        user_add("alice", false),
-        user_add("cert", true),
-        role_add("r"),
-        role_grant("r", Type::Readwrite, "a", "c"),
-        role_grant("r", Type::Read, "x", ""),
-        user_grant("alice", "r"),
-        enable(),
+        user_add_request("root", false),
+        grant_role_request("root", "root"),
+        user_add_request("alice", false),
+        user_add_request("cert", true),
+        role_add_request("r"),
+        grant_permission_request("r", Type::Readwrite, "a", "c"),
+        grant_permission_request("r", Type::Read, "x", ""),
+        grant_role_request("alice", "r"),
+        auth_enable_request(),
     ]
 }
 
@@ -149,352 +163,492 @@ fn put_request(key: &'static str) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: "v".into(), ..Default::default() }
 }
 
-fn put(request: pb::PutRequest) -> Raft {
-    Raft { put: Some(request), ..Default::default() }
+fn raft_put(request: pb::PutRequest) -> RaftRequest {
+    RaftRequest { put: Some(request), ..Default::default() }
 }
 
-fn delete_request(key: &'static str, end: &'static str, prev_kv: bool) -> pb::DeleteRangeRequest {
-    pb::DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv }
+fn delete_request(
+    key: &'static str,
+    range_end: &'static str,
+    prev_kv: bool,
+) -> pb::DeleteRangeRequest {
+    pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv }
 }
 
-fn range_request(key: &'static str, end: &'static str) -> pb::RangeRequest {
-    pb::RangeRequest { key: key.into(), range_end: end.into(), ..Default::default() }
+fn range_request(key: &'static str, range_end: &'static str) -> pb::RangeRequest {
+    pb::RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() }
 }
 
-fn txn(compare: &[&'static str], success: Vec<Op>, failure: Vec<Op>) -> pb::TxnRequest {
-    let compare =
-        compare.iter().map(|key| pb::Compare { key: (*key).into(), ..Default::default() });
-    let ops =
-        |ops: Vec<Op>| ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
-    pb::TxnRequest { compare: compare.collect(), success: ops(success), failure: ops(failure) }
+fn txn_request(
+    compare_keys: &[&'static str],
+    success: Vec<TxnOp>,
+    failure: Vec<TxnOp>,
+) -> pb::TxnRequest {
+    let comparisons =
+        compare_keys.iter().map(|key| pb::Compare { key: (*key).into(), ..Default::default() });
+    let wrap_ops =
+        |ops: Vec<TxnOp>| ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+    pb::TxnRequest {
+        compare: comparisons.collect(),
+        success: wrap_ops(success),
+        failure: wrap_ops(failure),
+    }
 }
 
-fn lease_grant(id: i64) -> Raft {
+fn lease_grant_request(id: i64) -> RaftRequest {
     let lease_grant = Some(pb::LeaseGrantRequest { id, ttl: 100 });
-    Raft { lease_grant, ..Default::default() }
+    RaftRequest { lease_grant, ..Default::default() }
 }
 
-fn lease_revoke(id: i64) -> Raft {
-    Raft { lease_revoke: Some(pb::LeaseRevokeRequest { id }), ..Default::default() }
+fn lease_revoke_request(id: i64) -> RaftRequest {
+    RaftRequest { lease_revoke: Some(pb::LeaseRevokeRequest { id }), ..Default::default() }
 }
 
-const DENIED: ApplyError = ApplyError::Auth(AuthError::PermissionDenied);
+const PERMISSION_DENIED: ApplyError = ApplyError::Auth(AuthError::PermissionDenied);
 
 #[test]
-fn keys_are_checked_where_they_are_applied() {
-    let mut rig = Rig::enabled();
-    let mut ask = |user: &str, request: Raft| rig.run(user, request).outcome.map(drop);
-    assert_eq!(ask("alice", put(put_request("b"))), Ok(()));
-    assert_eq!(ask("alice", put(put_request("c"))), Err(DENIED));
-    assert_eq!(ask("root", put(put_request("c"))), Ok(()));
-    assert_eq!(ask("cert", put(put_request("b"))), Err(DENIED));
-    assert_eq!(ask("nobody", put(put_request("b"))), Err(DENIED));
-    assert_eq!(ask("", put(put_request("b"))), Err(AuthError::UserEmpty.into()));
+fn apply_enforces_key_permissions_and_auth_revision() {
+    let mut fixture = AuthFixture::with_auth_enabled();
+    let mut apply_request =
+        |user: &str, request: RaftRequest| fixture.apply_as(user, request).outcome.map(drop);
 
-    let range = |key, end| Raft { range: Some(range_request(key, end)), ..Default::default() };
-    assert_eq!(ask("alice", range("a", "c")), Ok(()));
-    assert_eq!(ask("alice", range("x", "")), Ok(()));
-    assert_eq!(ask("alice", range("a", "d")), Err(DENIED));
-    let delete = |key, end, prev_kv| Raft {
-        delete_range: Some(delete_request(key, end, prev_kv)),
+    assert_eq!(apply_request("alice", raft_put(put_request("b"))), Ok(()));
+    assert_eq!(apply_request("alice", raft_put(put_request("c"))), Err(PERMISSION_DENIED));
+    assert_eq!(apply_request("root", raft_put(put_request("c"))), Ok(()));
+    assert_eq!(apply_request("cert", raft_put(put_request("b"))), Err(PERMISSION_DENIED));
+    assert_eq!(apply_request("nobody", raft_put(put_request("b"))), Err(PERMISSION_DENIED));
+    assert_eq!(apply_request("", raft_put(put_request("b"))), Err(AuthError::UserEmpty.into()));
+
+    let raft_range = |key, range_end| RaftRequest {
+        range: Some(range_request(key, range_end)),
         ..Default::default()
     };
-    assert_eq!(ask("alice", delete("a", "b", true)), Ok(()));
-    assert_eq!(ask("alice", delete("x", "", false)), Err(DENIED));
-    assert_eq!(ask("alice", delete("a", "\0", false)), Err(DENIED));
-    let compaction = Some(pb::CompactionRequest { revision: 1, physical: false });
-    let compaction = Raft { compaction, ..Default::default() };
-    assert_eq!(ask("alice", compaction), Ok(()), "its proposer has asked for root");
+    assert_eq!(apply_request("alice", raft_range("a", "c")), Ok(()));
+    assert_eq!(apply_request("alice", raft_range("x", "")), Ok(()));
+    assert_eq!(apply_request("alice", raft_range("a", "d")), Err(PERMISSION_DENIED));
 
-    let old = rig.machine.auth().revision() - 1;
-    let stale = rig.run_at("alice", old, put(put_request("b")));
-    assert_eq!(stale.outcome, Err(AuthError::OldRevision.into()));
-    assert!(stale.batch.unwrap().is_empty() && stale.events.is_empty());
+    let raft_delete = |key, range_end, prev_kv| RaftRequest {
+        delete_range: Some(delete_request(key, range_end, prev_kv)),
+        ..Default::default()
+    };
+    assert_eq!(apply_request("alice", raft_delete("a", "b", true)), Ok(()));
+    assert_eq!(apply_request("alice", raft_delete("x", "", false)), Err(PERMISSION_DENIED));
+    assert_eq!(apply_request("alice", raft_delete("a", "\0", false)), Err(PERMISSION_DENIED));
+
+    let compaction = Some(pb::CompactionRequest { revision: 1, physical: false });
+    let request = RaftRequest { compaction, ..Default::default() };
+    assert_eq!(
+        apply_request("alice", request),
+        Ok(()),
+        "only the proposer checks for the root role"
+    );
+
+    let old_auth_revision = fixture.machine.auth().revision() - 1;
+    let stale_result =
+        fixture.apply_at_auth_revision("alice", old_auth_revision, raft_put(put_request("b")));
+    assert_eq!(stale_result.outcome, Err(AuthError::OldRevision.into()));
+    assert!(stale_result.batch.unwrap().is_empty() && stale_result.events.is_empty());
 }
 
 #[test]
-fn the_previous_pair_needs_reading() {
-    let mut rig = Rig::enabled();
-    rig.run("root", role_add("w")).outcome.unwrap();
-    rig.run("root", role_grant("w", Type::Write, "a", "c")).outcome.unwrap();
-    rig.run("root", user_grant("cert", "w")).outcome.unwrap();
-    let mut ask = |request: Raft| rig.run("cert", request).outcome.map(drop);
-    let prev = |prev_kv| pb::PutRequest { prev_kv, ..put_request("a") };
-    assert_eq!(ask(put(prev(false))), Ok(()));
-    assert_eq!(ask(put(prev(true))), Err(DENIED));
-    let delete = |prev_kv| {
+fn prev_kv_requires_read_permission() {
+    let mut fixture = AuthFixture::with_auth_enabled();
+    fixture.apply_as("root", role_add_request("w")).outcome.unwrap();
+    fixture.apply_as("root", grant_permission_request("w", Type::Write, "a", "c")).outcome.unwrap();
+    fixture.apply_as("root", grant_role_request("cert", "w")).outcome.unwrap();
+    let mut apply_request =
+        |request: RaftRequest| fixture.apply_as("cert", request).outcome.map(drop);
+
+    let put_with_prev_kv = |prev_kv| pb::PutRequest { prev_kv, ..put_request("a") };
+    assert_eq!(apply_request(raft_put(put_with_prev_kv(false))), Ok(()));
+    assert_eq!(apply_request(raft_put(put_with_prev_kv(true))), Err(PERMISSION_DENIED));
+
+    let delete_with_prev_kv = |prev_kv| {
         let delete_range = Some(delete_request("a", "c", prev_kv));
-        Raft { delete_range, ..Default::default() }
+        RaftRequest { delete_range, ..Default::default() }
     };
-    assert_eq!(ask(delete(true)), Err(DENIED));
-    assert_eq!(ask(delete(false)), Ok(()));
-    for op in [Op::RequestPut(prev(true)), Op::RequestDeleteRange(delete_request("a", "", true))] {
-        let txn = Some(txn(&[], vec![op], vec![]));
-        assert_eq!(ask(Raft { txn, ..Default::default() }), Err(DENIED));
+    assert_eq!(apply_request(delete_with_prev_kv(true)), Err(PERMISSION_DENIED));
+    assert_eq!(apply_request(delete_with_prev_kv(false)), Ok(()));
+
+    for op in [
+        TxnOp::RequestPut(put_with_prev_kv(true)),
+        TxnOp::RequestDeleteRange(delete_request("a", "", true)),
+    ] {
+        let txn = Some(txn_request(&[], vec![op], vec![]));
+        assert_eq!(
+            apply_request(RaftRequest { txn, ..Default::default() }),
+            Err(PERMISSION_DENIED)
+        );
     }
 }
 
 #[test]
-fn everything_in_a_transaction_is_checked_at_any_depth() {
-    let mut rig = Rig::enabled();
-    let good = || Op::RequestPut(put_request("a"));
-    let bad = [
-        Op::RequestPut(put_request("c")),
-        Op::RequestRange(range_request("c", "")),
-        Op::RequestDeleteRange(delete_request("a", "d", false)),
+fn txn_permissions_are_checked_in_both_branches_at_any_depth() {
+    let mut fixture = AuthFixture::with_auth_enabled();
+    let allowed_op = || TxnOp::RequestPut(put_request("a"));
+    let forbidden_ops = [
+        TxnOp::RequestPut(put_request("c")),
+        TxnOp::RequestRange(range_request("c", "")),
+        TxnOp::RequestDeleteRange(delete_request("a", "d", false)),
     ];
-    let mut ask = |txn: pb::TxnRequest| {
-        let revision = rig.machine.view().revision();
-        let request = Raft { txn: Some(txn), ..Default::default() };
-        let outcome = rig.run("alice", request).outcome.map(drop);
-        (outcome, rig.machine.view().revision() - revision)
+    // Returns the outcome and how far the store revision advanced.
+    let mut apply_txn = |txn: pb::TxnRequest| {
+        let revision = fixture.machine.view().revision();
+        let request = RaftRequest { txn: Some(txn), ..Default::default() };
+        let outcome = fixture.apply_as("alice", request).outcome.map(drop);
+        (outcome, fixture.machine.view().revision() - revision)
     };
-    assert_eq!(ask(txn(&["a", "x"], vec![good()], vec![])), (Ok(()), 1));
-    assert_eq!(ask(txn(&[], vec![good()], vec![])), (Ok(()), 1));
-    assert_eq!(ask(txn(&["c"], vec![good()], vec![good()])), (Err(DENIED), 0));
-    for op in bad {
-        let denied = (Err(DENIED), 0);
-        assert_eq!(ask(txn(&[], vec![good(), op.clone()], vec![])), denied);
-        assert_eq!(ask(txn(&[], vec![good()], vec![op.clone()])), denied, "not taken");
-        let mut nested = txn(&[], vec![op], vec![]);
+
+    assert_eq!(apply_txn(txn_request(&["a", "x"], vec![allowed_op()], vec![])), (Ok(()), 1));
+    assert_eq!(apply_txn(txn_request(&[], vec![allowed_op()], vec![])), (Ok(()), 1));
+    assert_eq!(
+        apply_txn(txn_request(&["c"], vec![allowed_op()], vec![allowed_op()])),
+        (Err(PERMISSION_DENIED), 0)
+    );
+
+    for op in forbidden_ops {
+        let expected_denial = (Err(PERMISSION_DENIED), 0);
+        assert_eq!(
+            apply_txn(txn_request(&[], vec![allowed_op(), op.clone()], vec![])),
+            expected_denial
+        );
+        assert_eq!(
+            apply_txn(txn_request(&[], vec![allowed_op()], vec![op.clone()])),
+            expected_denial,
+            "the branch that does not run is checked too"
+        );
+
+        let mut nested_txn = txn_request(&[], vec![op], vec![]);
         for _ in 0..4 {
-            nested = txn(&[], vec![], vec![good(), Op::RequestTxn(nested)]);
-            assert_eq!(ask(nested.clone()), denied);
+            nested_txn =
+                txn_request(&[], vec![], vec![allowed_op(), TxnOp::RequestTxn(nested_txn)]);
+            assert_eq!(apply_txn(nested_txn.clone()), expected_denial);
         }
     }
-    let nested = Op::RequestTxn(txn(&["c"], vec![], vec![]));
-    assert_eq!(ask(txn(&[], vec![nested], vec![])), (Err(DENIED), 0));
-    let nested = Op::RequestTxn(txn(&["a"], vec![], vec![good()]));
-    assert_eq!(ask(txn(&[], vec![good(), nested.clone()], vec![])).0, Ok(()));
+
+    let nested_txn = TxnOp::RequestTxn(txn_request(&["c"], vec![], vec![]));
+    assert_eq!(apply_txn(txn_request(&[], vec![nested_txn], vec![])), (Err(PERMISSION_DENIED), 0));
+    let nested_txn = TxnOp::RequestTxn(txn_request(&["a"], vec![], vec![allowed_op()]));
+    assert_eq!(
+        apply_txn(txn_request(&[], vec![allowed_op(), nested_txn.clone()], vec![])).0,
+        Ok(())
+    );
 }
 
 #[test]
-fn a_lease_is_as_guarded_as_its_keys() {
-    let mut rig = Rig::enabled();
-    let on = |key, lease| put(pb::PutRequest { lease, ..put_request(key) });
-    assert_eq!(rig.run("", lease_grant(1)).outcome.map(drop), Ok(()), "only the server checks");
-    rig.run("", lease_grant(2)).outcome.unwrap();
-    rig.run("alice", on("a", 1)).outcome.unwrap();
-    rig.run("root", on("z", 2)).outcome.unwrap();
-    assert_eq!(rig.run("alice", on("b", 1)).outcome.map(drop), Ok(()));
-    assert_eq!(rig.run("alice", on("b", 2)).outcome, Err(DENIED), "z hangs on it");
-    let op = Op::RequestPut(pb::PutRequest { lease: 2, ..put_request("b") });
-    let txn = Raft { txn: Some(txn(&[], vec![op], vec![])), ..Default::default() };
-    assert_eq!(rig.run("alice", txn).outcome, Err(DENIED));
-    assert_eq!(rig.run("alice", lease_revoke(2)).outcome, Err(DENIED));
-    assert_eq!(rig.run("cert", lease_revoke(1)).outcome, Err(DENIED));
-    let nobody = rig.run("", lease_revoke(1)).outcome;
-    assert_eq!(nobody, Err(AuthError::UserEmpty.into()));
-    assert_eq!(rig.run("alice", lease_revoke(3)).outcome, Err(ApplyError::LeaseNotFound));
-    let old = rig.machine.auth().revision() - 1;
-    let stale = rig.run_at("alice", old, lease_revoke(1)).outcome;
-    assert_eq!(stale, Err(AuthError::OldRevision.into()));
-    assert_eq!(rig.run_at("root", old, lease_revoke(2)).outcome.map(drop), Ok(()), "as in etcd");
-    assert_eq!(rig.run("alice", lease_revoke(1)).outcome.map(drop), Ok(()));
-    rig.run("", lease_grant(4)).outcome.unwrap();
-    assert_eq!(rig.run("", lease_revoke(4)).outcome.map(drop), Ok(()), "nothing hangs on it");
+fn lease_attach_and_revoke_require_write_permission_on_all_lease_keys() {
+    let mut fixture = AuthFixture::with_auth_enabled();
+    let put_with_lease = |key, lease| raft_put(pb::PutRequest { lease, ..put_request(key) });
+    assert_eq!(
+        fixture.apply_as("", lease_grant_request(1)).outcome.map(drop),
+        Ok(()),
+        "grants are checked only before the proposal"
+    );
+    fixture.apply_as("", lease_grant_request(2)).outcome.unwrap();
+    fixture.apply_as("alice", put_with_lease("a", 1)).outcome.unwrap();
+    fixture.apply_as("root", put_with_lease("z", 2)).outcome.unwrap();
+
+    assert_eq!(fixture.apply_as("alice", put_with_lease("b", 1)).outcome.map(drop), Ok(()));
+    assert_eq!(
+        fixture.apply_as("alice", put_with_lease("b", 2)).outcome,
+        Err(PERMISSION_DENIED),
+        "alice may not write the attached key z"
+    );
+    let op = TxnOp::RequestPut(pb::PutRequest { lease: 2, ..put_request("b") });
+    let txn = RaftRequest { txn: Some(txn_request(&[], vec![op], vec![])), ..Default::default() };
+    assert_eq!(fixture.apply_as("alice", txn).outcome, Err(PERMISSION_DENIED));
+
+    assert_eq!(fixture.apply_as("alice", lease_revoke_request(2)).outcome, Err(PERMISSION_DENIED));
+    assert_eq!(fixture.apply_as("cert", lease_revoke_request(1)).outcome, Err(PERMISSION_DENIED));
+    let anonymous_outcome = fixture.apply_as("", lease_revoke_request(1)).outcome;
+    assert_eq!(anonymous_outcome, Err(AuthError::UserEmpty.into()));
+    assert_eq!(
+        fixture.apply_as("alice", lease_revoke_request(3)).outcome,
+        Err(ApplyError::LeaseNotFound)
+    );
+
+    let old_auth_revision = fixture.machine.auth().revision() - 1;
+    let stale_outcome =
+        fixture.apply_at_auth_revision("alice", old_auth_revision, lease_revoke_request(1)).outcome;
+    assert_eq!(stale_outcome, Err(AuthError::OldRevision.into()));
+    assert_eq!(
+        fixture
+            .apply_at_auth_revision("root", old_auth_revision, lease_revoke_request(2))
+            .outcome
+            .map(drop),
+        Ok(()),
+        "root may use a stale auth revision, as in etcd"
+    );
+    assert_eq!(fixture.apply_as("alice", lease_revoke_request(1)).outcome.map(drop), Ok(()));
+
+    fixture.apply_as("", lease_grant_request(4)).outcome.unwrap();
+    assert_eq!(
+        fixture.apply_as("", lease_revoke_request(4)).outcome.map(drop),
+        Ok(()),
+        "the lease has no keys"
+    );
 }
 
 #[test]
-fn alarms_stand_before_permissions_and_the_quota_behind() {
-    let mut rig = Rig::with(Options { quota: Quota::from_flag(1), ..options() });
-    for request in setup() {
-        rig.run("", request).outcome.unwrap();
+fn permission_check_runs_after_alarms_and_before_quota() {
+    let mut fixture =
+        AuthFixture::with_options(Options { quota: Quota::from_flag(1), ..default_options() });
+    for request in auth_setup_requests() {
+        fixture.apply_as("", request).outcome.unwrap();
     }
-    let denied = rig.run("alice", put(put_request("z")));
-    assert_eq!(denied.outcome, Err(DENIED));
-    assert!(!denied.effects.raise_nospace);
-    let allowed = rig.run("alice", put(put_request("a")));
-    assert_eq!(allowed.outcome, Err(ApplyError::NoSpace));
-    assert!(allowed.effects.raise_nospace);
+
+    let denied_put = fixture.apply_as("alice", raft_put(put_request("z")));
+    assert_eq!(denied_put.outcome, Err(PERMISSION_DENIED));
+    assert!(!denied_put.effects.raise_nospace);
+
+    let permitted_put = fixture.apply_as("alice", raft_put(put_request("a")));
+    assert_eq!(permitted_put.outcome, Err(ApplyError::NoSpace));
+    assert!(permitted_put.effects.raise_nospace);
+
     for (kind, error) in [
         (pb::AlarmType::Nospace, ApplyError::NoSpace),
         (pb::AlarmType::Corrupt, ApplyError::Corrupt),
     ] {
         let alarm = Some(pb::AlarmRequest { action: 1, member_id: 7, alarm: kind as i32 });
-        rig.run("", Raft { alarm, ..Default::default() }).outcome.unwrap();
-        assert_eq!(rig.run("alice", put(put_request("z"))).outcome, Err(error));
+        fixture.apply_as("", RaftRequest { alarm, ..Default::default() }).outcome.unwrap();
+        assert_eq!(fixture.apply_as("alice", raft_put(put_request("z"))).outcome, Err(error));
     }
 }
 
 #[test]
-fn only_root_manages_and_everybody_may_look_at_themselves() {
-    let mut rig = Rig::enabled();
-    let get = |name: &str| {
+fn auth_management_requires_root_except_reading_own_user_and_roles() {
+    let mut fixture = AuthFixture::with_auth_enabled();
+    let user_get_request = |name: &str| {
         let auth_user_get = Some(pb::AuthUserGetRequest { name: name.to_owned() });
-        Raft { auth_user_get, ..Default::default() }
+        RaftRequest { auth_user_get, ..Default::default() }
     };
-    let role = |role: &str| {
+    let role_get_request = |role: &str| {
         let auth_role_get = Some(pb::AuthRoleGetRequest { role: role.to_owned() });
-        Raft { auth_role_get, ..Default::default() }
+        RaftRequest { auth_role_get, ..Default::default() }
     };
-    let user_list = Raft { auth_user_list: Some(Default::default()), ..Default::default() };
-    let role_list = Raft { auth_role_list: Some(Default::default()), ..Default::default() };
-    let status = Raft { auth_status: Some(Default::default()), ..Default::default() };
-    let mut ask = |user: &str, request: &Raft| rig.run(user, request.clone()).outcome;
-    let changes = setup().into_iter().chain([disable()]);
+    let user_list = RaftRequest { auth_user_list: Some(Default::default()), ..Default::default() };
+    let role_list = RaftRequest { auth_role_list: Some(Default::default()), ..Default::default() };
+    let status = RaftRequest { auth_status: Some(Default::default()), ..Default::default() };
+    let mut apply_request =
+        |user: &str, request: &RaftRequest| fixture.apply_as(user, request.clone()).outcome;
+
+    let changes = auth_setup_requests().into_iter().chain([auth_disable_request()]);
     for request in changes.chain([user_list.clone(), role_list.clone()]) {
-        assert_eq!(ask("alice", &request), Err(DENIED));
-        assert_eq!(ask("nobody", &request), Err(AuthError::UserNotFound.into()));
-        assert_eq!(ask("", &request), Err(AuthError::UserEmpty.into()));
+        assert_eq!(apply_request("alice", &request), Err(PERMISSION_DENIED));
+        assert_eq!(apply_request("nobody", &request), Err(AuthError::UserNotFound.into()));
+        assert_eq!(apply_request("", &request), Err(AuthError::UserEmpty.into()));
     }
-    assert_eq!(ask("alice", &get("root")), Err(DENIED));
-    assert_eq!(ask("cert", &role("r")), Err(DENIED));
-    assert!(matches!(ask("", &get("")), Err(ApplyError::Auth(AuthError::UserNotFound))));
-    let Ok(Reply::AuthUserGet(reply)) = ask("alice", &get("alice")) else { panic!("its own") };
+
+    assert_eq!(apply_request("alice", &user_get_request("root")), Err(PERMISSION_DENIED));
+    assert_eq!(apply_request("cert", &role_get_request("r")), Err(PERMISSION_DENIED));
+    assert!(matches!(
+        apply_request("", &user_get_request("")),
+        Err(ApplyError::Auth(AuthError::UserNotFound))
+    ));
+
+    let Ok(Reply::AuthUserGet(reply)) = apply_request("alice", &user_get_request("alice")) else {
+        panic!("alice may read her own user and role")
+    };
     assert_eq!(reply.roles, ["r"]);
-    let Ok(Reply::AuthRoleGet(reply)) = ask("alice", &role("r")) else { panic!("its own") };
+    let Ok(Reply::AuthRoleGet(reply)) = apply_request("alice", &role_get_request("r")) else {
+        panic!("alice may read her own user and role")
+    };
     assert_eq!(reply.perm.len(), 2);
-    let Ok(Reply::AuthUserList(reply)) = ask("root", &user_list) else { panic!("root") };
+
+    let Ok(Reply::AuthUserList(reply)) = apply_request("root", &user_list) else {
+        panic!("root may list users and roles")
+    };
     assert_eq!(reply.users, ["alice", "cert", "root"]);
-    let Ok(Reply::AuthRoleList(reply)) = ask("root", &role_list) else { panic!("root") };
+    let Ok(Reply::AuthRoleList(reply)) = apply_request("root", &role_list) else {
+        panic!("root may list users and roles")
+    };
     assert_eq!(reply.roles, ["r"]);
-    let Ok(Reply::AuthStatus(reply)) = ask("", &status) else { panic!("everybody") };
+
+    let Ok(Reply::AuthStatus(reply)) = apply_request("", &status) else {
+        panic!("anyone may read the auth status")
+    };
     assert_eq!((reply.enabled, reply.auth_revision), (true, 9));
-    assert_eq!(ask("root", &get("x")), Err(AuthError::UserNotFound.into()));
+    assert_eq!(apply_request("root", &user_get_request("x")), Err(AuthError::UserNotFound.into()));
 }
 
 #[test]
-fn every_change_has_its_reply_and_its_rows() {
-    let mut rig = Rig::enabled();
-    assert_eq!(rig.row(Bucket::Auth, "authEnabled").unwrap(), &[1][..]);
-    assert_eq!(rig.row(Bucket::Auth, "authRevision").unwrap(), &9u64.to_be_bytes()[..]);
-    let alice = b"\x0a\x05alice\x12\x04hash\x1a\x01r\x22\x00";
-    assert_eq!(rig.row(Bucket::AuthUsers, "alice").unwrap(), &alice[..]);
-    let cert = b"\x0a\x04cert\x22\x02\x08\x01";
-    assert_eq!(rig.row(Bucket::AuthUsers, "cert").unwrap(), &cert[..]);
-    let r = b"\x0a\x01r\x12\x08\x08\x02\x12\x01a\x1a\x01c\x12\x03\x12\x01x";
-    assert_eq!(rig.row(Bucket::AuthRoles, "r").unwrap(), &r[..]);
+fn auth_changes_produce_expected_replies_rows_and_effects() {
+    let mut fixture = AuthFixture::with_auth_enabled();
+    assert_eq!(fixture.committed_row(Bucket::Auth, "authEnabled").unwrap(), &[1][..]);
+    assert_eq!(
+        fixture.committed_row(Bucket::Auth, "authRevision").unwrap(),
+        &9u64.to_be_bytes()[..]
+    );
+    let alice_row = b"\x0a\x05alice\x12\x04hash\x1a\x01r\x22\x00";
+    assert_eq!(fixture.committed_row(Bucket::AuthUsers, "alice").unwrap(), &alice_row[..]);
+    let cert_row = b"\x0a\x04cert\x22\x02\x08\x01";
+    assert_eq!(fixture.committed_row(Bucket::AuthUsers, "cert").unwrap(), &cert_row[..]);
+    let role_row = b"\x0a\x01r\x12\x08\x08\x02\x12\x01a\x1a\x01c\x12\x03\x12\x01x";
+    assert_eq!(fixture.committed_row(Bucket::AuthRoles, "r").unwrap(), &role_row[..]);
 
-    let name = || "alice".to_owned();
-    let password = pb::AuthUserChangePasswordRequest {
-        name: name(),
+    let user_name = || "alice".to_owned();
+    let password_change = pb::AuthUserChangePasswordRequest {
+        name: user_name(),
         hashed_password: "bmV3".into(),
         ..Default::default()
     };
-    let applied =
-        rig.run("root", Raft { auth_user_change_password: Some(password), ..Default::default() });
-    assert!(matches!(applied.outcome, Ok(Reply::AuthUserChangePassword(_))));
-    assert!(applied.effects.auth_changed && !applied.effects.auth_enabled);
-    assert_eq!(applied.effects.tokens.as_deref(), Some(&TokenChange::Void(name())));
+    let result = fixture.apply_as(
+        "root",
+        RaftRequest { auth_user_change_password: Some(password_change), ..Default::default() },
+    );
+    assert!(matches!(result.outcome, Ok(Reply::AuthUserChangePassword(_))));
+    assert!(result.effects.auth_changed && !result.effects.auth_enabled);
+    assert_eq!(result.effects.tokens.as_deref(), Some(&TokenChange::Void(user_name())));
+
     let revoke = pb::AuthRoleRevokePermissionRequest {
         role: "r".into(),
         key: "x".into(),
         ..Default::default()
     };
-    let revoke = Raft { auth_role_revoke_permission: Some(revoke), ..Default::default() };
-    assert!(matches!(rig.run("root", revoke).outcome, Ok(Reply::AuthRoleRevokePermission(_))));
-    let revoke = pb::AuthUserRevokeRoleRequest { name: name(), role: "r".into() };
-    let revoke = Raft { auth_user_revoke_role: Some(revoke), ..Default::default() };
-    let applied = rig.run("root", revoke);
-    assert!(matches!(applied.outcome, Ok(Reply::AuthUserRevokeRole(_))));
-    assert_eq!(applied.effects.tokens, None);
-    let delete = Some(pb::AuthRoleDeleteRequest { role: "r".into() });
-    let delete = Raft { auth_role_delete: delete, ..Default::default() };
-    assert!(matches!(rig.run("root", delete).outcome, Ok(Reply::AuthRoleDelete(_))));
-    let delete = Some(pb::AuthUserDeleteRequest { name: name() });
-    let delete = Raft { auth_user_delete: delete, ..Default::default() };
-    let applied = rig.run("root", delete.clone());
-    assert!(matches!(applied.outcome, Ok(Reply::AuthUserDelete(_))));
-    assert_eq!(applied.effects.tokens.as_deref(), Some(&TokenChange::Void(name())));
-    let again = rig.run("root", delete);
-    assert_eq!(again.outcome, Err(AuthError::UserNotFound.into()));
-    assert!(!again.effects.auth_changed && again.effects.tokens.is_none());
-    assert_eq!(rig.row(Bucket::AuthUsers, "alice"), None);
-    assert_eq!(rig.row(Bucket::AuthRoles, "r"), None);
+    let request = RaftRequest { auth_role_revoke_permission: Some(revoke), ..Default::default() };
+    assert!(matches!(
+        fixture.apply_as("root", request).outcome,
+        Ok(Reply::AuthRoleRevokePermission(_))
+    ));
 
-    let same = rig.run("root", enable());
-    assert!(matches!(same.outcome, Ok(Reply::AuthEnable(_))));
-    assert!(!same.effects.auth_changed && !same.effects.auth_enabled);
-    let off = rig.run("root", disable());
-    assert!(matches!(off.outcome, Ok(Reply::AuthDisable(_))));
-    assert_eq!(off.effects.tokens.as_deref(), Some(&TokenChange::AllVoid));
-    assert_eq!(rig.row(Bucket::Auth, "authEnabled").unwrap(), &[0][..]);
-    assert!(rig.run("", put(put_request("z"))).outcome.is_ok());
+    let revoke = pb::AuthUserRevokeRoleRequest { name: user_name(), role: "r".into() };
+    let request = RaftRequest { auth_user_revoke_role: Some(revoke), ..Default::default() };
+    let result = fixture.apply_as("root", request);
+    assert!(matches!(result.outcome, Ok(Reply::AuthUserRevokeRole(_))));
+    assert_eq!(result.effects.tokens, None);
+
+    let auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "r".into() });
+    let request = RaftRequest { auth_role_delete, ..Default::default() };
+    assert!(matches!(fixture.apply_as("root", request).outcome, Ok(Reply::AuthRoleDelete(_))));
+
+    let auth_user_delete = Some(pb::AuthUserDeleteRequest { name: user_name() });
+    let request = RaftRequest { auth_user_delete, ..Default::default() };
+    let result = fixture.apply_as("root", request.clone());
+    assert!(matches!(result.outcome, Ok(Reply::AuthUserDelete(_))));
+    assert_eq!(result.effects.tokens.as_deref(), Some(&TokenChange::Void(user_name())));
+
+    let repeated_delete = fixture.apply_as("root", request);
+    assert_eq!(repeated_delete.outcome, Err(AuthError::UserNotFound.into()));
+    assert!(!repeated_delete.effects.auth_changed && repeated_delete.effects.tokens.is_none());
+    assert_eq!(fixture.committed_row(Bucket::AuthUsers, "alice"), None);
+    assert_eq!(fixture.committed_row(Bucket::AuthRoles, "r"), None);
+
+    let repeated_enable = fixture.apply_as("root", auth_enable_request());
+    assert!(matches!(repeated_enable.outcome, Ok(Reply::AuthEnable(_))));
+    assert!(!repeated_enable.effects.auth_changed && !repeated_enable.effects.auth_enabled);
+
+    let disable_result = fixture.apply_as("root", auth_disable_request());
+    assert!(matches!(disable_result.outcome, Ok(Reply::AuthDisable(_))));
+    assert_eq!(disable_result.effects.tokens.as_deref(), Some(&TokenChange::AllVoid));
+    assert_eq!(fixture.committed_row(Bucket::Auth, "authEnabled").unwrap(), &[0][..]);
+    assert!(fixture.apply_as("", raft_put(put_request("z"))).outcome.is_ok());
 }
 
 #[test]
-fn a_token_is_made_on_every_member() {
-    let authenticate = |name: &str| {
+fn authenticate_issues_token_on_every_member() {
+    let login_request = |name: &str| {
         let request = pb::InternalAuthenticateRequest {
             name: name.to_owned(),
             simple_token: "abcdefghijklmnop".into(),
             ..Default::default()
         };
-        Raft { id: 7, authenticate: Some(request), ..Default::default() }
+        RaftRequest { id: 7, authenticate: Some(request), ..Default::default() }
     };
-    let mut rig = Rig::with(options());
-    let off = rig.apply(authenticate("alice"), true);
-    assert_eq!(off.outcome, Err(AuthError::NotEnabled.into()));
-    let mut rig = Rig::enabled();
-    let before = rig.machine.applied().0;
-    let here = rig.apply(authenticate("alice"), true);
-    let Ok(Reply::Authenticate(reply)) = here.outcome else { panic!("a token") };
-    assert_eq!(reply.token, format!("abcdefghijklmnop.{before}"));
-    let Some(TokenChange::Issued { user, token }) = here.effects.tokens.as_deref() else {
-        panic!("a token")
+
+    let mut fixture = AuthFixture::with_options(default_options());
+    let auth_disabled_result = fixture.apply(login_request("alice"), true);
+    assert_eq!(auth_disabled_result.outcome, Err(AuthError::NotEnabled.into()));
+
+    let mut fixture = AuthFixture::with_auth_enabled();
+    let previous_index = fixture.machine.applied().0;
+    let local_result = fixture.apply(login_request("alice"), true);
+    let Ok(Reply::Authenticate(reply)) = local_result.outcome else { panic!("expected a token") };
+    assert_eq!(reply.token, format!("abcdefghijklmnop.{previous_index}"));
+    let Some(TokenChange::Issued { user, token }) = local_result.effects.tokens.as_deref() else {
+        panic!("expected a token")
     };
     assert_eq!((user.as_str(), &token.0), ("alice", &reply.token));
-    assert!(!format!("{:?}", here.effects).contains("abcdef"), "a token is a secret");
-    let there = rig.apply(authenticate("alice"), false);
-    assert!(matches!(there.effects.tokens.as_deref(), Some(TokenChange::Issued { .. })));
-    assert!(there.batch.unwrap().is_empty(), "tokens are not stored");
+    assert!(
+        !format!("{:?}", local_result.effects).contains("abcdef"),
+        "Debug must not reveal the token"
+    );
+
+    let remote_result = fixture.apply(login_request("alice"), false);
+    assert!(matches!(remote_result.effects.tokens.as_deref(), Some(TokenChange::Issued { .. })));
+    assert!(remote_result.batch.unwrap().is_empty(), "tokens are not stored");
+
     for user in ["cert", "nobody"] {
-        let refused = rig.apply(authenticate(user), true);
-        assert_eq!(refused.outcome, Err(AuthError::Failed.into()));
-        assert_eq!(refused.effects.tokens, None);
+        let failed_login = fixture.apply(login_request(user), true);
+        assert_eq!(failed_login.outcome, Err(AuthError::Failed.into()));
+        assert_eq!(failed_login.effects.tokens, None);
     }
 }
 
 #[test]
-fn an_enabled_member_that_cannot_check_says_so_and_does_not_start_again() {
-    let blind = Options { allow_auth: false, ..options() };
-    let mut rig = Rig::with(blind);
-    let mut last = None;
-    for request in setup() {
-        last = Some(rig.apply(Raft { id: 1, ..request }, false));
+fn restart_with_auth_enabled_requires_allow_auth_option() {
+    let options_without_auth = Options { allow_auth: false, ..default_options() };
+    let mut fixture = AuthFixture::with_options(options_without_auth);
+    let mut last_result = None;
+    for request in auth_setup_requests() {
+        last_result = Some(fixture.apply(RaftRequest { id: 1, ..request }, false));
     }
-    let effects = last.unwrap().effects;
+    let effects = last_result.unwrap().effects;
     assert!(effects.auth_enabled && effects.auth_changed);
-    assert_eq!(rig.row(Bucket::Auth, "authEnabled").unwrap(), &[1][..]);
-    assert!(matches!(rig.restart(blind), Err(LoadError::AuthEnabled)));
-    rig.restart(options()).unwrap();
-    assert!(rig.machine.auth().is_enabled());
-    assert_eq!(rig.machine.auth().revision(), 9);
-    assert_eq!(rig.run("alice", put(put_request("z"))).outcome, Err(DENIED));
-    assert!(rig.run("alice", put(put_request("a"))).outcome.is_ok());
+    assert_eq!(fixture.committed_row(Bucket::Auth, "authEnabled").unwrap(), &[1][..]);
+
+    assert!(matches!(fixture.restart(options_without_auth), Err(LoadError::AuthEnabled)));
+
+    fixture.restart(default_options()).unwrap();
+    assert!(fixture.machine.auth().is_enabled());
+    assert_eq!(fixture.machine.auth().revision(), 9);
+    assert_eq!(
+        fixture.apply_as("alice", raft_put(put_request("z"))).outcome,
+        Err(PERMISSION_DENIED)
+    );
+    assert!(fixture.apply_as("alice", raft_put(put_request("a"))).outcome.is_ok());
 }
 
 #[test]
-fn the_first_entry_stores_what_etcd_stores_at_its_start() {
-    let mut rig = Rig::with(options());
-    assert_eq!(rig.row(Bucket::Auth, "authRevision"), None);
-    rig.run("", put(put_request("a"))).outcome.unwrap();
-    assert_eq!(rig.row(Bucket::Auth, "authRevision").unwrap(), &1u64.to_be_bytes()[..]);
-    rig.restart(options()).unwrap();
-    let next = rig.run("", Raft { auth_status: Some(Default::default()), ..Default::default() });
-    assert!(next.batch.unwrap().is_empty());
+fn first_entry_stores_initial_auth_revision_once() {
+    let mut fixture = AuthFixture::with_options(default_options());
+    assert_eq!(fixture.committed_row(Bucket::Auth, "authRevision"), None);
+    fixture.apply_as("", raft_put(put_request("a"))).outcome.unwrap();
+    assert_eq!(
+        fixture.committed_row(Bucket::Auth, "authRevision").unwrap(),
+        &1u64.to_be_bytes()[..]
+    );
+
+    fixture.restart(default_options()).unwrap();
+    let result = fixture
+        .apply_as("", RaftRequest { auth_status: Some(Default::default()), ..Default::default() });
+    assert!(result.batch.unwrap().is_empty());
 }
 
 #[test]
-fn the_same_entries_give_the_same_rows_whoever_proposed() {
-    let mut here = Rig::with(options());
-    let mut there = Rig::with(options());
-    let legacy = pb::AuthUserAddRequest {
+fn auth_rows_and_effects_match_on_proposer_and_other_members() {
+    let mut proposer = AuthFixture::with_options(default_options());
+    let mut peer = AuthFixture::with_options(default_options());
+    let plaintext_user = pb::AuthUserAddRequest {
         name: "old".into(),
         password: "plain".into(),
         ..Default::default()
     };
-    let legacy = Raft { auth_user_add: Some(legacy), ..Default::default() };
-    let user_list = Raft { auth_user_list: Some(Default::default()), ..Default::default() };
-    for request in [legacy].into_iter().chain(setup()).chain([user_list, disable(), disable()]) {
+    let legacy_request = RaftRequest { auth_user_add: Some(plaintext_user), ..Default::default() };
+    let user_list = RaftRequest { auth_user_list: Some(Default::default()), ..Default::default() };
+
+    for request in [legacy_request].into_iter().chain(auth_setup_requests()).chain([
+        user_list,
+        auth_disable_request(),
+        auth_disable_request(),
+    ]) {
         let header = pb::RequestHeader { id: 5, username: "root".into(), auth_revision: 99 };
-        let request = Raft { header: Some(header), ..request };
-        let ours = here.apply(request.clone(), true);
-        let theirs = there.apply(request, false);
-        assert_eq!(ours.batch, theirs.batch);
-        assert_eq!(ours.effects, theirs.effects);
+        let request = RaftRequest { header: Some(header), ..request };
+        let proposer_result = proposer.apply(request.clone(), true);
+        let peer_result = peer.apply(request, false);
+        assert_eq!(proposer_result.batch, peer_result.batch);
+        assert_eq!(proposer_result.effects, peer_result.effects);
     }
-    let row = here.row(Bucket::AuthUsers, "old").unwrap();
-    assert!(String::from_utf8_lossy(&row).contains("$2a$10$"));
+
+    let user_row = proposer.committed_row(Bucket::AuthUsers, "old").unwrap();
+    assert!(String::from_utf8_lossy(&user_row).contains("$2a$10$"));
 }

@@ -1,16 +1,16 @@
-//! Tests with log entries as upstream members and this program write them.
+//! Tests for decoding log entries written by upstream etcd and by Mainstay.
 
 use super::*;
 
-fn normal(data: impl Into<Bytes>) -> Entry {
+fn normal_entry(data: impl Into<Bytes>) -> Entry {
     Entry { term: Term(2), index: Index(9), kind: EntryKind::Normal, data: data.into() }
 }
 
-fn request(message: pb::InternalRaftRequest) -> Entry {
-    normal(message.encode_to_vec())
+fn request_entry(message: pb::InternalRaftRequest) -> Entry {
+    normal_entry(message.encode_to_vec())
 }
 
-fn v2(method: &str, path: &str, value: &str) -> pb::Request {
+fn v2_request(method: &str, path: &str, value: &str) -> pb::Request {
     // Go writes every scalar field of this message.
     pb::Request {
         id: Some(77),
@@ -33,45 +33,55 @@ fn v2(method: &str, path: &str, value: &str) -> pb::Request {
 }
 
 #[test]
-fn requests_and_their_ids() {
+fn decode_returns_request_id_user_and_command() {
     let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-    let entry =
-        request(pb::InternalRaftRequest { id: 5, put: Some(put.clone()), ..Default::default() });
-    let decoded = decode(&entry).unwrap();
-    assert_eq!((decoded.request_id, decoded.index, decoded.term), (5, Index(9), Term(2)));
-    assert!(matches!(decoded.command, Command::Request(Request::Put(got)) if got == put));
+    let entry = request_entry(pb::InternalRaftRequest {
+        id: 5,
+        put: Some(put.clone()),
+        ..Default::default()
+    });
+    let decoded_entry = decode(&entry).unwrap();
+    assert_eq!(
+        (decoded_entry.request_id, decoded_entry.index, decoded_entry.term),
+        (5, Index(9), Term(2))
+    );
+    assert!(
+        matches!(decoded_entry.command, Command::Request(Request::Put(request)) if request == put)
+    );
 
     let header = pb::RequestHeader { id: 6, username: "u".into(), auth_revision: 1 };
-    let entry = request(pb::InternalRaftRequest {
+    let entry = request_entry(pb::InternalRaftRequest {
         header: Some(header),
         txn: Some(pb::TxnRequest::default()),
         ..Default::default()
     });
-    let decoded = decode(&entry).unwrap();
-    assert_eq!(decoded.request_id, 6);
-    assert_eq!((decoded.auth_info.user.as_str(), decoded.auth_info.revision), ("u", 1));
-    assert!(matches!(decoded.command, Command::Request(Request::Txn(_))));
+    let decoded_entry = decode(&entry).unwrap();
+    assert_eq!(decoded_entry.request_id, 6);
+    assert_eq!((decoded_entry.auth_info.user.as_str(), decoded_entry.auth_info.revision), ("u", 1));
+    assert!(matches!(decoded_entry.command, Command::Request(Request::Txn(_))));
 
-    let decoded = decode(&normal(Bytes::new())).unwrap();
-    assert!(matches!(decoded.command, Command::FirstOfTerm));
+    let decoded_entry = decode(&normal_entry(Bytes::new())).unwrap();
+    assert!(matches!(decoded_entry.command, Command::FirstOfTerm));
 }
 
 #[test]
-fn the_field_numbers_are_the_protocols() {
-    let one = |message: pb::InternalRaftRequest| match decode(&request(message)).unwrap().command {
-        Command::Request(request) => format!("{request:?}"),
-        other => panic!("{other:?}"),
-    };
-    let base = pb::InternalRaftRequest::default;
-    macro_rules! check {
+fn decode_maps_every_field_number_to_its_request() {
+    let decode_to_debug_string =
+        |message: pb::InternalRaftRequest| match decode(&request_entry(message)).unwrap().command {
+            Command::Request(request) => format!("{request:?}"),
+            other => panic!("{other:?}"),
+        };
+    let empty_request = pb::InternalRaftRequest::default;
+    macro_rules! assert_decodes_as {
         ($($field:ident => $name:literal),* $(,)?) => {$(
-            let text = one(pb::InternalRaftRequest {
-                $field: Some(Default::default()), ..base()
+            let debug_output = decode_to_debug_string(pb::InternalRaftRequest {
+                $field: Some(Default::default()), ..empty_request()
             });
-            assert!(text.starts_with($name), "{text}");
+            assert!(debug_output.starts_with($name), "{debug_output}");
         )*};
     }
-    check! {
+
+    assert_decodes_as! {
         range => "Range", put => "Put", delete_range => "DeleteRange", txn => "Txn",
         compaction => "Compaction", lease_grant => "LeaseGrant", lease_revoke => "LeaseRevoke",
         alarm => "Alarm", lease_checkpoint => "LeaseCheckpoint",
@@ -91,129 +101,156 @@ fn the_field_numbers_are_the_protocols() {
         downgrade_info_set => "DowngradeInfoSet",
         downgrade_version_test => "DowngradeVersionTest",
     }
+
     let version = membershippb::ClusterVersionSetRequest { ver: "3.6.0".into() };
-    let text = one(pb::InternalRaftRequest { cluster_version_set: Some(version), ..base() });
-    assert!(text.starts_with("ClusterVersionSet"), "{text}");
+    let debug_output = decode_to_debug_string(pb::InternalRaftRequest {
+        cluster_version_set: Some(version),
+        ..empty_request()
+    });
+    assert!(debug_output.starts_with("ClusterVersionSet"), "{debug_output}");
 }
 
 #[test]
-fn the_two_v2_requests_of_3_5_bare_and_wrapped() {
-    let attributes = v2(
+fn decode_accepts_bare_and_wrapped_v2_attributes_and_version_requests() {
+    let attributes_request = v2_request(
         "PUT",
         "/0/members/2e1259d415f2a040/attributes",
         r#"{"name":"n1","clientURLs":["http://127.0.0.1:23790"]}"#,
     );
-    let version = v2("PUT", "/0/version", "3.5.0");
-    let wrap = |inner: &pb::Request| {
-        let inner = inner.encode_to_vec();
+    let version_request = v2_request("PUT", "/0/version", "3.5.0");
+    let wrap_in_raft_request = |request: &pb::Request| {
+        let body = request.encode_to_vec();
+        // Field 1 (the ID) with the value 1, followed by the tag of field 2.
         let mut data = vec![8, 1, 0x12];
-        mainstay_proto::prost::encoding::encode_varint(inner.len() as u64, &mut data);
-        data.extend(inner);
+        mainstay_proto::prost::encoding::encode_varint(body.len() as u64, &mut data);
+        data.extend(body);
         data
     };
-    for data in [attributes.encode_to_vec(), wrap(&attributes)] {
-        let decoded = decode(&normal(data)).unwrap();
-        assert_eq!(decoded.request_id, 77);
-        let Command::Request(Request::MemberAttributesSet(id, attributes)) = decoded.command else {
-            panic!("attributes");
+
+    for data in [attributes_request.encode_to_vec(), wrap_in_raft_request(&attributes_request)] {
+        let decoded_entry = decode(&normal_entry(data)).unwrap();
+        assert_eq!(decoded_entry.request_id, 77);
+        let Command::Request(Request::MemberAttributesSet(id, attributes)) = decoded_entry.command
+        else {
+            panic!("expected MemberAttributesSet");
         };
         assert_eq!(id, MemberId(0x2e12_59d4_15f2_a040));
         assert_eq!((attributes.name.as_str(), attributes.client_urls.len()), ("n1", 1));
     }
-    for data in [version.encode_to_vec(), wrap(&version)] {
-        let command = decode(&normal(data)).unwrap().command;
+
+    for data in [version_request.encode_to_vec(), wrap_in_raft_request(&version_request)] {
+        let command = decode(&normal_entry(data)).unwrap().command;
         assert!(matches!(
             command,
-            Command::Request(Request::ClusterVersionSet(v)) if v == Version::major_minor(3, 5)
+            Command::Request(Request::ClusterVersionSet(version))
+                if version == Version::major_minor(3, 5)
         ));
     }
 }
 
 #[test]
-fn v2_requests_that_store_nothing_have_no_effect() {
+fn v2_qget_and_sync_decode_as_no_op() {
     for method in ["QGET", "SYNC"] {
-        let command = decode(&normal(v2(method, "", "").encode_to_vec())).unwrap().command;
+        let command =
+            decode(&normal_entry(v2_request(method, "", "").encode_to_vec())).unwrap().command;
         assert!(matches!(command, Command::Request(Request::V2NoOp)), "{method}");
     }
 }
 
 #[test]
-fn other_v2_requests_stop_the_member_by_name() {
-    let conditional = pb::Request { prev_exist: Some(true), ..v2("PUT", "/0/version", "3.5.0") };
-    for (request, name) in [
-        (v2("PUT", "/1/key", "v"), "PUT \"/1/key\""),
-        (v2("DELETE", "/1/key", ""), "DELETE \"/1/key\""),
-        (v2("POST", "/1/key", ""), "POST"),
-        (v2("PUT", "/1/key", "v"), "docs/v2.md"),
-        (v2("PUT", "/0/members/zz/attributes", "{}"), "/0/members/zz"),
-        (v2("PUT", "/0/version", "new"), "\"new\""),
-        (conditional, "PUT \"/0/version\""),
+fn unsupported_v2_request_error_names_request_and_entry() {
+    let conditional_put =
+        pb::Request { prev_exist: Some(true), ..v2_request("PUT", "/0/version", "3.5.0") };
+    for (request, expected_fragment) in [
+        (v2_request("PUT", "/1/key", "v"), "PUT \"/1/key\""),
+        (v2_request("DELETE", "/1/key", ""), "DELETE \"/1/key\""),
+        (v2_request("POST", "/1/key", ""), "POST"),
+        (v2_request("PUT", "/1/key", "v"), "docs/v2.md"),
+        (v2_request("PUT", "/0/members/zz/attributes", "{}"), "/0/members/zz"),
+        (v2_request("PUT", "/0/version", "new"), "\"new\""),
+        (conditional_put, "PUT \"/0/version\""),
     ] {
-        let error = decode(&normal(request.encode_to_vec())).unwrap_err();
-        let text = format!("{error}");
-        assert!(text.contains(name) && text.contains("entry 9"), "{text}");
+        let error = decode(&normal_entry(request.encode_to_vec())).unwrap_err();
+        let message = format!("{error}");
+        assert!(message.contains(expected_fragment) && message.contains("entry 9"), "{message}");
     }
 }
 
 #[test]
-fn nonsense_stops_the_member() {
+fn decode_rejects_malformed_and_unknown_entries() {
     for data in [&b"\xff\xff\xff"[..], b"\x1a\x05ab", b"\x08\x01", b"\x0b"] {
-        assert!(decode(&normal(data)).is_err(), "{data:?}");
+        assert!(decode(&normal_entry(data)).is_err(), "{data:?}");
     }
-    let joint = Entry { kind: EntryKind::ConfChangeV2, ..normal(Bytes::new()) };
-    assert!(matches!(decode(&joint).unwrap_err().why, EntryFault::ConfChangeV2));
-    let unknown = [0xe2, 0x12, 0];
-    let error = decode(&normal(unknown.to_vec())).unwrap_err().to_string();
+
+    let joint_change_entry = Entry { kind: EntryKind::ConfChangeV2, ..normal_entry(Bytes::new()) };
+    assert!(matches!(decode(&joint_change_entry).unwrap_err().why, EntryFault::ConfChangeV2));
+
+    let unknown_field_300 = [0xe2, 0x12, 0];
+    let error = decode(&normal_entry(unknown_field_300.to_vec())).unwrap_err().to_string();
     assert!(error.contains("300"), "{error}");
 }
 
 #[test]
-fn configuration_changes_keep_what_raft_needs() {
+fn decode_conf_change_preserves_id_kind_and_change() {
     let change = Change::Remove(MemberId(4));
-    let entry = Entry { kind: EntryKind::ConfChange, ..normal(change.encode(12).encode_to_vec()) };
-    let decoded = decode(&entry).unwrap();
-    assert_eq!(decoded.request_id, 12);
-    let Command::ConfChange { kind, change: got, .. } = decoded.command else { panic!("change") };
-    assert_eq!((kind, got), (ConfChangeKind::RemoveNode, change));
+    let entry =
+        Entry { kind: EntryKind::ConfChange, ..normal_entry(change.encode(12).encode_to_vec()) };
+    let decoded_entry = decode(&entry).unwrap();
+    assert_eq!(decoded_entry.request_id, 12);
+    let Command::ConfChange { kind, change: decoded_change, .. } = decoded_entry.command else {
+        panic!("expected a ConfChange")
+    };
+    assert_eq!((kind, decoded_change), (ConfChangeKind::RemoveNode, change));
 }
 
-/// Returns a length-delimited field.
-fn field(number: u32, value: &[u8]) -> Vec<u8> {
+/// Encodes a length-delimited protobuf field.
+fn encode_field(number: u32, value: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     prost::encoding::bytes::encode(number, &value.to_vec(), &mut bytes);
     bytes
 }
 
 #[test]
-fn fields_that_go_ignores_are_ignored_at_every_depth() {
+fn decode_skips_fields_that_go_ignores_at_every_txn_depth() {
     let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-    // The innermost group has a field with the number of the key.
-    let groups = [[0x9b, 6].repeat(150), field(1, b"other"), [0x9c, 6].repeat(150)].concat();
-    let huge_number = vec![0x98, 0x86, 0x80, 0x80, 0x80, 1, 0];
-    for ignored in [field(3, b"no lease"), groups, huge_number] {
-        let odd = [put.encode_to_vec(), ignored].concat();
-        let decoded = decode(&normal(field(4, &odd))).unwrap().command;
-        assert!(matches!(decoded, Command::Request(Request::Put(it)) if it == put));
-        let (mut txn, mut plain) =
-            [odd, put.encode_to_vec()].map(|it| field(2, &field(2, &it))).into();
+    // 150 nested groups. The innermost contains field 1, which must not overwrite the key.
+    let groups = [[0x9b, 6].repeat(150), encode_field(1, b"other"), [0x9c, 6].repeat(150)].concat();
+    let oversized_tag_field = vec![0x98, 0x86, 0x80, 0x80, 0x80, 1, 0];
+
+    for ignored_field in [encode_field(3, b"no lease"), groups, oversized_tag_field] {
+        let put_bytes = [put.encode_to_vec(), ignored_field].concat();
+        let command = decode(&normal_entry(encode_field(4, &put_bytes))).unwrap().command;
+        assert!(matches!(command, Command::Request(Request::Put(request)) if request == put));
+
+        let mut txn_bytes = encode_field(2, &encode_field(2, &put_bytes));
+        let mut expected_bytes = encode_field(2, &encode_field(2, &put.encode_to_vec()));
         for _ in 1..mainstay_types::limits::TXN_DEPTH_MAX {
-            (txn, plain) = [txn, plain].map(|it| field(2, &field(4, &it))).into();
+            txn_bytes = encode_field(2, &encode_field(4, &txn_bytes));
+            expected_bytes = encode_field(2, &encode_field(4, &expected_bytes));
         }
-        let decoded = decode(&normal(field(6, &txn))).unwrap().command;
-        assert!(
-            matches!(decoded, Command::Request(Request::Txn(it)) if it.encode_to_vec() == plain)
-        );
+        let command = decode(&normal_entry(encode_field(6, &txn_bytes))).unwrap().command;
+        let Command::Request(Request::Txn(txn)) = command else { panic!("expected a transaction") };
+        assert_eq!(txn.encode_to_vec(), expected_bytes);
     }
-    assert!(decode(&normal(field(4, &[0x9b, 6]))).is_err(), "a group without an end");
+
+    assert!(
+        decode(&normal_entry(encode_field(4, &[0x9b, 6]))).is_err(),
+        "an unterminated group is invalid"
+    );
 }
 
 #[test]
-fn names_that_are_not_utf_8_keep_their_bytes() {
-    let private = "ren\u{10ffe9}".as_bytes();
-    let data = [field(100, &field(2, private)), field(1200, &field(1, b"caf\xe9"))].concat();
-    let Decoded { auth_info, command, .. } = decode(&normal(data)).unwrap();
+fn decode_preserves_bytes_of_non_utf8_names() {
+    let private_use_name = "ren\u{10ffe9}".as_bytes();
+    let data = [
+        encode_field(100, &encode_field(2, private_use_name)),
+        encode_field(1200, &encode_field(1, b"caf\xe9")),
+    ]
+    .concat();
+
+    let Decoded { auth_info, command, .. } = decode(&normal_entry(data)).unwrap();
     let Command::Request(Request::Auth(request)) = command else { panic!("{command:?}") };
     let AuthRequest::RoleAdd(role) = *request else { panic!("{request:?}") };
-    assert_eq!(*name::stored(&auth_info.user), *private);
+    assert_eq!(*name::stored(&auth_info.user), *private_use_name);
     assert_eq!(*name::stored(&role.name), *b"caf\xe9");
 }

@@ -10,13 +10,15 @@ use mainstay_membership::{Change, Member};
 use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb};
 use mainstay_raft::{ConfChangeKind, EntryKind};
 use mainstay_types::{LeaseId, Version};
+use pb::alarm_request::AlarmAction;
+use pb::request_op::Request as TxnOp;
 
 use super::*;
 use crate::{EntryFault, LoadError};
 
-const MEMBER: MemberId = MemberId(0x2e12_59d4_15f2_a040);
+const MEMBER_ID: MemberId = MemberId(0x2e12_59d4_15f2_a040);
 
-fn options() -> Options {
+fn default_options() -> Options {
     Options {
         lease_ttl_min: 2,
         learners_max: 1,
@@ -26,22 +28,23 @@ fn options() -> Options {
     }
 }
 
-struct Rig {
+/// A state machine on a simulated disk.
+struct StateMachineFixture {
     disk: SimDisk,
     machine: Machine,
     options: Options,
 }
 
-impl Rig {
-    fn new() -> Rig {
-        Rig::with(options())
+impl StateMachineFixture {
+    fn new() -> StateMachineFixture {
+        StateMachineFixture::with_options(default_options())
     }
 
-    fn with(options: Options) -> Rig {
+    fn with_options(options: Options) -> StateMachineFixture {
         let disk = SimDisk::new(1);
         disk.create_dir_all(Path::new("/snap")).unwrap();
-        let machine = Rig::open(&disk, options).unwrap();
-        Rig { disk, machine, options }
+        let machine = StateMachineFixture::open(&disk, options).unwrap();
+        StateMachineFixture { disk, machine, options }
     }
 
     fn open(disk: &SimDisk, options: Options) -> Result<Machine, LoadError> {
@@ -49,315 +52,389 @@ impl Rig {
         Machine::open(disk, Path::new("/snap/db"), OpenOptions::default(), options)
     }
 
-    fn entry(&self, kind: EntryKind, data: Vec<u8>) -> Entry {
+    fn next_entry(&self, kind: EntryKind, data: Vec<u8>) -> Entry {
         Entry { term: Term(2), index: self.machine.applied().0.next(), kind, data: data.into() }
     }
 
-    fn step(&mut self, kind: EntryKind, data: Vec<u8>) -> Applied {
-        let entry = self.entry(kind, data);
-        let mut applied = self.machine.apply(&entry, |_| true).unwrap();
-        let batch = applied.batch.take().expect("a new entry has a batch");
+    fn apply_entry(&mut self, kind: EntryKind, data: Vec<u8>) -> Applied {
+        let entry = self.next_entry(kind, data);
+        let mut result = self.machine.apply(&entry, |_| true).unwrap();
+        let batch = result.batch.take().expect("a new entry has a batch");
         assert_eq!(batch.applied(), (entry.index, entry.term));
         self.machine.backend().append(batch);
-        applied
+        result
     }
 
-    fn run(&mut self, request: pb::InternalRaftRequest) -> Applied {
-        self.step(EntryKind::Normal, pb::InternalRaftRequest { id: 9, ..request }.encode_to_vec())
+    fn apply_request(&mut self, request: pb::InternalRaftRequest) -> Applied {
+        self.apply_entry(
+            EntryKind::Normal,
+            pb::InternalRaftRequest { id: 9, ..request }.encode_to_vec(),
+        )
     }
 
-    fn put(&mut self, key: &'static str, lease: i64) -> Result<Reply, ApplyError> {
+    fn put_key(&mut self, key: &'static str, lease: i64) -> Result<Reply, ApplyError> {
         let put =
             pb::PutRequest { key: key.into(), value: "v".into(), lease, ..Default::default() };
-        self.run(pb::InternalRaftRequest { put: Some(put), ..Default::default() }).outcome
+        self.apply_request(pb::InternalRaftRequest { put: Some(put), ..Default::default() }).outcome
     }
 
-    fn grant(&mut self, id: i64, ttl: i64) -> Applied {
+    fn grant_lease(&mut self, id: i64, ttl: i64) -> Applied {
         let lease_grant = Some(pb::LeaseGrantRequest { id, ttl });
-        self.run(pb::InternalRaftRequest { lease_grant, ..Default::default() })
+        self.apply_request(pb::InternalRaftRequest { lease_grant, ..Default::default() })
     }
 
-    fn revoke(&mut self, id: i64) -> Applied {
+    fn revoke_lease(&mut self, id: i64) -> Applied {
         let lease_revoke = Some(pb::LeaseRevokeRequest { id });
-        self.run(pb::InternalRaftRequest { lease_revoke, ..Default::default() })
+        self.apply_request(pb::InternalRaftRequest { lease_revoke, ..Default::default() })
     }
 
-    fn alarm(&mut self, action: i32, alarm: pb::AlarmType) -> Applied {
-        let alarm = Some(pb::AlarmRequest { action, member_id: 7, alarm: alarm as i32 });
-        self.run(pb::InternalRaftRequest { alarm, ..Default::default() })
+    fn apply_alarm(&mut self, action: AlarmAction, alarm: pb::AlarmType) -> Applied {
+        let alarm =
+            Some(pb::AlarmRequest { action: action as i32, member_id: 7, alarm: alarm as i32 });
+        self.apply_request(pb::InternalRaftRequest { alarm, ..Default::default() })
     }
 
-    fn change(&mut self, change: &Change) -> Applied {
-        self.step(EntryKind::ConfChange, change.encode(9).encode_to_vec())
+    fn apply_change(&mut self, change: &Change) -> Applied {
+        self.apply_entry(EntryKind::ConfChange, change.encode(9).encode_to_vec())
     }
 
-    /// Commits the rows and opens a copy of the file.
+    /// Commits the rows and reopens the state machine on a copy of the database file.
     fn restart(&mut self) {
         self.machine.backend().commit().unwrap();
-        let fresh = SimDisk::new(2);
-        fresh.create_dir_all(Path::new("/snap")).unwrap();
-        fresh.install("/snap/db", &self.disk.contents("/snap/db").unwrap());
-        self.machine = Rig::open(&fresh, self.options).unwrap();
-        self.disk = fresh;
+        let new_disk = SimDisk::new(2);
+        new_disk.create_dir_all(Path::new("/snap")).unwrap();
+        new_disk.install("/snap/db", &self.disk.contents("/snap/db").unwrap());
+        self.machine = StateMachineFixture::open(&new_disk, self.options).unwrap();
+        self.disk = new_disk;
     }
 }
 
-fn revision(reply: &Result<Reply, ApplyError>) -> i64 {
+fn header_revision(reply: &Result<Reply, ApplyError>) -> i64 {
     let header = match reply.as_ref().unwrap() {
-        Reply::Put(r) => r.header,
-        Reply::LeaseGrant(r) => r.header,
-        Reply::LeaseRevoke(r) => r.header,
-        Reply::Compaction(r) => r.header,
+        Reply::Put(response) => response.header,
+        Reply::LeaseGrant(response) => response.header,
+        Reply::LeaseRevoke(response) => response.header,
+        Reply::Compaction(response) => response.header,
         other => panic!("{other:?}"),
     };
     header.unwrap().revision
 }
 
-fn member(id: u64, learner: bool) -> Member {
+fn test_member(id: u64, is_learner: bool) -> Member {
     Member {
         id: MemberId(id),
         peer_urls: vec![format!("http://m{id}")],
-        is_learner: learner,
+        is_learner,
         ..Member::default()
     }
 }
 
 #[test]
-fn every_entry_moves_the_index_and_survives_a_restart() {
-    let mut rig = Rig::new();
-    assert!(rig.step(EntryKind::Normal, Vec::new()).effects.first_of_term);
-    assert_eq!(revision(&rig.put("a", 0)), 2);
-    assert_eq!(rig.put("b", 77), Err(ApplyError::LeaseNotFound));
-    assert_eq!(rig.machine.applied(), (Index(3), Term(2)));
-    rig.restart();
-    assert_eq!(rig.machine.applied(), (Index(3), Term(2)));
-    assert_eq!(rig.machine.view().revision(), 2);
-    let old = Entry { index: Index(2), ..rig.entry(EntryKind::Normal, vec![0xff]) };
-    assert!(rig.machine.apply(&old, |_| true).is_err(), "old entries are decoded");
-    let old = Entry { index: Index(2), ..rig.entry(EntryKind::Normal, Vec::new()) };
-    assert!(rig.machine.apply(&old, |_| true).unwrap().batch.is_none());
-    assert_eq!(revision(&rig.put("a", 0)), 3);
+fn applied_index_advances_for_every_entry_and_survives_restart() {
+    let mut fixture = StateMachineFixture::new();
+    assert!(fixture.apply_entry(EntryKind::Normal, Vec::new()).effects.first_of_term);
+    assert_eq!(header_revision(&fixture.put_key("a", 0)), 2);
+    assert_eq!(fixture.put_key("b", 77), Err(ApplyError::LeaseNotFound));
+    assert_eq!(fixture.machine.applied(), (Index(3), Term(2)));
+
+    fixture.restart();
+    assert_eq!(fixture.machine.applied(), (Index(3), Term(2)));
+    assert_eq!(fixture.machine.view().revision(), 2);
+
+    let replayed_entry =
+        Entry { index: Index(2), ..fixture.next_entry(EntryKind::Normal, vec![0xff]) };
+    assert!(fixture.machine.apply(&replayed_entry, |_| true).is_err(), "old entries are decoded");
+    let replayed_entry =
+        Entry { index: Index(2), ..fixture.next_entry(EntryKind::Normal, Vec::new()) };
+    assert!(fixture.machine.apply(&replayed_entry, |_| true).unwrap().batch.is_none());
+    assert_eq!(header_revision(&fixture.put_key("a", 0)), 3);
 }
 
 #[test]
-fn a_revoked_lease_takes_its_keys_along_sorted_in_one_revision() {
-    let mut rig = Rig::new();
-    let granted = rig.grant(5, 1).leases;
-    assert_eq!(granted, [LeaseChange::Granted(Lease { id: LeaseId(5), ttl: 2, remaining: 0 })]);
+fn lease_revoke_deletes_keys_in_sorted_order_in_one_revision() {
+    let mut fixture = StateMachineFixture::new();
+    let lease_changes = fixture.grant_lease(5, 1).leases;
+    assert_eq!(
+        lease_changes,
+        [LeaseChange::Granted(Lease { id: LeaseId(5), ttl: 2, remaining: 0 })]
+    );
     for key in ["c", "a", "b", "x"] {
-        rig.put(key, 5).unwrap();
+        fixture.put_key(key, 5).unwrap();
     }
-    rig.put("x", 0).unwrap();
-    rig.restart();
-    assert_eq!(rig.machine.leases().keys(LeaseId(5)).count(), 3);
-    let revoked = rig.revoke(5);
-    assert_eq!(revision(&revoked.outcome), 7);
-    let keys: Vec<_> = revoked.events.iter().map(|event| event.key.clone()).collect();
+    fixture.put_key("x", 0).unwrap();
+    fixture.restart();
+    assert_eq!(fixture.machine.leases().keys(LeaseId(5)).count(), 3);
+
+    let revoke_result = fixture.revoke_lease(5);
+    assert_eq!(header_revision(&revoke_result.outcome), 7);
+    let keys: Vec<_> = revoke_result.events.iter().map(|event| event.key.clone()).collect();
     assert_eq!(keys, ["a", "b", "c"]);
-    assert!(revoked.events.iter().all(|event| event.deleted && event.revision.main == 7));
-    assert_eq!(revoked.leases, [LeaseChange::Revoked(LeaseId(5))]);
-    assert_eq!(rig.revoke(5).outcome, Err(ApplyError::LeaseNotFound));
-    rig.restart();
-    assert!(rig.machine.leases().is_empty());
-    assert_eq!(rig.machine.view().len(), 1);
+    assert!(revoke_result.events.iter().all(|event| event.deleted && event.revision.main == 7));
+    assert_eq!(revoke_result.leases, [LeaseChange::Revoked(LeaseId(5))]);
+    assert_eq!(fixture.revoke_lease(5).outcome, Err(ApplyError::LeaseNotFound));
+
+    fixture.restart();
+    assert!(fixture.machine.leases().is_empty());
+    assert_eq!(fixture.machine.view().len(), 1);
 }
 
 #[test]
-fn a_deleted_key_leaves_its_lease() {
-    let mut rig = Rig::new();
-    rig.grant(5, 60).outcome.unwrap();
-    rig.put("a", 5).unwrap();
-    rig.put("b", 5).unwrap();
+fn delete_detaches_key_from_lease() {
+    let mut fixture = StateMachineFixture::new();
+    fixture.grant_lease(5, 60).outcome.unwrap();
+    fixture.put_key("a", 5).unwrap();
+    fixture.put_key("b", 5).unwrap();
+
     let delete_range = Some(pb::DeleteRangeRequest { key: "a".into(), ..Default::default() });
-    rig.run(pb::InternalRaftRequest { delete_range, ..Default::default() }).outcome.unwrap();
-    let keys = |rig: &Rig| rig.machine.leases().keys(LeaseId(5)).cloned().collect::<Vec<_>>();
-    assert_eq!(keys(&rig), ["b"]);
-    rig.restart();
-    assert_eq!(keys(&rig), ["b"]);
+    fixture
+        .apply_request(pb::InternalRaftRequest { delete_range, ..Default::default() })
+        .outcome
+        .unwrap();
+    let attached_keys = |fixture: &StateMachineFixture| {
+        fixture.machine.leases().keys(LeaseId(5)).cloned().collect::<Vec<_>>()
+    };
+    assert_eq!(attached_keys(&fixture), ["b"]);
+    fixture.restart();
+    assert_eq!(attached_keys(&fixture), ["b"]);
 }
 
 #[test]
-fn a_machine_can_move_to_its_thread() {
-    fn is_send<T: Send>() {}
-    is_send::<Machine>();
-    is_send::<Applied>();
+fn state_machine_and_applied_entry_are_send() {
+    fn assert_send<T: Send>() {}
+    assert_send::<Machine>();
+    assert_send::<Applied>();
 }
 
 #[test]
-fn checkpoints_are_persisted_from_3_6_on() {
-    for (version, kept) in [("3.5.0", 0), ("3.6.0", 40)] {
-        let mut rig = Rig::new();
-        let ver = membershippb::ClusterVersionSetRequest { ver: version.into() };
-        rig.run(pb::InternalRaftRequest { cluster_version_set: Some(ver), ..Default::default() });
-        rig.grant(5, 100);
+fn lease_checkpoints_are_persisted_since_cluster_version_3_6() {
+    for (version, persisted_ttl_secs) in [("3.5.0", 0), ("3.6.0", 40)] {
+        let mut fixture = StateMachineFixture::new();
+        let version_request = membershippb::ClusterVersionSetRequest { ver: version.into() };
+        fixture.apply_request(pb::InternalRaftRequest {
+            cluster_version_set: Some(version_request),
+            ..Default::default()
+        });
+        fixture.grant_lease(5, 100);
+
         let checkpoints = vec![pb::LeaseCheckpoint { id: 5, remaining_ttl: 40 }];
         let lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints });
-        let applied = rig.run(pb::InternalRaftRequest { lease_checkpoint, ..Default::default() });
-        assert_eq!(applied.leases, [LeaseChange::Checkpointed(LeaseId(5), 40)]);
-        assert_eq!(rig.machine.leases().lease(LeaseId(5)).unwrap().remaining, 40);
-        rig.restart();
-        assert_eq!(rig.machine.leases().lease(LeaseId(5)).unwrap().remaining, kept);
-        assert_eq!(rig.machine.membership().version(), version.parse().ok());
+        let result = fixture
+            .apply_request(pb::InternalRaftRequest { lease_checkpoint, ..Default::default() });
+        assert_eq!(result.leases, [LeaseChange::Checkpointed(LeaseId(5), 40)]);
+        assert_eq!(fixture.machine.leases().lease(LeaseId(5)).unwrap().remaining, 40);
+
+        fixture.restart();
+        assert_eq!(
+            fixture.machine.leases().lease(LeaseId(5)).unwrap().remaining,
+            persisted_ttl_secs
+        );
+        assert_eq!(fixture.machine.membership().version(), version.parse().ok());
     }
 }
 
 #[test]
-fn alarms_guard_what_etcd_lets_them_guard() {
-    let mut rig = Rig::new();
-    rig.grant(5, 60).outcome.unwrap();
-    rig.put("a", 5).unwrap();
-    let raised = rig.alarm(1, pb::AlarmType::Nospace);
-    assert!(raised.effects.alarms_changed);
-    assert!(!rig.alarm(1, pb::AlarmType::Nospace).effects.alarms_changed, "it is raised already");
-    rig.restart();
-    assert_eq!(rig.put("a", 0), Err(ApplyError::NoSpace));
-    assert_eq!(rig.grant(6, 60).outcome, Err(ApplyError::NoSpace));
+fn nospace_and_corrupt_alarms_reject_same_requests_as_etcd() {
+    let mut fixture = StateMachineFixture::new();
+    fixture.grant_lease(5, 60).outcome.unwrap();
+    fixture.put_key("a", 5).unwrap();
+
+    let activation = fixture.apply_alarm(AlarmAction::Activate, pb::AlarmType::Nospace);
+    assert!(activation.effects.alarms_changed);
+    assert!(
+        !fixture.apply_alarm(AlarmAction::Activate, pb::AlarmType::Nospace).effects.alarms_changed,
+        "the alarm is already active"
+    );
+    fixture.restart();
+    assert_eq!(fixture.put_key("a", 0), Err(ApplyError::NoSpace));
+    assert_eq!(fixture.grant_lease(6, 60).outcome, Err(ApplyError::NoSpace));
     let delete = pb::DeleteRangeRequest { key: "x".into(), ..Default::default() };
     let delete_range = Some(delete.clone());
-    let applied = rig.run(pb::InternalRaftRequest { delete_range, ..Default::default() });
-    assert!(applied.outcome.is_ok());
-    rig.alarm(1, pb::AlarmType::Corrupt);
+    let result =
+        fixture.apply_request(pb::InternalRaftRequest { delete_range, ..Default::default() });
+    assert!(result.outcome.is_ok());
+
+    fixture.apply_alarm(AlarmAction::Activate, pb::AlarmType::Corrupt);
     let delete_range = Some(delete);
-    let applied = rig.run(pb::InternalRaftRequest { delete_range, ..Default::default() });
-    assert_eq!(applied.outcome, Err(ApplyError::Corrupt));
-    assert_eq!(rig.put("a", 0), Err(ApplyError::Corrupt), "corruption is asked for first");
-    assert_eq!(rig.revoke(5).outcome, Err(ApplyError::Corrupt));
-    rig.alarm(2, pb::AlarmType::Corrupt);
-    assert!(rig.revoke(5).outcome.is_ok(), "revoking frees space");
-    rig.alarm(2, pb::AlarmType::Nospace);
-    assert!(rig.put("a", 0).is_ok());
-    let Ok(Reply::Alarm(list)) = rig.alarm(0, pb::AlarmType::None).outcome else { panic!() };
-    assert!(list.alarms.is_empty());
-}
+    let result =
+        fixture.apply_request(pb::InternalRaftRequest { delete_range, ..Default::default() });
+    assert_eq!(result.outcome, Err(ApplyError::Corrupt));
+    assert_eq!(
+        fixture.put_key("a", 0),
+        Err(ApplyError::Corrupt),
+        "CORRUPT takes precedence over NOSPACE"
+    );
+    assert_eq!(fixture.revoke_lease(5).outcome, Err(ApplyError::Corrupt));
 
-#[test]
-fn a_put_over_the_quota_is_applied_and_refused() {
-    let mut rig = Rig::with(Options { quota: Quota::from_flag(1), ..options() });
-    let put = pb::PutRequest { key: "a".into(), ..Default::default() };
-    let applied = rig.run(pb::InternalRaftRequest { put: Some(put), ..Default::default() });
-    assert_eq!(applied.outcome, Err(ApplyError::NoSpace));
-    assert!(applied.effects.raise_nospace);
-    assert_eq!(applied.events.len(), 1);
-    assert_eq!(rig.machine.view().revision(), 2);
-    rig.alarm(1, pb::AlarmType::Nospace);
-    let again = rig.put("a", 0);
-    assert_eq!(again, Err(ApplyError::NoSpace));
-    assert_eq!(rig.machine.view().revision(), 2, "now the alarm refuses it");
-}
-
-#[test]
-fn compactions_start_once() {
-    let mut rig = Rig::new();
-    for _ in 0..5 {
-        rig.put("a", 0).unwrap();
-    }
-    let mut compact = |revision| {
-        let compaction = Some(pb::CompactionRequest { revision, physical: true });
-        rig.run(pb::InternalRaftRequest { compaction, ..Default::default() })
+    fixture.apply_alarm(AlarmAction::Deactivate, pb::AlarmType::Corrupt);
+    assert!(fixture.revoke_lease(5).outcome.is_ok(), "revoking frees space");
+    fixture.apply_alarm(AlarmAction::Deactivate, pb::AlarmType::Nospace);
+    assert!(fixture.put_key("a", 0).is_ok());
+    let Ok(Reply::Alarm(response)) =
+        fixture.apply_alarm(AlarmAction::Get, pb::AlarmType::None).outcome
+    else {
+        panic!("unexpected response type")
     };
-    assert_eq!(compact(99).outcome, Err(ApplyError::FutureRevision));
-    let applied = compact(4);
-    assert_eq!(applied.effects.compaction, Some(crate::Compaction { revision: 4, physical: true }));
-    assert_eq!(compact(4).outcome, Err(ApplyError::Compacted));
-    let mut finished = false;
-    while let Some((batch, slice)) = rig.machine.compaction_slice(10) {
-        rig.machine.backend().append(batch);
-        finished = slice.finished;
-    }
-    assert!(finished && !rig.machine.is_compacting());
-    rig.restart();
-    assert_eq!(rig.machine.view().compact_revision(), 4);
+    assert!(response.alarms.is_empty());
 }
 
 #[test]
-fn configuration_changes_keep_membership_rows_and_conf_state_together() {
-    let mut rig = Rig::new();
-    let applied = rig.change(&Change::Add(member(1, false)));
-    let effect = applied.effects.conf_change.unwrap();
+fn put_over_quota_is_executed_but_returns_no_space() {
+    let mut fixture = StateMachineFixture::with_options(Options {
+        quota: Quota::from_flag(1),
+        ..default_options()
+    });
+    let put = pb::PutRequest { key: "a".into(), ..Default::default() };
+    let result =
+        fixture.apply_request(pb::InternalRaftRequest { put: Some(put), ..Default::default() });
+    assert_eq!(result.outcome, Err(ApplyError::NoSpace));
+    assert!(result.effects.raise_nospace);
+    assert_eq!(result.events.len(), 1);
+    assert_eq!(fixture.machine.view().revision(), 2);
+
+    fixture.apply_alarm(AlarmAction::Activate, pb::AlarmType::Nospace);
+    let second_outcome = fixture.put_key("a", 0);
+    assert_eq!(second_outcome, Err(ApplyError::NoSpace));
+    assert_eq!(fixture.machine.view().revision(), 2, "the alarm prevents the second write");
+}
+
+#[test]
+fn compaction_rejects_future_and_repeated_revisions_and_survives_restart() {
+    let mut fixture = StateMachineFixture::new();
+    for _ in 0..5 {
+        fixture.put_key("a", 0).unwrap();
+    }
+
+    let mut compact_at = |revision| {
+        let compaction = Some(pb::CompactionRequest { revision, physical: true });
+        fixture.apply_request(pb::InternalRaftRequest { compaction, ..Default::default() })
+    };
+    assert_eq!(compact_at(99).outcome, Err(ApplyError::FutureRevision));
+    let result = compact_at(4);
+    assert_eq!(result.effects.compaction, Some(crate::Compaction { revision: 4, physical: true }));
+    assert_eq!(compact_at(4).outcome, Err(ApplyError::Compacted));
+
+    let mut is_finished = false;
+    while let Some((batch, slice)) = fixture.machine.compaction_slice(10) {
+        fixture.machine.backend().append(batch);
+        is_finished = slice.finished;
+    }
+    assert!(is_finished && !fixture.machine.is_compacting());
+
+    fixture.restart();
+    assert_eq!(fixture.machine.view().compact_revision(), 4);
+}
+
+#[test]
+fn conf_change_updates_member_rows_and_conf_state() {
+    let mut fixture = StateMachineFixture::new();
+    let result = fixture.apply_change(&Change::Add(test_member(1, false)));
+    let effect = result.effects.conf_change.unwrap();
     assert_eq!(effect.raft.node, MemberId(1));
     assert_eq!(effect.conf_state.unwrap().voters, [MemberId(1)]);
-    rig.change(&Change::Add(member(2, true)));
-    let refused = rig.change(&Change::Add(member(3, true)));
-    assert_eq!(refused.outcome, Err(ApplyError::Membership(ValidateError::TooManyLearners)));
-    let effect = refused.effects.conf_change.unwrap();
+
+    fixture.apply_change(&Change::Add(test_member(2, true)));
+    let rejected_add = fixture.apply_change(&Change::Add(test_member(3, true)));
+    assert_eq!(rejected_add.outcome, Err(ApplyError::Membership(ValidateError::TooManyLearners)));
+    let effect = rejected_add.effects.conf_change.unwrap();
     assert_eq!(
         (effect.raft.node, effect.raft.kind),
         (MemberId::NONE, ConfChangeKind::AddLearnerNode)
     );
     assert_eq!(effect.conf_state, None);
-    rig.machine.backend().commit().unwrap();
-    let json = rig.machine.backend().meta().unwrap().conf_state.unwrap();
+
+    fixture.machine.backend().commit().unwrap();
+    let json = fixture.machine.backend().meta().unwrap().conf_state.unwrap();
     assert_eq!(json, &br#"{"voters":[1],"learners":[2],"auto_leave":false}"#[..]);
-    rig.change(&Change::Promote(MemberId(2)));
-    let removed = rig.change(&Change::Remove(MemberId(1)));
+
+    fixture.apply_change(&Change::Promote(MemberId(2)));
+    let removal = fixture.apply_change(&Change::Remove(MemberId(1)));
     assert_eq!(
-        removed.effects.conf_change.unwrap().outcome,
+        removal.effects.conf_change.unwrap().outcome,
         Ok(MemberChange::Removed(MemberId(1)))
     );
-    rig.restart();
-    assert_eq!(rig.machine.conf_state().voters, [MemberId(2)]);
-    assert!(rig.machine.membership().is_removed(MemberId(1)));
-    let again = rig.change(&Change::Add(member(1, false)));
-    assert_eq!(again.outcome, Err(ApplyError::Membership(ValidateError::IdRemoved)));
+
+    fixture.restart();
+    assert_eq!(fixture.machine.conf_state().voters, [MemberId(2)]);
+    assert!(fixture.machine.membership().is_removed(MemberId(1)));
+    let add_after_removal = fixture.apply_change(&Change::Add(test_member(1, false)));
+    assert_eq!(add_after_removal.outcome, Err(ApplyError::Membership(ValidateError::IdRemoved)));
 }
 
 #[test]
-fn members_publish_themselves_and_versions_rise_and_fall() {
-    let mut rig = Rig::new();
-    rig.change(&Change::Add(Member { id: MEMBER, ..member(1, false) }));
+fn member_attributes_cluster_version_and_downgrade_survive_restart() {
+    let mut fixture = StateMachineFixture::new();
+    fixture.apply_change(&Change::Add(Member { id: MEMBER_ID, ..test_member(1, false) }));
     let attributes = membershippb::Attributes { name: "n1".into(), client_urls: vec!["c".into()] };
-    let set = membershippb::ClusterMemberAttrSetRequest {
-        member_id: MEMBER.0,
+    let attributes_request = membershippb::ClusterMemberAttrSetRequest {
+        member_id: MEMBER_ID.0,
         member_attributes: Some(attributes),
     };
     let request = pb::InternalRaftRequest {
-        cluster_member_attr_set: Some(set.clone()),
+        cluster_member_attr_set: Some(attributes_request.clone()),
         ..Default::default()
     };
-    assert!(rig.run(request).effects.membership_changed);
-    let mut set_version = |ver: &str| {
-        let set = membershippb::ClusterVersionSetRequest { ver: ver.into() };
-        let request =
-            pb::InternalRaftRequest { cluster_version_set: Some(set), ..Default::default() };
-        rig.run(request).effects
+    assert!(fixture.apply_request(request).effects.membership_changed);
+
+    let mut set_version = |version: &str| {
+        let version_request = membershippb::ClusterVersionSetRequest { ver: version.into() };
+        let request = pb::InternalRaftRequest {
+            cluster_version_set: Some(version_request),
+            ..Default::default()
+        };
+        fixture.apply_request(request).effects
     };
     assert!(!set_version("3.7.0").snapshot_now);
     assert!(set_version("3.6.0").snapshot_now, "a downgrade needs a snapshot");
+
     let downgrade_info_set =
         Some(membershippb::DowngradeInfoSetRequest { enabled: true, ver: "3.5.0".into() });
-    rig.run(pb::InternalRaftRequest { downgrade_info_set, ..Default::default() });
-    rig.restart();
-    let membership = rig.machine.membership();
-    assert_eq!(membership.member(MEMBER).unwrap().name, "n1");
+    fixture.apply_request(pb::InternalRaftRequest { downgrade_info_set, ..Default::default() });
+
+    fixture.restart();
+    let membership = fixture.machine.membership();
+    assert_eq!(membership.member(MEMBER_ID).unwrap().name, "n1");
     assert_eq!(membership.version(), Some(Version::major_minor(3, 6)));
     assert_eq!(membership.downgrade().target, "3.5.0");
-    let json = String::from_utf8(rig.machine.snapshot_v2_json()).unwrap();
+    let json = String::from_utf8(fixture.machine.snapshot_v2_json()).unwrap();
     assert!(json.contains("/0/members/2e1259d415f2a040/attributes") && json.contains("3.6.0"));
 }
 
 #[test]
-fn inapplicable_entries_stop_the_member() {
-    let mut rig = Rig::new();
-    let stop = |rig: &mut Rig, request: pb::InternalRaftRequest| {
-        let entry = rig.entry(EntryKind::Normal, request.encode_to_vec());
-        rig.machine.apply(&entry, |_| true).unwrap_err().why
+fn unsupported_cluster_version_and_unknown_member_are_fatal() {
+    let mut fixture = StateMachineFixture::new();
+    let apply_expecting_fault = |fixture: &mut StateMachineFixture,
+                                 request: pb::InternalRaftRequest| {
+        let entry = fixture.next_entry(EntryKind::Normal, request.encode_to_vec());
+        fixture.machine.apply(&entry, |_| true).unwrap_err().why
     };
-    let ver = membershippb::ClusterVersionSetRequest { ver: "3.8.0".into() };
-    let newer = pb::InternalRaftRequest { cluster_version_set: Some(ver), ..Default::default() };
-    assert!(matches!(stop(&mut rig, newer), EntryFault::InvalidDowngrade { .. }));
-    let nobody = membershippb::ClusterMemberAttrSetRequest { member_id: 4, ..Default::default() };
-    let nobody =
-        pb::InternalRaftRequest { cluster_member_attr_set: Some(nobody), ..Default::default() };
-    assert!(matches!(stop(&mut rig, nobody), EntryFault::Attributes(_)));
-    assert_eq!(rig.machine.applied().0, Index(0));
+
+    let version_request = membershippb::ClusterVersionSetRequest { ver: "3.8.0".into() };
+    let upgrade_request = pb::InternalRaftRequest {
+        cluster_version_set: Some(version_request),
+        ..Default::default()
+    };
+    assert!(matches!(
+        apply_expecting_fault(&mut fixture, upgrade_request),
+        EntryFault::InvalidDowngrade { .. }
+    ));
+
+    let unknown_member =
+        membershippb::ClusterMemberAttrSetRequest { member_id: 4, ..Default::default() };
+    let request = pb::InternalRaftRequest {
+        cluster_member_attr_set: Some(unknown_member),
+        ..Default::default()
+    };
+    assert!(matches!(apply_expecting_fault(&mut fixture, request), EntryFault::Attributes(_)));
+
+    assert_eq!(fixture.machine.applied().0, Index(0));
     let status =
         pb::InternalRaftRequest { auth_status: Some(Default::default()), ..Default::default() };
-    assert!(matches!(rig.run(status).outcome, Ok(Reply::AuthStatus(_))));
+    assert!(matches!(fixture.apply_request(status).outcome, Ok(Reply::AuthStatus(_))));
 }
 
 #[test]
-fn a_directory_that_is_not_ours_to_open_is_refused() {
-    for (bucket, key, value, text) in [
+fn open_rejects_enabled_auth_newer_versions_and_malformed_rows() {
+    for (bucket, key, value, expected_message) in [
         (Bucket::Auth, "authEnabled", &b"\x01"[..], "authentication is enabled"),
         (Bucket::Cluster, "clusterVersion", b"3.8.0", "cluster version is 3.8.0"),
         (Bucket::Meta, "storageVersion", b"3.8.0", "storage version is 3.8.0"),
@@ -365,39 +442,43 @@ fn a_directory_that_is_not_ours_to_open_is_refused() {
         (Bucket::Alarm, "\u{8}", b"", "alarm"),
         (Bucket::Lease, "k", b"\xff", "lease"),
     ] {
-        let rig = Rig::new();
+        let fixture = StateMachineFixture::new();
         let mut batch = Batch::new((Index(1), Term(1)));
         batch.put(bucket, key.as_bytes(), value);
-        rig.machine.backend().append(batch);
-        rig.machine.backend().commit().unwrap();
-        let fresh = SimDisk::new(2);
-        fresh.create_dir_all(Path::new("/snap")).unwrap();
-        fresh.install("/snap/db", &rig.disk.contents("/snap/db").unwrap());
-        let Err(error) = Rig::open(&fresh, options()) else { panic!("{text}") };
-        assert!(error.to_string().contains(text), "{error}");
+        fixture.machine.backend().append(batch);
+        fixture.machine.backend().commit().unwrap();
+
+        let new_disk = SimDisk::new(2);
+        new_disk.create_dir_all(Path::new("/snap")).unwrap();
+        new_disk.install("/snap/db", &fixture.disk.contents("/snap/db").unwrap());
+        let Err(error) = StateMachineFixture::open(&new_disk, default_options()) else {
+            panic!("{expected_message}")
+        };
+        assert!(error.to_string().contains(expected_message), "{error}");
     }
 }
 
 #[test]
-fn the_same_log_gives_the_same_rows_whoever_proposed() {
-    let mut here = Rig::new();
-    let mut there = Rig::new();
+fn txn_rows_and_events_match_on_proposer_and_other_members() {
+    let mut proposer = StateMachineFixture::new();
+    let mut peer = StateMachineFixture::new();
     let range = pb::RangeRequest { key: "a".into(), ..Default::default() };
     let put = pb::PutRequest { key: "a".into(), prev_kv: true, ..Default::default() };
-    use pb::request_op::Request as Op;
-    let op = |request| pb::RequestOp { request: Some(request) };
-    let success = vec![op(Op::RequestRange(range)), op(Op::RequestPut(put))];
+    let wrap_op = |request| pb::RequestOp { request: Some(request) };
+    let success = vec![wrap_op(TxnOp::RequestRange(range)), wrap_op(TxnOp::RequestPut(put))];
     let txn = Some(pb::TxnRequest { success, ..Default::default() });
     let request = pb::InternalRaftRequest { id: 3, txn, ..Default::default() };
+
     for _ in 0..3 {
-        let entry = here.entry(EntryKind::Normal, request.encode_to_vec());
-        let ours = here.machine.apply(&entry, |_| true).unwrap();
-        let theirs = there.machine.apply(&entry, |_| false).unwrap();
-        assert_eq!(ours.batch, theirs.batch);
-        assert_eq!(ours.events, theirs.events);
-        here.machine.backend().append(ours.batch.unwrap());
-        there.machine.backend().append(theirs.batch.unwrap());
+        let entry = proposer.next_entry(EntryKind::Normal, request.encode_to_vec());
+        let proposer_result = proposer.machine.apply(&entry, |_| true).unwrap();
+        let peer_result = peer.machine.apply(&entry, |_| false).unwrap();
+        assert_eq!(proposer_result.batch, peer_result.batch);
+        assert_eq!(proposer_result.events, peer_result.events);
+        proposer.machine.backend().append(proposer_result.batch.unwrap());
+        peer.machine.backend().append(peer_result.batch.unwrap());
     }
-    let hash = |rig: &Rig| rig.machine.view().hash_kv(0).unwrap();
-    assert_eq!(hash(&here), hash(&there));
+
+    let hash_keys = |fixture: &StateMachineFixture| fixture.machine.view().hash_kv(0).unwrap();
+    assert_eq!(hash_keys(&proposer), hash_keys(&peer));
 }

@@ -1,4 +1,4 @@
-//! Tests of transactions on a model: a plain list of all changes.
+//! Tests for transaction execution against an in-memory model of the key space.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,24 +6,40 @@ use bytes::Bytes;
 
 use super::*;
 
-/// A key space as a list of changes, which every read replays.
-#[derive(Default)]
-struct Model {
-    log: Vec<(i64, Bytes, Option<KeyValue>)>,
+/// A put or delete of one key.
+#[derive(Debug, PartialEq)]
+struct KeyChange {
     revision: i64,
-    compacted: i64,
-    leases: BTreeSet<i64>,
-    changed: bool,
+    key: Bytes,
+    /// The new key-value pair, or `None` for a delete.
+    kv: Option<KeyValue>,
 }
 
-impl Model {
-    fn new() -> Model {
-        Model { revision: 1, compacted: -1, leases: BTreeSet::from([7]), ..Model::default() }
+/// A key space as a list of changes, which every read replays.
+#[derive(Default)]
+struct KeySpaceModel {
+    log: Vec<KeyChange>,
+    revision: i64,
+    compact_revision: i64,
+    leases: BTreeSet<i64>,
+    has_pending_writes: bool,
+}
+
+impl KeySpaceModel {
+    fn new() -> KeySpaceModel {
+        KeySpaceModel {
+            revision: 1,
+            compact_revision: -1,
+            leases: BTreeSet::from([7]),
+            ..KeySpaceModel::default()
+        }
     }
 
-    fn at(&self, revision: i64) -> BTreeMap<Bytes, KeyValue> {
+    fn state_at(&self, revision: i64) -> BTreeMap<Bytes, KeyValue> {
         let mut state = BTreeMap::new();
-        for (_, key, kv) in self.log.iter().filter(|(at, ..)| *at <= revision) {
+        for KeyChange { key, kv, .. } in
+            self.log.iter().filter(|change| change.revision <= revision)
+        {
             match kv {
                 Some(kv) => state.insert(key.clone(), kv.clone()),
                 None => state.remove(key),
@@ -32,39 +48,39 @@ impl Model {
         state
     }
 
-    fn now(&self) -> BTreeMap<Bytes, KeyValue> {
-        self.at(i64::MAX)
+    fn current_state(&self) -> BTreeMap<Bytes, KeyValue> {
+        self.state_at(i64::MAX)
     }
 
-    /// Executes one transaction and ends it.
-    fn run(&mut self, request: pb::TxnRequest) -> Result<pb::TxnResponse, ApplyError> {
-        let response = txn(self, request, true);
-        self.end();
+    /// Executes a transaction as its proposer, and advances the revision if it wrote anything.
+    fn run_txn(&mut self, request: pb::TxnRequest) -> Result<pb::TxnResponse, ApplyError> {
+        let response = execute_txn(self, request, true);
+        self.finish_txn();
         response
     }
 
-    fn end(&mut self) {
+    fn finish_txn(&mut self) {
         self.revision = self.revision();
-        self.changed = false;
+        self.has_pending_writes = false;
     }
 }
 
-impl Reads for Model {
+impl KeySpaceReader for KeySpaceModel {
     fn revision(&self) -> i64 {
-        self.revision + i64::from(self.changed)
+        self.revision + i64::from(self.has_pending_writes)
     }
 
     fn compact_revision(&self) -> i64 {
-        self.compacted
+        self.compact_revision
     }
 
     fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, ApplyError> {
-        let at = if request.revision > 0 { request.revision } else { i64::MAX };
+        let revision = if request.revision > 0 { request.revision } else { i64::MAX };
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let kvs: Vec<KeyValue> =
-            self.at(at).into_values().filter(|kv| range.contains(&kv.key)).collect();
+            self.state_at(revision).into_values().filter(|kv| range.contains(&kv.key)).collect();
         let count = kvs.len() as i64;
-        Ok(pb::RangeResponse { header: header(self.revision()), kvs, more: false, count })
+        Ok(pb::RangeResponse { header: response_header(self.revision()), kvs, more: false, count })
     }
 
     fn has_lease(&self, lease: LeaseId) -> bool {
@@ -72,37 +88,39 @@ impl Reads for Model {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError> {
-        Ok(self.now().get(key).cloned())
+        Ok(self.current_state().get(key).cloned())
     }
 
     fn get_revisions(&self, key: &[u8]) -> Result<Option<KeyValue>, ApplyError> {
-        let found = self.now().get(key).cloned();
-        Ok(found.map(|kv| KeyValue { value: Bytes::new(), lease: 0, ..kv }))
+        let current_kv = self.current_state().get(key).cloned();
+        Ok(current_kv.map(|kv| KeyValue { value: Bytes::new(), lease: 0, ..kv }))
     }
 
-    fn all(
+    fn all_keys_match(
         &self,
         range: &KeyRange,
-        holds: &mut dyn FnMut(&KeyValue) -> bool,
+        predicate: &mut dyn FnMut(&KeyValue) -> bool,
     ) -> Result<Option<bool>, ApplyError> {
-        let mut found = None;
-        for kv in self.now().values().filter(|kv| range.contains(&kv.key)) {
-            found = Some(holds(kv));
-            if found == Some(false) {
+        let mut result = None;
+        for kv in self.current_state().values().filter(|kv| range.contains(&kv.key)) {
+            result = Some(predicate(kv));
+            if result == Some(false) {
                 break;
             }
         }
-        Ok(found)
+        Ok(result)
     }
 }
 
-impl Writes for Model {
+impl KeySpaceWriter for KeySpaceModel {
     fn put(&mut self, key: Bytes, value: Bytes, lease: LeaseId) -> Result<(), ApplyError> {
-        self.changed = true;
+        self.has_pending_writes = true;
         let mod_revision = self.revision();
-        let old = self.now().get(&key).cloned();
-        let create_revision = old.as_ref().map_or(mod_revision, |old| old.create_revision);
-        let version = old.map_or(1, |old| old.version + 1);
+        let prev_kv = self.current_state().get(&key).cloned();
+        let create_revision =
+            prev_kv.as_ref().map_or(mod_revision, |prev_kv| prev_kv.create_revision);
+        let version = prev_kv.map_or(1, |prev_kv| prev_kv.version + 1);
+
         let kv = KeyValue {
             key: key.clone(),
             create_revision,
@@ -111,231 +129,298 @@ impl Writes for Model {
             value,
             lease: lease.0,
         };
-        self.log.push((mod_revision, key, Some(kv)));
+        self.log.push(KeyChange { revision: mod_revision, key, kv: Some(kv) });
         Ok(())
     }
 
     fn delete_range(
         &mut self,
         range: &KeyRange,
-        _prev: bool,
+        _needs_prev_kvs: bool,
     ) -> Result<(i64, Vec<KeyValue>), ApplyError> {
-        let gone: Vec<KeyValue> =
-            self.now().into_values().filter(|kv| range.contains(&kv.key)).collect();
-        self.changed |= !gone.is_empty();
-        for kv in &gone {
-            self.log.push((self.revision(), kv.key.clone(), None));
+        let deleted_kvs: Vec<KeyValue> =
+            self.current_state().into_values().filter(|kv| range.contains(&kv.key)).collect();
+        self.has_pending_writes |= !deleted_kvs.is_empty();
+        for kv in &deleted_kvs {
+            self.log.push(KeyChange { revision: self.revision(), key: kv.key.clone(), kv: None });
         }
-        Ok((gone.len() as i64, gone))
+        Ok((deleted_kvs.len() as i64, deleted_kvs))
     }
 }
 
 fn put_op(key: &'static str, value: &'static str) -> pb::RequestOp {
     let put = pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-    pb::RequestOp { request: Some(Op::RequestPut(put)) }
+    pb::RequestOp { request: Some(TxnOp::RequestPut(put)) }
 }
 
 fn range_op(key: &'static str, revision: i64) -> pb::RequestOp {
     let range = pb::RangeRequest { key: key.into(), revision, ..Default::default() };
-    pb::RequestOp { request: Some(Op::RequestRange(range)) }
+    pb::RequestOp { request: Some(TxnOp::RequestRange(range)) }
 }
 
 fn delete_op(key: &'static str, range_end: &'static str) -> pb::RequestOp {
     let delete =
         pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: true };
-    pb::RequestOp { request: Some(Op::RequestDeleteRange(delete)) }
+    pb::RequestOp { request: Some(TxnOp::RequestDeleteRange(delete)) }
 }
 
 fn txn_op(request: pb::TxnRequest) -> pb::RequestOp {
-    pb::RequestOp { request: Some(Op::RequestTxn(request)) }
+    pb::RequestOp { request: Some(TxnOp::RequestTxn(request)) }
 }
 
-fn then(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
+fn unconditional_txn(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
-fn compare(
+fn compare_on_key_a(
     target: CompareTarget,
     result: CompareResult,
-    union: Option<TargetUnion>,
+    operand: Option<TargetUnion>,
 ) -> pb::Compare {
     pb::Compare {
         result: result as i32,
         target: target as i32,
         key: "a".into(),
-        target_union: union,
+        target_union: operand,
         ..Default::default()
     }
 }
 
-fn values(response: &pb::ResponseOp) -> Vec<&[u8]> {
+fn range_values(response: &pb::ResponseOp) -> Vec<&[u8]> {
     match &response.response {
         Some(Response::ResponseRange(range)) => {
             range.kvs.iter().map(|kv| kv.value.as_ref()).collect()
         }
-        other => panic!("a range, not {other:?}"),
+        other => panic!("expected a range response, got {other:?}"),
     }
 }
 
-fn revision(header: &Option<pb::ResponseHeader>) -> i64 {
+fn header_revision(header: &Option<pb::ResponseHeader>) -> i64 {
     header.as_ref().expect("every response has a header").revision
 }
 
 #[test]
-fn reads_inside_see_earlier_writes() {
-    let mut model = Model::new();
-    model.run(then(vec![put_op("a", "old")])).unwrap();
-    let response =
-        model.run(then(vec![range_op("a", 0), put_op("a", "new"), range_op("a", 0)])).unwrap();
-    assert_eq!(values(&response.responses[0]), [b"old"]);
-    assert_eq!(values(&response.responses[2]), [b"new"]);
-    assert_eq!(revision(&response.header), 3);
-    let Some(Response::ResponseRange(before)) = &response.responses[0].response else { panic!() };
-    assert_eq!(revision(&before.header), 2, "nothing had changed yet");
+fn txn_range_sees_earlier_writes_of_same_txn() {
+    let mut model = KeySpaceModel::new();
+    model.run_txn(unconditional_txn(vec![put_op("a", "old")])).unwrap();
+
+    let response = model
+        .run_txn(unconditional_txn(vec![range_op("a", 0), put_op("a", "new"), range_op("a", 0)]))
+        .unwrap();
+    assert_eq!(range_values(&response.responses[0]), [b"old"]);
+    assert_eq!(range_values(&response.responses[2]), [b"new"]);
+    assert_eq!(header_revision(&response.header), 3);
+    let Some(Response::ResponseRange(first_range)) = &response.responses[0].response else {
+        panic!("unexpected response type")
+    };
+    assert_eq!(header_revision(&first_range.header), 2, "nothing had changed yet");
 }
 
 #[test]
-fn nested_comparisons_are_decided_on_the_state_before() {
-    let mut model = Model::new();
-    let exists = compare(CompareTarget::Version, CompareResult::Greater, None);
-    let nested = pb::TxnRequest {
-        compare: vec![exists],
+fn nested_comparisons_use_state_before_txn() {
+    let mut model = KeySpaceModel::new();
+    let key_exists = compare_on_key_a(CompareTarget::Version, CompareResult::Greater, None);
+    let nested_txn = pb::TxnRequest {
+        compare: vec![key_exists],
         success: vec![put_op("seen", "1")],
         failure: vec![put_op("unseen", "1")],
     };
-    let response = model.run(then(vec![put_op("a", "1"), txn_op(nested)])).unwrap();
-    let Some(Response::ResponseTxn(inner)) = &response.responses[1].response else { panic!() };
-    assert!(!inner.succeeded, "the put of `a` came after the decision");
-    assert_eq!(revision(&inner.header), 0, "nested headers are empty");
-    assert!(model.now().contains_key(&b"unseen"[..]));
+
+    let response =
+        model.run_txn(unconditional_txn(vec![put_op("a", "1"), txn_op(nested_txn)])).unwrap();
+    let Some(Response::ResponseTxn(nested_response)) = &response.responses[1].response else {
+        panic!("unexpected response type")
+    };
+    assert!(!nested_response.succeeded, "the comparison ran before the put of `a`");
+    assert_eq!(header_revision(&nested_response.header), 0, "nested headers are empty");
+    assert!(model.current_state().contains_key(&b"unseen"[..]));
 }
 
 #[test]
-fn a_failing_check_leaves_nothing_behind() {
-    let mut model = Model::new();
-    model.compacted = 1;
-    let bad_lease = pb::PutRequest { key: "b".into(), lease: 8, ..Default::default() };
-    let ignore = pb::PutRequest { key: "b".into(), ignore_value: true, ..Default::default() };
-    for (bad, error) in [
+fn txn_with_invalid_operation_writes_nothing() {
+    let mut model = KeySpaceModel::new();
+    model.compact_revision = 1;
+    let unknown_lease_put = pb::PutRequest { key: "b".into(), lease: 8, ..Default::default() };
+    let missing_key_put =
+        pb::PutRequest { key: "b".into(), ignore_value: true, ..Default::default() };
+
+    for (invalid_op, error) in [
         (range_op("a", 99), ApplyError::FutureRevision),
         (range_op("a", -5), ApplyError::Compacted),
-        (pb::RequestOp { request: Some(Op::RequestPut(bad_lease)) }, ApplyError::LeaseNotFound),
-        (pb::RequestOp { request: Some(Op::RequestPut(ignore)) }, ApplyError::KeyNotFound),
+        (
+            pb::RequestOp { request: Some(TxnOp::RequestPut(unknown_lease_put)) },
+            ApplyError::LeaseNotFound,
+        ),
+        (
+            pb::RequestOp { request: Some(TxnOp::RequestPut(missing_key_put)) },
+            ApplyError::KeyNotFound,
+        ),
     ] {
-        let request = then(vec![put_op("a", "1"), txn_op(then(vec![bad.clone()]))]);
-        assert_eq!(model.run(request), Err(error));
+        let request = unconditional_txn(vec![
+            put_op("a", "1"),
+            txn_op(unconditional_txn(vec![invalid_op.clone()])),
+        ]);
+        assert_eq!(model.run_txn(request), Err(error));
+
         // Operations on the other branch are not checked.
-        let other = pb::TxnRequest { failure: vec![bad], ..Default::default() };
-        assert!(model.run(other).unwrap().responses.is_empty());
+        let txn_skipping_op = pb::TxnRequest { failure: vec![invalid_op], ..Default::default() };
+        assert!(model.run_txn(txn_skipping_op).unwrap().responses.is_empty());
     }
+
     assert!(model.log.is_empty() && model.revision == 1);
 }
 
 #[test]
-fn comparisons_with_a_missing_key() {
-    use CompareResult as R;
-    use CompareTarget as T;
-    let model = Model::new();
-    for result in [R::Equal, R::NotEqual, R::Less, R::Greater] {
+fn compare_on_missing_key_fails_for_value_and_uses_zero_otherwise() {
+    let model = KeySpaceModel::new();
+    for result in
+        [CompareResult::Equal, CompareResult::NotEqual, CompareResult::Less, CompareResult::Greater]
+    {
         let value = Some(TargetUnion::Value(Bytes::new()));
-        assert_eq!(compare_holds(&model, &compare(T::Value, result, value)), Ok(false));
-        let zero = matches!(result, R::Equal);
-        for target in [T::Version, T::Create, T::Mod, T::Lease] {
-            assert_eq!(compare_holds(&model, &compare(target, result, None)), Ok(zero));
+        assert_eq!(
+            evaluate_compare(&model, &compare_on_key_a(CompareTarget::Value, result, value)),
+            Ok(false)
+        );
+        let should_succeed = matches!(result, CompareResult::Equal);
+        for target in [
+            CompareTarget::Version,
+            CompareTarget::Create,
+            CompareTarget::Mod,
+            CompareTarget::Lease,
+        ] {
+            assert_eq!(
+                evaluate_compare(&model, &compare_on_key_a(target, result, None)),
+                Ok(should_succeed)
+            );
         }
     }
 }
 
 #[test]
-fn comparisons_over_a_range_hold_for_every_key() {
-    let mut model = Model::new();
-    model.run(then(vec![put_op("a", "x"), put_op("b", "x"), put_op("c", "y")])).unwrap();
+fn range_compare_requires_every_key_to_match() {
+    let mut model = KeySpaceModel::new();
+    model
+        .run_txn(unconditional_txn(vec![put_op("a", "x"), put_op("b", "x"), put_op("c", "y")]))
+        .unwrap();
+
     let value = Some(TargetUnion::Value("x".into()));
-    let mut over = compare(CompareTarget::Value, CompareResult::Equal, value);
-    over.range_end = "c".into();
-    assert_eq!(compare_holds(&model, &over), Ok(true));
-    over.range_end = "\0".into();
-    assert_eq!(compare_holds(&model, &over), Ok(false));
-    over.key = "d".into();
-    assert_eq!(compare_holds(&model, &over), Ok(false), "no key is like a missing key");
-}
-
-#[test]
-fn deletes_count_and_revisions_follow_effects() {
-    let mut model = Model::new();
-    model.run(then(vec![put_op("a", "1"), put_op("b", "2")])).unwrap();
-    let nothing = model.run(then(vec![delete_op("x", "")])).unwrap();
-    assert_eq!(revision(&nothing.header), 2);
-    let both = model.run(then(vec![delete_op("a", "\0"), put_op("z", "")])).unwrap();
-    let Some(Response::ResponseDeleteRange(delete)) = &both.responses[0].response else { panic!() };
-    assert_eq!((delete.deleted, revision(&delete.header), revision(&both.header)), (2, 3, 3));
-}
-
-#[test]
-fn ignored_values_and_leases_stay() {
-    let mut model = Model::new();
-    let first =
-        pb::PutRequest { key: "a".into(), value: "1".into(), lease: 7, ..Default::default() };
-    put(&mut model, first, true).unwrap();
-    model.end();
-    let second =
-        pb::PutRequest { key: "a".into(), ignore_value: true, prev_kv: true, ..Default::default() };
-    let response = put(&mut model, second, true).unwrap();
-    assert_eq!(response.prev_kv.unwrap().lease, 7);
+    let mut range_compare = compare_on_key_a(CompareTarget::Value, CompareResult::Equal, value);
+    range_compare.range_end = "c".into();
+    assert_eq!(evaluate_compare(&model, &range_compare), Ok(true));
+    range_compare.range_end = "\0".into();
+    assert_eq!(evaluate_compare(&model, &range_compare), Ok(false));
+    range_compare.key = "d".into();
     assert_eq!(
-        (model.now()[&b"a"[..]].value.as_ref(), model.now()[&b"a"[..]].lease),
-        (&b"1"[..], 0)
+        evaluate_compare(&model, &range_compare),
+        Ok(false),
+        "an empty range compares like a missing key"
     );
-    model.end();
-    let third = pb::PutRequest { key: "x".into(), ignore_lease: true, ..Default::default() };
-    assert_eq!(put(&mut model, third, true), Err(ApplyError::KeyNotFound));
 }
 
 #[test]
-fn members_that_did_not_propose_skip_reads_but_agree() {
-    let request = || then(vec![put_op("a", "1"), range_op("a", 0), delete_op("b", "")]);
-    let mut here = Model::new();
-    let mut there = Model::new();
-    let ours = txn(&mut here, request(), true).unwrap();
-    let theirs = txn(&mut there, request(), false).unwrap();
-    assert_eq!(here.log, there.log);
-    assert_eq!(ours.header, theirs.header);
-    assert_eq!(values(&theirs.responses[1]), Vec::<&[u8]>::new());
-}
+fn txn_delete_reports_count_and_advances_revision_only_if_keys_change() {
+    let mut model = KeySpaceModel::new();
+    model.run_txn(unconditional_txn(vec![put_op("a", "1"), put_op("b", "2")])).unwrap();
 
-#[test]
-fn a_key_deleted_from_under_an_ignored_value_is_taken_for_empty() {
-    let mut model = Model::new();
-    model.run(then(vec![put_op("b", "1")])).unwrap();
-    let ignore = pb::PutRequest { key: "b".into(), ignore_value: true, ..Default::default() };
-    let ignore = pb::RequestOp { request: Some(Op::RequestPut(ignore)) };
-    model.run(then(vec![delete_op("a", "\0"), ignore])).unwrap();
-    assert!(model.now()[&b"b"[..]].value.is_empty());
-}
+    let no_op_response = model.run_txn(unconditional_txn(vec![delete_op("x", "")])).unwrap();
+    assert_eq!(header_revision(&no_op_response.header), 2);
 
-#[test]
-fn no_pair_is_read_for_a_response_that_is_too_long_already() {
-    let op = |op| pb::RequestOp { request: Some(op) };
-    let put = |key: &'static str, bytes| {
-        let value = vec![0; bytes].into();
-        op(Op::RequestPut(pb::PutRequest { key: key.into(), value, ..Default::default() }))
+    let txn_response =
+        model.run_txn(unconditional_txn(vec![delete_op("a", "\0"), put_op("z", "")])).unwrap();
+    let Some(Response::ResponseDeleteRange(delete_response)) = &txn_response.responses[0].response
+    else {
+        panic!("unexpected response type")
     };
-    let get = op(Op::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() }));
-    let reads = pb::TxnRequest { success: vec![get; 3_000], ..Default::default() };
-    let pairs = |response: &pb::TxnResponse| {
-        let ranges = response.responses.iter().filter_map(|op| match &op.response {
+    assert_eq!(
+        (
+            delete_response.deleted,
+            header_revision(&delete_response.header),
+            header_revision(&txn_response.header)
+        ),
+        (2, 3, 3)
+    );
+}
+
+#[test]
+fn ignore_value_keeps_value_and_ignore_lease_requires_existing_key() {
+    let mut model = KeySpaceModel::new();
+    let initial_put =
+        pb::PutRequest { key: "a".into(), value: "1".into(), lease: 7, ..Default::default() };
+    execute_put(&mut model, initial_put, true).unwrap();
+    model.finish_txn();
+
+    let ignore_value_put =
+        pb::PutRequest { key: "a".into(), ignore_value: true, prev_kv: true, ..Default::default() };
+    let response = execute_put(&mut model, ignore_value_put, true).unwrap();
+    assert_eq!(response.prev_kv.unwrap().lease, 7);
+    let kv = &model.current_state()[&b"a"[..]];
+    assert_eq!(kv.value, &b"1"[..]);
+    assert_eq!(kv.lease, 0);
+    model.finish_txn();
+
+    let missing_key_put =
+        pb::PutRequest { key: "x".into(), ignore_lease: true, ..Default::default() };
+    assert_eq!(execute_put(&mut model, missing_key_put, true), Err(ApplyError::KeyNotFound));
+}
+
+#[test]
+fn non_proposer_skips_txn_ranges_but_writes_same_keys() {
+    let build_request =
+        || unconditional_txn(vec![put_op("a", "1"), range_op("a", 0), delete_op("b", "")]);
+    let mut proposer = KeySpaceModel::new();
+    let mut peer = KeySpaceModel::new();
+
+    let proposer_response = execute_txn(&mut proposer, build_request(), true).unwrap();
+    let peer_response = execute_txn(&mut peer, build_request(), false).unwrap();
+
+    assert_eq!(proposer.log, peer.log);
+    assert_eq!(proposer_response.header, peer_response.header);
+    assert_eq!(range_values(&peer_response.responses[1]), Vec::<&[u8]>::new());
+}
+
+#[test]
+fn ignore_value_after_unbounded_delete_writes_empty_value() {
+    let mut model = KeySpaceModel::new();
+    model.run_txn(unconditional_txn(vec![put_op("b", "1")])).unwrap();
+
+    let put = pb::PutRequest { key: "b".into(), ignore_value: true, ..Default::default() };
+    let ignore_value_op = pb::RequestOp { request: Some(TxnOp::RequestPut(put)) };
+    model.run_txn(unconditional_txn(vec![delete_op("a", "\0"), ignore_value_op])).unwrap();
+    assert!(model.current_state()[&b"b"[..]].value.is_empty());
+}
+
+#[test]
+fn txn_stops_reading_once_response_exceeds_size_limit() {
+    let wrap_op = |op| pb::RequestOp { request: Some(op) };
+    let put_with_size = |key: &'static str, value_len| {
+        let value = vec![0; value_len].into();
+        wrap_op(TxnOp::RequestPut(pb::PutRequest { key: key.into(), value, ..Default::default() }))
+    };
+    let get_op =
+        wrap_op(TxnOp::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() }));
+    let read_txn = pb::TxnRequest { success: vec![get_op; 3_000], ..Default::default() };
+    let count_kvs = |response: &pb::TxnResponse| {
+        let kv_counts = response.responses.iter().filter_map(|op| match &op.response {
             Some(Response::ResponseRange(range)) => Some(range.kvs.len()),
             _ => None,
         });
-        ranges.sum::<usize>()
+        kv_counts.sum::<usize>()
     };
-    // All pairs share the memory of one value.
-    let success = [vec![put("a", 1 << 20)], reads.success.clone(), vec![put("b", 1)]].concat();
-    let mut model = Model::new();
-    let written = model.run(pb::TxnRequest { success, ..Default::default() }).expect("applied");
-    assert_eq!(model.now().len(), 2, "all writes are executed");
-    for response in [written, read_only_txn(&model, &reads).expect("read")] {
-        assert_eq!(pairs(&response), 2_048);
+
+    // The responses share one 1 MiB value, so the test needs little memory.
+    let success =
+        [vec![put_with_size("a", 1 << 20)], read_txn.success.clone(), vec![put_with_size("b", 1)]]
+            .concat();
+    let mut model = KeySpaceModel::new();
+    let write_response = model
+        .run_txn(pb::TxnRequest { success, ..Default::default() })
+        .expect("the transaction succeeds");
+    assert_eq!(model.current_state().len(), 2, "all writes are executed");
+
+    for response in
+        [write_response, execute_read_only_txn(&model, &read_txn).expect("the reads succeed")]
+    {
+        assert_eq!(count_kvs(&response), 2_048);
         assert!(response.encoded_len() > RESPONSE_BYTES_MAX);
     }
 }

@@ -1,0 +1,404 @@
+//! Compares the state machine with a running etcd 3.5.16. The tests send random requests to an
+//! upstream member and then replay its log. The responses, revisions and HashKV must be equal.
+//!
+//! `MAINSTAY_ETCD_3516` and `MAINSTAY_ETCDCTL_3516` must contain the paths of the two binaries.
+//! Without them the tests print a message and pass. `MAINSTAY_SEED` selects different requests.
+//! Later 3.5 releases also work, and the tests account for their differences.
+
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
+
+#[path = "upstream/auth.rs"]
+mod auth;
+#[path = "upstream/entry_types.rs"]
+mod entry_types;
+#[path = "upstream/gateway.rs"]
+mod gateway;
+#[path = "upstream/generate.rs"]
+mod generate;
+#[path = "upstream/rows.rs"]
+mod rows;
+
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+
+use gateway::{GatewayJson, post, strip_server_fields};
+use generate::RequestGenerator;
+use mainstay_apply::quota::Quota;
+use mainstay_apply::{Applied, ApplyError, Machine, Options, Reply, check};
+use mainstay_backend::OpenOptions;
+use mainstay_env::Disk;
+use mainstay_env_sim::SimDisk;
+use mainstay_proto::etcdserverpb as pb;
+use mainstay_raft::{Entry, EntryKind};
+use mainstay_testing::{missing, until};
+use mainstay_wal::SnapshotMark;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+/// The number of requests in one run.
+const REQUEST_COUNT: usize = 1200;
+
+/// A single-member upstream etcd cluster, which is killed and deleted on drop.
+struct UpstreamEtcd {
+    child: Child,
+    dir: PathBuf,
+    port: u16,
+}
+
+impl Drop for UpstreamEtcd {
+    fn drop(&mut self) {
+        // Errors are ignored: the process may have exited, and the directory is temporary.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        let _ = std::fs::remove_dir_all(&self.dir);
+    }
+}
+
+impl UpstreamEtcd {
+    fn start(binary: &str, seed: u64) -> UpstreamEtcd {
+        UpstreamEtcd::start_with_flags(binary, &seed.to_string(), &["--unsafe-no-fsync"])
+    }
+
+    /// Starts etcd. `name` distinguishes the data directories of different tests.
+    fn start_with_flags(binary: &str, name: &str, extra_flags: &[&str]) -> UpstreamEtcd {
+        let (port, peer_port) = mainstay_testing::free_ports();
+        let dir = mainstay_testing::temp_path(name);
+        let client_url = format!("http://127.0.0.1:{port}");
+        let peer_url = format!("http://127.0.0.1:{peer_port}");
+
+        let child = Command::new(binary)
+            .args(["--name", "n1", "--log-level", "error"])
+            .arg("--data-dir")
+            .arg(&dir)
+            .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
+            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
+            .args(["--initial-cluster", &format!("n1={peer_url}")])
+            .args(extra_flags)
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("the binary in MAINSTAY_ETCD_3516 starts");
+
+        let etcd = UpstreamEtcd { child, dir, port };
+        until("etcd is ready", || etcd.is_ready());
+        etcd
+    }
+
+    /// Stops etcd gracefully, so that its database file contains the whole log.
+    fn stop(&mut self) {
+        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
+        self.child.wait().unwrap();
+    }
+
+    /// Returns whether the member is the leader and has published its attributes.
+    fn is_ready(&self) -> bool {
+        std::net::TcpStream::connect(("127.0.0.1", self.port)).is_ok()
+            && post(self.port, "/v3/kv/put", &json!({ "key": "YQ==" })).get("header").is_some()
+    }
+}
+
+/// A request that must be in the log, with its expected response.
+struct ExpectedResponse {
+    request: String,
+    response: Value,
+}
+
+/// Sends a request and records its response. If Mainstay's validation rejects the request, asserts
+/// instead that upstream etcd returns the same error.
+fn send_and_record(
+    etcd: &UpstreamEtcd,
+    expected_responses: &mut Vec<ExpectedResponse>,
+    path: &str,
+    body: &Value,
+    validation_error: Option<check::CheckError>,
+) -> Value {
+    let response = strip_server_fields(post(etcd.port, path, body));
+    match validation_error {
+        Some(error) => assert_eq!(response["message"], json!(error.to_string()), "{body}"),
+        None => expected_responses.push(ExpectedResponse {
+            request: format!("{path} {body}"),
+            response: response.clone(),
+        }),
+    }
+    response
+}
+
+/// Sends random requests and returns those that reached the log, with their responses.
+fn send_random_kv_requests(etcd: &UpstreamEtcd, seed: u64) -> Vec<ExpectedResponse> {
+    let mut rng = RequestGenerator::new(seed);
+    let mut expected_responses = Vec::new();
+    let mut leases: Vec<i64> = Vec::new();
+    let mut revision = 1;
+
+    for _ in 0..REQUEST_COUNT {
+        let response = match rng.next_below(20) {
+            0..6 => {
+                let put = rng.random_put(&leases);
+                let validation_error = check::put(&put).err();
+                send_and_record(
+                    etcd,
+                    &mut expected_responses,
+                    "/v3/kv/put",
+                    &gateway::put_request_json(&put),
+                    validation_error,
+                )
+            }
+            6..9 => {
+                let delete = rng.random_delete();
+                send_and_record(
+                    etcd,
+                    &mut expected_responses,
+                    "/v3/kv/deleterange",
+                    &gateway::delete_request_json(&delete),
+                    None,
+                )
+            }
+            9..16 => {
+                let txn = rng.random_txn(&leases, revision, 3);
+                let validation_error = check::txn(&txn, 128).err();
+                if validation_error.is_none() && mainstay_apply::classify::is_read_only(&txn) {
+                    continue;
+                }
+                send_and_record(
+                    etcd,
+                    &mut expected_responses,
+                    "/v3/kv/txn",
+                    &gateway::txn_request_json(&txn),
+                    validation_error,
+                )
+            }
+            16 | 17 => {
+                // The ID may belong to an existing lease.
+                let id = 1 + rng.next_below(40) as i64;
+                leases.push(id);
+                let body = json!({ "ID": id.to_string(), "TTL": "3600" });
+                send_and_record(etcd, &mut expected_responses, "/v3/lease/grant", &body, None)
+            }
+            18 => {
+                let id = 1 + rng.next_below(40) as i64;
+                let body = json!({ "ID": id.to_string() });
+                send_and_record(etcd, &mut expected_responses, "/v3/lease/revoke", &body, None)
+            }
+            _ if rng.one_in(3) => {
+                let compact_revision = revision + 2 - rng.next_below(10) as i64;
+                let body = json!({ "revision": compact_revision.to_string(), "physical": true });
+                send_and_record(etcd, &mut expected_responses, "/v3/kv/compaction", &body, None)
+            }
+            _ => continue,
+        };
+
+        if let Some(header_revision) = response["header"]["revision"].as_str() {
+            revision = header_revision.parse().unwrap();
+        }
+    }
+    expected_responses
+}
+
+/// Converts a Mainstay outcome to the gateway's JSON format.
+fn outcome_json(outcome: Result<Reply, ApplyError>) -> Value {
+    let header_with_numbers = |header: Option<pb::ResponseHeader>, fields: &[(&str, i64)]| {
+        let mut response = GatewayJson::with_header(header.as_ref());
+        for (name, number) in fields {
+            response.insert_number(name, *number);
+        }
+        response.into_value()
+    };
+
+    match outcome {
+        Ok(Reply::Put(reply)) => gateway::put_response_json(&reply),
+        Ok(Reply::DeleteRange(reply)) => gateway::delete_response_json(&reply),
+        Ok(Reply::Txn(reply)) => gateway::txn_response_json(&reply),
+        Ok(Reply::Compaction(reply)) => header_with_numbers(reply.header, &[]),
+        Ok(Reply::LeaseRevoke(reply)) => header_with_numbers(reply.header, &[]),
+        Ok(Reply::LeaseGrant(reply)) => {
+            header_with_numbers(reply.header, &[("ID", reply.id), ("TTL", reply.ttl)])
+        }
+        Ok(other) => auth::reply_json(&other),
+        Err(error) => json!({ "message": error.to_string() }),
+    }
+}
+
+fn assert_response_matches(expected: &ExpectedResponse, mainstay_response: &Value) {
+    let upstream_response = match expected.response.get("message") {
+        Some(message) => json!({ "message": message }),
+        None => expected.response.clone(),
+    };
+
+    // The order of the checks in a transaction differs. etcd 3.5 checks all puts before the ranges,
+    // and the key of a put before its lease. etcd 3.7 and Mainstay follow the order of the
+    // operations, and check the lease of a put first. Both reject the transaction, but possibly
+    // with different errors.
+    let reasons = ["key not found", "lease not found", "required revision"];
+    let is_rejection = |response: &Value| {
+        let message = response["message"].as_str().unwrap_or_default();
+        reasons.iter().any(|reason| message.contains(reason))
+    };
+    let is_txn = expected.request.starts_with("/v3/kv/txn");
+    let depends_on_check_order =
+        is_txn && is_rejection(&upstream_response) && is_rejection(mainstay_response);
+    if !depends_on_check_order {
+        assert_eq!(upstream_response, *mainstay_response, "{}", expected.request);
+    }
+}
+
+/// Returns the binary path in the environment variable, or reports it as a missing prerequisite.
+fn find_binary(env_var: &str) -> Option<String> {
+    let binary = std::env::var(env_var).ok();
+    if binary.is_none() {
+        missing(&format!("real etcd 3.5.16 ({env_var})"), "eval \"$(bash .ci/peers DIRECTORY)\"");
+    }
+    binary
+}
+
+/// Returns whether the binary is exactly version 3.5.16.
+fn is_version_3_5_16(binary: &str) -> bool {
+    let output = Command::new(binary).arg("--version").output().unwrap();
+    String::from_utf8_lossy(&output.stdout).contains("etcd Version: 3.5.16\n")
+}
+
+fn seed_from_env() -> u64 {
+    let seed = std::env::var("MAINSTAY_SEED").map_or(1, |seed| seed.parse().unwrap());
+    eprintln!("seed {seed}");
+    seed
+}
+
+/// Applies the WAL on `disk` to an empty state machine, and calls `on_applied` for each entry.
+fn replay_log(disk: &SimDisk, mut on_applied: impl FnMut(&Entry, Applied)) -> Machine {
+    let replay = mainstay_wal::read(disk, Path::new("/wal"), &SnapshotMark::default()).unwrap();
+    let mut machine = open_machine(disk);
+    for entry in &replay.entries {
+        let mut result = machine.apply(entry, |_| true).unwrap();
+        machine.backend().append(result.batch.take().expect("every entry is new"));
+        while let Some((batch, _)) = machine.compaction_slice(100) {
+            machine.backend().append(batch);
+        }
+        on_applied(entry, result);
+    }
+
+    machine.backend().commit().unwrap();
+    machine
+}
+
+/// Copies an upstream data directory to a simulated disk. The WAL goes to `/wal`, and the database
+/// and `.snap` files go to `/upstream`. `/snap` stays empty for Mainstay's database.
+fn copy_to_sim_disk(dir: &Path) -> SimDisk {
+    let disk = SimDisk::new(1);
+    disk.create_dir_all(Path::new("/wal")).unwrap();
+    disk.create_dir_all(Path::new("/snap")).unwrap();
+    disk.create_dir_all(Path::new("/upstream")).unwrap();
+
+    disk.install("/upstream/db", &std::fs::read(dir.join("member/snap/db")).unwrap());
+    for file in std::fs::read_dir(dir.join("member/snap")).unwrap() {
+        let path = file.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "snap") {
+            let name = path.file_name().unwrap().to_str().unwrap();
+            disk.install(format!("/upstream/{name}"), &std::fs::read(&path).unwrap());
+        }
+    }
+
+    for file in std::fs::read_dir(dir.join("member/wal")).unwrap() {
+        let path = file.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "wal") {
+            let name = path.file_name().unwrap().to_str().unwrap();
+            disk.install(format!("/wal/{name}"), &std::fs::read(&path).unwrap());
+        }
+    }
+    disk
+}
+
+fn open_machine(disk: &SimDisk) -> Machine {
+    open_machine_at(disk, "/snap/db")
+}
+
+fn open_machine_at(disk: &SimDisk, path: &str) -> Machine {
+    let options = Options {
+        lease_ttl_min: 2,
+        learners_max: 1,
+        quota: Quota::from_flag(0),
+        persist_checkpoints: false,
+        allow_auth: true,
+    };
+
+    let disk = Arc::new(disk.clone());
+    Machine::open(disk, Path::new(path), OpenOptions::default(), options).unwrap()
+}
+
+/// Returns the hash and the compacted revision from `etcdctl endpoint hashkv`.
+fn fetch_upstream_hash(etcdctl: &str, etcd: &UpstreamEtcd) -> (u64, i64) {
+    let output = Command::new(etcdctl)
+        .env("ETCDCTL_API", "3")
+        .args(["--endpoints", &format!("127.0.0.1:{}", etcd.port)])
+        .args(["endpoint", "hashkv", "-w", "json"])
+        .output()
+        .expect("the binary in MAINSTAY_ETCDCTL_3516 starts");
+
+    let json: Value = serde_json::from_slice(&output.stdout).expect("hashkv prints JSON");
+    let response = &json[0]["HashKV"];
+    let compact_revision = response["compact_revision"].as_i64().unwrap_or(0);
+    (response["hash"].as_u64().expect("the hash is a number"), compact_revision)
+}
+
+#[test]
+fn replaying_etcd_3_5_log_reproduces_responses_and_hash_kv() {
+    let etcd_binary = find_binary("MAINSTAY_ETCD_3516");
+    let etcdctl_binary = find_binary("MAINSTAY_ETCDCTL_3516");
+    let (Some(binary), Some(etcdctl)) = (etcd_binary, etcdctl_binary) else { return };
+
+    let seed = seed_from_env();
+    let etcd = UpstreamEtcd::start(&binary, seed);
+    let expected_responses = send_random_kv_requests(&etcd, seed);
+    let (hash, compact_revision) = fetch_upstream_hash(&etcdctl, &etcd);
+    let disk = copy_to_sim_disk(&etcd.dir);
+    drop(etcd);
+
+    let wal_dir = Path::new("/wal");
+    let replay = mainstay_wal::read(&disk, wal_dir, &SnapshotMark::default()).unwrap();
+    let mut machine = open_machine(&disk);
+    let mut remaining_responses = expected_responses.iter();
+    let mut is_warming_up = true;
+    for entry in &replay.entries {
+        let result = machine.apply(entry, |_| true).unwrap();
+        machine.backend().append(result.batch.expect("every entry is new"));
+        while let Some((batch, _)) = machine.compaction_slice(100) {
+            machine.backend().append(batch);
+        }
+
+        if entry.kind != EntryKind::Normal || matches!(result.outcome, Ok(Reply::Done)) {
+            continue;
+        }
+        // The first put comes from the readiness check.
+        if is_warming_up && matches!(&result.outcome, Ok(Reply::Put(_))) {
+            is_warming_up = false;
+            continue;
+        }
+        assert_response_matches(
+            remaining_responses.next().expect("every log entry has a recorded response"),
+            &outcome_json(result.outcome),
+        );
+    }
+    assert!(remaining_responses.next().is_none(), "every request is in the log");
+
+    let assert_hash_matches = |machine: &Machine| {
+        let hash_result = machine.view().hash_kv(0).unwrap();
+        assert_eq!(
+            (u64::from(hash_result.hash), hash_result.compact_revision.max(0)),
+            (hash, compact_revision)
+        );
+    };
+    assert_hash_matches(&machine);
+    machine.backend().commit().unwrap();
+    assert_hash_matches(&machine);
+
+    let voters = machine.conf_state().voters;
+    let last_applied = machine.applied();
+    drop(machine);
+    let reopened_machine = open_machine(&disk);
+    assert_hash_matches(&reopened_machine);
+    assert_eq!(
+        (reopened_machine.conf_state().voters, reopened_machine.applied()),
+        (voters, last_applied)
+    );
+    let json = String::from_utf8(reopened_machine.snapshot_v2_json()).unwrap();
+    assert!(json.contains(r#"\"name\":\"n1\""#) && json.contains("3.5.0"), "{json}");
+}
