@@ -7,8 +7,8 @@ use mainstay_types::LeaseId;
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
 use rpds::RedBlackTreeSetSync;
 
-/// Items in one node of the table's trees. A change copies a node that a clone shares.
-const NODE_ITEMS: usize = 32;
+/// Number of items per tree node. A node that is shared with a clone is copied on write.
+const ITEMS_PER_NODE: usize = 32;
 
 /// A lease as it is stored. The attached keys are stored with the key-value pairs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,19 +18,21 @@ pub struct Lease {
     /// The granted time to live in seconds, at least the minimum.
     pub ttl: i64,
     /// The remaining time to live from the last checkpoint, in seconds; 0 without a checkpoint.
+    // RENAME remaining=remaining_ttl
     pub remaining: i64,
 }
 
 impl Lease {
-    /// Returns the seconds from which a new leader counts down: those of the checkpoint, or the
-    /// whole time to live (etcd, `Lease.getRemainingTTL`).
+    /// Returns the seconds that a new leader counts down from: the checkpointed remaining
+    /// TTL if there is one, otherwise the full TTL (etcd, `Lease.getRemainingTTL`).
+    // RENAME countdown=countdown_secs
     pub fn countdown(&self) -> i64 {
         if self.remaining > 0 { self.remaining } else { self.ttl }
     }
 }
 
-/// Error of a refused grant, which is the same on every member. The variants are in the order of
-/// the checks.
+/// The reason why a lease grant was rejected, which is the same on every member. The variants are
+/// listed in the order in which they are checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GrantError {
     /// The id is 0, which means "no lease".
@@ -44,27 +46,32 @@ pub enum GrantError {
     Exists,
 }
 
+/// A [`Lease`] without its id, which is the key of the map.
 #[derive(Clone, Copy, Debug)]
 struct LeaseTimes {
     ttl: i64,
+    // RENAME remaining=remaining_ttl
     remaining: i64,
 }
 
 /// Replicated table of leases. A key is attached to at most one lease.
 ///
-/// A clone takes constant time and shares the content. So other threads read a clone while the
-/// state machine works on a slow entry.
+/// Cloning takes constant time because clones share their content. This lets other threads read a
+/// clone while the state machine applies a slow entry.
 #[derive(Clone, Debug)]
 pub struct LeaseTable {
     ttl_min: i64,
-    leases: Map<LeaseId, LeaseTimes, NODE_ITEMS>,
-    owners: Map<Bytes, LeaseId, NODE_ITEMS>,
+    leases: Map<LeaseId, LeaseTimes, ITEMS_PER_NODE>,
+    /// The lease that each key is attached to.
+    owners: Map<Bytes, LeaseId, ITEMS_PER_NODE>,
     // The pairs of `owners`, ordered by lease. One sorted set is smaller than a set per lease,
     // because most of a million leases have a single key. It is not a `Set` like the others,
     // because `Set::range` visits every node before the start of the range.
+    // RENAME attached=keys_by_lease
     attached: RedBlackTreeSetSync<(LeaseId, Bytes)>,
     /// Leases with a checkpoint.
-    checkpointed: Set<LeaseId, NODE_ITEMS>,
+    checkpointed: Set<LeaseId, ITEMS_PER_NODE>,
+    // RENAME changes=change_count
     changes: u64,
 }
 
@@ -87,14 +94,17 @@ impl LeaseTable {
     pub fn load(ttl_min: i64, rows: impl IntoIterator<Item = Lease>) -> LeaseTable {
         let mut table = LeaseTable::new(ttl_min);
         for row in rows {
-            let terms = LeaseTimes { ttl: row.ttl.max(ttl_min), remaining: row.remaining };
-            table.leases.insert_cow(row.id, terms);
+            let times = LeaseTimes { ttl: row.ttl.max(ttl_min), remaining: row.remaining };
+            table.leases.insert_cow(row.id, times);
             table.update_checkpointed(row.id, row.remaining);
         }
         table
     }
 
-    /// Adds a lease and returns it with its effective time to live.
+    /// Adds a lease and returns it with its effective TTL, in seconds.
+    ///
+    /// # Errors
+    /// Fails if the id is 0 or already in use, or if `ttl` is too large.
     pub fn grant(&mut self, id: LeaseId, ttl: i64) -> Result<Lease, GrantError> {
         if id == LeaseId::NONE {
             return Err(GrantError::ZeroId);
@@ -105,10 +115,11 @@ impl LeaseTable {
         if self.contains(id) {
             return Err(GrantError::Exists);
         }
-        let terms = LeaseTimes { ttl: ttl.max(self.ttl_min), remaining: 0 };
-        self.leases.insert_cow(id, terms);
+
+        let times = LeaseTimes { ttl: ttl.max(self.ttl_min), remaining: 0 };
+        self.leases.insert_cow(id, times);
         self.changes += 1;
-        Ok(Lease { id, ttl: terms.ttl, remaining: 0 })
+        Ok(Lease { id, ttl: times.ttl, remaining: 0 })
     }
 
     /// Removes a lease and returns its keys in byte order, in which the caller must delete them.
@@ -117,6 +128,7 @@ impl LeaseTable {
         self.leases.remove_cow(&id)?;
         self.changes += 1;
         self.checkpointed.remove_cow(&id);
+
         let keys: Vec<Bytes> = self.keys(id).cloned().collect();
         for key in &keys {
             self.owners.remove_cow(key);
@@ -126,18 +138,18 @@ impl LeaseTable {
     }
 
     /// Sets the remaining time to live of a lease (0 clears the checkpoint) and returns the changed
-    /// lease. As in etcd, a missing lease is no error.
-    pub fn checkpoint(&mut self, id: LeaseId, remaining: i64) -> Option<Lease> {
-        let terms = self.leases.get_mut_cow(&id)?;
-        terms.remaining = remaining;
-        let ttl = terms.ttl;
+    /// lease. As in etcd, a missing lease is not an error.
+    pub fn checkpoint(&mut self, id: LeaseId, remaining_ttl: i64) -> Option<Lease> {
+        let times = self.leases.get_mut_cow(&id)?;
+        times.remaining = remaining_ttl;
+        let ttl = times.ttl;
         self.changes += 1;
-        self.update_checkpointed(id, remaining);
-        Some(Lease { id, ttl, remaining })
+        self.update_checkpointed(id, remaining_ttl);
+        Some(Lease { id, ttl, remaining: remaining_ttl })
     }
 
-    fn update_checkpointed(&mut self, id: LeaseId, remaining: i64) {
-        if remaining > 0 {
+    fn update_checkpointed(&mut self, id: LeaseId, remaining_ttl: i64) {
+        if remaining_ttl > 0 {
             self.checkpointed.insert_cow(id);
         } else {
             self.checkpointed.remove_cow(&id);
@@ -158,6 +170,7 @@ impl LeaseTable {
         if self.owners.get(key) == Some(&id) {
             return true;
         }
+
         self.detach(key);
         let key = Bytes::copy_from_slice(key);
         self.owners.insert_cow(key.clone(), id);
@@ -168,8 +181,9 @@ impl LeaseTable {
 
     /// Detaches `key` from its lease, if it has one, and returns the lease.
     pub fn detach(&mut self, key: &[u8]) -> Option<LeaseId> {
-        // Few keys have a lease, so the lookup comes before any copy.
+        // Few keys have a lease, so check first to avoid copying shared nodes.
         let (key, id) = self.owners.get_full(key).map(|(key, id)| (key.clone(), *id))?;
+
         self.owners.remove_cow(&key);
         self.changes += 1;
         self.attached.remove_mut(&(id, key));
@@ -186,10 +200,10 @@ impl LeaseTable {
         self.owners.into_iter().map(|(key, id)| (key, *id))
     }
 
-    /// Returns the lease with this id.
+    /// Looks up a lease by its id.
     pub fn lease(&self, id: LeaseId) -> Option<Lease> {
-        let terms = self.leases.get(&id)?;
-        Some(Lease { id, ttl: terms.ttl, remaining: terms.remaining })
+        let times = self.leases.get(&id)?;
+        Some(Lease { id, ttl: times.ttl, remaining: times.remaining })
     }
 
     /// Whether the lease exists.
@@ -205,22 +219,24 @@ impl LeaseTable {
             .map(|(_, key)| key)
     }
 
-    /// Returns the first key of a lease that is `from` or greater.
-    pub fn key_from(&self, id: LeaseId, from: &Bytes) -> Option<&Bytes> {
-        let (owner, key) = self.attached.range((id, from.clone())..).next()?;
+    /// Returns the first key of a lease that is greater than or equal to `start_key`.
+    // RENAME key_from=first_key_from
+    pub fn key_from(&self, id: LeaseId, start_key: &Bytes) -> Option<&Bytes> {
+        let (owner, key) = self.attached.range((id, start_key.clone())..).next()?;
         (*owner == id).then_some(key)
     }
 
     /// Returns all leases, ordered by id.
     pub fn leases(&self) -> impl Iterator<Item = Lease> {
-        self.leases.into_iter().map(|(id, terms)| Lease {
+        self.leases.into_iter().map(|(id, times)| Lease {
             id: *id,
-            ttl: terms.ttl,
-            remaining: terms.remaining,
+            ttl: times.ttl,
+            remaining: times.remaining,
         })
     }
 
-    /// Returns a number that grows with every change, so that an outdated clone can be told.
+    /// Returns a counter that every change increments, for detecting an outdated clone.
+    // RENAME changes=change_count
     pub fn changes(&self) -> u64 {
         self.changes
     }
@@ -230,14 +246,14 @@ impl LeaseTable {
         self.leases.len()
     }
 
-    /// Returns about the memory of the leases with their timers, and of their keys.
+    /// Returns the approximate memory used by the leases, their timers and their keys.
     pub fn memory_bytes(&self) -> usize {
         const LEASE_BYTES: usize = 160;
         const KEY_BYTES: usize = 200;
         self.len() * LEASE_BYTES + self.owners.len() * KEY_BYTES
     }
 
-    /// Whether there is no lease.
+    /// Whether the table contains no leases.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

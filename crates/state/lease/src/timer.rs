@@ -1,4 +1,4 @@
-//! Expiry timer of all leases, which only the leader has.
+//! The leader's timer for lease expiries and checkpoints.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -8,32 +8,36 @@ use mainstay_types::LeaseId;
 
 use crate::Lease;
 
-/// Maximum number of leases that etcd revokes per second. A new leader with at least so many leases
-/// spreads their expiries (etcd, `defaultLeaseRevokeRate`).
+/// Maximum number of leases that etcd revokes per second. A new leader with at least this many
+/// leases spreads out their expiries (etcd, `defaultLeaseRevokeRate`).
 const REVOKES_PER_SECOND: usize = 1000;
 /// Maximum number of expiries per second after spreading. Lower than the revoke rate, so that other
 /// leases can be revoked as well (etcd, `3 * leaseRevokeRate / 4`).
-const SPREAD_PER_SECOND: usize = REVOKES_PER_SECOND * 3 / 4;
+const EXPIRIES_PER_SECOND_MAX: usize = REVOKES_PER_SECOND * 3 / 4;
 
 /// Settings of a [`Timer`].
 #[derive(Clone, Copy, Debug)]
+// RENAME TimerOptions=LeaseTimerOptions
 pub struct TimerOptions {
     /// Time after which an expired lease is reported again, if it was not revoked (etcd: the
     /// request timeout).
+    // RENAME retry=retry_interval
     pub retry: Duration,
-    /// Interval between checkpoints of the remaining time; `None` disables them (etcd, gate
-    /// `LeaseCheckpoint`, 5 minutes).
+    /// Interval between checkpoints of the remaining TTL; `None` disables them. etcd uses
+    /// 5 minutes if the feature gate `LeaseCheckpoint` is enabled.
+    // RENAME checkpoint_every=checkpoint_interval
     pub checkpoint_every: Option<Duration>,
 }
 
-/// Result of a renewal.
+/// The result of an attempt to renew a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Renewal=LeaseRenewal
 pub enum Renewal {
-    /// The lease was renewed for its whole time to live, in seconds.
+    /// The lease was renewed for its full TTL, which is given in seconds.
     Renewed(i64),
-    /// The lease has a checkpoint, applied or on its way, which must be cleared through the log
-    /// before the renewal is answered. Otherwise the next leader would count down from the
-    /// checkpoint. The number is the argument for [`Timer::cleared`].
+    /// The lease has an applied or in-flight checkpoint, which must be cleared through the
+    /// log before the renewal is acknowledged. Otherwise the next leader would count down
+    /// from the checkpoint. Pass the number to [`Timer::cleared`].
     ClearCheckpoint(u32),
     /// The lease has expired and will be revoked. The caller must wait for the revocation.
     Expired,
@@ -43,132 +47,150 @@ pub enum Renewal {
 
 /// The remaining time of a lease, to be replicated through the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Checkpoint=TtlCheckpoint
 pub struct Checkpoint {
-    /// The lease.
+    /// The id of the checkpointed lease.
     pub id: LeaseId,
     /// The remaining seconds, rounded up.
+    // RENAME remaining=remaining_ttl
     pub remaining: i64,
 }
 
+/// A lease with the state that only the leader keeps.
 #[derive(Clone, Copy, Debug)]
 struct TimedLease {
     ttl: i64,
+    // RENAME remaining=remaining_ttl
     remaining: i64,
     expiry: Duration,
-    /// The time of the next checkpoint. Heap entries with another time are obsolete.
+    /// When the next checkpoint is due. Queue entries with a different time are stale.
     checkpoint_at: Option<Duration>,
     /// Number of checkpoints that were proposed.
-    proposed: u32,
-    /// Number of checkpoints that were applied. Lost ones keep it below `proposed`.
-    applied: u32,
+    proposed_count: u32,
+    /// Number of applied checkpoints. Stays below `proposed_count` if a proposal is lost.
+    applied_count: u32,
     /// Number of proposed checkpoints that a committed entry has cleared, applied or not.
+    // RENAME cleared=cleared_count
     cleared: u32,
 }
 
 impl TimedLease {
     fn new(lease: &Lease, expiry: Duration) -> TimedLease {
-        let Lease { ttl, remaining, .. } = *lease;
         TimedLease {
-            ttl,
-            remaining,
+            ttl: lease.ttl,
+            remaining: lease.remaining,
             expiry,
             checkpoint_at: None,
-            proposed: 0,
-            applied: 0,
+            proposed_count: 0,
+            applied_count: 0,
             cleared: 0,
         }
     }
 
+    // RENAME countdown=countdown_secs
     fn countdown(&self) -> i64 {
         if self.remaining > 0 { self.remaining } else { self.ttl }
     }
 }
 
 /// Expiry times of all leases on the leader. A member creates the timer when it has applied the
-/// first entry of its term as leader, and drops it when it steps down. Meanwhile it reports every
-/// grant, revocation and checkpoint.
+/// first entry of its term as leader, and drops it when it steps down. In between, it must report
+/// every grant, revocation and checkpoint to the timer.
 ///
-/// The heap contains one alarm per lease, plus those of leases revoked since. A renewal changes
-/// only the expiry, which costs one map lookup. An alarm that comes too early is set again for the
-/// real expiry.
+/// The expiry queue has one entry per lease, plus stale entries of revoked leases. A renewal only
+/// updates the lease's expiry, which costs one map lookup. When a queue entry turns out to be
+/// early, it is queued again with the current expiry.
 #[derive(Debug)]
+// RENAME Timer=LeaseTimer
 pub struct Timer {
     options: TimerOptions,
     leases: BTreeMap<LeaseId, TimedLease>,
     expiry_queue: BinaryHeap<Reverse<(Duration, LeaseId)>>,
-    checkpoints: BinaryHeap<Reverse<(Duration, LeaseId)>>,
+    checkpoint_queue: BinaryHeap<Reverse<(Duration, LeaseId)>>,
     /// Leases with a checkpoint.
     checkpointed_leases: BTreeSet<LeaseId>,
 }
 
 impl Timer {
-    /// Creates the timer for all leases of the table. Each lease gets its remaining time plus
-    /// `extend` (etcd: one election timeout). From 1000 leases on, the expiries are spread to 750
-    /// per second.
+    /// Creates the timer of a new leader. Each lease gets its remaining TTL plus `extension`
+    /// (etcd: one election timeout). With 1000 or more leases, the expiries are spread out
+    /// to 750 per second.
     pub fn promote(
         options: TimerOptions,
         now: Duration,
-        extend: Duration,
+        extension: Duration,
         leases: impl IntoIterator<Item = Lease>,
     ) -> Timer {
-        let mut clocks: BTreeMap<LeaseId, TimedLease> = BTreeMap::new();
+        let mut timed_leases: BTreeMap<LeaseId, TimedLease> = BTreeMap::new();
         for lease in leases {
-            let expiry = now + extend + seconds(lease.countdown());
-            clocks.insert(lease.id, TimedLease::new(&lease, expiry));
+            let expiry = now + extension + duration_from_secs(lease.countdown());
+            timed_leases.insert(lease.id, TimedLease::new(&lease, expiry));
         }
-        if clocks.len() >= REVOKES_PER_SECOND {
-            spread(now, extend, &mut clocks);
+        if timed_leases.len() >= REVOKES_PER_SECOND {
+            spread_expiries(now, extension, &mut timed_leases);
         }
-        let alarms = clocks.iter().map(|(id, clock)| Reverse((clock.expiry, *id))).collect();
-        let carry = clocks.iter().filter(|(_, clock)| clock.remaining > 0);
-        let marked = carry.map(|(id, _)| *id).collect();
+
+        let expiry_queue =
+            timed_leases.iter().map(|(id, lease)| Reverse((lease.expiry, *id))).collect();
+        let checkpointed_leases = timed_leases
+            .iter()
+            .filter(|(_, lease)| lease.remaining > 0)
+            .map(|(id, _)| *id)
+            .collect();
         let mut timer = Timer {
             options,
-            leases: clocks,
-            expiry_queue: alarms,
-            checkpoints: BinaryHeap::new(),
-            checkpointed_leases: marked,
+            leases: timed_leases,
+            expiry_queue,
+            checkpoint_queue: BinaryHeap::new(),
+            checkpointed_leases,
         };
+
         if options.checkpoint_every.is_some() {
             let ids: Vec<LeaseId> = timer.leases.keys().copied().collect();
-            ids.into_iter().for_each(|id| timer.schedule_checkpoint(now, id));
+            for id in ids {
+                timer.schedule_checkpoint(now, id);
+            }
         }
         timer
     }
 
     /// Adds a lease that was just granted.
+    // RENAME granted=on_grant
     pub fn granted(&mut self, now: Duration, lease: Lease) {
-        let expiry = now + seconds(lease.countdown());
+        let expiry = now + duration_from_secs(lease.countdown());
         self.leases.insert(lease.id, TimedLease::new(&lease, expiry));
         self.expiry_queue.push(Reverse((expiry, lease.id)));
         self.schedule_checkpoint(now, lease.id);
     }
 
     /// Removes a lease that was just revoked.
+    // RENAME revoked=on_revoke
     pub fn revoked(&mut self, id: LeaseId) {
         self.leases.remove(&id);
         self.checkpointed_leases.remove(&id);
-        // Without this cleanup, many long leases that are soon revoked would leave their alarms in
-        // the heaps.
-        let most = 2 * self.leases.len() + REVOKES_PER_SECOND;
-        let clocks = &self.leases;
-        if self.expiry_queue.len() > most {
-            self.expiry_queue.retain(|Reverse((_, id))| clocks.contains_key(id));
+
+        // Purge stale queue entries. Otherwise they would pile up when many leases with a
+        // long TTL are revoked early.
+        let queue_len_max = 2 * self.leases.len() + REVOKES_PER_SECOND;
+        let timed_leases = &self.leases;
+        if self.expiry_queue.len() > queue_len_max {
+            self.expiry_queue.retain(|Reverse((_, id))| timed_leases.contains_key(id));
         }
-        if self.checkpoints.len() > most {
-            let counts =
-                |at, id: &LeaseId| clocks.get(id).is_some_and(|c| c.checkpoint_at == Some(at));
-            self.checkpoints.retain(|Reverse((at, id))| counts(*at, id));
+        if self.checkpoint_queue.len() > queue_len_max {
+            self.checkpoint_queue.retain(|Reverse((due_time, id))| {
+                timed_leases.get(id).is_some_and(|lease| lease.checkpoint_at == Some(*due_time))
+            });
         }
     }
 
     /// Records an applied checkpoint. The expiry does not change, because only the next leader uses
     /// the checkpoint.
-    pub fn checkpointed(&mut self, now: Duration, id: LeaseId, remaining: i64) {
-        let Some(clock) = self.leases.get_mut(&id) else { return };
-        clock.remaining = remaining;
-        if remaining > 0 {
-            clock.applied = clock.proposed.min(clock.applied + 1);
+    // RENAME checkpointed=on_checkpoint
+    pub fn checkpointed(&mut self, now: Duration, id: LeaseId, remaining_ttl: i64) {
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        lease.remaining = remaining_ttl;
+        if remaining_ttl > 0 {
+            lease.applied_count = lease.proposed_count.min(lease.applied_count + 1);
             self.checkpointed_leases.insert(id);
         } else {
             self.checkpointed_leases.remove(&id);
@@ -176,81 +198,88 @@ impl Timer {
         self.schedule_checkpoint(now, id);
     }
 
-    /// Records that the entry is committed which was proposed for a [`Renewal::ClearCheckpoint`] with
-    /// this number. The checkpoints that were proposed before that entry cannot follow it.
-    pub fn cleared(&mut self, id: LeaseId, proposed: u32) {
-        if let Some(clock) = self.leases.get_mut(&id) {
-            clock.cleared = clock.cleared.max(proposed).min(clock.proposed);
+    /// Records the commit of the entry that was proposed for a [`Renewal::ClearCheckpoint`]
+    /// with `proposed_count`. Checkpoints proposed earlier cannot follow that entry in the
+    /// log, so they no longer block renewals.
+    // RENAME cleared=on_checkpoint_cleared
+    pub fn cleared(&mut self, id: LeaseId, proposed_count: u32) {
+        if let Some(lease) = self.leases.get_mut(&id) {
+            lease.cleared = lease.cleared.max(proposed_count).min(lease.proposed_count);
         }
     }
 
-    /// Returns up to `limit` leases with a checkpoint. A leader that must not create checkpoints
-    /// clears them. A later leader without support for checkpoints would renew such a lease only
-    /// for its remaining time, but report the whole time to live.
+    /// Returns up to `limit` leases with a checkpoint, so that a leader with checkpoints
+    /// disabled can clear them. A later leader without checkpoint support would renew such a
+    /// lease only for its remaining TTL, but report the full TTL.
     pub fn checkpointed_leases(&self, limit: usize) -> Vec<LeaseId> {
         self.checkpointed_leases.iter().take(limit).copied().collect()
     }
 
-    /// Renews a lease for its whole time to live.
+    /// Renews a lease for its full TTL.
     pub fn renew(&mut self, now: Duration, id: LeaseId) -> Renewal {
-        let Some(clock) = self.leases.get_mut(&id) else { return Renewal::Missing };
-        if clock.expiry <= now {
+        let Some(lease) = self.leases.get_mut(&id) else { return Renewal::Missing };
+        if lease.expiry <= now {
             return Renewal::Expired;
         }
-        // Extended before the clearing, so that later checkpoints contain the extension.
-        clock.expiry = clock.expiry.max(now + seconds(clock.ttl));
-        if clock.remaining > 0 || clock.applied.max(clock.cleared) < clock.proposed {
-            // Also when checkpoints are disabled. etcd would renew the lease only for its remaining
-            // time. The lease would then expire before a client that relies on the reported time
-            // renews it.
-            return Renewal::ClearCheckpoint(clock.proposed);
+
+        // Extend the lease even if a checkpoint must be cleared first, so that later
+        // checkpoints include the extension.
+        lease.expiry = lease.expiry.max(now + duration_from_secs(lease.ttl));
+        let has_inflight_checkpoint = lease.applied_count.max(lease.cleared) < lease.proposed_count;
+        if lease.remaining > 0 || has_inflight_checkpoint {
+            // This applies even if checkpoints are disabled. In that case etcd renews the
+            // lease only for its remaining TTL, so the lease expires before a client that
+            // relies on the reported TTL renews it again.
+            return Renewal::ClearCheckpoint(lease.proposed_count);
         }
-        Renewal::Renewed(clock.ttl)
+        Renewal::Renewed(lease.ttl)
     }
 
     /// Returns whether the lease exists and has expired.
     pub fn is_expired(&self, now: Duration, id: LeaseId) -> bool {
-        self.leases.get(&id).is_some_and(|clock| clock.expiry <= now)
+        self.leases.get(&id).is_some_and(|lease| lease.expiry <= now)
     }
 
-    /// Returns the granted and the remaining seconds of a lease. The remainder is rounded toward
-    /// zero, and can be negative just before the revocation.
+    /// Returns the granted and the remaining TTL of a lease, in seconds. The remaining TTL is
+    /// rounded toward zero, and is negative while an expired lease awaits revocation.
     pub fn time_to_live(&self, now: Duration, id: LeaseId) -> Option<(i64, i64)> {
-        let clock = self.leases.get(&id)?;
-        let left = match clock.expiry.checked_sub(now) {
-            Some(left) => as_seconds(left),
-            None => -as_seconds(now - clock.expiry),
+        let lease = self.leases.get(&id)?;
+        let remaining_ttl = match lease.expiry.checked_sub(now) {
+            Some(time_left) => whole_secs(time_left),
+            None => -whole_secs(now - lease.expiry),
         };
-        Some((clock.ttl, left))
+        Some((lease.ttl, remaining_ttl))
     }
 
     /// Returns up to `limit` expired leases, the earliest first. Each is returned again after the
     /// retry time, until it is revoked.
+    // RENAME expired=poll_expired
     pub fn expired(&mut self, now: Duration, limit: usize) -> Vec<LeaseId> {
-        let mut ids = Vec::new();
-        while ids.len() < limit {
+        let mut expired_ids = Vec::new();
+        while expired_ids.len() < limit {
             match self.expiry_queue.peek() {
-                Some(Reverse((at, _))) if *at <= now => {}
+                Some(Reverse((due_time, _))) if *due_time <= now => {}
                 _ => break,
             }
-            let Some(alarm @ Reverse((_, id))) = self.expiry_queue.pop() else { break };
-            // An id that was granted again has inherited the alarm of its earlier lease.
-            let is_double = self.expiry_queue.peek() == Some(&alarm);
-            let Some(clock) = self.leases.get(&id).filter(|_| !is_double) else { continue };
-            if clock.expiry > now {
-                self.expiry_queue.push(Reverse((clock.expiry, id)));
+            let Some(entry @ Reverse((_, id))) = self.expiry_queue.pop() else { break };
+            // If an id was revoked and granted again, the old lease's entry is still queued.
+            let is_duplicate = self.expiry_queue.peek() == Some(&entry);
+            let Some(lease) = self.leases.get(&id).filter(|_| !is_duplicate) else { continue };
+
+            if lease.expiry > now {
+                self.expiry_queue.push(Reverse((lease.expiry, id)));
             } else {
                 self.expiry_queue.push(Reverse((now + self.options.retry, id)));
-                ids.push(id);
+                expired_ids.push(id);
             }
         }
-        ids
+        expired_ids
     }
 
     /// Returns the next time at which [`Timer::expired`] may have results. The time may be too
     /// early.
     pub fn next_expiry(&self) -> Option<Duration> {
-        self.expiry_queue.peek().map(|Reverse((at, _))| *at)
+        self.expiry_queue.peek().map(|Reverse((due_time, _))| *due_time)
     }
 
     /// Returns up to `limit` due checkpoints (etcd batches 1000); none when checkpoints are
@@ -258,88 +287,100 @@ impl Timer {
     ///
     /// The caller must propose the checkpoints before it calls [`Timer::renew`] again, so that an
     /// entry which clears them follows them in the log.
+    // RENAME due_checkpoints=poll_due_checkpoints
     pub fn due_checkpoints(&mut self, now: Duration, limit: usize) -> Vec<Checkpoint> {
-        let mut due = Vec::new();
-        while due.len() < limit {
-            match self.checkpoints.peek() {
-                Some(Reverse((at, _))) if *at <= now => {}
+        let mut checkpoints = Vec::new();
+        while checkpoints.len() < limit {
+            match self.checkpoint_queue.peek() {
+                Some(Reverse((due_time, _))) if *due_time <= now => {}
                 _ => break,
             }
-            let Some(Reverse((at, id))) = self.checkpoints.pop() else { break };
-            let Some(clock) = self.leases.get_mut(&id) else { continue };
-            if clock.checkpoint_at != Some(at) {
+            let Some(Reverse((due_time, id))) = self.checkpoint_queue.pop() else { break };
+            let Some(lease) = self.leases.get_mut(&id) else { continue };
+            if lease.checkpoint_at != Some(due_time) {
                 continue;
             }
-            let Some(left) = clock.expiry.checked_sub(now).filter(|left| !left.is_zero()) else {
+            let Some(time_left) =
+                lease.expiry.checked_sub(now).filter(|time_left| !time_left.is_zero())
+            else {
                 continue;
             };
-            let remaining = as_seconds(left) + i64::from(left.subsec_nanos() > 0);
-            if remaining < clock.ttl {
-                clock.proposed += 1;
-                due.push(Checkpoint { id, remaining });
+
+            let remaining_ttl = whole_secs(time_left) + i64::from(time_left.subsec_nanos() > 0);
+            if remaining_ttl < lease.ttl {
+                lease.proposed_count += 1;
+                checkpoints.push(Checkpoint { id, remaining: remaining_ttl });
             }
             self.schedule_checkpoint(now, id);
         }
-        due
+        checkpoints
     }
 
     /// Returns the expiry of each lease, in no particular order.
     pub fn expiries(&self) -> Vec<(Duration, LeaseId)> {
-        self.leases.iter().map(|(id, clock)| (clock.expiry, *id)).collect()
+        self.leases.iter().map(|(id, lease)| (lease.expiry, *id)).collect()
     }
 
-    /// Schedules the next checkpoint, at most one per lease. etcd adds one for every checkpoint and
-    /// every clearing, so their number doubles with each interval in which a lease is renewed.
+    /// Schedules the next checkpoint, at most one per lease. etcd schedules another whenever
+    /// one is set or cleared, so their number doubles in each interval with a renewal.
     fn schedule_checkpoint(&mut self, now: Duration, id: LeaseId) {
-        let Some(every) = self.options.checkpoint_every else { return };
-        let Some(clock) = self.leases.get_mut(&id) else { return };
-        if clock.countdown() > as_seconds(every) {
-            let at = now + every;
-            if clock.checkpoint_at.replace(at) != Some(at) {
-                self.checkpoints.push(Reverse((at, id)));
+        let Some(interval) = self.options.checkpoint_every else { return };
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        if lease.countdown() > whole_secs(interval) {
+            let due_time = now + interval;
+            if lease.checkpoint_at.replace(due_time) != Some(due_time) {
+                self.checkpoint_queue.push(Reverse((due_time, id)));
             }
         } else {
-            clock.checkpoint_at = None;
+            lease.checkpoint_at = None;
         }
     }
 }
 
-/// Spreads expiries so that at most [`SPREAD_PER_SECOND`] fall into one second (etcd,
+/// Spreads expiries so that at most [`EXPIRIES_PER_SECOND_MAX`] fall into one second (etcd,
 /// `lessor.Promote`). A window begins at the expiry of a lease. Every further lease in the window
 /// beyond the limit is delayed in proportion.
-fn spread(now: Duration, extend: Duration, clocks: &mut BTreeMap<LeaseId, TimedLease>) {
-    let mut order: Vec<(Duration, LeaseId)> =
-        clocks.iter().map(|(id, clock)| (clock.expiry, *id)).collect();
-    order.sort_unstable();
-    let second = Duration::from_secs(1);
-    let mut window = order.first().map_or(Duration::ZERO, |(expiry, _)| *expiry);
-    let mut window_end = window + second;
-    let mut expiring: u32 = 0;
-    for (expiry, id) in order {
+fn spread_expiries(
+    now: Duration,
+    extension: Duration,
+    timed_leases: &mut BTreeMap<LeaseId, TimedLease>,
+) {
+    let mut sorted_expiries: Vec<(Duration, LeaseId)> =
+        timed_leases.iter().map(|(id, lease)| (lease.expiry, *id)).collect();
+    sorted_expiries.sort_unstable();
+
+    let one_second = Duration::from_secs(1);
+    let mut window_start = sorted_expiries.first().map_or(Duration::ZERO, |(expiry, _)| *expiry);
+    let mut window_end = window_start + one_second;
+    let mut expiry_count: u32 = 0;
+    for (expiry, id) in sorted_expiries {
         if expiry > window_end {
-            window = expiry;
-            window_end = window + second;
-            expiring = 1;
+            window_start = expiry;
+            window_end = window_start + one_second;
+            expiry_count = 1;
             continue;
         }
-        expiring += 1;
-        if expiring as usize <= SPREAD_PER_SECOND {
+
+        expiry_count += 1;
+        if expiry_count as usize <= EXPIRIES_PER_SECOND_MAX {
             continue;
         }
-        let share = second.mul_f64(f64::from(expiring) / SPREAD_PER_SECOND as f64);
-        let delay = share.saturating_sub(expiry.saturating_sub(window));
-        window_end = window + delay;
-        let clock = clocks.get_mut(&id).expect("the order was made from these clocks");
-        clock.expiry = now + extend + delay + seconds(clock.countdown());
+
+        let target_offset =
+            one_second.mul_f64(f64::from(expiry_count) / EXPIRIES_PER_SECOND_MAX as f64);
+        let delay = target_offset.saturating_sub(expiry.saturating_sub(window_start));
+        window_end = window_start + delay;
+        let lease = timed_leases.get_mut(&id).expect("the id was taken from this map");
+        lease.expiry = now + extension + delay + duration_from_secs(lease.countdown());
     }
 }
 
-/// Converts whole seconds. The times to live in the table are never negative.
-fn seconds(count: i64) -> Duration {
-    Duration::from_secs(u64::try_from(count).unwrap_or(0))
+/// Converts a TTL to a duration. The TTLs in the table are never negative.
+fn duration_from_secs(secs: i64) -> Duration {
+    Duration::from_secs(u64::try_from(secs).unwrap_or(0))
 }
 
-fn as_seconds(duration: Duration) -> i64 {
+fn whole_secs(duration: Duration) -> i64 {
     i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)
 }
 

@@ -1,4 +1,4 @@
-//! The lease table against a simple model, and etcd's rules one by one.
+//! Tests of the lease table against etcd's rules and against a simple model.
 
 use std::collections::BTreeMap;
 
@@ -6,108 +6,124 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn id(n: i64) -> LeaseId {
-    LeaseId(n)
+fn id(raw_id: i64) -> LeaseId {
+    LeaseId(raw_id)
 }
 
 #[test]
-fn grants_are_checked_in_etcds_order() {
-    let mut book = LeaseTable::new(2);
-    assert_eq!(book.grant(id(0), i64::MAX), Err(GrantError::ZeroId));
-    assert_eq!(book.grant(id(1), LEASE_TTL_SECONDS_MAX + 1), Err(GrantError::TtlTooLarge));
-    assert_eq!(book.grant(id(1), -5), Ok(Lease { id: id(1), ttl: 2, remaining: 0 }));
-    assert_eq!(book.grant(id(1), 10), Err(GrantError::Exists));
+fn grant_validates_lease_id_and_ttl_in_upstream_order() {
+    let mut table = LeaseTable::new(2);
+    assert_eq!(table.grant(id(0), i64::MAX), Err(GrantError::ZeroId));
+    assert_eq!(table.grant(id(1), LEASE_TTL_SECONDS_MAX + 1), Err(GrantError::TtlTooLarge));
+    assert_eq!(table.grant(id(1), -5), Ok(Lease { id: id(1), ttl: 2, remaining: 0 }));
+    assert_eq!(table.grant(id(1), 10), Err(GrantError::Exists));
     assert_eq!(
-        book.grant(id(2), LEASE_TTL_SECONDS_MAX).map(|lease| lease.ttl),
+        table.grant(id(2), LEASE_TTL_SECONDS_MAX).map(|lease| lease.ttl),
         Ok(LEASE_TTL_SECONDS_MAX)
     );
-    assert_eq!(book.grant(id(-3), 10).map(|lease| lease.id), Ok(id(-3)));
+    assert_eq!(table.grant(id(-3), 10).map(|lease| lease.id), Ok(id(-3)));
 }
 
 #[test]
-fn a_key_hangs_on_its_last_lease_and_keys_come_back_sorted() {
-    let mut book = LeaseTable::new(1);
-    book.grant(id(1), 10).unwrap();
-    book.grant(id(2), 10).unwrap();
-    assert!(!book.attach(id(3), b"a"));
+fn attach_moves_key_between_leases_and_revoke_returns_sorted_keys() {
+    let mut table = LeaseTable::new(1);
+    table.grant(id(1), 10).unwrap();
+    table.grant(id(2), 10).unwrap();
+    assert!(!table.attach(id(3), b"a"));
+
     for key in [&b"c"[..], b"a", b"b"] {
-        assert!(book.attach(id(1), key));
+        assert!(table.attach(id(1), key));
     }
-    assert!(book.attach(id(2), b"b"));
-    assert_eq!(book.owner(b"b"), Some(id(2)));
-    assert_eq!(book.keys(id(1)).collect::<Vec<_>>(), [&b"a"[..], b"c"]);
-    assert_eq!(book.revoke(id(1)).unwrap(), [&b"a"[..], b"c"]);
-    assert_eq!(book.revoke(id(1)), None);
-    assert_eq!(book.owner(b"a"), None);
-    assert_eq!(book.detach(b"b"), Some(id(2)));
-    assert_eq!(book.detach(b"b"), None);
-    assert_eq!(book.revoke(id(2)).unwrap(), Vec::<Bytes>::new());
+    assert!(table.attach(id(2), b"b"));
+    assert_eq!(table.owner(b"b"), Some(id(2)));
+    assert_eq!(table.keys(id(1)).collect::<Vec<_>>(), [&b"a"[..], b"c"]);
+
+    assert_eq!(table.revoke(id(1)).unwrap(), [&b"a"[..], b"c"]);
+    assert_eq!(table.revoke(id(1)), None);
+    assert_eq!(table.owner(b"a"), None);
+
+    assert_eq!(table.detach(b"b"), Some(id(2)));
+    assert_eq!(table.detach(b"b"), None);
+    assert_eq!(table.revoke(id(2)).unwrap(), Vec::<Bytes>::new());
 }
 
 #[test]
-fn rows_below_the_minimum_are_raised_when_loaded() {
-    let book = LeaseTable::load(5, [Lease { id: id(7), ttl: 1, remaining: 3 }]);
-    assert_eq!(book.lease(id(7)), Some(Lease { id: id(7), ttl: 5, remaining: 3 }));
-    assert_eq!(book.lease(id(7)).unwrap().countdown(), 3);
+fn load_raises_lease_ttl_to_minimum() {
+    let table = LeaseTable::load(5, [Lease { id: id(7), ttl: 1, remaining: 3 }]);
+    assert_eq!(table.lease(id(7)), Some(Lease { id: id(7), ttl: 5, remaining: 3 }));
+    assert_eq!(table.lease(id(7)).unwrap().countdown(), 3);
 }
 
 #[test]
-fn which_leases_carry_a_checkpoint_is_known() {
+fn table_tracks_which_leases_have_checkpoint() {
     let rows = [(1, 0), (2, 40), (3, 50)];
-    let row = |(n, remaining)| Lease { id: id(n), ttl: 100, remaining };
-    let mut book = LeaseTable::load(1, rows.map(row));
-    assert_eq!(book.checkpointed().collect::<Vec<_>>(), [id(2), id(3)]);
-    book.checkpoint(id(1), 7);
-    book.checkpoint(id(2), 0);
-    assert_eq!(book.checkpoint(id(9), 7), None);
-    assert_eq!(book.checkpointed().collect::<Vec<_>>(), [id(1), id(3)]);
-    book.revoke(id(1));
-    assert_eq!(book.checkpointed().collect::<Vec<_>>(), [id(3)]);
+    let to_lease = |(raw_id, remaining)| Lease { id: id(raw_id), ttl: 100, remaining };
+    let mut table = LeaseTable::load(1, rows.map(to_lease));
+    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [id(2), id(3)]);
+
+    table.checkpoint(id(1), 7);
+    table.checkpoint(id(2), 0);
+    assert_eq!(table.checkpoint(id(9), 7), None);
+    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [id(1), id(3)]);
+
+    table.revoke(id(1));
+    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [id(3)]);
+}
+
+/// Returns the keys that the model has attached to `lease`, in byte order.
+fn model_keys(owners: &BTreeMap<Vec<u8>, i64>, lease: i64) -> Vec<Vec<u8>> {
+    owners.iter().filter(|(_, owner)| **owner == lease).map(|(key, _)| key.clone()).collect()
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    fn behaves_like_a_map_of_maps(ops in prop::collection::vec((0u8..5, 1i64..6, 0u8..8), 1..200)) {
-        let mut book = LeaseTable::new(1);
-        let mut leases: BTreeMap<i64, i64> = BTreeMap::new();
-        let mut keys: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
-        for (op, lease, key) in ops {
-            let name = vec![b'k', key];
+    fn lease_table_matches_model(ops in prop::collection::vec((0u8..5, 1i64..6, 0u8..8), 1..200)) {
+        let mut table = LeaseTable::new(1);
+        let mut remaining_ttls: BTreeMap<i64, i64> = BTreeMap::new();
+        let mut owners: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
+
+        for (op, lease, operand) in ops {
+            let key = vec![b'k', operand];
+            let lease_exists = remaining_ttls.contains_key(&lease);
             match op {
                 0 => {
-                    let fresh = !leases.contains_key(&lease);
-                    prop_assert_eq!(book.grant(id(lease), 9).is_ok(), fresh);
-                    if fresh {
-                        leases.insert(lease, 0);
+                    prop_assert_eq!(table.grant(id(lease), 9).is_ok(), !lease_exists);
+                    if !lease_exists {
+                        remaining_ttls.insert(lease, 0);
                     }
                 }
                 1 => {
-                    let gone = leases.remove(&lease).map(|_| {
-                        let mine: Vec<Vec<u8>> = keys.iter().filter(|(_, l)| **l == lease).map(|(k, _)| k.clone()).collect();
-                        keys.retain(|_, l| *l != lease);
-                        mine
-                    });
-                    prop_assert_eq!(book.revoke(id(lease)).map(|k| k.iter().map(|k| k.to_vec()).collect()), gone);
+                    let expected_keys = lease_exists.then(|| model_keys(&owners, lease));
+                    remaining_ttls.remove(&lease);
+                    owners.retain(|_, owner| *owner != lease);
+                    let revoked_keys = table
+                        .revoke(id(lease))
+                        .map(|keys| keys.iter().map(|key| key.to_vec()).collect());
+                    prop_assert_eq!(revoked_keys, expected_keys);
                 }
                 2 => {
-                    let there = leases.contains_key(&lease);
-                    prop_assert_eq!(book.attach(id(lease), &name), there);
-                    if there {
-                        keys.insert(name, lease);
+                    prop_assert_eq!(table.attach(id(lease), &key), lease_exists);
+                    if lease_exists {
+                        owners.insert(key, lease);
                     }
                 }
-                3 => prop_assert_eq!(book.detach(&name), keys.remove(&name).map(id)),
+                3 => prop_assert_eq!(table.detach(&key), owners.remove(&key).map(id)),
                 _ => {
-                    let there = leases.get_mut(&lease).map(|r| *r = i64::from(key));
-                    prop_assert_eq!(book.checkpoint(id(lease), i64::from(key)).is_some(), there.is_some());
+                    let remaining_ttl = i64::from(operand);
+                    if lease_exists {
+                        remaining_ttls.insert(lease, remaining_ttl);
+                    }
+                    let updated_lease = table.checkpoint(id(lease), remaining_ttl);
+                    prop_assert_eq!(updated_lease.is_some(), lease_exists);
                 }
             }
-            prop_assert_eq!(book.len(), leases.len());
-            for (lease, remaining) in &leases {
-                prop_assert_eq!(book.lease(id(*lease)).unwrap().remaining, *remaining);
-                let mine: Vec<&Vec<u8>> = keys.iter().filter(|(_, l)| *l == lease).map(|(k, _)| k).collect();
-                prop_assert_eq!(book.keys(id(*lease)).map(|k| k.to_vec()).collect::<Vec<_>>(), mine.into_iter().cloned().collect::<Vec<_>>());
+
+            prop_assert_eq!(table.len(), remaining_ttls.len());
+            for (lease, remaining_ttl) in &remaining_ttls {
+                prop_assert_eq!(table.lease(id(*lease)).unwrap().remaining, *remaining_ttl);
+                let keys: Vec<_> = table.keys(id(*lease)).map(|key| key.to_vec()).collect();
+                prop_assert_eq!(keys, model_keys(&owners, *lease));
             }
         }
     }

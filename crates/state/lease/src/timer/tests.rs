@@ -5,7 +5,8 @@ use super::*;
 const OPTIONS: TimerOptions =
     TimerOptions { retry: Duration::from_secs(7), checkpoint_every: None };
 
-fn at(secs: u64) -> Duration {
+/// Returns the simulated time `secs` seconds after the start of the test.
+fn time(secs: u64) -> Duration {
     Duration::from_secs(1_000_000 + secs)
 }
 
@@ -14,202 +15,229 @@ fn lease(id: i64, ttl: i64) -> Lease {
 }
 
 #[test]
-fn a_lease_expires_is_retried_and_goes_away_when_revoked() {
-    let mut timer = Timer::promote(OPTIONS, at(0), Duration::from_secs(1), [lease(1, 10)]);
-    timer.granted(at(0), lease(2, 5));
-    assert_eq!(timer.expiries(), [(at(11), LeaseId(1)), (at(5), LeaseId(2))]);
-    assert_eq!(timer.time_to_live(at(3), LeaseId(1)), Some((10, 8)));
-    assert_eq!(timer.time_to_live(at(14), LeaseId(1)), Some((10, -3)));
-    assert!(timer.expired(at(4), 500).is_empty());
-    assert_eq!(timer.expired(at(5), 500), [LeaseId(2)]);
-    assert_eq!(timer.renew(at(5), LeaseId(2)), Renewal::Expired);
-    assert!(timer.expired(at(6), 500).is_empty(), "not again before the retry time");
-    assert_eq!(timer.expired(at(12), 500), [LeaseId(1), LeaseId(2)]);
+fn expired_lease_is_reported_again_until_revoked() {
+    let mut timer = Timer::promote(OPTIONS, time(0), Duration::from_secs(1), [lease(1, 10)]);
+    timer.granted(time(0), lease(2, 5));
+    assert_eq!(timer.expiries(), [(time(11), LeaseId(1)), (time(5), LeaseId(2))]);
+    assert_eq!(timer.time_to_live(time(3), LeaseId(1)), Some((10, 8)));
+    assert_eq!(timer.time_to_live(time(14), LeaseId(1)), Some((10, -3)));
+
+    assert!(timer.expired(time(4), 500).is_empty());
+    assert_eq!(timer.expired(time(5), 500), [LeaseId(2)]);
+    assert_eq!(timer.renew(time(5), LeaseId(2)), Renewal::Expired);
+    assert!(timer.expired(time(6), 500).is_empty(), "reported again before the retry interval");
+    assert_eq!(timer.expired(time(12), 500), [LeaseId(1), LeaseId(2)]);
+
     timer.revoked(LeaseId(1));
     timer.revoked(LeaseId(2));
-    assert!(timer.expired(at(100), 500).is_empty());
+    assert!(timer.expired(time(100), 500).is_empty());
     assert_eq!(timer.next_expiry(), None);
-    assert_eq!(timer.renew(at(5), LeaseId(2)), Renewal::Missing);
+    assert_eq!(timer.renew(time(5), LeaseId(2)), Renewal::Missing);
 }
 
 #[test]
-fn renewing_postpones_without_growing_the_heap() {
-    let mut timer = Timer::promote(OPTIONS, at(0), Duration::ZERO, [lease(1, 10)]);
+fn renew_postpones_expiry_without_growing_queue() {
+    let mut timer = Timer::promote(OPTIONS, time(0), Duration::ZERO, [lease(1, 10)]);
     for second in 0..1000 {
-        assert_eq!(timer.renew(at(second), LeaseId(1)), Renewal::Renewed(10));
-        assert!(timer.expired(at(second), 500).is_empty());
+        assert_eq!(timer.renew(time(second), LeaseId(1)), Renewal::Renewed(10));
+        assert!(timer.expired(time(second), 500).is_empty());
         assert_eq!(timer.expiry_queue.len(), 1);
     }
-    assert!(timer.expired(at(1008), 500).is_empty());
-    assert_eq!(timer.expired(at(1009), 500), [LeaseId(1)]);
+    assert!(timer.expired(time(1008), 500).is_empty());
+    assert_eq!(timer.expired(time(1009), 500), [LeaseId(1)]);
 }
 
 #[test]
-fn the_limit_bounds_one_turn() {
-    let mut timer = Timer::promote(OPTIONS, at(0), Duration::ZERO, (1..=900).map(|i| lease(i, 1)));
-    assert_eq!(timer.expired(at(1), 500).len(), 500);
-    assert_eq!(timer.expired(at(1), 500).len(), 400);
-    assert_eq!(timer.expired(at(1), 500).len(), 0);
-}
-
-#[test]
-fn many_leases_that_expire_together_are_spread() {
+fn expired_leases_are_returned_in_batches_up_to_limit() {
     let mut timer =
-        Timer::promote(OPTIONS, at(0), Duration::from_secs(1), (1..=5000).map(|i| lease(i, 10)));
-    let mut most = 0;
-    let mut total = 0;
-    for second in 11..40 {
-        let now = timer.expired(at(second), usize::MAX).len();
-        timer.leases.retain(|_, clock| clock.expiry > at(second));
-        most = most.max(now);
-        total += now;
-    }
-    assert_eq!(total, 5000);
-    assert!(most <= 1000, "{most} leases expired within one second");
-    let few = Timer::promote(OPTIONS, at(0), Duration::ZERO, (1..=999).map(|i| lease(i, 10)));
-    assert!(few.leases.values().all(|clock| clock.expiry == at(10)), "999 are left alone");
+        Timer::promote(OPTIONS, time(0), Duration::ZERO, (1..=900).map(|i| lease(i, 1)));
+    assert_eq!(timer.expired(time(1), 500).len(), 500);
+    assert_eq!(timer.expired(time(1), 500).len(), 400);
+    assert_eq!(timer.expired(time(1), 500).len(), 0);
 }
 
 #[test]
-fn a_new_leader_counts_from_the_checkpoint() {
+fn promote_spreads_out_simultaneous_lease_expiries() {
+    let mut timer =
+        Timer::promote(OPTIONS, time(0), Duration::from_secs(1), (1..=5000).map(|i| lease(i, 10)));
+
+    let mut peak_per_second = 0;
+    let mut total_expired = 0;
+    for second in 11..40 {
+        let expired_count = timer.expired(time(second), usize::MAX).len();
+        timer.leases.retain(|_, lease| lease.expiry > time(second));
+        peak_per_second = peak_per_second.max(expired_count);
+        total_expired += expired_count;
+    }
+    assert_eq!(total_expired, 5000);
+    assert!(peak_per_second <= 1000, "{peak_per_second} leases expired within one second");
+}
+
+#[test]
+fn promote_does_not_spread_expiries_of_fewer_than_1000_leases() {
+    let timer = Timer::promote(OPTIONS, time(0), Duration::ZERO, (1..=999).map(|i| lease(i, 10)));
+    assert!(timer.leases.values().all(|lease| lease.expiry == time(10)), "an expiry was moved");
+}
+
+#[test]
+fn new_leader_counts_down_from_lease_checkpoint() {
     let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let long = Lease { id: LeaseId(1), ttl: 1000, remaining: 400 };
-    let mut timer = Timer::promote(options, at(0), Duration::ZERO, [long, lease(2, 1000)]);
-    assert_eq!(timer.time_to_live(at(0), LeaseId(1)), Some((1000, 400)));
-    assert!(timer.due_checkpoints(at(299), 1000).is_empty());
+    let checkpointed_lease = Lease { id: LeaseId(1), ttl: 1000, remaining: 400 };
+    let mut timer =
+        Timer::promote(options, time(0), Duration::ZERO, [checkpointed_lease, lease(2, 1000)]);
+    assert_eq!(timer.time_to_live(time(0), LeaseId(1)), Some((1000, 400)));
+
+    assert!(timer.due_checkpoints(time(299), 1000).is_empty());
     assert_eq!(
-        timer.due_checkpoints(at(300), 1000),
+        timer.due_checkpoints(time(300), 1000),
         [
             Checkpoint { id: LeaseId(1), remaining: 100 },
             Checkpoint { id: LeaseId(2), remaining: 700 }
         ]
     );
-    timer.checkpointed(at(300), LeaseId(2), 700);
-    assert_eq!(timer.renew(at(301), LeaseId(2)), Renewal::ClearCheckpoint(1));
-    timer.checkpointed(at(301), LeaseId(2), 0);
-    assert_eq!(timer.renew(at(301), LeaseId(2)), Renewal::Renewed(1000));
-    assert_eq!(timer.time_to_live(at(301), LeaseId(2)), Some((1000, 1000)));
+
+    timer.checkpointed(time(300), LeaseId(2), 700);
+    assert_eq!(timer.renew(time(301), LeaseId(2)), Renewal::ClearCheckpoint(1));
+    timer.checkpointed(time(301), LeaseId(2), 0);
+    assert_eq!(timer.renew(time(301), LeaseId(2)), Renewal::Renewed(1000));
+    assert_eq!(timer.time_to_live(time(301), LeaseId(2)), Some((1000, 1000)));
 }
 
 #[test]
-fn a_checkpoint_that_is_left_over_is_cleared_before_a_renewal() {
-    // Another leader made the checkpoint, and the present one makes none.
-    let left = Lease { id: LeaseId(1), ttl: 1000, remaining: 40 };
-    let mut timer = Timer::promote(OPTIONS, at(0), Duration::ZERO, [left, lease(2, 1000)]);
+fn renew_clears_checkpoint_from_previous_leader() {
+    // The previous leader created the checkpoint. This leader has checkpoints disabled.
+    let checkpointed_lease = Lease { id: LeaseId(1), ttl: 1000, remaining: 40 };
+    let mut timer =
+        Timer::promote(OPTIONS, time(0), Duration::ZERO, [checkpointed_lease, lease(2, 1000)]);
     assert_eq!(timer.checkpointed_leases(10), [LeaseId(1)]);
-    assert_eq!(timer.renew(at(1), LeaseId(1)), Renewal::ClearCheckpoint(0));
-    timer.checkpointed(at(1), LeaseId(1), 0);
+
+    assert_eq!(timer.renew(time(1), LeaseId(1)), Renewal::ClearCheckpoint(0));
+    timer.checkpointed(time(1), LeaseId(1), 0);
     assert!(timer.checkpointed_leases(10).is_empty());
     assert_eq!(
-        timer.time_to_live(at(1), LeaseId(1)),
+        timer.time_to_live(time(1), LeaseId(1)),
         Some((1000, 1000)),
-        "it does not expire meanwhile"
+        "the lease must not expire while its checkpoint is being cleared"
     );
-    assert_eq!(timer.renew(at(1), LeaseId(1)), Renewal::Renewed(1000));
-    assert_eq!(timer.expired(at(1000), 500), [LeaseId(2)], "the answer was true");
-    assert_eq!(timer.expired(at(1001), 500), [LeaseId(1)]);
-    assert!(timer.due_checkpoints(at(100_000), 10).is_empty());
+
+    assert_eq!(timer.renew(time(1), LeaseId(1)), Renewal::Renewed(1000));
+    assert_eq!(timer.expired(time(1000), 500), [LeaseId(2)], "lease 1 must last its reported TTL");
+    assert_eq!(timer.expired(time(1001), 500), [LeaseId(1)]);
+    assert!(timer.due_checkpoints(time(100_000), 10).is_empty());
 }
 
 #[test]
-fn a_checkpoint_on_its_way_is_cleared_before_a_renewal() {
+fn renew_clears_inflight_checkpoint() {
     let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, at(0), Duration::ZERO, [lease(1, 325)]);
+    let mut timer = Timer::promote(options, time(0), Duration::ZERO, [lease(1, 325)]);
     let id = LeaseId(1);
-    assert_eq!(timer.due_checkpoints(at(300), 10), [Checkpoint { id, remaining: 25 }]);
-    assert_eq!(timer.renew(at(301), id), Renewal::ClearCheckpoint(1));
-    timer.checkpointed(at(302), id, 0);
-    assert_eq!(timer.renew(at(302), id), Renewal::ClearCheckpoint(1), "an older clearing");
-    timer.checkpointed(at(303), id, 25);
-    timer.checkpointed(at(303), id, 0);
-    assert_eq!(timer.renew(at(303), id), Renewal::Renewed(325));
+    assert_eq!(timer.due_checkpoints(time(300), 10), [Checkpoint { id, remaining: 25 }]);
+
+    assert_eq!(timer.renew(time(301), id), Renewal::ClearCheckpoint(1));
+    // This entry precedes the checkpoint in the log, so it does not clear it.
+    timer.checkpointed(time(302), id, 0);
+    assert_eq!(timer.renew(time(302), id), Renewal::ClearCheckpoint(1), "still in flight");
+
+    timer.checkpointed(time(303), id, 25);
+    timer.checkpointed(time(303), id, 0);
+    assert_eq!(timer.renew(time(303), id), Renewal::Renewed(325));
 }
 
 #[test]
-fn a_checkpoint_that_is_applied_after_its_clearing_was_committed_does_not_settle_the_next() {
+fn late_apply_of_cleared_checkpoint_leaves_next_checkpoint_in_flight() {
     let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, at(0), Duration::ZERO, [lease(1, 325)]);
+    let mut timer = Timer::promote(options, time(0), Duration::ZERO, [lease(1, 325)]);
     let id = LeaseId(1);
-    assert_eq!(timer.due_checkpoints(at(300), 10).len(), 1);
-    assert_eq!(timer.renew(at(301), id), Renewal::ClearCheckpoint(1));
+    assert_eq!(timer.due_checkpoints(time(300), 10).len(), 1);
+    assert_eq!(timer.renew(time(301), id), Renewal::ClearCheckpoint(1));
     timer.cleared(id, 1);
-    assert_eq!(timer.due_checkpoints(at(600), 10).len(), 1);
-    timer.checkpointed(at(601), id, 25);
-    timer.checkpointed(at(601), id, 0);
-    assert_eq!(timer.renew(at(602), id), Renewal::ClearCheckpoint(2));
+
+    assert_eq!(timer.due_checkpoints(time(600), 10).len(), 1);
+    timer.checkpointed(time(601), id, 25);
+    timer.checkpointed(time(601), id, 0);
+    assert_eq!(timer.renew(time(602), id), Renewal::ClearCheckpoint(2));
 }
 
 #[test]
-fn a_checkpoint_that_got_lost_is_due_again() {
+fn lost_lease_checkpoint_is_retried_after_interval() {
     let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, at(0), Duration::ZERO, [lease(1, 1000)]);
-    let due = |remaining| [Checkpoint { id: LeaseId(1), remaining }];
-    assert_eq!(timer.due_checkpoints(at(300), 10), due(700));
-    assert!(timer.due_checkpoints(at(599), 10).is_empty());
-    assert_eq!(timer.due_checkpoints(at(600), 10), due(400));
-    // The lease was just renewed, so no checkpoint is due now, but later.
-    assert_eq!(timer.renew(at(900), LeaseId(1)), Renewal::ClearCheckpoint(2));
+    let mut timer = Timer::promote(options, time(0), Duration::ZERO, [lease(1, 1000)]);
+    let checkpoints_with_ttl =
+        |remaining_ttl| [Checkpoint { id: LeaseId(1), remaining: remaining_ttl }];
+    assert_eq!(timer.due_checkpoints(time(300), 10), checkpoints_with_ttl(700));
+    assert!(timer.due_checkpoints(time(599), 10).is_empty());
+    assert_eq!(timer.due_checkpoints(time(600), 10), checkpoints_with_ttl(400));
+
+    // Right after a renewal there is nothing to checkpoint until the next interval.
+    assert_eq!(timer.renew(time(900), LeaseId(1)), Renewal::ClearCheckpoint(2));
     timer.cleared(LeaseId(1), 2);
-    assert_eq!(timer.renew(at(900), LeaseId(1)), Renewal::Renewed(1000));
-    assert!(timer.due_checkpoints(at(900), 10).is_empty());
-    assert_eq!(timer.due_checkpoints(at(1200), 10), due(700));
-    timer.checkpointed(at(1600), LeaseId(1), 300);
-    assert!(timer.due_checkpoints(at(1899), 10).is_empty(), "what is left is too short");
+    assert_eq!(timer.renew(time(900), LeaseId(1)), Renewal::Renewed(1000));
+    assert!(timer.due_checkpoints(time(900), 10).is_empty());
+    assert_eq!(timer.due_checkpoints(time(1200), 10), checkpoints_with_ttl(700));
+
+    timer.checkpointed(time(1600), LeaseId(1), 300);
+    assert!(timer.due_checkpoints(time(1899), 10).is_empty(), "the remaining TTL is too short");
 }
 
 #[test]
-fn checkpoints_and_clearings_do_not_multiply() {
+fn checkpoint_queue_stays_bounded_across_renewals() {
     let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, at(0), Duration::ZERO, [lease(1, 1000)]);
-    let mut made = 0;
+    let mut timer = Timer::promote(options, time(0), Duration::ZERO, [lease(1, 1000)]);
+
+    let mut checkpoint_count = 0;
     for second in (0..30_000).step_by(50) {
-        for checkpoint in timer.due_checkpoints(at(second), 10) {
-            made += 1;
-            timer.checkpointed(at(second), checkpoint.id, checkpoint.remaining);
+        for checkpoint in timer.due_checkpoints(time(second), 10) {
+            checkpoint_count += 1;
+            timer.checkpointed(time(second), checkpoint.id, checkpoint.remaining);
         }
-        if let Renewal::ClearCheckpoint(_) = timer.renew(at(second), LeaseId(1)) {
-            timer.checkpointed(at(second), LeaseId(1), 0);
-            assert_eq!(timer.renew(at(second), LeaseId(1)), Renewal::Renewed(1000));
+        if let Renewal::ClearCheckpoint(_) = timer.renew(time(second), LeaseId(1)) {
+            timer.checkpointed(time(second), LeaseId(1), 0);
+            assert_eq!(timer.renew(time(second), LeaseId(1)), Renewal::Renewed(1000));
         }
-        assert!(timer.checkpoints.len() <= 3, "{} at {second}", timer.checkpoints.len());
+        assert!(timer.checkpoint_queue.len() <= 3, "{} at {second}", timer.checkpoint_queue.len());
     }
-    assert!((90..=100).contains(&made), "{made} in a hundred intervals");
+    assert!((90..=100).contains(&checkpoint_count), "{checkpoint_count} in a hundred intervals");
 }
 
 #[test]
-fn a_million_leases_fit() {
+fn timer_handles_one_million_leases() {
     let leases = (1..=1_000_000).map(|i| lease(i, 60 + i % 600));
-    let mut timer = Timer::promote(OPTIONS, at(0), Duration::from_secs(1), leases);
+    let mut timer = Timer::promote(OPTIONS, time(0), Duration::from_secs(1), leases);
     assert_eq!(timer.leases.len(), 1_000_000);
+
     for i in (1..=1_000_000).step_by(7) {
-        assert!(matches!(timer.renew(at(30), LeaseId(i)), Renewal::Renewed(_)));
+        assert!(matches!(timer.renew(time(30), LeaseId(i)), Renewal::Renewed(_)));
     }
-    assert!(timer.expired(at(59), 500).is_empty());
+    assert!(timer.expired(time(59), 500).is_empty());
     assert!(timer.expiry_queue.len() <= 1_000_000);
 }
 
 #[test]
-fn alarms_of_revoked_leases_do_not_pile_up() {
-    let mut timer = Timer::promote(OPTIONS, at(0), Duration::ZERO, []);
+fn revoked_leases_do_not_accumulate_in_expiry_queue() {
+    let mut timer = Timer::promote(OPTIONS, time(0), Duration::ZERO, []);
     for i in 1..=100_000 {
-        timer.granted(at(0), lease(i, 1_000_000));
+        timer.granted(time(0), lease(i, 1_000_000));
         timer.revoked(LeaseId(i));
     }
     assert!(timer.expiry_queue.len() <= 2 * REVOKES_PER_SECOND);
-    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, at(0), Duration::ZERO, []);
-    for i in 1..=100_000 {
-        timer.granted(at(0), lease(i, 1_000_000));
-        timer.revoked(LeaseId(i));
-    }
-    assert!(timer.checkpoints.len() <= 2 * REVOKES_PER_SECOND);
 }
 
 #[test]
-fn an_id_that_is_granted_again_expires_once() {
-    let mut timer = Timer::promote(OPTIONS, at(0), Duration::ZERO, [lease(1, 5)]);
+fn revoked_leases_do_not_accumulate_in_checkpoint_queue() {
+    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
+    let mut timer = Timer::promote(options, time(0), Duration::ZERO, []);
+    for i in 1..=100_000 {
+        timer.granted(time(0), lease(i, 1_000_000));
+        timer.revoked(LeaseId(i));
+    }
+    assert!(timer.checkpoint_queue.len() <= 2 * REVOKES_PER_SECOND);
+}
+
+#[test]
+fn regranted_lease_id_expires_only_once() {
+    let mut timer = Timer::promote(OPTIONS, time(0), Duration::ZERO, [lease(1, 5)]);
     timer.revoked(LeaseId(1));
-    timer.granted(at(1), lease(1, 10));
-    assert!(timer.expired(at(6), 500).is_empty());
-    assert_eq!(timer.expired(at(11), 500), [LeaseId(1)]);
+    timer.granted(time(1), lease(1, 10));
+    assert!(timer.expired(time(6), 500).is_empty());
+    assert_eq!(timer.expired(time(11), 500), [LeaseId(1)]);
 }
