@@ -2,8 +2,8 @@
 //!
 //! etcd walks the `key` bucket from its start. Here the index knows the obsolete revisions, so the
 //! keys are walked and only those rows are deleted. The file orders rows by revision. Rows are
-//! therefore collected first and deleted in that order, so that a page is written once and not for
-//! every key with a row in it.
+//! therefore collected first and deleted in that order, so that each page is rewritten once rather
+//! than once per key that has a row in it.
 
 use mainstay_backend::{Batch, Bucket, encode_revision, meta};
 use mainstay_types::Revision;
@@ -16,19 +16,19 @@ use crate::store::Store;
 #[derive(Clone, Debug)]
 pub(crate) struct RunningCompaction {
     revision: i64,
-    /// The next key to examine; `None` when all have been.
-    from: Option<Vec<u8>>,
+    /// The next key to examine, or `None` once all keys have been examined.
+    next_key: Option<Vec<u8>>,
     /// Rows to delete, which the index no longer contains.
     rows: RowsToDelete,
     /// Whether collected rows are being deleted. Otherwise keys are being examined.
-    deleting: bool,
+    is_deleting: bool,
 }
 
 impl RunningCompaction {
     /// Starts at the first key. Rows collected by an unfinished compaction are taken over.
-    pub(crate) fn new(revision: i64, before: Option<RunningCompaction>) -> RunningCompaction {
-        let gone = before.map(|before| before.rows).unwrap_or_default();
-        RunningCompaction { revision, from: Some(Vec::new()), rows: gone, deleting: false }
+    pub(crate) fn new(revision: i64, predecessor: Option<RunningCompaction>) -> RunningCompaction {
+        let rows = predecessor.map(|predecessor| predecessor.rows).unwrap_or_default();
+        RunningCompaction { revision, next_key: Some(Vec::new()), rows, is_deleting: false }
     }
 }
 
@@ -39,20 +39,23 @@ pub const COMPACTION_SLICE_ROWS: usize = 100;
 const KEYS_PER_ROW: usize = 8;
 /// Maximum number of keys with older revisions compacted for each row that a slice may delete.
 const HISTORIES_PER_ROW: usize = 2;
-/// Weight of the collected rows, for each row that a slice may delete, at which deletion begins.
+/// Deletion starts once the collected rows have this weight per row of the slice limit.
 const WEIGHT_PER_ROW: usize = 1 << 10;
-/// Maximum weight of the collected rows, some 40 MB. A high limit is better: pages are written
-/// again for every further pass over the file.
+/// Maximum weight of the collected rows, about 40 MB. The limit is high because every additional
+/// pass over the file rewrites its pages.
 const COLLECTED_WEIGHT_MAX: usize = 1 << 20;
 
-/// Result of one slice.
+/// The result of one bounded step of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Slice=CompactionSlice
 pub struct Slice {
     /// The revision of the compaction.
     pub revision: i64,
     /// Number of deleted rows.
+    // RENAME deleted=deleted_rows
     pub deleted: usize,
     /// Whether the compaction is complete.
+    // RENAME finished=is_finished
     pub finished: bool,
 }
 
@@ -65,42 +68,49 @@ impl Store {
     /// Examines some keys, or deletes up to `limit` rows, at most [`COMPACTION_SLICE_ROWS`].
     /// Returns `None` when nothing is left to do. The batch must carry the index and term of the
     /// last applied entry.
+    // RENAME compaction_slice=run_compaction_slice
     pub fn compaction_slice(&mut self, limit: usize, batch: &mut Batch) -> Option<Slice> {
-        let mut compacting = self.compacting.take()?;
+        let mut compaction = self.compacting.take()?;
         let limit = limit.max(1);
-        if !compacting.deleting {
-            self.collect_rows(&mut compacting, limit);
+        if !compaction.is_deleting {
+            self.collect_rows(&mut compaction, limit);
         }
-        let mut deleted = 0;
-        while compacting.deleting && deleted < limit.min(COMPACTION_SLICE_ROWS) {
-            let Some((revision, tombstone)) = compacting.rows.pop_first() else { break };
+
+        let mut deleted_rows = 0;
+        while compaction.is_deleting && deleted_rows < limit.min(COMPACTION_SLICE_ROWS) {
+            let Some((revision, tombstone)) = compaction.rows.pop_first() else { break };
             batch.delete_revision(revision, tombstone);
-            deleted += 1;
+            deleted_rows += 1;
         }
-        compacting.deleting = !compacting.rows.is_empty() && compacting.deleting;
-        let revision = compacting.revision;
-        let finished = compacting.from.is_none() && compacting.rows.is_empty();
-        if finished {
+        compaction.is_deleting = !compaction.rows.is_empty() && compaction.is_deleting;
+
+        let revision = compaction.revision;
+        let is_finished = compaction.next_key.is_none() && compaction.rows.is_empty();
+        if is_finished {
             let value = encode_revision(Revision::new(revision, 0), false);
             batch.put(Bucket::Meta, meta::FINISHED_COMPACT_REV, value);
         } else {
-            self.compacting = Some(compacting);
+            self.compacting = Some(compaction);
         }
-        Some(Slice { revision, deleted, finished })
+        Some(Slice { revision, deleted: deleted_rows, finished: is_finished })
     }
 
-    fn collect_rows(&mut self, compacting: &mut RunningCompaction, limit: usize) {
-        let RunningCompaction { revision, from, rows: gone, deleting } = compacting;
-        if let Some(key) = from {
-            let rows = limit.min(COMPACTION_SLICE_ROWS);
-            let slice =
-                CompactionLimits { keys: rows * KEYS_PER_ROW, histories: rows * HISTORIES_PER_ROW };
-            let next = self.index.compact(key, slice, *revision, &mut |at, tombstone| {
-                gone.insert(at, tombstone);
+    /// Compacts the next keys of the index and collects their obsolete rows. Switches to
+    /// deleting once enough rows are collected or all keys have been examined.
+    fn collect_rows(&mut self, compaction: &mut RunningCompaction, limit: usize) {
+        let RunningCompaction { revision, next_key, rows, is_deleting } = compaction;
+        if let Some(key) = next_key {
+            let rows_max = limit.min(COMPACTION_SLICE_ROWS);
+            let limits = CompactionLimits {
+                keys: rows_max * KEYS_PER_ROW,
+                histories: rows_max * HISTORIES_PER_ROW,
+            };
+            *next_key = self.index.compact(key, limits, *revision, &mut |row, tombstone| {
+                rows.insert(row, tombstone);
             });
-            *from = next;
         }
-        let enough = limit.saturating_mul(WEIGHT_PER_ROW).min(COLLECTED_WEIGHT_MAX);
-        *deleting = from.is_none() || gone.weight() >= enough;
+
+        let weight_threshold = limit.saturating_mul(WEIGHT_PER_ROW).min(COLLECTED_WEIGHT_MAX);
+        *is_deleting = next_key.is_none() || rows.weight() >= weight_threshold;
     }
 }

@@ -1,8 +1,8 @@
-//! Errors of reads from the key space.
+//! The error type of the key-value store.
 
 use mainstay_backend::BackendError;
 
-/// Error of a read. The texts are etcd's where it has one.
+/// An error from the key-value store. Messages match etcd's where it has an equivalent error.
 #[derive(Debug, thiserror::Error)]
 pub enum MvccError {
     /// The requested revision is below the compacted one.
@@ -11,13 +11,13 @@ pub enum MvccError {
     /// The requested revision is above the current one.
     #[error("mvcc: required revision is a future revision")]
     FutureRevision,
-    /// The disk failed, or the db is damaged.
+    /// The disk failed, or the database is damaged.
     #[error(transparent)]
     Backend(#[from] BackendError),
     /// The row of a revision in the index is missing or unreadable.
     #[error("the row of revision {revision} is {what}: the database is damaged")]
     Row {
-        /// The revision.
+        /// The revision that identifies the row.
         revision: mainstay_types::Revision,
         /// Description of the problem.
         what: &'static str,

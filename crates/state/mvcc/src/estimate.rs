@@ -1,75 +1,107 @@
-//! Estimates the size of a range response from the index, in microseconds.
+//! Estimates the size of a range response. Only the index is read, so this takes microseconds.
 
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::KeyRange;
 use pb::range_request::SortTarget;
 
-use crate::index::Step;
+use crate::index::WalkStep;
 use crate::range::RangePlan;
 use crate::view::View;
 
-/// Usual size of the numbers and tags of a `KeyValue` in a response.
+/// Typical size of the numeric fields and tags of a `KeyValue` in a response.
 const PAIR_OVERHEAD_BYTES: u64 = 24;
-/// Usual size of a key.
-const KEY_BYTES: u64 = 64;
-/// Memory of a key in the lists from which a response is sorted or built.
-const LISTED_BYTES: u64 = 128;
-/// Size of a range up to which its keys are not worth looking at.
+/// Assumed size of a key in a keys-only response.
+const TYPICAL_KEY_BYTES: u64 = 64;
+/// Memory used per key by the temporary lists that sort and build a response.
+const LIST_ENTRY_BYTES: u64 = 128;
+/// Ranges up to this size are estimated from their totals, without examining any keys.
 const SMALL_RANGE_BYTES: u64 = 64 << 10;
-/// Most keys, deleted ones included, whose sizes are added one by one.
+/// Maximum number of keys, including deleted ones, whose sizes are added up individually.
 const EXAMINED_KEYS_MAX: usize = 2_000;
 
-/// The estimated sizes of a read, in bytes.
+/// The estimated memory that a range request needs, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Estimate=RangeEstimate
 pub struct Estimate {
-    /// The pairs that are read.
+    /// Total size of the key-value pairs that are read.
     pub bytes: u64,
-    /// The lists of the keys that are read or sorted.
+    /// Size of the temporary lists of the keys that are read or sorted.
+    // RENAME lists=list_bytes
     pub lists: u64,
-    /// A pair of average size.
+    /// Average size of one key-value pair.
+    // RENAME pair=pair_bytes
     pub pair: u64,
 }
 
 impl View {
-    /// Returns the estimated sizes of a read. The first keys of an unsorted one count exactly, because
-    /// they may be much larger than the others. The others count with the average, at an older revision with that of
-    /// their history.
+    /// Estimates the memory that a range request needs.
+    ///
+    /// For an unsorted request, the first keys are measured exactly, because they may be much
+    /// larger than the rest. The remaining keys are assumed to have the average size. At a
+    /// past revision, that average includes each key's whole history.
     pub fn estimate(&self, request: &pb::RangeRequest) -> Estimate {
         if request.count_only {
             return Estimate::default();
         }
+
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let sizes = self.index.sizes(&range);
         let plan = RangePlan::of(request);
-        let past = Some(request.revision).filter(|at| (1..self.revision).contains(at));
-        let values = if past.is_some() { sizes.stored_bytes } else { sizes.live_bytes };
-        // Keys may have been deleted since.
-        let keys = past.map_or(sizes.keys, |at| self.index.count_at(&range, at) as u64);
-        let listed = keys.min(plan.fetch.min(plan.listed_max) as u64);
+        let past_revision =
+            Some(request.revision).filter(|revision| (1..self.revision).contains(revision));
+        let kv_bytes = if past_revision.is_some() { sizes.stored_bytes } else { sizes.live_bytes };
+        // Keys may have been deleted since that revision, so count them as they were then.
+        let key_count = past_revision
+            .map_or(sizes.keys, |revision| self.index.count_at(&range, revision) as u64);
+
+        let listed_keys = key_count.min(plan.fetch.min(plan.listed_max) as u64);
         let limit = plan.limit.filter(|_| request.sort_target() != SortTarget::Value);
-        let whole = values + keys * PAIR_OVERHEAD_BYTES;
-        let wanted = listed.min(limit.map_or(listed, |it| it as u64));
-        let lists = listed * (LISTED_BYTES + if plan.from_index { KEY_BYTES } else { 0 });
-        let pair = if plan.from_index { KEY_BYTES } else { sizes.live_bytes / sizes.keys.max(1) };
-        if whole <= SMALL_RANGE_BYTES && wanted == keys && !plan.from_index {
-            return Estimate { bytes: whole, lists, pair };
+        let range_bytes = kv_bytes + key_count * PAIR_OVERHEAD_BYTES;
+        let keys_to_read = listed_keys.min(limit.map_or(listed_keys, |limit| limit as u64));
+        let list_bytes =
+            listed_keys * (LIST_ENTRY_BYTES + if plan.from_index { TYPICAL_KEY_BYTES } else { 0 });
+        let pair_bytes =
+            if plan.from_index { TYPICAL_KEY_BYTES } else { sizes.live_bytes / sizes.keys.max(1) };
+
+        if range_bytes <= SMALL_RANGE_BYTES && keys_to_read == key_count && !plan.from_index {
+            return Estimate { bytes: range_bytes, lists: list_bytes, pair: pair_bytes };
         }
-        if !plan.is_plain && wanted < keys && !plan.from_index {
-            return Estimate { bytes: whole / keys * wanted, lists, pair };
+        if !plan.is_plain && keys_to_read < key_count && !plan.from_index {
+            return Estimate {
+                bytes: range_bytes / key_count * keys_to_read,
+                lists: list_bytes,
+                pair: pair_bytes,
+            };
         }
-        let mut bytes = 0;
-        let mut found = 0;
-        let mut examined = 0;
+
+        let mut measured_bytes = 0;
+        let mut measured_keys = 0;
+        let mut examined_keys = 0;
         self.index.walk_items(&range.start, &mut |key, item| {
-            if let Some(put) = item.put_at(past.unwrap_or(i64::MAX)).filter(|_| found < wanted) {
-                bytes += if plan.from_index { key.len() as u64 } else { put.bytes.into() };
-                (bytes, found) = (bytes + PAIR_OVERHEAD_BYTES, found + 1);
+            if let Some(put) = item
+                .put_at(past_revision.unwrap_or(i64::MAX))
+                .filter(|_| measured_keys < keys_to_read)
+            {
+                measured_bytes += if plan.from_index { key.len() as u64 } else { put.bytes.into() };
+                measured_bytes += PAIR_OVERHEAD_BYTES;
+                measured_keys += 1;
             }
-            examined += 1;
-            if found < wanted && examined < EXAMINED_KEYS_MAX { Step::Continue } else { Step::Stop }
+            examined_keys += 1;
+            if measured_keys < keys_to_read && examined_keys < EXAMINED_KEYS_MAX {
+                WalkStep::Continue
+            } else {
+                WalkStep::Stop
+            }
         });
-        let average = if plan.from_index { bytes / found.max(1) } else { whole / keys.max(1) };
-        let others = average.saturating_mul(wanted - found).min(whole.saturating_sub(bytes));
-        Estimate { bytes: bytes + others, lists, pair }
+
+        let average_bytes = if plan.from_index {
+            measured_bytes / measured_keys.max(1)
+        } else {
+            range_bytes / key_count.max(1)
+        };
+        let unmeasured_bytes = average_bytes
+            .saturating_mul(keys_to_read - measured_keys)
+            .min(range_bytes.saturating_sub(measured_bytes));
+        Estimate { bytes: measured_bytes + unmeasured_bytes, lists: list_bytes, pair: pair_bytes }
     }
 }

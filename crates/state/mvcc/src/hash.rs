@@ -8,8 +8,9 @@ use crate::view::View;
 
 /// Result of a HashKV request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME HashKv=KvHash
 pub struct HashKv {
-    /// CRC-32C.
+    /// The CRC-32C of the hashed rows.
     pub hash: u32,
     /// The compacted revision at the time of the hash, or -1.
     pub compact_revision: i64,
@@ -23,43 +24,51 @@ impl View {
     /// serves requests.
     ///
     /// # Errors
-    /// When the revision is compacted or in the future, or the disk fails.
+    /// Fails if the revision is compacted or in the future, or if the disk fails.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, MvccError> {
-        let compacted = self.compacted;
-        if revision > 0 && revision < compacted {
+        let compact_revision = self.compacted;
+        if revision > 0 && revision < compact_revision {
             return Err(MvccError::Compacted);
         }
         if revision > self.revision {
             return Err(MvccError::FutureRevision);
         }
-        let until = if revision == 0 { self.revision } else { revision };
-        let mut keep = self.revisions_kept_at(until);
-        if keep.is_empty() {
-            // In this case etcd hashes all existing rows. The existing rows depend on the progress
-            // of a compaction, which differs between members and after a restart. The rows that a
-            // finished compaction leaves do not.
-            keep = self.revisions_kept_at(compacted);
+
+        let last_revision = if revision == 0 { self.revision } else { revision };
+        let mut kept_revisions = self.revisions_kept_at(last_revision);
+        if kept_revisions.is_empty() {
+            // In this case etcd hashes all rows in the file. But which rows exist depends on
+            // the progress of the compaction, which differs between members and across
+            // restarts. Hash the rows that the finished compaction leaves instead.
+            kept_revisions = self.revisions_kept_at(compact_revision);
         }
-        let hash = self.hash_rows(compacted, until, &keep)?;
-        Ok(HashKv { hash, compact_revision: compacted, revision: until })
+
+        let hash = self.hash_rows(compact_revision, last_revision, &kept_revisions)?;
+        Ok(HashKv { hash, compact_revision, revision: last_revision })
     }
 
-    /// Returns the hash that etcd stores for a compaction at `revision` (`scheduleCompaction`). The
-    /// hash equals the result of [`View::hash_kv`] before the compaction, with `before` as the
-    /// compacted revision. The view must be taken after the compaction was applied and before its
-    /// rows are deleted. Rows that the compaction at `before` deletes do not matter.
+    /// Returns the hash that etcd stores for a compaction at `revision` (`scheduleCompaction`).
+    ///
+    /// It equals the result of [`View::hash_kv`] before the compaction, with `prev_compaction`
+    /// as the compacted revision. The view must be taken after the compaction was applied and
+    /// before its rows are deleted. Rows that the previous compaction deletes do not matter.
     ///
     /// # Errors
-    /// When the disk fails.
-    pub fn hash_compaction(&self, before: i64, revision: i64) -> Result<HashKv, MvccError> {
-        let mut keep = self.revisions_kept_at(revision);
-        if keep.is_empty() && !self.has_tombstone_at(revision)? {
-            // As in `hash_kv`. But a compaction keeps a deletion at exactly its revision, so the
-            // set is then not empty.
-            keep = self.revisions_kept_at(before);
+    /// Fails if the rows cannot be read from disk.
+    pub fn hash_compaction(
+        &self,
+        prev_compaction: i64,
+        revision: i64,
+    ) -> Result<HashKv, MvccError> {
+        let mut kept_revisions = self.revisions_kept_at(revision);
+        if kept_revisions.is_empty() && !self.has_tombstone_at(revision)? {
+            // The same special case as in `hash_kv`. It does not apply if there is a tombstone
+            // at `revision`: a compaction keeps it, so etcd's set of kept rows is not empty.
+            kept_revisions = self.revisions_kept_at(prev_compaction);
         }
-        let hash = self.hash_rows(before, revision, &keep)?;
-        Ok(HashKv { hash, compact_revision: before, revision })
+
+        let hash = self.hash_rows(prev_compaction, revision, &kept_revisions)?;
+        Ok(HashKv { hash, compact_revision: prev_compaction, revision })
     }
 
     fn has_tombstone_at(&self, revision: i64) -> Result<bool, MvccError> {
@@ -72,17 +81,26 @@ impl View {
         Ok(false)
     }
 
-    /// Hashes the rows up to `until`. Of the rows up to `compacted`, only those in `keep` count.
-    fn hash_rows(&self, compacted: i64, until: i64, keep: &[Revision]) -> Result<u32, MvccError> {
+    /// Hashes the rows up to `last_revision`. Rows up to `compact_revision` are included only
+    /// if they are in `kept_revisions`, which must be sorted.
+    fn hash_rows(
+        &self,
+        compact_revision: i64,
+        last_revision: i64,
+        kept_revisions: &[Revision],
+    ) -> Result<u32, MvccError> {
         let mut hash = crc32c::crc32c(b"key");
-        let mut kept = keep.iter().peekable();
-        self.rows().for_each_row(until, &mut |at, tombstone, value| {
-            while kept.next_if(|k| **k < at).is_some() {}
-            let is_kept = kept.peek().is_some_and(|k| **k == at);
-            if (at.main <= compacted && !is_kept) || (at.main == compacted && tombstone) {
+        let mut kept_iter = kept_revisions.iter().peekable();
+        self.rows().for_each_row(last_revision, &mut |revision, tombstone, value| {
+            while kept_iter.next_if(|kept_revision| **kept_revision < revision).is_some() {}
+            let is_kept = kept_iter.peek().is_some_and(|kept_revision| **kept_revision == revision);
+            if (revision.main <= compact_revision && !is_kept)
+                || (revision.main == compact_revision && tombstone)
+            {
                 return;
             }
-            hash = crc32c::crc32c_append(hash, &revision_key(at));
+
+            hash = crc32c::crc32c_append(hash, &revision_key(revision));
             if tombstone {
                 hash = crc32c::crc32c_append(hash, b"t");
             }

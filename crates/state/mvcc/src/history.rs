@@ -1,4 +1,4 @@
-//! Old events, for watchers that start in the past or lag.
+//! Reads past events for watchers that start at an old revision or are lagging.
 
 use bytes::Bytes;
 use mainstay_backend::{KeyValueRef, encode_key_value};
@@ -12,89 +12,100 @@ const SLICE_ROWS_MAX: usize = 50_000;
 
 /// An event from the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME PastEvent=HistoricalEvent
 pub struct PastEvent {
     /// Whether the key was deleted.
     pub deleted: bool,
     /// The revision of the change.
     pub revision: Revision,
-    /// The key.
+    /// The key that was put or deleted.
     pub key: Bytes,
     /// The encoded `KeyValue`. For a deletion it has only the key and the mod revision.
     pub kv: Bytes,
 }
 
-/// A slice of history.
+/// A bounded sequence of past events, as returned by [`View::history`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME History=EventHistory
 pub struct History {
     /// Events of the range, in order. Each revision is complete.
     pub events: Vec<PastEvent>,
     /// The main revision to continue with. All events of the range before it are in `events`.
+    // RENAME next=next_revision
     pub next: i64,
 }
 
 impl View {
-    /// Returns the events of a range from main revision `from` on: at most `revisions_max` distinct
-    /// revisions with events, and no further one after `bytes_max` bytes. The slice also ends after
-    /// many rows without events, so that its duration is bounded.
+    /// Returns the events in `range`, starting at main revision `start_revision`.
+    ///
+    /// The slice ends at the next revision boundary once it has `bytes_max` bytes, or
+    /// `revisions_max` revisions whose first row is in the range. It also ends after a fixed number
+    /// of rows, matching or not, which bounds the duration of the call.
     ///
     /// # Errors
-    /// `Compacted` when `from` is below the compacted revision, or when the disk fails.
+    /// Returns `Compacted` if `start_revision` is below the compacted revision. Also fails if
+    /// a row is damaged or cannot be read.
     pub fn history(
         &self,
         range: &KeyRange,
-        from: i64,
+        start_revision: i64,
         revisions_max: usize,
         bytes_max: usize,
     ) -> Result<History, MvccError> {
-        if from < self.compacted {
+        if start_revision < self.compacted {
             return Err(MvccError::Compacted);
         }
-        let mut found = History { events: Vec::new(), next: self.revision + 1 };
-        let mut revisions = 0;
-        let mut bytes = 0;
-        let mut last = 0;
-        let mut rows = self.rows().rows(Revision::new(from, 0), self.revision)?;
-        let mut scanned = 0;
+
+        let mut history = History { events: Vec::new(), next: self.revision + 1 };
+        let mut revision_count = 0;
+        let mut total_bytes = 0;
+        let mut last_revision = 0;
+        let mut rows = self.rows().rows(Revision::new(start_revision, 0), self.revision)?;
+        let mut scanned_rows = 0;
+
         while let Some(row) = rows.next()? {
-            let main = row.revision.main;
-            scanned += 1;
-            let full = scanned > SLICE_ROWS_MAX || revisions >= revisions_max || bytes >= bytes_max;
-            if main != last && full {
-                found.next = main;
+            let revision = row.revision.main;
+            scanned_rows += 1;
+            let is_full = scanned_rows > SLICE_ROWS_MAX
+                || revision_count >= revisions_max
+                || total_bytes >= bytes_max;
+            if revision != last_revision && is_full {
+                history.next = revision;
                 break;
             }
-            let damaged = MvccError::Row { revision: row.revision, what: "not a key-value" };
-            let kv = KeyValueRef::decode(&row.value).ok_or(damaged)?;
-            let fits = range.contains(kv.key);
-            if main != last && fits {
-                revisions += 1;
+
+            let decode_error = MvccError::Row { revision: row.revision, what: "not a key-value" };
+            let kv = KeyValueRef::decode(&row.value).ok_or(decode_error)?;
+            let is_in_range = range.contains(kv.key);
+            if revision != last_revision && is_in_range {
+                revision_count += 1;
             }
-            if fits {
-                bytes += row.value.len();
-                found.events.push(past_event(&row, &kv));
+            if is_in_range {
+                total_bytes += row.value.len();
+                history.events.push(event_from_row(&row, &kv));
             }
-            if fits || main != last {
-                last = main;
+            if is_in_range || revision != last_revision {
+                last_revision = revision;
             }
         }
-        Ok(found)
+        Ok(history)
     }
 }
 
-fn past_event(row: &mainstay_backend::KeyRow, kv: &KeyValueRef<'_>) -> PastEvent {
-    let modified = row.revision.main;
-    let encoded = match row.tombstone {
-        true => encode_key_value(&KeyValueRef {
+fn event_from_row(row: &mainstay_backend::KeyRow, kv: &KeyValueRef<'_>) -> PastEvent {
+    let encoded_kv = if row.tombstone {
+        encode_key_value(&KeyValueRef {
             key: kv.key,
-            mod_revision: modified,
+            mod_revision: row.revision.main,
             ..Default::default()
-        }),
-        false => row.value.clone(),
+        })
+    } else {
+        row.value.clone()
     };
     PastEvent {
         deleted: row.tombstone,
         revision: row.revision,
         key: Bytes::copy_from_slice(kv.key),
-        kv: encoded,
+        kv: encoded_kv,
     }
 }

@@ -14,14 +14,14 @@ use std::sync::Arc;
 
 use mainstay_types::{KeyRange, LeaseId, RangeEnd, Revision};
 
-use crate::item::{Change, Item, KeyState};
+use crate::item::{Item, KeyChange, KeyState};
 use crate::sizes::Sizes;
-use keys::Keys;
+use keys::PackedKeys;
 use leaf::Leaf;
 
 pub(crate) use builder::IndexBuilder;
-pub(crate) use keys::shared;
-pub(crate) use walk::Step;
+pub(crate) use keys::common_prefix_len;
+pub(crate) use walk::WalkStep;
 
 /// Maximum number of children of a branch.
 const FANOUT: usize = 48;
@@ -32,66 +32,68 @@ pub(crate) enum Node {
     Branch(Branch),
 }
 
-/// A branch with its children in order. `lows[n]` separates child `n` from child `n + 1`, whose
-/// keys are not smaller.
+/// An inner node with its children in key order. All keys of child `n` are less than
+/// `separators[n]`, and all keys of child `n + 1` are greater than or equal to it.
 #[derive(Clone, Debug)]
 pub(crate) struct Branch {
-    lows: Keys,
+    separators: PackedKeys,
     children: Vec<Child>,
 }
 
+/// A reference to a subtree, with a summary of its keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Child {
     sizes: Sizes,
-    /// The last main revision at which a key below was created or deleted, or a later one.
-    changed: i64,
+    /// Upper bound on the main revisions at which the subtree's keys were created or deleted.
+    existence_changed_at: i64,
     node: Arc<Node>,
 }
 
 impl Child {
     fn new(node: Arc<Node>) -> Child {
-        Child { sizes: node.sizes(), changed: node.changed(), node }
+        Child { sizes: node.sizes(), existence_changed_at: node.existence_changed_at(), node }
     }
 }
 
 /// A change to record for a key.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Edit {
-    /// A put of this size, with its lease. The creation revision and the version follow from the
-    /// key's previous state.
-    Put(Revision, usize, LeaseId),
-    /// A change with all its fields.
-    Insert(Change),
+pub(crate) enum KeyEdit {
+    /// A put whose key and value have a total length of `bytes`. The create revision and the
+    /// version are derived from the key's previous state.
+    Put { revision: Revision, bytes: usize, lease: LeaseId },
+    /// A fully specified change: a deletion, or a row loaded from the database.
+    Insert(KeyChange),
 }
 
-impl Edit {
-    fn change(self, before: Option<KeyState>) -> Change {
+impl KeyEdit {
+    fn into_change(self, prev_state: Option<KeyState>) -> KeyChange {
         match self {
-            Edit::Insert(change) => change,
-            Edit::Put(modified, bytes, lease) => {
-                let (created, version) =
-                    before.map_or((modified.main, 1), |old| (old.created, old.version + 1));
-                Change::new(modified, created, version, bytes).with_lease(lease)
+            KeyEdit::Insert(change) => change,
+            KeyEdit::Put { revision, bytes, lease } => {
+                let create_revision = prev_state.map_or(revision.main, |state| state.created);
+                let version = prev_state.map_or(1, |state| state.version + 1);
+                KeyChange::new(revision, create_revision, version, bytes).with_lease(lease)
             }
         }
     }
 }
 
-/// Result of an edit.
+/// The effect of an edit on one key, which is propagated up to the root.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EditResult {
-    before: Option<KeyState>,
-    change: Change,
-    /// The sizes of the key before and after.
-    sizes: (Sizes, Sizes),
+    prev_state: Option<KeyState>,
+    change: KeyChange,
+    old_sizes: Sizes,
+    new_sizes: Sizes,
     /// Whether the key was created or deleted.
     changes_existence: bool,
 }
 
 impl EditResult {
-    fn update(&self, sum: &mut Sizes) {
-        *sum += self.sizes.1;
-        *sum -= self.sizes.0;
+    /// Updates the totals of a subtree that contains the edited key.
+    fn apply_to(&self, sum: &mut Sizes) {
+        *sum += self.new_sizes;
+        *sum -= self.old_sizes;
     }
 }
 
@@ -99,56 +101,67 @@ impl Node {
     fn sizes(&self) -> Sizes {
         match self {
             Node::Leaf(leaf) => leaf.sizes_before(leaf.len()),
-            Node::Branch(branch) => branch.children.iter().map(|c| c.sizes).sum(),
+            Node::Branch(branch) => branch.children.iter().map(|child| child.sizes).sum(),
         }
     }
 
     fn key_bytes(&self) -> usize {
         match self {
             Node::Leaf(leaf) => leaf.keys().memory_bytes(),
-            Node::Branch(branch) => branch.children.iter().map(|c| c.node.key_bytes()).sum(),
+            Node::Branch(branch) => {
+                branch.children.iter().map(|child| child.node.key_bytes()).sum()
+            }
         }
     }
 
-    fn changed(&self) -> i64 {
+    fn existence_changed_at(&self) -> i64 {
         match self {
-            Node::Leaf(leaf) => leaf.changed(),
-            Node::Branch(branch) => branch.children.iter().map(|c| c.changed).max().unwrap_or(0),
+            Node::Leaf(leaf) => leaf.existence_changed_at(),
+            Node::Branch(branch) => {
+                branch.children.iter().map(|child| child.existence_changed_at).max().unwrap_or(0)
+            }
         }
     }
 }
 
 impl Branch {
-    /// Returns the child that contains `key`, if any does.
-    fn child_of(&self, key: &[u8]) -> usize {
-        self.lows.find(key).map_or_else(|at| at, |at| at + 1)
+    /// Returns the index of the child whose key range covers `key`.
+    fn child_index(&self, key: &[u8]) -> usize {
+        self.separators.find(key).map_or_else(|position| position, |position| position + 1)
     }
 
-    fn remove(&mut self, n: usize) {
-        self.children.remove(n);
-        if self.lows.len() > 0 {
-            self.lows.remove(n.saturating_sub(1));
+    fn remove_child(&mut self, child_index: usize) {
+        self.children.remove(child_index);
+        if self.separators.len() > 0 {
+            self.separators.remove(child_index.saturating_sub(1));
         }
     }
 
-    /// Inserts the right half of child `n`. If the branch has too many children then, returns its
-    /// own right half and the key that separates the two.
-    fn split_child(&mut self, n: usize, low: &[u8], right: Arc<Node>) -> Option<(Vec<u8>, Node)> {
-        let left = Child::new(Arc::clone(&self.children[n].node));
-        self.children[n] = left;
-        self.children.insert(n + 1, Child::new(right));
-        self.lows.insert(n, low);
+    /// Inserts the right half of a child that was split. If that overfills the branch, splits
+    /// it too and returns the separator key and the branch's right half.
+    fn split_child(
+        &mut self,
+        child_index: usize,
+        separator: &[u8],
+        right_node: Arc<Node>,
+    ) -> Option<(Vec<u8>, Node)> {
+        let left_child = Child::new(Arc::clone(&self.children[child_index].node));
+        self.children[child_index] = left_child;
+        self.children.insert(child_index + 1, Child::new(right_node));
+        self.separators.insert(child_index, separator);
         if self.children.len() <= FANOUT {
             return None;
         }
+
         // With ascending keys, nothing is inserted into the left half any more, so it stays almost
         // full.
-        let cut = if n + 2 == self.children.len() { FANOUT - 4 } else { FANOUT / 2 };
-        let children = self.children.split_off(cut);
-        let lows = self.lows.split_off(cut);
-        let low = self.lows.key(cut - 1);
-        self.lows.remove(cut - 1);
-        Some((low, Node::Branch(Branch { lows, children })))
+        let split_index =
+            if child_index + 2 == self.children.len() { FANOUT - 4 } else { FANOUT / 2 };
+        let children = self.children.split_off(split_index);
+        let separators = self.separators.split_off(split_index);
+        let separator = self.separators.key(split_index - 1);
+        self.separators.remove(split_index - 1);
+        Some((separator, Node::Branch(Branch { separators, children })))
     }
 }
 
@@ -157,7 +170,7 @@ impl Branch {
 pub(crate) struct CompactionLimits {
     /// Maximum number of keys to examine.
     pub(crate) keys: usize,
-    /// Maximum number of keys with older revisions or a deletion.
+    /// Maximum number of keys to compact, i.e. keys with older revisions or a deletion.
     pub(crate) histories: usize,
 }
 
@@ -166,6 +179,7 @@ pub(crate) struct CompactionLimits {
 pub struct KeyIndex {
     root: Arc<Node>,
     sizes: Sizes,
+    // RENAME changes=change_count
     changes: u64,
 }
 
@@ -185,9 +199,9 @@ impl KeyIndex {
         self.item(key)?.now()
     }
 
-    /// Returns the state of a key at main revision `at`.
-    pub fn get_at(&self, key: &[u8], at: i64) -> Option<KeyState> {
-        self.item(key)?.at(at)
+    /// Returns the state of a key at main revision `revision`.
+    pub fn get_at(&self, key: &[u8], revision: i64) -> Option<KeyState> {
+        self.item(key)?.at(revision)
     }
 
     fn item(&self, key: &[u8]) -> Option<&Item> {
@@ -195,47 +209,54 @@ impl KeyIndex {
         loop {
             match node {
                 Node::Leaf(leaf) => return leaf.get(key),
-                Node::Branch(branch) => node = &branch.children[branch.child_of(key)].node,
+                Node::Branch(branch) => node = &branch.children[branch.child_index(key)].node,
             }
         }
     }
 
-    /// Records a put, whose key and value have `bytes`. Returns the previous and the new state.
+    /// Records a put whose key and value have a total length of `bytes`. Returns the key's
+    /// previous and new state.
+    ///
+    /// # Panics
+    /// Panics if `revision` is not newer than the key's last change.
     pub fn put(
         &mut self,
         key: &[u8],
-        modified: Revision,
+        revision: Revision,
         bytes: usize,
         lease: LeaseId,
     ) -> (Option<KeyState>, KeyState) {
-        let effect = self.edit(key, Edit::Put(modified, bytes, lease));
-        let created = effect.change.created;
-        let version = effect.change.version();
-        (effect.before, KeyState { modified, created, version })
+        let result = self.edit(key, KeyEdit::Put { revision, bytes, lease });
+        (result.prev_state, result.change.key_state())
     }
 
     /// Records the deletion of an existing key.
-    pub fn delete(&mut self, key: &[u8], modified: Revision) {
-        self.insert(key, Change::new(modified, 0, 0, key.len()));
+    ///
+    /// # Panics
+    /// Panics if `revision` is not newer than the key's last change.
+    pub fn delete(&mut self, key: &[u8], revision: Revision) {
+        self.insert(key, KeyChange::new(revision, 0, 0, key.len()));
     }
 
-    /// Records a change, which must be newer than all others of the key.
-    pub(crate) fn insert(&mut self, key: &[u8], change: Change) {
-        self.edit(key, Edit::Insert(change));
+    /// Records a change, which must be newer than every other change to the key.
+    pub(crate) fn insert(&mut self, key: &[u8], change: KeyChange) {
+        self.edit(key, KeyEdit::Insert(change));
     }
 
-    fn edit(&mut self, key: &[u8], edit: Edit) -> EditResult {
-        let (effect, split) = edit_below(&mut self.root, key, edit);
-        effect.update(&mut self.sizes);
+    fn edit(&mut self, key: &[u8], edit: KeyEdit) -> EditResult {
+        let (result, split) = edit_subtree(&mut self.root, key, edit);
+        result.apply_to(&mut self.sizes);
         self.changes += 1;
-        if let Some((low, right)) = split {
-            let mut lows = Keys::default();
-            lows.insert(0, &low);
-            let left = Child::new(Arc::clone(&self.root));
-            let children = vec![left, Child::new(Arc::new(right))];
-            self.root = Arc::new(Node::Branch(Branch { lows, children }));
+
+        // If the root was split, the tree grows by one level.
+        if let Some((separator, right_node)) = split {
+            let mut separators = PackedKeys::default();
+            separators.insert(0, &separator);
+            let left_child = Child::new(Arc::clone(&self.root));
+            let children = vec![left_child, Child::new(Arc::new(right_node))];
+            self.root = Arc::new(Node::Branch(Branch { separators, children }));
         }
-        effect
+        result
     }
 
     /// Returns the number of live keys in the range.
@@ -250,44 +271,45 @@ impl KeyIndex {
             RangeEnd::Single => {
                 return self.item(&range.start).map(Item::sizes).unwrap_or_default();
             }
-            RangeEnd::Before(end) => self.sizes_below(end),
+            RangeEnd::Before(end) => self.sizes_before(end),
             RangeEnd::Unbounded => self.sizes,
         };
-        sizes -= self.sizes_below(&range.start);
+        sizes -= self.sizes_before(&range.start);
         sizes
     }
 
     /// Returns the sizes of the keys smaller than `key`.
-    fn sizes_below(&self, key: &[u8]) -> Sizes {
+    fn sizes_before(&self, key: &[u8]) -> Sizes {
         let mut node = &*self.root;
         let mut sum = Sizes::default();
         loop {
             match node {
                 Node::Leaf(leaf) => {
-                    sum += leaf.sizes_before(leaf.find(key).unwrap_or_else(|at| at));
+                    sum += leaf.sizes_before(leaf.find(key).unwrap_or_else(|position| position));
                     return sum;
                 }
                 Node::Branch(branch) => {
-                    let at = branch.child_of(key);
-                    sum += branch.children[..at].iter().map(|c| c.sizes).sum();
-                    node = &branch.children[at].node;
+                    let child_index = branch.child_index(key);
+                    sum += branch.children[..child_index].iter().map(|child| child.sizes).sum();
+                    node = &branch.children[child_index].node;
                 }
             }
         }
     }
 
-    /// Returns the number of keys in the range at main revision `at`. The cost depends on the
-    /// number of keys created and deleted since, not on the size of the range.
-    pub(crate) fn count_at(&self, range: &KeyRange, at: i64) -> usize {
+    /// Returns the number of keys in the range at main revision `revision`. The cost depends
+    /// on the number of keys created and deleted since then, not on the size of the range.
+    pub(crate) fn count_at(&self, range: &KeyRange, revision: i64) -> usize {
         if range.is_empty() {
             return 0;
         }
-        let to = match &range.end {
-            RangeEnd::Single => return usize::from(self.get_at(&range.start, at).is_some()),
+
+        let end_key = match &range.end {
+            RangeEnd::Single => return usize::from(self.get_at(&range.start, revision).is_some()),
             RangeEnd::Before(end) => Some(end.as_ref()),
             RangeEnd::Unbounded => None,
         };
-        count_below(&self.root, Some(&range.start), to, at)
+        count_in_subtree(&self.root, Some(&range.start), end_key, revision)
     }
 
     /// Returns the number of live keys.
@@ -295,153 +317,176 @@ impl KeyIndex {
         self.sizes.keys as usize
     }
 
-    /// Returns the number of changes of all keys, which is the number of their rows.
+    /// Returns the total number of changes in the index. Each has one row in the database.
+    // RENAME changes=change_count
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Returns about the memory of the index. Visits every leaf.
+    /// Returns the approximate memory used by the index. Visits every leaf.
     pub fn memory_bytes(&self) -> usize {
         const CHANGE_BYTES: usize = 64;
         self.root.key_bytes() + self.changes as usize * CHANGE_BYTES
     }
 
-    /// Returns the size of all changes of all keys.
+    /// Returns the total size of the keys and values of all revisions.
     pub fn stored_bytes(&self) -> u64 {
         self.sizes.stored_bytes
     }
 
-    /// Whether no key is live.
+    /// Whether the index contains no live keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Compacts some keys from `from` on at revision `at`. Calls `gone` for each obsolete change.
-    /// Returns the key to continue with, or `None` at the end.
+    /// Compacts a limited number of keys at `revision`, beginning with `start_key`. Calls
+    /// `on_remove` with the revision and tombstone flag of each obsolete change. Returns the
+    /// key to continue with, or `None` after the last key.
     pub(crate) fn compact(
         &mut self,
-        from: &[u8],
+        start_key: &[u8],
         limits: CompactionLimits,
-        at: i64,
-        gone: &mut impl FnMut(Revision, bool),
+        revision: i64,
+        on_remove: &mut impl FnMut(Revision, bool),
     ) -> Option<Vec<u8>> {
-        let mut due = Vec::new();
-        let mut seen = 0;
-        let mut next = None;
-        self.walk_items(from, &mut |key, item| {
-            if seen == limits.keys || due.len() == limits.histories {
-                next = Some(key.to_vec());
-                return Step::Stop;
+        let mut keys_to_compact = Vec::new();
+        let mut examined_keys = 0;
+        let mut next_key = None;
+        self.walk_items(start_key, &mut |key, item| {
+            if examined_keys == limits.keys || keys_to_compact.len() == limits.histories {
+                next_key = Some(key.to_vec());
+                return WalkStep::Stop;
             }
-            seen += 1;
+            examined_keys += 1;
             if item.has_history() {
-                due.push(key.to_vec());
+                keys_to_compact.push(key.to_vec());
             }
-            Step::Continue
+            WalkStep::Continue
         });
-        for key in due {
-            let mut report = |c: Change| {
+
+        for key in keys_to_compact {
+            let mut report_removal = |change: KeyChange| {
                 self.changes -= 1;
-                gone(c.modified(), !c.is_live());
+                on_remove(change.modified(), !change.is_live());
             };
-            self.sizes.stored_bytes -= compact_in(&mut self.root, &key, at, &mut report);
+            self.sizes.stored_bytes -=
+                compact_subtree(&mut self.root, &key, revision, &mut report_removal);
         }
+
         // A branch without children is replaced by an empty leaf.
         if let Node::Branch(branch) = &*self.root
             && branch.children.is_empty()
         {
             *self = KeyIndex::default();
         }
-        next
+        next_key
     }
 }
 
-/// Edits a key below `node`. If the node was split, returns its new right neighbour and the key
-/// that separates the two.
-fn edit_below(
+/// Edits a key in the subtree of `node`. If that splits the node, also returns the separator key
+/// and the new right sibling.
+fn edit_subtree(
     node: &mut Arc<Node>,
     key: &[u8],
-    edit: Edit,
+    edit: KeyEdit,
 ) -> (EditResult, Option<(Vec<u8>, Node)>) {
     match Arc::make_mut(node) {
         Node::Leaf(leaf) => {
-            let (effect, right) = leaf.edit(key, edit);
-            (effect, right.map(|right| (leaf.separator(&right), Node::Leaf(right))))
+            let (result, sibling) = leaf.edit(key, edit);
+            (result, sibling.map(|sibling| (leaf.separator(&sibling), Node::Leaf(sibling))))
         }
         Node::Branch(branch) => {
-            let at = branch.child_of(key);
-            let child = &mut branch.children[at];
-            let (effect, split) = edit_below(&mut child.node, key, edit);
-            effect.update(&mut child.sizes);
-            if effect.changes_existence {
-                child.changed = child.changed.max(effect.change.modified().main);
+            let child_index = branch.child_index(key);
+            let child = &mut branch.children[child_index];
+            let (result, split) = edit_subtree(&mut child.node, key, edit);
+            result.apply_to(&mut child.sizes);
+            if result.changes_existence {
+                child.existence_changed_at =
+                    child.existence_changed_at.max(result.change.modified().main);
             }
-            let split =
-                split.and_then(|(low, right)| branch.split_child(at, &low, Arc::new(right)));
-            (effect, split)
+
+            let Some((separator, sibling)) = split else { return (result, None) };
+            (result, branch.split_child(child_index, &separator, Arc::new(sibling)))
         }
     }
 }
 
-/// Counts the keys below `node` that existed at `at`, between two bounds. A bound is `None` when
-/// the node lies completely on its inner side.
-fn count_below(node: &Node, from: Option<&[u8]>, to: Option<&[u8]>, at: i64) -> usize {
+/// Counts the keys in `start_key..end_key` that existed at `revision` in the subtree of `node`. A
+/// bound is `None` if it excludes no key of the subtree.
+fn count_in_subtree(
+    node: &Node,
+    start_key: Option<&[u8]>,
+    end_key: Option<&[u8]>,
+    revision: i64,
+) -> usize {
     let branch = match node {
-        Node::Leaf(leaf) => return leaf.count_at(from, to, at),
+        Node::Leaf(leaf) => return leaf.count_at(start_key, end_key, revision),
         Node::Branch(branch) => branch,
     };
-    let first = from.map_or(0, |key| branch.child_of(key));
-    let last = to.map_or(branch.children.len() - 1, |key| branch.child_of(key));
-    let mut sum = 0;
-    for n in first..=last {
-        let child = &branch.children[n];
-        let from = from.filter(|_| n == first);
-        let to = to.filter(|_| n == last);
-        sum += match child.changed <= at && from.is_none() && to.is_none() {
-            true => child.sizes.keys as usize,
-            false => count_below(&child.node, from, to, at),
+
+    let first_child = start_key.map_or(0, |key| branch.child_index(key));
+    let last_child = end_key.map_or(branch.children.len() - 1, |key| branch.child_index(key));
+    let mut count = 0;
+    for child_index in first_child..=last_child {
+        let child = &branch.children[child_index];
+        let start_key = start_key.filter(|_| child_index == first_child);
+        let end_key = end_key.filter(|_| child_index == last_child);
+        // The cached count is valid if no key was created or deleted after `revision`.
+        let is_fully_in_range = start_key.is_none() && end_key.is_none();
+        count += if child.existence_changed_at <= revision && is_fully_in_range {
+            child.sizes.keys as usize
+        } else {
+            count_in_subtree(&child.node, start_key, end_key, revision)
         };
     }
-    sum
+    count
 }
 
 /// Compacts one key below `node`, and removes empty nodes. Only deleted keys are removed, so the
 /// number of live keys does not change. Returns the size of the removed changes.
-fn compact_in(node: &mut Arc<Node>, key: &[u8], at: i64, gone: &mut impl FnMut(Change)) -> u64 {
+fn compact_subtree(
+    node: &mut Arc<Node>,
+    key: &[u8],
+    revision: i64,
+    on_remove: &mut impl FnMut(KeyChange),
+) -> u64 {
     match Arc::make_mut(node) {
-        Node::Leaf(leaf) => leaf.compact(key, at, gone),
+        Node::Leaf(leaf) => leaf.compact(key, revision, on_remove),
         Node::Branch(branch) => {
-            let n = branch.child_of(key);
-            let bytes = compact_in(&mut branch.children[n].node, key, at, gone);
-            branch.children[n].sizes.stored_bytes -= bytes;
-            let empty = match &*branch.children[n].node {
+            let child_index = branch.child_index(key);
+            let removed_bytes =
+                compact_subtree(&mut branch.children[child_index].node, key, revision, on_remove);
+            branch.children[child_index].sizes.stored_bytes -= removed_bytes;
+
+            let is_empty = match &*branch.children[child_index].node {
                 Node::Leaf(leaf) => leaf.is_empty(),
-                Node::Branch(below) => below.children.is_empty(),
+                Node::Branch(child_branch) => child_branch.children.is_empty(),
             };
-            if empty {
-                branch.remove(n);
+            if is_empty {
+                branch.remove_child(child_index);
             } else {
-                join_leaves(branch, n);
+                merge_leaves(branch, child_index);
             }
-            bytes
+            removed_bytes
         }
     }
 }
 
-/// Merges a leaf that has become small with its right neighbour.
-fn join_leaves(branch: &mut Branch, n: usize) {
-    let [left, right] = match branch.children.get(n..n + 2) {
-        Some([left, right]) => [&left.node, &right.node],
-        _ => return,
+/// Merges a leaf with its right sibling if both fit into half a leaf.
+fn merge_leaves(branch: &mut Branch, child_index: usize) {
+    let Some([left_child, right_child]) = branch.children.get(child_index..child_index + 2) else {
+        return;
     };
-    let (Node::Leaf(a), Node::Leaf(b)) = (&**left, &**right) else { return };
-    if !a.fits_with(b) {
+    let Node::Leaf(left_leaf) = &*left_child.node else { return };
+    let Node::Leaf(right_leaf) = &*right_child.node else { return };
+    if !left_leaf.can_merge_with(right_leaf) {
         return;
     }
-    let mut joined = a.clone();
-    joined.extend(b);
-    branch.children[n] = Child::new(Arc::new(Node::Leaf(joined)));
-    branch.remove(n + 1);
+
+    let mut merged_leaf = left_leaf.clone();
+    merged_leaf.extend(right_leaf);
+    branch.children[child_index] = Child::new(Arc::new(Node::Leaf(merged_leaf)));
+    branch.remove_child(child_index + 1);
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
-//! The key index as bytes, for its checkpoint (docs/design/index-checkpoint.md).
+//! Serialization of the key index for the index checkpoint (docs/design/index-checkpoint.md).
 //!
 //! There is one record for each change, ordered by key and then by revision. Numbers are varints.
 //!
 //! ```text
-//! record: bytes shared with the key before | length of the rest | rest of the key | main | sub |
-//!         size | version | extra bytes | main minus the revision of the creation
+//! record: length of prefix shared with previous key | suffix length | key suffix | main | sub |
+//!         size | version | extra bytes | main minus create revision
 //! ```
 
 use std::cmp::Ordering;
@@ -13,49 +13,56 @@ use mainstay_types::Revision;
 use mainstay_types::limits::{KEY_VERSION_MAX, REVISION_MAX};
 use prost::encoding::{decode_varint, encode_varint};
 
-use crate::index::{IndexBuilder, KeyIndex, Step, shared};
-use crate::item::{Change, Item};
+use crate::index::{IndexBuilder, KeyIndex, WalkStep, common_prefix_len};
+use crate::item::{Item, KeyChange};
 
 impl KeyIndex {
-    /// Passes all records to `write`, in blocks that end with the first record beyond `block_bytes`.
+    /// Encodes the index and passes it to `write` in blocks of whole records. A block ends as
+    /// soon as it reaches `block_bytes`.
     ///
     /// # Errors
-    /// The first error of `write`.
+    /// Returns the first error from `write`.
     pub fn encode<E>(
         &self,
         block_bytes: usize,
         write: &mut dyn FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut block = Vec::new();
-        let mut previous = Vec::new();
+        let mut prev_key = Vec::new();
         let mut changes = Vec::new();
         let mut result = Ok(());
+
         self.walk_items(b"", &mut |key, item| {
-            let mut common = shared(&previous, key);
-            previous.truncate(common);
-            previous.extend_from_slice(&key[common..]);
+            let mut prefix_len = common_prefix_len(&prev_key, key);
+            prev_key.truncate(prefix_len);
+            prev_key.extend_from_slice(&key[prefix_len..]);
+
+            // The changes are listed newest first, so popping encodes them oldest first.
             changes.extend(item.changes());
             while let Some(change) = changes.pop() {
-                encode_varint(common as u64, &mut block);
-                encode_varint((key.len() - common) as u64, &mut block);
-                block.extend_from_slice(&key[common..]);
+                encode_varint(prefix_len as u64, &mut block);
+                encode_varint((key.len() - prefix_len) as u64, &mut block);
+                block.extend_from_slice(&key[prefix_len..]);
                 encode_change(change, &mut block);
-                common = key.len();
+                prefix_len = key.len();
+
                 if block.len() >= block_bytes {
                     result = write(&block);
                     block.clear();
                 }
                 if result.is_err() {
-                    return Step::Stop;
+                    return WalkStep::Stop;
                 }
             }
-            Step::Continue
+            WalkStep::Continue
         });
-        result.and_then(|()| write(&block))
+
+        result?;
+        write(&block)
     }
 }
 
-fn encode_change(change: Change, out: &mut Vec<u8>) {
+fn encode_change(change: KeyChange, out: &mut Vec<u8>) {
     let Revision { main, sub } = change.modified();
     let age = if change.is_live() { main.wrapping_sub(change.created) } else { 0 };
     for number in
@@ -65,16 +72,20 @@ fn encode_change(change: Change, out: &mut Vec<u8>) {
     }
 }
 
-fn decode_change(bytes: &mut &[u8]) -> Option<Change> {
-    let mut next =
-        |max: i64| decode_varint(bytes).ok().filter(|n| *n <= max as u64).map(|n| n as i64);
-    let modified = Revision::new(next(REVISION_MAX)?, next(u32::MAX.into())?);
-    let size = next(u32::MAX.into())?;
-    let version = next(KEY_VERSION_MAX)?;
-    let extra = next(u8::MAX.into())?;
+fn decode_change(bytes: &mut &[u8]) -> Option<KeyChange> {
+    let mut read_varint = |max: i64| {
+        decode_varint(bytes).ok().filter(|value| *value <= max as u64).map(|value| value as i64)
+    };
+    let revision = Revision::new(read_varint(REVISION_MAX)?, read_varint(u32::MAX.into())?);
+    let size = read_varint(u32::MAX.into())?;
+    let version = read_varint(KEY_VERSION_MAX)?;
+    let extra_bytes = read_varint(u8::MAX.into())?;
     let age = decode_varint(bytes).ok()? as i64;
-    let created = if version > 0 { modified.main.wrapping_sub(age) } else { 0 };
-    Some(Change::new(modified, created, version, size as usize).with_extra_bytes(extra as u8))
+    let create_revision = if version > 0 { revision.main.wrapping_sub(age) } else { 0 };
+    Some(
+        KeyChange::new(revision, create_revision, version, size as usize)
+            .with_extra_bytes(extra_bytes as u8),
+    )
 }
 
 /// Rebuilds an index from the blocks of [`KeyIndex::encode`].
@@ -88,8 +99,8 @@ pub struct IndexDecoder {
 }
 
 impl IndexDecoder {
-    /// Creates the decoder for an index of main revision `revision`. With `compact_at`, it leaves
-    /// out the changes that a compaction at that revision has deleted since.
+    /// Creates a decoder for an index that was encoded at main revision `revision`. If
+    /// `compact_at` is set, the changes that a compaction at that revision removes are omitted.
     pub fn new(revision: i64, compact_at: Option<i64>) -> IndexDecoder {
         IndexDecoder {
             builder: IndexBuilder::default(),
@@ -104,19 +115,20 @@ impl IndexDecoder {
     #[must_use]
     pub fn add_block(&mut self, mut block: &[u8]) -> Option<()> {
         while !block.is_empty() {
-            let common = usize::try_from(decode_varint(&mut block).ok()?).ok()?;
-            let length = usize::try_from(decode_varint(&mut block).ok()?).ok()?;
-            let rest = block.split_off(..length)?;
-            let change =
-                decode_change(&mut block).filter(|it| it.modified().main <= self.revision)?;
-            match (rest.cmp(self.key.get(common..)?), &mut self.item) {
+            let prefix_len = usize::try_from(decode_varint(&mut block).ok()?).ok()?;
+            let suffix_len = usize::try_from(decode_varint(&mut block).ok()?).ok()?;
+            let suffix = block.split_off(..suffix_len)?;
+            let change = decode_change(&mut block)
+                .filter(|change| change.modified().main <= self.revision)?;
+
+            match (suffix.cmp(self.key.get(prefix_len..)?), &mut self.item) {
                 (Ordering::Equal, Some(item)) if change.modified() > item.newest.modified() => {
                     item.push(change)
                 }
                 (Ordering::Greater, _) | (Ordering::Equal, None) => {
-                    self.end_key();
-                    self.key.truncate(common);
-                    self.key.extend_from_slice(rest);
+                    self.finish_key();
+                    self.key.truncate(prefix_len);
+                    self.key.extend_from_slice(suffix);
                     self.item = Some(Item::new(change));
                 }
                 _ => return None,
@@ -125,17 +137,22 @@ impl IndexDecoder {
         Some(())
     }
 
-    fn end_key(&mut self) {
+    /// Adds the current key to the index, unless compaction removes all of its changes.
+    fn finish_key(&mut self) {
         let Some(mut item) = self.item.take() else { return };
         let compact_at = self.compact_at.filter(|_| item.has_history());
-        if compact_at.is_none_or(|at| item.compact(at, &mut drop)) {
+        let has_changes = match compact_at {
+            Some(revision) => item.compact(revision, &mut drop),
+            None => true,
+        };
+        if has_changes {
             self.builder.push(&self.key, item);
         }
     }
 
-    /// Returns the index.
+    /// Builds the index from the blocks that were added.
     pub fn finish(mut self) -> KeyIndex {
-        self.end_key();
+        self.finish_key();
         self.builder.finish()
     }
 }

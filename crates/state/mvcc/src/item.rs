@@ -7,90 +7,106 @@ use prost::encoding::encoded_len_varint;
 
 use crate::sizes::{KeySummary, Sizes};
 
-/// One change of a key.
+/// A put or deletion of a key, without the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Change {
+pub(crate) struct KeyChange {
     main: i64,
-    /// Narrow, so that a change takes 32 bytes with its size.
+    /// The sub revision, narrowed to 32 bits so that the whole struct fits into 32 bytes.
     sub: u32,
-    /// Length of key and value.
+    /// Combined length of the key and the value.
     pub(crate) bytes: u32,
     /// Main revision of the put that created the key; 0 for a deletion.
+    // RENAME created=create_revision
     pub(crate) created: i64,
-    /// The version, and in the lowest byte [`Change::extra_bytes`].
+    /// The version in the upper 56 bits, and [`KeyChange::extra_bytes`] in the lowest byte.
     version_and_extra: u64,
 }
 
-/// Value of [`Change::extra_bytes`] for a row whose length does not follow from the change.
-const UNKNOWN_EXTRA: u8 = u8::MAX;
+/// Value of [`KeyChange::extra_bytes`] for a row whose length cannot be derived from the change.
+const UNKNOWN_EXTRA_BYTES: u8 = u8::MAX;
 
-/// Returns the encoded length of a field of a `KeyValue` with this number.
-fn number_len(number: i64) -> usize {
-    if number == 0 { 0 } else { 1 + encoded_len_varint(number as u64) }
+/// Returns the encoded length of an integer field of a `KeyValue`, including its tag.
+fn int_field_len(value: i64) -> usize {
+    if value == 0 { 0 } else { 1 + encoded_len_varint(value as u64) }
 }
 
-/// Returns the encoded length of a field of a `KeyValue` with so many bytes.
-fn bytes_len(bytes: usize) -> usize {
-    number_len(bytes as i64) + bytes
+/// Returns the encoded length of a bytes field of a `KeyValue`, including its tag and length.
+fn bytes_field_len(data_len: usize) -> usize {
+    int_field_len(data_len as i64) + data_len
 }
 
-impl Change {
-    /// `modified.sub` must fit into 32 bits, which no transaction exceeds, and `version` into 56.
-    pub(crate) fn new(modified: Revision, created: i64, version: i64, bytes: usize) -> Change {
-        let sub = u32::try_from(modified.sub).expect("the loader refuses larger ones");
-        Change {
-            main: modified.main,
+impl KeyChange {
+    /// Creates a change. `revision.sub` must fit into 32 bits, which holds for every
+    /// transaction, and `version` must fit into 56 bits.
+    pub(crate) fn new(
+        revision: Revision,
+        create_revision: i64,
+        version: i64,
+        bytes: usize,
+    ) -> KeyChange {
+        let sub = u32::try_from(revision.sub).expect("the loader rejects larger sub revisions");
+        KeyChange {
+            main: revision.main,
             sub,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
-            created,
+            created: create_revision,
             version_and_extra: (version as u64) << 8,
         }
     }
 
-    /// Returns the number of puts since the creation; 0 for a deletion.
+    /// Returns the number of puts since the key was created, or 0 for a deletion.
     pub(crate) fn version(&self) -> i64 {
         (self.version_and_extra >> 8) as i64
     }
 
-    /// Returns the bytes of the row that the other fields do not explain: those of its lease.
+    /// Returns the part of the row's length that the other fields do not account for. This is
+    /// normally the length of the lease field.
     pub(crate) fn extra_bytes(&self) -> u8 {
         self.version_and_extra as u8
     }
 
-    pub(crate) fn with_extra_bytes(self, extra: u8) -> Change {
-        Change { version_and_extra: self.version_and_extra & !0xff | u64::from(extra), ..self }
+    pub(crate) fn with_extra_bytes(self, extra_bytes: u8) -> KeyChange {
+        KeyChange {
+            version_and_extra: self.version_and_extra & !0xff | u64::from(extra_bytes),
+            ..self
+        }
     }
 
-    pub(crate) fn with_lease(self, lease: LeaseId) -> Change {
-        self.with_extra_bytes(number_len(lease.0) as u8)
+    pub(crate) fn with_lease(self, lease: LeaseId) -> KeyChange {
+        self.with_extra_bytes(int_field_len(lease.0) as u8)
     }
 
-    /// Records the length of a row that was read from the db.
-    pub(crate) fn with_row_len(self, key: &[u8], row_len: usize) -> Change {
-        let extra = row_len.checked_sub(self.len_without_extra(key));
+    /// Records the length of a row that was read from the database.
+    pub(crate) fn with_row_len(self, key: &[u8], row_len: usize) -> KeyChange {
+        let extra_bytes = row_len.checked_sub(self.len_without_extra(key));
         self.with_extra_bytes(
-            extra.and_then(|extra| u8::try_from(extra).ok()).unwrap_or(UNKNOWN_EXTRA),
+            extra_bytes
+                .and_then(|extra_bytes| u8::try_from(extra_bytes).ok())
+                .unwrap_or(UNKNOWN_EXTRA_BYTES),
         )
     }
 
-    /// Returns the length of the row of a put, which is known for all rows that etcd writes.
+    /// Returns the encoded length of a put's row. It is known for all rows that etcd writes.
     pub(crate) fn row_len(&self, key: &[u8]) -> Option<usize> {
-        let extra = self.extra_bytes();
-        (extra != UNKNOWN_EXTRA).then(|| self.len_without_extra(key) + usize::from(extra))
+        let extra_bytes = self.extra_bytes();
+        (extra_bytes != UNKNOWN_EXTRA_BYTES)
+            .then(|| self.len_without_extra(key) + usize::from(extra_bytes))
     }
 
     /// Returns the length of a `KeyValue` without value and lease.
     pub(crate) fn len_without_value(&self, key: &[u8]) -> usize {
-        bytes_len(key.len())
-            + number_len(self.created)
-            + number_len(self.main)
-            + number_len(self.version())
+        bytes_field_len(key.len())
+            + int_field_len(self.created)
+            + int_field_len(self.main)
+            + int_field_len(self.version())
     }
 
     fn len_without_extra(&self, key: &[u8]) -> usize {
-        self.len_without_value(key) + bytes_len((self.bytes as usize).saturating_sub(key.len()))
+        self.len_without_value(key)
+            + bytes_field_len((self.bytes as usize).saturating_sub(key.len()))
     }
 
+    // RENAME modified=revision
     pub(crate) fn modified(&self) -> Revision {
         Revision::new(self.main, self.sub.into())
     }
@@ -120,89 +136,98 @@ impl Change {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
     /// The revision of the last change.
+    // RENAME modified=mod_revision
     pub modified: Revision,
-    /// The main revision of the creation.
+    /// The main revision at which the key was created.
+    // RENAME created=create_revision
     pub created: i64,
-    /// Number of puts since the creation, including it.
+    /// Number of puts since the key was created, starting at 1.
     pub version: i64,
 }
 
 /// All changes of a key, the newest first.
 #[derive(Clone, Debug)]
+// RENAME Item=IndexItem
 pub(crate) struct Item {
-    pub(crate) newest: Change,
-    older: Option<Arc<Older>>,
+    pub(crate) newest: KeyChange,
+    older: Option<Arc<OlderChange>>,
 }
 
+/// A node in the immutable linked list of a key's older changes, which snapshots share.
 #[derive(Debug)]
-struct Older {
-    change: Change,
+struct OlderChange {
+    change: KeyChange,
     /// Size of this change and all older ones.
     bytes: u64,
-    next: Option<Arc<Older>>,
+    next: Option<Arc<OlderChange>>,
 }
 
-impl Older {
-    fn new(change: Change, next: Option<Arc<Older>>) -> Arc<Older> {
+impl OlderChange {
+    fn new(change: KeyChange, next: Option<Arc<OlderChange>>) -> Arc<OlderChange> {
         let bytes = u64::from(change.bytes) + next.as_ref().map_or(0, |next| next.bytes);
-        Arc::new(Older { change, bytes, next })
+        Arc::new(OlderChange { change, bytes, next })
     }
 }
 
-impl Drop for Older {
+impl Drop for OlderChange {
     /// Drops a long list in a loop, because recursion would overflow the stack.
     fn drop(&mut self) {
-        let mut next = self.next.take();
-        while let Some(older) = next.and_then(Arc::into_inner).as_mut() {
-            next = older.next.take();
+        let mut next_node = self.next.take();
+        while let Some(node) = next_node.and_then(Arc::into_inner).as_mut() {
+            next_node = node.next.take();
         }
     }
 }
 
 impl Item {
     /// Creates the item with the key's first known change.
-    pub(crate) fn new(change: Change) -> Item {
+    pub(crate) fn new(change: KeyChange) -> Item {
         Item { newest: change, older: None }
     }
 
     /// Adds a newer change.
-    pub(crate) fn push(&mut self, change: Change) {
-        assert!(change.modified() > self.newest.modified(), "revisions ascend");
-        let next = self.older.take();
-        self.older = Some(Older::new(self.newest, next));
+    pub(crate) fn push(&mut self, change: KeyChange) {
+        assert!(change.modified() > self.newest.modified(), "revisions must increase");
+        self.older = Some(OlderChange::new(self.newest, self.older.take()));
         self.newest = change;
     }
 
-    /// Returns the state of the key at main revision `at`.
-    pub(crate) fn at(&self, at: i64) -> Option<KeyState> {
-        self.put_at(at).map(|put| put.key_state())
+    /// Returns the state of the key at main revision `revision`.
+    // RENAME at=state_at
+    pub(crate) fn at(&self, revision: i64) -> Option<KeyState> {
+        self.put_at(revision).map(|put| put.key_state())
     }
 
-    /// Returns the last change up to main revision `at`, unless it is a deletion.
-    pub(crate) fn put_at(&self, at: i64) -> Option<Change> {
-        self.changes().find(|c| c.main <= at).filter(Change::is_live)
+    /// Returns the last change up to main revision `revision`, unless it is a deletion.
+    pub(crate) fn put_at(&self, revision: i64) -> Option<KeyChange> {
+        self.changes().find(|change| change.main <= revision).filter(KeyChange::is_live)
     }
 
     /// Returns the current state of the key.
+    // RENAME now=current_state
     pub(crate) fn now(&self) -> Option<KeyState> {
         self.newest.is_live().then(|| self.newest.key_state())
     }
 
-    /// Returns the change that a hash counts for a compaction at `at`.
+    /// Returns the revision of this key that HashKV treats as kept by a compaction at
+    /// `revision`.
     ///
-    /// The result is `None` for a key that a transaction at exactly `at` deleted, even if the
-    /// transaction put the key again. In this case etcd only considers the generation that ends
-    /// with the deletion. etcd's check for overlaps allows such a put only after a delete without
+    /// The result is `None` if the transaction at exactly `revision` deleted the key, even if
+    /// it then put the key again. In this case etcd only considers the generation that ends
+    /// with the deletion. etcd's overlap check allows such a put only after a delete without
     /// an upper bound.
-    pub(crate) fn revision_in_hash(&self, at: i64) -> Option<Revision> {
-        let newest = self.at(at)?.modified;
-        let in_last = self.changes().skip_while(|c| c.main > at);
-        let deleted = in_last.take_while(|c| c.main == at).any(|c| !c.is_live());
-        (!deleted).then_some(newest)
+    pub(crate) fn revision_in_hash(&self, revision: i64) -> Option<Revision> {
+        let put_revision = self.at(revision)?.modified;
+        let was_deleted = self
+            .changes()
+            .skip_while(|change| change.main > revision)
+            .take_while(|change| change.main == revision)
+            .any(|change| !change.is_live());
+        (!was_deleted).then_some(put_revision)
     }
 
     /// Returns the main revision of the last creation or deletion.
-    pub(crate) fn changed(&self) -> i64 {
+    pub(crate) fn existence_changed_at(&self) -> i64 {
         if self.newest.is_live() { self.newest.created } else { self.newest.main }
     }
 
@@ -213,52 +238,54 @@ impl Item {
 
     /// Returns the sizes of all changes, in constant time.
     pub(crate) fn sizes(&self) -> Sizes {
-        let newest = self.newest.sizes();
+        let newest_sizes = self.newest.sizes();
         Sizes {
-            stored_bytes: newest.stored_bytes + self.older.as_ref().map_or(0, |it| it.bytes),
-            ..newest
+            stored_bytes: newest_sizes.stored_bytes
+                + self.older.as_ref().map_or(0, |node| node.bytes),
+            ..newest_sizes
         }
     }
 
-    pub(crate) fn changes(&self) -> impl Iterator<Item = Change> + '_ {
-        let mut next = self.older.as_deref();
+    /// Iterates over the key's changes from newest to oldest.
+    pub(crate) fn changes(&self) -> impl Iterator<Item = KeyChange> + '_ {
+        let mut next_node = self.older.as_deref();
         std::iter::once(self.newest).chain(std::iter::from_fn(move || {
-            let older = next?;
-            next = older.next.as_deref();
-            Some(older.change)
+            let node = next_node?;
+            next_node = node.next.as_deref();
+            Some(node.change)
         }))
     }
 
-    /// Removes the changes that are obsolete after a compaction at `at` (disk.md 5.2), and calls
-    /// `gone` for each. Returns whether any change is left.
+    /// Removes the changes that a compaction at `revision` makes obsolete (disk.md 5.2), and
+    /// calls `on_remove` for each. Returns whether any change remains.
     ///
-    /// The newest change at or below `at` is kept, unless it is a deletion below `at`. Deletions at
-    /// exactly `at` are kept, because watchers that start there and hashes need them.
-    pub(crate) fn compact(&mut self, at: i64, gone: &mut impl FnMut(Change)) -> bool {
-        let mut kept: Vec<Change> = Vec::new();
-        let mut reached = false;
+    /// The newest change at or below `revision` is kept, unless it is a deletion below it.
+    /// Deletions at exactly `revision` are kept for hashes and for watchers that start there.
+    pub(crate) fn compact(&mut self, revision: i64, on_remove: &mut impl FnMut(KeyChange)) -> bool {
+        let mut kept_changes: Vec<KeyChange> = Vec::new();
+        let mut is_superseded = false;
         for change in self.changes() {
-            if change.main > at {
-                kept.push(change);
+            if change.main > revision {
+                kept_changes.push(change);
                 continue;
             }
-            let stays = match change.is_live() {
-                true => !reached,
-                false => change.main == at,
-            };
-            reached = true;
-            if stays {
-                kept.push(change);
+
+            let should_keep =
+                if change.is_live() { !is_superseded } else { change.main == revision };
+            is_superseded = true;
+            if should_keep {
+                kept_changes.push(change);
             } else {
-                gone(change);
+                on_remove(change);
             }
         }
-        let mut rebuilt: Option<Arc<Older>> = None;
-        let Some((newest, older)) = kept.split_first() else { return false };
-        for change in older.iter().rev() {
-            rebuilt = Some(Older::new(*change, rebuilt));
+
+        let mut older_list: Option<Arc<OlderChange>> = None;
+        let Some((newest_change, older_changes)) = kept_changes.split_first() else { return false };
+        for change in older_changes.iter().rev() {
+            older_list = Some(OlderChange::new(*change, older_list));
         }
-        *self = Item { newest: *newest, older: rebuilt };
+        *self = Item { newest: *newest_change, older: older_list };
         true
     }
 }
@@ -267,15 +294,15 @@ impl Item {
 mod tests {
     use super::*;
 
-    fn put(main: i64, created: i64, version: i64) -> Change {
-        Change::new(Revision::new(main, 0), created, version, 0)
+    fn put(main: i64, create_revision: i64, version: i64) -> KeyChange {
+        KeyChange::new(Revision::new(main, 0), create_revision, version, 0)
     }
 
-    fn deletion(main: i64) -> Change {
+    fn deletion(main: i64) -> KeyChange {
         put(main, 0, 0)
     }
 
-    fn item() -> Item {
+    fn recreated_key() -> Item {
         let mut item = Item::new(put(2, 2, 1));
         item.push(put(4, 2, 2));
         item.push(deletion(6));
@@ -284,61 +311,73 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_found_as_it_was() {
-        let at = |n| item().at(n).map(|f| (f.modified.main, f.created, f.version));
-        assert_eq!(at(1), None);
-        assert_eq!(at(3), Some((2, 2, 1)));
-        assert_eq!(at(5), Some((4, 2, 2)));
-        assert_eq!(at(7), None);
-        assert_eq!(at(9), Some((8, 8, 1)));
+    fn key_state_is_found_at_each_past_revision() {
+        let state_at = |revision| {
+            recreated_key()
+                .at(revision)
+                .map(|state| (state.modified.main, state.created, state.version))
+        };
+        assert_eq!(state_at(1), None);
+        assert_eq!(state_at(3), Some((2, 2, 1)));
+        assert_eq!(state_at(5), Some((4, 2, 2)));
+        assert_eq!(state_at(7), None);
+        assert_eq!(state_at(9), Some((8, 8, 1)));
     }
 
     /// disk.md 5.2: the newest change at or below the revision is kept, unless it is a deletion
     /// below the revision. A deletion at exactly the revision is kept (3.5.16).
     #[test]
-    fn compaction_keeps_what_can_be_asked_for() {
-        for (revision, dropped, left) in [
+    fn compaction_preserves_key_state_from_compact_revision_onward() {
+        for (revision, expected_removals, has_changes) in [
             (3, vec![], true),
             (4, vec![2], true),
             (6, vec![4, 2], true),
             (7, vec![6, 4, 2], true),
             (8, vec![6, 4, 2], true),
         ] {
-            let mut compacted = item();
-            let mut gone = Vec::new();
-            assert_eq!(compacted.compact(revision, &mut |c| gone.push(c.main)), left);
-            assert_eq!(gone, dropped, "at {revision}");
-            for at in revision..10 {
+            let mut item = recreated_key();
+            let mut removals = Vec::new();
+            assert_eq!(
+                item.compact(revision, &mut |change| removals.push(change.main)),
+                has_changes
+            );
+            assert_eq!(removals, expected_removals, "at {revision}");
+            for read_revision in revision..10 {
                 assert_eq!(
-                    compacted.at(at),
-                    item().at(at),
-                    "compacted at {revision}, read at {at}"
+                    item.at(read_revision),
+                    recreated_key().at(read_revision),
+                    "compacted at {revision}, read at {read_revision}"
                 );
             }
         }
-        let mut dead = Item::new(put(2, 2, 1));
-        dead.push(deletion(3));
-        assert!(dead.clone().compact(3, &mut |_| {}), "a deletion at the revision stays");
-        assert!(!dead.compact(4, &mut |_| {}), "below it nothing is left");
     }
 
-    /// HashKV of etcd 3.5.16: a key that one transaction deletes and puts is not among those that a
-    /// compaction at its revision would keep.
     #[test]
-    fn a_key_deleted_and_put_in_one_transaction_is_not_hashed_as_kept() {
-        let sub = |main, sub, version| {
-            Change::new(Revision::new(main, sub), if version > 0 { main } else { 0 }, version, 0)
+    fn compaction_keeps_tombstone_only_at_compact_revision() {
+        let mut item = Item::new(put(2, 2, 1));
+        item.push(deletion(3));
+        assert!(item.clone().compact(3, &mut |_| {}), "a deletion at the revision must be kept");
+        assert!(!item.compact(4, &mut |_| {}), "an older deletion must be removed");
+    }
+
+    /// HashKV in etcd 3.5.16 does not treat a key as kept by a compaction if the transaction
+    /// at the compacted revision deleted the key and put it again.
+    #[test]
+    fn hash_omits_key_deleted_and_recreated_in_same_txn() {
+        let new_change = |main, sub, version| {
+            KeyChange::new(Revision::new(main, sub), if version > 0 { main } else { 0 }, version, 0)
         };
         let mut item = Item::new(put(2, 2, 1));
-        item.push(sub(5, 6, 0));
-        item.push(sub(5, 21, 1));
+        item.push(new_change(5, 6, 0));
+        item.push(new_change(5, 21, 1));
         item.push(put(7, 5, 2));
-        for compacted in [None, Some(5)] {
+
+        for compact_revision in [None, Some(5)] {
             let mut item = item.clone();
-            let mut gone = Vec::new();
-            if let Some(at) = compacted {
-                assert!(item.compact(at, &mut |c| gone.push(c.main)));
-                assert_eq!(gone, [2], "the deletion at the revision stays beside the put");
+            let mut removals = Vec::new();
+            if let Some(revision) = compact_revision {
+                assert!(item.compact(revision, &mut |change| removals.push(change.main)));
+                assert_eq!(removals, [2], "both the deletion and the put must be kept");
             } else {
                 assert_eq!(item.revision_in_hash(4), Some(Revision::new(2, 0)));
             }
@@ -349,9 +388,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_past_is_dropped_without_recursion() {
+    fn dropping_long_key_history_does_not_overflow_stack() {
         let mut item = Item::new(put(1, 1, 1));
-        (2..200_000).for_each(|n| item.push(put(n, 1, n)));
+        for revision in 2..200_000 {
+            item.push(put(revision, 1, revision));
+        }
         drop(item);
     }
 }

@@ -1,8 +1,42 @@
 //! Multi-version key-value store: index, revisions, ranges, transactions, compaction and hashes.
 //!
 //! The apply thread owns the [`Store`]. Readers use a [`View`], an immutable snapshot of the key
-//! space at a revision, which is created in constant time. The index contains only keys,
-//! revisions and sizes, and the backend the values.
+//! space at a revision, which is created in constant time. The in-memory [`KeyIndex`] holds only
+//! keys, revisions and sizes; the values stay in the backend. Start reading at [`Store`] and
+//! [`WriteTxn`].
+//!
+//! The crate does not depend on Raft, networking, authentication or watchers, and treats lease ids
+//! as opaque. It never writes to the backend itself: it returns rows for the caller to append.
+//!
+//! # Examples
+//!
+//! ```
+//! use std::sync::Arc;
+//!
+//! use mainstay_backend::{Backend, Batch, OpenOptions};
+//! use mainstay_env_sim::SimDisk;
+//! use mainstay_mvcc::StoreLoader;
+//! use mainstay_types::{Index, LeaseId, Term};
+//!
+//! let disk = Arc::new(SimDisk::new(1));
+//! let mut loader = StoreLoader::default();
+//! let mut on_row = |revision, tombstone, value: &[u8]| loader.row(revision, tombstone, value);
+//! let backend = Backend::open(disk, "/db".as_ref(), OpenOptions::default(), &mut on_row)?;
+//! let mut store = loader.finish(&backend)?.store;
+//! let old_view = store.view();
+//!
+//! let mut txn = store.write();
+//! txn.put(b"key", b"value", LeaseId::NONE);
+//! let mut batch = Batch::new((Index(1), Term(1)));
+//! for row in txn.end().rows {
+//!     batch.put_revision(row);
+//! }
+//! backend.append(batch);
+//!
+//! assert_eq!(store.view().get(b"key")?.map(|kv| kv.mod_revision), Some(2));
+//! assert_eq!(old_view.get(b"key")?, None);
+//! # Ok::<(), mainstay_mvcc::MvccError>(())
+//! ```
 
 mod compaction;
 mod error;
@@ -13,8 +47,8 @@ mod index;
 mod index_codec;
 mod item;
 mod loader;
-mod pieces;
 mod range;
+mod range_chunks;
 mod rows_to_delete;
 mod sizes;
 mod sort_buffer;
@@ -31,8 +65,8 @@ pub use index::KeyIndex;
 pub use index_codec::IndexDecoder;
 pub use item::KeyState;
 pub use loader::{LoadedStore, StoreLoader};
-pub use pieces::RangePieces;
 pub use range::RangeReply;
+pub use range_chunks::RangePieces;
 pub use sizes::{KeySummary, Sizes};
 pub use store::Store;
 pub use txn::{Counts, Deleted, Event, TxnEnd, WriteTxn};

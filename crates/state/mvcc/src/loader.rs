@@ -1,4 +1,4 @@
-//! Builds the index from the rows of the db, in the same pass that opens the db.
+//! Builds the index from the rows of the database, in the same pass that opens the database.
 
 use std::collections::BTreeMap;
 
@@ -10,75 +10,78 @@ use mainstay_types::{LeaseId, Revision};
 use crate::compaction::RunningCompaction;
 use crate::error::MvccError;
 use crate::index::KeyIndex;
-use crate::item::Change;
+use crate::item::KeyChange;
 use crate::sort_buffer::SortBuffer;
 use crate::store::Store;
 
-const NOT_A_PAIR: &str = "not a key-value";
-const TOO_LARGE: &str = "above the highest possible revision";
+const NOT_A_KEY_VALUE: &str = "not a key-value";
+const REVISION_TOO_LARGE: &str = "above the highest possible revision";
 
-/// Builder of a [`Store`], which receives the rows in order while the db is opened.
+/// Builds a [`Store`] from the rows that it receives, in order, while the database is opened.
 #[derive(Default)]
 pub struct StoreLoader {
     index: KeyIndex,
-    sorting: SortBuffer,
-    newest: Revision,
+    sort_buffer: SortBuffer,
+    last_revision: Revision,
     leases: BTreeMap<Bytes, LeaseId>,
     first_error: Option<(Revision, &'static str)>,
 }
 
-/// Result of loading the db.
+/// The result of loading the key space from the database.
 pub struct LoadedStore {
-    /// The store.
+    /// The store, at the last revision in the database.
     pub store: Store,
-    /// Keys attached to a lease. The last put of a key decides.
+    /// The keys whose last put named a lease, each with that lease.
+    // RENAME attached=attached_keys
     pub attached: Vec<(Bytes, LeaseId)>,
 }
 
 impl StoreLoader {
-    /// Continues with the index and the attached keys of main revision `revision`. Only newer rows
-    /// may follow.
+    /// Resumes loading from an index and its attached keys as of main revision `revision`.
+    /// Only newer rows may be added.
     pub fn resume(index: KeyIndex, revision: i64, leases: BTreeMap<Bytes, LeaseId>) -> StoreLoader {
         StoreLoader {
             index,
-            newest: Revision::new(revision, i64::MAX),
+            last_revision: Revision::new(revision, i64::MAX),
             leases,
             ..StoreLoader::default()
         }
     }
 
-    /// Adds the next row of bucket `key`. Called by `Backend::open`.
+    /// Adds the next row of the `key` bucket, as passed to the callback of `Backend::open`.
+    /// Invalid rows are reported by [`StoreLoader::finish`].
+    // RENAME row=add_row
     pub fn row(&mut self, revision: Revision, tombstone: bool, value: &[u8]) {
-        if revision <= self.newest {
-            // A revision is either a put or a deletion. Both exist only in a damaged db.
+        if revision <= self.last_revision {
+            // Only a damaged database has both a put and a deletion for the same revision.
             self.first_error.get_or_insert((revision, "there twice"));
             return;
         }
-        self.newest = revision;
+        self.last_revision = revision;
+
         let Some(kv) = KeyValueRef::decode(value) else {
-            self.first_error.get_or_insert((revision, NOT_A_PAIR));
+            self.first_error.get_or_insert((revision, NOT_A_KEY_VALUE));
             return;
         };
         if revision.main > REVISION_MAX
             || kv.version > KEY_VERSION_MAX
             || u32::try_from(revision.sub).is_err()
         {
-            self.first_error.get_or_insert((revision, TOO_LARGE));
+            self.first_error.get_or_insert((revision, REVISION_TOO_LARGE));
             return;
         }
+
         // A bumped revision leaves a row without a key (disk.md 8.1). No request can name that key,
         // but compaction and hashes count it, as in etcd's index.
-        let change = match tombstone {
-            true => Change::new(revision, 0, 0, kv.key.len()),
-            false => Change::new(
-                revision,
-                kv.create_revision,
-                kv.version.max(1),
-                kv.key.len() + kv.value.len(),
-            )
-            .with_row_len(kv.key, value.len()),
+        let change = if tombstone {
+            KeyChange::new(revision, 0, 0, kv.key.len())
+        } else {
+            let kv_bytes = kv.key.len() + kv.value.len();
+            KeyChange::new(revision, kv.create_revision, kv.version.max(1), kv_bytes)
+                .with_row_len(kv.key, value.len())
         };
-        self.sorting.push(kv.key, change, &mut self.index);
+        self.sort_buffer.push(kv.key, change, &mut self.index);
+
         if !tombstone && kv.lease != 0 {
             self.leases.insert(Bytes::copy_from_slice(kv.key), LeaseId(kv.lease));
         } else if !self.leases.is_empty() {
@@ -90,26 +93,32 @@ impl StoreLoader {
     /// resumes an unfinished compaction.
     ///
     /// # Errors
-    /// When a row or the meta bucket cannot be read.
+    /// Fails if a row was invalid, or if the `meta` bucket is invalid or cannot be read.
     pub fn finish(mut self, backend: &Backend) -> Result<LoadedStore, MvccError> {
         if let Some((revision, what)) = self.first_error {
             return Err(MvccError::Row { revision, what });
         }
-        self.sorting.flush(&mut self.index);
+        self.sort_buffer.flush(&mut self.index);
+
         let meta = backend.meta()?;
-        let finished = meta.finished_compaction.unwrap_or(-1);
-        let scheduled = meta.scheduled_compaction.unwrap_or(-1);
-        let compaction = finished.max(scheduled);
-        if compaction > REVISION_MAX {
-            return Err(MvccError::Row { revision: Revision::new(compaction, 0), what: TOO_LARGE });
+        let finished_compaction = meta.finished_compaction.unwrap_or(-1);
+        let scheduled_compaction = meta.scheduled_compaction.unwrap_or(-1);
+        let compact_revision = finished_compaction.max(scheduled_compaction);
+        if compact_revision > REVISION_MAX {
+            return Err(MvccError::Row {
+                revision: Revision::new(compact_revision, 0),
+                what: REVISION_TOO_LARGE,
+            });
         }
-        let revision = self.newest.main.max(compaction).max(1);
+
+        let revision = self.last_revision.main.max(compact_revision).max(1);
         let store = Store {
             backend: backend.clone(),
             index: self.index,
             revision,
-            compacted: compaction,
-            compacting: (scheduled > finished).then(|| RunningCompaction::new(scheduled, None)),
+            compacted: compact_revision,
+            compacting: (scheduled_compaction > finished_compaction)
+                .then(|| RunningCompaction::new(scheduled_compaction, None)),
         };
         Ok(LoadedStore { store, attached: self.leases.into_iter().collect() })
     }

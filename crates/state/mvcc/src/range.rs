@@ -7,7 +7,7 @@ use mainstay_types::{KeyRange, Revision};
 use pb::range_request::{SortOrder, SortTarget};
 
 use crate::error::MvccError;
-use crate::index::{KeyIndex, Step};
+use crate::index::{KeyIndex, WalkStep};
 use crate::item::KeyState;
 
 /// Response to a range request, without its header.
@@ -15,7 +15,7 @@ use crate::item::KeyState;
 pub struct RangeReply {
     /// The encoded `KeyValue`s.
     pub kvs: Vec<Bytes>,
-    /// Whether the limit cut off some keys.
+    /// Whether the limit excluded further matching keys.
     pub more: bool,
     /// Number of keys in the range, regardless of limit and filters.
     pub count: i64,
@@ -27,9 +27,12 @@ pub struct RangeReply {
 pub(crate) trait RangeSource {
     fn index(&self) -> &KeyIndex;
     fn revision(&self) -> i64;
+    // RENAME compacted=compact_revision
     fn compacted(&self) -> i64;
+
     /// Returns the encoded `KeyValue` that was put at exactly this revision.
     fn value(&self, revision: Revision) -> Result<Bytes, MvccError>;
+
     /// Returns the `KeyValue`s of many revisions, in the same order.
     fn values(&self, revisions: &[Revision]) -> Result<Vec<Bytes>, MvccError>;
 }
@@ -37,125 +40,138 @@ pub(crate) trait RangeSource {
 /// Unwraps the values of `revisions`. Fails if one is missing.
 pub(crate) fn require_all(
     revisions: &[Revision],
-    found: Vec<Option<Bytes>>,
+    values: Vec<Option<Bytes>>,
 ) -> Result<Vec<Bytes>, MvccError> {
-    let there = |(value, revision): (Option<Bytes>, &Revision)| {
+    let require_value = |(value, revision): (Option<Bytes>, &Revision)| {
         value.ok_or(MvccError::Row { revision: *revision, what: "missing" })
     };
-    found.into_iter().zip(revisions).map(there).collect()
+    values.into_iter().zip(revisions).map(require_value).collect()
 }
 
-pub(crate) fn range(
+/// Executes a range request against a view or a transaction.
+pub(crate) fn execute_range(
     source: &impl RangeSource,
     request: &pb::RangeRequest,
 ) -> Result<RangeReply, MvccError> {
     let revision = source.revision();
-    let past = past_revision(request.revision, revision, source.compacted())?;
+    let read_revision = resolve_past_revision(request.revision, revision, source.compacted())?;
     let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-    let count = match past {
+    let count = match read_revision {
         None => source.index().count(&range),
-        Some(at) => source.index().count_at(&range, at),
+        Some(read_revision) => source.index().count_at(&range, read_revision),
     };
     let mut reply = RangeReply { count: count as i64, revision, ..RangeReply::default() };
     if request.count_only || count == 0 {
         return Ok(reply);
     }
+
     let plan = RangePlan::of(request);
-    let mut found = Vec::with_capacity(plan.fetch.min(plan.listed_max).min(count));
-    source.index().walk(&range, past, &mut |key, state| {
+    let mut keys = Vec::with_capacity(plan.fetch.min(plan.listed_max).min(count));
+    source.index().walk(&range, read_revision, &mut |key, state| {
         let key = if request.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
-        found.push((key, state));
-        prune(request, &plan, &mut found);
-        if found.len() >= plan.fetch { Step::Stop } else { Step::Continue }
+        keys.push((key, state));
+        prune_to_limit(request, &plan, &mut keys);
+        if keys.len() >= plan.fetch { WalkStep::Stop } else { WalkStep::Continue }
     });
     if !plan.is_plain {
-        filter_and_sort(request, &mut found);
+        filter_and_sort(request, &mut keys);
     }
+
     let limit = plan.limit.unwrap_or(usize::MAX);
-    reply.more = found.len() > limit;
+    reply.more = keys.len() > limit;
     reply.kvs = match request.sort_target() {
-        SortTarget::Value => sorted_by_value(source, request, limit, &found)?,
-        _ => pairs(source, plan.from_index, &found[..limit.min(found.len())])?,
+        SortTarget::Value => read_sorted_by_value(source, request, limit, &keys)?,
+        _ => read_key_values(source, plan.from_index, &keys[..limit.min(keys.len())])?,
     };
     Ok(reply)
 }
 
 /// Returns the past revision to read at, or `None` for the current one.
-pub(crate) fn past_revision(
-    asked: i64,
-    current: i64,
-    compacted: i64,
+pub(crate) fn resolve_past_revision(
+    requested_revision: i64,
+    current_revision: i64,
+    compact_revision: i64,
 ) -> Result<Option<i64>, MvccError> {
-    if asked > current {
+    if requested_revision > current_revision {
         return Err(MvccError::FutureRevision);
     }
-    if asked <= 0 || asked == current {
+    if requested_revision <= 0 || requested_revision == current_revision {
         return Ok(None);
     }
-    if asked < compacted {
+    if requested_revision < compact_revision {
         return Err(MvccError::Compacted);
     }
-    Ok(Some(asked))
+    Ok(Some(requested_revision))
 }
 
-/// How a request is executed.
+/// The execution strategy for a range request.
 pub(crate) struct RangePlan {
     /// Maximum number of keys to read from the index.
+    // RENAME fetch=fetch_max
     pub(crate) fetch: usize,
-    /// Maximum number of them that are kept at once.
+    /// Maximum number of fetched keys that are held in memory at a time.
+    // RENAME listed_max=buffered_max
     pub(crate) listed_max: usize,
+    /// Maximum number of keys in the response, or `None` for no limit.
     pub(crate) limit: Option<usize>,
     /// Whether the result needs no filters and no sorting.
     pub(crate) is_plain: bool,
-    /// Whether the index suffices, because no values are requested. The lease is then 0 (2.8).
+    /// Whether the index suffices because no values are requested. The lease is then reported
+    /// as 0 (semantics 2.8).
+    // RENAME from_index=is_index_only
     pub(crate) from_index: bool,
 }
 
 impl RangePlan {
+    // RENAME of=from_request
     pub(crate) fn of(request: &pb::RangeRequest) -> RangePlan {
-        let filters = request.min_mod_revision != 0
+        let has_filters = request.min_mod_revision != 0
             || request.max_mod_revision != 0
             || request.min_create_revision != 0
             || request.max_create_revision != 0;
         let target = request.sort_target();
         let order = request.sort_order();
-        let pushed_down =
+        let can_limit_early =
             order == SortOrder::None || (target == SortTarget::Key && order == SortOrder::Ascend);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-        let fetch = match limit {
-            Some(limit) if pushed_down && !filters => limit.saturating_add(1),
+        let fetch_max = match limit {
+            // One extra key reveals whether `more` must be set.
+            Some(limit) if can_limit_early && !has_filters => limit.saturating_add(1),
             _ => usize::MAX,
         };
-        let kept = limit.filter(|_| target != SortTarget::Value);
+
+        // Keys cannot be pruned during the walk if their order depends on the values.
+        let prune_limit = limit.filter(|_| target != SortTarget::Value);
         RangePlan {
-            fetch,
-            listed_max: kept
+            fetch: fetch_max,
+            listed_max: prune_limit
                 .map_or(usize::MAX, |limit| limit.saturating_mul(2).saturating_add(1_024)),
             limit,
-            // A sort target without an order sorts the fetched keys in ascending order (2.6).
-            is_plain: !filters && pushed_down && target == SortTarget::Key,
+            // A sort target without an order sorts in ascending order (semantics 2.6).
+            is_plain: !has_filters && can_limit_early && target == SortTarget::Key,
             from_index: request.keys_only && target != SortTarget::Value,
         }
     }
 }
 
-/// Returns the encoded `KeyValue`s of `found`, in the same order.
-pub(crate) fn pairs(
+/// Returns the encoded `KeyValue`s of `keys`, in the same order.
+pub(crate) fn read_key_values(
     source: &impl RangeSource,
-    from_index: bool,
-    found: &[(Bytes, KeyState)],
+    is_index_only: bool,
+    keys: &[(Bytes, KeyState)],
 ) -> Result<Vec<Bytes>, MvccError> {
-    if from_index {
-        return Ok(found.iter().map(|(key, state)| pair_without_value(key, state)).collect());
+    if is_index_only {
+        return Ok(keys.iter().map(|(key, state)| encode_from_index(key, state)).collect());
     }
-    if let [(_, state)] = found {
+    if let [(_, state)] = keys {
         return Ok(vec![source.value(state.modified)?]);
     }
-    let revisions: Vec<_> = found.iter().map(|(_, state)| state.modified).collect();
+    let revisions: Vec<_> = keys.iter().map(|(_, state)| state.modified).collect();
     source.values(&revisions)
 }
 
-fn pair_without_value(key: &[u8], state: &KeyState) -> Bytes {
+/// Encodes a `KeyValue` without value and lease, which the index does not store.
+fn encode_from_index(key: &[u8], state: &KeyState) -> Bytes {
     encode_key_value(&KeyValueRef {
         key,
         create_revision: state.created,
@@ -165,83 +181,93 @@ fn pair_without_value(key: &[u8], state: &KeyState) -> Bytes {
     })
 }
 
-/// Filters the keys, which are all fetched first as in etcd, and sorts them by what the index
-/// knows. Equal elements stay in the order of their keys, as in etcd for up to twelve of them.
-pub(crate) fn filter_and_sort<T>(request: &pb::RangeRequest, found: &mut Vec<(T, KeyState)>) {
-    let within =
+/// Applies the revision filters, and sorts by any target except the value. Ties stay in key order,
+/// as they do in etcd for up to twelve elements.
+pub(crate) fn filter_and_sort<T>(request: &pb::RangeRequest, keys: &mut Vec<(T, KeyState)>) {
+    let is_within =
         |value: i64, min: i64, max: i64| (max == 0 || value <= max) && (min == 0 || value >= min);
-    found.retain(|(_, f)| {
-        within(f.modified.main, request.min_mod_revision, request.max_mod_revision)
-            && within(f.created, request.min_create_revision, request.max_create_revision)
+    keys.retain(|(_, state)| {
+        is_within(state.modified.main, request.min_mod_revision, request.max_mod_revision)
+            && is_within(state.created, request.min_create_revision, request.max_create_revision)
     });
+
     let sign = if request.sort_order() == SortOrder::Descend { -1 } else { 1 };
     match request.sort_target() {
-        SortTarget::Key if sign < 0 => found.reverse(),
+        SortTarget::Key if sign < 0 => keys.reverse(),
         SortTarget::Key | SortTarget::Value => {}
-        SortTarget::Version => found.sort_by_key(|(_, state)| sign * state.version),
-        SortTarget::Create => found.sort_by_key(|(_, state)| sign * state.created),
-        SortTarget::Mod => found.sort_by_key(|(_, state)| sign * state.modified.main),
+        SortTarget::Version => keys.sort_by_key(|(_, state)| sign * state.version),
+        SortTarget::Create => keys.sort_by_key(|(_, state)| sign * state.created),
+        SortTarget::Mod => keys.sort_by_key(|(_, state)| sign * state.modified.main),
     }
 }
 
-/// Drops the keys that the limit will cut off, once a walk has found [`RangePlan::listed_max`].
-pub(crate) fn prune<T>(
+/// Drops the keys that the limit will exclude, once [`RangePlan::listed_max`] keys are buffered.
+pub(crate) fn prune_to_limit<T>(
     request: &pb::RangeRequest,
     plan: &RangePlan,
-    found: &mut Vec<(T, KeyState)>,
+    keys: &mut Vec<(T, KeyState)>,
 ) {
-    if let Some(limit) = plan.limit.filter(|_| found.len() >= plan.listed_max) {
-        filter_and_sort(request, found);
-        // One more key shows that there are more.
-        found.truncate(limit + 1);
-        if (request.sort_target(), request.sort_order()) == (SortTarget::Key, SortOrder::Descend) {
-            found.reverse();
+    if let Some(limit) = plan.limit.filter(|_| keys.len() >= plan.listed_max) {
+        filter_and_sort(request, keys);
+        // One extra key reveals whether `more` must be set.
+        keys.truncate(limit + 1);
+        if request.sort_target() == SortTarget::Key && request.sort_order() == SortOrder::Descend {
+            // Restore ascending order, which the next `filter_and_sort` expects.
+            keys.reverse();
         }
     }
 }
 
 /// Returns a copy of a small value, which would otherwise keep its whole page in memory.
-pub(crate) fn without_page(value: Bytes) -> Bytes {
+pub(crate) fn detach_from_page(value: Bytes) -> Bytes {
     if value.len() < 2_048 { Bytes::copy_from_slice(&value) } else { value }
 }
 
-/// Returns the first `limit` of the encoded `KeyValue`s of `found`, in the order of their values.
-fn sorted_by_value(
+/// Reads the encoded `KeyValue`s of `keys`, sorts them by value, and returns the first `limit`.
+fn read_sorted_by_value(
     source: &impl RangeSource,
     request: &pb::RangeRequest,
     limit: usize,
-    found: &[(Bytes, KeyState)],
+    keys: &[(Bytes, KeyState)],
 ) -> Result<Vec<Bytes>, MvccError> {
-    let values = pairs(source, false, found)?;
-    let mut order: Vec<usize> = (0..found.len()).collect();
-    let value_of = |at: &usize| KeyValueRef::decode(&values[*at]).map(|kv| kv.value);
+    let kvs = read_key_values(source, false, keys)?;
+    let mut indices: Vec<usize> = (0..keys.len()).collect();
+    let decode_value = |index: &usize| KeyValueRef::decode(&kvs[*index]).map(|kv| kv.value);
     match request.sort_order() {
-        SortOrder::Descend => order.sort_by(|a, b| value_of(b).cmp(&value_of(a))),
-        SortOrder::Ascend | SortOrder::None => order.sort_by(|a, b| value_of(a).cmp(&value_of(b))),
+        SortOrder::Descend => indices.sort_by(|a, b| decode_value(b).cmp(&decode_value(a))),
+        SortOrder::Ascend | SortOrder::None => {
+            indices.sort_by(|a, b| decode_value(a).cmp(&decode_value(b)))
+        }
     }
-    let pair = |at: usize| match request.keys_only {
-        true => without_value(found[at].1.modified, &values[at]),
-        false => Ok(values[at].clone()),
+
+    let encode_kv = |index: usize| {
+        let (_, state) = &keys[index];
+        if request.keys_only {
+            strip_value(state.modified, &kvs[index])
+        } else {
+            Ok(kvs[index].clone())
+        }
     };
-    order.into_iter().take(limit).map(pair).collect()
+    indices.into_iter().take(limit).map(encode_kv).collect()
 }
 
-fn without_value(revision: Revision, pair: &[u8]) -> Result<Bytes, MvccError> {
-    let damaged = MvccError::Row { revision, what: "not a key-value" };
-    let kv = KeyValueRef::decode(pair).ok_or(damaged)?;
+fn strip_value(revision: Revision, encoded_kv: &[u8]) -> Result<Bytes, MvccError> {
+    let decode_error = MvccError::Row { revision, what: "not a key-value" };
+    let kv = KeyValueRef::decode(encoded_kv).ok_or(decode_error)?;
     Ok(encode_key_value(&KeyValueRef { value: b"", ..kv }))
 }
 
-pub(crate) fn all(
+/// Returns whether `predicate` holds for every key in the range, or `None` if it has no keys.
+pub(crate) fn all_match(
     source: &impl RangeSource,
     range: &KeyRange,
-    holds: &mut dyn FnMut(&mvccpb::KeyValue) -> bool,
+    predicate: &mut dyn FnMut(&mvccpb::KeyValue) -> bool,
 ) -> Result<Option<bool>, MvccError> {
     let mut result = Ok(None);
     source.index().walk(range, None, &mut |_, state| {
         let pair = source.value(state.modified).and_then(|value| decode(state.modified, value));
-        result = pair.map(|kv| Some(holds(&kv)));
-        if matches!(result, Ok(Some(true))) { Step::Continue } else { Step::Stop }
+        result = pair.map(|kv| Some(predicate(&kv)));
+        if matches!(result, Ok(Some(true))) { WalkStep::Continue } else { WalkStep::Stop }
     });
     result
 }

@@ -1,25 +1,27 @@
 //! Set of rows to delete, ordered by revision.
 //!
-//! A compaction can delete millions of rows. Nearly all of them are puts, and the first change of
-//! their revision. For those the set uses bitmaps of 4,096 revisions. Later changes within a
-//! revision use bitmaps of 64, and tombstones a tree.
+//! A compaction can delete millions of rows. Nearly all of them are puts with sub revision 0, which
+//! the set stores in bitmaps of 4,096 main revisions. Puts with a higher sub revision are stored in
+//! 64-bit bitmaps, and tombstones in a tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_types::Revision;
 
+/// Number of low bits of a main revision that select its bit within a block.
 const BLOCK_BITS: u32 = 12;
-const WORDS: usize = (1 << BLOCK_BITS) / 64;
-/// Weight of a bitmap of first changes.
+const WORDS_PER_BLOCK: usize = (1 << BLOCK_BITS) / 64;
+/// Size of one block in the units of [`RowsToDelete::weight`].
 const BLOCK_WEIGHT: usize = 14;
 
-type Block = Box<[u64; WORDS]>;
+type BitmapBlock = Box<[u64; WORDS_PER_BLOCK]>;
 
 /// An ordered set of rows, each with a flag for tombstones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RowsToDelete {
-    first_changes: BTreeMap<i64, Block>,
-    /// Bitmaps of later changes, by revision and by the number of the change divided by 64.
+    /// Bitmaps of the puts with sub revision 0, keyed by block number.
+    first_changes: BTreeMap<i64, BitmapBlock>,
+    /// Bitmaps of the other puts, keyed by main revision and by sub revision divided by 64.
     later_changes: BTreeMap<(i64, i64), u64>,
     tombstones: BTreeSet<Revision>,
 }
@@ -31,38 +33,45 @@ impl RowsToDelete {
         } else if row.sub != 0 {
             *self.later_changes.entry((row.main, row.sub >> 6)).or_default() |= 1 << (row.sub & 63);
         } else {
-            let (block, bit) = locate(row.main);
-            let block = self.first_changes.entry(block).or_insert_with(|| Box::new([0; WORDS]));
-            block[bit / 64] |= 1 << (bit % 64);
+            let (block, bit) = locate_bit(row.main);
+            let words =
+                self.first_changes.entry(block).or_insert_with(|| Box::new([0; WORDS_PER_BLOCK]));
+            words[bit / 64] |= 1 << (bit % 64);
         }
     }
 
     /// Removes and returns the row with the lowest revision.
     pub(crate) fn pop_first(&mut self) -> Option<(Revision, bool)> {
-        let first = self.lowest_first_change().map(|main| Revision::new(main, 0));
-        let second = self.lowest_later_change();
+        let first_change = self.lowest_first_change().map(|main| Revision::new(main, 0));
+        let later_change = self.lowest_later_change();
         let tombstone = self.tombstones.first().copied();
-        let lowest = [first, second, tombstone].into_iter().flatten().min()?;
-        if first == Some(lowest) {
-            self.remove_first_change(lowest.main);
-        } else if second == Some(lowest) {
-            self.remove_later_change(lowest);
+        let lowest_row = [first_change, later_change, tombstone].into_iter().flatten().min()?;
+
+        if first_change == Some(lowest_row) {
+            self.remove_first_change(lowest_row.main);
+        } else if later_change == Some(lowest_row) {
+            self.remove_later_change(lowest_row);
         } else {
             self.tombstones.pop_first();
-            return Some((lowest, true));
+            return Some((lowest_row, true));
         }
-        Some((lowest, false))
+        Some((lowest_row, false))
     }
 
     fn lowest_first_change(&self) -> Option<i64> {
         let (block, words) = self.first_changes.first_key_value()?;
-        let at = words.iter().position(|word| *word != 0).expect("an empty block goes");
-        Some((block << BLOCK_BITS) + at as i64 * 64 + i64::from(words[at].trailing_zeros()))
+        let word_index =
+            words.iter().position(|word| *word != 0).expect("empty blocks are removed");
+        Some(
+            (block << BLOCK_BITS)
+                + word_index as i64 * 64
+                + i64::from(words[word_index].trailing_zeros()),
+        )
     }
 
     fn remove_first_change(&mut self, main: i64) {
-        let (block, bit) = locate(main);
-        let words = self.first_changes.get_mut(&block).expect("it has the bit");
+        let (block, bit) = locate_bit(main);
+        let words = self.first_changes.get_mut(&block).expect("the row is in the set");
         words[bit / 64] &= !(1 << (bit % 64));
         if words[bit / 64..].iter().all(|word| *word == 0) {
             // Rows are removed in order, so the words before this one are empty.
@@ -71,12 +80,12 @@ impl RowsToDelete {
     }
 
     fn lowest_later_change(&self) -> Option<Revision> {
-        let ((main, high), bits) = self.later_changes.first_key_value()?;
-        Some(Revision::new(*main, (high << 6) + i64::from(bits.trailing_zeros())))
+        let ((main, word_index), bits) = self.later_changes.first_key_value()?;
+        Some(Revision::new(*main, (word_index << 6) + i64::from(bits.trailing_zeros())))
     }
 
     fn remove_later_change(&mut self, row: Revision) {
-        let mut entry = self.later_changes.first_entry().expect("it has the bit");
+        let mut entry = self.later_changes.first_entry().expect("the row is in the set");
         *entry.get_mut() &= !(1 << (row.sub & 63));
         if *entry.get() == 0 {
             entry.remove();
@@ -87,13 +96,14 @@ impl RowsToDelete {
         self.first_changes.is_empty() && self.later_changes.is_empty() && self.tombstones.is_empty()
     }
 
-    /// Returns the size of the set in units of some 40 bytes.
+    /// Returns the memory used by the set, in units of about 40 bytes.
     pub(crate) fn weight(&self) -> usize {
         self.tombstones.len() + self.later_changes.len() + self.first_changes.len() * BLOCK_WEIGHT
     }
 }
 
-fn locate(main: i64) -> (i64, usize) {
+/// Returns the block number of a main revision and its bit index within that block.
+fn locate_bit(main: i64) -> (i64, usize) {
     (main >> BLOCK_BITS, (main & ((1 << BLOCK_BITS) - 1)) as usize)
 }
 
@@ -103,36 +113,44 @@ mod tests {
 
     /// Compares random insertions and removals with a `BTreeSet`.
     #[test]
-    fn rows_are_removed_in_order() {
-        let mut state = 7u64;
-        let mut rng = |below: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) % below
+    fn pop_first_returns_rows_in_revision_order() {
+        let mut rng_state = 7u64;
+        let mut random_below = |bound: u64| {
+            rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (rng_state >> 33) % bound
         };
-        let mut gone = RowsToDelete::default();
+        let mut rows = RowsToDelete::default();
         let mut model = BTreeSet::new();
+
         for round in 0..200_000 {
-            if rng(5) < 3 {
-                let main = rng(if round % 1000 < 500 { 9_000 } else { 1 << 40 }) as i64 + 1;
-                let row = Revision::new(main, if rng(3) == 0 { rng(200) as i64 } else { 0 });
-                let tombstone = rng(9) == 0;
-                gone.insert(row, tombstone);
+            if random_below(5) < 3 {
+                let main =
+                    random_below(if round % 1000 < 500 { 9_000 } else { 1 << 40 }) as i64 + 1;
+                let row = Revision::new(
+                    main,
+                    if random_below(3) == 0 { random_below(200) as i64 } else { 0 },
+                );
+                let tombstone = random_below(9) == 0;
+                rows.insert(row, tombstone);
                 model.insert((row, tombstone));
             } else {
-                assert_eq!(gone.pop_first(), model.pop_first());
+                assert_eq!(rows.pop_first(), model.pop_first());
             }
-            assert_eq!(gone.is_empty(), model.is_empty());
+            assert_eq!(rows.is_empty(), model.is_empty());
         }
+
         while let Some(row) = model.pop_first() {
-            assert_eq!(gone.pop_first(), Some(row));
+            assert_eq!(rows.pop_first(), Some(row));
         }
-        assert!(gone.is_empty() && gone.weight() == 0);
+        assert!(rows.is_empty() && rows.weight() == 0);
     }
 
     #[test]
-    fn millions_take_little() {
-        let mut gone = RowsToDelete::default();
-        (1..=2_000_000).for_each(|main| gone.insert(Revision::new(main, 0), false));
-        assert!(gone.weight() < 7000, "{}", gone.weight());
+    fn two_million_consecutive_rows_use_little_memory() {
+        let mut rows = RowsToDelete::default();
+        for main in 1..=2_000_000 {
+            rows.insert(Revision::new(main, 0), false);
+        }
+        assert!(rows.weight() < 7000, "{}", rows.weight());
     }
 }

@@ -1,81 +1,94 @@
-//! Sorts the rows of the db by key before they are added to the index. The index is then built from
-//! left to right, which is faster than random insertion.
+//! Sorts the rows of the database by key before they are added to the index. The index is then
+//! built from left to right, which is faster than random insertion.
 
 use crate::index::KeyIndex;
-use crate::item::Change;
+use crate::item::KeyChange;
 
-/// Maximum number of rows sorted at once.
+/// Maximum number of rows sorted in one batch.
 const ROWS_MAX: usize = 1 << 19;
-/// Maximum number of key bytes sorted at once, apart from the last key.
+/// Maximum number of key bytes sorted in one batch, not counting the last key.
 const BYTES_MAX: usize = 32 << 20;
-/// Number of key bytes per comparison. The eighth byte of a word stores how many there are.
-const STRIDE: usize = 7;
+/// Number of key bytes compared per sorting pass. The eighth byte of a word holds their count.
+const KEY_BYTES_PER_WORD: usize = 7;
 
 /// Buffer of changes for the index, in the order of their revisions.
 #[derive(Default)]
 pub(crate) struct SortBuffer {
-    bytes: Vec<u8>,
-    rows: Vec<(usize, Change)>,
+    /// The keys of all rows, concatenated.
+    key_bytes: Vec<u8>,
+    rows: Vec<BufferedRow>,
+}
+
+struct BufferedRow {
+    /// The offset in `key_bytes` at which the row's key ends.
+    key_end: usize,
+    change: KeyChange,
 }
 
 impl SortBuffer {
     /// Adds a change, which must be newer than all earlier ones.
-    pub(crate) fn push(&mut self, key: &[u8], change: Change, index: &mut KeyIndex) {
-        self.bytes.extend_from_slice(key);
-        self.rows.push((self.bytes.len(), change));
-        if self.rows.len() >= ROWS_MAX || self.bytes.len() >= BYTES_MAX {
+    pub(crate) fn push(&mut self, key: &[u8], change: KeyChange, index: &mut KeyIndex) {
+        self.key_bytes.extend_from_slice(key);
+        self.rows.push(BufferedRow { key_end: self.key_bytes.len(), change });
+        if self.rows.len() >= ROWS_MAX || self.key_bytes.len() >= BYTES_MAX {
             self.flush(index);
         }
     }
 
     /// Moves all changes into the index.
     pub(crate) fn flush(&mut self, index: &mut KeyIndex) {
-        for at in self.sorted() {
-            index.insert(self.key(at), self.rows[at as usize].1);
+        for row_index in self.sorted_indices() {
+            index.insert(self.key(row_index), self.rows[row_index as usize].change);
         }
-        self.bytes.clear();
+        self.key_bytes.clear();
         self.rows.clear();
     }
 
-    fn key(&self, at: u32) -> &[u8] {
-        let at = at as usize;
-        let start = at.checked_sub(1).map_or(0, |before| self.rows[before].0);
-        &self.bytes[start..self.rows[at].0]
+    fn key(&self, row_index: u32) -> &[u8] {
+        let row_index = row_index as usize;
+        let start = row_index.checked_sub(1).map_or(0, |prev_index| self.rows[prev_index].key_end);
+        &self.key_bytes[start..self.rows[row_index].key_end]
     }
 
-    /// Returns the rows sorted by key, and for each key in their original order. Sorts by a few key
-    /// bytes at a time, which are stored in the list itself, then equal rows by the next bytes.
-    fn sorted(&self) -> impl Iterator<Item = u32> + use<> {
+    /// Returns the row indices sorted by key. Rows with the same key keep their order.
+    ///
+    /// Each pass sorts by seven key bytes, which are stored next to the row index. Runs of rows
+    /// that tie are then sorted by the following seven bytes.
+    fn sorted_indices(&self) -> impl Iterator<Item = u32> + use<> {
         let count = u32::try_from(self.rows.len()).expect("bounded by ROWS_MAX");
-        let mut order: Vec<(u64, u32)> = (0..count).map(|at| (0, at)).collect();
-        let mut todo = vec![(0..order.len(), 0)];
-        while let Some((part, from)) = todo.pop() {
-            let rows = &mut order[part.clone()];
-            for (word, at) in rows.iter_mut() {
-                *word = word_of(self.key(*at), from);
+        let mut entries: Vec<(u64, u32)> = (0..count).map(|row_index| (0, row_index)).collect();
+        let mut unsorted_runs = vec![(0..entries.len(), 0)];
+
+        while let Some((run, key_offset)) = unsorted_runs.pop() {
+            let rows = &mut entries[run.clone()];
+            for (word, row_index) in rows.iter_mut() {
+                *word = sort_word(self.key(*row_index), key_offset);
             }
             rows.sort_unstable();
-            let mut start = part.start;
-            for equal in rows.chunk_by(|a, b| a.0 == b.0) {
-                let end = start + equal.len();
-                if equal.len() > 1 && equal[0].0 & 0xff == STRIDE as u64 {
-                    todo.push((start..end, from + STRIDE));
+
+            let mut start = run.start;
+            for tied_rows in rows.chunk_by(|a, b| a.0 == b.0) {
+                let end = start + tied_rows.len();
+                let (word, _) = tied_rows[0];
+                let may_have_more_bytes = word & 0xff == KEY_BYTES_PER_WORD as u64;
+                if tied_rows.len() > 1 && may_have_more_bytes {
+                    unsorted_runs.push((start..end, key_offset + KEY_BYTES_PER_WORD));
                 }
                 start = end;
             }
         }
-        order.into_iter().map(|(_, at)| at)
+        entries.into_iter().map(|(_, row_index)| row_index)
     }
 }
 
-/// Returns up to seven bytes of a key from `from` on, with their number. The resulting words sort
-/// like the keys.
-fn word_of(key: &[u8], from: usize) -> u64 {
-    let rest = key.get(from..).unwrap_or_default();
-    let length = rest.len().min(STRIDE);
+/// Packs up to seven bytes of `key`, starting at `offset`, and their count into one word. The words
+/// sort in the same order as the keys.
+fn sort_word(key: &[u8], offset: usize) -> u64 {
+    let suffix = key.get(offset..).unwrap_or_default();
+    let length = suffix.len().min(KEY_BYTES_PER_WORD);
     let mut word = [0; 8];
-    word[..length].copy_from_slice(&rest[..length]);
-    word[STRIDE] = length as u8;
+    word[..length].copy_from_slice(&suffix[..length]);
+    word[KEY_BYTES_PER_WORD] = length as u8;
     u64::from_be_bytes(word)
 }
 
@@ -88,18 +101,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_sort_by_key_then_as_they_came(
+        fn sort_buffer_orders_rows_by_key_then_insertion_order(
             keys in prop::collection::vec(prop::collection::vec(0u8..2, 0..20), 0..80),
         ) {
             let mut index = KeyIndex::default();
-            let mut sorting = SortBuffer::default();
+            let mut buffer = SortBuffer::default();
             for (n, key) in keys.iter().enumerate() {
-                let modified = Revision::new(n as i64 + 1, 0);
-                sorting.push(key, Change::new(modified, 1, 1, 0), &mut index);
+                let revision = Revision::new(n as i64 + 1, 0);
+                buffer.push(key, KeyChange::new(revision, 1, 1, 0), &mut index);
             }
+
             let mut expected: Vec<u32> = (0..keys.len() as u32).collect();
-            expected.sort_by_key(|at| &keys[*at as usize]);
-            prop_assert_eq!(sorting.sorted().collect::<Vec<_>>(), expected);
+            expected.sort_by_key(|row_index| &keys[*row_index as usize]);
+            prop_assert_eq!(buffer.sorted_indices().collect::<Vec<_>>(), expected);
         }
     }
 }

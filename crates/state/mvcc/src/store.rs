@@ -11,13 +11,16 @@ use crate::txn::WriteTxn;
 use crate::view::View;
 
 /// The writable key space, owned by one thread.
+// RENAME Store=MvccStore
 pub struct Store {
     pub(crate) backend: Backend,
     pub(crate) index: KeyIndex,
     pub(crate) revision: i64,
     /// The compacted revision, below which no read is possible; -1 before the first compaction.
+    // RENAME compacted=compact_revision
     pub(crate) compacted: i64,
     /// The last compaction, while its rows are being deleted.
+    // RENAME compacting=compaction
     pub(crate) compacting: Option<RunningCompaction>,
 }
 
@@ -27,7 +30,7 @@ impl Store {
         self.revision
     }
 
-    /// Returns the compacted revision, or -1.
+    /// Returns the compacted revision, or -1 before the first compaction.
     pub fn compact_revision(&self) -> i64 {
         self.compacted
     }
@@ -52,7 +55,8 @@ impl Store {
     /// [`Store::compaction_slice`] deletes the obsolete rows later.
     ///
     /// # Errors
-    /// `Compacted` at or below the last compaction, `FutureRevision` above the current revision.
+    /// Returns `Compacted` if `revision` is at or below the last compaction, and
+    /// `FutureRevision` if it is above the current revision.
     pub fn compact(&mut self, revision: i64, batch: &mut Batch) -> Result<(), MvccError> {
         if revision <= self.compacted {
             return Err(MvccError::Compacted);
@@ -60,6 +64,7 @@ impl Store {
         if revision > self.revision {
             return Err(MvccError::FutureRevision);
         }
+
         self.compacted = revision;
         self.compacting = Some(RunningCompaction::new(revision, self.compacting.take()));
         let value: Bytes = encode_revision(Revision::new(revision, 0), false);

@@ -1,4 +1,5 @@
-//! Write transactions. All changes of one share a main revision and are numbered from 0.
+//! Write transactions. All changes in a transaction share a main revision, and their sub revisions
+//! count up from 0.
 
 use std::cell::Cell;
 
@@ -8,42 +9,47 @@ use mainstay_proto::mvccpb;
 use mainstay_types::{KeyRange, LeaseId, Revision};
 
 use crate::error::MvccError;
-use crate::index::Step;
+use crate::index::WalkStep;
 use crate::item::KeyState;
 use crate::range::{self, RangeReply, RangeSource, decode};
 use crate::store::Store;
 
-/// One change of one key, for watchers.
+/// A change that a transaction made to one key, to be published to watchers.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Event=TxnEvent
 pub struct Event {
     /// Whether the key was deleted.
     pub deleted: bool,
     /// The revision of the change; `sub` counts the changes of the transaction.
     pub revision: Revision,
-    /// The key.
+    /// The key that was put or deleted.
     pub key: Bytes,
     /// The encoded `KeyValue`. For a deletion it has only the key and the mod revision.
     pub kv: Bytes,
     /// The revision of the replaced value, or `None` when the key did not exist.
+    // RENAME prev=prev_revision
     pub prev: Option<Revision>,
 }
 
-/// A deleted key.
+/// A key that was removed by [`WriteTxn::delete_range`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Deleted=DeletedKey
 pub struct Deleted {
-    /// The key.
+    /// The key, copied from the index.
     pub key: Bytes,
     /// The deleted `KeyValue`, if requested.
+    // RENAME prev=prev_kv
     pub prev: Option<mvccpb::KeyValue>,
 }
 
 /// Number of operations of a transaction, as etcd counts them for its metrics (mvcc,
 /// `metricsTxnWrite`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Counts=MvccOpCounts
 pub struct Counts {
     /// Reads of a key or a range, including those for comparisons and previous values.
     pub ranges: u64,
-    /// Keys put.
+    /// Number of keys written.
     pub puts: u64,
     /// Delete operations, whether or not they found a key.
     pub deletes: u64,
@@ -53,8 +59,9 @@ pub struct Counts {
     pub txns: u64,
 }
 
-/// Result of a transaction.
+/// The changes and statistics of a finished write transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME TxnEnd=FinishedTxn
 pub struct TxnEnd {
     /// The revision after the transaction, which is unchanged if nothing was written.
     pub revision: i64,
@@ -62,13 +69,15 @@ pub struct TxnEnd {
     pub rows: Vec<KeyRow>,
     /// Events, in the order of their sub revisions.
     pub events: Vec<Event>,
-    /// Number of operations.
+    /// Operation counts, for metrics.
     pub counts: Counts,
 }
 
 /// A write transaction, which sees its own changes.
 pub struct WriteTxn<'s> {
     store: &'s mut Store,
+    /// The main revision that this transaction's changes receive.
+    // RENAME main=main_revision
     main: i64,
     rows: Vec<KeyRow>,
     events: Vec<Event>,
@@ -80,10 +89,15 @@ pub struct WriteTxn<'s> {
 
 impl<'s> WriteTxn<'s> {
     pub(crate) fn new(store: &'s mut Store) -> WriteTxn<'s> {
-        let main = store.revision + 1;
-        let rows = Vec::new();
-        let events = Vec::new();
-        WriteTxn { store, main, rows, events, ranges: Cell::new(0), counts: Counts::default() }
+        let main_revision = store.revision + 1;
+        WriteTxn {
+            store,
+            main: main_revision,
+            rows: Vec::new(),
+            events: Vec::new(),
+            ranges: Cell::new(0),
+            counts: Counts::default(),
+        }
     }
 
     /// Returns the revision that reads see. The first change increments it.
@@ -91,12 +105,12 @@ impl<'s> WriteTxn<'s> {
         if self.rows.is_empty() { self.main - 1 } else { self.main }
     }
 
-    /// Returns the compacted revision, or -1.
+    /// Returns the compacted revision, or -1 before the first compaction.
     pub fn compact_revision(&self) -> i64 {
         self.store.compacted
     }
 
-    /// Marks the end of the comparisons. etcd counts their reads as a transaction of its own.
+    /// Marks the end of the comparisons. etcd counts their reads as a separate transaction.
     pub fn end_comparisons(&mut self) {
         let ranges = self.ranges.take();
         self.counts.ranges += ranges;
@@ -110,116 +124,126 @@ impl<'s> WriteTxn<'s> {
     /// Returns the current `KeyValue` of a key.
     ///
     /// # Errors
-    /// When the disk fails or the row is damaged.
+    /// Fails if the row is damaged or cannot be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<mvccpb::KeyValue>, MvccError> {
         self.count_read();
-        let Some(found) = self.store.index.get(key) else { return Ok(None) };
-        decode(found.modified, self.value(found.modified)?).map(Some)
+        let Some(state) = self.store.index.get(key) else { return Ok(None) };
+        decode(state.modified, self.value(state.modified)?).map(Some)
     }
 
     /// Returns the revisions and the version of a key from the index, without a disk access. Value
     /// and lease are empty.
     pub fn get_revisions(&self, key: &[u8]) -> Option<mvccpb::KeyValue> {
         self.count_read();
-        self.store.index.get(key).map(revisions_of)
+        self.store.index.get(key).map(key_value_from_state)
     }
 
-    /// Whether `holds` is true for every key in the range; `None` when there is no key. Stops at
-    /// the first key for which it is false.
+    /// Returns whether `predicate` holds for every key in the range, or `None` if the range has
+    /// no keys. Stops at the first key that does not match.
     ///
     /// # Errors
-    /// When the disk fails or a row is damaged.
+    /// Fails if a row is damaged or cannot be read.
+    // RENAME all=all_match
     pub fn all(
         &self,
         range: &KeyRange,
-        holds: &mut dyn FnMut(&mvccpb::KeyValue) -> bool,
+        predicate: &mut dyn FnMut(&mvccpb::KeyValue) -> bool,
     ) -> Result<Option<bool>, MvccError> {
         self.count_read();
-        range::all(self, range, holds)
+        range::all_match(self, range, predicate)
     }
 
     /// Executes a range request.
     ///
     /// # Errors
-    /// When the revision is compacted or in the future, or the disk fails.
+    /// Fails if the revision is compacted or in the future, or if a row cannot be read.
     pub fn range(
         &self,
         request: &mainstay_proto::etcdserverpb::RangeRequest,
     ) -> Result<RangeReply, MvccError> {
         self.count_read();
-        range::range(self, request)
+        range::execute_range(self, request)
     }
 
-    /// Writes a key. Returns its new state.
+    /// Writes a key and returns its new state.
+    ///
+    /// # Panics
+    /// Panics if `key` is empty.
     pub fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseId) -> KeyState {
         self.counts.puts += 1;
         self.counts.put_bytes += (key.len() + value.len()) as u64;
-        let modified = self.next_revision();
-        let (prev, found) = self.store.index.put(key, modified, key.len() + value.len(), lease);
+
+        let revision = self.next_revision();
+        let (prev_state, state) =
+            self.store.index.put(key, revision, key.len() + value.len(), lease);
         let kv = encode_key_value(&KeyValueRef {
             key,
-            create_revision: found.created,
-            mod_revision: modified.main,
-            version: found.version,
+            create_revision: state.created,
+            mod_revision: revision.main,
+            version: state.version,
             value,
             lease: lease.0,
         });
-        self.rows.push(KeyRow { revision: modified, tombstone: false, value: kv.clone() });
+
+        self.rows.push(KeyRow { revision, tombstone: false, value: kv.clone() });
         self.events.push(Event {
             deleted: false,
-            revision: modified,
-            key: key_within(&kv, key),
+            revision,
+            key: slice_key(&kv, key),
             kv,
-            prev: prev.map(|p| p.modified),
+            prev: prev_state.map(|state| state.modified),
         });
-        found
+        state
     }
 
     /// Deletes every key of the range, in order.
     ///
     /// # Errors
-    /// When previous values are requested and the disk fails.
+    /// Fails if `needs_prev_kv` is set and a previous value cannot be read.
     pub fn delete_range(
         &mut self,
         range: &KeyRange,
-        want_prev: bool,
+        needs_prev_kv: bool,
     ) -> Result<Vec<Deleted>, MvccError> {
         self.counts.deletes += 1;
-        if want_prev {
+        if needs_prev_kv {
             self.count_read();
         }
+
         let mut keys = Vec::new();
-        self.store.index.walk(range, None, &mut |key, found| {
-            keys.push((Bytes::copy_from_slice(key), found));
-            Step::Continue
+        self.store.index.walk(range, None, &mut |key, state| {
+            keys.push((Bytes::copy_from_slice(key), state));
+            WalkStep::Continue
         });
-        let mut deleted = Vec::with_capacity(keys.len());
-        for (key, found) in keys {
-            let prev = match want_prev {
-                true => {
-                    Some(decode(found.modified, range::without_page(self.value(found.modified)?))?)
-                }
-                false => None,
+
+        let mut deleted_keys = Vec::with_capacity(keys.len());
+        for (key, state) in keys {
+            let prev_kv = if needs_prev_kv {
+                let row = range::detach_from_page(self.value(state.modified)?);
+                Some(decode(state.modified, row)?)
+            } else {
+                None
             };
-            self.delete(&key, found);
-            deleted.push(Deleted { key, prev });
+            self.delete(&key, state);
+            deleted_keys.push(Deleted { key, prev: prev_kv });
         }
-        Ok(deleted)
+        Ok(deleted_keys)
     }
 
-    fn delete(&mut self, key: &Bytes, found: KeyState) {
-        let modified = self.next_revision();
-        self.store.index.delete(key, modified);
+    fn delete(&mut self, key: &Bytes, state: KeyState) {
+        let revision = self.next_revision();
+        self.store.index.delete(key, revision);
+
         // A deletion's row contains only the key. The event also has the mod revision.
         let row = encode_key_value(&KeyValueRef { key, ..Default::default() });
-        let event = KeyValueRef { key, mod_revision: modified.main, ..Default::default() };
-        self.rows.push(KeyRow { revision: modified, tombstone: true, value: row });
+        let event_kv = KeyValueRef { key, mod_revision: revision.main, ..Default::default() };
+        self.rows.push(KeyRow { revision, tombstone: true, value: row });
         self.events.push(Event {
             deleted: true,
-            revision: modified,
+            revision,
             key: key.clone(),
-            kv: encode_key_value(&event),
-            prev: Some(found.modified),
+            kv: encode_key_value(&event_kv),
+            prev: Some(state.modified),
         });
     }
 
@@ -228,6 +252,7 @@ impl<'s> WriteTxn<'s> {
     pub fn end(self) -> TxnEnd {
         let revision = self.revision();
         self.store.revision = revision;
+
         let mut counts = self.counts;
         let ranges = self.ranges.get();
         counts.ranges += ranges;
@@ -254,43 +279,50 @@ impl RangeSource for WriteTxn<'_> {
     }
 
     fn value(&self, revision: Revision) -> Result<Bytes, MvccError> {
-        let missing = MvccError::Row { revision, what: "missing" };
+        let missing_row_error = MvccError::Row { revision, what: "missing" };
         if revision.main == self.main {
             let row = self.rows.get(revision.sub as usize);
-            return row.map(|row| row.value.clone()).ok_or(missing);
+            return row.map(|row| row.value.clone()).ok_or(missing_row_error);
         }
-        self.store.backend.value(revision)?.ok_or(missing)
+        self.store.backend.value(revision)?.ok_or(missing_row_error)
     }
 
     fn values(&self, revisions: &[Revision]) -> Result<Vec<Bytes>, MvccError> {
-        let before: Vec<_> = revisions.iter().copied().filter(|r| r.main != self.main).collect();
-        let found = self.store.backend.snapshot().values(&before)?;
-        let mut found = range::require_all(&before, found)?.into_iter();
-        let value = |revision: &Revision| match revision.main == self.main {
-            true => self.value(*revision),
-            false => Ok(found.next().expect("one for each revision before")),
+        // This transaction's own rows are not in the backend yet. Read the rest in one batch.
+        let stored_revisions: Vec<_> =
+            revisions.iter().copied().filter(|revision| revision.main != self.main).collect();
+        let rows = self.store.backend.snapshot().values(&stored_revisions)?;
+        let mut stored_values = range::require_all(&stored_revisions, rows)?.into_iter();
+
+        let take_value = |revision: &Revision| {
+            if revision.main == self.main {
+                self.value(*revision)
+            } else {
+                Ok(stored_values.next().expect("one value was read per stored revision"))
+            }
         };
-        revisions.iter().map(value).collect()
+        revisions.iter().map(take_value).collect()
     }
 }
 
 /// Returns the key as a slice of the encoded `KeyValue`, which begins with it.
-fn key_within(kv: &Bytes, key: &[u8]) -> Bytes {
-    let mut at = 1;
-    while kv.get(at).is_some_and(|byte| byte & 0x80 != 0) {
-        at += 1;
+fn slice_key(kv: &Bytes, key: &[u8]) -> Bytes {
+    // Skip the tag and find the last byte of the varint that holds the key's length.
+    let mut offset = 1;
+    while kv.get(offset).is_some_and(|byte| byte & 0x80 != 0) {
+        offset += 1;
     }
-    let slice = kv.slice(at + 1..at + 1 + key.len());
-    assert!(slice == key, "a pair begins with its key");
+    let slice = kv.slice(offset + 1..offset + 1 + key.len());
+    assert!(slice == key, "an encoded KeyValue must begin with its key");
     slice
 }
 
 /// Returns a `KeyValue` with only the revisions and the version.
-pub(crate) fn revisions_of(found: KeyState) -> mvccpb::KeyValue {
+pub(crate) fn key_value_from_state(state: KeyState) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
-        create_revision: found.created,
-        mod_revision: found.modified.main,
-        version: found.version,
+        create_revision: state.created,
+        mod_revision: state.modified.main,
+        version: state.version,
         ..Default::default()
     }
 }

@@ -6,7 +6,7 @@ use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_types::{KeyRange, Revision};
 
 use crate::error::MvccError;
-use crate::index::{KeyIndex, Step};
+use crate::index::{KeyIndex, WalkStep};
 use crate::range::{self, RangeReply, RangeSource};
 
 /// The key space at a revision, with its history back to the compacted revision. Reads take only
@@ -15,6 +15,7 @@ use crate::range::{self, RangeReply, RangeSource};
 pub struct View {
     pub(crate) index: KeyIndex,
     pub(crate) revision: i64,
+    // RENAME compacted=compact_revision
     pub(crate) compacted: i64,
     pub(crate) rows: BackendView,
 }
@@ -25,7 +26,7 @@ impl View {
         self.revision
     }
 
-    /// Returns the compacted revision, or -1.
+    /// Returns the compacted revision, or -1 before the first compaction.
     pub fn compact_revision(&self) -> i64 {
         self.compacted
     }
@@ -35,7 +36,7 @@ impl View {
         self.index.len()
     }
 
-    /// Whether there is no key.
+    /// Whether the view contains no live keys.
     pub fn is_empty(&self) -> bool {
         self.index.is_empty()
     }
@@ -43,9 +44,9 @@ impl View {
     /// Executes a range request.
     ///
     /// # Errors
-    /// When the revision is compacted or in the future, or the disk fails.
+    /// Fails if the revision is compacted or in the future, or if a row cannot be read.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<RangeReply, MvccError> {
-        range::range(self, request)
+        range::execute_range(self, request)
     }
 
     /// Returns the number of live keys in the range.
@@ -56,63 +57,66 @@ impl View {
     /// Returns the current `KeyValue` of a key.
     ///
     /// # Errors
-    /// When the disk fails or the row is damaged.
+    /// Fails if the row is damaged or cannot be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<mvccpb::KeyValue>, MvccError> {
-        let Some(found) = self.index.get(key) else { return Ok(None) };
-        range::decode(found.modified, self.value(found.modified)?).map(Some)
+        let Some(state) = self.index.get(key) else { return Ok(None) };
+        range::decode(state.modified, self.value(state.modified)?).map(Some)
     }
 
     /// Returns the revisions and the version of a key from the index, without a disk access. Value
     /// and lease are empty.
     pub fn get_revisions(&self, key: &[u8]) -> Option<mvccpb::KeyValue> {
-        self.index.get(key).map(crate::txn::revisions_of)
+        self.index.get(key).map(crate::txn::key_value_from_state)
     }
 
-    /// Whether `holds` is true for every key in the range; `None` when there is no key.
+    /// Returns whether `predicate` holds for every key in the range, or `None` if the range has
+    /// no keys.
     ///
     /// # Errors
-    /// When the disk fails or a row is damaged.
+    /// Fails if a row is damaged or cannot be read.
+    // RENAME all=all_match
     pub fn all(
         &self,
         range: &KeyRange,
-        holds: &mut dyn FnMut(&mvccpb::KeyValue) -> bool,
+        predicate: &mut dyn FnMut(&mvccpb::KeyValue) -> bool,
     ) -> Result<Option<bool>, MvccError> {
-        range::all(self, range, holds)
+        range::all_match(self, range, predicate)
     }
 
-    /// Returns the encoded `KeyValue` of a key at main revision `at`, or `None` when the key did
-    /// not exist or the revision is compacted.
+    /// Returns the encoded `KeyValue` of a key at main revision `revision`, or `None` if the
+    /// key did not exist or the revision is compacted.
     ///
     /// # Errors
-    /// When the disk fails or the row is damaged.
-    pub fn previous(&self, key: &[u8], at: i64) -> Result<Option<Bytes>, MvccError> {
-        if at < self.compacted {
+    /// Fails if the row is damaged or cannot be read.
+    // RENAME previous=get_encoded_at
+    pub fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
+        if revision < self.compacted {
             return Ok(None);
         }
-        let Some(found) = self.index.get_at(key, at) else { return Ok(None) };
-        self.value(found.modified).map(range::without_page).map(Some)
+        let Some(state) = self.index.get_at(key, revision) else { return Ok(None) };
+        self.value(state.modified).map(range::detach_from_page).map(Some)
     }
 
-    /// Returns the key index. Unlike a view, a clone of it keeps no page of the db in use.
+    /// Returns the key index. Unlike a view, a clone of the index pins no database pages.
     pub fn key_index(&self) -> &KeyIndex {
         &self.index
     }
 
-    /// Returns the view of the backend, for hashes and copies of the db.
+    /// Returns the view of the backend, for hashing and copying the database.
     pub fn rows(&self) -> &BackendView {
         &self.rows
     }
 
-    /// Returns the revisions that a compaction at `at` would keep of those up to `at`, in order, as
-    /// hashes count them. A key whose newest change is a deletion has none.
-    pub(crate) fn revisions_kept_at(&self, at: i64) -> Vec<Revision> {
-        let mut keep = Vec::new();
+    /// Returns the sorted revisions, up to `revision`, that HashKV treats as kept by a
+    /// compaction at `revision`. Keys that are deleted at that point contribute none.
+    pub(crate) fn revisions_kept_at(&self, revision: i64) -> Vec<Revision> {
+        let mut kept_revisions = Vec::new();
         self.index.walk_items(b"", &mut |_, item| {
-            keep.extend(item.revision_in_hash(at));
-            Step::Continue
+            kept_revisions.extend(item.revision_in_hash(revision));
+            WalkStep::Continue
         });
-        keep.sort_unstable();
-        keep
+        kept_revisions.sort_unstable();
+        kept_revisions
     }
 }
 
@@ -132,6 +136,7 @@ impl RangeSource for View {
     fn value(&self, revision: Revision) -> Result<Bytes, MvccError> {
         self.rows.value(revision)?.ok_or(MvccError::Row { revision, what: "missing" })
     }
+
     fn values(&self, revisions: &[Revision]) -> Result<Vec<Bytes>, MvccError> {
         range::require_all(revisions, self.rows.values(revisions)?)
     }

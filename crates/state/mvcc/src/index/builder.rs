@@ -1,9 +1,9 @@
-//! Builds an index from ascending keys, without a search for each.
+//! Builds an index bottom-up from sorted keys, which avoids a tree search per key.
 
 use std::sync::Arc;
 
-use super::keys::KeysBuilder;
-use super::leaf::{LEAF_KEYS, Leaf};
+use super::keys::PackedKeysBuilder;
+use super::leaf::{LEAF_KEYS_MAX, Leaf};
 use super::{Branch, Child, FANOUT, KeyIndex, Node};
 use crate::item::Item;
 
@@ -11,10 +11,11 @@ use crate::item::Item;
 #[derive(Default)]
 pub(crate) struct IndexBuilder {
     /// Keys and items of the next leaf.
-    keys: KeysBuilder,
+    keys: PackedKeysBuilder,
     items: Vec<Item>,
     /// The finished leaves, each with its first key.
     leaves: Vec<(Vec<u8>, Child)>,
+    // RENAME changes=change_count
     changes: u64,
 }
 
@@ -24,35 +25,39 @@ impl IndexBuilder {
         self.changes += item.changes().count() as u64;
         self.keys.push(key);
         self.items.push(item);
-        if self.items.len() == LEAF_KEYS {
-            self.end_leaf();
+        if self.items.len() == LEAF_KEYS_MAX {
+            self.finish_leaf();
         }
     }
 
-    fn end_leaf(&mut self) {
-        let items = std::mem::replace(&mut self.items, Vec::with_capacity(LEAF_KEYS));
+    fn finish_leaf(&mut self) {
+        let items = std::mem::replace(&mut self.items, Vec::with_capacity(LEAF_KEYS_MAX));
         let leaf = Leaf::new(self.keys.take(), items);
         self.leaves.push((leaf.keys().key(0), Child::new(Arc::new(Node::Leaf(leaf)))));
     }
 
     pub(crate) fn finish(mut self) -> KeyIndex {
         if !self.items.is_empty() {
-            self.end_leaf();
+            self.finish_leaf();
         }
+
         let mut level = self.leaves;
         while level.len() > 1 {
-            level = level.chunks(FANOUT).map(branch_of).collect();
+            level = level.chunks(FANOUT).map(build_branch).collect();
         }
         let Some((_, root)) = level.pop() else { return KeyIndex::default() };
         KeyIndex { root: root.node, sizes: root.sizes, changes: self.changes }
     }
 }
 
-/// Returns the parent of some nodes, with its first key.
-fn branch_of(nodes: &[(Vec<u8>, Child)]) -> (Vec<u8>, Child) {
-    let mut lows = KeysBuilder::default();
-    nodes[1..].iter().for_each(|(first, _)| lows.push(first));
+/// Builds the parent of `nodes`. Each node, including the result, is paired with its first key.
+fn build_branch(nodes: &[(Vec<u8>, Child)]) -> (Vec<u8>, Child) {
+    let mut separators = PackedKeysBuilder::default();
+    for (first_key, _) in &nodes[1..] {
+        separators.push(first_key);
+    }
+
     let children = nodes.iter().map(|(_, child)| child.clone()).collect();
-    let branch = Branch { lows: lows.take(), children };
+    let branch = Branch { separators: separators.take(), children };
     (nodes[0].0.clone(), Child::new(Arc::new(Node::Branch(branch))))
 }

@@ -6,55 +6,58 @@ use std::ops::Range;
 /// Sorted keys, whose common prefix is stored once. The first four bytes of each suffix are also
 /// stored separately, so that a search reads few of the suffixes themselves.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Keys {
+pub(crate) struct PackedKeys {
     /// The prefix, then the suffix of each key.
     bytes: Vec<u8>,
     /// The end of each suffix in `bytes`.
     ends: Vec<u32>,
     /// The first four bytes of each suffix, padded with zeros.
     heads: Vec<u32>,
-    /// Length of the prefix. The keys may have more in common.
-    shared: usize,
+    /// Length of the stored prefix, which may be shorter than the longest common prefix.
+    prefix_len: usize,
 }
 
-impl Keys {
+impl PackedKeys {
     pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Returns the memory of the keys.
+    /// Returns the heap memory used by the keys.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes.capacity() + 4 * (self.ends.capacity() + self.heads.capacity())
     }
 
     pub(crate) fn prefix(&self) -> &[u8] {
-        &self.bytes[..self.shared]
+        &self.bytes[..self.prefix_len]
     }
 
-    pub(crate) fn suffix(&self, at: usize) -> &[u8] {
-        &self.bytes[self.start(at)..self.ends[at] as usize]
+    pub(crate) fn suffix(&self, index: usize) -> &[u8] {
+        &self.bytes[self.start(index)..self.ends[index] as usize]
     }
 
     /// Returns a copy of a whole key.
-    pub(crate) fn key(&self, at: usize) -> Vec<u8> {
-        [self.prefix(), self.suffix(at)].concat()
+    pub(crate) fn key(&self, index: usize) -> Vec<u8> {
+        [self.prefix(), self.suffix(index)].concat()
     }
 
-    fn start(&self, at: usize) -> usize {
-        if at == 0 { self.shared } else { self.ends[at - 1] as usize }
+    // RENAME start=suffix_start
+    fn start(&self, index: usize) -> usize {
+        if index == 0 { self.prefix_len } else { self.ends[index - 1] as usize }
     }
 
-    /// Returns the position of `key`, or where to insert it as an error.
+    /// Returns `Ok` with the index of `key`, or `Err` with the index at which to insert it.
     pub(crate) fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        let (begin, suffix) = key.split_at(key.len().min(self.shared));
-        match begin.cmp(self.prefix()) {
+        let (key_prefix, suffix) = key.split_at(key.len().min(self.prefix_len));
+        match key_prefix.cmp(self.prefix()) {
             Ordering::Less => return Err(0),
             Ordering::Greater => return Err(self.len()),
             Ordering::Equal => {}
         }
-        let head = head_of(suffix);
-        let mut low = self.heads.partition_point(|other| *other < head);
-        let mut high = low + self.heads[low..].partition_point(|other| *other == head);
+
+        // Narrow the search to the keys with the same head, then compare whole suffixes.
+        let head = suffix_head(suffix);
+        let mut low = self.heads.partition_point(|other_head| *other_head < head);
+        let mut high = low + self.heads[low..].partition_point(|other_head| *other_head == head);
         while low < high {
             let middle = usize::midpoint(low, high);
             match self.suffix(middle).cmp(suffix) {
@@ -66,111 +69,127 @@ impl Keys {
         Err(low)
     }
 
-    pub(crate) fn insert(&mut self, at: usize, key: &[u8]) {
+    pub(crate) fn insert(&mut self, index: usize, key: &[u8]) {
         if self.len() == 0 {
-            *self = Keys { bytes: key.to_vec(), shared: key.len(), ..Keys::default() };
+            *self =
+                PackedKeys { bytes: key.to_vec(), prefix_len: key.len(), ..PackedKeys::default() };
         } else if !key.starts_with(self.prefix()) {
-            *self = self.copy_with_prefix(0..self.len(), shared(self.prefix(), key));
+            // Shorten the stored prefix to the part that the new key shares.
+            *self = self.copy_with_prefix(0..self.len(), common_prefix_len(self.prefix(), key));
         }
-        let start = self.start(at);
-        let suffix = &key[self.shared..];
-        let length = u32::try_from(suffix.len()).expect("a key is shorter than a request");
+
+        let start = self.start(index);
+        let suffix = &key[self.prefix_len..];
+        let suffix_len = u32::try_from(suffix.len()).expect("a key is shorter than a request");
         reserve_tightly(&mut self.bytes, suffix.len());
         reserve_tightly(&mut self.ends, 1);
         reserve_tightly(&mut self.heads, 1);
+
         self.bytes.splice(start..start, suffix.iter().copied());
-        self.ends.insert(at, start as u32 + length);
-        self.ends[at + 1..].iter_mut().for_each(|end| *end += length);
-        self.heads.insert(at, head_of(suffix));
+        self.ends.insert(index, start as u32 + suffix_len);
+        for end in &mut self.ends[index + 1..] {
+            *end += suffix_len;
+        }
+        self.heads.insert(index, suffix_head(suffix));
     }
 
-    pub(crate) fn remove(&mut self, at: usize) {
-        let start = self.start(at);
-        let end = self.ends[at] as usize;
+    pub(crate) fn remove(&mut self, index: usize) {
+        let start = self.start(index);
+        let end = self.ends[index] as usize;
         self.bytes.drain(start..end);
-        self.ends.remove(at);
-        self.ends[at..].iter_mut().for_each(|e| *e -= (end - start) as u32);
-        self.heads.remove(at);
+        self.ends.remove(index);
+        for later_end in &mut self.ends[index..] {
+            *later_end -= (end - start) as u32;
+        }
+        self.heads.remove(index);
     }
 
-    /// Removes and returns the keys from `at` on.
-    pub(crate) fn split_off(&mut self, at: usize) -> Keys {
-        let right = self.copy(at..self.len());
-        *self = self.copy(0..at);
-        right
+    /// Removes and returns the keys at and after `index`.
+    pub(crate) fn split_off(&mut self, index: usize) -> PackedKeys {
+        let right_keys = self.copy_range(index..self.len());
+        *self = self.copy_range(0..index);
+        right_keys
     }
 
-    /// Appends keys, which must all be greater.
-    pub(crate) fn extend(&mut self, right: &Keys) {
-        for at in 0..right.len() {
-            self.insert(self.len(), &right.key(at));
+    /// Appends `right_keys`, which must all be greater than the existing keys.
+    pub(crate) fn extend(&mut self, right_keys: &PackedKeys) {
+        for index in 0..right_keys.len() {
+            self.insert(self.len(), &right_keys.key(index));
         }
     }
 
-    /// Returns some keys with their longest prefix, which the first and the last one determine.
-    fn copy(&self, keys: Range<usize>) -> Keys {
-        if keys.is_empty() {
-            return Keys::default();
+    /// Copies a range of keys and extracts their longest common prefix. The keys are sorted,
+    /// so it suffices to compare the first and the last.
+    fn copy_range(&self, range: Range<usize>) -> PackedKeys {
+        if range.is_empty() {
+            return PackedKeys::default();
         }
-        let more = shared(self.suffix(keys.start), self.suffix(keys.end - 1));
-        self.copy_with_prefix(keys, self.shared + more)
+        let extra_prefix_len =
+            common_prefix_len(self.suffix(range.start), self.suffix(range.end - 1));
+        self.copy_with_prefix(range, self.prefix_len + extra_prefix_len)
     }
 
-    /// Returns at least one key, with a common prefix of `length` bytes and no spare capacity.
-    fn copy_with_prefix(&self, keys: Range<usize>, length: usize) -> Keys {
-        let (kept, moved) = self.prefix().split_at(length.min(self.shared));
-        let cut = length - kept.len();
-        let suffixes = self.start(keys.end) - self.start(keys.start);
-        let mut bytes =
-            Vec::with_capacity(length + suffixes + keys.len() * moved.len() - keys.len() * cut);
-        bytes.extend_from_slice(kept);
-        bytes.extend_from_slice(&self.suffix(keys.start)[..cut]);
-        let mut ends = Vec::with_capacity(keys.len());
-        let mut heads = Vec::with_capacity(keys.len());
-        for at in keys {
+    /// Copies a non-empty range of keys, storing `prefix_len` bytes as their prefix. The copy
+    /// has no spare capacity.
+    fn copy_with_prefix(&self, range: Range<usize>, prefix_len: usize) -> PackedKeys {
+        // If the prefix shrinks, its tail is prepended to every suffix. If it grows,
+        // `trim_len` bytes are removed from the front of every suffix.
+        let (kept_prefix, prefix_tail) = self.prefix().split_at(prefix_len.min(self.prefix_len));
+        let trim_len = prefix_len - kept_prefix.len();
+        let suffixes_len = self.start(range.end) - self.start(range.start);
+        let new_suffixes_len =
+            suffixes_len + range.len() * prefix_tail.len() - range.len() * trim_len;
+
+        let mut bytes = Vec::with_capacity(prefix_len + new_suffixes_len);
+        bytes.extend_from_slice(kept_prefix);
+        bytes.extend_from_slice(&self.suffix(range.start)[..trim_len]);
+
+        let mut ends = Vec::with_capacity(range.len());
+        let mut heads = Vec::with_capacity(range.len());
+        for index in range {
             let start = bytes.len();
-            bytes.extend_from_slice(moved);
-            bytes.extend_from_slice(&self.suffix(at)[cut..]);
+            bytes.extend_from_slice(prefix_tail);
+            bytes.extend_from_slice(&self.suffix(index)[trim_len..]);
             ends.push(bytes.len() as u32);
-            heads.push(head_of(&bytes[start..]));
+            heads.push(suffix_head(&bytes[start..]));
         }
-        Keys { bytes, ends, heads, shared: length }
+        PackedKeys { bytes, ends, heads, prefix_len }
     }
 }
 
-/// Collects ascending keys for one node after the other.
+/// Collects the sorted keys of a node. Its buffers are reused for the next node.
 #[derive(Default)]
-pub(crate) struct KeysBuilder(Keys);
+pub(crate) struct PackedKeysBuilder(PackedKeys);
 
-impl KeysBuilder {
+impl PackedKeysBuilder {
     pub(crate) fn push(&mut self, key: &[u8]) {
         self.0.bytes.extend_from_slice(key);
         self.0.ends.push(self.0.bytes.len() as u32);
     }
 
-    /// Returns the collected keys, and begins anew.
-    pub(crate) fn take(&mut self) -> Keys {
-        let keys = self.0.copy(0..self.0.len());
+    /// Returns the collected keys and resets the builder.
+    pub(crate) fn take(&mut self) -> PackedKeys {
+        let keys = self.0.copy_range(0..self.0.len());
         self.0.bytes.clear();
         self.0.ends.clear();
         keys
     }
 }
 
-/// Makes room for `more` elements, or for an eighth more. Doubling would leave a third of the index
-/// unused, because the copy of a node has no spare capacity.
-pub(crate) fn reserve_tightly<T>(list: &mut Vec<T>, more: usize) {
-    if list.capacity() - list.len() < more {
-        list.reserve_exact(more.max(list.len() / 8).max(4));
+/// Reserves capacity for `additional` elements, growing by an eighth instead of doubling. A copied
+/// node has no spare capacity, so doubling would leave a third of the index's memory unused.
+pub(crate) fn reserve_tightly<T>(list: &mut Vec<T>, additional: usize) {
+    if list.capacity() - list.len() < additional {
+        list.reserve_exact(additional.max(list.len() / 8).max(4));
     }
 }
 
-/// Returns the length of the common prefix.
-pub(crate) fn shared(a: &[u8], b: &[u8]) -> usize {
+pub(crate) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-fn head_of(suffix: &[u8]) -> u32 {
+/// Returns the first four bytes of a suffix, zero-padded, as an integer that sorts like them.
+fn suffix_head(suffix: &[u8]) -> u32 {
     let mut head = [0; 4];
     let length = suffix.len().min(4);
     head[..length].copy_from_slice(&suffix[..length]);
@@ -183,38 +202,48 @@ mod tests {
 
     use super::*;
 
-    fn key() -> impl Strategy<Value = Vec<u8>> {
-        let tail = || prop::collection::vec(0u8..3, 0..7);
-        let begin = prop::sample::select(vec![&b""[..], b"/registry/", b"/registry/pods/"]);
-        (begin, tail()).prop_map(|(begin, tail)| [begin, &tail[..]].concat())
+    fn arbitrary_key() -> impl Strategy<Value = Vec<u8>> {
+        let prefix = prop::sample::select(vec![&b""[..], b"/registry/", b"/registry/pods/"]);
+        let suffix = prop::collection::vec(0u8..3, 0..7);
+        (prefix, suffix).prop_map(|(prefix, suffix)| [prefix, &suffix[..]].concat())
     }
 
     proptest! {
         #[test]
-        fn packed_keys_are_found_as_in_a_sorted_list(
-            keys in prop::collection::vec((key(), any::<bool>()), 1..60), ask in key(), cut: u8,
+        fn packed_keys_behave_like_sorted_vec(
+            keys in prop::collection::vec((arbitrary_key(), any::<bool>()), 1..60),
+            probe in arbitrary_key(),
+            split_index: u8,
         ) {
-            let mut packed = Keys::default();
-            let mut list = Vec::<Vec<u8>>::new();
-            for (key, removed) in keys {
-                let at = packed.find(&key);
-                prop_assert_eq!(at, list.binary_search(&key));
-                match (at, removed) {
-                    (Ok(at), true) => { packed.remove(at); list.remove(at); }
-                    (Err(at), _) => { packed.insert(at, &key); list.insert(at, key); }
+            let mut packed_keys = PackedKeys::default();
+            let mut model = Vec::<Vec<u8>>::new();
+            for (key, should_remove) in keys {
+                let search_result = packed_keys.find(&key);
+                prop_assert_eq!(search_result, model.binary_search(&key));
+                match (search_result, should_remove) {
+                    (Ok(index), true) => {
+                        packed_keys.remove(index);
+                        model.remove(index);
+                    }
+                    (Err(index), _) => {
+                        packed_keys.insert(index, &key);
+                        model.insert(index, key);
+                    }
                     (Ok(_), false) => {}
                 }
-                prop_assert_eq!(packed.find(&ask), list.binary_search(&ask));
+                prop_assert_eq!(packed_keys.find(&probe), model.binary_search(&probe));
             }
-            let cut = usize::from(cut) % (list.len() + 1);
-            let right = packed.split_off(cut);
-            let right_list = list.split_off(cut);
-            prop_assert_eq!(right.find(&ask), right_list.binary_search(&ask));
-            prop_assert_eq!(packed.find(&ask), list.binary_search(&ask));
-            packed.extend(&right);
-            list.extend(right_list);
-            prop_assert_eq!(packed.find(&ask), list.binary_search(&ask));
-            prop_assert!((0..list.len()).all(|at| packed.key(at) == list[at]));
+
+            let split_index = usize::from(split_index) % (model.len() + 1);
+            let right_keys = packed_keys.split_off(split_index);
+            let right_model = model.split_off(split_index);
+            prop_assert_eq!(right_keys.find(&probe), right_model.binary_search(&probe));
+            prop_assert_eq!(packed_keys.find(&probe), model.binary_search(&probe));
+
+            packed_keys.extend(&right_keys);
+            model.extend(right_model);
+            prop_assert_eq!(packed_keys.find(&probe), model.binary_search(&probe));
+            prop_assert!((0..model.len()).all(|index| packed_keys.key(index) == model[index]));
         }
     }
 }

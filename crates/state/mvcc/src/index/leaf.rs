@@ -1,31 +1,31 @@
 //! A leaf of the index: packed keys, and an item for each.
 
-use super::keys::{Keys, reserve_tightly, shared};
-use super::{Edit, EditResult};
-use crate::item::{Change, Item};
+use super::keys::{PackedKeys, common_prefix_len, reserve_tightly};
+use super::{EditResult, KeyEdit};
+use crate::item::{Item, KeyChange};
 use crate::sizes::Sizes;
 
 /// Maximum number of keys in a leaf.
-pub(super) const LEAF_KEYS: usize = 48;
+pub(super) const LEAF_KEYS_MAX: usize = 48;
 
 /// Sorted keys, each with its changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leaf {
-    keys: Keys,
+    keys: PackedKeys,
     items: Vec<Item>,
-    /// The last main revision at which a key was created or deleted, or a later one.
-    changed: i64,
+    /// Upper bound on the main revisions at which the leaf's keys were created or deleted.
+    existence_changed_at: i64,
 }
 
 impl Leaf {
     /// Creates a leaf with an item for each key.
-    pub(crate) fn new(keys: Keys, items: Vec<Item>) -> Leaf {
-        let changed = items.iter().map(Item::changed).max().unwrap_or(0);
-        Leaf { keys, items, changed }
+    pub(crate) fn new(keys: PackedKeys, items: Vec<Item>) -> Leaf {
+        let existence_changed_at = items.iter().map(Item::existence_changed_at).max().unwrap_or(0);
+        Leaf { keys, items, existence_changed_at }
     }
 
-    pub(crate) fn changed(&self) -> i64 {
-        self.changed
+    pub(crate) fn existence_changed_at(&self) -> i64 {
+        self.existence_changed_at
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -36,108 +36,130 @@ impl Leaf {
         self.items.is_empty()
     }
 
-    pub(crate) fn keys(&self) -> &Keys {
+    pub(crate) fn keys(&self) -> &PackedKeys {
         &self.keys
     }
 
-    pub(crate) fn item(&self, at: usize) -> &Item {
-        &self.items[at]
+    pub(crate) fn item(&self, index: usize) -> &Item {
+        &self.items[index]
     }
 
-    /// Returns the position of `key`, or where to insert it as an error.
+    /// Returns `Ok` with the index of `key`, or `Err` with the index at which to insert it.
     pub(crate) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         self.keys.find(key)
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Item> {
-        self.find(key).ok().map(|at| &self.items[at])
+        self.find(key).ok().map(|index| &self.items[index])
     }
 
-    /// Returns the sizes of the keys before a position.
-    pub(crate) fn sizes_before(&self, at: usize) -> Sizes {
-        self.items[..at].iter().map(Item::sizes).sum()
+    /// Returns the total sizes of the keys before `index`.
+    pub(crate) fn sizes_before(&self, index: usize) -> Sizes {
+        self.items[..index].iter().map(Item::sizes).sum()
     }
 
-    /// Counts the keys between two bounds that existed at main revision `at`.
-    pub(crate) fn count_at(&self, from: Option<&[u8]>, to: Option<&[u8]>, at: i64) -> usize {
-        let position = |key| self.find(key).unwrap_or_else(|at| at);
-        let first = from.map_or(0, position);
-        let last = to.map_or(self.len(), position);
-        let items = self.items[first..last.max(first)].iter();
-        match self.changed <= at {
-            true => items.filter(|item| item.newest.is_live()).count(),
-            false => items.filter(|item| item.at(at).is_some()).count(),
+    /// Counts the keys in `start_key..end_key` that existed at main revision `revision`.
+    pub(crate) fn count_at(
+        &self,
+        start_key: Option<&[u8]>,
+        end_key: Option<&[u8]>,
+        revision: i64,
+    ) -> usize {
+        let find_index = |key| self.find(key).unwrap_or_else(|index| index);
+        let start = start_key.map_or(0, find_index);
+        let end = end_key.map_or(self.len(), find_index);
+
+        let items = self.items[start..end.max(start)].iter();
+        if self.existence_changed_at <= revision {
+            items.filter(|item| item.newest.is_live()).count()
+        } else {
+            items.filter(|item| item.at(revision).is_some()).count()
         }
     }
 
     /// Records a change. If the leaf becomes too full, also returns its new right half.
-    pub(crate) fn edit(&mut self, key: &[u8], edit: Edit) -> (EditResult, Option<Leaf>) {
-        let found = self.find(key);
-        let before = found.ok().and_then(|at| self.items[at].now());
-        let change = edit.change(before);
-        let flips = before.is_some() != change.is_live() || found.is_err();
-        if flips {
-            self.changed = self.changed.max(change.modified().main);
+    pub(crate) fn edit(&mut self, key: &[u8], edit: KeyEdit) -> (EditResult, Option<Leaf>) {
+        let search_result = self.find(key);
+        let prev_state = search_result.ok().and_then(|index| self.items[index].now());
+        let change = edit.into_change(prev_state);
+        let changes_existence = prev_state.is_some() != change.is_live() || search_result.is_err();
+        if changes_existence {
+            self.existence_changed_at = self.existence_changed_at.max(change.modified().main);
         }
-        let old = found.map_or(Sizes::default(), |at| self.items[at].sizes());
-        let mut new = change.summary().sizes;
-        new.stored_bytes += old.stored_bytes;
-        let effect = EditResult { before, change, sizes: (old, new), changes_existence: flips };
-        match found {
-            Ok(at) => {
-                self.items[at].push(change);
-                (effect, None)
+
+        let old_sizes = search_result.map_or(Sizes::default(), |index| self.items[index].sizes());
+        let mut new_sizes = change.summary().sizes;
+        new_sizes.stored_bytes += old_sizes.stored_bytes;
+        let result = EditResult { prev_state, change, old_sizes, new_sizes, changes_existence };
+
+        match search_result {
+            Ok(index) => {
+                self.items[index].push(change);
+                (result, None)
             }
-            Err(at) => {
-                self.keys.insert(at, key);
+            Err(index) => {
+                self.keys.insert(index, key);
                 reserve_tightly(&mut self.items, 1);
-                self.items.insert(at, Item::new(change));
+                self.items.insert(index, Item::new(change));
+                if self.len() <= LEAF_KEYS_MAX {
+                    return (result, None);
+                }
+
                 // With ascending keys, nothing is inserted into the left leaf any more, so it stays
                 // full.
-                let cut = if at + 1 == self.len() { LEAF_KEYS } else { LEAF_KEYS / 2 };
-                (effect, (self.len() > LEAF_KEYS).then(|| self.split(cut)))
+                let split_index =
+                    if index + 1 == self.len() { LEAF_KEYS_MAX } else { LEAF_KEYS_MAX / 2 };
+                (result, Some(self.split(split_index)))
             }
         }
     }
 
-    fn split(&mut self, at: usize) -> Leaf {
-        let right = Leaf::new(self.keys.split_off(at), self.items.split_off(at));
-        // A new list, because the allocator keeps the whole block when one shrinks.
-        let mut items = Vec::with_capacity(at);
+    fn split(&mut self, index: usize) -> Leaf {
+        let right_leaf = Leaf::new(self.keys.split_off(index), self.items.split_off(index));
+        // Move the items to a new vector, because shrinking in place would not free memory.
+        let mut items = Vec::with_capacity(index);
         items.append(&mut self.items);
         *self = Leaf::new(std::mem::take(&mut self.keys), items);
-        right
+        right_leaf
     }
 
-    /// Returns the shortest key that separates this leaf from its right neighbour.
-    pub(crate) fn separator(&self, right: &Leaf) -> Vec<u8> {
-        let low = right.keys.key(0);
-        let common = self.len().checked_sub(1).map_or(0, |last| shared(&self.keys.key(last), &low));
-        low[..low.len().min(common + 1)].to_vec()
+    /// Returns the shortest key that separates this leaf from its right sibling.
+    pub(crate) fn separator(&self, right_leaf: &Leaf) -> Vec<u8> {
+        let first_right_key = right_leaf.keys.key(0);
+        let common_len = self.len().checked_sub(1).map_or(0, |last_index| {
+            common_prefix_len(&self.keys.key(last_index), &first_right_key)
+        });
+        first_right_key[..first_right_key.len().min(common_len + 1)].to_vec()
     }
 
     /// Compacts one key. A key without remaining changes, which is always a deleted one, is
     /// removed. Returns the size of the removed changes.
-    pub(crate) fn compact(&mut self, key: &[u8], at: i64, gone: &mut impl FnMut(Change)) -> u64 {
-        let Ok(found) = self.find(key) else { return 0 };
-        let before = self.items[found].sizes().stored_bytes;
-        if self.items[found].compact(at, gone) {
-            return before - self.items[found].sizes().stored_bytes;
+    pub(crate) fn compact(
+        &mut self,
+        key: &[u8],
+        revision: i64,
+        on_remove: &mut impl FnMut(KeyChange),
+    ) -> u64 {
+        let Ok(index) = self.find(key) else { return 0 };
+        let old_bytes = self.items[index].sizes().stored_bytes;
+        if self.items[index].compact(revision, on_remove) {
+            return old_bytes - self.items[index].sizes().stored_bytes;
         }
-        self.keys.remove(found);
-        self.items.remove(found);
-        before
+
+        self.keys.remove(index);
+        self.items.remove(index);
+        old_bytes
     }
 
-    /// Whether the keys of both fit into half a leaf.
-    pub(crate) fn fits_with(&self, other: &Leaf) -> bool {
-        self.len() + other.len() <= LEAF_KEYS / 2
+    /// Whether the keys of both leaves fit into half a leaf.
+    pub(crate) fn can_merge_with(&self, other: &Leaf) -> bool {
+        self.len() + other.len() <= LEAF_KEYS_MAX / 2
     }
 
-    /// Appends the keys of the right neighbour.
-    pub(crate) fn extend(&mut self, right: &Leaf) {
-        self.keys.extend(&right.keys);
-        self.items.extend_from_slice(&right.items);
-        self.changed = self.changed.max(right.changed);
+    /// Appends the keys of the right sibling.
+    pub(crate) fn extend(&mut self, right_leaf: &Leaf) {
+        self.keys.extend(&right_leaf.keys);
+        self.items.extend_from_slice(&right_leaf.items);
+        self.existence_changed_at = self.existence_changed_at.max(right_leaf.existence_changed_at);
     }
 }

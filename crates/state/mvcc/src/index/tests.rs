@@ -1,4 +1,4 @@
-//! The index against a map with the whole history.
+//! Tests of the key index against a map that keeps the whole history.
 
 use std::collections::BTreeMap;
 
@@ -15,35 +15,39 @@ struct Model {
 }
 
 impl Model {
-    fn exists(&self, key: &[u8], at: i64) -> bool {
+    fn exists(&self, key: &[u8], revision: i64) -> bool {
         let changes = self.keys.get(key).map(Vec::as_slice).unwrap_or_default();
-        changes.iter().rev().find(|(main, _)| *main <= at).is_some_and(|(_, live)| *live)
+        changes
+            .iter()
+            .rev()
+            .find(|(main, _)| *main <= revision)
+            .is_some_and(|(_, is_live)| *is_live)
     }
 
-    fn live(&self, range: &KeyRange, at: i64) -> Vec<Vec<u8>> {
-        let fits = |k: &&Vec<u8>| range.contains(k) && self.exists(k, at);
-        self.keys.keys().filter(fits).cloned().collect()
+    fn live_keys(&self, range: &KeyRange, revision: i64) -> Vec<Vec<u8>> {
+        let is_live_in_range = |key: &&Vec<u8>| range.contains(key) && self.exists(key, revision);
+        self.keys.keys().filter(is_live_in_range).cloned().collect()
     }
 }
 
-fn key(n: u16) -> Vec<u8> {
-    format!("key-{:04x}", n % 400).into_bytes()
+fn key(seed: u16) -> Vec<u8> {
+    format!("key-{:04x}", seed % 400).into_bytes()
 }
 
-fn range(a: u16, b: u16) -> KeyRange {
-    let end = match b % 5 {
+fn range(start_seed: u16, end_seed: u16) -> KeyRange {
+    let end = match end_seed % 5 {
         0 => RangeEnd::Unbounded,
         1 => RangeEnd::Single,
-        _ => RangeEnd::Before(Bytes::from(key(b))),
+        _ => RangeEnd::Before(Bytes::from(key(end_seed))),
     };
-    KeyRange { start: Bytes::from(key(a)), end }
+    KeyRange { start: Bytes::from(key(start_seed)), end }
 }
 
-fn walked(index: &KeyIndex, range: &KeyRange, at: Option<i64>) -> Vec<Vec<u8>> {
+fn collect_keys(index: &KeyIndex, range: &KeyRange, revision: Option<i64>) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
-    index.walk(range, at, &mut |key, _| {
+    index.walk(range, revision, &mut |key, _| {
         keys.push(key.to_vec());
-        Step::Continue
+        WalkStep::Continue
     });
     keys
 }
@@ -59,44 +63,57 @@ fn encode(index: &KeyIndex) -> Vec<Vec<u8>> {
 
 fn decode(blocks: &[Vec<u8>], compact_at: Option<i64>) -> Option<KeyIndex> {
     let mut decoder = crate::IndexDecoder::new(i64::MAX, compact_at);
-    blocks.iter().try_for_each(|block| decoder.add_block(block))?;
+    for block in blocks {
+        decoder.add_block(block)?;
+    }
     Some(decoder.finish())
 }
 
-/// Returns an index in which each key is deleted or put, as its number says.
-fn index_of(keys: &[(Vec<u8>, bool)]) -> KeyIndex {
+/// Builds an index by applying each change in its own revision. A change deletes its key if the
+/// flag is set and the key exists, and puts the key otherwise.
+fn build_index(changes: &[(Vec<u8>, bool)]) -> KeyIndex {
     let mut index = KeyIndex::default();
-    for (main, (key, deletes)) in (2..).zip(keys) {
-        match *deletes && index.get(key).is_some() {
-            true => index.delete(key, Revision::new(main, 0)),
-            false => drop(index.put(key, Revision::new(main, 1), 70, LeaseId(main))),
+    for (main, (key, is_delete)) in (2..).zip(changes) {
+        if *is_delete && index.get(key).is_some() {
+            index.delete(key, Revision::new(main, 0));
+        } else {
+            index.put(key, Revision::new(main, 1), 70, LeaseId(main));
         }
     }
     index
 }
 
-fn short_keys() -> impl Strategy<Value = Vec<(Vec<u8>, bool)>> {
+fn arbitrary_changes() -> impl Strategy<Value = Vec<(Vec<u8>, bool)>> {
     prop::collection::vec((prop::collection::vec(0u8..3, 0..7), any::<bool>()), 1..600)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn decoding_compacts_like_a_compaction(keys in short_keys(), at in 1i64..600) {
-        let mut index = index_of(&keys);
-        let decoded = decode(&encode(&index), Some(at)).expect("intact");
-        let all = CompactionLimits { keys: usize::MAX, histories: usize::MAX };
-        index.compact(b"", all, at, &mut |_, _| {});
-        prop_assert_eq!(encode(&decoded), encode(&index));
-        prop_assert_eq!((decoded.sizes, decoded.changes), (index.sizes, index.changes));
-        prop_assert!(keys.iter().all(|(key, _)| decoded.get(key) == index.get(key)));
+    fn compacting_during_decode_matches_index_compaction(
+        changes in arbitrary_changes(),
+        revision in 1i64..600,
+    ) {
+        let mut index = build_index(&changes);
+        let decoded_index = decode(&encode(&index), Some(revision)).expect("intact");
+        let no_limits = CompactionLimits { keys: usize::MAX, histories: usize::MAX };
+        index.compact(b"", no_limits, revision, &mut |_, _| {});
+
+        prop_assert_eq!(encode(&decoded_index), encode(&index));
+        prop_assert_eq!(decoded_index.sizes, index.sizes);
+        prop_assert_eq!(decoded_index.changes, index.changes);
+        prop_assert!(changes.iter().all(|(key, _)| decoded_index.get(key) == index.get(key)));
     }
 
     #[test]
-    fn a_changed_byte_does_not_make_the_decoder_panic(keys in short_keys(), at: usize, byte: u8) {
-        let mut bytes = encode(&index_of(&keys)).concat();
-        let at = at % bytes.len();
-        bytes[at] = byte;
+    fn index_decoder_does_not_panic_on_corrupted_byte(
+        changes in arbitrary_changes(),
+        offset: usize,
+        byte: u8,
+    ) {
+        let mut bytes = encode(&build_index(&changes)).concat();
+        let offset = offset % bytes.len();
+        bytes[offset] = byte;
         decode(&[bytes], Some(300));
     }
 }
@@ -104,61 +121,81 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn the_index_agrees_with_the_model(
+    fn key_index_matches_model(
         ops in prop::collection::vec((any::<u16>(), 0u8..10), 1..800),
-        asks in prop::collection::vec((any::<u16>(), any::<u16>(), any::<u16>()), 20),
+        queries in prop::collection::vec((any::<u16>(), any::<u16>(), any::<u16>()), 20),
     ) {
         let mut index = KeyIndex::default();
         let mut model = Model::default();
         let mut snapshots = Vec::new();
-        let mut main = 1;
-        let mut compacted = 0;
-        for (n, what) in ops {
-            let key = key(n);
-            match what {
+        let mut revision = 1;
+        let mut compact_revision = 0;
+
+        for (seed, op) in ops {
+            let key = key(seed);
+            match op {
                 0..=5 => {
-                    main += 1;
-                    index.put(&key, Revision::new(main, 0), main as usize, LeaseId::NONE);
-                    model.keys.entry(key).or_default().push((main, true));
+                    revision += 1;
+                    index.put(&key, Revision::new(revision, 0), revision as usize, LeaseId::NONE);
+                    model.keys.entry(key).or_default().push((revision, true));
                 }
-                6..=7 if model.exists(&key, main) => {
-                    main += 1;
-                    index.delete(&key, Revision::new(main, 0));
-                    model.keys.entry(key).or_default().push((main, false));
+                6..=7 if model.exists(&key, revision) => {
+                    revision += 1;
+                    index.delete(&key, Revision::new(revision, 0));
+                    model.keys.entry(key).or_default().push((revision, false));
                 }
-                8 if main > compacted + 5 => {
-                    compacted = main - i64::from(n % 5);
-                    let mut from = Some(Vec::new());
-                    while let Some(at) = from {
-                        from = index.compact(&at, CompactionLimits { keys: 7, histories: 3 }, compacted, &mut |_, _| {});
+                8 if revision > compact_revision + 5 => {
+                    compact_revision = revision - i64::from(seed % 5);
+                    let limits = CompactionLimits { keys: 7, histories: 3 };
+                    let mut next_key = Some(Vec::new());
+                    while let Some(start_key) = next_key {
+                        next_key =
+                            index.compact(&start_key, limits, compact_revision, &mut |_, _| {});
                     }
                 }
-                9 if n.is_multiple_of(4) => index = decode(&encode(&index), None).expect("intact"),
-                _ => snapshots.push((index.clone(), main)),
+                9 if seed.is_multiple_of(4) => {
+                    index = decode(&encode(&index), None).expect("intact");
+                }
+                _ => snapshots.push((index.clone(), revision)),
             }
         }
-        snapshots.push((index, main));
-        for (a, b, c) in asks {
-            let range = range(a, b);
-            let (snapshot, at) = &snapshots[usize::from(c) % snapshots.len()];
-            prop_assert_eq!(snapshot.count(&range), model.live(&range, *at).len());
-            prop_assert_eq!(walked(snapshot, &range, None), model.live(&range, *at));
-            // The size of a put is its revision.
-            let keys = model.keys.keys().filter(|key| range.contains(key));
-            let size = |key: &Vec<u8>, it: crate::KeySummary| if it.version > 0 { it.revision as u64 } else { key.len() as u64 };
-            let stored = keys.flat_map(|key| snapshot.revisions(key).map(move |it| size(key, it)));
-            let live = model.live(&range, *at).into_iter().map(|key| snapshot.get(&key).unwrap().modified.main as u64);
+        snapshots.push((index, revision));
+
+        for (start_seed, end_seed, revision_seed) in queries {
+            let range = range(start_seed, end_seed);
+            let (snapshot, snapshot_revision) =
+                &snapshots[usize::from(revision_seed) % snapshots.len()];
+            let live_keys = model.live_keys(&range, *snapshot_revision);
+            prop_assert_eq!(snapshot.count(&range), live_keys.len());
+            prop_assert_eq!(&collect_keys(snapshot, &range, None), &live_keys);
+
+            // Each put above used its revision as its size. A deletion has the size of its key.
+            let mut stored_bytes = 0;
+            for key in model.keys.keys().filter(|key| range.contains(key)) {
+                for change in snapshot.revisions(key) {
+                    let is_put = change.version > 0;
+                    stored_bytes += if is_put { change.revision as u64 } else { key.len() as u64 };
+                }
+            }
+            let live_bytes: u64 =
+                live_keys.iter().map(|key| snapshot.get(key).unwrap().modified.main as u64).sum();
             let sizes = snapshot.sizes(&range);
-            prop_assert_eq!((sizes.live_bytes, sizes.stored_bytes), (live.sum(), stored.sum()));
-            let newest = &snapshots[snapshots.len() - 1].0;
-            let past = compacted + i64::from(c) % (main - compacted + 1);
-            prop_assert_eq!(walked(newest, &range, Some(past)), model.live(&range, past));
+            prop_assert_eq!(sizes.live_bytes, live_bytes);
+            prop_assert_eq!(sizes.stored_bytes, stored_bytes);
+
+            let (latest_snapshot, _) = &snapshots[snapshots.len() - 1];
+            let past_revision =
+                compact_revision + i64::from(revision_seed) % (revision - compact_revision + 1);
+            prop_assert_eq!(
+                collect_keys(latest_snapshot, &range, Some(past_revision)),
+                model.live_keys(&range, past_revision)
+            );
         }
     }
 }
 
 #[test]
-fn keys_that_all_go_leave_an_empty_tree() {
+fn compaction_after_deleting_all_keys_leaves_usable_empty_index() {
     let mut index = KeyIndex::default();
     for n in 0..5000u32 {
         index.put(
@@ -171,21 +208,24 @@ fn keys_that_all_go_leave_an_empty_tree() {
     for n in 0..5000u32 {
         index.delete(format!("{n:06}").as_bytes(), Revision::new(i64::from(n) + 6000, 0));
     }
-    let mut gone = 0;
-    let all = CompactionLimits { keys: usize::MAX, histories: usize::MAX };
-    assert_eq!(index.compact(b"", all, 20_000, &mut |_, _| gone += 1), None);
-    assert_eq!((gone, index.len()), (10_000, 0));
+
+    let mut removed_count = 0;
+    let no_limits = CompactionLimits { keys: usize::MAX, histories: usize::MAX };
+    assert_eq!(index.compact(b"", no_limits, 20_000, &mut |_, _| removed_count += 1), None);
+    assert_eq!((removed_count, index.len()), (10_000, 0));
+
     index.put(b"again", Revision::new(20_001, 0), 9, LeaseId::NONE);
     assert_eq!(index.sizes, Sizes { keys: 1, live_bytes: 9, stored_bytes: 9 });
     assert_eq!(index.count(&KeyRange::from_wire("\0".into(), "\0".into())), 1);
 }
 
 #[test]
-fn a_decoded_index_of_several_levels_finds_its_keys_and_takes_new_ones() {
+fn decoded_multi_level_index_supports_lookups_and_inserts() {
     // The last branch of each level has one child.
     let keys: Vec<_> =
         (0..48 * 48 + 1).map(|n| (format!("{:06}", 2 * n).into_bytes(), false)).collect();
-    let mut index = decode(&encode(&index_of(&keys)), None).expect("intact");
+    let mut index = decode(&encode(&build_index(&keys)), None).expect("intact");
+
     for n in 0..keys.len() {
         index.put(
             format!("{:06}", 2 * n + 1).as_bytes(),
@@ -194,7 +234,8 @@ fn a_decoded_index_of_several_levels_finds_its_keys_and_takes_new_ones() {
             LeaseId::NONE,
         );
     }
-    let all = walked(&index, &KeyRange::from_wire("\0".into(), "\0".into()), None);
-    assert_eq!(all.len(), 2 * keys.len());
-    assert!(all.is_sorted() && all.iter().all(|key| index.get(key).is_some()));
+
+    let all_keys = collect_keys(&index, &KeyRange::from_wire("\0".into(), "\0".into()), None);
+    assert_eq!(all_keys.len(), 2 * keys.len());
+    assert!(all_keys.is_sorted() && all_keys.iter().all(|key| index.get(key).is_some()));
 }

@@ -5,67 +5,69 @@ use std::ops::ControlFlow;
 use mainstay_types::{KeyRange, RangeEnd};
 
 use super::{KeyIndex, Node};
-use crate::item::{Change, Item, KeyState};
+use crate::item::{Item, KeyChange, KeyState};
 use crate::sizes::KeySummary;
 
 /// Whether an iteration continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum WalkStep {
     Continue,
     Stop,
 }
 
 impl KeyIndex {
-    /// Calls `show` for every key of the range that exists at main revision `at`, or now, in order,
-    /// until `show` returns [`Step::Stop`].
+    /// Calls `visit` in key order for every key of the range that exists at `revision` (`None`
+    /// for the current revision), until `visit` returns [`WalkStep::Stop`].
     pub(crate) fn walk(
         &self,
         range: &KeyRange,
-        at: Option<i64>,
-        show: &mut impl FnMut(&[u8], KeyState) -> Step,
+        revision: Option<i64>,
+        visit: &mut impl FnMut(&[u8], KeyState) -> WalkStep,
     ) {
-        self.walk_puts(range, at, &mut |key, put| show(key, put.key_state()));
+        self.walk_puts(range, revision, &mut |key, put| visit(key, put.key_state()));
     }
 
-    /// Walks like [`KeyIndex::walk`], and shows the last put of each key.
+    /// Like [`KeyIndex::walk`], but passes the last put of each key to `visit`.
     pub(crate) fn walk_puts(
         &self,
         range: &KeyRange,
-        at: Option<i64>,
-        show: &mut impl FnMut(&[u8], Change) -> Step,
+        revision: Option<i64>,
+        visit: &mut impl FnMut(&[u8], KeyChange) -> WalkStep,
     ) {
-        let state = |item: &Item| item.put_at(at.unwrap_or(i64::MAX));
+        let find_put = |item: &Item| item.put_at(revision.unwrap_or(i64::MAX));
         if range.is_empty() {
             return;
         }
         if range.end == RangeEnd::Single {
-            if let Some(found) = self.item(&range.start).and_then(state) {
-                show(&range.start, found);
+            if let Some(put) = self.item(&range.start).and_then(find_put) {
+                visit(&range.start, put);
             }
             return;
         }
+
         self.walk_items(&range.start, &mut |key, item| {
             if let RangeEnd::Before(end) = &range.end
                 && key >= end.as_ref()
             {
-                return Step::Stop;
+                return WalkStep::Stop;
             }
-            state(item).map_or(Step::Continue, |found| show(key, found))
+            find_put(item).map_or(WalkStep::Continue, |put| visit(key, put))
         });
     }
 
-    /// Calls `show` for every key of the range, including deleted ones, until it breaks.
+    /// Calls `visit` for every key of the range, including deleted ones, until it breaks.
+    // RENAME summaries=walk_summaries
     pub fn summaries(
         &self,
         range: &KeyRange,
-        show: &mut impl FnMut(&[u8], KeySummary) -> ControlFlow<()>,
+        visit: &mut impl FnMut(&[u8], KeySummary) -> ControlFlow<()>,
     ) {
         self.walk_items(&range.start, &mut |key, item| {
             let summary = KeySummary { sizes: item.sizes(), ..item.newest.summary() };
-            if range.contains(key) && show(key, summary).is_continue() {
-                Step::Continue
+            if range.contains(key) && visit(key, summary).is_continue() {
+                WalkStep::Continue
             } else {
-                Step::Stop
+                WalkStep::Stop
             }
         });
     }
@@ -75,43 +77,48 @@ impl KeyIndex {
         self.item(key).into_iter().flat_map(Item::changes).map(|change| change.summary())
     }
 
-    /// Calls `show` for every key from `from` on, including deleted ones.
-    pub(crate) fn walk_items(&self, from: &[u8], show: &mut impl FnMut(&[u8], &Item) -> Step) {
-        walk_node(&self.root, Some(from), &mut Vec::new(), show);
+    /// Calls `visit` for every key at or after `start_key`, including deleted keys.
+    pub(crate) fn walk_items(
+        &self,
+        start_key: &[u8],
+        visit: &mut impl FnMut(&[u8], &Item) -> WalkStep,
+    ) {
+        walk_node(&self.root, Some(start_key), &mut Vec::new(), visit);
     }
 }
 
-/// Walks the keys below `node`. `from` is `None` when all of them are included. Each key is put
-/// together in `key`.
+/// Walks the keys in the subtree of `node`. `start_key` is `None` if all of them are included. Each
+/// key is assembled from its prefix and suffix in `key_buffer`.
 fn walk_node(
     node: &Node,
-    from: Option<&[u8]>,
-    key: &mut Vec<u8>,
-    show: &mut impl FnMut(&[u8], &Item) -> Step,
-) -> Step {
+    start_key: Option<&[u8]>,
+    key_buffer: &mut Vec<u8>,
+    visit: &mut impl FnMut(&[u8], &Item) -> WalkStep,
+) -> WalkStep {
     match node {
         Node::Leaf(leaf) => {
-            let first = from.map_or(0, |from| leaf.find(from).unwrap_or_else(|at| at));
+            let first_index =
+                start_key.map_or(0, |start_key| leaf.find(start_key).unwrap_or_else(|index| index));
             let keys = leaf.keys();
-            key.clear();
-            key.extend_from_slice(keys.prefix());
-            for at in first..leaf.len() {
-                key.truncate(keys.prefix().len());
-                key.extend_from_slice(keys.suffix(at));
-                if show(key, leaf.item(at)) == Step::Stop {
-                    return Step::Stop;
+            key_buffer.clear();
+            key_buffer.extend_from_slice(keys.prefix());
+            for index in first_index..leaf.len() {
+                key_buffer.truncate(keys.prefix().len());
+                key_buffer.extend_from_slice(keys.suffix(index));
+                if visit(key_buffer, leaf.item(index)) == WalkStep::Stop {
+                    return WalkStep::Stop;
                 }
             }
         }
         Node::Branch(branch) => {
-            let first = from.map_or(0, |from| branch.child_of(from));
-            for (n, child) in branch.children.iter().enumerate().skip(first) {
-                let from = if n == first { from } else { None };
-                if walk_node(&child.node, from, key, show) == Step::Stop {
-                    return Step::Stop;
+            let first_index = start_key.map_or(0, |start_key| branch.child_index(start_key));
+            for (index, child) in branch.children.iter().enumerate().skip(first_index) {
+                let start_key = if index == first_index { start_key } else { None };
+                if walk_node(&child.node, start_key, key_buffer, visit) == WalkStep::Stop {
+                    return WalkStep::Stop;
                 }
             }
         }
     }
-    Step::Continue
+    WalkStep::Continue
 }

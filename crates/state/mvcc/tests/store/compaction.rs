@@ -1,4 +1,4 @@
-//! Compactions delete rows in bounded slices and in the order of the file.
+//! Tests that compactions delete rows in bounded slices and in file order.
 
 use std::collections::BTreeSet;
 
@@ -6,86 +6,101 @@ use mainstay_backend::Bucket;
 use mainstay_mvcc::COMPACTION_SLICE_ROWS;
 use mainstay_types::{LeaseId, Revision};
 
-use crate::support::{batch, disk, open};
+use crate::support::{new_batch, new_disk, open_store};
 
-/// Number of keys. Each is written so often that slices of one row need several rounds of
-/// collecting.
-const KEYS: i64 = 40;
-const ROUNDS: i64 = 60;
+const KEY_COUNT: i64 = 40;
+/// Large enough that a compaction in slices of one row needs several collection passes.
+const WRITES_PER_KEY: i64 = 60;
 
 /// A slice must be short, because no entry can be applied meanwhile.
 #[test]
-fn a_slice_is_short_whatever_is_allowed() {
-    let disk = disk(1);
-    let (backend, mut store) = open(&disk);
+fn compaction_slice_is_bounded_even_with_huge_limit() {
+    let disk = new_disk(1);
+    let (backend, mut store) = open_store(&disk);
     for index in 1..=1_000 {
-        let mut batch = batch(index);
+        let mut batch = new_batch(index);
         let mut txn = store.write();
         txn.put(b"k", b"v", LeaseId(0));
-        txn.end().rows.into_iter().for_each(|row| batch.put_revision(row));
+        for row in txn.end().rows {
+            batch.put_revision(row);
+        }
         backend.append(batch);
     }
-    let mut begun = batch(1_000);
-    store.compact(store.revision(), &mut begun).unwrap();
-    let mut slices = 0;
-    let mut deleted = 0;
-    while let Some(slice) = store.compaction_slice(usize::MAX, &mut batch(1_000)) {
+
+    let mut compact_batch = new_batch(1_000);
+    store.compact(store.revision(), &mut compact_batch).unwrap();
+    let mut slice_count = 0;
+    let mut deleted_rows = 0;
+    while let Some(slice) = store.compaction_slice(usize::MAX, &mut new_batch(1_000)) {
         assert!(slice.deleted <= COMPACTION_SLICE_ROWS, "{slice:?}");
-        (slices, deleted) = (slices + 1, deleted + slice.deleted);
+        slice_count += 1;
+        deleted_rows += slice.deleted;
     }
-    assert_eq!(deleted, 999);
-    assert!(slices >= 10, "{slices}");
+
+    assert_eq!(deleted_rows, 999);
+    assert!(slice_count >= 10, "{slice_count}");
 }
 
 /// A newer compaction replaces an unfinished one, in slices of one row. Every slice respects its
-/// limit. Rows are deleted in the order of their revisions, except between two rounds of
-/// collecting. At the end, only the newest row of each key is left.
+/// limit. Rows are deleted in revision order within each collection pass. At the end, only the
+/// newest row of each key remains.
 #[test]
-fn rows_go_in_order_and_none_is_forgotten() {
-    let disk = disk(1);
-    let (backend, mut store) = open(&disk);
+fn compaction_deletes_all_obsolete_rows_in_revision_order() {
+    let disk = new_disk(1);
+    let (backend, mut store) = open_store(&disk);
     let mut index = 0;
-    for n in 0..KEYS * ROUNDS {
+    for n in 0..KEY_COUNT * WRITES_PER_KEY {
         index += 1;
-        let mut batch = batch(index);
+        let mut batch = new_batch(index);
         // Neighbouring rows in the file belong to distant keys. The second change of each revision
         // needs its own entry in the set of collected rows.
         let mut txn = store.write();
-        txn.put(format!("k{}", n * 17 % KEYS).as_bytes(), b"v", LeaseId(0));
-        txn.put(format!("l{}", n * 17 % KEYS).as_bytes(), b"v", LeaseId(0));
-        txn.end().rows.into_iter().for_each(|row| batch.put_revision(row));
+        txn.put(format!("k{}", n * 17 % KEY_COUNT).as_bytes(), b"v", LeaseId(0));
+        txn.put(format!("l{}", n * 17 % KEY_COUNT).as_bytes(), b"v", LeaseId(0));
+        for row in txn.end().rows {
+            batch.put_revision(row);
+        }
         backend.append(batch);
     }
     backend.commit().unwrap();
-    let mut left: BTreeSet<Revision> =
-        (2..2 + KEYS * ROUNDS).flat_map(|n| [0, 1].map(|sub| Revision::new(n, sub))).collect();
-    let mut turns = 0;
-    let mut last = Revision::default();
-    let newest = store.revision();
-    for (at, slices) in [(newest / 2, 1800), (newest, u64::MAX)] {
-        let mut batch = batch(index);
-        store.compact(at, &mut batch).unwrap();
+
+    let mut remaining_rows: BTreeSet<Revision> = (2..2 + KEY_COUNT * WRITES_PER_KEY)
+        .flat_map(|n| [0, 1].map(|sub| Revision::new(n, sub)))
+        .collect();
+    let mut extra_passes = 0;
+    let mut last_deleted_row = Revision::default();
+    let current_revision = store.revision();
+    for (compact_revision, slices_max) in
+        [(current_revision / 2, 1800), (current_revision, u64::MAX)]
+    {
+        let mut batch = new_batch(index);
+        store.compact(compact_revision, &mut batch).unwrap();
         backend.append(batch);
-        let mut slices = slices;
-        while store.is_compacting() && slices > 0 {
-            slices -= 1;
-            let mut batch = crate::support::batch(index);
+
+        let mut remaining_slices = slices_max;
+        while store.is_compacting() && remaining_slices > 0 {
+            remaining_slices -= 1;
+            let mut batch = new_batch(index);
             let slice = store.compaction_slice(1, &mut batch).unwrap();
             assert_eq!(batch.len(), slice.deleted + usize::from(slice.finished));
             assert!(slice.deleted <= 1);
             backend.append(batch);
             backend.commit().unwrap();
+
             let rows = backend.rows_of(Bucket::Key).unwrap();
-            let now = rows.iter().map(|row| mainstay_backend::decode_revision(&row.0).unwrap().0);
-            let now: BTreeSet<Revision> = now.collect();
-            for gone in left.difference(&now) {
-                turns += u32::from(*gone < last);
-                last = *gone;
+            let current_rows: BTreeSet<Revision> = rows
+                .iter()
+                .map(|(key, _)| mainstay_backend::decode_revision(key).unwrap().0)
+                .collect();
+            for deleted_row in remaining_rows.difference(&current_rows) {
+                extra_passes += u32::from(*deleted_row < last_deleted_row);
+                last_deleted_row = *deleted_row;
             }
-            left = now;
+            remaining_rows = current_rows;
         }
     }
-    assert_eq!(left.len() as i64, 2 * KEYS);
-    assert!(left.iter().all(|revision| revision.main > newest - KEYS));
-    assert!((1..10).contains(&turns), "gathered {turns} times more than once");
+
+    assert_eq!(remaining_rows.len() as i64, 2 * KEY_COUNT);
+    assert!(remaining_rows.iter().all(|revision| revision.main > current_revision - KEY_COUNT));
+    assert!((1..10).contains(&extra_passes), "{extra_passes} extra collection passes");
 }

@@ -1,10 +1,10 @@
-//! Tests of the store: against a simple model with the whole history, and of suspected faults.
+//! Tests of the store: comparisons with a simple model that keeps all history, and edge cases.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod compaction;
 mod counts;
+mod edge_cases;
 mod model;
 mod queries;
 mod random;
 mod support;
-mod suspects;

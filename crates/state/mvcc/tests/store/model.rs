@@ -1,5 +1,5 @@
-//! The model: a list of all changes, searched linearly. The rules are implemented from the
-//! specification, independently of the store.
+//! A reference model of the store: a list of all changes, searched linearly. It implements the
+//! specification independently of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use mainstay_backend::{Backend, Bucket, decode_revision};
 use mainstay_proto::{etcdserverpb as pb, mvccpb::KeyValue};
 use mainstay_types::{KeyRange, Revision};
 
-use crate::support::hash_of;
+use crate::support::hash_rows;
 
 /// One change. The `KeyValue` of a deletion has only its key.
 #[derive(Clone, Debug)]
@@ -23,130 +23,157 @@ pub(crate) struct Record {
 pub(crate) struct Model {
     pub(crate) records: Vec<Record>,
     /// The current revision.
-    pub(crate) current: i64,
+    pub(crate) revision: i64,
     /// The compacted revision, or -1.
-    pub(crate) compacted: i64,
+    pub(crate) compact_revision: i64,
 }
 
-/// The result of a query: `KeyValue`s, whether the limit cut off some, and the count.
-pub(crate) type Answer = Result<(Vec<KeyValue>, bool, i64), Refusal>;
+/// The response that the model expects for a range request.
+#[derive(Debug)]
+pub(crate) struct ExpectedRange {
+    pub(crate) kvs: Vec<KeyValue>,
+    pub(crate) has_more: bool,
+    pub(crate) count: i64,
+}
 
 #[derive(Debug)]
-pub(crate) enum Refusal {
-    Future,
+pub(crate) enum ModelError {
+    FutureRevision,
     Compacted,
 }
 
-/// A row of the file: the decoded key (revision and tombstone), and the encoded key and value.
-pub(crate) type Row = (Revision, bool, Bytes, Bytes);
+/// A row of the `key` bucket. `revision` and `tombstone` are decoded from `key`.
+pub(crate) struct StoredRow {
+    pub(crate) revision: Revision,
+    tombstone: bool,
+    key: Bytes,
+    value: Bytes,
+}
 
 impl Model {
     pub(crate) fn new() -> Model {
-        Model { records: Vec::new(), current: 1, compacted: -1 }
+        Model { records: Vec::new(), revision: 1, compact_revision: -1 }
     }
 
-    /// Returns the keys that existed at main revision `at`.
-    pub(crate) fn state(&self, at: i64) -> BTreeMap<Bytes, &Record> {
+    /// Returns the keys that existed at main revision `revision`.
+    // RENAME state=state_at
+    pub(crate) fn state(&self, revision: i64) -> BTreeMap<Bytes, &Record> {
         let mut state = BTreeMap::new();
-        for record in self.records.iter().filter(|record| record.revision.main <= at) {
-            match record.deleted {
-                true => state.remove(&record.kv.key),
-                false => state.insert(record.kv.key.clone(), record),
-            };
+        for record in self.records.iter().filter(|record| record.revision.main <= revision) {
+            if record.deleted {
+                state.remove(&record.kv.key);
+            } else {
+                state.insert(record.kv.key.clone(), record);
+            }
         }
         state
     }
 
-    /// Returns the live keys.
-    pub(crate) fn live(&self) -> BTreeMap<Bytes, &Record> {
+    pub(crate) fn live_keys(&self) -> BTreeMap<Bytes, &Record> {
         self.state(i64::MAX)
     }
 
     /// Returns the revision at which a query reads.
     pub(crate) fn read_revision(&self, query: &pb::RangeRequest) -> i64 {
-        if query.revision <= 0 { self.current } else { query.revision }
+        if query.revision <= 0 { self.revision } else { query.revision }
     }
 
     /// Executes a query (semantics 2).
-    pub(crate) fn answer(&self, query: &pb::RangeRequest) -> Answer {
-        let at = self.read_revision(query);
-        if query.revision > self.current {
-            return Err(Refusal::Future);
+    pub(crate) fn range(&self, query: &pb::RangeRequest) -> Result<ExpectedRange, ModelError> {
+        let read_revision = self.read_revision(query);
+        if query.revision > self.revision {
+            return Err(ModelError::FutureRevision);
         }
-        if at < self.compacted {
-            return Err(Refusal::Compacted);
+        if read_revision < self.compact_revision {
+            return Err(ModelError::Compacted);
         }
+
         let range = KeyRange::from_wire(query.key.clone(), query.range_end.clone());
-        let state = self.state(at).into_iter().filter(|(key, _)| range.contains(key));
-        let mut kvs: Vec<KeyValue> = state.map(|(_, record)| record.kv.clone()).collect();
+        let records = self.state(read_revision).into_iter().filter(|(key, _)| range.contains(key));
+        let mut kvs: Vec<KeyValue> = records.map(|(_, record)| record.kv.clone()).collect();
         let count = kvs.len() as i64;
         if query.count_only {
-            return Ok((Vec::new(), false, count));
+            return Ok(ExpectedRange { kvs: Vec::new(), has_more: false, count });
         }
+
         let filters = [
             query.min_mod_revision,
             query.max_mod_revision,
             query.min_create_revision,
             query.max_create_revision,
         ];
-        let by_key = query.sort_order == 0 || (query.sort_order == 1 && query.sort_target == 0);
-        if by_key && filters == [0; 4] && query.limit > 0 {
+        let can_limit_early =
+            query.sort_order == 0 || (query.sort_order == 1 && query.sort_target == 0);
+        if can_limit_early && filters == [0; 4] && query.limit > 0 {
             kvs.truncate(query.limit.saturating_add(1) as usize);
         }
-        filter(query, &mut kvs);
-        sort(query, &mut kvs);
-        let more = query.limit > 0 && kvs.len() as i64 > query.limit;
-        if more {
+        apply_revision_filters(query, &mut kvs);
+        sort_kvs(query, &mut kvs);
+
+        let has_more = query.limit > 0 && kvs.len() as i64 > query.limit;
+        if has_more {
             kvs.truncate(query.limit as usize);
         }
         if query.keys_only {
-            kvs.iter_mut().for_each(|kv| strip(query, kv));
+            for kv in &mut kvs {
+                strip_value(query, kv);
+            }
         }
-        Ok((kvs, more, count))
+        Ok(ExpectedRange { kvs, has_more, count })
     }
 
     /// Returns the hash (disk.md 7.2) over the rows in the file.
-    pub(crate) fn hash(&self, rows: &[Row], revision: i64) -> u32 {
-        let until = if revision == 0 { self.current } else { revision };
-        let alive = |at: i64| -> BTreeSet<Revision> {
-            let deleted_then = |key: &Bytes| {
-                let mut there = self.records.iter().filter(|r| r.revision.main == at);
-                there.any(|r| r.deleted && r.kv.key == *key)
+    pub(crate) fn hash(&self, rows: &[StoredRow], revision: i64) -> u32 {
+        let last_revision = if revision == 0 { self.revision } else { revision };
+        let revisions_kept_at = |main: i64| -> BTreeSet<Revision> {
+            let was_deleted = |key: &Bytes| {
+                let mut txn_records =
+                    self.records.iter().filter(|record| record.revision.main == main);
+                txn_records.any(|record| record.deleted && record.kv.key == *key)
             };
-            let state = self.state(at).into_iter().filter(|(key, _)| !deleted_then(key));
-            state.map(|(_, record)| record.revision).collect()
+            let kept_records = self.state(main).into_iter().filter(|(key, _)| !was_deleted(key));
+            kept_records.map(|(_, record)| record.revision).collect()
         };
-        let mut keep = alive(until);
-        if keep.is_empty() {
-            // etcd hashes every row in this case. After a finished compaction, those are the same.
-            keep = alive(self.compacted);
+        let mut kept_revisions = revisions_kept_at(last_revision);
+        if kept_revisions.is_empty() {
+            // etcd hashes every row in this case, i.e. the rows that the last compaction kept.
+            kept_revisions = revisions_kept_at(self.compact_revision);
         }
-        let counts = |at: &Revision, tombstone: bool| {
-            let superfluous = at.main <= self.compacted && !keep.contains(at);
-            at.main <= until && !superfluous && !(at.main == self.compacted && tombstone)
+
+        let is_hashed = |row: &&StoredRow| {
+            let main = row.revision.main;
+            let is_obsolete =
+                main <= self.compact_revision && !kept_revisions.contains(&row.revision);
+            main <= last_revision
+                && !is_obsolete
+                && !(main == self.compact_revision && row.tombstone)
         };
-        let counted = rows.iter().filter(|(at, tombstone, _, _)| counts(at, *tombstone));
-        hash_of(counted.map(|(_, _, key, value)| (key, value)))
+        hash_rows(rows.iter().filter(is_hashed).map(|row| (&row.key, &row.value)))
     }
 
     /// Returns the rows that a finished compaction leaves (disk.md 5.2).
     pub(crate) fn rows_after_compaction(&self) -> Vec<Revision> {
-        let mut newest = BTreeMap::new();
-        for record in self.records.iter().filter(|r| r.revision.main <= self.compacted) {
-            newest.insert(&record.kv.key, record.revision);
+        let mut newest_revisions = BTreeMap::new();
+        for record in
+            self.records.iter().filter(|record| record.revision.main <= self.compact_revision)
+        {
+            newest_revisions.insert(&record.kv.key, record.revision);
         }
-        let stays = |record: &&Record| {
-            let at = record.revision;
-            match record.deleted {
-                true => at.main >= self.compacted,
-                false => at.main > self.compacted || newest[&record.kv.key] == at,
+
+        let is_kept = |record: &&Record| {
+            let revision = record.revision;
+            if record.deleted {
+                revision.main >= self.compact_revision
+            } else {
+                revision.main > self.compact_revision
+                    || newest_revisions[&record.kv.key] == revision
             }
         };
-        self.records.iter().filter(stays).map(|record| record.revision).collect()
+        self.records.iter().filter(is_kept).map(|record| record.revision).collect()
     }
 }
 
-fn filter(query: &pb::RangeRequest, kvs: &mut Vec<KeyValue>) {
+fn apply_revision_filters(query: &pb::RangeRequest, kvs: &mut Vec<KeyValue>) {
     if query.max_mod_revision != 0 {
         kvs.retain(|kv| kv.mod_revision <= query.max_mod_revision);
     }
@@ -162,7 +189,7 @@ fn filter(query: &pb::RangeRequest, kvs: &mut Vec<KeyValue>) {
 }
 
 /// Sorts the result. Equal elements stay in the order of their keys, in both directions.
-fn sort(query: &pb::RangeRequest, kvs: &mut [KeyValue]) {
+fn sort_kvs(query: &pb::RangeRequest, kvs: &mut [KeyValue]) {
     if query.sort_order == 2 && query.sort_target != 0 {
         kvs.reverse();
     }
@@ -179,7 +206,7 @@ fn sort(query: &pb::RangeRequest, kvs: &mut [KeyValue]) {
 }
 
 /// Removes the value. The lease is only known if the value was read for sorting.
-pub(crate) fn strip(query: &pb::RangeRequest, kv: &mut KeyValue) {
+pub(crate) fn strip_value(query: &pb::RangeRequest, kv: &mut KeyValue) {
     kv.value = Bytes::new();
     if query.sort_target != 4 {
         kv.lease = 0;
@@ -187,11 +214,11 @@ pub(crate) fn strip(query: &pb::RangeRequest, kv: &mut KeyValue) {
 }
 
 /// Commits, and returns all rows of the `key` bucket.
-pub(crate) fn rows_in(backend: &Backend) -> Vec<Row> {
+pub(crate) fn commit_and_read_rows(backend: &Backend) -> Vec<StoredRow> {
     backend.commit().unwrap();
-    let row = |(key, value): (Bytes, Bytes)| {
+    let decode_row = |(key, value): (Bytes, Bytes)| {
         let (revision, tombstone) = decode_revision(&key).unwrap();
-        (revision, tombstone, key, value)
+        StoredRow { revision, tombstone, key, value }
     };
-    backend.rows_of(Bucket::Key).unwrap().into_iter().map(row).collect()
+    backend.rows_of(Bucket::Key).unwrap().into_iter().map(decode_row).collect()
 }

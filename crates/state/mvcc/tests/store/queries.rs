@@ -8,10 +8,11 @@ use mainstay_env_sim::SimRng;
 use mainstay_mvcc::{MvccError, View};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb::KeyValue};
 
-use crate::model::{Model, Record, Refusal, strip};
+use crate::model::{Model, ModelError, Record, strip_value};
 
-/// Returns one of sixty keys: long ones with common prefixes, short binary ones, and neighbours.
-pub(crate) fn key(rng: &mut SimRng) -> Bytes {
+/// Returns one of sixty keys: long ones with common prefixes, binary ones, and short text ones with
+/// or without a trailing null byte.
+pub(crate) fn random_key(rng: &mut SimRng) -> Bytes {
     let n = rng.below(60);
     match n % 4 {
         0 => Bytes::from(format!("/registry/pods/ns{}/n{n}", n % 7)),
@@ -21,32 +22,30 @@ pub(crate) fn key(rng: &mut SimRng) -> Bytes {
     }
 }
 
-/// Returns a key and range end as in a request: a single key, all keys from one on, or an interval,
-/// which may be empty.
-pub(crate) fn range(rng: &mut SimRng) -> (Bytes, Bytes) {
-    let start = key(rng);
+/// Returns the `key` and `range_end` of a request for a single key, an unbounded range, or an
+/// interval, which may be empty.
+pub(crate) fn random_range(rng: &mut SimRng) -> (Bytes, Bytes) {
+    let start = random_key(rng);
     let end = match rng.below(6) {
         0 => Bytes::new(),
         1 => Bytes::from_static(b"\0"),
-        _ => key(rng),
+        _ => random_key(rng),
     };
     let start = if rng.one_in(5) { Bytes::from_static(b"\0") } else { start };
     (start, end)
 }
 
-/// Returns a request for all keys.
-pub(crate) fn all() -> pb::RangeRequest {
-    let everywhere = Bytes::from_static(b"\0");
-    pb::RangeRequest { key: everywhere.clone(), range_end: everywhere, ..Default::default() }
+pub(crate) fn all_keys_request() -> pb::RangeRequest {
+    let null_key = Bytes::from_static(b"\0");
+    pb::RangeRequest { key: null_key.clone(), range_end: null_key, ..Default::default() }
 }
 
-pub(crate) fn random(rng: &mut SimRng, model: &Model) -> pb::RangeRequest {
-    let (key, range_end) = range(rng);
-    let newest = model.current as u64;
-    let bound = |rng: &mut SimRng| match rng.one_in(6) {
-        true => rng.below(newest + 2) as i64,
-        false => 0,
-    };
+pub(crate) fn random_request(rng: &mut SimRng, model: &Model) -> pb::RangeRequest {
+    let (key, range_end) = random_range(rng);
+    let current_revision = model.revision as u64;
+    let random_bound =
+        |rng: &mut SimRng| if rng.one_in(6) { rng.below(current_revision + 2) as i64 } else { 0 };
+
     pb::RangeRequest {
         key,
         range_end,
@@ -57,22 +56,22 @@ pub(crate) fn random(rng: &mut SimRng, model: &Model) -> pb::RangeRequest {
         },
         revision: match rng.below(3) {
             0 => 0,
-            _ => rng.below(newest + 3) as i64 - 1,
+            _ => rng.below(current_revision + 3) as i64 - 1,
         },
         sort_order: rng.below(3) as i32,
         sort_target: rng.below(5) as i32,
         keys_only: rng.one_in(3),
         count_only: rng.one_in(6),
-        min_mod_revision: bound(rng),
-        max_mod_revision: bound(rng),
-        min_create_revision: bound(rng),
-        max_create_revision: bound(rng),
+        min_mod_revision: random_bound(rng),
+        max_mod_revision: random_bound(rng),
+        min_create_revision: random_bound(rng),
+        max_create_revision: random_bound(rng),
         ..Default::default()
     }
 }
 
 /// Returns the sort key. Elements with equal sort keys may come in any order.
-fn sorted_by(
+fn sort_key(
     query: &pb::RangeRequest,
     kv: &KeyValue,
     state: &BTreeMap<Bytes, &Record>,
@@ -86,36 +85,44 @@ fn sorted_by(
     }
 }
 
-pub(crate) fn check(view: &View, model: &Model, query: &pb::RangeRequest, what: &str) {
-    let (expected, found) = match (model.answer(query), view.range(query)) {
-        (Err(Refusal::Future), Err(MvccError::FutureRevision))
-        | (Err(Refusal::Compacted), Err(MvccError::Compacted)) => return,
-        (Ok((kvs, more, count)), Ok(reply)) => {
-            let found = (reply.more, reply.count, reply.revision, reply.kvs.len());
-            assert_eq!(found, (more, count, model.current, kvs.len()), "{what} {query:?}");
-            (kvs, reply.kvs)
-        }
-        (expected, found) => panic!("{what} {query:?}: {expected:?} expected, {found:?} found"),
+pub(crate) fn assert_range_matches_model(
+    view: &View,
+    model: &Model,
+    query: &pb::RangeRequest,
+    context: &str,
+) {
+    let (expected, reply) = match (model.range(query), view.range(query)) {
+        (Err(ModelError::FutureRevision), Err(MvccError::FutureRevision))
+        | (Err(ModelError::Compacted), Err(MvccError::Compacted)) => return,
+        (Ok(expected), Ok(reply)) => (expected, reply),
+        (expected, actual) => panic!("{context} {query:?}: expected {expected:?}, got {actual:?}"),
     };
+    assert_eq!(reply.more, expected.has_more, "{context} {query:?}");
+    assert_eq!(reply.count, expected.count, "{context} {query:?}");
+    assert_eq!(reply.revision, model.revision, "{context} {query:?}");
+    assert_eq!(reply.kvs.len(), expected.kvs.len(), "{context} {query:?}");
+
     let decode = |bytes: &Bytes| {
         let kv = KeyValue::decode(bytes.clone()).unwrap();
-        assert_eq!(kv.encode_to_vec(), bytes.to_vec(), "{what}: the canonical form");
+        assert_eq!(kv.encode_to_vec(), bytes.to_vec(), "{context}: encoding is not canonical");
         kv
     };
-    let found: Vec<KeyValue> = found.iter().map(decode).collect();
+    let kvs: Vec<KeyValue> = reply.kvs.iter().map(decode).collect();
     if query.sort_target == 0 {
-        assert_eq!(found, expected, "{what} {query:?}");
+        assert_eq!(kvs, expected.kvs, "{context} {query:?}");
         return;
     }
+
+    // Ties may come in any order, so check the order and the contents separately.
     let state = model.state(model.read_revision(query));
-    let order =
-        |kvs: &[KeyValue]| kvs.iter().map(|kv| sorted_by(query, kv, &state)).collect::<Vec<_>>();
-    assert_eq!(order(&found), order(&expected), "{what} {query:?}");
-    for kv in &found {
-        let mut expected = state[&kv.key].kv.clone();
+    let collect_sort_keys =
+        |kvs: &[KeyValue]| kvs.iter().map(|kv| sort_key(query, kv, &state)).collect::<Vec<_>>();
+    assert_eq!(collect_sort_keys(&kvs), collect_sort_keys(&expected.kvs), "{context} {query:?}");
+    for kv in &kvs {
+        let mut expected_kv = state[&kv.key].kv.clone();
         if query.keys_only {
-            strip(query, &mut expected);
+            strip_value(query, &mut expected_kv);
         }
-        assert_eq!(*kv, expected, "{what} {query:?}");
+        assert_eq!(*kv, expected_kv, "{context} {query:?}");
     }
 }

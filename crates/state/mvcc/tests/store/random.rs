@@ -1,5 +1,5 @@
 //! Random transactions, compactions, commits, defragmentations and restarts. After each step,
-//! random queries must return the same as the model.
+//! random queries must return the same results as the model.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,14 @@ use mainstay_proto::{Message as _, mvccpb::KeyValue};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{KeyRange, LeaseId, Revision};
 
-use crate::model::{Model, Record, rows_in};
-use crate::queries::{all, check, key, random, range};
-use crate::support::{batch, disk, try_load};
+use crate::model::{Model, Record, commit_and_read_rows};
+use crate::queries::{
+    all_keys_request, assert_range_matches_model, random_key, random_range, random_request,
+};
+use crate::support::{new_batch, new_disk, try_load};
 
-struct Run {
+/// A store and a model that receive the same random operations.
+struct RandomRun {
     disk: SimDisk,
     rng: SimRng,
     backend: Backend,
@@ -25,239 +28,288 @@ struct Run {
     /// The index of the last entry.
     index: u64,
     /// Older views with their full content.
-    pinned: Vec<(View, Vec<Bytes>)>,
+    pinned_views: Vec<(View, Vec<Bytes>)>,
     /// Number of checks after a finished compaction.
-    finished: u32,
-    what: String,
+    compaction_checks: u32,
+    /// The seed and step number, for failure messages.
+    context: String,
 }
 
-impl Run {
-    fn new(seed: u64) -> Run {
-        let disk = disk(seed);
-        let (backend, loaded) = try_load(&disk).unwrap();
-        Run {
+impl RandomRun {
+    fn new(seed: u64) -> RandomRun {
+        let disk = new_disk(seed);
+        let (backend, loaded_store) = try_load(&disk).unwrap();
+        RandomRun {
             disk,
             rng: SimRng::new(seed),
             backend,
-            store: loaded.store,
+            store: loaded_store.store,
             model: Model::new(),
             index: 0,
-            pinned: Vec::new(),
-            finished: 0,
-            what: String::new(),
+            pinned_views: Vec::new(),
+            compaction_checks: 0,
+            context: String::new(),
         }
     }
 
     fn step(&mut self) {
         self.index += 1;
-        let mut batch = batch(self.index);
+        let mut batch = new_batch(self.index);
         match self.rng.below(40) {
-            0..=27 => self.write(&mut batch),
-            28 => self.compact(&mut batch),
+            0..=27 => self.write_random_txn(&mut batch),
+            28 => self.compact_at_random_revision(&mut batch),
             29..=32 => {
                 let limit = 1 + self.rng.below(60) as usize;
                 self.store.compaction_slice(limit, &mut batch);
             }
-            33 | 34 => drop(self.backend.commit().unwrap()),
+            33 | 34 => {
+                self.backend.commit().unwrap();
+            }
             35 if self.rng.one_in(3) => self.backend.defragment().unwrap(),
             36 => self.restart(),
             _ => {}
         }
+
         self.backend.append(batch);
         self.check_reads();
     }
 
-    fn write(&mut self, batch: &mut Batch) {
-        let Run { rng, store, model, what, .. } = self;
-        let mut txn =
-            Txn { main: model.current + 1, live: clone_rows(model.live()), new: Vec::new() };
-        let mut ours = store.write();
+    fn write_random_txn(&mut self, batch: &mut Batch) {
+        let RandomRun { rng, store, model, context, .. } = self;
+        let mut model_txn = ModelTxn {
+            main: model.revision + 1,
+            live_keys: clone_kvs(model.live_keys()),
+            records: Vec::new(),
+        };
+        let mut store_txn = store.write();
         for _ in 0..=rng.below(4) {
-            match rng.one_in(4) {
-                true => txn.delete(&mut ours, range(rng), what),
-                false => txn.put(&mut ours, rng, what),
+            if rng.one_in(4) {
+                let (start, end) = random_range(rng);
+                model_txn.delete(&mut store_txn, &KeyRange::from_wire(start, end), context);
+            } else {
+                model_txn.put(&mut store_txn, rng, context);
             }
         }
-        let end = ours.end();
-        if !txn.new.is_empty() {
-            model.current = txn.main;
+        let result = store_txn.end();
+        if !model_txn.records.is_empty() {
+            model.revision = model_txn.main;
         }
-        assert_eq!((end.revision, end.rows.len()), (model.current, txn.new.len()), "{what}");
-        for (row, record) in end.rows.iter().zip(&txn.new) {
-            let found = (row.revision, row.tombstone, row.value.to_vec());
-            let expected = (record.revision, record.deleted, record.kv.encode_to_vec());
-            assert_eq!(found, expected, "{what}");
+
+        assert_eq!(result.revision, model.revision, "{context}");
+        assert_eq!(result.rows.len(), model_txn.records.len(), "{context}");
+        for (row, record) in result.rows.iter().zip(&model_txn.records) {
+            assert_eq!(row.revision, record.revision, "{context}");
+            assert_eq!(row.tombstone, record.deleted, "{context}");
+            assert_eq!(row.value, record.kv.encode_to_vec(), "{context}");
         }
-        end.rows.into_iter().for_each(|row| batch.put_revision(row));
-        model.records.extend(txn.new);
+
+        for row in result.rows {
+            batch.put_revision(row);
+        }
+        model.records.extend(model_txn.records);
     }
 
-    fn compact(&mut self, batch: &mut Batch) {
-        let Model { current, compacted, .. } = self.model;
-        let at = self.rng.below(current as u64 + 3) as i64 - 1;
-        match self.store.compact(at, batch) {
+    fn compact_at_random_revision(&mut self, batch: &mut Batch) {
+        let Model { revision, compact_revision, .. } = self.model;
+        let target = self.rng.below(revision as u64 + 3) as i64 - 1;
+        match self.store.compact(target, batch) {
             Ok(()) => {
-                assert!(at > compacted && at <= current, "{}", self.what);
-                self.model.compacted = at;
+                assert!(target > compact_revision && target <= revision, "{}", self.context);
+                self.model.compact_revision = target;
             }
-            Err(MvccError::Compacted) => assert!(at <= compacted, "{}", self.what),
-            Err(MvccError::FutureRevision) => assert!(at > current, "{}", self.what),
-            Err(error) => panic!("{}: {error}", self.what),
+            Err(MvccError::Compacted) => assert!(target <= compact_revision, "{}", self.context),
+            Err(MvccError::FutureRevision) => assert!(target > revision, "{}", self.context),
+            Err(error) => panic!("{}: {error}", self.context),
         }
     }
 
     fn restart(&mut self) {
         self.backend.commit().unwrap();
-        self.pinned.clear();
-        let elsewhere = disk(0);
-        // The old store must be dropped before the file can be locked again.
-        let (aside, loaded) = try_load(&elsewhere).unwrap();
-        (self.backend, self.store) = (aside, loaded.store);
-        let (backend, loaded) = try_load(&self.disk).unwrap();
-        (self.backend, self.store) = (backend, loaded.store);
-        let found = (self.store.revision(), self.store.compact_revision());
-        assert_eq!(found, (self.model.current, self.model.compacted), "{}", self.what);
-        let leased = self.model.live().into_iter().filter(|(_, record)| record.kv.lease != 0);
-        let attached: Vec<_> =
-            leased.map(|(key, record)| (key, LeaseId(record.kv.lease))).collect();
-        assert_eq!(loaded.attached, attached, "{}", self.what);
-        assert_eq!(self.backend.meta().unwrap().applied.0, self.index - 1, "{}", self.what);
+        self.pinned_views.clear();
+
+        // The old store must be dropped before the file can be locked again, so replace it
+        // with a placeholder first.
+        let scratch_disk = new_disk(0);
+        let (placeholder_backend, placeholder) = try_load(&scratch_disk).unwrap();
+        self.backend = placeholder_backend;
+        self.store = placeholder.store;
+
+        let (backend, loaded_store) = try_load(&self.disk).unwrap();
+        self.backend = backend;
+        self.store = loaded_store.store;
+
+        assert_eq!(self.store.revision(), self.model.revision, "{}", self.context);
+        assert_eq!(self.store.compact_revision(), self.model.compact_revision, "{}", self.context);
+        let attached_keys: Vec<_> = self
+            .model
+            .live_keys()
+            .into_iter()
+            .filter(|(_, record)| record.kv.lease != 0)
+            .map(|(key, record)| (key, LeaseId(record.kv.lease)))
+            .collect();
+        assert_eq!(loaded_store.attached, attached_keys, "{}", self.context);
+        assert_eq!(self.backend.meta().unwrap().applied.0, self.index - 1, "{}", self.context);
     }
 
     /// Queries a new view, and sometimes the older ones and the rows in the file.
     fn check_reads(&mut self) {
         let view = self.store.view();
-        let found = (view.revision(), view.compact_revision(), view.len());
-        let Model { current, compacted, .. } = self.model;
-        assert_eq!(found, (current, compacted, self.model.live().len()), "{}", self.what);
+        let Model { revision, compact_revision, .. } = self.model;
+        assert_eq!(view.revision(), revision, "{}", self.context);
+        assert_eq!(view.compact_revision(), compact_revision, "{}", self.context);
+        assert_eq!(view.len(), self.model.live_keys().len(), "{}", self.context);
+
         for _ in 0..3 {
-            let query = random(&mut self.rng, &self.model);
-            check(&view, &self.model, &query, &self.what);
+            let query = random_request(&mut self.rng, &self.model);
+            assert_range_matches_model(&view, &self.model, &query, &self.context);
         }
+
         if self.rng.one_in(15) {
-            self.pinned.push((view.clone(), view.range(&all()).unwrap().kvs));
-            for (view, kvs) in &self.pinned {
-                assert_eq!(view.range(&all()).unwrap().kvs, *kvs, "{}: pinned", self.what);
+            self.pinned_views.push((view.clone(), view.range(&all_keys_request()).unwrap().kvs));
+            for (view, kvs) in &self.pinned_views {
+                assert_eq!(
+                    view.range(&all_keys_request()).unwrap().kvs,
+                    *kvs,
+                    "{}: pinned",
+                    self.context
+                );
             }
-            if self.pinned.len() > 4 {
-                self.pinned.remove(0);
+            if self.pinned_views.len() > 4 {
+                self.pinned_views.remove(0);
             }
         }
+
         if self.rng.one_in(10) {
             self.check_hashes();
             self.check_history(&view);
         }
-        if !self.store.is_compacting() && compacted > 0 && self.rng.one_in(10) {
-            self.finished += 1;
-            let rows: Vec<_> = rows_in(&self.backend).iter().map(|row| row.0).collect();
+
+        if !self.store.is_compacting() && compact_revision > 0 && self.rng.one_in(10) {
+            self.compaction_checks += 1;
+            let rows: Vec<_> =
+                commit_and_read_rows(&self.backend).iter().map(|row| row.revision).collect();
             assert_eq!(
                 rows,
                 self.model.rows_after_compaction(),
-                "{}: compacted at {compacted}",
-                self.what
+                "{}: compacted at {compact_revision}",
+                self.context
             );
         }
     }
 
     fn check_hashes(&mut self) {
-        let rows = rows_in(&self.backend);
-        let Model { current, compacted, .. } = self.model;
-        let any = self.rng.below(current as u64 + 1) as i64;
-        for at in [0, compacted.max(0), current, any] {
-            let found = self.store.view().hash_kv(at);
-            if at > 0 && at < compacted {
-                assert!(matches!(found, Err(MvccError::Compacted)), "{}", self.what);
+        let rows = commit_and_read_rows(&self.backend);
+        let Model { revision, compact_revision, .. } = self.model;
+        let random_revision = self.rng.below(revision as u64 + 1) as i64;
+        for target in [0, compact_revision.max(0), revision, random_revision] {
+            let result = self.store.view().hash_kv(target);
+            if target > 0 && target < compact_revision {
+                assert!(matches!(result, Err(MvccError::Compacted)), "{}", self.context);
                 continue;
             }
-            let expected = self.model.hash(&rows, at);
-            assert_eq!(found.unwrap().hash, expected, "{}: hash at {at}", self.what);
+            let expected_hash = self.model.hash(&rows, target);
+            assert_eq!(result.unwrap().hash, expected_hash, "{}: hash at {target}", self.context);
         }
     }
 
-    /// Reads the events of a random range from a random revision on, in slices of a few revisions.
-    /// At the compacted revision itself only some events are kept, so it is left out.
+    /// Reads the events of a random range in small slices, starting at a random revision. The
+    /// compacted revision itself is not compared, because only some of its events are kept.
     fn check_history(&mut self, view: &View) {
-        let Model { current, compacted, .. } = self.model;
-        let from = compacted.max(1);
-        let from = from + self.rng.below((current - from + 1) as u64) as i64;
-        let (start, end) = range(&mut self.rng);
+        let Model { revision, compact_revision, .. } = self.model;
+        let oldest_revision = compact_revision.max(1);
+        let start_revision =
+            oldest_revision + self.rng.below((revision - oldest_revision + 1) as u64) as i64;
+        let (start, end) = random_range(&mut self.rng);
         let range = KeyRange::from_wire(start, end);
-        let mut found = Vec::new();
-        let mut next = from;
-        while next <= current {
-            let most = 1 + self.rng.below(3) as usize;
-            let slice = view.history(&range, next, most, 1 << 20).unwrap();
-            assert!(slice.next > next, "{}", self.what);
-            next = slice.next;
-            let events = slice.events.iter().filter(|event| event.revision.main > compacted);
-            found.extend(events.map(|event| (event.revision, event.deleted, event.key.clone())));
+
+        let mut actual_events = Vec::new();
+        let mut next_revision = start_revision;
+        while next_revision <= revision {
+            let revisions_max = 1 + self.rng.below(3) as usize;
+            let slice = view.history(&range, next_revision, revisions_max, 1 << 20).unwrap();
+            assert!(slice.next > next_revision, "{}", self.context);
+            next_revision = slice.next;
+            let events = slice.events.iter().filter(|event| event.revision.main > compact_revision);
+            actual_events
+                .extend(events.map(|event| (event.revision, event.deleted, event.key.clone())));
         }
-        let fits = |record: &&Record| {
+
+        let is_expected = |record: &&Record| {
             let main = record.revision.main;
-            main >= from && main > compacted && range.contains(&record.kv.key)
+            main >= start_revision && main > compact_revision && range.contains(&record.kv.key)
         };
-        let event = |record: &Record| (record.revision, record.deleted, record.kv.key.clone());
-        let expected: Vec<_> = self.model.records.iter().filter(fits).map(event).collect();
-        assert_eq!(found, expected, "{}", self.what);
+        let to_event = |record: &Record| (record.revision, record.deleted, record.kv.key.clone());
+        let expected_events: Vec<_> =
+            self.model.records.iter().filter(is_expected).map(to_event).collect();
+        assert_eq!(actual_events, expected_events, "{}", self.context);
     }
 }
 
-fn clone_rows(live: BTreeMap<Bytes, &Record>) -> BTreeMap<Bytes, KeyValue> {
-    live.into_iter().map(|(key, record)| (key, record.kv.clone())).collect()
+fn clone_kvs(live_keys: BTreeMap<Bytes, &Record>) -> BTreeMap<Bytes, KeyValue> {
+    live_keys.into_iter().map(|(key, record)| (key, record.kv.clone())).collect()
 }
 
-/// A transaction of the model.
-struct Txn {
+/// A transaction on the model. Its methods apply each operation to the store's transaction too.
+struct ModelTxn {
     main: i64,
-    live: BTreeMap<Bytes, KeyValue>,
-    new: Vec<Record>,
+    live_keys: BTreeMap<Bytes, KeyValue>,
+    records: Vec<Record>,
 }
 
-impl Txn {
-    fn record(&mut self, deleted: bool, kv: KeyValue) {
-        let revision = Revision::new(self.main, self.new.len() as i64);
-        self.new.push(Record { revision, deleted, kv });
+impl ModelTxn {
+    fn push_record(&mut self, deleted: bool, kv: KeyValue) {
+        let revision = Revision::new(self.main, self.records.len() as i64);
+        self.records.push(Record { revision, deleted, kv });
     }
 
-    fn delete(&mut self, ours: &mut WriteTxn<'_>, (start, end): (Bytes, Bytes), what: &str) {
-        let range = KeyRange::from_wire(start, end);
-        let deleted = ours.delete_range(&range, true).unwrap();
-        let found: Vec<_> = deleted.into_iter().map(|d| (d.key, d.prev.unwrap())).collect();
-        let gone = self.live.iter().filter(|(key, _)| range.contains(key));
-        let gone: Vec<_> = gone.map(|(key, kv)| (key.clone(), kv.clone())).collect();
-        assert_eq!(found, gone, "{what}");
-        for (key, _) in gone {
-            self.live.remove(&key);
-            self.record(true, KeyValue { key, ..Default::default() });
+    fn delete(&mut self, store_txn: &mut WriteTxn<'_>, range: &KeyRange, context: &str) {
+        let deletions = store_txn.delete_range(range, true).unwrap();
+        let deleted_kvs: Vec<_> =
+            deletions.into_iter().map(|deletion| (deletion.key, deletion.prev.unwrap())).collect();
+        let expected_kvs: Vec<_> = self
+            .live_keys
+            .iter()
+            .filter(|(key, _)| range.contains(key))
+            .map(|(key, kv)| (key.clone(), kv.clone()))
+            .collect();
+        assert_eq!(deleted_kvs, expected_kvs, "{context}");
+
+        for (key, _) in expected_kvs {
+            self.live_keys.remove(&key);
+            self.push_record(true, KeyValue { key, ..Default::default() });
         }
     }
 
-    fn put(&mut self, ours: &mut WriteTxn<'_>, rng: &mut SimRng, what: &str) {
-        let key = key(rng);
+    fn put(&mut self, store_txn: &mut WriteTxn<'_>, rng: &mut SimRng, context: &str) {
+        let key = random_key(rng);
         let value = Bytes::from(vec![rng.below(5) as u8; rng.below(30) as usize]);
         let lease = if rng.one_in(4) { rng.below(3) as i64 - 1 } else { 0 };
-        let before = self.live.get(&key).cloned();
-        assert_eq!(ours.get(&key).unwrap(), before, "{what}");
-        ours.put(&key, &value, LeaseId(lease));
-        let (create_revision, version) =
-            before.map_or((self.main, 1), |kv| (kv.create_revision, kv.version + 1));
+        let prev_kv = self.live_keys.get(&key).cloned();
+        assert_eq!(store_txn.get(&key).unwrap(), prev_kv, "{context}");
+        store_txn.put(&key, &value, LeaseId(lease));
+
+        let create_revision = prev_kv.as_ref().map_or(self.main, |kv| kv.create_revision);
+        let version = prev_kv.map_or(1, |kv| kv.version + 1);
         let mod_revision = self.main;
         let kv = KeyValue { key, create_revision, mod_revision, version, value, lease };
-        self.live.insert(kv.key.clone(), kv.clone());
-        self.record(false, kv);
+        self.live_keys.insert(kv.key.clone(), kv.clone());
+        self.push_record(false, kv);
     }
 }
 
 #[test]
-fn the_store_is_as_the_model() {
-    let mut finished = 0;
+fn store_matches_model_under_random_operations() {
+    let mut compaction_checks = 0;
     for seed in 0..gate_or_soak(15, 60) {
-        let mut run = Run::new(seed);
+        let mut run = RandomRun::new(seed);
         for step in 0..300 {
-            run.what = format!("seed {seed} step {step}");
+            run.context = format!("seed {seed} step {step}");
             run.step();
         }
-        finished += run.finished;
+        compaction_checks += run.compaction_checks;
     }
-    assert!(finished > gate_or_soak(60, 300), "only {finished} looks at a finished compaction");
+    assert!(
+        compaction_checks > gate_or_soak(60, 300),
+        "only {compaction_checks} checks of a finished compaction"
+    );
 }

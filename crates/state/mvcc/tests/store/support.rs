@@ -1,4 +1,4 @@
-//! A store on a simulated disk.
+//! Helpers for testing a store on a simulated disk.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use mainstay_env_sim::SimDisk;
 use mainstay_mvcc::{LoadedStore, Store, StoreLoader};
 use mainstay_types::{Index, LeaseId, Term};
 
-/// Path of the tests' db.
-pub(crate) const PATH: &str = "/d/db";
+/// Path of the database on the simulated disk.
+pub(crate) const DB_PATH: &str = "/d/db";
 
-pub(crate) fn disk(seed: u64) -> SimDisk {
+pub(crate) fn new_disk(seed: u64) -> SimDisk {
     let disk = SimDisk::new(seed);
     disk.create_dir_all("/d".as_ref()).unwrap();
     disk.sync_dir("/".as_ref()).unwrap();
@@ -20,45 +20,51 @@ pub(crate) fn disk(seed: u64) -> SimDisk {
 }
 
 pub(crate) fn try_load(disk: &SimDisk) -> anyhow::Result<(Backend, LoadedStore)> {
-    let mut loading = StoreLoader::default();
+    let mut loader = StoreLoader::default();
     let disk = Arc::new(disk.clone());
-    let backend =
-        Backend::open(disk, PATH.as_ref(), OpenOptions::default(), &mut |at, tombstone, value| {
-            loading.row(at, tombstone, value);
-        })?;
-    let loaded = loading.finish(&backend)?;
-    Ok((backend, loaded))
+    let backend = Backend::open(
+        disk,
+        DB_PATH.as_ref(),
+        OpenOptions::default(),
+        &mut |revision, tombstone, value| {
+            loader.row(revision, tombstone, value);
+        },
+    )?;
+    let loaded_store = loader.finish(&backend)?;
+    Ok((backend, loaded_store))
 }
 
-pub(crate) fn open(disk: &SimDisk) -> (Backend, Store) {
-    let (backend, loaded) = try_load(disk).unwrap();
-    (backend, loaded.store)
+pub(crate) fn open_store(disk: &SimDisk) -> (Backend, Store) {
+    let (backend, loaded_store) = try_load(disk).unwrap();
+    (backend, loaded_store.store)
 }
 
-/// Creates the batch of entry `index`.
-pub(crate) fn batch(index: u64) -> Batch {
+/// Creates an empty backend batch for the log entry at `index`.
+pub(crate) fn new_batch(index: u64) -> Batch {
     Batch::new((Index(index), Term(1)))
 }
 
-/// Puts one key in entry `index`.
+/// Puts one key and appends it to the backend as the log entry at `index`.
 pub(crate) fn put(store: &mut Store, backend: &Backend, index: u64, key: &[u8]) {
-    let mut batch = batch(index);
-    put_into(store, &mut batch, key, b"v");
+    let mut batch = new_batch(index);
+    put_into_batch(store, &mut batch, key, b"v");
     backend.append(batch);
 }
 
-pub(crate) fn put_into(store: &mut Store, batch: &mut Batch, key: &[u8], value: &[u8]) {
+pub(crate) fn put_into_batch(store: &mut Store, batch: &mut Batch, key: &[u8], value: &[u8]) {
     let mut txn = store.write();
     txn.put(key, value, LeaseId(0));
-    txn.end().rows.into_iter().for_each(|row| batch.put_revision(row));
+    for row in txn.end().rows {
+        batch.put_revision(row);
+    }
 }
 
-/// Returns the CRC-32C of HashKV over rows of the file.
-pub(crate) fn hash_of<'r>(rows: impl IntoIterator<Item = (&'r Bytes, &'r Bytes)>) -> u32 {
-    let mut all = b"key".to_vec();
+/// Computes the CRC-32C that HashKV returns for these database rows.
+pub(crate) fn hash_rows<'r>(rows: impl IntoIterator<Item = (&'r Bytes, &'r Bytes)>) -> u32 {
+    let mut hash_input = b"key".to_vec();
     for (key, value) in rows {
-        all.extend_from_slice(key);
-        all.extend_from_slice(value);
+        hash_input.extend_from_slice(key);
+        hash_input.extend_from_slice(value);
     }
-    crc32c::crc32c(&all)
+    crc32c::crc32c(&hash_input)
 }
