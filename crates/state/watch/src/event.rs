@@ -12,17 +12,19 @@ pub enum EventKind {
     Delete,
 }
 
-/// One change of one key.
+/// A put or deletion of one key, as delivered to watchers.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Event=WatchEvent
 pub struct Event {
-    /// The kind of the change.
+    /// Whether the key was put or deleted.
     pub kind: EventKind,
-    /// The key.
+    /// The changed key, which is matched against the watchers' ranges.
     pub key: Bytes,
     /// The encoded `mvccpb.KeyValue`. For a delete it has only the key and the mod revision.
     pub kv: Bytes,
     /// The encoded `mvccpb.KeyValue` before the change, if the publisher had it. Otherwise it is
     /// read when a watcher needs it.
+    // RENAME prev=prev_kv
     pub prev: Option<Bytes>,
 }
 
@@ -31,19 +33,21 @@ pub struct Event {
 pub struct EventBatch {
     /// The revision, which is the mod revision of every event.
     pub revision: i64,
-    /// The events, at least one.
+    /// The events in sub revision order. Never empty.
     pub events: Vec<Event>,
 }
 
 impl EventBatch {
-    /// Returns the memory of the batch in bytes: the encoded `KeyValue`s and their list.
+    /// Returns the memory used by the batch and its events, in bytes.
+    // RENAME bytes=memory_bytes
     pub fn bytes(&self) -> usize {
         size_of::<EventBatch>() + self.events.iter().map(Event::bytes).sum::<usize>()
     }
 }
 
 impl Event {
-    /// Returns the memory of the event in bytes.
+    /// Returns the memory used by the event and its encoded `KeyValue`s, in bytes.
+    // RENAME bytes=memory_bytes
     pub fn bytes(&self) -> usize {
         size_of::<Event>() + self.kv.len() + self.prev.as_ref().map_or(0, Bytes::len)
     }
@@ -54,17 +58,21 @@ impl Event {
     }
 
     /// Encodes the event as field 11 (`events`) of a `WatchResponse`: tag, length, `mvccpb.Event`.
-    pub(crate) fn encode(&self, prev: Option<&Bytes>) -> Bytes {
+    pub(crate) fn encode(&self, prev_kv: Option<&Bytes>) -> Bytes {
         let kind_len = if self.kind == EventKind::Delete { 2 } else { 0 };
         let field_len = |bytes: &Bytes| 1 + encoded_len_varint(bytes.len() as u64) + bytes.len();
-        let len = kind_len + field_len(&self.kv) + prev.map_or(0, field_len);
+        let len = kind_len + field_len(&self.kv) + prev_kv.map_or(0, field_len);
+
         let mut out = BytesMut::with_capacity(1 + encoded_len_varint(len as u64) + len);
         out.put_u8(EVENTS_TAG);
         encode_varint(len as u64, &mut out);
         if self.kind == EventKind::Delete {
+            // Field 1 (`type`) is DELETE. PUT is the default and is omitted.
             out.put_slice(&[0x08, 0x01]);
         }
-        for (tag, bytes) in [(0x12, Some(&self.kv)), (0x1a, prev)] {
+
+        // Fields 2 (`kv`) and 3 (`prev_kv`).
+        for (tag, bytes) in [(0x12, Some(&self.kv)), (0x1a, prev_kv)] {
             if let Some(bytes) = bytes {
                 out.put_u8(tag);
                 encode_varint(bytes.len() as u64, &mut out);
@@ -81,11 +89,14 @@ const EVENTS_TAG: u8 = 11 << 3 | 2;
 /// Whether create and mod revision of an encoded `KeyValue` are equal; `None` when the encoding is
 /// not canonical.
 fn is_creation(mut kv: &[u8]) -> Option<bool> {
+    // Skip field 1 (`key`).
     if kv.first() == Some(&0x0a) {
         kv = &kv[1..];
         let len = usize::try_from(decode_varint(&mut kv).ok()?).ok()?;
         kv = kv.get(len..)?;
     }
+
+    // Read fields 2 (`create_revision`) and 3 (`mod_revision`).
     let mut revisions = [0u64; 2];
     for (tag, revision) in [0x10, 0x18].into_iter().zip(&mut revisions) {
         if kv.first() == Some(&tag) {
@@ -96,67 +107,82 @@ fn is_creation(mut kv: &[u8]) -> Option<bool> {
     Some(revisions[0] == revisions[1])
 }
 
-/// A batch whose events are encoded at most once in each form, for any number of watchers.
+/// A batch that caches its encoded events, with and without previous values, for all watchers.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct SharedBatch {
     pub(crate) batch: std::sync::Arc<EventBatch>,
-    /// Whether a missing `prev` does not exist. Otherwise it must still be read.
-    prev_is_final: bool,
-    plain: Vec<Option<Bytes>>,
-    with_prev: Vec<Option<Bytes>>,
-    /// Memory of the batch, and of the previous values that were read for it.
+    /// Whether the events already carry every previous value that exists. Otherwise a missing
+    /// one must be read on demand.
+    has_all_prev_kvs: bool,
+    encoded_without_prev: Vec<Option<Bytes>>,
+    encoded_with_prev: Vec<Option<Bytes>>,
+    /// Memory used by the batch and by the previous values that were read for it.
     bytes: usize,
 }
 
-/// Error of the store that keeps the previous values. The hub only passes its text on.
+/// A failure to read a key's previous value. The hub only forwards the message to the watcher.
+// RENAME PreviousError=PrevKvError
 pub type PreviousError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Reads the previous value of a key. Fails with a description of the problem.
-pub(crate) type Previous<'p> = dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, PreviousError> + 'p;
+/// A callback that reads the encoded `KeyValue` of a key at a revision.
+pub(crate) type PrevKvReader<'p> =
+    dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, PreviousError> + 'p;
 
-impl Shared {
-    /// Creates a published batch, whose previous values are read on demand.
-    pub(crate) fn published(batch: std::sync::Arc<EventBatch>) -> Shared {
+impl SharedBatch {
+    /// Wraps a newly published batch, whose previous values are read on demand.
+    pub(crate) fn from_published(batch: std::sync::Arc<EventBatch>) -> SharedBatch {
         let bytes = batch.bytes();
-        Shared { batch, prev_is_final: false, plain: Vec::new(), with_prev: Vec::new(), bytes }
+        SharedBatch {
+            batch,
+            has_all_prev_kvs: false,
+            encoded_without_prev: Vec::new(),
+            encoded_with_prev: Vec::new(),
+            bytes,
+        }
     }
 
-    /// Returns the memory in bytes, which grows with each previous value that is read.
+    /// Returns the memory used, in bytes, which grows with each previous value that is read.
+    // RENAME bytes=memory_bytes
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Creates a batch from history, which contains all existing previous values.
-    pub(crate) fn read(batch: std::sync::Arc<EventBatch>) -> Shared {
-        Shared { prev_is_final: true, ..Shared::published(batch) }
+    /// Wraps a batch that was read from history, including its previous values.
+    // RENAME read=from_history
+    pub(crate) fn read(batch: std::sync::Arc<EventBatch>) -> SharedBatch {
+        SharedBatch { has_all_prev_kvs: true, ..SharedBatch::from_published(batch) }
     }
 
-    /// Returns event `n`, encoded.
+    /// Returns the encoding of an event, which is computed on first use.
+    // RENAME event=encode_event
     pub(crate) fn event(
         &mut self,
-        n: usize,
+        event_index: usize,
         with_prev: bool,
-        previous: &mut Previous<'_>,
+        read_prev_kv: &mut PrevKvReader<'_>,
     ) -> Result<Bytes, PreviousError> {
-        let slots = if with_prev { &mut self.with_prev } else { &mut self.plain };
-        if slots.is_empty() {
-            slots.resize(self.batch.events.len(), None);
+        let cache =
+            if with_prev { &mut self.encoded_with_prev } else { &mut self.encoded_without_prev };
+        if cache.is_empty() {
+            cache.resize(self.batch.events.len(), None);
         }
-        if let Some(bytes) = &slots[n] {
+        if let Some(bytes) = &cache[event_index] {
             return Ok(bytes.clone());
         }
-        let event = &self.batch.events[n];
-        let prev = if !with_prev || event.is_create() {
+
+        let event = &self.batch.events[event_index];
+        let prev_kv = if !with_prev || event.is_create() {
             None
-        } else if event.prev.is_some() || self.prev_is_final {
+        } else if event.prev.is_some() || self.has_all_prev_kvs {
             event.prev.clone()
         } else {
-            let prev = previous(&event.key, self.batch.revision - 1)?;
-            self.bytes += prev.as_ref().map_or(0, Bytes::len);
-            prev
+            let prev_kv = read_prev_kv(&event.key, self.batch.revision - 1)?;
+            self.bytes += prev_kv.as_ref().map_or(0, Bytes::len);
+            prev_kv
         };
-        let bytes = event.encode(prev.as_ref());
-        slots[n] = Some(bytes.clone());
+
+        let bytes = event.encode(prev_kv.as_ref());
+        cache[event_index] = Some(bytes.clone());
         Ok(bytes)
     }
 }

@@ -10,13 +10,14 @@ use mainstay_types::limits::{
 };
 use mainstay_types::{KeyRange, RangeEnd};
 
-use crate::event::{EventBatch, Shared};
-use crate::hub::{EncodedSelections, Hub, Phase, Port};
+use crate::event::{EventBatch, SharedBatch};
+use crate::hub::{Hub, Port, SelectionCache, WatcherPhase};
 use crate::index::WatcherIndex;
 use crate::response::Body;
 
 /// Identifies a pending history read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+// RENAME ReadId=HistoryReadId
 pub struct ReadId(pub(crate) u64);
 
 /// A request for a slice of history, to be read from the newest view.
@@ -27,29 +28,33 @@ pub struct HistoryRead {
     /// The keys to read.
     pub range: KeyRange,
     /// The keys whose events need the previous value.
+    // RENAME prev=prev_kv_range
     pub prev: Option<KeyRange>,
-    /// The first revision.
+    /// The first revision to read.
+    // RENAME from=start_revision
     pub from: i64,
     /// Maximum number of distinct revisions.
     pub revisions_max: usize,
-    /// Number of `KeyValue` bytes, with previous values, after which no further revision is added.
+    /// The slice ends with the revision at which its `KeyValue`s, including previous values,
+    /// reach this many bytes.
     pub bytes_max: usize,
 }
 
 /// The result of a [`HistoryRead`].
 #[derive(Clone, Debug)]
 pub struct HistorySlice {
-    /// The batches with events in the range, by revision. Each contains all its events in the
-    /// range.
+    /// The batches that have events in the range, in revision order. Each contains all of its
+    /// revision's events in the range.
     pub batches: Vec<Arc<EventBatch>>,
-    /// The revision to continue with, later than the first one of the read. All events of the range
-    /// before it are in `batches`.
+    /// The revision to continue with, which is after the read's first revision. All earlier
+    /// events in the range are in `batches`.
     pub next_revision: i64,
-    /// The revision of the view.
+    /// The current revision of the view that was read.
+    // RENAME at_revision=view_revision
     pub at_revision: i64,
 }
 
-/// Error of a history read.
+/// The reason why a history read failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HistoryError {
     /// Revisions below this one are compacted.
@@ -58,242 +63,282 @@ pub enum HistoryError {
     Failed(String),
 }
 
-/// Pending history reads.
+/// The hub's bookkeeping for bringing lagging watchers up to date.
 #[derive(Default)]
-pub(crate) struct Reader {
+pub(crate) struct CatchUpState {
     /// The watchers (slot and serial) for which each read was started.
-    pending: BTreeMap<ReadId, Vec<(u32, u64)>>,
-    /// The revision where the next choice begins, so that lagging watchers are served in turn.
+    pending_reads: BTreeMap<ReadId, Vec<(u32, u64)>>,
+    /// The revision at which the search for lagging watchers resumes, so that they are served
+    /// round-robin.
     cursor: i64,
 }
 
 impl Hub {
-    /// Does one bounded piece of work for lagging watchers. Returns whether more work may be left.
-    pub fn work(&mut self, port: &mut dyn Port) -> bool {
-        self.answer_arrived_progress(port);
-        let Some(anchor) = self.choose_anchor() else { return false };
-        let members = self.take_unsynced(anchor);
-        if members.is_empty() {
+    /// Does a bounded amount of work for lagging watchers. Returns whether more may remain.
+    // RENAME work=run_catch_up_step
+    pub fn work(&mut self, host: &mut dyn Port) -> bool {
+        self.process_ready_progress_requests(host);
+
+        let Some(start_revision) = self.choose_start_revision() else { return false };
+        let slots = self.take_unsynced(start_revision);
+        if slots.is_empty() {
             return true;
         }
-        if self.recent.oldest().is_some_and(|oldest| oldest <= anchor) {
-            self.serve_recent(anchor, &members, port);
+
+        if self.recent.oldest().is_some_and(|oldest_revision| oldest_revision <= start_revision) {
+            self.deliver_recent_slice(start_revision, &slots, host);
         } else {
-            self.start_read(anchor, &members, port);
+            self.start_read(start_revision, &slots, host);
         }
         true
     }
 
     /// Handles the result of a [`HistoryRead`]. Watchers that were removed meanwhile are ignored.
+    ///
+    /// # Panics
+    /// Panics if `id` does not identify a pending read.
+    // RENAME history_done=complete_history_read
     pub fn history_done(
         &mut self,
         id: ReadId,
         result: Result<HistorySlice, HistoryError>,
-        port: &mut dyn Port,
+        host: &mut dyn Port,
     ) {
-        let members = self.reader.pending.remove(&id).expect("each read is answered once");
-        let still = members.iter().filter(|&&(ix, serial)| self.still_reads(ix, serial));
-        let members: Vec<u32> = still.map(|&(ix, _)| ix).collect();
+        let waiters =
+            self.catch_up.pending_reads.remove(&id).expect("each read completes only once");
+        let slots: Vec<u32> = waiters
+            .iter()
+            .filter(|&&(slot, serial)| self.is_awaiting_read(slot, serial))
+            .map(|&(slot, _)| slot)
+            .collect();
+
         match result {
             Ok(slice) => {
                 let HistorySlice { batches, next_revision, at_revision } = slice;
-                let mut batches: Vec<Shared> = batches.into_iter().map(Shared::read).collect();
-                self.serve(&members, &mut batches, next_revision, at_revision, port);
+                let mut batches: Vec<SharedBatch> =
+                    batches.into_iter().map(SharedBatch::read).collect();
+                self.deliver_slice(&slots, &mut batches, next_revision, at_revision, host);
             }
             Err(HistoryError::Compacted(revision)) => {
-                self.compacted(revision, port);
-                for ix in members {
-                    if self.watcher(ix).phase == Phase::CatchingUp {
-                        self.place_watcher(ix, port);
+                self.compacted(revision, host);
+                for slot in slots {
+                    if self.watcher(slot).phase == WatcherPhase::CatchingUp {
+                        self.assign_phase(slot, host);
                     }
                 }
             }
             Err(HistoryError::Failed(reason)) => {
-                for ix in members {
+                for slot in slots {
                     let body = Body::Failed(reason.clone().into());
-                    self.cancel_watcher(ix, self.store_revision, body, port);
+                    self.cancel_watcher(slot, self.store_revision, body, host);
                 }
             }
         }
+
         self.trim_recent();
-        // The next batch may follow a gap, after which the watchers would lag again.
-        self.answer_arrived_progress(port);
+        // Respond now: the next batch may follow a gap, which makes the watchers lag again.
+        self.process_ready_progress_requests(host);
     }
 
-    /// Returns the next revision to serve: that of the next watcher in turn that can be served now.
-    fn choose_anchor(&self) -> Option<i64> {
-        let floor = if self.reader.pending.len() < WATCH_HISTORY_READS_MAX {
+    /// Returns the first revision of the next slice, which is the revision needed by the next
+    /// lagging watcher that can be served now.
+    fn choose_start_revision(&self) -> Option<i64> {
+        // At the limit of pending reads, only the recent batches are available.
+        let min_revision = if self.catch_up.pending_reads.len() < WATCH_HISTORY_READS_MAX {
             i64::MIN
         } else {
             self.recent.oldest()?
         };
-        let from = |revision: i64| self.unsynced.range((revision, 0)..).next();
-        from(floor.max(self.reader.cursor)).or_else(|| from(floor)).map(|&(next, _)| next)
+        let find_watcher_from = |revision: i64| self.unsynced.range((revision, 0)..).next();
+        find_watcher_from(min_revision.max(self.catch_up.cursor))
+            .or_else(|| find_watcher_from(min_revision))
+            .map(|&(next_revision, _)| next_revision)
     }
 
-    /// Selects the watchers that a slice from `anchor` can serve.
-    fn take_unsynced(&mut self, anchor: i64) -> Vec<u32> {
-        let end = anchor.saturating_add(WATCH_CATCHUP_REVISIONS_MAX as i64);
-        let ready = self.unsynced.range((anchor, 0)..(end, 0));
-        let chosen: Vec<(i64, u32)> = ready.take(WATCH_CATCHUP_WATCHERS_MAX).copied().collect();
-        let mut members = Vec::with_capacity(chosen.len());
-        for (next, ix) in chosen {
-            self.reader.cursor = next;
-            self.detach(ix);
-            if self.streams[&self.watcher(ix).stream].paused {
-                self.block_watcher(ix);
+    /// Dequeues the unsynced watchers that a slice from `start_revision` can serve, and returns
+    /// their slots. Watchers on paused streams are blocked instead.
+    fn take_unsynced(&mut self, start_revision: i64) -> Vec<u32> {
+        let end_revision = start_revision.saturating_add(WATCH_CATCHUP_REVISIONS_MAX as i64);
+        let candidates: Vec<(i64, u32)> = self
+            .unsynced
+            .range((start_revision, 0)..(end_revision, 0))
+            .take(WATCH_CATCHUP_WATCHERS_MAX)
+            .copied()
+            .collect();
+
+        let mut slots = Vec::with_capacity(candidates.len());
+        for (next_revision, slot) in candidates {
+            self.catch_up.cursor = next_revision;
+            self.detach(slot);
+            if self.streams[&self.watcher(slot).stream].is_paused {
+                self.block_watcher(slot);
             } else {
-                members.push(ix);
+                slots.push(slot);
             }
         }
-        members
+        slots
     }
 
     /// Serves watchers with one slice of the recent batches.
-    fn serve_recent(&mut self, from: i64, members: &[u32], port: &mut dyn Port) {
-        let mut want_prev = WatcherIndex::default();
-        for &ix in members.iter().filter(|&&ix| self.watcher(ix).prev_kv) {
-            want_prev.add(&self.watcher(ix).range, ix);
+    fn deliver_recent_slice(&mut self, start_revision: i64, slots: &[u32], host: &mut dyn Port) {
+        let mut prev_kv_watchers = WatcherIndex::default();
+        for &slot in slots.iter().filter(|&&slot| self.watcher(slot).prev_kv) {
+            prev_kv_watchers.add(&self.watcher(slot).range, slot);
         }
-        let mut recent = std::mem::take(&mut self.recent);
-        recent.with_slice(
-            from,
-            port,
-            |shared, port| read_previous(shared, &mut want_prev, port),
-            |slice, port| {
-                let next = from + slice.len() as i64;
-                self.serve(members, slice, next, self.revision, port);
+
+        let mut recent_batches = std::mem::take(&mut self.recent);
+        recent_batches.with_slice(
+            start_revision,
+            host,
+            |shared_batch, host| read_prev_kvs(shared_batch, &mut prev_kv_watchers, host),
+            |slice, host| {
+                let next_revision = start_revision + slice.len() as i64;
+                self.deliver_slice(slots, slice, next_revision, self.revision, host);
             },
         );
-        self.recent = recent;
+        self.recent = recent_batches;
         self.trim_recent();
     }
 
-    fn start_read(&mut self, from: i64, members: &[u32], port: &mut dyn Port) {
+    /// Starts one history read that covers the ranges of all watchers in `slots`.
+    fn start_read(&mut self, start_revision: i64, slots: &[u32], host: &mut dyn Port) {
         let id = self.new_read_id();
-        let all = members.iter().map(|&ix| self.watcher(ix));
-        let range = hull(all.clone().map(|watcher| &watcher.range));
-        let prev =
-            hull(all.clone().filter(|watcher| watcher.prev_kv).map(|watcher| &watcher.range));
-        let range = range.expect("a read is for somebody");
-        let catching_up = members.iter().map(|&ix| (ix, self.watcher(ix).serial)).collect();
-        self.reader.pending.insert(id, catching_up);
-        port.read(HistoryRead {
+        let watchers = slots.iter().map(|&slot| self.watcher(slot));
+        let range = covering_range(watchers.clone().map(|watcher| &watcher.range))
+            .expect("a read has at least one watcher");
+        let prev_kv_range = covering_range(
+            watchers.filter(|watcher| watcher.prev_kv).map(|watcher| &watcher.range),
+        );
+
+        let waiters = slots.iter().map(|&slot| (slot, self.watcher(slot).serial)).collect();
+        self.catch_up.pending_reads.insert(id, waiters);
+        host.read(HistoryRead {
             id,
             range,
-            prev,
-            from,
+            prev: prev_kv_range,
+            from: start_revision,
             revisions_max: WATCH_CATCHUP_REVISIONS_MAX,
             bytes_max: WATCH_CATCHUP_BYTES_MAX,
         });
     }
 
     /// Sends watchers the events of `batches` that they have not received, and updates their phase.
-    /// `batches` must contain every relevant event before revision `next`.
-    fn serve(
+    /// `batches` must contain every relevant event before revision `next_revision`.
+    fn deliver_slice(
         &mut self,
-        members: &[u32],
-        batches: &mut [Shared],
-        next: i64,
-        revision: i64,
-        port: &mut dyn Port,
+        slots: &[u32],
+        batches: &mut [SharedBatch],
+        next_revision: i64,
+        header_revision: i64,
+        host: &mut dyn Port,
     ) {
         let mut index = WatcherIndex::default();
-        for &ix in members {
-            assert!(self.watcher(ix).next >= 0 && next > 0, "revisions are positive");
-            index.add(&self.watcher(ix).range, ix);
+        for &slot in slots {
+            assert!(self.watcher(slot).next >= 0 && next_revision > 0, "revisions are positive");
+            index.add(&self.watcher(slot).range, slot);
         }
-        let mut touched = Vec::new();
-        for (b, shared) in batches.iter().enumerate() {
-            for (e, event) in shared.batch.events.iter().enumerate() {
-                index.matching_groups(&event.key, |number, group| {
+
+        let mut matched_groups = Vec::new();
+        for (batch_index, shared_batch) in batches.iter().enumerate() {
+            for (event_index, event) in shared_batch.batch.events.iter().enumerate() {
+                index.for_each_matching_group(&event.key, |group_id, group| {
                     if group.hits.is_empty() {
-                        touched.push(number);
+                        matched_groups.push(group_id);
                     }
-                    group.hits.push(b as u32, e as u32);
+                    group.hits.push(batch_index as u32, event_index as u32);
                 });
             }
         }
-        for number in touched {
-            let group = index.group(number);
-            let mut choices = EncodedSelections::default();
-            for &ix in &group.members {
-                let want = self.watcher(ix).selection(self.watcher(ix).next);
-                let events = match choices.get(want, &group.hits, batches, port) {
+
+        for group_id in matched_groups {
+            let group = index.group(group_id);
+            let mut selection_cache = SelectionCache::default();
+            for &slot in &group.slots {
+                let selection = self.watcher(slot).selection(self.watcher(slot).next);
+                let events = match selection_cache.get(selection, &group.hits, batches, host) {
                     Ok(Some(events)) => events,
                     Ok(None) => continue,
-                    Err(why) => {
+                    Err(error) => {
                         self.cancel_watcher(
-                            ix,
+                            slot,
                             self.store_revision,
-                            Body::Failed(why.to_string().into()),
-                            port,
+                            Body::Failed(error.to_string().into()),
+                            host,
                         );
                         continue;
                     }
                 };
-                if !self.send_events(ix, revision, events, port) {
-                    self.block_watcher(ix);
+                if !self.send_events(slot, header_revision, events, host) {
+                    self.block_watcher(slot);
                 }
             }
         }
-        for &ix in members {
-            if self.watcher(ix).phase == Phase::CatchingUp {
-                let watcher = self.watcher_mut(ix);
-                watcher.next = watcher.next.max(next);
-                self.place_watcher(ix, port);
+
+        // Watchers that were neither blocked nor canceled have now received the whole slice.
+        for &slot in slots {
+            if self.watcher(slot).phase == WatcherPhase::CatchingUp {
+                let watcher = self.watcher_mut(slot);
+                watcher.next = watcher.next.max(next_revision);
+                self.assign_phase(slot, host);
             }
         }
     }
 }
 
 /// Reads the previous values of the events that concern `watchers`.
-fn read_previous(shared: &mut Shared, watchers: &mut WatcherIndex, port: &mut dyn Port) {
-    for n in 0..shared.batch.events.len() {
-        let mut is_wanted = false;
-        watchers.matching_groups(&shared.batch.events[n].key, |_, _| is_wanted = true);
-        let mut previous = |key: &[u8], revision| port.previous(key, revision);
-        // `Hub::serve` meets the error again, and cancels the watchers.
-        if is_wanted && shared.event(n, true, &mut previous).is_err() {
+fn read_prev_kvs(shared_batch: &mut SharedBatch, watchers: &mut WatcherIndex, host: &mut dyn Port) {
+    for event_index in 0..shared_batch.batch.events.len() {
+        let mut is_watched = false;
+        watchers.for_each_matching_group(&shared_batch.batch.events[event_index].key, |_, _| {
+            is_watched = true
+        });
+        if !is_watched {
+            continue;
+        }
+
+        let mut read_prev_kv = |key: &[u8], revision| host.previous(key, revision);
+        if shared_batch.event(event_index, true, &mut read_prev_kv).is_err() {
+            // `deliver_slice` hits the same error and cancels the watchers.
             return;
         }
     }
 }
 
 /// Returns the smallest range that contains all `ranges`, or `None` if there are none.
-fn hull<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Option<KeyRange> {
-    let mut hull: Option<KeyRange> = None;
+fn covering_range<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Option<KeyRange> {
+    let mut result: Option<KeyRange> = None;
     for range in ranges {
-        let Some(so_far) = &mut hull else {
-            hull = Some(range.clone());
+        let Some(merged_range) = &mut result else {
+            result = Some(range.clone());
             continue;
         };
-        if so_far == range {
+        if merged_range == range {
             continue;
         }
-        if range.start < so_far.start {
-            let single = so_far.end == RangeEnd::Single;
-            let old = std::mem::replace(&mut so_far.start, range.start.clone());
-            if single {
-                so_far.end = end_of(&KeyRange::single(old));
+
+        if range.start < merged_range.start {
+            let was_single_key = merged_range.end == RangeEnd::Single;
+            let old_start = std::mem::replace(&mut merged_range.start, range.start.clone());
+            if was_single_key {
+                merged_range.end = exclusive_end(&KeyRange::single(old_start));
             }
         } else {
-            so_far.end = end_of(so_far);
+            merged_range.end = exclusive_end(merged_range);
         }
-        so_far.end = match (so_far.end.clone(), end_of(range)) {
+        merged_range.end = match (merged_range.end.clone(), exclusive_end(range)) {
             (RangeEnd::Before(a), RangeEnd::Before(b)) => RangeEnd::Before(a.max(b)),
             _ => RangeEnd::Unbounded,
         };
     }
-    hull
+    result
 }
 
 /// Returns the end of a range. For a single key, that is the next possible key.
-fn end_of(range: &KeyRange) -> RangeEnd {
+fn exclusive_end(range: &KeyRange) -> RangeEnd {
     if range.end != RangeEnd::Single {
         return range.end.clone();
     }
-    let mut next = range.start.to_vec();
-    next.push(0);
-    RangeEnd::Before(next.into())
+    let mut next_key = range.start.to_vec();
+    next_key.push(0);
+    RangeEnd::Before(next_key.into())
 }

@@ -8,38 +8,47 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_types::KeyRange;
 
-use crate::event::{EventBatch, EventKind, PreviousError, Shared};
-use crate::history::{HistoryRead, ReadId, Reader};
-use crate::index::{Hits, WatcherIndex};
-use crate::recent::Recent;
+use crate::event::{EventBatch, EventKind, PreviousError, SharedBatch};
+use crate::history::{CatchUpState, HistoryRead, ReadId};
+use crate::index::{EventPositions, WatcherIndex};
+use crate::recent::RecentBatches;
 use crate::response::{Body, Events, Response};
 
 /// Identifies a watch stream. The caller chooses the number and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+// RENAME StreamId=WatchStreamId
 pub struct StreamId(pub u64);
 
-/// Interface of the hub to the streams' outboxes and the store.
+/// The hub's interface to the streams' outboxes and to the store.
+// RENAME Port=WatchHost
 pub trait Port {
     /// Queues a response, or returns `false` when the stream's outbox is full. After `false`, the
     /// caller must call [`Hub::outbox_drained`] once there is space.
     fn try_send(&mut self, stream: StreamId, response: Response) -> bool;
-    /// Queues a response even if the outbox is full. Each of these responses answers a request or
-    /// ends a watcher. The server must stop reading a client's requests while its outbox is full,
-    /// which bounds their number.
+
+    /// Queues a response even if the outbox is full. Each such response acknowledges a request
+    /// or cancels a watcher. To bound their number, the server must stop reading a client's
+    /// requests while its outbox is full.
+    // RENAME push=force_send
     fn push(&mut self, stream: StreamId, response: Response);
+
     /// Returns the encoded `mvccpb.KeyValue` of `key` at `revision`, or `None` when the key did not
     /// exist or the revision is compacted. Only called when a watcher needs the value.
     ///
     /// # Errors
-    /// When the value cannot be read. The watchers that need it are canceled with this text,
-    /// because an event without the value would look like a creation.
+    /// Fails if the value cannot be read. The watchers that need it are canceled with the error
+    /// message, because an event without its previous value would look like a creation.
+    // RENAME previous=read_prev_kv
     fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PreviousError>;
+
     /// Starts a history read. The caller passes its result to [`Hub::history_done`].
+    // RENAME read=start_history_read
     fn read(&mut self, read: HistoryRead);
 }
 
 /// Settings of a new hub.
 #[derive(Clone, Copy, Debug)]
+// RENAME Config=WatchHubConfig
 pub struct Config {
     /// The store's current revision.
     pub revision: i64,
@@ -53,21 +62,23 @@ pub struct Config {
 
 /// Kinds of events that a watcher excludes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Filters=WatchFilters
 pub struct Filters {
-    /// `NOPUT`.
+    /// Excludes put events (`NOPUT`).
     pub no_put: bool,
-    /// `NODELETE`.
+    /// Excludes delete events (`NODELETE`).
     pub no_delete: bool,
 }
 
 /// A request to create a watcher (`WatchCreateRequest`).
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Create=CreateWatcher
 pub struct Create {
-    /// The keys, from [`KeyRange::from_wire`]. An empty range is refused.
+    /// The keys to watch, from [`KeyRange::from_wire`]. An empty range is rejected.
     pub range: KeyRange,
-    /// The first revision to send; 0 means the next one. A negative revision is refused.
+    /// The first revision to send; 0 means the next one. A negative revision is rejected.
     pub start_revision: i64,
-    /// The excluded events.
+    /// The kinds of events to exclude.
     pub filters: Filters,
     /// Whether events carry the previous value.
     pub prev_kv: bool,
@@ -82,37 +93,37 @@ pub struct Create {
 /// Numbers of streams and watchers, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WatchCounts {
-    /// Open streams.
+    /// Number of open streams.
     pub streams: usize,
-    /// Watchers, including canceled ones that the client has not acknowledged.
+    /// Number of watchers, including canceled ones that the client has not acknowledged.
     pub watchers: usize,
-    /// Lagging watchers.
+    /// Number of lagging watchers.
     pub slow_watchers: usize,
 }
 
-/// A watcher, for reports.
+/// The state of a watcher, for diagnostic reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatcherState {
-    /// Its stream.
+    /// The stream that the watcher belongs to.
     pub stream: StreamId,
-    /// Its key, or the start of its range.
+    /// The watched key, or the start of the watched range.
     pub key: Bytes,
-    /// Revisions that it has yet to read from history.
+    /// Number of revisions that the watcher has yet to read from history.
     pub lag: i64,
-    /// Whether it waits for its client to read.
+    /// Whether the watcher is waiting for its client to drain the outbox.
     pub is_blocked: bool,
 }
 
-/// The phase of a watcher. Live watchers are etcd's synced ones, the others are unsynced.
+/// The delivery state of a watcher. `Unsynced`, `Blocked` and `CatchingUp` watchers are lagging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
+pub(crate) enum WatcherPhase {
     /// Receives each batch as it is published. The fields are the watcher's position in the index.
     Synced { group: u32, position: u32 },
-    /// Lags, and waits for the next slice of history.
+    /// Lagging, and queued for the next slice of history.
     Unsynced,
-    /// Lags, and the stream's outbox is full.
+    /// Lagging, and waiting for the stream's outbox to drain.
     Blocked,
-    /// Lags, and a history read for the watcher is pending. Also used between two phases.
+    /// Lagging, and waiting for a history read. Also the transient state between two phases.
     CatchingUp,
     /// Canceled by the hub. The id stays in use until the client cancels the watcher, too.
     Canceled,
@@ -128,49 +139,53 @@ pub(crate) struct Watcher {
     pub(crate) progress_notify: bool,
     pub(crate) fragment: bool,
     /// Whether no events were sent since the last scheduled notification.
-    pub(crate) quiet: bool,
-    /// The next revision to send. For a live watcher, the hub's next revision counts if it is
-    /// later.
+    pub(crate) is_idle: bool,
+    /// The next revision to send. It is not advanced while the watcher is synced, so the hub's
+    /// next revision applies if that is later.
+    // RENAME next=next_revision
     pub(crate) next: i64,
-    pub(crate) phase: Phase,
+    pub(crate) phase: WatcherPhase,
     /// Distinguishes the watcher from a later one in the same slot.
     pub(crate) serial: u64,
     /// Number of watchers that the stream has created before this one.
     ordinal: u64,
 }
 
-pub(crate) struct Stream {
+pub(crate) struct StreamState {
+    /// The slot of each watcher, by watch id.
     pub(crate) watchers: BTreeMap<i64, u32>,
     next_id: i64,
     /// Number of watchers that were ever created.
-    created: u64,
-    /// Whether the outbox was full. Nothing more is offered until it has drained.
-    pub(crate) paused: bool,
-    /// Number of watchers that are not live.
+    created_count: u64,
+    /// Whether the outbox was full. No events or progress are sent until it has drained.
+    pub(crate) is_paused: bool,
+    /// Number of watchers that are not synced, including canceled ones.
     pub(crate) unsynced_watchers: usize,
-    /// Number of watchers in [`Phase::Canceled`].
+    /// Number of watchers in [`WatcherPhase::Canceled`].
     pub(crate) canceled_watchers: usize,
-    /// Watchers in [`Phase::Blocked`].
-    blocked: BTreeSet<u32>,
-    /// The progress requests that are not answered yet.
+    /// Watchers in [`WatcherPhase::Blocked`].
+    blocked_slots: BTreeSet<u32>,
+    /// The progress requests that still await a response.
     pub(crate) progress: Option<PendingProgress>,
+    /// When the next periodic progress notification is due.
     pub(crate) deadline: Duration,
+    /// Time between periodic progress notifications, including this stream's jitter.
     pub(crate) interval: Duration,
 }
 
-/// The revisions that the unanswered progress requests of a stream wait for.
+/// The revisions that the pending progress requests of a stream are waiting for.
 #[derive(Clone, Copy)]
 pub(crate) struct PendingProgress {
     /// The next notification is due at this revision. Later requests do not move it.
-    pub(crate) oldest: i64,
-    /// A notification at this revision or a later one answers all requests.
-    pub(crate) newest: i64,
+    pub(crate) oldest_revision: i64,
+    /// A notification at this revision or later satisfies all pending requests.
+    pub(crate) newest_revision: i64,
 }
 
 /// The selection of events for a watcher. Watchers with equal selections share the encoded events.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EventSelection {
-    from: i64,
+    start_revision: i64,
     filters: Filters,
     prev_kv: bool,
 }
@@ -178,30 +193,36 @@ pub(crate) struct EventSelection {
 /// Dispatches events to watchers. The crate's documentation lists the guarantees.
 ///
 /// After any other call, the caller must call [`Hub::work`] until it returns `false`.
+// RENAME Hub=WatchHub
 pub struct Hub {
     /// The last revision that was published or skipped.
     pub(crate) revision: i64,
-    /// The newest revision that the store has shown to readers, at least `revision`.
+    /// The newest revision that is visible to readers of the store, at least `revision`.
     pub(crate) store_revision: i64,
+    // RENAME compacted=compact_revision
     compacted: i64,
-    pub(crate) streams: BTreeMap<StreamId, Stream>,
+    pub(crate) streams: BTreeMap<StreamId, StreamState>,
+    /// All watchers. Other structures refer to a watcher by its index here, called its slot.
     watchers: Vec<Option<Watcher>>,
-    free: Vec<u32>,
+    free_slots: Vec<u32>,
+    /// Counter from which watcher serials and read ids are taken.
     serial: u64,
     synced: WatcherIndex,
-    /// Watchers in [`Phase::Unsynced`], ordered by their next revision.
+    /// Watchers in [`WatcherPhase::Unsynced`], ordered by their next revision.
     pub(crate) unsynced: BTreeSet<(i64, u32)>,
     /// Number of watchers in `Unsynced`, `Blocked` or `CatchingUp`.
-    lagging: usize,
-    pub(crate) recent: Recent,
-    pub(crate) reader: Reader,
-    /// Streams with progress requests, ordered by [`PendingProgress::oldest`].
-    pub(crate) progress_requested: BTreeSet<(i64, StreamId)>,
+    lagging_count: usize,
+    pub(crate) recent: RecentBatches,
+    pub(crate) catch_up: CatchUpState,
+    /// Streams with progress requests, ordered by [`PendingProgress::oldest_revision`].
+    pub(crate) progress_queue: BTreeSet<(i64, StreamId)>,
     pub(crate) deadlines: BTreeSet<(Duration, StreamId)>,
     pub(crate) progress_interval: Duration,
     pub(crate) seed: u64,
-    pub(crate) draws: u64,
-    touched: Vec<u32>,
+    /// Number of random values drawn so far for the jitter of progress intervals.
+    pub(crate) jitter_draws: u64,
+    /// Scratch buffer for `publish`, kept to avoid an allocation per batch.
+    matched_groups: Vec<u32>,
 }
 
 impl Hub {
@@ -213,19 +234,19 @@ impl Hub {
             compacted: config.compact_revision,
             streams: BTreeMap::new(),
             watchers: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
             serial: 0,
             synced: WatcherIndex::default(),
             unsynced: BTreeSet::new(),
-            lagging: 0,
-            recent: Recent::default(),
-            reader: Reader::default(),
-            progress_requested: BTreeSet::new(),
+            lagging_count: 0,
+            recent: RecentBatches::default(),
+            catch_up: CatchUpState::default(),
+            progress_queue: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             progress_interval: config.progress_interval,
             seed: config.seed,
-            draws: 0,
-            touched: Vec::new(),
+            jitter_draws: 0,
+            matched_groups: Vec::new(),
         }
     }
 
@@ -238,22 +259,30 @@ impl Hub {
     pub fn counts(&self) -> WatchCounts {
         WatchCounts {
             streams: self.streams.len(),
-            watchers: self.watchers.len() - self.free.len(),
-            slow_watchers: self.lagging,
+            watchers: self.watchers.len() - self.free_slots.len(),
+            slow_watchers: self.lagging_count,
         }
     }
 
-    /// Returns the watchers in some slots, or `None` if all watchers lie before them.
+    /// Returns the watchers in a range of slots, or `None` if it starts after the last slot.
+    // RENAME watchers_in=watchers_in_slots
     pub fn watchers_in(
         &self,
         slots: std::ops::Range<usize>,
     ) -> Option<impl Iterator<Item = WatcherState>> {
-        let rest = self.watchers.get(slots.start..).filter(|rest| !rest.is_empty())?;
-        Some(rest.iter().take(slots.len()).flatten().map(|watcher| {
-            let is_live = matches!(watcher.phase, Phase::Synced { .. } | Phase::Canceled);
-            let lag =
-                if is_live { 0 } else { (self.revision - watcher.next).saturating_add(1).max(0) };
-            let is_blocked = watcher.phase == Phase::Blocked;
+        let remaining_slots = self
+            .watchers
+            .get(slots.start..)
+            .filter(|remaining_slots| !remaining_slots.is_empty())?;
+        Some(remaining_slots.iter().take(slots.len()).flatten().map(|watcher| {
+            let has_no_lag =
+                matches!(watcher.phase, WatcherPhase::Synced { .. } | WatcherPhase::Canceled);
+            let lag = if has_no_lag {
+                0
+            } else {
+                (self.revision - watcher.next).saturating_add(1).max(0)
+            };
+            let is_blocked = watcher.phase == WatcherPhase::Blocked;
             WatcherState {
                 stream: watcher.stream,
                 key: watcher.range.start.clone(),
@@ -263,368 +292,400 @@ impl Hub {
         }))
     }
 
-    /// Reports the newest revision that the store has shown to readers. The batches up to this
-    /// revision may still be on their way to the hub. New watchers without a start revision begin
-    /// after it.
+    /// Reports the newest revision that is visible to readers of the store. The batches up to
+    /// it may not have reached the hub yet. New watchers without a start revision begin after
+    /// it.
     pub fn observe_store(&mut self, revision: i64) {
         self.store_revision = self.store_revision.max(revision);
     }
 
     /// Opens a stream. `now` is monotonic time, as in [`Hub::tick`].
+    ///
+    /// # Panics
+    /// Panics if a stream with this id is already open.
     pub fn open_stream(&mut self, stream: StreamId, now: Duration) {
-        let interval = self.draw_interval();
-        let entry = Stream {
+        let interval = self.jittered_progress_interval();
+        let stream_state = StreamState {
             watchers: BTreeMap::new(),
             next_id: 0,
-            created: 0,
-            paused: false,
+            created_count: 0,
+            is_paused: false,
             unsynced_watchers: 0,
             canceled_watchers: 0,
-            blocked: BTreeSet::new(),
+            blocked_slots: BTreeSet::new(),
             progress: None,
             deadline: now + interval,
             interval,
         };
-        self.deadlines.insert((entry.deadline, stream));
-        let old = self.streams.insert(stream, entry);
-        assert!(old.is_none(), "a stream id is never used twice");
+
+        self.deadlines.insert((stream_state.deadline, stream));
+        let previous_stream = self.streams.insert(stream, stream_state);
+        assert!(previous_stream.is_none(), "a stream id is never used twice");
     }
 
     /// Closes a stream and removes its watchers. An unknown stream is ignored.
     pub fn close_stream(&mut self, stream: StreamId) {
-        let Some(entry) = self.streams.get(&stream) else { return };
-        let watchers: Vec<u32> = entry.watchers.values().copied().collect();
-        self.deadlines.remove(&(entry.deadline, stream));
+        let Some(stream_state) = self.streams.get(&stream) else { return };
+        let slots: Vec<u32> = stream_state.watchers.values().copied().collect();
+        self.deadlines.remove(&(stream_state.deadline, stream));
         self.drop_progress_requests(stream);
-        for ix in watchers {
-            self.remove_watcher(ix);
+
+        for slot in slots {
+            self.remove_watcher(slot);
         }
         self.streams.remove(&stream);
         self.trim_recent();
     }
 
-    /// Creates or refuses a watcher, and sends the response on the stream (semantics 6.1 to 6.4).
-    pub fn create(&mut self, stream: StreamId, create: Create, port: &mut dyn Port) {
+    /// Creates or rejects a watcher, and sends the response (semantics 6.1 to 6.4).
+    pub fn create(&mut self, stream: StreamId, request: Create, host: &mut dyn Port) {
         let revision = self.store_revision;
-        let Some(entry) = self.streams.get_mut(&stream) else { return };
-        let id = match entry.choose_id(&create) {
+        let Some(stream_state) = self.streams.get_mut(&stream) else { return };
+        let id = match stream_state.choose_id(&request) {
             Ok(id) => id,
-            Err(reason) => return port.push(stream, Response::refused(revision, reason)),
+            Err(reason) => return host.push(stream, Response::refused(revision, reason)),
         };
-        let start_revision = create.start_revision;
+
+        let start_revision = request.start_revision;
         let watcher = Watcher {
             stream,
             id,
-            range: create.range,
+            range: request.range,
             start_revision,
-            filters: create.filters,
-            prev_kv: create.prev_kv,
-            progress_notify: create.progress_notify,
-            fragment: create.fragment,
-            quiet: true,
+            filters: request.filters,
+            prev_kv: request.prev_kv,
+            progress_notify: request.progress_notify,
+            fragment: request.fragment,
+            is_idle: true,
             next: if start_revision == 0 { revision + 1 } else { start_revision },
-            phase: Phase::CatchingUp,
+            phase: WatcherPhase::CatchingUp,
             serial: self.serial,
-            ordinal: entry.created,
+            ordinal: stream_state.created_count,
         };
-        entry.created += 1;
+        stream_state.created_count += 1;
         self.serial += 1;
-        let ix = match self.free.pop() {
-            Some(ix) => ix,
+
+        let slot = match self.free_slots.pop() {
+            Some(slot) => slot,
             None => {
                 self.watchers.push(None);
                 u32::try_from(self.watchers.len() - 1).expect("watchers fit in memory")
             }
         };
-        self.watchers[ix as usize] = Some(watcher);
-        entry.watchers.insert(id, ix);
-        entry.unsynced_watchers += 1;
-        self.lagging += 1;
-        port.push(
+        self.watchers[slot as usize] = Some(watcher);
+        stream_state.watchers.insert(id, slot);
+        stream_state.unsynced_watchers += 1;
+        self.lagging_count += 1;
+
+        host.push(
             stream,
             Response { watch_id: id, revision, fragment: false, body: Body::Created },
         );
-        self.place_watcher(ix, port);
+        self.assign_phase(slot, host);
     }
 
-    /// Refuses a watcher for a reason of the caller. The response follows those of earlier requests.
-    pub fn refuse(&mut self, stream: StreamId, reason: Cow<'static, str>, port: &mut dyn Port) {
+    /// Rejects a create request that failed one of the caller's checks. Sending the response
+    /// through the hub keeps it in order with the responses to earlier requests.
+    pub fn refuse(&mut self, stream: StreamId, reason: Cow<'static, str>, host: &mut dyn Port) {
         if self.streams.contains_key(&stream) {
-            port.push(stream, Response::refused(self.store_revision, reason));
+            host.push(stream, Response::refused(self.store_revision, reason));
         }
     }
 
     /// Cancels a watcher at the client's request. An unknown id gets no response (semantics 6.15).
-    pub fn cancel(&mut self, stream: StreamId, watch_id: i64, port: &mut dyn Port) {
-        let Some(entry) = self.streams.get(&stream) else { return };
-        let Some(&ix) = entry.watchers.get(&watch_id) else { return };
-        self.remove_watcher(ix);
+    pub fn cancel(&mut self, stream: StreamId, watch_id: i64, host: &mut dyn Port) {
+        let Some(stream_state) = self.streams.get(&stream) else { return };
+        let Some(&slot) = stream_state.watchers.get(&watch_id) else { return };
+        self.remove_watcher(slot);
         self.trim_recent();
         self.resume_progress(stream);
+
         let revision = self.store_revision;
-        port.push(stream, Response { watch_id, revision, fragment: false, body: Body::Canceled });
+        host.push(stream, Response { watch_id, revision, fragment: false, body: Body::Canceled });
     }
 
-    /// Cancels a watcher like [`Hub::cancel`], if its stream has created `ordinal` watchers before
-    /// it. A later watcher with the same id stays.
-    pub fn revoke(&mut self, stream: StreamId, watch_id: i64, ordinal: u64, port: &mut dyn Port) {
-        let found = self.streams.get(&stream).and_then(|entry| entry.watchers.get(&watch_id));
-        if found.is_some_and(|&ix| self.watcher(ix).ordinal == ordinal) {
-            self.cancel(stream, watch_id, port);
+    /// Cancels a watcher like [`Hub::cancel`], but only if its stream had created `ordinal`
+    /// watchers before it. A later watcher that reuses the id is not affected.
+    pub fn revoke(&mut self, stream: StreamId, watch_id: i64, ordinal: u64, host: &mut dyn Port) {
+        let slot =
+            self.streams.get(&stream).and_then(|stream_state| stream_state.watchers.get(&watch_id));
+        if slot.is_some_and(|&slot| self.watcher(slot).ordinal == ordinal) {
+            self.cancel(stream, watch_id, host);
         }
     }
 
     /// Publishes the events of the next revision. A batch that was published before is ignored.
     /// Missing revisions before the batch are treated as a gap ([`Hub::skip_to`]).
-    pub fn publish(&mut self, batch: Arc<EventBatch>, port: &mut dyn Port) {
+    pub fn publish(&mut self, batch: Arc<EventBatch>, host: &mut dyn Port) {
         if batch.revision <= self.revision {
             return;
         }
-        self.skip_to(batch.revision - 1, port);
+
+        self.skip_to(batch.revision - 1, host);
         self.revision = batch.revision;
         self.observe_store(batch.revision);
-        let mut touched = std::mem::take(&mut self.touched);
-        for (n, event) in batch.events.iter().enumerate() {
-            self.synced.matching_groups(&event.key, |number, group| {
+
+        let mut matched_groups = std::mem::take(&mut self.matched_groups);
+        for (event_index, event) in batch.events.iter().enumerate() {
+            self.synced.for_each_matching_group(&event.key, |group_id, group| {
                 if group.hits.is_empty() {
-                    touched.push(number);
+                    matched_groups.push(group_id);
                 }
-                group.hits.push(0, n as u32);
+                group.hits.push(0, event_index as u32);
             });
         }
-        let mut shared = Shared::published(batch);
-        for group in touched.drain(..) {
-            self.fan_out(group, &mut shared, port);
+
+        let mut shared_batch = SharedBatch::from_published(batch);
+        for group in matched_groups.drain(..) {
+            self.fan_out(group, &mut shared_batch, host);
         }
-        self.touched = touched;
-        if self.lagging > 0 {
-            self.recent.push(shared);
+        self.matched_groups = matched_groups;
+
+        if self.lagging_count > 0 {
+            self.recent.push(shared_batch);
         }
-        self.answer_arrived_progress(port);
+        self.process_ready_progress_requests(host);
     }
 
     /// Skips revisions whose batches will not arrive, because a snapshot was installed or the queue
-    /// to the hub was full. Live watchers continue from history, and those with a later start
-    /// revision are not affected (semantics 6.19).
-    pub fn skip_to(&mut self, revision: i64, port: &mut dyn Port) {
+    /// to the hub was full. Synced watchers continue from history, except those that start
+    /// after `revision` (semantics 6.19).
+    pub fn skip_to(&mut self, revision: i64, host: &mut dyn Port) {
         if revision <= self.revision {
             return;
         }
-        let next = self.revision + 1;
+
+        let next_revision = self.revision + 1;
         self.revision = revision;
         self.observe_store(revision);
         self.recent.clear();
-        for ix in self.all() {
-            if let Phase::Synced { .. } = self.watcher(ix).phase
-                && self.watcher(ix).next <= revision
+
+        for slot in self.occupied_slots() {
+            if let WatcherPhase::Synced { .. } = self.watcher(slot).phase
+                && self.watcher(slot).next <= revision
             {
-                self.detach(ix);
-                let watcher = self.watcher_mut(ix);
-                watcher.next = watcher.next.max(next);
-                self.place_watcher(ix, port);
+                self.detach(slot);
+                let watcher = self.watcher_mut(slot);
+                watcher.next = watcher.next.max(next_revision);
+                self.assign_phase(slot, host);
             }
         }
-        self.answer_arrived_progress(port);
+        self.process_ready_progress_requests(host);
     }
 
     /// Reports a compaction. Watchers that still need a revision below `revision` are canceled
     /// (semantics 6.5).
-    pub fn compacted(&mut self, revision: i64, port: &mut dyn Port) {
+    // RENAME compacted=on_compaction
+    pub fn compacted(&mut self, revision: i64, host: &mut dyn Port) {
         self.compacted = self.compacted.max(revision);
-        for ix in self.all() {
-            let watcher = self.watcher(ix);
-            let lags =
-                matches!(watcher.phase, Phase::Unsynced | Phase::Blocked | Phase::CatchingUp);
-            if lags && watcher.next < self.compacted {
-                self.cancel_compacted(ix, port);
+        for slot in self.occupied_slots() {
+            let watcher = self.watcher(slot);
+            let is_lagging = matches!(
+                watcher.phase,
+                WatcherPhase::Unsynced | WatcherPhase::Blocked | WatcherPhase::CatchingUp
+            );
+            if is_lagging && watcher.next < self.compacted {
+                self.cancel_compacted(slot, host);
             }
         }
         self.trim_recent();
     }
 
     /// Reports that a stream's outbox has space again after it refused a response.
+    // RENAME outbox_drained=on_outbox_drained
     pub fn outbox_drained(&mut self, stream: StreamId) {
-        let Some(entry) = self.streams.get_mut(&stream) else { return };
-        entry.paused = false;
-        for ix in std::mem::take(&mut entry.blocked) {
-            let watcher = self.watcher_mut(ix);
-            watcher.phase = Phase::Unsynced;
-            let next = watcher.next;
-            self.unsynced.insert((next, ix));
+        let Some(stream_state) = self.streams.get_mut(&stream) else { return };
+        stream_state.is_paused = false;
+        for slot in std::mem::take(&mut stream_state.blocked_slots) {
+            let watcher = self.watcher_mut(slot);
+            watcher.phase = WatcherPhase::Unsynced;
+            let next_revision = watcher.next;
+            self.unsynced.insert((next_revision, slot));
         }
         self.resume_progress(stream);
     }
 
-    /// Sends the batch to a group's watchers. A watcher whose outbox is full lags from here on.
-    fn fan_out(&mut self, number: u32, shared: &mut Shared, port: &mut dyn Port) {
-        let revision = shared.batch.revision;
-        let mut hits = std::mem::take(&mut self.synced.group(number).hits);
-        let mut choices = EncodedSelections::default();
-        // Backwards, because a removed member is replaced by the last one, which must already be
-        // served.
-        for position in (0..self.synced.group(number).members.len()).rev() {
-            let ix = self.synced.group(number).members[position];
-            if self.watcher(ix).next > revision {
+    /// Sends the batch to a group's watchers. A watcher whose outbox is full starts to lag.
+    fn fan_out(&mut self, group_id: u32, shared_batch: &mut SharedBatch, host: &mut dyn Port) {
+        let revision = shared_batch.batch.revision;
+        let mut hits = std::mem::take(&mut self.synced.group(group_id).hits);
+        let mut selection_cache = SelectionCache::default();
+
+        // Iterate backwards: removing a watcher moves the group's last one into its
+        // position, and that one must already have been served.
+        for position in (0..self.synced.group(group_id).slots.len()).rev() {
+            let slot = self.synced.group(group_id).slots[position];
+            if self.watcher(slot).next > revision {
                 continue;
             }
-            let want = self.watcher(ix).selection(0);
-            let batches = std::slice::from_mut(shared);
-            let events = match choices.get(want, &hits, batches, port) {
+            let selection = self.watcher(slot).selection(0);
+            let batches = std::slice::from_mut(shared_batch);
+            let events = match selection_cache.get(selection, &hits, batches, host) {
                 Ok(Some(events)) => events,
                 Ok(None) => continue,
-                Err(why) => {
-                    let failed = Body::Failed(why.to_string().into());
-                    self.cancel_watcher(ix, self.revision, failed, port);
+                Err(error) => {
+                    let body = Body::Failed(error.to_string().into());
+                    self.cancel_watcher(slot, self.revision, body, host);
                     continue;
                 }
             };
-            if !self.send_events(ix, revision, events, port) {
-                self.detach(ix);
-                self.watcher_mut(ix).next = revision;
-                self.place_watcher(ix, port);
+            if !self.send_events(slot, revision, events, host) {
+                self.detach(slot);
+                self.watcher_mut(slot).next = revision;
+                self.assign_phase(slot, host);
             }
         }
+
         hits.clear();
-        self.synced.group(number).hits = hits;
+        self.synced.group(group_id).hits = hits;
     }
 
     /// Queues events for a watcher. Returns `false` if the stream's outbox is full.
     pub(crate) fn send_events(
         &mut self,
-        ix: u32,
+        slot: u32,
         revision: i64,
         events: Events,
-        port: &mut dyn Port,
+        host: &mut dyn Port,
     ) -> bool {
-        let watcher = self.watchers[ix as usize].as_mut().expect(HELD);
-        let entry = self.streams.get_mut(&watcher.stream).expect(OPEN);
-        if entry.paused {
+        let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
+        let stream_state = self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN);
+        if stream_state.is_paused {
             return false;
         }
+
         let watch_id = watcher.id;
         let fragment = watcher.fragment;
         let body = Body::Events(events);
-        let taken = port.try_send(watcher.stream, Response { watch_id, revision, fragment, body });
-        entry.paused = !taken;
-        watcher.quiet &= !taken;
-        taken
+        let was_queued =
+            host.try_send(watcher.stream, Response { watch_id, revision, fragment, body });
+        stream_state.is_paused = !was_queued;
+        watcher.is_idle &= !was_queued;
+        was_queued
     }
 
-    /// Moves a watcher from [`Phase::CatchingUp`] to the phase that fits its next revision.
-    pub(crate) fn place_watcher(&mut self, ix: u32, port: &mut dyn Port) {
-        let watcher = self.watchers[ix as usize].as_mut().expect(HELD);
-        debug_assert_eq!(watcher.phase, Phase::CatchingUp);
-        let entry = self.streams.get_mut(&watcher.stream).expect(OPEN);
+    /// Moves a watcher from [`WatcherPhase::CatchingUp`] to the phase that its next revision
+    /// calls for.
+    pub(crate) fn assign_phase(&mut self, slot: u32, host: &mut dyn Port) {
+        let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
+        debug_assert_eq!(watcher.phase, WatcherPhase::CatchingUp);
+        let stream_state = self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN);
         if watcher.next > self.revision {
-            let (group, position) = self.synced.add(&watcher.range, ix);
-            watcher.phase = Phase::Synced { group, position };
-            entry.unsynced_watchers -= 1;
-            self.lagging -= 1;
-            if entry.unsynced_watchers == 0 {
+            let (group, position) = self.synced.add(&watcher.range, slot);
+            watcher.phase = WatcherPhase::Synced { group, position };
+            stream_state.unsynced_watchers -= 1;
+            self.lagging_count -= 1;
+            if stream_state.unsynced_watchers == 0 {
                 let stream = watcher.stream;
                 self.resume_progress(stream);
             }
         } else if watcher.next < self.compacted {
-            self.cancel_compacted(ix, port);
-        } else if entry.paused {
-            self.block_watcher(ix);
+            self.cancel_compacted(slot, host);
+        } else if stream_state.is_paused {
+            self.block_watcher(slot);
         } else {
-            watcher.phase = Phase::Unsynced;
-            self.unsynced.insert((watcher.next, ix));
+            watcher.phase = WatcherPhase::Unsynced;
+            self.unsynced.insert((watcher.next, slot));
         }
     }
 
-    /// Moves a watcher from [`Phase::CatchingUp`] to [`Phase::Blocked`].
-    pub(crate) fn block_watcher(&mut self, ix: u32) {
-        let watcher = self.watchers[ix as usize].as_mut().expect(HELD);
-        watcher.phase = Phase::Blocked;
-        self.streams.get_mut(&watcher.stream).expect(OPEN).blocked.insert(ix);
+    /// Moves a watcher from [`WatcherPhase::CatchingUp`] to [`WatcherPhase::Blocked`].
+    pub(crate) fn block_watcher(&mut self, slot: u32) {
+        let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
+        watcher.phase = WatcherPhase::Blocked;
+        self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN).blocked_slots.insert(slot);
     }
 
-    /// Removes a watcher from the index or queue of its phase. The phase must not be `Canceled`.
-    pub(crate) fn detach(&mut self, ix: u32) {
-        let watcher = self.watchers[ix as usize].as_mut().expect(HELD);
-        let entry = self.streams.get_mut(&watcher.stream).expect(OPEN);
-        match std::mem::replace(&mut watcher.phase, Phase::CatchingUp) {
-            Phase::Synced { group, position } => {
-                entry.unsynced_watchers += 1;
-                self.lagging += 1;
-                if let Some(moved) = self.synced.remove(group, position) {
-                    self.watcher_mut(moved).phase = Phase::Synced { group, position };
+    /// Removes a watcher from the index or queue of its phase, and leaves it in `CatchingUp`.
+    /// The phase must not be `Canceled`.
+    pub(crate) fn detach(&mut self, slot: u32) {
+        let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
+        let stream_state = self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN);
+        match std::mem::replace(&mut watcher.phase, WatcherPhase::CatchingUp) {
+            WatcherPhase::Synced { group, position } => {
+                stream_state.unsynced_watchers += 1;
+                self.lagging_count += 1;
+                if let Some(moved_slot) = self.synced.remove(group, position) {
+                    self.watcher_mut(moved_slot).phase = WatcherPhase::Synced { group, position };
                 }
             }
-            Phase::Unsynced => {
-                self.unsynced.remove(&(watcher.next, ix));
+            WatcherPhase::Unsynced => {
+                self.unsynced.remove(&(watcher.next, slot));
             }
-            Phase::Blocked => {
-                entry.blocked.remove(&ix);
+            WatcherPhase::Blocked => {
+                stream_state.blocked_slots.remove(&slot);
             }
-            Phase::CatchingUp => {}
-            Phase::Canceled => unreachable!("the dead have no structure"),
+            WatcherPhase::CatchingUp => {}
+            WatcherPhase::Canceled => unreachable!("a canceled watcher is in no index or queue"),
         }
     }
 
-    fn cancel_compacted(&mut self, ix: u32, port: &mut dyn Port) {
-        self.cancel_watcher(ix, 0, Body::Compacted(self.compacted), port);
+    fn cancel_compacted(&mut self, slot: u32, host: &mut dyn Port) {
+        self.cancel_watcher(slot, 0, Body::Compacted(self.compacted), host);
     }
 
     /// Cancels a watcher on the hub's initiative.
     pub(crate) fn cancel_watcher(
         &mut self,
-        ix: u32,
+        slot: u32,
         revision: i64,
         body: Body,
-        port: &mut dyn Port,
+        host: &mut dyn Port,
     ) {
-        self.detach(ix);
-        self.lagging -= 1;
-        let watcher = self.watcher_mut(ix);
-        watcher.phase = Phase::Canceled;
+        self.detach(slot);
+        self.lagging_count -= 1;
+
+        let watcher = self.watcher_mut(slot);
+        watcher.phase = WatcherPhase::Canceled;
         let stream = watcher.stream;
         let watch_id = watcher.id;
-        self.streams.get_mut(&stream).expect(OPEN).canceled_watchers += 1;
+        self.streams.get_mut(&stream).expect(STREAM_IS_OPEN).canceled_watchers += 1;
         self.drop_progress_requests(stream);
-        port.push(stream, Response { watch_id, revision, fragment: false, body });
+        host.push(stream, Response { watch_id, revision, fragment: false, body });
     }
 
     /// Removes a watcher and frees its id.
-    fn remove_watcher(&mut self, ix: u32) {
-        if self.watcher(ix).phase != Phase::Canceled {
-            self.detach(ix);
-            self.lagging -= 1;
+    fn remove_watcher(&mut self, slot: u32) {
+        if self.watcher(slot).phase != WatcherPhase::Canceled {
+            self.detach(slot);
+            self.lagging_count -= 1;
         }
-        let watcher = self.watchers[ix as usize].take().expect(HELD);
-        let entry = self.streams.get_mut(&watcher.stream).expect(OPEN);
-        entry.unsynced_watchers -= 1;
-        entry.canceled_watchers -= usize::from(watcher.phase == Phase::Canceled);
-        entry.watchers.remove(&watcher.id);
-        self.free.push(ix);
+
+        let watcher = self.watchers[slot as usize].take().expect(SLOT_IS_OCCUPIED);
+        let stream_state = self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN);
+        stream_state.unsynced_watchers -= 1;
+        stream_state.canceled_watchers -= usize::from(watcher.phase == WatcherPhase::Canceled);
+        stream_state.watchers.remove(&watcher.id);
+        self.free_slots.push(slot);
     }
 
     /// Drops the recent batches when no watcher lags.
     pub(crate) fn trim_recent(&mut self) {
-        if self.lagging == 0 {
+        if self.lagging_count == 0 {
             self.recent.clear();
         }
     }
 
-    fn all(&self) -> Vec<u32> {
-        (0..self.watchers.len() as u32).filter(|&ix| self.watchers[ix as usize].is_some()).collect()
+    fn occupied_slots(&self) -> Vec<u32> {
+        (0..self.watchers.len() as u32)
+            .filter(|&slot| self.watchers[slot as usize].is_some())
+            .collect()
     }
 
-    pub(crate) fn watcher(&self, ix: u32) -> &Watcher {
-        self.watchers[ix as usize].as_ref().expect(HELD)
+    pub(crate) fn watcher(&self, slot: u32) -> &Watcher {
+        self.watchers[slot as usize].as_ref().expect(SLOT_IS_OCCUPIED)
     }
 
-    pub(crate) fn watcher_mut(&mut self, ix: u32) -> &mut Watcher {
-        self.watchers[ix as usize].as_mut().expect(HELD)
+    pub(crate) fn watcher_mut(&mut self, slot: u32) -> &mut Watcher {
+        self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED)
     }
 
     /// Whether the slot still contains the watcher for which a read was started.
-    pub(crate) fn still_reads(&self, ix: u32, serial: u64) -> bool {
-        let watcher = self.watchers[ix as usize].as_ref();
-        watcher
-            .is_some_and(|watcher| watcher.serial == serial && watcher.phase == Phase::CatchingUp)
+    pub(crate) fn is_awaiting_read(&self, slot: u32, serial: u64) -> bool {
+        let watcher = self.watchers[slot as usize].as_ref();
+        watcher.is_some_and(|watcher| {
+            watcher.serial == serial && watcher.phase == WatcherPhase::CatchingUp
+        })
     }
 
     /// Returns an unused read id.
@@ -634,23 +695,24 @@ impl Hub {
     }
 }
 
-const HELD: &str = "indexes and queues only name watchers that exist";
-const OPEN: &str = "closing a stream forgets its watchers";
+const SLOT_IS_OCCUPIED: &str = "indexes and queues only name watchers that exist";
+const STREAM_IS_OPEN: &str = "closing a stream forgets its watchers";
 
-impl Stream {
-    /// Chooses the id of a new watcher, or returns the reason for a refusal (etcd's texts).
-    fn choose_id(&mut self, create: &Create) -> Result<i64, &'static str> {
-        if create.start_revision < 0 {
+impl StreamState {
+    /// Chooses the id of a new watcher, or returns etcd's message for rejecting the request.
+    fn choose_id(&mut self, request: &Create) -> Result<i64, &'static str> {
+        if request.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted");
         }
-        if create.range.is_empty() {
+        if request.range.is_empty() {
             return Err("mvcc: watcher range is empty");
         }
-        if create.watch_id != 0 {
-            let taken = self.watchers.contains_key(&create.watch_id);
+        if request.watch_id != 0 {
+            let is_in_use = self.watchers.contains_key(&request.watch_id);
             let reason = "mvcc: duplicate watch ID provided on the WatchStream";
-            return if taken { Err(reason) } else { Ok(create.watch_id) };
+            return if is_in_use { Err(reason) } else { Ok(request.watch_id) };
         }
+
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
         }
@@ -660,46 +722,54 @@ impl Stream {
 }
 
 impl Watcher {
-    /// Returns the watcher's selection of events from revision `from` on.
-    pub(crate) fn selection(&self, from: i64) -> EventSelection {
-        EventSelection { from, filters: self.filters, prev_kv: self.prev_kv }
+    /// Returns the watcher's selection of events, beginning at `start_revision`.
+    pub(crate) fn selection(&self, start_revision: i64) -> EventSelection {
+        EventSelection { start_revision, filters: self.filters, prev_kv: self.prev_kv }
     }
 }
 
 /// The encoded events of one group for each distinct selection.
 #[derive(Default)]
-pub(crate) struct EncodedSelections {
+pub(crate) struct SelectionCache {
     entries: Vec<(EventSelection, Option<Events>)>,
 }
 
-impl EncodedSelections {
-    /// Returns the selected events among `hits`.
+impl SelectionCache {
+    /// Returns the encoded events among `hits` that match `selection`, or `None` if none do.
+    // RENAME get=get_or_encode
     pub(crate) fn get(
         &mut self,
-        want: EventSelection,
-        hits: &Hits,
-        batches: &mut [Shared],
-        port: &mut dyn Port,
+        selection: EventSelection,
+        hits: &EventPositions,
+        batches: &mut [SharedBatch],
+        host: &mut dyn Port,
     ) -> Result<Option<Events>, PreviousError> {
-        if let Some((_, events)) = self.entries.iter().rev().find(|known| known.0 == want) {
+        if let Some((_, events)) = self.entries.iter().rev().find(|(key, _)| *key == selection) {
             return Ok(events.clone());
         }
-        // Watchers come in the order of their revisions, so no later one needs these lists.
-        self.entries.retain(|(known, _)| known.from == want.from);
-        let mut list = Vec::new();
-        for (batch, event) in hits.iter() {
-            let shared = &mut batches[batch as usize];
-            let unwanted = match shared.batch.events[event as usize].kind {
-                EventKind::Put => want.filters.no_put,
-                EventKind::Delete => want.filters.no_delete,
+
+        // Watchers are served in revision order, so entries for other revisions are obsolete.
+        self.entries.retain(|(key, _)| key.start_revision == selection.start_revision);
+
+        let mut encoded_events = Vec::new();
+        for (batch_index, event_index) in hits.iter() {
+            let shared_batch = &mut batches[batch_index as usize];
+            let is_filtered_out = match shared_batch.batch.events[event_index as usize].kind {
+                EventKind::Put => selection.filters.no_put,
+                EventKind::Delete => selection.filters.no_delete,
             };
-            if shared.batch.revision >= want.from && !unwanted {
-                let mut previous = |key: &[u8], revision| port.previous(key, revision);
-                list.push(shared.event(event as usize, want.prev_kv, &mut previous)?);
+            if shared_batch.batch.revision >= selection.start_revision && !is_filtered_out {
+                let mut read_prev_kv = |key: &[u8], revision| host.previous(key, revision);
+                encoded_events.push(shared_batch.event(
+                    event_index as usize,
+                    selection.prev_kv,
+                    &mut read_prev_kv,
+                )?);
             }
         }
-        let events = Events::from_list(list);
-        self.entries.push((want, events.clone()));
+
+        let events = Events::from_list(encoded_events);
+        self.entries.push((selection, events.clone()));
         Ok(events)
     }
 }

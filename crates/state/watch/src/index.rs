@@ -1,7 +1,7 @@
 //! Index from keys to watchers.
 //!
-//! Watchers with exactly the same range form a group, so a lookup finds them at once, however many
-//! they are.
+//! Watchers with exactly the same range form a group, so the cost of a lookup does not depend on
+//! how many of them there are.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,120 +9,138 @@ use std::ops::Range;
 use bytes::Bytes;
 use mainstay_types::{KeyRange, RangeEnd};
 
-use crate::interval::Intervals;
+use crate::interval::IntervalTree;
 
-/// Watchers of one range.
-pub(crate) struct Group {
+/// All watchers that watch exactly the same range.
+pub(crate) struct WatcherGroup {
     range: KeyRange,
-    /// The members in a deterministic, but arbitrary order.
-    pub(crate) members: Vec<u32>,
-    /// The events for the group, used only during one delivery.
-    pub(crate) hits: Hits,
+    /// The watchers' slots in the hub, in a deterministic but arbitrary order.
+    pub(crate) slots: Vec<u32>,
+    /// The events that match the range. Only filled while events are being delivered.
+    pub(crate) hits: EventPositions,
 }
 
 /// Positions of events as (batch, event), in order. Consecutive events take one entry, so that a
 /// deletion of a million keys does not need a million entries in each group.
 #[derive(Default)]
-pub(crate) struct Hits(Vec<(u32, Range<u32>)>);
+pub(crate) struct EventPositions(Vec<(u32, Range<u32>)>);
 
-impl Hits {
+impl EventPositions {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn push(&mut self, batch: u32, event: u32) {
+    pub(crate) fn push(&mut self, batch_index: u32, event_index: u32) {
         match self.0.last_mut() {
-            Some((last, events)) if *last == batch && events.end == event => events.end += 1,
-            _ => self.0.push((batch, event..event + 1)),
+            Some((last_batch, events))
+                if *last_batch == batch_index && events.end == event_index =>
+            {
+                events.end += 1
+            }
+            _ => self.0.push((batch_index, event_index..event_index + 1)),
         }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, u32)> {
-        self.0.iter().flat_map(|(batch, events)| events.clone().map(|event| (*batch, event)))
+        self.0.iter().flat_map(|(batch_index, events)| {
+            events.clone().map(|event_index| (*batch_index, event_index))
+        })
     }
 
-    /// Removes all positions. Only the memory for a usual revision stays with the group.
+    /// Removes all positions, keeping only enough capacity for a typical revision.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
         self.0.shrink_to(4);
     }
 }
 
-/// Groups by key and by range.
+/// Finds the watcher groups whose key or range matches a key.
 #[derive(Default)]
 pub(crate) struct WatcherIndex {
     keys: BTreeMap<Bytes, u32>,
-    ranges: Intervals,
-    groups: Vec<Group>,
-    free: Vec<u32>,
+    ranges: IntervalTree,
+    groups: Vec<WatcherGroup>,
+    free_group_ids: Vec<u32>,
 }
 
 impl WatcherIndex {
-    /// Adds a member. Returns its group and its position in the group.
-    pub(crate) fn add(&mut self, range: &KeyRange, member: u32) -> (u32, u32) {
-        let known = match &range.end {
+    /// Adds the watcher in `slot`. Returns its group id and its position in the group.
+    pub(crate) fn add(&mut self, range: &KeyRange, slot: u32) -> (u32, u32) {
+        let existing_group = match &range.end {
             RangeEnd::Single => self.keys.get(&range.start).copied(),
             RangeEnd::Before(end) => self.ranges.get(&range.start, &Some(end.clone())),
             RangeEnd::Unbounded => self.ranges.get(&range.start, &None),
         };
-        let group = known.unwrap_or_else(|| self.new_group(range));
-        let members = &mut self.groups[group as usize].members;
-        members.push(member);
-        (group, members.len() as u32 - 1)
+        let group_id = existing_group.unwrap_or_else(|| self.create_group(range));
+
+        let slots = &mut self.groups[group_id as usize].slots;
+        slots.push(slot);
+        (group_id, slots.len() as u32 - 1)
     }
 
-    /// Removes the member at a position. Returns the member that moved to this position.
-    pub(crate) fn remove(&mut self, group: u32, position: u32) -> Option<u32> {
-        let members = &mut self.groups[group as usize].members;
-        members.swap_remove(position as usize);
-        let moved = members.get(position as usize).copied();
-        if members.is_empty() {
-            self.drop_group(group);
+    /// Removes the watcher at `position`. Returns the slot of the watcher moved into its place.
+    pub(crate) fn remove(&mut self, group_id: u32, position: u32) -> Option<u32> {
+        let slots = &mut self.groups[group_id as usize].slots;
+        slots.swap_remove(position as usize);
+        let moved_slot = slots.get(position as usize).copied();
+        if slots.is_empty() {
+            self.remove_group(group_id);
         }
-        moved
+        moved_slot
     }
 
-    /// Calls `found` for each group whose range contains `key`.
-    pub(crate) fn matching_groups(&mut self, key: &[u8], mut found: impl FnMut(u32, &mut Group)) {
+    /// Calls `visit` for each group whose range contains `key`.
+    pub(crate) fn for_each_matching_group(
+        &mut self,
+        key: &[u8],
+        mut visit: impl FnMut(u32, &mut WatcherGroup),
+    ) {
         let groups = &mut self.groups;
-        if let Some(&group) = self.keys.get(key) {
-            found(group, &mut groups[group as usize]);
+        if let Some(&group_id) = self.keys.get(key) {
+            visit(group_id, &mut groups[group_id as usize]);
         }
-        self.ranges.containing(key, &mut |group| found(group, &mut groups[group as usize]));
+        self.ranges.for_each_containing(key, &mut |group_id| {
+            visit(group_id, &mut groups[group_id as usize])
+        });
     }
 
-    /// Returns a group by number.
-    pub(crate) fn group(&mut self, group: u32) -> &mut Group {
-        &mut self.groups[group as usize]
+    // RENAME group=group_mut
+    pub(crate) fn group(&mut self, group_id: u32) -> &mut WatcherGroup {
+        &mut self.groups[group_id as usize]
     }
 
-    fn new_group(&mut self, range: &KeyRange) -> u32 {
-        let new = Group { range: range.clone(), members: Vec::new(), hits: Hits::default() };
-        let group = match self.free.pop() {
-            Some(group) => {
-                self.groups[group as usize] = new;
-                group
+    fn create_group(&mut self, range: &KeyRange) -> u32 {
+        let new_group = WatcherGroup {
+            range: range.clone(),
+            slots: Vec::new(),
+            hits: EventPositions::default(),
+        };
+        let group_id = match self.free_group_ids.pop() {
+            Some(group_id) => {
+                self.groups[group_id as usize] = new_group;
+                group_id
             }
             None => {
-                self.groups.push(new);
+                self.groups.push(new_group);
                 u32::try_from(self.groups.len() - 1).expect("fewer groups than watchers")
             }
         };
+
         let start = range.start.clone();
         match &range.end {
             RangeEnd::Single => {
-                self.keys.insert(start, group);
+                self.keys.insert(start, group_id);
             }
-            RangeEnd::Before(end) => self.ranges.insert(start, Some(end.clone()), group),
-            RangeEnd::Unbounded => self.ranges.insert(start, None, group),
+            RangeEnd::Before(end) => self.ranges.insert(start, Some(end.clone()), group_id),
+            RangeEnd::Unbounded => self.ranges.insert(start, None, group_id),
         }
-        group
+        group_id
     }
 
-    fn drop_group(&mut self, group: u32) {
-        let entry = &mut self.groups[group as usize];
+    fn remove_group(&mut self, group_id: u32) {
+        let group = &mut self.groups[group_id as usize];
         // `hits` is kept, because a delivery to the group may be in progress.
-        let range = std::mem::replace(&mut entry.range, KeyRange::single(Bytes::new()));
+        let range = std::mem::replace(&mut group.range, KeyRange::single(Bytes::new()));
         match range.end {
             RangeEnd::Single => {
                 self.keys.remove(&range.start);
@@ -130,7 +148,7 @@ impl WatcherIndex {
             RangeEnd::Before(end) => self.ranges.remove(&range.start, &Some(end)),
             RangeEnd::Unbounded => self.ranges.remove(&range.start, &None),
         }
-        self.free.push(group);
+        self.free_group_ids.push(group_id);
     }
 }
 

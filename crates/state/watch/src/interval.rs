@@ -1,50 +1,51 @@
 //! Interval tree: finds the key ranges that contain a key.
 //!
 //! The tree is a treap ordered by (start, end). Every node stores the largest end in its subtree,
-//! so that a lookup skips whole subtrees. The priorities come from a fixed sequence, so equal calls
-//! build equal trees.
+//! so that a lookup skips whole subtrees. The priorities come from a fixed pseudorandom sequence,
+//! so the shape of the tree is deterministic.
 
 use std::cmp::Ordering;
 
 use bytes::Bytes;
 
 /// The end of a range; `None` for a range without an upper bound.
-type End = Option<Bytes>;
+type UpperBound = Option<Bytes>;
 
-const NONE: u32 = u32::MAX;
+const NO_NODE: u32 = u32::MAX;
 
 struct Node {
     start: Bytes,
-    end: End,
+    end: UpperBound,
     /// The largest end in this node's subtree.
-    furthest: End,
+    max_end: UpperBound,
     left: u32,
     right: u32,
     priority: u64,
     group: u32,
 }
 
-/// Distinct ranges, each with the number of a group.
-pub(crate) struct Intervals {
+/// A map from distinct key ranges to watcher group ids.
+pub(crate) struct IntervalTree {
     nodes: Vec<Node>,
-    free: Vec<u32>,
+    free_node_ids: Vec<u32>,
     root: u32,
+    /// Number of insertions so far, from which the next priority is derived.
     sequence: u64,
 }
 
-impl Default for Intervals {
-    fn default() -> Intervals {
-        Intervals { nodes: Vec::new(), free: Vec::new(), root: NONE, sequence: 0 }
+impl Default for IntervalTree {
+    fn default() -> IntervalTree {
+        IntervalTree { nodes: Vec::new(), free_node_ids: Vec::new(), root: NO_NODE, sequence: 0 }
     }
 }
 
-impl Intervals {
+impl IntervalTree {
     /// Returns the group of exactly this range.
-    pub(crate) fn get(&self, start: &[u8], end: &End) -> Option<u32> {
-        let mut at = self.root;
-        while at != NONE {
-            let node = self.node(at);
-            at = match compare((start, end), node) {
+    pub(crate) fn get(&self, start: &[u8], end: &UpperBound) -> Option<u32> {
+        let mut node_id = self.root;
+        while node_id != NO_NODE {
+            let node = self.node(node_id);
+            node_id = match compare_range(start, end, node) {
                 Ordering::Less => node.left,
                 Ordering::Greater => node.right,
                 Ordering::Equal => return Some(node.group),
@@ -54,169 +55,180 @@ impl Intervals {
     }
 
     /// Inserts a range, which must be new.
-    pub(crate) fn insert(&mut self, start: Bytes, end: End, group: u32) {
+    pub(crate) fn insert(&mut self, start: Bytes, end: UpperBound, group: u32) {
         debug_assert!(self.get(&start, &end).is_none(), "a range has one group");
         self.sequence += 1;
-        let priority = scramble(self.sequence);
-        let furthest = end.clone();
-        let node = Node { start, end, furthest, left: NONE, right: NONE, priority, group };
-        let new = match self.free.pop() {
-            Some(at) => {
-                self.nodes[at as usize] = node;
-                at
+        let priority = splitmix64(self.sequence);
+        let max_end = end.clone();
+        let node = Node { start, end, max_end, left: NO_NODE, right: NO_NODE, priority, group };
+
+        let new_id = match self.free_node_ids.pop() {
+            Some(node_id) => {
+                self.nodes[node_id as usize] = node;
+                node_id
             }
             None => {
                 self.nodes.push(node);
                 u32::try_from(self.nodes.len() - 1).expect("fewer ranges than watchers")
             }
         };
-        self.root = self.insert_below(self.root, new);
+        self.root = self.insert_into_subtree(self.root, new_id);
     }
 
     /// Removes a range, which must exist.
-    pub(crate) fn remove(&mut self, start: &[u8], end: &End) {
-        self.root = self.remove_below(self.root, start, end);
+    pub(crate) fn remove(&mut self, start: &[u8], end: &UpperBound) {
+        self.root = self.remove_from_subtree(self.root, start, end);
     }
 
-    /// Calls `found` with the group of every range that contains `key`.
-    pub(crate) fn containing(&self, key: &[u8], found: &mut impl FnMut(u32)) {
-        self.visit(self.root, key, found);
+    /// Calls `on_match` with the group of every range that contains `key`.
+    pub(crate) fn for_each_containing(&self, key: &[u8], on_match: &mut impl FnMut(u32)) {
+        self.search_subtree(self.root, key, on_match);
     }
 
-    fn visit(&self, at: u32, key: &[u8], found: &mut impl FnMut(u32)) {
-        if at == NONE {
+    fn search_subtree(&self, node_id: u32, key: &[u8], on_match: &mut impl FnMut(u32)) {
+        if node_id == NO_NODE {
             return;
         }
-        let node = self.node(at);
-        if !ends_after(&node.furthest, key) {
+        let node = self.node(node_id);
+        if !ends_after(&node.max_end, key) {
             return;
         }
-        self.visit(node.left, key, found);
+
+        self.search_subtree(node.left, key, on_match);
         if node.start.as_ref() <= key {
             if ends_after(&node.end, key) {
-                found(node.group);
+                on_match(node.group);
             }
-            self.visit(node.right, key, found);
+            self.search_subtree(node.right, key, on_match);
         }
     }
 
-    fn insert_below(&mut self, at: u32, new: u32) -> u32 {
-        if at == NONE {
-            return new;
+    /// Inserts a node into the subtree rooted at `node_id`, and returns the new root.
+    fn insert_into_subtree(&mut self, node_id: u32, new_id: u32) -> u32 {
+        if node_id == NO_NODE {
+            return new_id;
         }
-        if self.node(new).priority > self.node(at).priority {
-            let (left, right) = self.split(at, new);
-            let node = self.node_mut(new);
-            (node.left, node.right) = (left, right);
-            self.refresh(new);
-            return new;
+        if self.node(new_id).priority > self.node(node_id).priority {
+            let (left_id, right_id) = self.split(node_id, new_id);
+            let node = self.node_mut(new_id);
+            node.left = left_id;
+            node.right = right_id;
+            self.update_max_end(new_id);
+            return new_id;
         }
-        if self.is_before(new, at) {
-            let left = self.insert_below(self.node(at).left, new);
-            self.node_mut(at).left = left;
+
+        if self.is_before(new_id, node_id) {
+            let left_id = self.insert_into_subtree(self.node(node_id).left, new_id);
+            self.node_mut(node_id).left = left_id;
         } else {
-            let right = self.insert_below(self.node(at).right, new);
-            self.node_mut(at).right = right;
+            let right_id = self.insert_into_subtree(self.node(node_id).right, new_id);
+            self.node_mut(node_id).right = right_id;
         }
-        self.refresh(at);
-        at
+        self.update_max_end(node_id);
+        node_id
     }
 
-    fn remove_below(&mut self, at: u32, start: &[u8], end: &End) -> u32 {
-        assert!(at != NONE, "only a range that was added is removed");
-        let left = self.node(at).left;
-        let right = self.node(at).right;
-        match compare((start, end), self.node(at)) {
+    /// Removes a range from the subtree rooted at `node_id`, and returns the new root.
+    fn remove_from_subtree(&mut self, node_id: u32, start: &[u8], end: &UpperBound) -> u32 {
+        assert!(node_id != NO_NODE, "the range to remove must be in the tree");
+        let left_id = self.node(node_id).left;
+        let right_id = self.node(node_id).right;
+
+        match compare_range(start, end, self.node(node_id)) {
             Ordering::Equal => {
-                let node = self.node_mut(at);
+                let node = self.node_mut(node_id);
                 // A free slot must not keep a client's buffer in memory.
-                (node.start, node.end, node.furthest) = (Bytes::new(), None, None);
-                self.free.push(at);
-                return self.merge(left, right);
+                node.start = Bytes::new();
+                node.end = None;
+                node.max_end = None;
+                self.free_node_ids.push(node_id);
+                return self.merge(left_id, right_id);
             }
             Ordering::Less => {
-                let left = self.remove_below(left, start, end);
-                self.node_mut(at).left = left;
+                let left_id = self.remove_from_subtree(left_id, start, end);
+                self.node_mut(node_id).left = left_id;
             }
             Ordering::Greater => {
-                let right = self.remove_below(right, start, end);
-                self.node_mut(at).right = right;
+                let right_id = self.remove_from_subtree(right_id, start, end);
+                self.node_mut(node_id).right = right_id;
             }
         }
-        self.refresh(at);
-        at
+        self.update_max_end(node_id);
+        node_id
     }
 
-    /// Splits a subtree into the parts before and after the node `by`.
-    fn split(&mut self, at: u32, by: u32) -> (u32, u32) {
-        if at == NONE {
-            return (NONE, NONE);
+    /// Splits a subtree into the parts before and after the node `pivot_id`.
+    fn split(&mut self, node_id: u32, pivot_id: u32) -> (u32, u32) {
+        if node_id == NO_NODE {
+            return (NO_NODE, NO_NODE);
         }
-        if self.is_before(by, at) {
-            let (before, after) = self.split(self.node(at).left, by);
-            self.node_mut(at).left = after;
-            self.refresh(at);
-            (before, at)
+        if self.is_before(pivot_id, node_id) {
+            let (lower_part, upper_part) = self.split(self.node(node_id).left, pivot_id);
+            self.node_mut(node_id).left = upper_part;
+            self.update_max_end(node_id);
+            (lower_part, node_id)
         } else {
-            let (before, after) = self.split(self.node(at).right, by);
-            self.node_mut(at).right = before;
-            self.refresh(at);
-            (at, after)
+            let (lower_part, upper_part) = self.split(self.node(node_id).right, pivot_id);
+            self.node_mut(node_id).right = lower_part;
+            self.update_max_end(node_id);
+            (node_id, upper_part)
         }
     }
 
-    /// Merges two subtrees. All of `left` must be before `right`.
-    fn merge(&mut self, left: u32, right: u32) -> u32 {
-        if left == NONE || right == NONE {
-            return if left == NONE { right } else { left };
+    /// Merges two subtrees. All of `left_id` must be before `right_id`.
+    fn merge(&mut self, left_id: u32, right_id: u32) -> u32 {
+        if left_id == NO_NODE || right_id == NO_NODE {
+            return if left_id == NO_NODE { right_id } else { left_id };
         }
-        if self.node(left).priority > self.node(right).priority {
-            let below = self.merge(self.node(left).right, right);
-            self.node_mut(left).right = below;
-            self.refresh(left);
-            left
+
+        if self.node(left_id).priority > self.node(right_id).priority {
+            let merged_root = self.merge(self.node(left_id).right, right_id);
+            self.node_mut(left_id).right = merged_root;
+            self.update_max_end(left_id);
+            left_id
         } else {
-            let below = self.merge(left, self.node(right).left);
-            self.node_mut(right).left = below;
-            self.refresh(right);
-            right
+            let merged_root = self.merge(left_id, self.node(right_id).left);
+            self.node_mut(right_id).left = merged_root;
+            self.update_max_end(right_id);
+            right_id
         }
     }
 
-    fn refresh(&mut self, at: u32) {
-        let node = self.node(at);
-        let mut furthest = &node.end;
+    fn update_max_end(&mut self, node_id: u32) {
+        let node = self.node(node_id);
+        let mut max_end = &node.end;
         for child in [node.left, node.right] {
-            if child != NONE {
-                let end = &self.node(child).furthest;
-                if compare_ends(end, furthest).is_gt() {
-                    furthest = end;
+            if child != NO_NODE {
+                let end = &self.node(child).max_end;
+                if compare_ends(end, max_end).is_gt() {
+                    max_end = end;
                 }
             }
         }
-        let furthest = furthest.clone();
-        self.node_mut(at).furthest = furthest;
+
+        let max_end = max_end.clone();
+        self.node_mut(node_id).max_end = max_end;
     }
 
-    fn is_before(&self, a: u32, b: u32) -> bool {
-        let a = self.node(a);
-        compare((&a.start, &a.end), self.node(b)).is_lt()
+    fn is_before(&self, node_id: u32, other_id: u32) -> bool {
+        let node = self.node(node_id);
+        compare_range(&node.start, &node.end, self.node(other_id)).is_lt()
     }
 
-    fn node(&self, at: u32) -> &Node {
-        &self.nodes[at as usize]
+    fn node(&self, node_id: u32) -> &Node {
+        &self.nodes[node_id as usize]
     }
 
-    fn node_mut(&mut self, at: u32) -> &mut Node {
-        &mut self.nodes[at as usize]
+    fn node_mut(&mut self, node_id: u32) -> &mut Node {
+        &mut self.nodes[node_id as usize]
     }
 }
 
-fn compare((start, end): (&[u8], &End), node: &Node) -> Ordering {
+fn compare_range(start: &[u8], end: &UpperBound, node: &Node) -> Ordering {
     start.cmp(node.start.as_ref()).then_with(|| compare_ends(end, &node.end))
 }
 
-fn compare_ends(a: &End, b: &End) -> Ordering {
+fn compare_ends(a: &UpperBound, b: &UpperBound) -> Ordering {
     match (a, b) {
         (Some(a), Some(b)) => a.cmp(b),
         (None, None) => Ordering::Equal,
@@ -225,16 +237,16 @@ fn compare_ends(a: &End, b: &End) -> Ordering {
     }
 }
 
-fn ends_after(end: &End, key: &[u8]) -> bool {
+fn ends_after(end: &UpperBound, key: &[u8]) -> bool {
     end.as_ref().is_none_or(|end| end.as_ref() > key)
 }
 
-/// Returns number `n` of a pseudorandom sequence (splitmix64, Steele and others, 2014).
-pub(crate) fn scramble(n: u64) -> u64 {
-    let mut z = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
+/// Returns the `n`th value of the SplitMix64 pseudorandom sequence (Steele et al., 2014).
+pub(crate) fn splitmix64(n: u64) -> u64 {
+    let mut state = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    state = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    state = (state ^ (state >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    state ^ (state >> 31)
 }
 
 #[cfg(test)]

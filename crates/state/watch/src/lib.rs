@@ -1,16 +1,66 @@
 //! Watches: tracks the progress of every watcher, and decides what to send next.
 //!
-//! The [`Hub`] knows all watch streams and their watchers. A *live* watcher receives each batch of
-//! events as it is published. A lagging one receives bounded slices of *history*, read from a view,
-//! until it has caught up. When a stream's outbox is full, its watchers start to lag. Publishing
-//! never waits for them.
+//! The [`Hub`] tracks all watch streams and their watchers. A *synced* watcher receives each batch
+//! of events as it is published. A lagging watcher receives bounded slices of *history*, read from
+//! a view, until it has caught up. When a stream's outbox is full, its watchers start to lag.
+//! Publishing never waits for them.
 //!
 //! Each watcher receives the events of its range from its start revision on: in order, exactly
 //! once, and only complete revisions. A progress notification at revision R means that every event
 //! up to R was queued before it.
 //!
-//! The crate has no threads, clock, disk access or protobuf decoding. Time is an argument, and the
-//! hub uses its environment through a [`Port`].
+//! The crate does not depend on the store, threads, a clock or generated protobuf types. The caller
+//! passes in the current time, and performs all I/O by implementing [`Port`]. Start reading at
+//! [`Hub::create`] and [`Hub::publish`].
+//!
+//! # Examples
+//!
+//! ```
+//! use std::sync::Arc;
+//! use std::time::Duration;
+//!
+//! use bytes::Bytes;
+//! use mainstay_types::KeyRange;
+//! use mainstay_watch::*;
+//!
+//! struct Outbox(Vec<Response>);
+//!
+//! impl Port for Outbox {
+//!     fn try_send(&mut self, _: StreamId, response: Response) -> bool {
+//!         self.0.push(response);
+//!         true
+//!     }
+//!     // ...
+//! #   fn push(&mut self, _: StreamId, response: Response) {
+//! #       self.0.push(response);
+//! #   }
+//! #   fn previous(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, PreviousError> {
+//! #       Ok(None)
+//! #   }
+//! #   fn read(&mut self, _: HistoryRead) {}
+//! }
+//!
+//! let progress_interval = Duration::from_secs(600);
+//! let config = Config { revision: 1, compact_revision: 0, progress_interval, seed: 0 };
+//! let mut hub = Hub::new(config);
+//! let mut outbox = Outbox(Vec::new());
+//! let request = Create {
+//!     range: KeyRange::single("key".into()),
+//!     start_revision: 0,
+//!     filters: Filters::default(),
+//!     prev_kv: false,
+//!     progress_notify: false,
+//!     fragment: false,
+//!     watch_id: 0,
+//! };
+//! hub.open_stream(StreamId(1), Duration::ZERO);
+//! hub.create(StreamId(1), request, &mut outbox);
+//! assert_eq!(outbox.0[0].body, Body::Created);
+//!
+//! let event = Event { kind: EventKind::Put, key: "key".into(), kv: Bytes::new(), prev: None };
+//! hub.publish(Arc::new(EventBatch { revision: 2, events: vec![event] }), &mut outbox);
+//! assert_eq!(outbox.0[1].events().len(), 1);
+//! ```
 
 mod event;
 mod history;

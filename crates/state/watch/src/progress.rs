@@ -3,107 +3,124 @@
 
 use std::time::Duration;
 
-use crate::hub::{Hub, PendingProgress, Phase, Port, StreamId};
-use crate::interval::scramble;
+use crate::hub::{Hub, PendingProgress, Port, StreamId, WatcherPhase};
+use crate::interval::splitmix64;
 use crate::response::{Body, NO_WATCHER, Response};
 
-const OPEN: &str = "closing a stream drops its progress requests";
-const PENDING: &str = "only streams with requests are queued";
+const STREAM_IS_OPEN: &str = "closing a stream drops its progress requests";
+const HAS_PENDING_REQUESTS: &str = "only streams with requests are queued";
 
 impl Hub {
-    /// Handles a progress request of the client. The response has watch id -1. The response waits
-    /// until every watcher of the stream is live and has the revisions that the store has shown.
-    /// Requests that wait together get one response for the oldest, and one for the newest.
+    /// Handles a client's progress request. The response, which has watch id -1, is delayed
+    /// until every watcher of the stream is synced and has reached the store's current
+    /// revision. If several requests are pending, only the oldest and newest get a response.
     ///
-    /// A stream gets no response without watchers, with a watcher that starts in the future, or
-    /// with a watcher that the hub has canceled.
-    pub fn progress_request(&mut self, stream: StreamId, port: &mut dyn Port) {
-        let Some(entry) = self.streams.get(&stream) else { return };
-        let newest = self.store_revision;
-        let oldest = entry.progress.map_or(newest, |pending| pending.oldest);
-        self.queue_progress(stream, PendingProgress { oldest, newest });
-        self.answer_arrived_progress(port);
+    /// No response is sent if the stream has no watchers, a watcher that starts in the future,
+    /// or a watcher that the hub has canceled.
+    // RENAME progress_request=request_progress
+    pub fn progress_request(&mut self, stream: StreamId, host: &mut dyn Port) {
+        let Some(stream_state) = self.streams.get(&stream) else { return };
+        let newest_revision = self.store_revision;
+        let oldest_revision =
+            stream_state.progress.map_or(newest_revision, |requests| requests.oldest_revision);
+        self.queue_progress(stream, PendingProgress { oldest_revision, newest_revision });
+        self.process_ready_progress_requests(host);
     }
 
-    /// Drops the unanswered progress requests of a stream.
+    /// Discards the pending progress requests of a stream without responding.
     pub fn drop_progress_requests(&mut self, stream: StreamId) {
-        if let Some(pending) = self.streams.get_mut(&stream).and_then(|it| it.progress.take()) {
-            self.progress_requested.remove(&(pending.oldest, stream));
+        let Some(stream_state) = self.streams.get_mut(&stream) else { return };
+        if let Some(requests) = stream_state.progress.take() {
+            self.progress_queue.remove(&(requests.oldest_revision, stream));
         }
     }
 
-    fn queue_progress(&mut self, stream: StreamId, pending: PendingProgress) {
-        self.streams.get_mut(&stream).expect(OPEN).progress = Some(pending);
-        self.progress_requested.insert((pending.oldest, stream));
+    fn queue_progress(&mut self, stream: StreamId, requests: PendingProgress) {
+        self.streams.get_mut(&stream).expect(STREAM_IS_OPEN).progress = Some(requests);
+        self.progress_queue.insert((requests.oldest_revision, stream));
     }
 
     /// Checks the progress requests of a stream again, after a watcher has caught up or the outbox
     /// has drained.
     pub(crate) fn resume_progress(&mut self, stream: StreamId) {
-        if let Some(pending) = self.streams.get(&stream).and_then(|entry| entry.progress) {
-            self.progress_requested.insert((pending.oldest, stream));
-        }
-    }
-
-    /// Answers the progress requests whose revision has arrived.
-    pub(crate) fn answer_arrived_progress(&mut self, port: &mut dyn Port) {
-        while let Some(&(oldest, stream)) = self.progress_requested.first()
-            && oldest <= self.revision
+        if let Some(requests) =
+            self.streams.get(&stream).and_then(|stream_state| stream_state.progress)
         {
-            self.progress_requested.pop_first();
-            self.answer_progress(stream, port);
+            self.progress_queue.insert((requests.oldest_revision, stream));
         }
     }
 
-    /// Answers the requests of a stream, drops them, or lets them wait. Requests that are neither
-    /// dropped nor queued wait for [`Hub::resume_progress`].
-    fn answer_progress(&mut self, stream: StreamId, port: &mut dyn Port) {
-        let entry = self.streams.get(&stream).expect(OPEN);
-        let PendingProgress { newest, .. } = entry.progress.expect(PENDING);
-        if entry.watchers.is_empty() || entry.canceled_watchers > 0 {
+    /// Processes the progress requests whose revision the hub has reached.
+    pub(crate) fn process_ready_progress_requests(&mut self, host: &mut dyn Port) {
+        while let Some(&(oldest_revision, stream)) = self.progress_queue.first()
+            && oldest_revision <= self.revision
+        {
+            self.progress_queue.pop_first();
+            self.process_progress_requests(stream, host);
+        }
+    }
+
+    /// Responds to the progress requests of a stream, drops them, or defers them. Deferred
+    /// requests are either queued for a later revision or wait for [`Hub::resume_progress`].
+    fn process_progress_requests(&mut self, stream: StreamId, host: &mut dyn Port) {
+        let stream_state = self.streams.get(&stream).expect(STREAM_IS_OPEN);
+        let PendingProgress { newest_revision, .. } =
+            stream_state.progress.expect(HAS_PENDING_REQUESTS);
+        if stream_state.watchers.is_empty() || stream_state.canceled_watchers > 0 {
             return self.drop_progress_requests(stream);
         }
-        if entry.unsynced_watchers > 0 || entry.paused {
+        if stream_state.unsynced_watchers > 0 || stream_state.is_paused {
             return;
         }
-        let watchers = entry.watchers.values().map(|&ix| self.watcher(ix));
+
+        let watchers = stream_state.watchers.values().map(|&slot| self.watcher(slot));
         if watchers.clone().any(|watcher| watcher.start_revision > self.store_revision) {
             return self.drop_progress_requests(stream);
         }
+
         // A watcher is ahead of the hub if it was created, or read history, while the hub lagged.
-        let reached = watchers.map(|watcher| watcher.start_revision.max(watcher.next - 1));
-        let oldest = reached.fold(self.revision, i64::max);
-        if oldest > self.revision {
-            return self.queue_progress(stream, PendingProgress { oldest, newest });
+        let watcher_revisions =
+            watchers.map(|watcher| watcher.start_revision.max(watcher.next - 1));
+        let oldest_revision = watcher_revisions.fold(self.revision, i64::max);
+        if oldest_revision > self.revision {
+            return self
+                .queue_progress(stream, PendingProgress { oldest_revision, newest_revision });
         }
-        if self.send_progress(stream, NO_WATCHER, port) {
+
+        if self.send_progress(stream, NO_WATCHER, host) {
             self.drop_progress_requests(stream);
-            if newest > self.revision {
-                self.queue_progress(stream, PendingProgress { oldest: newest, newest });
+            if newest_revision > self.revision {
+                self.queue_progress(
+                    stream,
+                    PendingProgress { oldest_revision: newest_revision, newest_revision },
+                );
             }
         }
     }
 
     /// Sends the scheduled notifications that are due. Call it at [`Hub::next_deadline`] or later.
-    pub fn tick(&mut self, now: Duration, port: &mut dyn Port) {
+    pub fn tick(&mut self, now: Duration, host: &mut dyn Port) {
         while let Some(&(deadline, stream)) = self.deadlines.first() {
             if deadline > now {
                 break;
             }
+
             self.deadlines.remove(&(deadline, stream));
-            let entry = self.streams.get_mut(&stream).expect("a closed stream has no deadline");
-            entry.deadline = now + entry.interval;
-            self.deadlines.insert((entry.deadline, stream));
+            let stream_state =
+                self.streams.get_mut(&stream).expect("a closed stream has no deadline");
+            stream_state.deadline = now + stream_state.interval;
+            self.deadlines.insert((stream_state.deadline, stream));
+
             let watchers: Vec<(i64, u32)> =
-                entry.watchers.iter().map(|(&id, &ix)| (id, ix)).collect();
-            for (id, ix) in watchers {
-                if !self.watcher(ix).progress_notify {
+                stream_state.watchers.iter().map(|(&id, &slot)| (id, slot)).collect();
+            for (id, slot) in watchers {
+                if !self.watcher(slot).progress_notify {
                     continue;
                 }
-                if self.watcher(ix).quiet && self.has_everything(ix) {
-                    self.send_progress(stream, id, port);
+                if self.watcher(slot).is_idle && self.is_up_to_date(slot) {
+                    self.send_progress(stream, id, host);
                 }
-                self.watcher_mut(ix).quiet = true;
+                self.watcher_mut(slot).is_idle = true;
             }
         }
     }
@@ -115,30 +132,31 @@ impl Hub {
 
     /// Returns a stream's interval between notifications: the configured one plus up to a tenth, so
     /// that streams opened together are not notified together.
-    pub(crate) fn draw_interval(&mut self) -> Duration {
-        self.draws += 1;
-        let roll = scramble(self.seed ^ scramble(self.draws));
-        let nanos = u64::try_from(self.progress_interval.as_nanos() / 10).unwrap_or(u64::MAX);
-        self.progress_interval + Duration::from_nanos(roll % nanos.max(1))
+    pub(crate) fn jittered_progress_interval(&mut self) -> Duration {
+        self.jitter_draws += 1;
+        let random_value = splitmix64(self.seed ^ splitmix64(self.jitter_draws));
+        let jitter_max_nanos =
+            u64::try_from(self.progress_interval.as_nanos() / 10).unwrap_or(u64::MAX);
+        self.progress_interval + Duration::from_nanos(random_value % jitter_max_nanos.max(1))
     }
 
     /// Whether every event up to the hub's revision was queued for the watcher, and it does not
     /// start in the future.
-    fn has_everything(&self, ix: u32) -> bool {
-        let watcher = self.watcher(ix);
-        matches!(watcher.phase, Phase::Synced { .. })
+    fn is_up_to_date(&self, slot: u32) -> bool {
+        let watcher = self.watcher(slot);
+        matches!(watcher.phase, WatcherPhase::Synced { .. })
             && watcher.start_revision <= self.revision
             && watcher.next <= self.revision + 1
     }
 
     /// Queues a notification. Returns `false` if the stream's outbox is full.
-    fn send_progress(&mut self, stream: StreamId, watch_id: i64, port: &mut dyn Port) -> bool {
-        let entry = self.streams.get_mut(&stream).expect(OPEN);
-        if !entry.paused {
+    fn send_progress(&mut self, stream: StreamId, watch_id: i64, host: &mut dyn Port) -> bool {
+        let stream_state = self.streams.get_mut(&stream).expect(STREAM_IS_OPEN);
+        if !stream_state.is_paused {
             let revision = self.revision;
             let response = Response { watch_id, revision, fragment: false, body: Body::Progress };
-            entry.paused = !port.try_send(stream, response);
+            stream_state.is_paused = !host.try_send(stream, response);
         }
-        !entry.paused
+        !stream_state.is_paused
     }
 }

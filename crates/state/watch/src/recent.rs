@@ -1,6 +1,6 @@
 //! The newest batches, kept only while some watcher lags.
 //!
-//! With them, a watcher that has almost caught up becomes live without another history read, even
+//! They let a watcher that has almost caught up become synced without another history read, even
 //! if new revisions arrive quickly.
 
 use std::collections::VecDeque;
@@ -10,71 +10,81 @@ use mainstay_types::limits::{
     WATCH_RECENT_REVISIONS_MAX,
 };
 
-use crate::event::Shared;
+use crate::event::SharedBatch;
 
 /// Batches of consecutive revisions, up to the newest.
 #[derive(Default)]
-pub(crate) struct Recent {
-    batches: VecDeque<Shared>,
+pub(crate) struct RecentBatches {
+    batches: VecDeque<SharedBatch>,
     bytes: usize,
 }
 
-impl Recent {
+impl RecentBatches {
     /// Returns the first available revision.
+    // RENAME oldest=oldest_revision
     pub(crate) fn oldest(&self) -> Option<i64> {
-        self.batches.front().map(|shared| shared.batch.revision)
+        self.batches.front().map(|shared_batch| shared_batch.batch.revision)
     }
 
-    /// Adds the newest batch, and drops the oldest ones beyond the limits.
-    pub(crate) fn push(&mut self, shared: Shared) {
-        if let Some(last) = self.batches.back() {
-            assert_eq!(last.batch.revision + 1, shared.batch.revision, "revisions are consecutive");
+    /// Adds the newest batch, and evicts the oldest ones if a limit is exceeded.
+    pub(crate) fn push(&mut self, shared_batch: SharedBatch) {
+        if let Some(last_batch) = self.batches.back() {
+            assert_eq!(
+                last_batch.batch.revision + 1,
+                shared_batch.batch.revision,
+                "revisions are consecutive"
+            );
         }
-        self.bytes += shared.bytes();
-        self.batches.push_back(shared);
+        self.bytes += shared_batch.bytes();
+        self.batches.push_back(shared_batch);
         self.trim();
     }
 
-    /// Drops the oldest batches beyond the limits.
+    /// Evicts the oldest batches until the count and size are within their limits.
     fn trim(&mut self) {
         while self.batches.len() > WATCH_RECENT_REVISIONS_MAX || self.bytes > WATCH_RECENT_BYTES_MAX
         {
-            let Some(oldest) = self.batches.pop_front() else { break };
-            self.bytes -= oldest.bytes();
+            let Some(oldest_batch) = self.batches.pop_front() else { break };
+            self.bytes -= oldest_batch.bytes();
         }
     }
 
-    /// Drops all batches.
+    /// Drops all batches and frees the queue's memory.
     pub(crate) fn clear(&mut self) {
         if !self.batches.is_empty() {
-            *self = Recent::default();
+            *self = RecentBatches::default();
         }
     }
 
-    /// Passes one slice from revision `from` on to `serve`. That revision must be available.
-    /// `prepare` reads the previous values of a batch, which count for the size of the slice.
+    /// Passes a bounded slice of batches to `serve`, beginning at `start_revision`, which must
+    /// be available. `prepare` reads a batch's previous values, which count toward the size.
     pub(crate) fn with_slice<P: ?Sized>(
         &mut self,
-        from: i64,
-        port: &mut P,
-        mut prepare: impl FnMut(&mut Shared, &mut P),
-        serve: impl FnOnce(&mut [Shared], &mut P),
+        start_revision: i64,
+        host: &mut P,
+        mut prepare: impl FnMut(&mut SharedBatch, &mut P),
+        serve: impl FnOnce(&mut [SharedBatch], &mut P),
     ) {
-        let oldest = self.oldest().expect("the caller has seen that it is at hand");
-        let first = usize::try_from(from - oldest).expect("not before the oldest");
-        let batches = &mut self.batches.make_contiguous()[first..];
+        let oldest_revision = self.oldest().expect("the start revision is available");
+        let first_index = usize::try_from(start_revision - oldest_revision)
+            .expect("the start revision is available");
+        let batches = &mut self.batches.make_contiguous()[first_index..];
+
         let mut count = 0;
-        let mut bytes = 0;
-        for shared in batches.iter_mut().take(WATCH_CATCHUP_REVISIONS_MAX) {
-            self.bytes -= shared.bytes();
-            prepare(shared, port);
-            (count, bytes) = (count + 1, bytes + shared.bytes());
-            if bytes >= WATCH_CATCHUP_BYTES_MAX {
+        let mut slice_bytes = 0;
+        for shared_batch in batches.iter_mut().take(WATCH_CATCHUP_REVISIONS_MAX) {
+            // The callbacks may grow the batch. Its new size is added back below.
+            self.bytes -= shared_batch.bytes();
+            prepare(shared_batch, host);
+            count += 1;
+            slice_bytes += shared_batch.bytes();
+            if slice_bytes >= WATCH_CATCHUP_BYTES_MAX {
                 break;
             }
         }
-        serve(&mut batches[..count], port);
-        self.bytes += batches[..count].iter().map(Shared::bytes).sum::<usize>();
+
+        serve(&mut batches[..count], host);
+        self.bytes += batches[..count].iter().map(SharedBatch::bytes).sum::<usize>();
         self.trim();
     }
 }

@@ -12,6 +12,7 @@ use crate::tail::Tail;
 /// Encoded events, shared by all watchers with the same selection. Each one is a complete `events`
 /// field: tag, length, `mvccpb.Event`.
 #[derive(Clone, Debug)]
+// RENAME Events=EncodedEvents
 pub enum Events {
     /// A single event, the most frequent case, without an allocated list.
     One(Bytes),
@@ -21,7 +22,7 @@ pub enum Events {
     Reserved(Arc<dyn ReservedEvents>),
 }
 
-/// Events together with a reservation for their memory, which the user of the hub has made.
+/// Events bundled with a memory reservation that the hub's caller made for them.
 pub trait ReservedEvents: Debug + Send + Sync {
     /// Returns the encoded events in order.
     fn as_slice(&self) -> &[Bytes];
@@ -55,6 +56,7 @@ impl Events {
     }
 
     /// Returns the encoded size in bytes.
+    // RENAME bytes=encoded_len
     pub fn bytes(&self) -> usize {
         self.as_slice().iter().map(Bytes::len).sum()
     }
@@ -62,6 +64,7 @@ impl Events {
 
 /// The content of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Body=WatchResponseBody
 pub enum Body {
     /// The watcher was created.
     Created,
@@ -76,7 +79,7 @@ pub enum Body {
     Failed(Cow<'static, str>),
     /// Every event up to the response's revision was sent.
     Progress,
-    /// Events.
+    /// The events of one or more complete revisions.
     Events(Events),
 }
 
@@ -85,20 +88,21 @@ pub enum Body {
 pub struct Response {
     /// The watcher's id on its stream.
     pub watch_id: i64,
-    /// `header.revision`.
+    /// The revision to report in the response header.
     pub revision: i64,
     /// Whether the client accepts the events in several messages.
     pub fragment: bool,
-    /// The content.
+    /// The events or the status change that the response reports.
     pub body: Body,
 }
 
 /// The fields of a response header that the hub does not know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Header=WatchResponseHeader
 pub struct Header {
-    /// The cluster.
+    /// The id of the cluster.
     pub cluster_id: u64,
-    /// The answering member.
+    /// The id of the responding member.
     pub member_id: u64,
     /// The member's raft term when the response is sent.
     pub raft_term: u64,
@@ -123,49 +127,64 @@ impl Response {
         }
     }
 
-    /// Returns the number of bytes that the response takes in an outbox.
+    /// Returns the number of bytes that the response occupies in an outbox.
+    // RENAME cost=outbox_bytes
     pub fn cost(&self) -> usize {
         size_of::<Response>() + self.events().iter().map(Bytes::len).sum::<usize>()
     }
 
-    /// Calls `each` for every message of the response. Several messages are sent only if the client
-    /// accepts fragments, a single message would have `fragment_bytes` or more, and there are at
-    /// least two events (semantics 6.7).
+    /// Calls `on_message` for every message of the response. The response is split only if the
+    /// client accepts fragments, a single message would have `fragment_bytes` or more, and
+    /// there are at least two events (semantics 6.7).
+    // RENAME messages=for_each_message
     pub fn messages(
         &self,
         header: Header,
         fragment_bytes: usize,
-        mut each: impl FnMut(Message<'_>),
+        mut on_message: impl FnMut(Message<'_>),
     ) {
         let events = self.events();
-        let whole = Message { response: self, header, more: false, from: 0, events };
-        if !self.fragment || events.len() < 2 || whole.encoded_len() < fragment_bytes {
-            return each(whole);
+        let full_message =
+            Message { response: self, header, has_more_fragments: false, from: 0, events };
+        if !self.fragment || events.len() < 2 || full_message.encoded_len() < fragment_bytes {
+            return on_message(full_message);
         }
-        let mut rest = events;
-        while !rest.is_empty() {
-            let from = events.len() - rest.len();
-            let head = Message { more: true, events: &[], ..whole }.encoded_len();
-            let mut size = head + rest[0].len();
-            let mut n = 1;
-            while n < rest.len() && size + rest[n].len() < fragment_bytes {
-                size += rest[n].len();
-                n += 1;
+
+        let mut remaining_events = events;
+        while !remaining_events.is_empty() {
+            let first_event_index = events.len() - remaining_events.len();
+            let head_len =
+                Message { has_more_fragments: true, events: &[], ..full_message }.encoded_len();
+            let mut message_len = head_len + remaining_events[0].len();
+            let mut event_count = 1;
+            while event_count < remaining_events.len()
+                && message_len + remaining_events[event_count].len() < fragment_bytes
+            {
+                message_len += remaining_events[event_count].len();
+                event_count += 1;
             }
-            let (events, after) = rest.split_at(n);
-            rest = after;
-            each(Message { more: !rest.is_empty(), from, events, ..whole });
+
+            let (events, later_events) = remaining_events.split_at(event_count);
+            remaining_events = later_events;
+            on_message(Message {
+                has_more_fragments: !remaining_events.is_empty(),
+                from: first_event_index,
+                events,
+                ..full_message
+            });
         }
     }
 }
 
 /// A `WatchResponse` message: a small head and shared event bytes.
 #[derive(Clone, Copy, Debug)]
+// RENAME Message=WatchMessage
 pub struct Message<'a> {
     response: &'a Response,
     header: Header,
-    more: bool,
-    /// Position of the message's first event among those of the response.
+    has_more_fragments: bool,
+    /// Index of the message's first event within the response.
+    // RENAME from=first_event_index
     from: usize,
     events: &'a [Bytes],
 }
@@ -187,56 +206,63 @@ impl<'a> Message<'a> {
     /// Encodes everything but the events. Their bytes ([`Message::tail`]) follow the head on the
     /// wire, and can be sent without a copy.
     pub fn encode_head(&self, out: &mut impl BufMut) {
-        // Collected on the stack first, because `out` would check its capacity for every byte.
-        let mut numbers = [0; 10 * NUMBER_BYTES_MAX];
-        let mut rest = &mut numbers[..];
-        rest.put_u8(0x0a);
-        encode_varint(self.header_len() as u64, &mut rest);
+        // Encode into a stack buffer first, because `out` checks its capacity for every byte.
+        let mut buffer = [0; 10 * VARINT_FIELD_BYTES_MAX];
+        let mut cursor = &mut buffer[..];
+        cursor.put_u8(0x0a);
+        encode_varint(self.header_len() as u64, &mut cursor);
         for (tag, value) in self.header_fields() {
-            put_number(&mut rest, tag, value);
+            put_varint_field(&mut cursor, tag, value);
         }
+
         let fields = self.fields();
-        put_number(&mut rest, 0x10, self.response.watch_id as u64);
-        put_number(&mut rest, 0x18, u64::from(fields.created));
-        put_number(&mut rest, 0x20, u64::from(fields.canceled));
-        put_number(&mut rest, 0x28, fields.compact_revision as u64);
-        let left = rest.len();
-        out.put_slice(&numbers[..numbers.len() - left]);
+        put_varint_field(&mut cursor, 0x10, self.response.watch_id as u64);
+        put_varint_field(&mut cursor, 0x18, u64::from(fields.created));
+        put_varint_field(&mut cursor, 0x20, u64::from(fields.canceled));
+        put_varint_field(&mut cursor, 0x28, fields.compact_revision as u64);
+        let unused_len = cursor.len();
+        out.put_slice(&buffer[..buffer.len() - unused_len]);
+
         if !fields.reason.is_empty() {
             out.put_u8(0x32);
             encode_varint(fields.reason.len() as u64, out);
             out.put_slice(fields.reason.as_bytes());
         }
-        put_number(out, 0x38, u64::from(self.more));
+        put_varint_field(out, 0x38, u64::from(self.has_more_fragments));
     }
 
     /// Returns the encoded events of this message.
     pub fn tail(&self) -> Tail {
         match &self.response.body {
             Body::Events(Events::One(event)) => event.clone().into(),
-            Body::Events(all) => Tail::run(all, self.from, self.events.len()),
+            Body::Events(events) => Tail::run(events, self.from, self.events.len()),
             _ => Tail::default(),
         }
     }
 
     fn head_len(&self) -> usize {
-        let header = self.header_len();
+        let header_len = self.header_len();
         let fields = self.fields();
-        let reason = fields.reason.len();
-        1 + encoded_len_varint(header as u64)
-            + header
-            + number_len(self.response.watch_id as u64)
-            + number_len(u64::from(fields.created))
-            + number_len(u64::from(fields.canceled))
-            + number_len(fields.compact_revision as u64)
-            + if reason == 0 { 0 } else { 1 + encoded_len_varint(reason as u64) + reason }
-            + number_len(u64::from(self.more))
+        let reason_len = fields.reason.len();
+        1 + encoded_len_varint(header_len as u64)
+            + header_len
+            + varint_field_len(self.response.watch_id as u64)
+            + varint_field_len(u64::from(fields.created))
+            + varint_field_len(u64::from(fields.canceled))
+            + varint_field_len(fields.compact_revision as u64)
+            + if reason_len == 0 {
+                0
+            } else {
+                1 + encoded_len_varint(reason_len as u64) + reason_len
+            }
+            + varint_field_len(u64::from(self.has_more_fragments))
     }
 
     fn header_len(&self) -> usize {
-        self.header_fields().iter().map(|&(_, value)| number_len(value)).sum()
+        self.header_fields().iter().map(|&(_, value)| varint_field_len(value)).sum()
     }
 
+    /// Returns the tag and value of each `ResponseHeader` field.
     fn header_fields(&self) -> [(u8, u64); 4] {
         let Header { cluster_id, member_id, raft_term } = self.header;
         [
@@ -247,40 +273,45 @@ impl<'a> Message<'a> {
         ]
     }
 
-    fn fields(&self) -> Fields<'a> {
-        let none = Fields { created: false, canceled: false, compact_revision: 0, reason: "" };
+    // RENAME fields=status_fields
+    fn fields(&self) -> StatusFields<'a> {
+        let defaults =
+            StatusFields { created: false, canceled: false, compact_revision: 0, reason: "" };
         match &self.response.body {
-            Body::Created => Fields { created: true, ..none },
-            Body::Refused(reason) => Fields { created: true, canceled: true, reason, ..none },
-            Body::Canceled => Fields { canceled: true, ..none },
-            Body::Compacted(revision) => {
-                Fields { canceled: true, compact_revision: *revision, ..none }
+            Body::Created => StatusFields { created: true, ..defaults },
+            Body::Refused(reason) => {
+                StatusFields { created: true, canceled: true, reason, ..defaults }
             }
-            Body::Failed(reason) => Fields { canceled: true, reason, ..none },
-            Body::Progress | Body::Events(_) => none,
+            Body::Canceled => StatusFields { canceled: true, ..defaults },
+            Body::Compacted(revision) => {
+                StatusFields { canceled: true, compact_revision: *revision, ..defaults }
+            }
+            Body::Failed(reason) => StatusFields { canceled: true, reason, ..defaults },
+            Body::Progress | Body::Events(_) => defaults,
         }
     }
 }
 
-struct Fields<'a> {
+/// The fields of a `WatchResponse` that report the creation or cancellation of a watcher.
+struct StatusFields<'a> {
     created: bool,
     canceled: bool,
     compact_revision: i64,
     reason: &'a str,
 }
 
-/// Maximum length of a number field: a tag and the longest varint.
-const NUMBER_BYTES_MAX: usize = 11;
+/// Maximum length of a varint field: a tag and the longest varint.
+const VARINT_FIELD_BYTES_MAX: usize = 11;
 
-/// Encodes a number field. Zero is left out (proto3).
-fn put_number(out: &mut impl BufMut, tag: u8, value: u64) {
+/// Encodes a varint field. Zero is omitted, as in proto3.
+fn put_varint_field(out: &mut impl BufMut, tag: u8, value: u64) {
     if value != 0 {
         out.put_u8(tag);
         encode_varint(value, out);
     }
 }
 
-fn number_len(value: u64) -> usize {
+fn varint_field_len(value: u64) -> usize {
     if value == 0 { 0 } else { 1 + encoded_len_varint(value) }
 }
 

@@ -6,10 +6,11 @@ use bytes::{Buf, Bytes};
 
 use crate::response::Events;
 
-/// The end of a message: its encoded events, one after the other. The memory is shared with other
-/// messages. Each `Tail` has its own read position, and reading copies nothing. A tail that was
-/// read to its end still keeps the reservation of its events.
+/// The encoded events that follow the head of a message. Their memory is shared with other
+/// messages. Each tail has its own read position, and reading copies nothing. A fully consumed tail
+/// still holds the memory reservation of its events.
 #[derive(Clone, Debug)]
+// RENAME Tail=MessageTail
 pub struct Tail(TailEvents);
 
 #[derive(Clone, Debug)]
@@ -19,27 +20,29 @@ enum TailEvents {
     Many(Box<EventRun>),
 }
 
-/// A part of a list of events.
+/// A read cursor over consecutive events of a list.
 #[derive(Clone, Debug)]
 struct EventRun {
     events: Events,
     /// Position of the current event in the list.
-    at: usize,
-    /// Number of bytes read of the current event.
-    read: usize,
+    event_index: usize,
+    /// Number of bytes already read from the current event.
+    event_offset: usize,
     /// Number of unread bytes in all events.
-    left: usize,
+    remaining_bytes: usize,
 }
 
 impl Tail {
-    /// Creates a tail of `count` events from number `from` on.
-    pub(crate) fn run(events: &Events, from: usize, count: usize) -> Tail {
-        let left = events.as_slice()[from..from + count].iter().map(Bytes::len).sum();
+    /// Creates a tail of `count` events, starting at `first_index`.
+    // RENAME run=from_events
+    pub(crate) fn run(events: &Events, first_index: usize, count: usize) -> Tail {
+        let remaining_bytes =
+            events.as_slice()[first_index..first_index + count].iter().map(Bytes::len).sum();
         Tail(TailEvents::Many(Box::new(EventRun {
             events: events.clone(),
-            at: from,
-            read: 0,
-            left,
+            event_index: first_index,
+            event_offset: 0,
+            remaining_bytes,
         })))
     }
 }
@@ -61,39 +64,40 @@ impl Buf for Tail {
     fn remaining(&self) -> usize {
         match &self.0 {
             TailEvents::One(bytes) => bytes.len(),
-            TailEvents::Many(run) => run.left,
+            TailEvents::Many(run) => run.remaining_bytes,
         }
     }
 
     fn chunk(&self) -> &[u8] {
         match &self.0 {
             TailEvents::One(bytes) => bytes,
-            TailEvents::Many(run) if run.left == 0 => &[],
-            TailEvents::Many(run) => &run.events.as_slice()[run.at][run.read..],
+            TailEvents::Many(run) if run.remaining_bytes == 0 => &[],
+            TailEvents::Many(run) => &run.events.as_slice()[run.event_index][run.event_offset..],
         }
     }
 
     fn chunks_vectored<'a>(&'a self, out: &mut [IoSlice<'a>]) -> usize {
         let TailEvents::Many(run) = &self.0 else {
-            let some = self.has_remaining() && !out.is_empty();
-            if some {
+            let has_chunk = self.has_remaining() && !out.is_empty();
+            if has_chunk {
                 out[0] = IoSlice::new(self.chunk());
             }
-            return usize::from(some);
+            return usize::from(has_chunk);
         };
-        let mut left = run.left;
-        let mut read = run.read;
-        let mut filled = 0;
-        for (event, slot) in run.events.as_slice()[run.at..].iter().zip(out) {
-            if left == 0 {
+
+        let mut remaining_bytes = run.remaining_bytes;
+        let mut event_offset = run.event_offset;
+        let mut filled_count = 0;
+        for (event, slot) in run.events.as_slice()[run.event_index..].iter().zip(out) {
+            if remaining_bytes == 0 {
                 break;
             }
-            *slot = IoSlice::new(&event[read..]);
-            left -= event.len() - read;
-            read = 0;
-            filled += 1;
+            *slot = IoSlice::new(&event[event_offset..]);
+            remaining_bytes -= event.len() - event_offset;
+            event_offset = 0;
+            filled_count += 1;
         }
-        filled
+        filled_count
     }
 
     fn advance(&mut self, mut count: usize) {
@@ -101,16 +105,18 @@ impl Buf for Tail {
             TailEvents::One(bytes) => return bytes.advance(count),
             TailEvents::Many(run) => run,
         };
-        assert!(count <= run.left, "{count} of {} bytes", run.left);
-        run.left -= count;
+        assert!(count <= run.remaining_bytes, "{count} of {} bytes", run.remaining_bytes);
+        run.remaining_bytes -= count;
+
         while count > 0 {
-            let rest = run.events.as_slice()[run.at].len() - run.read;
-            if count < rest {
-                run.read += count;
+            let unread_len = run.events.as_slice()[run.event_index].len() - run.event_offset;
+            if count < unread_len {
+                run.event_offset += count;
                 return;
             }
-            count -= rest;
-            (run.at, run.read) = (run.at + 1, 0);
+            count -= unread_len;
+            run.event_index += 1;
+            run.event_offset = 0;
         }
     }
 }
@@ -120,29 +126,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_reads_the_same_in_steps_of_any_size() {
-        let list = Events::Many(
+    fn message_tail_yields_same_bytes_for_any_read_size() {
+        let events = Events::Many(
             ["left out", "one", "three", "4", "not this"]
                 .map(|event| Bytes::from_static(event.as_bytes()))
                 .into(),
         );
-        let run = || Tail::run(&list, 1, 3);
-        for step in 1..12 {
-            let mut tail = run();
-            let mut seen = Vec::new();
+        let new_tail = || Tail::run(&events, 1, 3);
+
+        for read_size in 1..12 {
+            let mut tail = new_tail();
+            let mut output = Vec::new();
             while tail.has_remaining() {
-                let piece = tail.copy_to_bytes(step.min(tail.remaining()));
-                seen.extend_from_slice(&piece);
+                let chunk = tail.copy_to_bytes(read_size.min(tail.remaining()));
+                output.extend_from_slice(&chunk);
             }
-            assert_eq!(seen, b"onethree4");
+            assert_eq!(output, b"onethree4");
             assert_eq!(tail.chunk(), b"");
         }
-        let tail = run();
-        for (has_capacity, expected) in [(0, ""), (1, "one"), (2, "onethree"), (9, "onethree4")] {
+
+        let tail = new_tail();
+        for (slice_count, expected) in [(0, ""), (1, "one"), (2, "onethree"), (9, "onethree4")] {
             let mut slices = [IoSlice::new(&[]); 9];
-            let filled = tail.chunks_vectored(&mut slices[..has_capacity]);
-            let seen: Vec<u8> = slices[..filled].iter().flat_map(|slice| slice.to_vec()).collect();
-            assert_eq!(seen, expected.as_bytes());
+            let filled_count = tail.chunks_vectored(&mut slices[..slice_count]);
+            let output: Vec<u8> =
+                slices[..filled_count].iter().flat_map(|slice| slice.to_vec()).collect();
+            assert_eq!(output, expected.as_bytes());
         }
     }
 }

@@ -1,10 +1,11 @@
-//! The hub against a simple model that knows every event.
+//! Tests the hub against a simple model that keeps every event.
 //!
-//! Random creates, cancels, publishes, lost batches, compactions, slow streams, and reads answered
-//! in any order. Each watcher must receive exactly the events of its range from its start revision
-//! on: in order, once, and only complete revisions. No progress notification may be sent too early.
+//! The test randomly mixes creates, cancels, publishes, lost batches, compactions, slow streams,
+//! and history reads that complete out of order. Each watcher must receive exactly the events of
+//! its range since its start revision: in order, once, and only in complete revisions. No progress
+//! notification may be sent too early.
 
-#![expect(clippy::unwrap_used, reason = "a test: a panic is its finding")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,80 +34,96 @@ const RANGES: [(&str, &str); 8] = [
 ];
 
 /// Every event so far, and the values of every key over time.
-struct Store {
+struct ModelStore {
     revision: i64,
+    // RENAME compacted=compact_revision
     compacted: i64,
     batches: Vec<Arc<EventBatch>>,
     values: BTreeMap<Bytes, Vec<(i64, Option<mvccpb::KeyValue>)>>,
 }
 
-impl Store {
-    fn value(&self, key: &[u8], at: i64) -> Option<mvccpb::KeyValue> {
+impl ModelStore {
+    // RENAME value=value_at
+    fn value(&self, key: &[u8], read_revision: i64) -> Option<mvccpb::KeyValue> {
         let history = self.values.get(key)?;
-        history.iter().rev().find(|(revision, _)| *revision <= at)?.1.clone()
+        let (_, kv) = history.iter().rev().find(|(revision, _)| *revision <= read_revision)?;
+        kv.clone()
     }
 
-    fn write(&mut self, rng: &mut SplitMix64) -> Arc<EventBatch> {
+    fn write_random_batch(&mut self, rng: &mut SplitMix64) -> Arc<EventBatch> {
         let revision = self.revision + 1;
         let mut events = Vec::new();
-        let first = rng.below(KEYS.len() as u64) as usize;
+        let first_key_index = rng.below(KEYS.len() as u64) as usize;
         for n in 0..1 + rng.below(3) as usize {
-            let key = Bytes::from_static(KEYS[(first + n) % KEYS.len()].as_bytes());
-            let old = self.value(&key, self.revision);
-            let delete = old.is_some() && rng.below(3) == 0;
+            let key = Bytes::from_static(KEYS[(first_key_index + n) % KEYS.len()].as_bytes());
+            let old_kv = self.value(&key, self.revision);
+            let is_delete = old_kv.is_some() && rng.below(3) == 0;
             let kv = mvccpb::KeyValue {
                 key: key.clone(),
-                create_revision: match &old {
-                    _ if delete => 0,
-                    Some(old) => old.create_revision,
+                create_revision: match &old_kv {
+                    _ if is_delete => 0,
+                    Some(old_kv) => old_kv.create_revision,
                     None => revision,
                 },
                 mod_revision: revision,
-                version: if delete { 0 } else { old.as_ref().map_or(1, |old| old.version + 1) },
-                value: if delete { Bytes::new() } else { Bytes::from(format!("{revision}")) },
+                version: if is_delete {
+                    0
+                } else {
+                    old_kv.as_ref().map_or(1, |old_kv| old_kv.version + 1)
+                },
+                value: if is_delete { Bytes::new() } else { Bytes::from(format!("{revision}")) },
                 lease: 0,
             };
-            let kind = if delete { EventKind::Delete } else { EventKind::Put };
-            let known = old.filter(|_| rng.below(4) == 0).map(|old| old.encode_to_vec().into());
+
+            let kind = if is_delete { EventKind::Delete } else { EventKind::Put };
+            // Only some events carry their previous value. The hub must read the others.
+            let prev_kv = match old_kv {
+                Some(old_kv) if rng.below(4) == 0 => Some(old_kv.encode_to_vec().into()),
+                _ => None,
+            };
             events.push(Event {
                 kind,
                 key: key.clone(),
                 kv: kv.encode_to_vec().into(),
-                prev: known,
+                prev: prev_kv,
             });
-            self.values.entry(key).or_default().push((revision, (!delete).then_some(kv)));
+            self.values.entry(key).or_default().push((revision, (!is_delete).then_some(kv)));
         }
+
         self.revision = revision;
         let batch = Arc::new(EventBatch { revision, events });
         self.batches.push(batch.clone());
         batch
     }
 
+    // RENAME read=read_history
     fn read(&self, read: &HistoryRead, rng: &mut SplitMix64) -> Result<HistorySlice, HistoryError> {
         if read.from < self.compacted {
             return Err(HistoryError::Compacted(self.compacted));
         }
-        assert!(read.from <= self.revision, "reads are for what exists");
-        let max = 1 + rng.below(4) as usize;
+        assert!(read.from <= self.revision, "the hub must not read future revisions");
+
+        let batches_max = 1 + rng.below(4) as usize;
         let mut batches = Vec::new();
         let mut next_revision = self.revision + 1;
         for batch in &self.batches {
-            let wanted = |event: &&Event| read.range.contains(&event.key);
-            let mut events: Vec<Event> = batch.events.iter().filter(wanted).cloned().collect();
+            let is_in_range = |event: &&Event| read.range.contains(&event.key);
+            let mut events: Vec<Event> = batch.events.iter().filter(is_in_range).cloned().collect();
             if batch.revision < read.from || events.is_empty() {
                 continue;
             }
-            if batches.len() == max {
+            if batches.len() == batches_max {
                 next_revision = batch.revision;
                 break;
             }
+
             for event in &mut events {
                 event.prev = None;
-                if read.prev.as_ref().is_some_and(|prev| prev.contains(&event.key))
+                if read.prev.as_ref().is_some_and(|range| range.contains(&event.key))
                     && batch.revision > self.compacted
                 {
-                    let prev = self.value(&event.key, batch.revision - 1);
-                    event.prev = prev.map(|prev| prev.encode_to_vec().into());
+                    let prev_kv = self.value(&event.key, batch.revision - 1);
+                    event.prev = prev_kv.map(|prev_kv| prev_kv.encode_to_vec().into());
                 }
             }
             batches.push(Arc::new(EventBatch { revision: batch.revision, events }));
@@ -118,38 +135,41 @@ impl Store {
 #[derive(Default)]
 struct Outbox {
     queue: VecDeque<Response>,
-    refused: bool,
+    is_full: bool,
     watchers: BTreeMap<i64, ClientWatcher>,
 }
 
 /// A watcher from its client's point of view.
 struct ClientWatcher {
+    // RENAME create=request
     create: Create,
     /// The next expected revision; `None` until the created message arrives.
-    next: Option<i64>,
+    next_revision: Option<i64>,
+    // RENAME canceled=is_canceled
     canceled: bool,
 }
 
-struct World {
-    store: Store,
+/// The hub's environment: the store, the clients, and counters of what the clients received.
+struct ModelHost {
+    store: ModelStore,
     outboxes: BTreeMap<StreamId, Outbox>,
     reads: Vec<HistoryRead>,
     capacity: usize,
-    delivered: usize,
-    progress: usize,
-    compactions: usize,
+    event_count: usize,
+    progress_count: usize,
+    compaction_count: usize,
 }
 
-impl Port for World {
+impl Port for ModelHost {
     fn try_send(&mut self, stream: StreamId, response: Response) -> bool {
         let capacity = self.capacity;
         let outbox = self.outboxes.get_mut(&stream).unwrap();
-        assert!(!outbox.refused, "nothing is offered before the outbox has drained");
-        outbox.refused = outbox.queue.len() >= capacity;
-        if !outbox.refused {
+        assert!(!outbox.is_full, "the hub must not send before the outbox has drained");
+        outbox.is_full = outbox.queue.len() >= capacity;
+        if !outbox.is_full {
             outbox.queue.push_back(response);
         }
-        !outbox.refused
+        !outbox.is_full
     }
 
     fn push(&mut self, stream: StreamId, response: Response) {
@@ -174,20 +194,22 @@ enum StoreMessage {
     Compacted(i64),
 }
 
-struct Run {
+/// A hub and its environment, driven by random operations.
+struct RandomRun {
     rng: SplitMix64,
     hub: Hub,
-    world: World,
+    host: ModelHost,
     in_flight: VecDeque<StoreMessage>,
     now: Duration,
+    // RENAME streams=next_stream_id
     streams: u64,
 }
 
-impl Run {
-    fn new(seed: u64) -> Run {
+impl RandomRun {
+    fn new(seed: u64) -> RandomRun {
         let mut rng = SplitMix64::new(seed);
-        let world = World {
-            store: Store {
+        let host = ModelHost {
+            store: ModelStore {
                 revision: 1,
                 compacted: 0,
                 batches: Vec::new(),
@@ -196,55 +218,63 @@ impl Run {
             outboxes: BTreeMap::new(),
             reads: Vec::new(),
             capacity: 1 + rng.below(6) as usize,
-            delivered: 0,
-            progress: 0,
-            compactions: 0,
+            event_count: 0,
+            progress_count: 0,
+            compaction_count: 0,
         };
+
         let progress_interval = Duration::from_secs(600);
         let config = Config { revision: 1, compact_revision: 0, progress_interval, seed };
-        let pipe = VecDeque::new();
-        Run { rng, hub: Hub::new(config), world, in_flight: pipe, now: Duration::ZERO, streams: 0 }
+        RandomRun {
+            rng,
+            hub: Hub::new(config),
+            host,
+            in_flight: VecDeque::new(),
+            now: Duration::ZERO,
+            streams: 0,
+        }
     }
 
-    fn step(&mut self) {
+    fn run_step(&mut self) {
         match self.rng.below(24) {
             0..=5 => {
-                let batch = self.world.store.write(&mut self.rng);
+                let batch = self.host.store.write_random_batch(&mut self.rng);
                 // Sometimes a batch is lost on its way to the hub.
                 if self.rng.below(20) != 0 {
                     self.in_flight.push_back(StoreMessage::Batch(batch));
                 }
             }
-            6..=10 => self.deliver_from_pipe(),
+            6..=10 => self.deliver_store_message(),
             11..=12 => self.create(),
             13 => self.cancel(),
             14 => {
-                if let Some(stream) = self.any_stream() {
-                    self.hub.observe_store(self.world.store.revision);
-                    self.hub.progress_request(stream, &mut self.world);
+                if let Some(stream) = self.pick_stream() {
+                    self.hub.observe_store(self.host.store.revision);
+                    self.hub.progress_request(stream, &mut self.host);
                 }
             }
-            15..=17 => self.consume(),
-            18..=19 => self.answer_read(),
+            15..=17 => self.consume_responses(),
+            18..=19 => self.complete_random_read(),
             20..=21 => {
-                self.hub.work(&mut self.world);
+                self.hub.work(&mut self.host);
             }
             22 => {
                 self.now += Duration::from_secs(self.rng.below(700));
-                self.hub.tick(self.now, &mut self.world);
+                self.hub.tick(self.now, &mut self.host);
             }
-            _ => self.rare_step(),
+            _ => self.run_rare_step(),
         }
     }
 
-    fn rare_step(&mut self) {
+    fn run_rare_step(&mut self) {
         match self.rng.below(4) {
             0 => {
-                let span = (self.world.store.revision - self.world.store.compacted) as u64;
-                let to = self.world.store.compacted + self.rng.below(span + 1) as i64;
-                if to > self.world.store.compacted {
-                    self.world.store.compacted = to;
-                    self.in_flight.push_back(StoreMessage::Compacted(to));
+                let history_len = (self.host.store.revision - self.host.store.compacted) as u64;
+                let compact_revision =
+                    self.host.store.compacted + self.rng.below(history_len + 1) as i64;
+                if compact_revision > self.host.store.compacted {
+                    self.host.store.compacted = compact_revision;
+                    self.in_flight.push_back(StoreMessage::Compacted(compact_revision));
                 }
             }
             1 => {
@@ -255,13 +285,13 @@ impl Run {
             2 if self.streams < 6 => {
                 let stream = StreamId(self.streams);
                 self.streams += 1;
-                self.world.outboxes.insert(stream, Outbox::default());
+                self.host.outboxes.insert(stream, Outbox::default());
                 self.hub.open_stream(stream, self.now);
             }
             3 if self.rng.below(3) == 0 => {
-                if let Some(stream) = self.any_stream() {
+                if let Some(stream) = self.pick_stream() {
                     self.hub.close_stream(stream);
-                    self.world.outboxes.remove(&stream);
+                    self.host.outboxes.remove(&stream);
                 }
             }
             _ => {}
@@ -269,264 +299,325 @@ impl Run {
     }
 
     fn skip_to_store(&mut self) {
-        self.hub.compacted(self.world.store.compacted, &mut self.world);
-        self.hub.skip_to(self.world.store.revision, &mut self.world);
+        self.hub.compacted(self.host.store.compacted, &mut self.host);
+        self.hub.skip_to(self.host.store.revision, &mut self.host);
     }
 
-    fn any_stream(&mut self) -> Option<StreamId> {
-        let n = self.world.outboxes.len() as u64;
-        let n = if n == 0 { return None } else { self.rng.below(n) as usize };
-        self.world.outboxes.keys().nth(n).copied()
+    fn pick_stream(&mut self) -> Option<StreamId> {
+        if self.host.outboxes.is_empty() {
+            return None;
+        }
+        let index = self.rng.below(self.host.outboxes.len() as u64) as usize;
+        self.host.outboxes.keys().nth(index).copied()
     }
 
-    fn deliver_from_pipe(&mut self) {
+    fn deliver_store_message(&mut self) {
         match self.in_flight.pop_front() {
-            Some(StoreMessage::Batch(batch)) => self.hub.publish(batch, &mut self.world),
-            Some(StoreMessage::Compacted(revision)) => {
-                self.hub.compacted(revision, &mut self.world)
-            }
+            Some(StoreMessage::Batch(batch)) => self.hub.publish(batch, &mut self.host),
+            Some(StoreMessage::Compacted(revision)) => self.hub.compacted(revision, &mut self.host),
             None => {}
         }
     }
 
+    // RENAME create=create_random_watcher
     fn create(&mut self) {
-        let Some(stream) = self.any_stream() else { return };
+        let Some(stream) = self.pick_stream() else { return };
         let (key, end) = RANGES[self.rng.below(RANGES.len() as u64) as usize];
-        let revision = self.world.store.revision;
+        let revision = self.host.store.revision;
         let start_revision = match self.rng.below(3) {
             0 => 0,
             1 => revision + self.rng.below(6) as i64,
             _ => 1 + self.rng.below(revision as u64) as i64,
         };
-        let mut odds = |n| self.rng.below(n) == 0;
-        let create = Create {
+        let mut one_in = |n| self.rng.below(n) == 0;
+        let request = Create {
             range: KeyRange::from_wire(key.into(), end.into()),
             start_revision,
-            filters: Filters { no_put: odds(5), no_delete: odds(5) },
-            prev_kv: odds(2),
-            progress_notify: odds(2),
-            fragment: odds(3),
-            watch_id: if odds(3) { self.rng.below(5) as i64 } else { 0 },
+            filters: Filters { no_put: one_in(5), no_delete: one_in(5) },
+            prev_kv: one_in(2),
+            progress_notify: one_in(2),
+            fragment: one_in(3),
+            watch_id: if one_in(3) { self.rng.below(5) as i64 } else { 0 },
         };
-        let watchers = &mut self.world.outboxes.get_mut(&stream).unwrap().watchers;
-        let mut id = create.watch_id;
+
+        let watchers = &mut self.host.outboxes.get_mut(&stream).unwrap().watchers;
+        let mut id = request.watch_id;
         if id == 0 {
-            // A placeholder until the created message contains the real id.
+            // Use a placeholder until the `created` response reports the assigned id.
             id = -2;
             while watchers.contains_key(&id) {
                 id -= 1;
             }
-        } else if watchers.contains_key(&id) || watchers.values().any(|seen| seen.next.is_none()) {
+        } else if watchers.contains_key(&id)
+            || watchers.values().any(|watcher| watcher.next_revision.is_none())
+        {
             return;
         }
-        watchers.insert(id, ClientWatcher { create: create.clone(), next: None, canceled: false });
+        watchers.insert(
+            id,
+            ClientWatcher { create: request.clone(), next_revision: None, canceled: false },
+        );
+
         self.hub.observe_store(revision);
-        self.hub.create(stream, create, &mut self.world);
-        // The model learns automatic ids from the created messages, so it reads up to this one.
-        while self.world.outboxes[&stream].watchers.values().any(|seen| seen.next.is_none()) {
-            self.consume_one(stream);
+        self.hub.create(stream, request, &mut self.host);
+        // Consume responses up to the `created` response, which contains the watch id.
+        while self.host.outboxes[&stream]
+            .watchers
+            .values()
+            .any(|watcher| watcher.next_revision.is_none())
+        {
+            self.consume_response(stream);
         }
-        self.drained(stream);
+        self.notify_if_drained(stream);
     }
 
+    // RENAME cancel=cancel_random_watcher
     fn cancel(&mut self) {
-        let Some(stream) = self.any_stream() else { return };
-        let ids: Vec<i64> = self.world.outboxes[&stream].watchers.keys().copied().collect();
+        let Some(stream) = self.pick_stream() else { return };
+        let ids: Vec<i64> = self.host.outboxes[&stream].watchers.keys().copied().collect();
         let Some(&id) = ids.get(self.rng.below(ids.len() as u64 + 1) as usize) else { return };
-        self.hub.cancel(stream, id, &mut self.world);
-        while self.world.outboxes[&stream].watchers.contains_key(&id) {
-            self.consume_one(stream);
+
+        self.hub.cancel(stream, id, &mut self.host);
+        while self.host.outboxes[&stream].watchers.contains_key(&id) {
+            self.consume_response(stream);
         }
-        self.drained(stream);
+        self.notify_if_drained(stream);
     }
 
-    fn consume(&mut self) {
-        let Some(stream) = self.any_stream() else { return };
+    fn consume_responses(&mut self) {
+        let Some(stream) = self.pick_stream() else { return };
         for _ in 0..1 + self.rng.below(4) {
-            if self.world.outboxes[&stream].queue.is_empty() {
+            if self.host.outboxes[&stream].queue.is_empty() {
                 break;
             }
-            self.consume_one(stream);
+            self.consume_response(stream);
         }
-        self.drained(stream);
+        self.notify_if_drained(stream);
     }
 
-    fn drained(&mut self, stream: StreamId) {
-        let outbox = self.world.outboxes.get_mut(&stream).unwrap();
-        if outbox.refused && outbox.queue.len() <= self.world.capacity / 2 {
-            outbox.refused = false;
+    fn notify_if_drained(&mut self, stream: StreamId) {
+        let outbox = self.host.outboxes.get_mut(&stream).unwrap();
+        if outbox.is_full && outbox.queue.len() <= self.host.capacity / 2 {
+            outbox.is_full = false;
             self.hub.outbox_drained(stream);
         }
     }
 
-    fn answer_read(&mut self) {
-        if self.world.reads.is_empty() {
+    fn complete_random_read(&mut self) {
+        if self.host.reads.is_empty() {
             return;
         }
-        let n = self.rng.below(self.world.reads.len() as u64) as usize;
-        let read = self.world.reads.swap_remove(n);
-        let result = self.world.store.read(&read, &mut self.rng);
-        self.hub.history_done(read.id, result, &mut self.world);
+
+        let index = self.rng.below(self.host.reads.len() as u64) as usize;
+        let read = self.host.reads.swap_remove(index);
+        let result = self.host.store.read(&read, &mut self.rng);
+        self.hub.history_done(read.id, result, &mut self.host);
     }
 
-    /// Takes one response as the client would, and checks it.
-    fn consume_one(&mut self, stream: StreamId) {
-        let World { store, outboxes, delivered, progress, compactions, .. } = &mut self.world;
+    /// Receives one response as the client would, and checks it against the model.
+    fn consume_response(&mut self, stream: StreamId) {
+        let ModelHost { store, outboxes, event_count, progress_count, compaction_count, .. } =
+            &mut self.host;
         let outbox = outboxes.get_mut(&stream).unwrap();
-        let response = outbox.queue.pop_front().expect("a message that must come");
-        let mut pieces = Vec::new();
-        response.messages(Header::default(), 60, |message| {
-            let mut bytes = Vec::new();
-            message.encode(&mut bytes);
-            pieces.push(pb::WatchResponse::decode(bytes.as_slice()).unwrap());
-        });
-        let (last, before) = pieces.split_last().unwrap();
-        assert!(!last.fragment && before.iter().all(|piece| piece.fragment));
-        let events: Vec<mvccpb::Event> = pieces.iter().flat_map(|p| p.events.clone()).collect();
-        let revision = last.header.as_ref().unwrap().revision;
-        let id = last.watch_id;
-        if last.created {
-            assert!(!last.canceled, "the model creates nothing that is refused");
-            let key = outbox.watchers.iter().find(|(_, seen)| seen.next.is_none()).unwrap().0;
-            let mut seen = outbox.watchers.remove(&key.clone()).unwrap();
-            let start = seen.create.start_revision;
-            assert!(seen.create.watch_id == 0 || seen.create.watch_id == id);
+        let response = outbox.queue.pop_front().expect("a response is queued");
+
+        let fragments = decode_fragments(&response);
+        let last_fragment = fragments.last().unwrap();
+        let events: Vec<mvccpb::Event> =
+            fragments.iter().flat_map(|message| message.events.clone()).collect();
+        let revision = last_fragment.header.as_ref().unwrap().revision;
+        let id = last_fragment.watch_id;
+
+        if last_fragment.created {
+            assert!(!last_fragment.canceled, "the model sends only valid create requests");
+            let (&provisional_id, _) = outbox
+                .watchers
+                .iter()
+                .find(|(_, watcher)| watcher.next_revision.is_none())
+                .unwrap();
+            let mut watcher = outbox.watchers.remove(&provisional_id).unwrap();
+            let start_revision = watcher.create.start_revision;
+            assert!(watcher.create.watch_id == 0 || watcher.create.watch_id == id);
             assert_eq!(revision, store.revision, "created at the store's revision");
-            seen.next = Some(if start == 0 { revision + 1 } else { start });
-            assert!(outbox.watchers.insert(id, seen).is_none(), "ids in use are not given out");
-        } else if last.canceled && last.compact_revision != 0 {
-            *compactions += 1;
-            let seen = outbox.watchers.get_mut(&id).unwrap();
-            assert!(!std::mem::replace(&mut seen.canceled, true));
+            watcher.next_revision =
+                Some(if start_revision == 0 { revision + 1 } else { start_revision });
+            assert!(outbox.watchers.insert(id, watcher).is_none(), "the id is already in use");
+        } else if last_fragment.canceled && last_fragment.compact_revision != 0 {
+            *compaction_count += 1;
+            let watcher = outbox.watchers.get_mut(&id).unwrap();
+            assert!(!watcher.canceled);
+            watcher.canceled = true;
             assert_eq!(revision, 0);
-            assert!(last.compact_revision <= store.compacted);
-            assert!(seen.next.unwrap() < last.compact_revision);
-        } else if last.canceled {
+            assert!(last_fragment.compact_revision <= store.compacted);
+            assert!(watcher.next_revision.unwrap() < last_fragment.compact_revision);
+        } else if last_fragment.canceled {
             outbox.watchers.remove(&id).unwrap();
         } else if events.is_empty() {
-            *progress += 1;
-            for (&each, seen) in &mut outbox.watchers {
-                if seen.next.is_none() || (id != -1 && each != id) {
+            *progress_count += 1;
+            for (&watch_id, watcher) in &mut outbox.watchers {
+                if watcher.next_revision.is_none() || (id != -1 && watch_id != id) {
                     continue;
                 }
-                assert!(!seen.canceled && (id == -1 || seen.create.progress_notify), "{each}");
-                assert!(seen.create.start_revision <= revision, "nothing about the future");
-                let hidden = expected(store, seen, revision);
-                assert!(hidden.is_empty(), "progress at {revision} lies to {each}");
-                assert!(seen.next.unwrap() <= revision + 1, "progress never goes back");
-                seen.next = Some(revision + 1);
+                assert!(
+                    !watcher.canceled && (id == -1 || watcher.create.progress_notify),
+                    "{watch_id}"
+                );
+                assert!(watcher.create.start_revision <= revision, "the watcher has not started");
+                let missed_events = undelivered_events(store, watcher, revision);
+                assert!(missed_events.is_empty(), "progress at {revision} is early for {watch_id}");
+                assert!(watcher.next_revision.unwrap() <= revision + 1, "progress went backwards");
+                watcher.next_revision = Some(revision + 1);
             }
         } else {
-            *delivered += events.len();
-            let seen = outbox.watchers.get_mut(&id).unwrap();
-            assert!(!seen.canceled && seen.next.is_some(), "between created and canceled");
-            let newest = events.last().unwrap().kv.as_ref().unwrap().mod_revision;
-            assert!(revision >= newest);
-            let want = expected(store, seen, newest);
-            check_events(&events, &want, seen.create.prev_kv, store);
-            seen.next = Some(newest + 1);
+            *event_count += events.len();
+            let watcher = outbox.watchers.get_mut(&id).unwrap();
+            assert!(!watcher.canceled && watcher.next_revision.is_some(), "inactive watcher");
+            let last_revision = events.last().unwrap().kv.as_ref().unwrap().mod_revision;
+            assert!(revision >= last_revision);
+            let expected_events = undelivered_events(store, watcher, last_revision);
+            check_events(&events, &expected_events, watcher.create.prev_kv, store);
+            watcher.next_revision = Some(last_revision + 1);
         }
     }
 
     /// Delivers everything that is pending. After that, no watcher may lack an event.
     fn deliver_all(&mut self) {
         while !self.in_flight.is_empty() {
-            self.deliver_from_pipe();
+            self.deliver_store_message();
         }
         self.skip_to_store();
+
         for _ in 0..10_000 {
-            let mut busy = self.hub.work(&mut self.world);
-            busy |= !self.world.reads.is_empty();
-            self.answer_read();
-            let streams: Vec<StreamId> = self.world.outboxes.keys().copied().collect();
+            let mut is_busy = self.hub.work(&mut self.host);
+            is_busy |= !self.host.reads.is_empty();
+            self.complete_random_read();
+
+            let streams: Vec<StreamId> = self.host.outboxes.keys().copied().collect();
             for stream in streams {
-                while !self.world.outboxes[&stream].queue.is_empty() {
-                    busy = true;
-                    self.consume_one(stream);
+                while !self.host.outboxes[&stream].queue.is_empty() {
+                    is_busy = true;
+                    self.consume_response(stream);
                 }
-                busy |= self.world.outboxes[&stream].refused;
-                self.drained(stream);
+                is_busy |= self.host.outboxes[&stream].is_full;
+                self.notify_if_drained(stream);
             }
-            if !busy {
+            if !is_busy {
                 return self.check_all_delivered();
             }
         }
-        panic!("the hub does not come to rest");
+        panic!("the hub never became idle");
     }
 
     fn check_all_delivered(&mut self) {
-        let revision = self.world.store.revision;
+        let revision = self.host.store.revision;
         assert_eq!(self.hub.revision(), revision);
         assert_eq!(self.hub.counts().slow_watchers, 0);
-        let streams: Vec<StreamId> = self.world.outboxes.keys().copied().collect();
+
+        let streams: Vec<StreamId> = self.host.outboxes.keys().copied().collect();
         for stream in streams {
-            let outbox = &self.world.outboxes[&stream];
-            for (id, seen) in outbox.watchers.iter().filter(|(_, seen)| !seen.canceled) {
-                let missing = expected(&self.world.store, seen, revision);
-                assert!(missing.is_empty(), "watcher {id} misses {missing:?}");
+            let outbox = &self.host.outboxes[&stream];
+            for (id, watcher) in outbox.watchers.iter().filter(|(_, watcher)| !watcher.canceled) {
+                let missed_events = undelivered_events(&self.host.store, watcher, revision);
+                assert!(missed_events.is_empty(), "watcher {id} misses {missed_events:?}");
             }
-            let live =
-                |seen: &ClientWatcher| !seen.canceled && seen.create.start_revision <= revision;
-            let answered = !outbox.watchers.is_empty() && outbox.watchers.values().all(live);
-            self.hub.progress_request(stream, &mut self.world);
-            assert_eq!(self.world.outboxes[&stream].queue.len(), usize::from(answered));
-            if answered {
-                self.consume_one(stream);
+
+            let is_active = |watcher: &ClientWatcher| {
+                !watcher.canceled && watcher.create.start_revision <= revision
+            };
+            let expects_response =
+                !outbox.watchers.is_empty() && outbox.watchers.values().all(is_active);
+            self.hub.progress_request(stream, &mut self.host);
+            assert_eq!(self.host.outboxes[&stream].queue.len(), usize::from(expects_response));
+            if expects_response {
+                self.consume_response(stream);
             }
         }
     }
 }
 
-/// Returns the events up to `until` that the watcher has not received.
-fn expected(store: &Store, seen: &ClientWatcher, until: i64) -> Vec<(i64, Event)> {
-    let Create { range, filters, .. } = &seen.create;
-    let next = seen.next.expect("created");
-    let wanted = |event: &&Event| {
-        let filtered = match event.kind {
+/// Encodes a response in small fragments and decodes them, checking their `fragment` flags.
+fn decode_fragments(response: &Response) -> Vec<pb::WatchResponse> {
+    let mut fragments = Vec::new();
+    response.messages(Header::default(), 60, |message| {
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        fragments.push(pb::WatchResponse::decode(bytes.as_slice()).unwrap());
+    });
+
+    let (last_fragment, earlier_fragments) = fragments.split_last().unwrap();
+    assert!(!last_fragment.fragment && earlier_fragments.iter().all(|message| message.fragment));
+    fragments
+}
+
+/// Returns the events up to `last_revision` that the watcher has not received.
+fn undelivered_events(
+    store: &ModelStore,
+    watcher: &ClientWatcher,
+    last_revision: i64,
+) -> Vec<(i64, Event)> {
+    let Create { range, filters, .. } = &watcher.create;
+    let next_revision = watcher.next_revision.expect("the watcher was created");
+    let is_selected = |event: &&Event| {
+        let is_filtered_out = match event.kind {
             EventKind::Put => filters.no_put,
             EventKind::Delete => filters.no_delete,
         };
-        range.contains(&event.key) && !filtered
+        range.contains(&event.key) && !is_filtered_out
     };
-    let inside = store.batches.iter().filter(|b| b.revision >= next && b.revision <= until);
-    inside.flat_map(|b| b.events.iter().filter(wanted).map(|e| (b.revision, e.clone()))).collect()
+
+    let batches = store
+        .batches
+        .iter()
+        .filter(|batch| batch.revision >= next_revision && batch.revision <= last_revision);
+    batches
+        .flat_map(|batch| {
+            batch.events.iter().filter(is_selected).map(|event| (batch.revision, event.clone()))
+        })
+        .collect()
 }
 
-fn check_events(got: &[mvccpb::Event], want: &[(i64, Event)], prev_kv: bool, store: &Store) {
-    assert_eq!(got.len(), want.len(), "{got:?} is not {want:?}");
-    for (got, (revision, want)) in got.iter().zip(want) {
-        let kv = got.kv.as_ref().unwrap();
-        assert_eq!(kv.encode_to_vec(), want.kv);
-        assert_eq!(got.r#type == 1, want.kind == EventKind::Delete);
-        let prev = store.value(&want.key, revision - 1);
-        let may_be_gone = *revision <= store.compacted && got.prev_kv.is_none();
-        if !prev_kv {
-            assert_eq!(got.prev_kv, None);
-        } else if !may_be_gone {
-            assert_eq!(got.prev_kv, prev);
+fn check_events(
+    events: &[mvccpb::Event],
+    expected_events: &[(i64, Event)],
+    needs_prev_kv: bool,
+    store: &ModelStore,
+) {
+    assert_eq!(events.len(), expected_events.len(), "{events:?} is not {expected_events:?}");
+    for (event, (revision, expected_event)) in events.iter().zip(expected_events) {
+        let kv = event.kv.as_ref().unwrap();
+        assert_eq!(kv.encode_to_vec(), expected_event.kv);
+        assert_eq!(event.r#type == 1, expected_event.kind == EventKind::Delete);
+
+        let expected_prev_kv = store.value(&expected_event.key, revision - 1);
+        let may_be_compacted = *revision <= store.compacted && event.prev_kv.is_none();
+        if !needs_prev_kv {
+            assert_eq!(event.prev_kv, None);
+        } else if !may_be_compacted {
+            assert_eq!(event.prev_kv, expected_prev_kv);
         }
     }
 }
 
 #[test]
-fn every_watcher_sees_exactly_its_events() {
-    let mut delivered = 0;
-    let mut progress = 0;
-    let mut compactions = 0;
+fn watchers_receive_exactly_their_events_under_random_operations() {
+    let mut event_count = 0;
+    let mut progress_count = 0;
+    let mut compaction_count = 0;
     for seed in 0..gate_or_soak(400, 1500) {
-        let mut run = Run::new(seed);
+        let mut run = RandomRun::new(seed);
         for _ in 0..3 {
             for _ in 0..200 {
-                run.step();
+                run.run_step();
             }
             run.deliver_all();
         }
-        delivered += run.world.delivered;
-        progress += run.world.progress;
-        compactions += run.world.compactions;
+        event_count += run.host.event_count;
+        progress_count += run.host.progress_count;
+        compaction_count += run.host.compaction_count;
     }
+
     // The random runs must have covered all these cases.
-    assert!(delivered > gate_or_soak(12_000, 50_000), "{delivered}");
-    assert!(progress > gate_or_soak(250, 1_000), "{progress}");
-    assert!(compactions > gate_or_soak(120, 500), "{compactions}");
+    assert!(event_count > gate_or_soak(12_000, 50_000), "{event_count}");
+    assert!(progress_count > gate_or_soak(250, 1_000), "{progress_count}");
+    assert!(compaction_count > gate_or_soak(120, 500), "{compaction_count}");
 }

@@ -1,14 +1,14 @@
-//! Encoded events are decoded with the protobuf library.
+//! Tests the hand-written event encoding against the protobuf library.
 
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 
 use super::*;
 
-fn kv(key: &str, create: i64, modified: i64) -> mvccpb::KeyValue {
+fn kv(key: &str, create_revision: i64, mod_revision: i64) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key: Bytes::copy_from_slice(key.as_bytes()),
-        create_revision: create,
-        mod_revision: modified,
+        create_revision,
+        mod_revision,
         version: 1,
         value: Bytes::from(vec![7; 300]),
         lease: 0,
@@ -20,21 +20,24 @@ fn event(kind: EventKind, kv: &mvccpb::KeyValue) -> Event {
 }
 
 #[test]
-fn an_event_decodes_as_a_field_of_a_response() {
-    for (kind, number) in [(EventKind::Put, 0), (EventKind::Delete, 1)] {
-        for prev in [None, Some(kv("k", 3, 4))] {
-            let now = kv("k", 3, 5);
-            let raw = prev.as_ref().map(|prev| Bytes::from(prev.encode_to_vec()));
-            let bytes = event(kind, &now).encode(raw.as_ref());
+fn encoded_event_decodes_as_watch_response_field() {
+    for (kind, event_type) in [(EventKind::Put, 0), (EventKind::Delete, 1)] {
+        for prev_kv in [None, Some(kv("k", 3, 4))] {
+            let current_kv = kv("k", 3, 5);
+            let encoded_prev_kv =
+                prev_kv.as_ref().map(|prev_kv| Bytes::from(prev_kv.encode_to_vec()));
+            let bytes = event(kind, &current_kv).encode(encoded_prev_kv.as_ref());
+
             let response = pb::WatchResponse::decode(bytes).unwrap();
-            let want = mvccpb::Event { r#type: number, kv: Some(now), prev_kv: prev };
-            assert_eq!(response.events, [want]);
+            let expected_event =
+                mvccpb::Event { r#type: event_type, kv: Some(current_kv), prev_kv };
+            assert_eq!(response.events, [expected_event]);
         }
     }
 }
 
 #[test]
-fn a_create_is_a_put_of_version_one() {
+fn is_create_requires_put_with_equal_create_and_mod_revision() {
     assert!(event(EventKind::Put, &kv("k", 500, 500)).is_create());
     assert!(!event(EventKind::Put, &kv("k", 500, 501)).is_create());
     assert!(event(EventKind::Put, &kv("", 500, 500)).is_create());
@@ -42,20 +45,22 @@ fn a_create_is_a_put_of_version_one() {
 }
 
 #[test]
-fn a_previous_value_is_looked_up_once_and_only_when_wanted() {
+fn prev_kv_is_read_once_and_only_on_demand() {
     let batch = EventBatch { revision: 9, events: vec![event(EventKind::Put, &kv("k", 3, 9))] };
-    let mut shared = Shared::published(std::sync::Arc::new(batch));
+    let mut shared_batch = SharedBatch::from_published(std::sync::Arc::new(batch));
     let mut lookups = 0;
-    let prev = Bytes::from(kv("k", 3, 8).encode_to_vec());
-    let mut look = |key: &[u8], revision: i64| {
+    let prev_kv = Bytes::from(kv("k", 3, 8).encode_to_vec());
+    let mut read_prev_kv = |key: &[u8], revision: i64| {
         assert_eq!((key, revision), (b"k".as_slice(), 8));
         lookups += 1;
-        Ok(Some(prev.clone()))
+        Ok(Some(prev_kv.clone()))
     };
-    let plain = shared.event(0, false, &mut look).unwrap();
-    let first = shared.event(0, true, &mut look).unwrap();
-    let second = shared.event(0, true, &mut look).unwrap();
+
+    let event_without_prev = shared_batch.event(0, false, &mut read_prev_kv).unwrap();
+    let event_with_prev = shared_batch.event(0, true, &mut read_prev_kv).unwrap();
+    let cached_event = shared_batch.event(0, true, &mut read_prev_kv).unwrap();
+
     assert_eq!(lookups, 1);
-    assert_eq!(first.as_ptr(), second.as_ptr(), "shared, not copied");
-    assert!(first.len() > plain.len() + 300);
+    assert_eq!(event_with_prev.as_ptr(), cached_event.as_ptr(), "the encoding must be shared");
+    assert!(event_with_prev.len() > event_without_prev.len() + 300);
 }

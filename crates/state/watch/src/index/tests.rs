@@ -1,43 +1,47 @@
-//! Groups are created, found and removed.
+//! Tests of adding, finding and removing watcher groups.
 
 use super::*;
 
-fn matching_groups(index: &mut WatcherIndex, key: &[u8]) -> Vec<u32> {
-    let mut members = Vec::new();
-    index.matching_groups(key, |_, group| members.extend(&group.members));
-    members.sort_unstable();
-    members
+fn matching_slots(index: &mut WatcherIndex, key: &[u8]) -> Vec<u32> {
+    let mut slots = Vec::new();
+    index.for_each_matching_group(key, |_, group| slots.extend(&group.slots));
+    slots.sort_unstable();
+    slots
 }
 
 #[test]
-fn keys_and_ranges_are_found_together() {
-    let b = |text: &'static str| Bytes::from_static(text.as_bytes());
-    let wire = |key, end| KeyRange::from_wire(b(key), b(end));
+fn watcher_index_finds_single_key_and_range_watchers() {
+    let key_range =
+        |key: &'static str, end: &'static str| KeyRange::from_wire(key.into(), end.into());
     let mut index = WatcherIndex::default();
-    let single = index.add(&wire("a", ""), 1);
-    let prefix = index.add(&wire("a", "b"), 2);
-    assert_eq!(index.add(&wire("a", "b"), 3), (prefix.0, 1), "same range, same group");
-    let all = index.add(&wire("\0", "\0"), 4);
-    assert_eq!(matching_groups(&mut index, b"a"), [1, 2, 3, 4]);
-    assert_eq!(matching_groups(&mut index, b"ab"), [2, 3, 4]);
-    assert_eq!(matching_groups(&mut index, b"b"), [4]);
+    let (single_key_group, _) = index.add(&key_range("a", ""), 1);
+    let (prefix_group, _) = index.add(&key_range("a", "b"), 2);
+    assert_eq!(index.add(&key_range("a", "b"), 3), (prefix_group, 1), "same range, same group");
+    let (all_keys_group, position) = index.add(&key_range("\0", "\0"), 4);
+    assert_eq!(matching_slots(&mut index, b"a"), [1, 2, 3, 4]);
+    assert_eq!(matching_slots(&mut index, b"ab"), [2, 3, 4]);
+    assert_eq!(matching_slots(&mut index, b"b"), [4]);
 
-    assert_eq!(index.remove(prefix.0, 0), Some(3), "the last takes the free place");
-    assert_eq!(index.remove(prefix.0, 0), None);
-    assert_eq!(index.remove(single.0, 0), None);
-    assert_eq!(matching_groups(&mut index, b"a"), [4]);
-    assert_eq!(index.remove(all.0, all.1), None);
-    assert_eq!(matching_groups(&mut index, b"a"), [] as [u32; 0]);
-    let again = index.add(&wire("a", "b"), 5);
-    assert!(again.0 <= all.0, "slots are used again");
-    assert_eq!(matching_groups(&mut index, b"aa"), [5]);
+    assert_eq!(index.remove(prefix_group, 0), Some(3), "the last watcher fills the gap");
+    assert_eq!(index.remove(prefix_group, 0), None);
+    assert_eq!(index.remove(single_key_group, 0), None);
+    assert_eq!(matching_slots(&mut index, b"a"), [4]);
+    assert_eq!(index.remove(all_keys_group, position), None);
+    assert_eq!(matching_slots(&mut index, b"a"), [] as [u32; 0]);
+
+    let (new_group, _) = index.add(&key_range("a", "b"), 5);
+    assert!(new_group <= all_keys_group, "group ids are reused");
+    assert_eq!(matching_slots(&mut index, b"aa"), [5]);
 }
 
 #[test]
-fn consecutive_hits_take_one_entry() {
+fn consecutive_event_positions_share_one_entry() {
     let positions: Vec<_> = (0..1_000).map(|n| (0, n)).chain([(1, 1_000), (1, 1_002)]).collect();
-    let mut hits = Hits::default();
-    positions.iter().for_each(|&(batch, event)| hits.push(batch, event));
+    let mut hits = EventPositions::default();
+    for &(batch_index, event_index) in &positions {
+        hits.push(batch_index, event_index);
+    }
+
     assert!(hits.iter().eq(positions));
     assert_eq!(hits.0.len(), 3);
 }

@@ -1,64 +1,83 @@
-//! The treap against a plain list of ranges.
+//! Tests of the interval tree against a plain list of ranges.
 
 use super::*;
 
-fn text(n: u64) -> Bytes {
+struct ModelRange {
+    start: Bytes,
+    end: UpperBound,
+    group: u32,
+}
+
+fn numbered_key(n: u64) -> Bytes {
     Bytes::from(format!("{:03}", n % 300))
 }
 
 #[test]
-fn finds_what_a_list_finds() {
+fn interval_tree_matches_linear_search() {
     for seed in 0..20 {
-        let mut tree = Intervals::default();
-        let mut list: Vec<(Bytes, End, u32)> = Vec::new();
-        let mut roll = 0;
-        let mut next = || {
-            roll += 1;
-            scramble(seed << 32 | roll)
+        let mut tree = IntervalTree::default();
+        let mut model: Vec<ModelRange> = Vec::new();
+        let mut draw_count = 0;
+        let mut next_random = || {
+            draw_count += 1;
+            splitmix64(seed << 32 | draw_count)
         };
+
         for group in 0..600 {
-            if next() % 3 == 0 && !list.is_empty() {
-                let (start, end, _) = list.swap_remove(next() as usize % list.len());
-                tree.remove(&start, &end);
+            if next_random() % 3 == 0 && !model.is_empty() {
+                let range = model.swap_remove(next_random() as usize % model.len());
+                tree.remove(&range.start, &range.end);
             } else {
-                let start = text(next());
-                let end = (next() % 8 != 0).then(|| text(next())).filter(|end| *end > start);
-                let known = list.iter().find(|known| (&known.0, &known.1) == (&start, &end));
-                assert_eq!(tree.get(&start, &end), known.map(|known| known.2));
-                if known.is_none() {
+                let start = numbered_key(next_random());
+                let is_bounded = next_random() % 8 != 0;
+                let end = if is_bounded {
+                    Some(numbered_key(next_random())).filter(|end| *end > start)
+                } else {
+                    None
+                };
+                let existing_range =
+                    model.iter().find(|range| range.start == start && range.end == end);
+                assert_eq!(tree.get(&start, &end), existing_range.map(|range| range.group));
+                if existing_range.is_none() {
                     tree.insert(start.clone(), end.clone(), group);
-                    list.push((start, end, group));
+                    model.push(ModelRange { start, end, group });
                 }
             }
-            let key = text(next());
-            let mut got = Vec::new();
-            tree.containing(&key, &mut |group| got.push(group));
-            let holds = |range: &&(Bytes, End, u32)| range.0 <= key && ends_after(&range.1, &key);
-            let mut want: Vec<u32> = list.iter().filter(holds).map(|range| range.2).collect();
-            got.sort_unstable();
-            want.sort_unstable();
-            assert_eq!(got, want);
+
+            let key = numbered_key(next_random());
+            let mut groups = Vec::new();
+            tree.for_each_containing(&key, &mut |group| groups.push(group));
+            let mut expected_groups: Vec<u32> = model
+                .iter()
+                .filter(|range| range.start <= key && ends_after(&range.end, &key))
+                .map(|range| range.group)
+                .collect();
+            groups.sort_unstable();
+            expected_groups.sort_unstable();
+            assert_eq!(groups, expected_groups);
         }
     }
 }
 
 #[test]
-fn many_disjoint_ranges_make_a_shallow_tree() {
-    fn depth(tree: &Intervals, at: u32) -> usize {
-        if at == NONE {
+fn interval_tree_stays_shallow_with_many_sorted_inserts() {
+    fn depth(tree: &IntervalTree, node_id: u32) -> usize {
+        if node_id == NO_NODE {
             return 0;
         }
-        let node = tree.node(at);
+        let node = tree.node(node_id);
         1 + depth(tree, node.left).max(depth(tree, node.right))
     }
-    let mut tree = Intervals::default();
+
+    let mut tree = IntervalTree::default();
     for n in 0..20_000u32 {
         let start = format!("/registry/{n:06}/");
         let end = format!("/registry/{n:06}0");
         tree.insert(start.into(), Some(end.into()), n);
     }
     assert!(depth(&tree, tree.root) < 50);
-    let mut got = Vec::new();
-    tree.containing(b"/registry/012345/pod", &mut |group| got.push(group));
-    assert_eq!(got, [12345]);
+
+    let mut groups = Vec::new();
+    tree.for_each_containing(b"/registry/012345/pod", &mut |group| groups.push(group));
+    assert_eq!(groups, [12345]);
 }

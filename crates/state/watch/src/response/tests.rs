@@ -1,4 +1,4 @@
-//! Encoded responses are decoded with the protobuf library, and fragments contain all events.
+//! Tests the hand-written response encoding and fragmentation against the protobuf library.
 
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 
@@ -7,35 +7,37 @@ use crate::{Event, EventKind};
 
 const HEADER: Header = Header { cluster_id: u64::MAX, member_id: 77, raft_term: 3 };
 
-fn decode_all(response: &Response, limit: usize) -> Vec<pb::WatchResponse> {
-    let mut all = Vec::new();
-    response.messages(HEADER, limit, |message| {
+fn round_trip(response: &Response, fragment_bytes: usize) -> Vec<pb::WatchResponse> {
+    let mut messages = Vec::new();
+    response.messages(HEADER, fragment_bytes, |message| {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         assert_eq!(bytes.len(), message.encoded_len());
-        let mut parts = Vec::new();
-        message.encode_head(&mut parts);
-        parts.put(message.tail());
-        assert_eq!(parts, bytes);
-        let decoded = pb::WatchResponse::decode(bytes.as_slice()).unwrap();
-        assert_eq!(decoded.encode_to_vec(), bytes, "canonical form");
-        all.push(decoded);
+
+        let mut head_and_tail = Vec::new();
+        message.encode_head(&mut head_and_tail);
+        head_and_tail.put(message.tail());
+        assert_eq!(head_and_tail, bytes);
+
+        let decoded_message = pb::WatchResponse::decode(bytes.as_slice()).unwrap();
+        assert_eq!(decoded_message.encode_to_vec(), bytes, "canonical form");
+        messages.push(decoded_message);
     });
-    all
+    messages
 }
 
-fn events(n: usize) -> Events {
-    let one = |n: usize| {
-        let kv = mvccpb::KeyValue { key: vec![n as u8; 100].into(), ..Default::default() };
+fn encoded_events(count: usize) -> Events {
+    let encode_event = |index: usize| {
+        let kv = mvccpb::KeyValue { key: vec![index as u8; 100].into(), ..Default::default() };
         let kv = Bytes::from(kv.encode_to_vec());
         Event { kind: EventKind::Put, key: Bytes::new(), kv, prev: None }.encode(None)
     };
-    Events::from_list((0..n).map(one).collect()).unwrap()
+    Events::from_list((0..count).map(encode_event).collect()).unwrap()
 }
 
 #[test]
-fn every_body_has_its_fields() {
-    let header = |revision| pb::ResponseHeader {
+fn watch_response_encodes_status_fields_for_each_body() {
+    let header_at = |revision| pb::ResponseHeader {
         cluster_id: u64::MAX,
         member_id: 77,
         revision,
@@ -49,13 +51,14 @@ fn every_body_has_its_fields() {
         (Body::Failed("disk".into()), false, true, 0, "disk"),
         (Body::Progress, false, false, 0, ""),
     ];
+
     for (body, created, canceled, compact_revision, reason) in cases {
         for watch_id in [0, 5, -1] {
             for revision in [0, 9, 1 << 40] {
                 let body = body.clone();
                 let response = Response { watch_id, revision, fragment: false, body };
-                let want = pb::WatchResponse {
-                    header: Some(header(revision)),
+                let expected_response = pb::WatchResponse {
+                    header: Some(header_at(revision)),
                     watch_id,
                     created,
                     canceled,
@@ -63,27 +66,39 @@ fn every_body_has_its_fields() {
                     cancel_reason: reason.into(),
                     ..Default::default()
                 };
-                assert_eq!(decode_all(&response, 1 << 20), [want]);
+                assert_eq!(round_trip(&response, 1 << 20), [expected_response]);
             }
         }
     }
 }
 
 #[test]
-fn fragments_only_when_asked_for_and_too_large() {
-    let mut response =
-        Response { watch_id: 1, revision: 9, fragment: false, body: Body::Events(events(10)) };
-    assert_eq!(decode_all(&response, 300).len(), 1);
+fn watch_response_is_fragmented_only_if_requested_and_too_large() {
+    let mut response = Response {
+        watch_id: 1,
+        revision: 9,
+        fragment: false,
+        body: Body::Events(encoded_events(10)),
+    };
+    assert_eq!(round_trip(&response, 300).len(), 1);
     response.fragment = true;
-    assert_eq!(decode_all(&response, 3000).len(), 1);
-    let pieces = decode_all(&response, 300);
-    assert!(pieces.len() > 3);
-    let (last, first) = pieces.split_last().unwrap();
-    assert!(first.iter().all(|piece| piece.fragment && piece.events.len() > 1) && !last.fragment);
-    assert!(pieces.iter().all(|piece| piece.encoded_len() < 300));
-    let keys: Vec<u8> =
-        pieces.iter().flat_map(|p| &p.events).map(|e| e.kv.as_ref().unwrap().key[0]).collect();
+    assert_eq!(round_trip(&response, 3000).len(), 1);
+
+    let fragments = round_trip(&response, 300);
+    assert!(fragments.len() > 3);
+    let (last_fragment, earlier_fragments) = fragments.split_last().unwrap();
+    assert!(
+        earlier_fragments.iter().all(|message| message.fragment && message.events.len() > 1)
+            && !last_fragment.fragment
+    );
+    assert!(fragments.iter().all(|message| message.encoded_len() < 300));
+    let keys: Vec<u8> = fragments
+        .iter()
+        .flat_map(|message| &message.events)
+        .map(|event| event.kv.as_ref().unwrap().key[0])
+        .collect();
     assert_eq!(keys, (0..10).collect::<Vec<u8>>());
+
     // Events larger than the limit are sent one by one.
-    assert_eq!(decode_all(&response, 10).len(), 10);
+    assert_eq!(round_trip(&response, 10).len(), 10);
 }
