@@ -1,14 +1,14 @@
-//! Signed tokens (JWT) like those of etcd 3.7 (golang-jwt 5).
+//! JSON Web Tokens (JWT), compatible with etcd 3.7 (golang-jwt 5).
 //!
 //! The claims are `username`, `revision` and `exp`. Only the configured method is accepted. `exp`
 //! and `nbf` are checked without leeway. `typ`, `kid` and other claims are ignored.
 //!
-//! Beyond etcd:
-//! - Our tokens have one more claim, which identifies the user's password. After the password was
-//!   changed, or the user was replaced by one with the same name, the token is refused. etcd
-//!   ignores the claim. Tokens without it are treated like in etcd.
-//! - The key files are reloaded when they change. Tokens of the previous key stay valid until they
-//!   expire, for one `ttl` at most. After a restart, the previous key is unknown.
+//! Differences from etcd:
+//! - Mainstay's tokens have an extra claim that identifies the user's password. A token is rejected
+//!   once the password has changed, or the user has been deleted and recreated. etcd ignores this
+//!   claim, and Mainstay treats tokens without it just as etcd does.
+//! - The key files are reloaded when they change. Tokens signed with the previous key stay valid
+//!   until they expire, for at most one `ttl`. The previous key does not survive a restart.
 //! - Verified tokens are cached, so that each signature is checked only once.
 
 mod keys;
@@ -25,37 +25,41 @@ use parking_lot::{Mutex, RwLock};
 use serde_json::{Map, Value, json};
 
 use crate::options::{JwtOptions, TokenOptionError};
-use keys::Key;
+use keys::JwtKey;
 
 pub use keys::Method;
 
-/// Name of the claim that only our tokens have.
+/// Name of the Mainstay-specific claim that holds the password fingerprint.
 const PASSWORD_CLAIM: &str = "mainstay_password";
-/// Time between two checks of the key files.
+/// How often the key files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reasons to refuse a token, with golang-jwt's texts. Never contains the token.
+/// Reasons to reject a token. The messages match golang-jwt and never contain the token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JwtError {
-    /// The token does not have three parts, or a part cannot be decoded.
+    /// The token does not have three segments, or a segment cannot be decoded.
     #[error("token is malformed")]
     Malformed,
-    /// The token uses another method than `sign-method`.
+    /// The token's `alg` header differs from the configured `sign-method`.
     #[error("token is unverifiable: error while executing keyfunc: invalid signing method")]
+    // RENAME Method=WrongSigningMethod
     Method,
-    /// The signature does not match the key or the text.
+    /// The signature does not match the key or the signed content.
     #[error("token signature is invalid")]
+    // RENAME Signature=InvalidSignature
     Signature,
-    /// The time is after `exp`.
+    /// The current time is at or after `exp`.
     #[error("token has invalid claims: token is expired")]
     Expired,
-    /// The time is before `nbf`.
+    /// The current time is before `nbf`.
     #[error("token has invalid claims: token is not valid yet")]
+    // RENAME NotYet=NotYetValid
     NotYet,
     /// A claim has the wrong type.
     #[error("token has invalid claims: invalid type for claim")]
+    // RENAME ClaimType=InvalidClaimType
     ClaimType,
-    /// `username` is missing or not a text.
+    /// `username` is missing or not a string.
     #[error("failed to obtain user claims from jwt token")]
     NoUser,
     /// `revision` is missing or not a number.
@@ -74,213 +78,244 @@ pub enum JwtSignError {
     Failed,
 }
 
-/// Claims of a token.
+/// The claims of a verified token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtClaims {
     /// Name of the user.
     pub user: String,
-    /// Auth revision at which the token was made.
+    /// Auth revision at which the token was issued.
     pub revision: u64,
-    /// [`password_fingerprint`] of the user's password when the token was made. `None` in tokens
-    /// that other programs have made.
+    /// [`password_fingerprint`] of the user's password hash when the token was issued. `None` if
+    /// the token was not issued by Mainstay.
+    // RENAME password=password_fingerprint
     pub password: Option<String>,
 }
 
-/// Returns a text that identifies a stored password and reveals nothing about it, because stored
-/// passwords contain 128 random bits.
-pub fn password_fingerprint(hash: &[u8]) -> String {
+/// Returns a short string that identifies a stored password hash. It reveals nothing about the
+/// password, because the hash contains a random 128-bit salt.
+pub fn password_fingerprint(password_hash: &[u8]) -> String {
     let mut context = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
     context.update(b"mainstay: the password of a token\0");
-    context.update(hash);
+    context.update(password_hash);
     base64::encode_url(&context.finish().as_ref()[..12])
 }
 
-/// Returns the current time of the clock that tokens use.
+/// Returns the time since the Unix epoch, against which token lifetimes are measured.
 pub fn wall_clock() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Signs and verifies tokens. The current time is an argument: the time since 1970.
+/// Signs and verifies JWTs. Callers pass the current time as a duration since the Unix epoch.
+// RENAME Jwt=JwtProvider
 pub struct Jwt {
     options: JwtOptions,
-    keys: ArcSwap<Keys>,
+    keys: ArcSwap<KeyRing>,
     key_files: Mutex<ReloadedFiles>,
     verified_tokens: RwLock<HashMap<Box<str>, Arc<VerifiedToken>>>,
 }
 
-/// Leaves out keys and tokens.
+/// Omits keys and tokens, which are secret.
 impl std::fmt::Debug for Jwt {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Jwt").field("method", &self.options.method).finish_non_exhaustive()
     }
 }
 
-struct Keys {
-    current: Arc<Key>,
-    /// The previous key, and the second from which its tokens are no longer valid.
-    former: Option<(Arc<Key>, u64)>,
+struct KeyRing {
+    current: Arc<JwtKey>,
+    previous: Option<PreviousKey>,
+}
+
+/// The key that was in use before the last reload.
+struct PreviousKey {
+    key: Arc<JwtKey>,
+    /// Unix time from which tokens signed with this key are rejected.
+    expires_at_secs: u64,
 }
 
 /// A token with a valid signature.
 struct VerifiedToken {
     claims: JwtClaims,
-    /// First second in which the token is valid.
-    from: i64,
-    /// First second in which the token is no longer valid. `None` if it does not expire.
-    until: Option<i64>,
+    /// Unix time from which the token is valid.
+    not_before_secs: i64,
+    /// Unix time from which the token is no longer valid. `None` if it never expires.
+    expires_at_secs: Option<i64>,
 }
 
 impl VerifiedToken {
-    fn check_time(&self, now: u64) -> Result<(), JwtError> {
-        let now = i64::try_from(now).unwrap_or(i64::MAX);
-        if self.until.is_some_and(|until| now >= until) {
+    fn check_validity_period(&self, now_secs: u64) -> Result<(), JwtError> {
+        let now_secs = i64::try_from(now_secs).unwrap_or(i64::MAX);
+        if self.expires_at_secs.is_some_and(|expiry| now_secs >= expiry) {
             return Err(JwtError::Expired);
         }
-        if now < self.from { Err(JwtError::NotYet) } else { Ok(()) }
+        if now_secs < self.not_before_secs { Err(JwtError::NotYet) } else { Ok(()) }
     }
 }
 
 impl Jwt {
-    /// Loads the keys.
+    /// Loads the keys from the files named in `options`.
     ///
     /// # Errors
-    /// A file cannot be read or contains no suitable key, no key is configured, or the keys do not
-    /// match.
+    /// Fails if no key is configured, if a file is unreadable or contains no suitable key, or if
+    /// the public and private keys do not match.
     pub fn load(options: JwtOptions) -> Result<Jwt, TokenOptionError> {
-        let key_files =
-            Mutex::new(ReloadedFiles::new(options.public.iter().chain(&options.private)));
-        let current = Arc::new(Key::load(&options)?);
-        let keys = ArcSwap::from_pointee(Keys { current, former: None });
+        let key_paths = options.public_key_path.iter().chain(&options.private_key_path);
+        let key_files = Mutex::new(ReloadedFiles::new(key_paths));
+        let current = Arc::new(JwtKey::load(&options)?);
+        let keys = ArcSwap::from_pointee(KeyRing { current, previous: None });
         Ok(Jwt { options, keys, key_files, verified_tokens: RwLock::default() })
     }
 
-    /// Returns whether there is a key for signing.
+    /// Returns whether a private key or HMAC secret is available for signing.
+    // RENAME signs=can_sign
     pub fn signs(&self) -> bool {
-        self.keys.load().current.signs()
+        self.keys.load().current.can_sign()
     }
 
-    /// Returns whether signing is too slow for a shard's thread.
+    /// Returns whether signing is too slow to run on a shard thread, as with RSA and ECDSA.
+    // RENAME is_slow=is_signing_slow
     pub fn is_slow(&self) -> bool {
-        self.keys.load().current.is_slow()
+        self.keys.load().current.is_signing_slow()
     }
 
-    /// Makes a token for a user. `hash` is the user's stored password.
+    /// Issues a token for `user` at auth revision `revision`, tied to the user's stored
+    /// `password_hash`.
     ///
     /// # Errors
-    /// There is no private key.
+    /// Returns `VerifyOnly` if there is no private key, and `Failed` if the cryptography library
+    /// reports an error.
     pub fn sign(
         &self,
         user: &str,
         revision: u64,
-        hash: &[u8],
+        password_hash: &[u8],
         now: Duration,
     ) -> Result<String, JwtSignError> {
         let keys = self.keys.load();
-        if !keys.current.signs() {
+        if !keys.current.can_sign() {
             return Err(JwtSignError::VerifyOnly);
         }
+
         let header = json!({ "alg": self.options.method.name(), "typ": "JWT" });
         let claims = json!({
             "username": user,
             "revision": revision,
             "exp": now.saturating_add(self.options.ttl).as_secs(),
-            (PASSWORD_CLAIM): password_fingerprint(hash),
+            (PASSWORD_CLAIM): password_fingerprint(password_hash),
         });
-        let part = |value: Value| base64::encode_url(value.to_string().as_bytes());
-        let text = format!("{}.{}", part(header), part(claims));
-        let signature = keys.current.sign(text.as_bytes()).ok_or(JwtSignError::Failed)?;
-        Ok(format!("{text}.{}", base64::encode_url(&signature)))
+
+        let encode_segment = |value: Value| base64::encode_url(value.to_string().as_bytes());
+        let signing_input = format!("{}.{}", encode_segment(header), encode_segment(claims));
+        let signature = keys.current.sign(signing_input.as_bytes()).ok_or(JwtSignError::Failed)?;
+        Ok(format!("{signing_input}.{}", base64::encode_url(&signature)))
     }
 
-    /// Returns the claims of a token that is valid now.
+    /// Verifies a token and returns its claims.
     ///
     /// # Errors
-    /// The reason why the token is invalid.
+    /// Fails if the token is malformed, is not correctly signed, lacks a required claim, or is not
+    /// valid at time `now`.
     pub fn verify(&self, token: &str, now: Duration) -> Result<JwtClaims, JwtError> {
-        let now = now.as_secs();
-        if let Some(known) = self.verified_tokens.read().get(token).map(Arc::clone) {
-            return known.check_time(now).map(|()| known.claims.clone());
+        let now_secs = now.as_secs();
+        if let Some(cached_token) = self.verified_tokens.read().get(token).map(Arc::clone) {
+            cached_token.check_validity_period(now_secs)?;
+            return Ok(cached_token.claims.clone());
         }
+
         let keys = self.keys.load_full();
-        let verified = self.verify_signature(token, &keys, now)?;
-        verified.check_time(now)?;
-        let verified = Arc::new(verified);
-        let mut remembered = self.verified_tokens.write();
-        if remembered.len() >= JWTS_CACHED_MAX {
-            remembered.retain(|_, known| known.check_time(now).is_ok());
-            if remembered.len() >= JWTS_CACHED_MAX {
-                remembered.clear();
+        let verified_token = self.verify_signature(token, &keys, now_secs)?;
+        verified_token.check_validity_period(now_secs)?;
+        let verified_token = Arc::new(verified_token);
+
+        let mut cache = self.verified_tokens.write();
+        if cache.len() >= JWTS_CACHED_MAX {
+            cache.retain(|_, entry| entry.check_validity_period(now_secs).is_ok());
+            if cache.len() >= JWTS_CACHED_MAX {
+                cache.clear();
             }
         }
+
         // If the keys have changed in the meantime, the token must not be cached. The cache would
         // accept it even after the old key has expired.
         if Arc::ptr_eq(&keys, &self.keys.load()) {
-            remembered.insert(token.into(), Arc::clone(&verified));
+            cache.insert(token.into(), Arc::clone(&verified_token));
         }
-        Ok(verified.claims.clone())
+        Ok(verified_token.claims.clone())
     }
 
-    /// Verifies a token. The method is checked before the key is used, and the claims are decoded
-    /// only after the signature was verified.
+    /// Verifies a token's signature and decodes its claims. The method is checked before the key is
+    /// used, and the claims are decoded only once the signature has been verified.
     fn verify_signature(
         &self,
         token: &str,
-        keys: &Keys,
-        now: u64,
+        keys: &KeyRing,
+        now_secs: u64,
     ) -> Result<VerifiedToken, JwtError> {
-        let (text, signature) = token.rsplit_once('.').ok_or(JwtError::Malformed)?;
-        let (header, claims) = text.split_once('.').ok_or(JwtError::Malformed)?;
-        let header = object(header)?;
+        let (signing_input, signature) = token.rsplit_once('.').ok_or(JwtError::Malformed)?;
+        let (header, claims) = signing_input.split_once('.').ok_or(JwtError::Malformed)?;
+        let header = decode_json_segment(header)?;
         if header.get("alg").and_then(Value::as_str) != Some(self.options.method.name()) {
             return Err(JwtError::Method);
         }
+
         let signature = base64::decode_url(signature).ok_or(JwtError::Malformed)?;
-        let verifies = |key: &Key| key.verifies(text.as_bytes(), &signature);
-        let mut until = None;
-        if !verifies(&keys.current) {
-            let former = keys.former.as_ref().filter(|(key, end)| now < *end && verifies(key));
-            let (_, end) = former.ok_or(JwtError::Signature)?;
-            until = Some(*end);
+        let is_signed_by = |key: &JwtKey| key.verify(signing_input.as_bytes(), &signature);
+        if is_signed_by(&keys.current) {
+            return parse_claims(&decode_json_segment(claims)?);
         }
-        let read = claims_of(&object(claims)?)?;
-        // An attacker with the previous key could still sign tokens. So tokens of that key are
-        // refused if they last longer than any token that was issued with it.
-        let lasts = |end: u64| read.until.is_none_or(|until| until > end.cast_signed());
-        if until.is_some_and(lasts) { Err(JwtError::Signature) } else { Ok(read) }
+
+        let previous_key = keys.previous.as_ref().ok_or(JwtError::Signature)?;
+        if now_secs >= previous_key.expires_at_secs || !is_signed_by(&previous_key.key) {
+            return Err(JwtError::Signature);
+        }
+        let verified_token = parse_claims(&decode_json_segment(claims)?)?;
+
+        // An attacker who has the previous key can still sign with it, so reject tokens that expire
+        // later than any token that was legitimately issued with that key.
+        let key_expiry = previous_key.expires_at_secs.cast_signed();
+        let outlives_key = verified_token.expires_at_secs.is_none_or(|expiry| expiry > key_expiry);
+        if outlives_key { Err(JwtError::Signature) } else { Ok(verified_token) }
     }
 
-    /// Starts the thread that reloads changed keys until `self` is dropped. On a shard, a file that
-    /// hangs would stop all requests.
+    /// Starts a thread that reloads changed keys until `self` is dropped. This cannot run on a
+    /// shard, where a hanging file read would block all requests.
     ///
     /// # Errors
-    /// The thread could not be started.
+    /// Fails if the thread cannot be spawned.
     pub fn start_reloading(self: &Arc<Jwt>) -> std::io::Result<()> {
-        let jwt = Arc::downgrade(self);
-        let reload = move || loop {
+        let weak_jwt = Arc::downgrade(self);
+        let reload_periodically = move || loop {
             std::thread::sleep(RELOAD_INTERVAL);
-            let Some(jwt) = jwt.upgrade() else { return };
+            let Some(jwt) = weak_jwt.upgrade() else { return };
             jwt.reload_changed_keys(wall_clock);
         };
-        std::thread::Builder::new().name("token-keys".to_owned()).spawn(reload).map(drop)
+
+        std::thread::Builder::new().name("token-keys".to_owned()).spawn(reload_periodically)?;
+        Ok(())
     }
 
-    /// Reloads the keys if their files have changed. Calls `now` after the files were read.
+    /// Reloads the keys if their files have changed. Calls `now` only after reading the files.
     fn reload_changed_keys(&self, now: impl Fn() -> Duration) {
         let mut files = self.key_files.lock();
-        match files.reload(|| Key::load(&self.options)) {
+        match files.reload(|| JwtKey::load(&self.options)) {
             Some(Ok(key)) => {
-                let before = self.keys.load_full();
-                if key.is_same(&before.current) {
+                let old_keys = self.keys.load_full();
+                if key.is_same_key(&old_keys.current) {
                     return;
                 }
-                // No token of the previous key expires later than this.
-                let end =
+
+                // No token issued with the previous key expires later than this.
+                let expires_at_secs =
                     now().as_secs().saturating_add(self.options.ttl.as_secs()).saturating_add(1);
-                let former = Some((Arc::clone(&before.current), end));
-                let mut remembered = self.verified_tokens.write();
-                self.keys.store(Arc::new(Keys { current: Arc::new(key), former }));
-                remembered.clear();
-                drop(remembered);
+                let previous_key =
+                    PreviousKey { key: Arc::clone(&old_keys.current), expires_at_secs };
+                let new_keys = KeyRing { current: Arc::new(key), previous: Some(previous_key) };
+
+                let mut cache = self.verified_tokens.write();
+                self.keys.store(Arc::new(new_keys));
+                cache.clear();
+                drop(cache);
+
                 tracing::info!("reloaded the token keys");
             }
             Some(Err(error)) => {
@@ -292,33 +327,33 @@ impl Jwt {
     }
 }
 
-/// Decodes a part of a token.
-fn object(part: &str) -> Result<Map<String, Value>, JwtError> {
-    let bytes = base64::decode_url(part).ok_or(JwtError::Malformed)?;
+/// Decodes the header or claims segment of a token, which is a base64url-encoded JSON object.
+fn decode_json_segment(segment: &str) -> Result<Map<String, Value>, JwtError> {
+    let bytes = base64::decode_url(segment).ok_or(JwtError::Malformed)?;
     serde_json::from_slice(&bytes).map_err(|_| JwtError::Malformed)
 }
 
-/// Returns the claims without checking the times.
-fn claims_of(claims: &Map<String, Value>) -> Result<VerifiedToken, JwtError> {
-    let until = seconds(claims, "exp")?;
-    let from = seconds(claims, "nbf")?.unwrap_or(i64::MIN);
-    let text = |name| claims.get(name).and_then(Value::as_str).map(str::to_owned);
-    let user = text("username").ok_or(JwtError::NoUser)?;
-    let revision = claims.get("revision").and_then(Value::as_f64);
-    let revision = revision.ok_or(JwtError::NoRevision)?;
-    // A claim that is not a text becomes an empty mark, which matches no password.
-    let mark = |mark: &Value| mark.as_str().unwrap_or_default().to_owned();
-    let password = claims.get(PASSWORD_CLAIM).map(mark);
+/// Extracts the claims without checking the validity period.
+fn parse_claims(claims: &Map<String, Value>) -> Result<VerifiedToken, JwtError> {
+    let expires_at_secs = parse_time_claim(claims, "exp")?;
+    let not_before_secs = parse_time_claim(claims, "nbf")?.unwrap_or(i64::MIN);
+    let user = claims.get("username").and_then(Value::as_str).ok_or(JwtError::NoUser)?.to_owned();
+    let revision = claims.get("revision").and_then(Value::as_f64).ok_or(JwtError::NoRevision)?;
+
+    // A claim that is not a string becomes an empty fingerprint, which matches no password.
+    let fingerprint =
+        claims.get(PASSWORD_CLAIM).map(|claim| claim.as_str().unwrap_or_default().to_owned());
+
     // The cast saturates, so a negative number becomes revision 0, which has no permissions.
     Ok(VerifiedToken {
-        claims: JwtClaims { user, revision: revision as u64, password },
-        from,
-        until,
+        claims: JwtClaims { user, revision: revision as u64, password: fingerprint },
+        not_before_secs,
+        expires_at_secs,
     })
 }
 
-/// Returns a time in whole seconds. As in golang-jwt, zero means that there is none.
-fn seconds(claims: &Map<String, Value>, name: &str) -> Result<Option<i64>, JwtError> {
+/// Returns a claim as a Unix time in whole seconds. As in golang-jwt, zero counts as absent.
+fn parse_time_claim(claims: &Map<String, Value>, name: &str) -> Result<Option<i64>, JwtError> {
     let Some(value) = claims.get(name) else { return Ok(None) };
     let seconds = value.as_f64().ok_or(JwtError::ClaimType)?;
     Ok(if seconds == 0.0 { None } else { Some(seconds.floor() as i64) })

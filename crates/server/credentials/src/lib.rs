@@ -1,9 +1,14 @@
-//! Credentials of clients: passwords and tokens.
+//! Client credentials: passwords and tokens.
 //!
-//! [`SimpleTokens`] are created by log entries, and every member that has applied them knows them.
-//! [`Jwt`]s are signed, and valid on every member that has the key. [`PasswordHasher`] compares and
-//! hashes passwords on its own threads, because one password costs as much as thousands of
-//! requests. Users and their permissions are not part of this crate.
+//! Start with one of the three main types:
+//! - [`SimpleTokens`] holds random tokens. Each is created by a log entry, and is valid on every
+//!   member that has applied that entry.
+//! - [`Jwt`] signs and verifies JSON Web Tokens, which are valid on every member that has the key.
+//! - [`PasswordHasher`] verifies and hashes passwords on dedicated threads, because one bcrypt run
+//!   costs as much as thousands of requests.
+//!
+//! This crate must not depend on the replicated state. Users, roles and permissions belong to
+//! `mainstay-auth`, and callers pass in the password hashes stored there.
 
 mod jwt;
 mod login_cache;
@@ -21,9 +26,10 @@ pub use passwords::{Attempt, PasswordError, PasswordHasher, cost_of};
 pub use random::simple_token_letters;
 pub use simple::{SimpleTokens, token_index};
 
-/// Returns a short hash that identifies a token in a log, but cannot be used as a token. As in
-/// etcd, it consists of the first bytes of the SHA-256.
+/// Returns a short hash that identifies a token in the log without revealing it. As in etcd, this
+/// is a prefix of the token's SHA-256 digest.
+// RENAME fingerprint=token_fingerprint
 pub fn fingerprint(token: &str) -> String {
-    let sum = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.as_bytes());
-    hex::encode(&sum.as_ref()[..6])
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.as_bytes());
+    hex::encode(&digest.as_ref()[..6])
 }

@@ -1,9 +1,9 @@
-//! Origin of a login, for the fair queue.
+//! The network origin of a login, by which the fair queue groups waiting logins.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// Network address of a client, as far as it identifies the client. For IPv6, only the first half
-/// counts, because clients can choose the rest.
+/// The part of a network address that identifies a client. For IPv6 this is the /64 prefix, because
+/// clients can choose the remaining bits freely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ClientOrigin {
     /// A client on this machine, over a unix socket.
@@ -15,8 +15,9 @@ pub enum ClientOrigin {
 }
 
 impl ClientOrigin {
-    /// Returns the origin for a remote address in the form `HOST:PORT`. An empty address means a
-    /// unix socket.
+    /// Returns the origin of a remote address of the form `IP:PORT`. Anything else, such as an
+    /// empty string, is treated as a Unix socket.
+    // RENAME of=from_address
     pub fn of(address: &str) -> ClientOrigin {
         let Ok(address) = address.parse::<SocketAddr>() else { return ClientOrigin::Local };
         match address.ip().to_canonical() {
@@ -34,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_of_one_network_have_one_origin() {
+    fn client_origin_ignores_port_and_ipv6_interface_id() {
         assert_eq!(ClientOrigin::of("10.0.0.7:1234"), ClientOrigin::V4([10, 0, 0, 7]));
         assert_eq!(ClientOrigin::of("[::ffff:10.0.0.7]:9"), ClientOrigin::V4([10, 0, 0, 7]));
         assert_eq!(ClientOrigin::of("[2001:db8::1]:9"), ClientOrigin::of("[2001:db8::2]:10"));

@@ -1,4 +1,4 @@
-//! Compares and hashes passwords on separate threads, so that shards and raft are not blocked.
+//! Verifies and hashes passwords on dedicated threads, so that bcrypt never blocks shards or Raft.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,54 +11,59 @@ use tokio::sync::oneshot;
 
 use crate::login_cache::{LoginCache, LoginHasher};
 use crate::origin::ClientOrigin;
-use crate::queue::{Job, JobOutcome, Queue};
+use crate::queue::{FairQueue, Job, JobOutcome};
 
-/// Reasons why a password was not compared or hashed.
+/// Reasons why a password could not be verified or hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PasswordError {
     /// Too many requests are waiting.
     #[error("etcdserver: too many requests")]
+    // RENAME TooMany=TooManyRequests
     TooMany,
     /// The password is longer than 72 bytes, the limit of bcrypt.
     #[error("bcrypt: password length exceeds 72 bytes")]
     TooLong,
-    /// The system could not start a thread or had no random bytes.
+    /// The operating system failed to start a thread or to provide random bytes.
     #[error("etcdserver: passwords cannot be checked now")]
     Unavailable,
 }
 
-/// A login to check.
+/// A login attempt whose password is to be verified.
 #[derive(Clone, Copy)]
+// RENAME Attempt=LoginAttempt
 pub struct Attempt<'a> {
     /// Name of the user.
     pub user: &'a str,
-    /// Given password.
+    /// The password that the client supplied.
     pub password: &'a str,
-    /// Stored password. `None` if the user does not exist or has no password.
+    /// The stored bcrypt hash. `None` if the user does not exist or has no password.
+    // RENAME stored=stored_hash
     pub stored: Option<&'a [u8]>,
-    /// Highest bcrypt cost among all users' passwords. A wrong password takes this much work for
-    /// every user name.
+    /// Highest bcrypt cost among all users' passwords. Failed logins are padded to this cost, so
+    /// that their timing does not reveal whether the user exists.
     pub highest_cost: u32,
     /// Network address of the client.
+    // RENAME from=origin
     pub from: ClientOrigin,
     /// Current time of a monotonic clock.
     pub now: Duration,
 }
 
-/// Threads for password hashing. They start with the first password, so a cluster without
-/// authentication has none.
+/// A thread pool for bcrypt. The threads start on first use, so a cluster without authentication
+/// has none.
 ///
-/// Logins wait in a fair queue ([`crate::queue`]). A correct login needs no bcrypt at its turn if
-/// it is cached ([`crate::login_cache`]).
+/// Logins wait in a queue in which client addresses take turns. A recently verified login still
+/// waits for its turn, but is then served from a cache without running bcrypt.
 pub struct PasswordHasher {
     cost: u32,
-    inner: Arc<Inner>,
-    started: Mutex<bool>,
+    worker_state: Arc<WorkerState>,
+    has_started: Mutex<bool>,
 }
 
+/// State shared with the worker threads.
 #[derive(Default)]
-struct Inner {
-    queue: Queue,
+struct WorkerState {
+    queue: FairQueue,
     login_cache: Mutex<LoginCache>,
     /// Counter for [`PasswordHasher::bcrypt_rounds`].
     bcrypt_rounds: AtomicU64,
@@ -73,182 +78,212 @@ impl std::fmt::Debug for PasswordHasher {
 
 impl Drop for PasswordHasher {
     fn drop(&mut self) {
-        self.inner.queue.close();
+        self.worker_state.queue.close();
     }
 }
 
-/// Returns the number of threads. etcd also compares passwords on every processor.
-fn threads() -> usize {
+/// Returns one thread per core, up to a limit. etcd also verifies passwords on all cores.
+fn worker_thread_count() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     cores.min(PASSWORD_THREADS_MAX)
 }
 
 impl PasswordHasher {
-    /// Uses this `--bcrypt-cost` (4 to 31) for new hashes.
+    /// Creates a hasher that uses `cost` (`--bcrypt-cost`, 4 to 31) for new hashes.
     pub fn new(cost: u32) -> PasswordHasher {
-        PasswordHasher { cost, inner: Arc::default(), started: Mutex::new(false) }
+        PasswordHasher { cost, worker_state: Arc::default(), has_started: Mutex::new(false) }
     }
 
-    /// Checks a password. A wrong one always takes the same amount of work, whether the user exists
-    /// or not.
+    /// Returns whether the password is correct. A wrong password always takes the same amount of
+    /// work, whether or not the user exists.
     ///
     /// # Errors
-    /// Too many logins are waiting, or the system refuses a thread.
+    /// Returns `TooManyRequests` if the queue is full, and `Unavailable` if the operating system
+    /// cannot provide a thread or random bytes.
     pub async fn check(&self, attempt: Attempt<'_>) -> Result<bool, PasswordError> {
-        let Attempt { user, password, stored, highest_cost, from, now } = attempt;
-        self.start()?;
-        let sum = self.login_hasher()?.of(user, stored.unwrap_or_default(), password);
-        // The queue keeps no long text of a client. bcrypt ignores the rest of a password.
-        let user = stored.map_or("", |_| user).to_owned();
+        let Attempt { user, password, stored: stored_hash, highest_cost, from: origin, now } =
+            attempt;
+        self.ensure_workers_started()?;
+        let login_hash = self.login_hasher()?.hash(user, stored_hash.unwrap_or_default(), password);
+
+        // Do not queue client input of unbounded length. The name of an unknown user is not needed,
+        // and bcrypt ignores everything after the first 72 bytes of a password.
+        let user = if stored_hash.is_some() { user.to_owned() } else { String::new() };
         let password: Vec<u8> = password.bytes().take(PASSWORD_BYTES_MAX).collect();
-        let stored = stored.map(<[u8]>::to_vec);
-        let inner = Arc::clone(&self.inner);
-        let (job, answer) = with_reply(move || {
-            // The cache is read only at the login's turn, which a wrong password spends in bcrypt.
-            // An earlier look would let a guesser abandon every guess that is not answered at once.
-            if inner.login_cache.lock().contains(&user, &sum, now) {
+        let stored_hash = stored_hash.map(<[u8]>::to_vec);
+
+        let worker_state = Arc::clone(&self.worker_state);
+        let (job, receiver) = job_with_reply(move || {
+            // Consult the cache only when the job runs. If hits bypassed the queue, an attacker
+            // could cancel every guess that does not succeed immediately, and avoid bcrypt's cost.
+            if worker_state.login_cache.lock().contains(&user, &login_hash, now) {
                 return true;
             }
-            let is_right = inner.compare(&password, stored.as_deref(), highest_cost);
-            if is_right {
-                inner.login_cache.lock().add(&user, sum, now);
+
+            let is_correct =
+                worker_state.verify_password(&password, stored_hash.as_deref(), highest_cost);
+            if is_correct {
+                worker_state.login_cache.lock().insert(&user, login_hash, now);
             }
-            is_right
+            is_correct
         });
-        self.inner.queue.add(from, job);
-        answer.await.map_err(|_| PasswordError::Unavailable)?
+
+        self.worker_state.queue.push(origin, job);
+        receiver.await.map_err(|_| PasswordError::Unavailable)?
     }
 
-    /// Returns the bcrypt text to store for a password.
+    /// Hashes a password with a random salt, and returns the bcrypt string to store.
     ///
     /// # Errors
-    /// The password is too long, too many requests are waiting, or the system refuses a thread or
-    /// random bytes.
+    /// Returns `TooLong` if the password exceeds 72 bytes, `TooManyRequests` if the queue is full,
+    /// and `Unavailable` if the operating system cannot provide a thread or random bytes.
     pub async fn hash(&self, password: String) -> Result<String, PasswordError> {
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(PasswordError::TooLong);
         }
+
         let mut salt = [0; 16];
         aws_lc_rs::rand::fill(&mut salt).map_err(|_| PasswordError::Unavailable)?;
+
         let cost = self.cost;
-        let hashed = self.run(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
-        let parts = hashed.map_err(|_| PasswordError::Unavailable)?;
+        let hash_result = self.run(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
+        let parts = hash_result.map_err(|_| PasswordError::Unavailable)?;
         Ok(parts.format_for_version(Version::TwoA))
     }
 
-    /// Runs the work of an authenticated caller on the threads, before all logins.
+    /// Runs `work` for an authenticated caller on the thread pool, ahead of all waiting logins.
     ///
     /// # Errors
-    /// Too many requests are waiting, or the system refuses a thread.
+    /// Returns `TooManyRequests` if the queue is full, and `Unavailable` if no thread can be
+    /// started.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, PasswordError> {
-        self.start()?;
-        let (job, answer) = with_reply(work);
-        self.inner.queue.add_priority(job);
-        answer.await.map_err(|_| PasswordError::Unavailable)?
+        self.ensure_workers_started()?;
+        let (job, receiver) = job_with_reply(work);
+        self.worker_state.queue.push_priority(job);
+        receiver.await.map_err(|_| PasswordError::Unavailable)?
     }
 
-    /// Returns the number of bcrypt rounds that logins have taken: two to the power of the cost for
-    /// each run.
+    /// Returns the total number of bcrypt rounds spent on logins. Each run adds 2^cost.
     pub fn bcrypt_rounds(&self) -> u64 {
-        self.inner.bcrypt_rounds.load(Ordering::Relaxed)
+        self.worker_state.bcrypt_rounds.load(Ordering::Relaxed)
     }
 
     fn login_hasher(&self) -> Result<Arc<LoginHasher>, PasswordError> {
-        let mut hasher = self.inner.login_hasher.lock();
+        let mut hasher = self.worker_state.login_hasher.lock();
         if let Some(hasher) = &*hasher {
             return Ok(Arc::clone(hasher));
         }
+
         let mut key = [0; 32];
         aws_lc_rs::rand::fill(&mut key).map_err(|_| PasswordError::Unavailable)?;
         Ok(Arc::clone(hasher.insert(Arc::new(LoginHasher::new(&key)))))
     }
 
-    fn start(&self) -> Result<(), PasswordError> {
-        let mut started = self.started.lock();
-        if *started {
+    fn ensure_workers_started(&self) -> Result<(), PasswordError> {
+        let mut has_started = self.has_started.lock();
+        if *has_started {
             return Ok(());
         }
-        for n in 0..threads() {
-            let inner = Arc::clone(&self.inner);
-            // The threads end when the queue is closed, and are not joined.
-            let spawned = std::thread::Builder::new().name("passwords".into()).spawn(move || {
-                inner.queue.run_jobs();
-            });
-            match spawned {
+
+        for running_threads in 0..worker_thread_count() {
+            let worker_state = Arc::clone(&self.worker_state);
+            // The threads are detached, and exit when the queue is closed.
+            let spawn_result =
+                std::thread::Builder::new().name("passwords".into()).spawn(move || {
+                    worker_state.queue.run_jobs();
+                });
+            match spawn_result {
                 Ok(_) => {}
-                // One thread is enough.
-                Err(_) if n > 0 => break,
+                // The pool works as long as it has at least one thread.
+                Err(_) if running_threads > 0 => break,
                 Err(_) => return Err(PasswordError::Unavailable),
             }
         }
-        *started = true;
+
+        *has_started = true;
         Ok(())
     }
 }
 
-/// Returns a job for `work`, and the receiver of its result. Without a receiver the work is skipped.
-fn with_reply<T: Send + 'static>(
+/// Wraps `work` in a job and returns the receiver for its result. If the receiver is dropped before
+/// the job runs, the work is skipped.
+fn job_with_reply<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> (Job, oneshot::Receiver<Result<T, PasswordError>>) {
-    let (slot, answer) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let job = move |outcome| {
-        if !slot.is_closed() {
-            let _ = slot.send(match outcome {
+        if !sender.is_closed() {
+            let _ = sender.send(match outcome {
                 JobOutcome::Run => Ok(work()),
-                JobOutcome::Refused => Err(PasswordError::TooMany),
+                JobOutcome::Rejected => Err(PasswordError::TooMany),
             });
         }
     };
-    (Box::new(job), answer)
+    (Box::new(job), receiver)
 }
 
-impl Inner {
-    /// Compares a password. A wrong one takes as many rounds as the highest cost, up to a limit.
-    fn compare(&self, password: &[u8], stored: Option<&[u8]>, highest_cost: u32) -> bool {
-        let highest = highest_cost.clamp(4, BCRYPT_PADDED_COST_MAX);
-        let stored = stored.and_then(|stored| std::str::from_utf8(stored).ok());
-        let stored = stored.and_then(|stored| Some((stored, cost_of(stored.as_bytes())?)));
-        let Some((stored, cost)) = stored else {
-            self.hash_for_timing(password, highest);
+impl WorkerState {
+    /// Returns whether the password is correct. A failure is padded to the work of `highest_cost`,
+    /// capped at `BCRYPT_PADDED_COST_MAX`.
+    fn verify_password(
+        &self,
+        password: &[u8],
+        stored_hash: Option<&[u8]>,
+        highest_cost: u32,
+    ) -> bool {
+        let padded_cost = highest_cost.clamp(4, BCRYPT_PADDED_COST_MAX);
+        let hash_and_cost = stored_hash
+            .and_then(|hash| std::str::from_utf8(hash).ok())
+            .and_then(|hash| Some((hash, cost_of(hash.as_bytes())?)));
+        let Some((stored_hash, cost)) = hash_and_cost else {
+            self.hash_for_timing(password, padded_cost);
             return false;
         };
-        match bcrypt::verify(password, stored) {
+
+        match bcrypt::verify(password, stored_hash) {
             Ok(true) => {
-                self.count(cost);
+                self.record_rounds(cost);
                 return true;
             }
             Ok(false) => {
-                self.count(cost);
-                // 2^cost + 2^cost + 2^(cost+1) + ... + 2^(highest-1) = 2^highest.
-                (cost..highest).for_each(|cost| self.hash_for_timing(password, cost));
+                self.record_rounds(cost);
+                // Together with the verification above, the rounds add up to
+                // 2^cost + 2^cost + 2^(cost+1) + ... + 2^(padded_cost-1) = 2^padded_cost.
+                for extra_cost in cost..padded_cost {
+                    self.hash_for_timing(password, extra_cost);
+                }
             }
-            // The stored text has the form of a bcrypt hash, but is invalid.
-            Err(_) => self.hash_for_timing(password, highest),
+            // The stored value looks like a bcrypt hash, but is invalid.
+            Err(_) => self.hash_for_timing(password, padded_cost),
         }
         false
     }
 
-    /// Hashes a password only to spend the time.
+    /// Hashes a password and discards the result, to equalize the timing of failed logins.
     fn hash_for_timing(&self, password: &[u8], cost: u32) {
-        self.count(cost);
+        self.record_rounds(cost);
         let _ = std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16]));
     }
 
-    fn count(&self, cost: u32) {
+    fn record_rounds(&self, cost: u32) {
         self.bcrypt_rounds.fetch_add(1 << cost, Ordering::Relaxed);
     }
 }
 
-/// Returns the bcrypt cost of a stored password, or `None` if the text is not a bcrypt hash.
-pub fn cost_of(stored: &[u8]) -> Option<u32> {
-    let rest = std::str::from_utf8(stored).ok()?.strip_prefix("$2")?;
-    let (version, rest) = rest.split_once('$')?;
-    let (cost, rest) = rest.split_once('$')?;
+/// Returns the cost of a stored bcrypt hash, or `None` if the value is not a bcrypt hash.
+// RENAME cost_of=parse_bcrypt_cost
+pub fn cost_of(stored_hash: &[u8]) -> Option<u32> {
+    let fields = std::str::from_utf8(stored_hash).ok()?.strip_prefix("$2")?;
+    let (minor_version, remaining_fields) = fields.split_once('$')?;
+    let (cost, salt_and_digest) = remaining_fields.split_once('$')?;
     let cost: u32 = cost.parse().ok()?;
-    (version.len() <= 1 && rest.len() == 53 && (4..=31).contains(&cost)).then_some(cost)
+
+    let is_valid =
+        minor_version.len() <= 1 && salt_and_digest.len() == 53 && (4..=31).contains(&cost);
+    is_valid.then_some(cost)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Fair queue for the password threads.
 //!
-//! Each origin has its own list of jobs, and the lists take turns. So a flood of logins from one
-//! address does not delay the logins of others. When the queue is full, a job of the longest list
-//! is refused.
+//! Each origin has its own list of jobs, and the lists are served round-robin, so a flood of logins
+//! from one address cannot starve other clients. When the queue is full, the newest job in the
+//! longest list is rejected.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,108 +11,115 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::origin::ClientOrigin;
 
-/// Outcome for a job.
+/// Whether a queued job gets to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JobOutcome {
     /// The job may run now.
     Run,
     /// The queue is full.
-    Refused,
+    Rejected,
 }
 
-/// Called once with the outcome. Does its work if it may run.
+/// A callback that is invoked exactly once, either to do its work or to report its rejection.
 pub(crate) type Job = Box<dyn FnOnce(JobOutcome) + Send>;
 
-/// Waiting jobs.
+/// A bounded job queue in which client origins take turns.
 #[derive(Default)]
-pub(crate) struct Queue {
-    state: Mutex<State>,
-    arrived: Condvar,
+pub(crate) struct FairQueue {
+    state: Mutex<QueueState>,
+    job_available: Condvar,
 }
 
 #[derive(Default)]
-struct State {
-    /// Jobs of authenticated callers, which run before all others.
-    priority: VecDeque<Job>,
-    by_origin: BTreeMap<ClientOrigin, VecDeque<Job>>,
-    /// Order of the origins. Each one with waiting jobs is in the list once.
+struct QueueState {
+    /// Jobs from authenticated callers, which run before all others.
+    priority_jobs: VecDeque<Job>,
+    jobs_by_origin: BTreeMap<ClientOrigin, VecDeque<Job>>,
+    /// The round-robin order. Every origin with waiting jobs appears exactly once.
     origin_order: VecDeque<ClientOrigin>,
-    waiting: usize,
-    closed: bool,
+    /// Total number of jobs in `jobs_by_origin`.
+    login_count: usize,
+    is_closed: bool,
 }
 
-impl State {
-    fn next(&mut self) -> Option<Job> {
-        if let Some(job) = self.priority.pop_front() {
+impl QueueState {
+    fn pop_next_job(&mut self) -> Option<Job> {
+        if let Some(job) = self.priority_jobs.pop_front() {
             return Some(job);
         }
+
         let origin = self.origin_order.pop_front()?;
-        let jobs = self.by_origin.get_mut(&origin).expect("a lane has turns while it has jobs");
-        let job = jobs.pop_front().expect("a lane has turns while it has jobs");
+        let jobs = self.jobs_by_origin.get_mut(&origin).expect("scheduled origin has a job list");
+        let job = jobs.pop_front().expect("job lists are never empty");
         if jobs.is_empty() {
-            self.by_origin.remove(&origin);
+            self.jobs_by_origin.remove(&origin);
         } else {
             self.origin_order.push_back(origin);
         }
-        self.waiting -= 1;
+
+        self.login_count -= 1;
         Some(job)
     }
 
-    /// Removes the newest job of the longest list, if that list has more than `length` jobs.
-    fn pop_from_longest(&mut self, length: usize) -> Option<Job> {
-        let longest = self.by_origin.values_mut().max_by_key(|jobs| jobs.len())?;
-        if longest.len() <= length {
+    /// Removes the newest job of the longest list, if that list has more than `threshold` jobs.
+    fn pop_from_longest(&mut self, threshold: usize) -> Option<Job> {
+        let longest_list = self.jobs_by_origin.values_mut().max_by_key(|jobs| jobs.len())?;
+        if longest_list.len() <= threshold {
             return None;
         }
-        self.waiting -= 1;
-        longest.pop_back()
+
+        self.login_count -= 1;
+        longest_list.pop_back()
     }
 }
 
-fn refuse(job: Job) {
+fn reject_job(job: Job) {
     Limit::WaitingLogins.refuse("");
-    job(JobOutcome::Refused);
+    job(JobOutcome::Rejected);
 }
 
-impl Queue {
-    /// Adds a job to the list of its origin. If the queue is full, refuses this job or one of a
-    /// longer list.
-    pub(crate) fn add(&self, from: ClientOrigin, job: Job) {
+impl FairQueue {
+    /// Appends a job to its origin's list. If the queue is full, rejects a job from a longer list,
+    /// or this job if there is no such list.
+    pub(crate) fn push(&self, origin: ClientOrigin, job: Job) {
         let mut state = self.state.lock();
-        let length = state.by_origin.get(&from).map_or(0, VecDeque::len);
-        let mut refused = None;
-        if state.waiting >= Limit::WaitingLogins.size() {
-            match state.pop_from_longest(length + 1) {
-                Some(other) => refused = Some(other),
-                None => {
-                    drop(state);
-                    return refuse(job);
-                }
+        let list_len = state.jobs_by_origin.get(&origin).map_or(0, VecDeque::len);
+        let mut evicted_job = None;
+        if state.login_count >= Limit::WaitingLogins.size() {
+            evicted_job = state.pop_from_longest(list_len + 1);
+            if evicted_job.is_none() {
+                drop(state);
+                reject_job(job);
+                return;
             }
         }
-        state.waiting += 1;
-        let jobs = state.by_origin.entry(from).or_default();
+
+        state.login_count += 1;
+        let jobs = state.jobs_by_origin.entry(origin).or_default();
         jobs.push_back(job);
         if jobs.len() == 1 {
-            state.origin_order.push_back(from);
+            state.origin_order.push_back(origin);
         }
         drop(state);
-        self.arrived.notify_one();
-        if let Some(refused) = refused {
-            refuse(refused);
+
+        self.job_available.notify_one();
+        if let Some(evicted_job) = evicted_job {
+            reject_job(evicted_job);
         }
     }
 
-    /// Adds a job of an authenticated caller, which runs before all logins.
-    pub(crate) fn add_priority(&self, job: Job) {
+    /// Queues a job from an authenticated caller ahead of all logins.
+    pub(crate) fn push_priority(&self, job: Job) {
         let mut state = self.state.lock();
-        if state.priority.len() >= Limit::WaitingLogins.size() {
+        if state.priority_jobs.len() >= Limit::WaitingLogins.size() {
             drop(state);
-            return refuse(job);
+            reject_job(job);
+            return;
         }
-        state.priority.push_back(job);
+
+        state.priority_jobs.push_back(job);
         drop(state);
-        self.arrived.notify_one();
+        self.job_available.notify_one();
     }
 
     /// Runs jobs until the queue is closed.
@@ -120,21 +127,22 @@ impl Queue {
         loop {
             let mut state = self.state.lock();
             let job = loop {
-                match state.next() {
+                match state.pop_next_job() {
                     Some(job) => break job,
-                    None if state.closed => return,
-                    None => self.arrived.wait(&mut state),
+                    None if state.is_closed => return,
+                    None => self.job_available.wait(&mut state),
                 }
             };
             drop(state);
+
             job(JobOutcome::Run);
         }
     }
 
-    /// Closes the queue. The threads end after the last job.
+    /// Closes the queue. The threads exit once the remaining jobs have run.
     pub(crate) fn close(&self) {
-        self.state.lock().closed = true;
-        self.arrived.notify_all();
+        self.state.lock().is_closed = true;
+        self.job_available.notify_all();
     }
 }
 
@@ -146,74 +154,86 @@ mod tests {
 
     use super::*;
 
-    fn origin(n: u8) -> ClientOrigin {
-        ClientOrigin::V4([10, 0, 0, n])
+    #[derive(Debug, PartialEq)]
+    struct JobRecord {
+        /// Last octet of the client's address.
+        host: u8,
+        job_id: usize,
+        outcome: JobOutcome,
     }
 
-    type Log = Arc<Mutex<Vec<(u8, usize, JobOutcome)>>>;
+    type JobLog = Arc<Mutex<Vec<JobRecord>>>;
 
-    fn add(queue: &Queue, log: &Log, from: u8, n: usize) {
+    /// Returns a job that records its outcome in `log`.
+    fn logging_job(log: &JobLog, host: u8, job_id: usize) -> Job {
         let log = Arc::clone(log);
-        queue.add(origin(from), Box::new(move |outcome| log.lock().push((from, n, outcome))));
+        Box::new(move |outcome| log.lock().push(JobRecord { host, job_id, outcome }))
+    }
+
+    fn push_logged_job(queue: &FairQueue, log: &JobLog, host: u8, job_id: usize) {
+        queue.push(ClientOrigin::V4([10, 0, 0, host]), logging_job(log, host, job_id));
     }
 
     #[test]
-    fn a_flood_waits_for_itself_only() {
-        let queue = Queue::default();
-        let log = Log::default();
-        for n in 0..2 * PASSWORDS_WAITING_MAX {
-            add(&queue, &log, 1, n);
+    fn login_flood_from_one_origin_does_not_starve_others() {
+        let queue = FairQueue::default();
+        let log = JobLog::default();
+        for job_id in 0..2 * PASSWORDS_WAITING_MAX {
+            push_logged_job(&queue, &log, 1, job_id);
         }
-        let refused = log.lock().len();
-        assert_eq!(refused, PASSWORDS_WAITING_MAX, "what is too much of its own");
-        add(&queue, &log, 2, 0);
-        add(&queue, &log, 2, 1);
-        assert_eq!(log.lock().len(), refused + 2, "others push it back");
-        assert!(
-            log.lock()
-                .iter()
-                .all(|(from, _, outcome)| (*from, *outcome) == (1, JobOutcome::Refused))
-        );
+        let rejected_count = log.lock().len();
+        assert_eq!(rejected_count, PASSWORDS_WAITING_MAX, "excess jobs are rejected");
+
+        push_logged_job(&queue, &log, 2, 0);
+        push_logged_job(&queue, &log, 2, 1);
+        assert_eq!(log.lock().len(), rejected_count + 2, "new jobs evict the flooding origin's");
+        assert!(log.lock().iter().all(|job| job.host == 1 && job.outcome == JobOutcome::Rejected));
+
         log.lock().clear();
         queue.close();
         queue.run_jobs();
         let log = log.lock();
-        let run: Vec<_> = log.iter().map(|(from, n, _)| (*from, *n)).take(5).collect();
-        assert_eq!(run, [(1, 0), (2, 0), (1, 1), (2, 1), (1, 2)], "they take turns");
-        assert_eq!(log.len(), PASSWORDS_WAITING_MAX, "none is lost");
+        let run_order: Vec<_> = log.iter().map(|job| (job.host, job.job_id)).take(5).collect();
+        assert_eq!(run_order, [(1, 0), (2, 0), (1, 1), (2, 1), (1, 2)], "origins take turns");
+        assert_eq!(log.len(), PASSWORDS_WAITING_MAX, "no job is lost");
     }
 
     #[test]
-    fn many_origins_share_the_room() {
-        let queue = Queue::default();
-        let log = Log::default();
-        for n in 0..PASSWORDS_WAITING_MAX {
-            for from in 0..8 {
-                add(&queue, &log, from, n);
+    fn full_login_queue_is_shared_equally_between_origins() {
+        let queue = FairQueue::default();
+        let log = JobLog::default();
+        for job_id in 0..PASSWORDS_WAITING_MAX {
+            for host in 0..8 {
+                push_logged_job(&queue, &log, host, job_id);
             }
         }
+
         queue.close();
         queue.run_jobs();
         let log = log.lock();
-        for from in 0..8 {
-            let run = log.iter().filter(|one| one.0 == from && one.2 == JobOutcome::Run).count();
-            assert_eq!(run, PASSWORDS_WAITING_MAX / 8);
+        for host in 0..8 {
+            let run_count =
+                log.iter().filter(|job| job.host == host && job.outcome == JobOutcome::Run).count();
+            assert_eq!(run_count, PASSWORDS_WAITING_MAX / 8);
         }
     }
 
     #[test]
-    fn own_jobs_come_first_and_are_bounded() {
-        let queue = Queue::default();
-        let log = Log::default();
-        add(&queue, &log, 1, 0);
-        for n in 0..PASSWORDS_WAITING_MAX + 1 {
-            let log = Arc::clone(&log);
-            queue.add_priority(Box::new(move |outcome| log.lock().push((0, n, outcome))));
+    fn priority_jobs_run_first_and_are_bounded() {
+        let queue = FairQueue::default();
+        let log = JobLog::default();
+        push_logged_job(&queue, &log, 1, 0);
+        for job_id in 0..PASSWORDS_WAITING_MAX + 1 {
+            queue.push_priority(logging_job(&log, 0, job_id));
         }
-        assert_eq!(*log.lock(), [(0, PASSWORDS_WAITING_MAX, JobOutcome::Refused)]);
+        assert_eq!(
+            *log.lock(),
+            [JobRecord { host: 0, job_id: PASSWORDS_WAITING_MAX, outcome: JobOutcome::Rejected }]
+        );
+
         queue.close();
         queue.run_jobs();
         let log = log.lock();
-        assert_eq!(log.last(), Some(&(1, 0, JobOutcome::Run)));
+        assert_eq!(log.last(), Some(&JobRecord { host: 1, job_id: 0, outcome: JobOutcome::Run }));
     }
 }

@@ -1,27 +1,32 @@
-//! Random secrets.
+//! Generates the random prefix of simple tokens.
 
 use aws_lc_rs::rand;
 
-/// Letters of simple tokens in etcd.
-const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+/// The characters that etcd uses in simple tokens.
+const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
-/// Number of letters before the dot of a simple token (etcd).
-const LENGTH: usize = 16;
+/// Number of letters before the dot in a simple token, as in etcd.
+const PREFIX_LEN: usize = 16;
 
-/// Returns the random part of a simple token: 16 letters, all equally likely.
+/// Returns the random prefix of a simple token: 16 uniformly distributed letters.
 ///
 /// # Errors
-/// The system has no random bytes.
+/// Fails if the operating system cannot provide random bytes.
+// RENAME simple_token_letters=generate_simple_token_prefix
 pub fn simple_token_letters() -> Result<String, aws_lc_rs::error::Unspecified> {
-    // Larger bytes are skipped, because they would make the first letters more likely.
-    let fair = u8::try_from(256 / LETTERS.len() * LETTERS.len()).expect("at most 256, here 208");
-    let mut letters = String::with_capacity(LENGTH);
-    while letters.len() < LENGTH {
+    // Discard bytes at or above this limit, which would bias the result toward the first letters.
+    let unbiased_limit =
+        u8::try_from(256 / ALPHABET.len() * ALPHABET.len()).expect("208 fits in a u8");
+
+    let mut letters = String::with_capacity(PREFIX_LEN);
+    while letters.len() < PREFIX_LEN {
         let mut bytes = [0u8; 32];
         rand::fill(&mut bytes)?;
-        let drawn = bytes.iter().filter(|byte| **byte < fair);
-        let drawn = drawn.map(|byte| char::from(LETTERS[usize::from(*byte) % LETTERS.len()]));
-        letters.extend(drawn.take(LENGTH - letters.len()));
+        let new_letters = bytes
+            .iter()
+            .filter(|byte| **byte < unbiased_limit)
+            .map(|byte| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()]));
+        letters.extend(new_letters.take(PREFIX_LEN - letters.len()));
     }
     Ok(letters)
 }
@@ -31,18 +36,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sixteen_letters_of_which_all_come_up() {
-        let mut seen = [0usize; 256];
+    fn simple_token_prefix_has_16_uniformly_distributed_letters() {
+        let mut counts = [0usize; 256];
         for _ in 0..2000 {
             let letters = simple_token_letters().expect("random bytes");
-            assert_eq!(letters.len(), LENGTH);
-            letters.bytes().for_each(|letter| seen[usize::from(letter)] += 1);
+            assert_eq!(letters.len(), PREFIX_LEN);
+            for letter in letters.bytes() {
+                counts[usize::from(letter)] += 1;
+            }
         }
-        // 32 000 letters: 615 of each, with a standard deviation of 25.
-        for (byte, count) in seen.iter().enumerate() {
-            let is_letter = LETTERS.contains(&(byte as u8));
+
+        // Among 32,000 letters, each is expected 615 times, with a standard deviation of 25.
+        for (byte, count) in counts.iter().enumerate() {
+            let is_letter = ALPHABET.contains(&(byte as u8));
             assert_eq!(*count > 0, is_letter, "{byte}");
-            assert!(!is_letter || (415..815).contains(count), "{byte} came {count} times");
+            assert!(!is_letter || (415..815).contains(count), "{byte} occurred {count} times");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Signature methods and their keys.
+//! JWT signing methods and their keys.
 
 use std::path::Path;
 
@@ -13,9 +13,10 @@ use mainstay_certificates::{Certificate, first_key_block};
 
 use crate::options::{JwtOptions, TokenOptionError};
 
-/// `sign-method`: a signature method of RFC 7518 or RFC 8037.
+/// The value of `sign-method`: a signature algorithm from RFC 7518 or RFC 8037.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "names of the two RFCs")]
+#[expect(missing_docs, reason = "the variants are the algorithm names from the RFCs")]
+// RENAME Method=JwtSigningMethod
 pub enum Method {
     Hs256,
     Hs384,
@@ -32,7 +33,7 @@ pub enum Method {
     EdDsa,
 }
 
-/// Algorithms of a method.
+/// The signing and verification algorithms that implement a method.
 enum Algorithm {
     Hmac(hmac::Algorithm),
     Rsa(&'static RsaSignatureEncoding, &'static dyn VerificationAlgorithm),
@@ -41,7 +42,7 @@ enum Algorithm {
 }
 
 impl Method {
-    /// All methods.
+    /// All supported signing methods.
     pub const ALL: [Method; 13] = [
         Method::Hs256,
         Method::Hs384,
@@ -58,12 +59,12 @@ impl Method {
         Method::EdDsa,
     ];
 
-    /// Returns the method with this name. The case of letters matters.
-    pub fn of(name: &str) -> Option<Method> {
+    /// Looks up a method by its case-sensitive name.
+    pub fn from_name(name: &str) -> Option<Method> {
         Method::ALL.into_iter().find(|method| method.name() == name)
     }
 
-    /// Returns the name, as in the flag and in the header of a token.
+    /// Returns the name used in `--auth-token` and in a token's `alg` header.
     pub fn name(self) -> &'static str {
         match self {
             Method::Hs256 => "HS256",
@@ -108,8 +109,8 @@ impl Method {
     }
 }
 
-/// Keys for signing and for verifying.
-pub(super) struct Key {
+/// A key that verifies tokens and, if its private part is available, signs them.
+pub(super) struct JwtKey {
     signer: Option<Signer>,
     verifier: Verifier,
     /// Identifies the key: the public key, or a hash of the secret.
@@ -128,197 +129,251 @@ enum Verifier {
     Public(ParsedPublicKey),
 }
 
-impl Key {
-    /// Loads the key files.
-    pub(super) fn load(options: &JwtOptions) -> Result<Key, TokenOptionError> {
-        let read = |path: &Option<std::path::PathBuf>| match path {
-            None => Ok(Vec::new()),
-            Some(path) => mainstay_env_os::read_file(path).map_err(|error| {
-                TokenOptionError::Options(format!("open {}: {error}", path.display()))
-            }),
+/// The contents of a key file, and its path for error messages.
+struct KeyFile<'a> {
+    path: &'a Path,
+    contents: Vec<u8>,
+}
+
+impl<'a> KeyFile<'a> {
+    /// Reads the file. An unconfigured path is treated like an empty file.
+    fn read(path: Option<&'a Path>) -> Result<KeyFile<'a>, TokenOptionError> {
+        let Some(path) = path else {
+            return Ok(KeyFile { path: Path::new(""), contents: Vec::new() });
         };
-        let public = read(&options.public)?;
-        let private = read(&options.private)?;
-        let public = (&public[..], options.public.as_deref().unwrap_or(Path::new("")));
-        let private = (&private[..], options.private.as_deref().unwrap_or(Path::new("")));
-        match options.method.algorithm() {
-            Algorithm::Hmac(algorithm) => Key::secret(algorithm, private.0),
-            Algorithm::Rsa(signs, verifies) => {
-                let signer = |der: &[u8]| {
-                    let pair = rsa::KeyPair::from_der(der);
-                    let pair = pair.or_else(|_| rsa::KeyPair::from_pkcs8(der)).ok()?;
-                    let public = pair.public_key().as_der().ok()?;
-                    Some((Signer::Rsa(pair, signs), public))
-                };
-                Key::pair(verifies, KeyFormat::RSA, (private, &signer), public)
-            }
-            Algorithm::Ecdsa(signs, verifies) => {
-                let signer = |der: &[u8]| {
-                    let pair = EcdsaKeyPair::from_private_key_der(signs, der).ok()?;
-                    let public = pair.public_key().as_der().ok()?;
-                    Some((Signer::Ecdsa(pair), public))
-                };
-                Key::pair(verifies, KeyFormat::ECDSA, (private, &signer), public)
-            }
-            Algorithm::Ed25519 => {
-                let signer = |der: &[u8]| {
-                    let pair = Ed25519KeyPair::from_pkcs8(der).ok()?;
-                    let public = pair.public_key().as_der().ok()?;
-                    Some((Signer::Ed25519(pair), public))
-                };
-                Key::pair(&signature::ED25519, KeyFormat::ED25519, (private, &signer), public)
-            }
+
+        let contents = mainstay_env_os::read_file(path).map_err(|error| {
+            TokenOptionError::Options(format!("open {}: {error}", path.display()))
+        })?;
+        Ok(KeyFile { path, contents })
+    }
+
+    /// Passes the DER of the file's first PEM key block to `parse_der`, and fails with
+    /// `error_message` if that returns `None`. Returns `Ok(None)` if the file is empty.
+    fn parse<T>(
+        &self,
+        parse_der: impl Fn(&[u8]) -> Option<T>,
+        error_message: &'static str,
+    ) -> Result<Option<T>, TokenOptionError> {
+        if self.contents.is_empty() {
+            return Ok(None);
         }
+
+        let der = first_key_block(&self.contents).ok_or_else(|| self.key_error(NOT_PEM_ERROR))?;
+        let key = parse_der(&der).ok_or_else(|| self.key_error(error_message))?;
+        Ok(Some(key))
     }
 
-    fn secret(algorithm: hmac::Algorithm, secret: &[u8]) -> Result<Key, TokenOptionError> {
-        if secret.is_empty() {
-            return Err(TokenOptionError::MissingKey);
-        }
-        let key = Box::new(hmac::Key::new(algorithm, secret));
-        let identity = digest::digest(&digest::SHA256, secret).as_ref().to_vec();
-        Ok(Key { signer: Some(Signer::Hmac(key.clone())), verifier: Verifier::Hmac(key), identity })
-    }
-
-    /// Makes a key from a private key, a public key or both, each with the path of its file.
-    fn pair(
-        verifies: &'static dyn VerificationAlgorithm,
-        words: KeyFormat,
-        ((private, private_path), signer): ((&[u8], &Path), &SignerOf<'_>),
-        (public, public_path): (&[u8], &Path),
-    ) -> Result<Key, TokenOptionError> {
-        let key = |what, path: &Path| TokenOptionError::Key { what, path: path.to_owned() };
-        let mut own = None;
-        if !private.is_empty() {
-            let der = first_key_block(private).ok_or_else(|| key(NO_PEM, private_path))?;
-            own = Some(signer(&der).ok_or_else(|| key(words.private, private_path))?);
-        }
-        let mut shown = None;
-        if !public.is_empty() {
-            let der = first_key_block(public).ok_or_else(|| key(NO_PEM, public_path))?;
-            let parsed = public_key(&der, verifies, words);
-            shown = Some(parsed.ok_or_else(|| key(words.public, public_path))?);
-        }
-        let of_own = |der: &PublicKeyX509Der<'_>| {
-            let parsed = ParsedPublicKey::new(verifies, der.as_ref());
-            parsed.map_err(|_| key(words.private, private_path))
-        };
-        let canonical = |parsed: &ParsedPublicKey, path| match parsed.as_der() {
-            Ok(der) => Ok(der.as_ref().to_vec()),
-            Err(_) => Err(key(words.public, path)),
-        };
-        let (signer, verifier, identity) = match (own, shown) {
-            (None, None) => return Err(TokenOptionError::MissingKey),
-            (None, Some(shown)) => {
-                let identity = canonical(&shown, public_path)?;
-                (None, shown, identity)
-            }
-            (Some((signer, der)), shown) => {
-                let verifier = of_own(&der)?;
-                let identity = canonical(&verifier, private_path)?;
-                if let Some(shown) = shown
-                    && canonical(&shown, public_path)? != identity
-                {
-                    return Err(TokenOptionError::KeyMismatch);
-                }
-                (Some(signer), verifier, identity)
-            }
-        };
-        Ok(Key { signer, verifier: Verifier::Public(verifier), identity })
-    }
-
-    /// Signs a text. Returns `None` without a private key, or if the system reports an error.
-    pub(super) fn sign(&self, text: &[u8]) -> Option<Vec<u8>> {
-        match self.signer.as_ref()? {
-            Signer::Hmac(key) => Some(hmac::sign(key, text).as_ref().to_vec()),
-            Signer::Rsa(pair, encoding) => {
-                let mut signature = vec![0; pair.public_modulus_len()];
-                pair.sign(*encoding, &SystemRandom::new(), text, &mut signature).ok()?;
-                Some(signature)
-            }
-            Signer::Ecdsa(pair) => {
-                let signature = pair.sign(&SystemRandom::new(), text).ok()?;
-                Some(signature.as_ref().to_vec())
-            }
-            Signer::Ed25519(pair) => Some(pair.try_sign(text).ok()?.as_ref().to_vec()),
-        }
-    }
-
-    /// Returns whether the signature matches the text and this key.
-    pub(super) fn verifies(&self, text: &[u8], signature: &[u8]) -> bool {
-        match &self.verifier {
-            Verifier::Hmac(key) => hmac::verify(key, text, signature).is_ok(),
-            Verifier::Public(key) => key.verify_sig(text, signature).is_ok(),
-        }
-    }
-
-    /// Returns whether the key can sign.
-    pub(super) fn signs(&self) -> bool {
-        self.signer.is_some()
-    }
-
-    /// Returns whether signing is too slow for a shard's thread.
-    pub(super) fn is_slow(&self) -> bool {
-        !matches!(self.signer, None | Some(Signer::Hmac(_) | Signer::Ed25519(_)))
-    }
-
-    /// Returns whether both are the same key.
-    pub(super) fn is_same(&self, other: &Key) -> bool {
-        self.identity == other.identity && self.signs() == other.signs()
+    fn key_error(&self, reason: &'static str) -> TokenOptionError {
+        TokenOptionError::InvalidKey { reason, path: self.path.to_owned() }
     }
 }
 
-/// Converts the DER of a private key to a signer and its public key.
-type SignerOf<'a> = dyn Fn(&[u8]) -> Option<(Signer, PublicKeyX509Der<'static>)> + 'a;
+impl JwtKey {
+    /// Reads and parses the key files named in `options`.
+    pub(super) fn load(options: &JwtOptions) -> Result<JwtKey, TokenOptionError> {
+        let public_file = KeyFile::read(options.public_key_path.as_deref())?;
+        let private_file = KeyFile::read(options.private_key_path.as_deref())?;
 
-/// Error texts for unsuitable key files (from golang-jwt), and the accepted formats of public keys.
+        match options.method.algorithm() {
+            Algorithm::Hmac(algorithm) => JwtKey::from_secret(algorithm, &private_file.contents),
+            Algorithm::Rsa(signing_algorithm, verify_algorithm) => {
+                let parse_private_key = |der: &[u8]| {
+                    let key_pair = rsa::KeyPair::from_der(der)
+                        .or_else(|_| rsa::KeyPair::from_pkcs8(der))
+                        .ok()?;
+                    let public_der = key_pair.public_key().as_der().ok()?;
+                    Some((Signer::Rsa(key_pair, signing_algorithm), public_der))
+                };
+                JwtKey::from_pem_files(
+                    verify_algorithm,
+                    KeyFormat::RSA,
+                    &parse_private_key,
+                    &private_file,
+                    &public_file,
+                )
+            }
+            Algorithm::Ecdsa(signing_algorithm, verify_algorithm) => {
+                let parse_private_key = |der: &[u8]| {
+                    let key_pair =
+                        EcdsaKeyPair::from_private_key_der(signing_algorithm, der).ok()?;
+                    let public_der = key_pair.public_key().as_der().ok()?;
+                    Some((Signer::Ecdsa(key_pair), public_der))
+                };
+                JwtKey::from_pem_files(
+                    verify_algorithm,
+                    KeyFormat::ECDSA,
+                    &parse_private_key,
+                    &private_file,
+                    &public_file,
+                )
+            }
+            Algorithm::Ed25519 => {
+                let parse_private_key = |der: &[u8]| {
+                    let key_pair = Ed25519KeyPair::from_pkcs8(der).ok()?;
+                    let public_der = key_pair.public_key().as_der().ok()?;
+                    Some((Signer::Ed25519(key_pair), public_der))
+                };
+                JwtKey::from_pem_files(
+                    &signature::ED25519,
+                    KeyFormat::ED25519,
+                    &parse_private_key,
+                    &private_file,
+                    &public_file,
+                )
+            }
+        }
+    }
+
+    fn from_secret(algorithm: hmac::Algorithm, secret: &[u8]) -> Result<JwtKey, TokenOptionError> {
+        if secret.is_empty() {
+            return Err(TokenOptionError::MissingKey);
+        }
+
+        let key = Box::new(hmac::Key::new(algorithm, secret));
+        let identity = digest::digest(&digest::SHA256, secret).as_ref().to_vec();
+        Ok(JwtKey {
+            signer: Some(Signer::Hmac(key.clone())),
+            verifier: Verifier::Hmac(key),
+            identity,
+        })
+    }
+
+    /// Builds an asymmetric key from a private key, a public key, or a matching pair of both.
+    fn from_pem_files(
+        verify_algorithm: &'static dyn VerificationAlgorithm,
+        format: KeyFormat,
+        parse_private_key: &PrivateKeyParser<'_>,
+        private_file: &KeyFile<'_>,
+        public_file: &KeyFile<'_>,
+    ) -> Result<JwtKey, TokenOptionError> {
+        let private_key = private_file.parse(parse_private_key, format.private_key_error)?;
+        let public_key = public_file.parse(
+            |der| parse_public_key(der, verify_algorithm, format),
+            format.public_key_error,
+        )?;
+        let to_canonical_der = |key: &ParsedPublicKey, file: &KeyFile<'_>| match key.as_der() {
+            Ok(der) => Ok(der.as_ref().to_vec()),
+            Err(_) => Err(file.key_error(format.public_key_error)),
+        };
+
+        let Some((signer, derived_public_der)) = private_key else {
+            let public_key = public_key.ok_or(TokenOptionError::MissingKey)?;
+            let identity = to_canonical_der(&public_key, public_file)?;
+            return Ok(JwtKey { signer: None, verifier: Verifier::Public(public_key), identity });
+        };
+
+        let derived_public_key =
+            ParsedPublicKey::new(verify_algorithm, derived_public_der.as_ref())
+                .map_err(|_| private_file.key_error(format.private_key_error))?;
+        let identity = to_canonical_der(&derived_public_key, private_file)?;
+        if let Some(public_key) = public_key
+            && to_canonical_der(&public_key, public_file)? != identity
+        {
+            return Err(TokenOptionError::KeyMismatch);
+        }
+
+        Ok(JwtKey {
+            signer: Some(signer),
+            verifier: Verifier::Public(derived_public_key),
+            identity,
+        })
+    }
+
+    /// Signs `message`. Returns `None` if there is no private key or if signing fails.
+    pub(super) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+        match self.signer.as_ref()? {
+            Signer::Hmac(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
+            Signer::Rsa(key_pair, encoding) => {
+                let mut signature = vec![0; key_pair.public_modulus_len()];
+                key_pair.sign(*encoding, &SystemRandom::new(), message, &mut signature).ok()?;
+                Some(signature)
+            }
+            Signer::Ecdsa(key_pair) => {
+                let signature = key_pair.sign(&SystemRandom::new(), message).ok()?;
+                Some(signature.as_ref().to_vec())
+            }
+            Signer::Ed25519(key_pair) => Some(key_pair.try_sign(message).ok()?.as_ref().to_vec()),
+        }
+    }
+
+    /// Returns whether `signature` is this key's signature of `message`.
+    pub(super) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
+        match &self.verifier {
+            Verifier::Hmac(key) => hmac::verify(key, message, signature).is_ok(),
+            Verifier::Public(key) => key.verify_sig(message, signature).is_ok(),
+        }
+    }
+
+    pub(super) fn can_sign(&self) -> bool {
+        self.signer.is_some()
+    }
+
+    /// Returns whether signing is too slow to run on a shard thread.
+    pub(super) fn is_signing_slow(&self) -> bool {
+        !matches!(self.signer, None | Some(Signer::Hmac(_) | Signer::Ed25519(_)))
+    }
+
+    /// Returns whether `other` has the same key material, including any private part.
+    pub(super) fn is_same_key(&self, other: &JwtKey) -> bool {
+        self.identity == other.identity && self.can_sign() == other.can_sign()
+    }
+}
+
+/// Parses a DER-encoded private key into a signer and the matching public key.
+type PrivateKeyParser<'a> = dyn Fn(&[u8]) -> Option<(Signer, PublicKeyX509Der<'static>)> + 'a;
+
+/// The public key formats accepted for a key type, and its error messages (from golang-jwt).
 #[derive(Clone, Copy)]
 struct KeyFormat {
-    private: &'static str,
-    public: &'static str,
-    /// Whether a certificate may contain the public key.
-    certificate: bool,
-    rsa: bool,
+    private_key_error: &'static str,
+    public_key_error: &'static str,
+    /// Whether the public key may be supplied as a certificate.
+    accepts_certificate: bool,
+    is_rsa: bool,
 }
 
 impl KeyFormat {
     const RSA: KeyFormat = KeyFormat {
-        private: "key is not a valid RSA private key of 2048 to 8192 bits",
-        public: "key is not a valid RSA public key of 2048 to 8192 bits",
-        certificate: true,
-        rsa: true,
+        private_key_error: "key is not a valid RSA private key of 2048 to 8192 bits",
+        public_key_error: "key is not a valid RSA public key of 2048 to 8192 bits",
+        accepts_certificate: true,
+        is_rsa: true,
     };
     const ECDSA: KeyFormat = KeyFormat {
-        private: "key is not a valid ECDSA private key of the method's curve",
-        public: "key is not a valid ECDSA public key of the method's curve",
-        certificate: true,
-        rsa: false,
+        private_key_error: "key is not a valid ECDSA private key of the method's curve",
+        public_key_error: "key is not a valid ECDSA public key of the method's curve",
+        accepts_certificate: true,
+        is_rsa: false,
     };
     const ED25519: KeyFormat = KeyFormat {
-        private: "key is not a valid Ed25519 private key",
-        public: "key is not a valid Ed25519 public key",
-        certificate: false,
-        rsa: false,
+        private_key_error: "key is not a valid Ed25519 private key",
+        public_key_error: "key is not a valid Ed25519 public key",
+        accepts_certificate: false,
+        is_rsa: false,
     };
 }
 
-const NO_PEM: &str = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key";
+const NOT_PEM_ERROR: &str = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key";
 
 /// Parses a public key in SPKI format, in a certificate, or (for RSA) in PKCS #1 format.
-fn public_key(
+fn parse_public_key(
     der: &[u8],
-    verifies: &'static dyn VerificationAlgorithm,
-    words: KeyFormat,
+    verify_algorithm: &'static dyn VerificationAlgorithm,
+    format: KeyFormat,
 ) -> Option<ParsedPublicKey> {
-    let certificate = Certificate::read(&der.into()).ok().filter(|_| words.certificate);
+    let certificate = Certificate::read(&der.into()).ok().filter(|_| format.accepts_certificate);
     let der = certificate.as_ref().map_or(der, Certificate::key_info);
-    // Raw points and raw Ed25519 keys do not occur in PEM files, so they are refused.
+
+    // Require a DER SEQUENCE: raw curve points and raw Ed25519 keys do not occur in PEM files.
     let is_sequence = der.first() == Some(&0x30);
-    let parsed = ParsedPublicKey::new(verifies, der).ok().filter(|_| is_sequence)?;
-    if words.rsa {
-        // A shorter key would fail later, when the first token is verified.
-        let spki = parsed.as_der().ok()?;
+    let public_key = ParsedPublicKey::new(verify_algorithm, der).ok().filter(|_| is_sequence)?;
+
+    if format.is_rsa {
+        // Check the key size now. A key that is too short would otherwise fail only when the first
+        // token is verified.
+        let spki = public_key.as_der().ok()?;
         rsa::PublicEncryptingKey::from_der(spki.as_ref()).ok()?;
     }
-    Some(parsed)
+    Some(public_key)
 }

@@ -1,4 +1,4 @@
-//! Tests for signed tokens of every method, valid and invalid.
+//! Tests for valid and invalid JWTs with every signing method.
 
 use aws_lc_rs::encoding::{AsDer as _, EcPrivateKeyRfc5915Der, Pkcs8V1Der, PublicKeyX509Der};
 use aws_lc_rs::signature::{EcdsaKeyPair, Ed25519KeyPair, KeyPair as _};
@@ -7,302 +7,404 @@ use aws_lc_rs::{hmac, rsa, signature};
 use super::*;
 use crate::options::TokenKind;
 
-/// A time in 2026.
+/// An arbitrary time in 2026, as a duration since the Unix epoch.
 const NOW: Duration = Duration::from_secs(1_795_000_000);
 
-/// A directory that is removed at the end of the test.
-struct TempDir(mainstay_testing::Directory);
+/// A temporary directory for key files.
+struct KeyDirectory(mainstay_testing::Directory);
 
-impl TempDir {
-    fn new() -> TempDir {
-        TempDir(mainstay_testing::Directory::new("jwt"))
+impl KeyDirectory {
+    fn new() -> KeyDirectory {
+        KeyDirectory(mainstay_testing::Directory::new("jwt"))
     }
 
-    fn put(&self, name: &str, text: impl AsRef<[u8]>) -> String {
+    /// Writes a file and returns its path.
+    fn write_file(&self, name: &str, contents: impl AsRef<[u8]>) -> String {
         let path = self.0.path().join(name);
-        // Creates a new file each time, like tools that replace keys.
+        // Create a new file each time, as key rotation tools do.
         let _ = std::fs::remove_file(&path);
-        std::fs::write(&path, text).expect("written");
+        std::fs::write(&path, contents).expect("key file is writable");
         path.display().to_string()
     }
 }
 
-fn pem(label: &str, der: &[u8]) -> String {
-    let mut text = base64::encode_url(der).replace('-', "+").replace('_', "/");
-    while !text.len().is_multiple_of(4) {
-        text.push('=');
+fn encode_pem(label: &str, der: &[u8]) -> String {
+    let mut body = base64::encode_url(der).replace('-', "+").replace('_', "/");
+    while !body.len().is_multiple_of(4) {
+        body.push('=');
     }
-    let lines: Vec<&str> =
-        text.as_bytes().chunks(64).map(|line| std::str::from_utf8(line).expect("ASCII")).collect();
+
+    let lines: Vec<&str> = body
+        .as_bytes()
+        .chunks(64)
+        .map(|line| std::str::from_utf8(line).expect("base64 is ASCII"))
+        .collect();
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }
 
-/// A private key in PEM, and its public key.
+/// A PEM-encoded key pair. For HMAC methods, only the secret in `private_pem` is set.
 #[derive(Clone)]
-struct Pair {
-    private: String,
-    public: String,
+struct PemKeyPair {
+    private_pem: String,
+    public_pem: String,
 }
 
-fn spki(key: &impl aws_lc_rs::encoding::AsDer<PublicKeyX509Der<'static>>) -> String {
-    pem("PUBLIC KEY", key.as_der().expect("DER").as_ref())
+fn encode_public_key(key: &impl aws_lc_rs::encoding::AsDer<PublicKeyX509Der<'static>>) -> String {
+    encode_pem("PUBLIC KEY", key.as_der().expect("key encodes as DER").as_ref())
 }
 
-fn rsa_pair() -> Pair {
-    let pair = rsa::KeyPair::generate(rsa::KeySize::Rsa2048).expect("a key");
-    let der: Pkcs8V1Der<'_> = pair.as_der().expect("DER");
-    Pair { private: pem("PRIVATE KEY", der.as_ref()), public: spki(pair.public_key()) }
+fn generate_rsa_pair() -> PemKeyPair {
+    let key_pair = rsa::KeyPair::generate(rsa::KeySize::Rsa2048).expect("key generation succeeds");
+    let der: Pkcs8V1Der<'_> = key_pair.as_der().expect("key encodes as DER");
+    PemKeyPair {
+        private_pem: encode_pem("PRIVATE KEY", der.as_ref()),
+        public_pem: encode_public_key(key_pair.public_key()),
+    }
 }
 
-fn ec_pair(method: Method) -> Pair {
+fn generate_ecdsa_pair(method: Method) -> PemKeyPair {
     let curve = match method {
         Method::Es256 => &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
         Method::Es384 => &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
         _ => &signature::ECDSA_P521_SHA512_FIXED_SIGNING,
     };
-    let pair = EcdsaKeyPair::generate(curve).expect("a key");
-    let der: EcPrivateKeyRfc5915Der<'_> = pair.private_key().as_der().expect("DER");
-    let private = pem("EC PRIVATE KEY", der.as_ref());
-    Pair { private, public: spki(pair.public_key()) }
+
+    let key_pair = EcdsaKeyPair::generate(curve).expect("key generation succeeds");
+    let der: EcPrivateKeyRfc5915Der<'_> =
+        key_pair.private_key().as_der().expect("key encodes as DER");
+    let private_pem = encode_pem("EC PRIVATE KEY", der.as_ref());
+    PemKeyPair { private_pem, public_pem: encode_public_key(key_pair.public_key()) }
 }
 
-fn ed_pair() -> Pair {
-    let pair = Ed25519KeyPair::generate().expect("a key");
-    let der: Pkcs8V1Der<'_> = pair.as_der().expect("DER");
-    Pair { private: pem("PRIVATE KEY", der.as_ref()), public: spki(pair.public_key()) }
-}
-
-fn pair_for(method: Method, rsa: &Pair) -> Pair {
-    match method {
-        Method::Hs256 | Method::Hs384 | Method::Hs512 => {
-            Pair { private: "a secret".into(), public: String::new() }
-        }
-        Method::Es256 | Method::Es384 | Method::Es512 => ec_pair(method),
-        Method::EdDsa => ed_pair(),
-        _ => rsa.clone(),
+fn generate_ed25519_pair() -> PemKeyPair {
+    let key_pair = Ed25519KeyPair::generate().expect("key generation succeeds");
+    let der: Pkcs8V1Der<'_> = key_pair.as_der().expect("key encodes as DER");
+    PemKeyPair {
+        private_pem: encode_pem("PRIVATE KEY", der.as_ref()),
+        public_pem: encode_public_key(key_pair.public_key()),
     }
 }
 
-fn options(text: &str) -> JwtOptions {
-    match TokenKind::parse(text, |_| Some(60_000_000_000)).expect(text) {
+fn key_pair_for_method(method: Method, rsa_pair: &PemKeyPair) -> PemKeyPair {
+    match method {
+        Method::Hs256 | Method::Hs384 | Method::Hs512 => {
+            PemKeyPair { private_pem: "a secret".into(), public_pem: String::new() }
+        }
+        Method::Es256 | Method::Es384 | Method::Es512 => generate_ecdsa_pair(method),
+        Method::EdDsa => generate_ed25519_pair(),
+        _ => rsa_pair.clone(),
+    }
+}
+
+fn parse_jwt_options(flag_value: &str) -> JwtOptions {
+    match TokenKind::parse(flag_value, |_| Some(60_000_000_000)).expect(flag_value) {
         (TokenKind::Jwt(options), _) => options,
         other => panic!("{other:?}"),
     }
 }
 
-fn load(text: &str) -> Result<Jwt, TokenOptionError> {
-    Jwt::load(options(text))
+fn load_jwt(flag_value: &str) -> Result<Jwt, TokenOptionError> {
+    Jwt::load(parse_jwt_options(flag_value))
 }
 
-fn testdata(name: &str) -> String {
+fn testdata_path(name: &str) -> String {
     format!("{}/testdata/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 #[test]
-fn tokens_of_golang_jwt_are_taken_and_no_changed_ones() {
-    let directory = TempDir::new();
-    let secret = directory.put("secret", "a secret of the tests of mainstay\n");
-    let tokens = std::fs::read_to_string(testdata("golang-jwt.txt")).expect("tokens");
-    let tokens = tokens.lines().filter_map(|line| line.split_once(' '));
-    let tokens: Vec<_> = tokens.filter(|(name, _)| *name != "#").collect();
+fn verify_accepts_golang_jwt_tokens_and_rejects_tampered_copies() {
+    let directory = KeyDirectory::new();
+    let secret_path = directory.write_file("secret", "a secret of the tests of mainstay\n");
+    let fixture =
+        std::fs::read_to_string(testdata_path("golang-jwt.txt")).expect("fixture is readable");
+    let tokens: Vec<_> = fixture
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+        .filter(|(method, _)| *method != "#")
+        .collect();
     assert_eq!(tokens.len(), Method::ALL.len());
-    for (name, token) in &tokens {
-        let key = match &name[..2] {
-            "HS" => format!("priv-key={secret}"),
-            "RS" => format!("pub-key={}", testdata("rsa.pub")),
-            "PS" => format!("pub-key={}", testdata("rsa-pkcs1.pub")),
-            _ => format!("pub-key={}", testdata(&format!("{name}.pub"))),
+
+    for (method, token) in &tokens {
+        let key_option = match &method[..2] {
+            "HS" => format!("priv-key={secret_path}"),
+            "RS" => format!("pub-key={}", testdata_path("rsa.pub")),
+            "PS" => format!("pub-key={}", testdata_path("rsa-pkcs1.pub")),
+            _ => format!("pub-key={}", testdata_path(&format!("{method}.pub"))),
         };
-        let jwt = load(&format!("jwt,sign-method={name},{key},ttl=1m")).expect(name);
+        let jwt = load_jwt(&format!("jwt,sign-method={method},{key_option},ttl=1m")).expect(method);
+
         let claims = jwt.verify(token, NOW);
-        let alice = JwtClaims { user: "alice".into(), revision: 7, password: None };
-        assert_eq!(claims, Ok(alice), "{name}");
-        for (_, other) in tokens.iter().filter(|(other, _)| other != name) {
-            assert_eq!(jwt.verify(other, NOW), Err(JwtError::Method), "{name}");
+        let expected_claims = JwtClaims { user: "alice".into(), revision: 7, password: None };
+        assert_eq!(claims, Ok(expected_claims), "{method}");
+
+        for (_, other_token) in tokens.iter().filter(|(other_method, _)| other_method != method) {
+            assert_eq!(jwt.verify(other_token, NOW), Err(JwtError::Method), "{method}");
         }
-        assert_changes_are_seen(&jwt, token);
-        let late = Duration::from_secs(4_102_444_800);
-        assert_eq!(jwt.verify(token, late), Err(JwtError::Expired), "{name}");
-        let unable = jwt.sign("alice", 7, b"", NOW);
-        assert_eq!(jwt.signs(), name.starts_with("HS"));
-        assert_eq!(unable.is_err(), !jwt.signs(), "{name}");
+        assert_tampering_is_rejected(&jwt, token);
+
+        let expiry = Duration::from_secs(4_102_444_800);
+        assert_eq!(jwt.verify(token, expiry), Err(JwtError::Expired), "{method}");
+
+        let sign_result = jwt.sign("alice", 7, b"", NOW);
+        assert_eq!(jwt.signs(), method.starts_with("HS"));
+        assert_eq!(sign_result.is_err(), !jwt.signs(), "{method}");
     }
 }
 
-/// Checks that a token becomes invalid if any letter changes.
-fn assert_changes_are_seen(jwt: &Jwt, token: &str) {
-    for at in (0..token.len()).step_by(7) {
-        let mut changed = token.to_owned().into_bytes();
-        changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
-        let changed = String::from_utf8(changed).expect("ASCII");
-        assert!(jwt.verify(&changed, NOW).is_err(), "{at}: {changed}");
+/// Asserts that the token is rejected after being modified, truncated or extended.
+fn assert_tampering_is_rejected(jwt: &Jwt, token: &str) {
+    for offset in (0..token.len()).step_by(7) {
+        let mut bytes = token.to_owned().into_bytes();
+        bytes[offset] = if bytes[offset] == b'A' { b'B' } else { b'A' };
+        let tampered_token = String::from_utf8(bytes).expect("base64 is ASCII");
+        assert!(jwt.verify(&tampered_token, NOW).is_err(), "{offset}: {tampered_token}");
     }
-    for cut in [0, 1, token.len() / 2, token.len() - 1] {
-        assert!(jwt.verify(&token[..cut], NOW).is_err());
+
+    for truncated_len in [0, 1, token.len() / 2, token.len() - 1] {
+        assert!(jwt.verify(&token[..truncated_len], NOW).is_err());
     }
     assert!(jwt.verify(&format!("{token}.e30"), NOW).is_err());
     assert_eq!(jwt.verify(&format!("Bearer {token}"), NOW), Err(JwtError::Malformed));
 }
 
 #[test]
-fn own_tokens_are_valid() {
-    // An RSA key takes long to generate, so its six methods share two.
-    let rsa_pairs = [rsa_pair(), rsa_pair()];
+fn jwt_sign_and_verify_round_trip_with_every_method() {
+    // RSA keys are slow to generate, so all six RSA methods share the same two key pairs.
+    let rsa_pairs = [generate_rsa_pair(), generate_rsa_pair()];
     for method in Method::ALL {
-        let directory = TempDir::new();
+        let directory = KeyDirectory::new();
         let name = method.name();
-        let [pair, stranger] = rsa_pairs.each_ref().map(|rsa| pair_for(method, rsa));
-        let private = directory.put("private", &pair.private);
-        let jwt = load(&format!("jwt,sign-method={name},priv-key={private},ttl=1m")).expect(name);
+        let [key_pair, unrelated_pair] =
+            rsa_pairs.each_ref().map(|rsa_pair| key_pair_for_method(method, rsa_pair));
+        let private_path = directory.write_file("private", &key_pair.private_pem);
+        let jwt = load_jwt(&format!("jwt,sign-method={name},priv-key={private_path},ttl=1m"))
+            .expect(name);
+
         let token = jwt.sign("älice \"&\"", 1 << 40, b"$2a$hash", NOW).expect(name);
         let claims = jwt.verify(&token, NOW).expect(name);
         assert_eq!((&*claims.user, claims.revision), ("älice \"&\"", 1 << 40));
         assert_eq!(claims.password, Some(password_fingerprint(b"$2a$hash")));
-        let minute = Duration::from_secs(60);
-        assert!(jwt.verify(&token, NOW + minute - Duration::from_secs(1)).is_ok());
-        assert_eq!(jwt.verify(&token, NOW + minute), Err(JwtError::Expired), "remembered or not");
+
+        // The token expires after `ttl`, whether or not it is cached.
+        let ttl = Duration::from_secs(60);
+        assert!(jwt.verify(&token, NOW + ttl - Duration::from_secs(1)).is_ok());
+        assert_eq!(jwt.verify(&token, NOW + ttl), Err(JwtError::Expired), "cached token expires");
         jwt.verified_tokens.write().clear();
-        assert_eq!(jwt.verify(&token, NOW + minute), Err(JwtError::Expired));
-        if pair.public.is_empty() {
+        assert_eq!(jwt.verify(&token, NOW + ttl), Err(JwtError::Expired));
+
+        // The public key alone can verify but not sign. HMAC methods have no public key.
+        if key_pair.public_pem.is_empty() {
             continue;
         }
-        let public = directory.put("public", &pair.public);
-        let other = load(&format!("jwt,sign-method={name},pub-key={public}")).expect(name);
-        assert_eq!(other.verify(&token, NOW), Ok(claims), "{name}: where only the public half is");
-        assert_eq!(other.sign("a", 1, b"", NOW), Err(JwtSignError::VerifyOnly));
-        let both = format!("jwt,sign-method={name},pub-key={public},priv-key={private}");
-        assert!(load(&both).expect(name).signs());
-        directory.put("public", &stranger.public);
-        let error = load(&both).expect_err("another one's half");
+        let public_path = directory.write_file("public", &key_pair.public_pem);
+        let verifier =
+            load_jwt(&format!("jwt,sign-method={name},pub-key={public_path}")).expect(name);
+        assert_eq!(verifier.verify(&token, NOW), Ok(claims), "{name}: public key only");
+        assert_eq!(verifier.sign("a", 1, b"", NOW), Err(JwtSignError::VerifyOnly));
+
+        // If both keys are configured, they must match.
+        let flag_with_both_keys =
+            format!("jwt,sign-method={name},pub-key={public_path},priv-key={private_path}");
+        assert!(load_jwt(&flag_with_both_keys).expect(name).signs());
+        directory.write_file("public", &unrelated_pair.public_pem);
+        let error = load_jwt(&flag_with_both_keys).expect_err("keys are from different pairs");
         assert_eq!(error.to_string(), "auth: public and private keys don't match", "{name}");
     }
 }
 
 #[test]
-fn keys_that_are_none_are_refused() {
-    let directory = TempDir::new();
-    let path = |name: &str, text: &str| directory.put(name, text);
-    let rsa = rsa_pair();
-    let ec = ec_pair(Method::Es256);
-    let ed = ed_pair();
-    let refused = |text: String| load(&text).expect_err(&text).to_string();
+fn jwt_load_rejects_missing_or_unsuitable_keys() {
+    let directory = KeyDirectory::new();
+    let write_key = |name: &str, contents: &str| directory.write_file(name, contents);
+    let rsa_pair = generate_rsa_pair();
+    let ecdsa_pair = generate_ecdsa_pair(Method::Es256);
+    let ed25519_pair = generate_ed25519_pair();
+    let load_error = |flag_value: String| load_jwt(&flag_value).expect_err(&flag_value).to_string();
+
     for method in Method::ALL.map(Method::name) {
-        assert_eq!(refused(format!("jwt,sign-method={method}")), "auth: missing key data");
-        let none = refused(format!("jwt,sign-method={method},priv-key=/does/not/exist"));
-        assert_eq!(none, "auth: invalid auth options");
+        assert_eq!(load_error(format!("jwt,sign-method={method}")), "auth: missing key data");
+        let missing_file_error =
+            load_error(format!("jwt,sign-method={method},priv-key=/does/not/exist"));
+        assert_eq!(missing_file_error, "auth: invalid auth options");
     }
-    let secret = path("secret", "x");
-    let only_public = refused(format!("jwt,sign-method=HS256,pub-key={secret}"));
-    assert_eq!(only_public, "auth: missing key data");
-    let of_ec = path("ec", &ec.private);
-    for (method, file, what) in [
-        ("RS256", &secret, NO_PEM),
-        ("RS256", &of_ec, "key is not a valid RSA private key"),
-        ("ES384", &of_ec, "key is not a valid ECDSA private key"),
-        ("EdDSA", &of_ec, "key is not a valid Ed25519 private key"),
-        ("ES256", &path("rsa", &rsa.private), "key is not a valid ECDSA private key"),
-        ("RS256", &path("ed", &ed.private), "key is not a valid RSA private key"),
+
+    let secret_path = write_key("secret", "x");
+    let public_only_error = load_error(format!("jwt,sign-method=HS256,pub-key={secret_path}"));
+    assert_eq!(public_only_error, "auth: missing key data");
+
+    let ecdsa_path = write_key("ec", &ecdsa_pair.private_pem);
+    for (method, file, expected_error) in [
+        ("RS256", &secret_path, NOT_PEM_ERROR),
+        ("RS256", &ecdsa_path, "key is not a valid RSA private key"),
+        ("ES384", &ecdsa_path, "key is not a valid ECDSA private key"),
+        ("EdDSA", &ecdsa_path, "key is not a valid Ed25519 private key"),
+        ("ES256", &write_key("rsa", &rsa_pair.private_pem), "key is not a valid ECDSA private key"),
+        (
+            "RS256",
+            &write_key("ed", &ed25519_pair.private_pem),
+            "key is not a valid RSA private key",
+        ),
     ] {
-        let error = refused(format!("jwt,sign-method={method},priv-key={file}"));
-        assert!(error.starts_with(what), "{method} {file}: {error}");
-        let public = refused(format!("jwt,sign-method={method},pub-key={file}"));
-        assert!(public.contains("key"), "{public}");
+        let error = load_error(format!("jwt,sign-method={method},priv-key={file}"));
+        assert!(error.starts_with(expected_error), "{method} {file}: {error}");
+        let public_key_error = load_error(format!("jwt,sign-method={method},pub-key={file}"));
+        assert!(public_key_error.contains("key"), "{public_key_error}");
     }
-    let with_parameters = format!("{}{}", pem("EC PARAMETERS", &[6, 1, 1]), ec.private);
-    let with_parameters = path("parameters", &with_parameters);
-    assert!(load(&format!("jwt,sign-method=ES256,priv-key={with_parameters}")).is_ok());
 }
 
-const NO_PEM: &str = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key";
+#[test]
+fn jwt_load_skips_ec_parameters_block() {
+    let directory = KeyDirectory::new();
+    let key_pair = generate_ecdsa_pair(Method::Es256);
+    let pem = format!("{}{}", encode_pem("EC PARAMETERS", &[6, 1, 1]), key_pair.private_pem);
+    let key_path = directory.write_file("parameters", pem);
 
-/// Makes a token with any content, signed with a secret.
-fn signed(secret: &[u8], header: &str, claims: &str) -> String {
-    let text = format!(
+    assert!(load_jwt(&format!("jwt,sign-method=ES256,priv-key={key_path}")).is_ok());
+}
+
+const NOT_PEM_ERROR: &str = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key";
+
+/// Builds a token with an arbitrary header and claims, signed with HMAC-SHA256.
+fn sign_hs256(secret: &[u8], header: &str, claims: &str) -> String {
+    let signing_input = format!(
         "{}.{}",
         base64::encode_url(header.as_bytes()),
         base64::encode_url(claims.as_bytes())
     );
-    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), text.as_bytes());
-    format!("{text}.{}", base64::encode_url(signature.as_ref()))
+    let signature =
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), signing_input.as_bytes());
+    format!("{signing_input}.{}", base64::encode_url(signature.as_ref()))
 }
 
-const HS: &str = r#"{"alg":"HS256","typ":"JWT"}"#;
-const ALICE: &str = r#"{"username":"alice","revision":7,"exp":4102444800}"#;
+const HS256_HEADER: &str = r#"{"alg":"HS256","typ":"JWT"}"#;
+const ALICE_CLAIMS: &str = r#"{"username":"alice","revision":7,"exp":4102444800}"#;
 
 #[test]
-fn no_other_method_gets_to_the_key() {
-    let directory = TempDir::new();
-    let pair = rsa_pair();
-    let public = directory.put("public", &pair.public);
-    let rs = load(&format!("jwt,sign-method=RS256,pub-key={public}")).expect("a key");
-    // Uses the public key as the secret of another method. Many libraries once accepted such
-    // tokens.
-    for secret in [pair.public.as_bytes(), pair.public.trim_end().as_bytes()] {
-        assert_eq!(rs.verify(&signed(secret, HS, ALICE), NOW), Err(JwtError::Method));
-        let lying = signed(secret, r#"{"alg":"RS256"}"#, ALICE);
-        assert_eq!(rs.verify(&lying, NOW), Err(JwtError::Signature));
+fn jwt_verify_rejects_algorithm_confusion_and_unsigned_tokens() {
+    let directory = KeyDirectory::new();
+    let key_pair = generate_rsa_pair();
+    let public_path = directory.write_file("public", &key_pair.public_pem);
+    let rsa_jwt =
+        load_jwt(&format!("jwt,sign-method=RS256,pub-key={public_path}")).expect("key is valid");
+
+    // Algorithm confusion: sign with the RSA public key as the HMAC secret. Many libraries once
+    // accepted such tokens.
+    for secret in [key_pair.public_pem.as_bytes(), key_pair.public_pem.trim_end().as_bytes()] {
+        assert_eq!(
+            rsa_jwt.verify(&sign_hs256(secret, HS256_HEADER, ALICE_CLAIMS), NOW),
+            Err(JwtError::Method)
+        );
+        let mislabeled_token = sign_hs256(secret, r#"{"alg":"RS256"}"#, ALICE_CLAIMS);
+        assert_eq!(rsa_jwt.verify(&mislabeled_token, NOW), Err(JwtError::Signature));
     }
-    let secret = directory.put("secret", "s");
-    let hs = load(&format!("jwt,sign-method=HS256,priv-key={secret}")).expect("a key");
+
+    let hmac_jwt = load_hs256_jwt(&directory);
     for alg in ["none", "None", "NONE", "nOnE", "hs256", "HS384", "", "HS256 "] {
         let header = format!(r#"{{"alg":"{alg}"}}"#);
-        for jwt in [&rs, &hs] {
-            assert_eq!(jwt.verify(&signed(b"s", &header, ALICE), NOW), Err(JwtError::Method));
-            let text = signed(b"s", &header, ALICE);
-            let (text, _) = text.rsplit_once('.').expect("three parts");
-            assert_eq!(jwt.verify(&format!("{text}."), NOW), Err(JwtError::Method), "{alg}");
-            assert!(jwt.verify(text, NOW).is_err());
+        for jwt in [&rsa_jwt, &hmac_jwt] {
+            assert_eq!(
+                jwt.verify(&sign_hs256(b"s", &header, ALICE_CLAIMS), NOW),
+                Err(JwtError::Method)
+            );
+            let token = sign_hs256(b"s", &header, ALICE_CLAIMS);
+            let (signing_input, _) = token.rsplit_once('.').expect("token has three segments");
+            assert_eq!(
+                jwt.verify(&format!("{signing_input}."), NOW),
+                Err(JwtError::Method),
+                "{alg}"
+            );
+            assert!(jwt.verify(signing_input, NOW).is_err());
         }
     }
+
     for header in ["{}", r#"{"alg":1}"#, r#"{"alg":null}"#, r#"{"alg":["HS256"]}"#] {
-        assert_eq!(hs.verify(&signed(b"s", header, ALICE), NOW), Err(JwtError::Method));
+        assert_eq!(
+            hmac_jwt.verify(&sign_hs256(b"s", header, ALICE_CLAIMS), NOW),
+            Err(JwtError::Method)
+        );
     }
-    let (text, _) =
-        hs_token(ALICE).rsplit_once('.').map(|(a, b)| (a.to_owned(), b.to_owned())).expect("three");
+
+    let token = hs256_token(ALICE_CLAIMS);
+    let (signing_input, _) = token.rsplit_once('.').expect("token has three segments");
     for signature in ["", "AA", &base64::encode_url(&[0; 32])] {
-        let unsigned = format!("{text}.{signature}");
-        assert_eq!(hs.verify(&unsigned, NOW), Err(JwtError::Signature), "{signature:?}");
+        let unsigned_token = format!("{signing_input}.{signature}");
+        assert_eq!(
+            hmac_jwt.verify(&unsigned_token, NOW),
+            Err(JwtError::Signature),
+            "{signature:?}"
+        );
     }
 }
 
-fn hs_token(claims: &str) -> String {
-    signed(b"s", HS, claims)
+fn hs256_token(claims: &str) -> String {
+    sign_hs256(b"s", HS256_HEADER, claims)
+}
+
+/// Loads an HS256 provider with the secret that `hs256_token` signs with.
+fn load_hs256_jwt(directory: &KeyDirectory) -> Jwt {
+    let secret_path = directory.write_file("secret", "s");
+    load_jwt(&format!("jwt,sign-method=HS256,priv-key={secret_path}")).expect("key is valid")
 }
 
 #[test]
-fn headers_and_claims_count_as_in_etcd() {
-    let directory = TempDir::new();
-    let secret = directory.put("secret", "s");
-    let jwt = load(&format!("jwt,sign-method=HS256,priv-key={secret}")).expect("a key");
+fn jwt_verify_ignores_headers_other_than_last_alg() {
+    let directory = KeyDirectory::new();
+    let jwt = load_hs256_jwt(&directory);
+
     for header in [
         r#"{"alg":"HS256"}"#,
         r#"{"alg":"HS256","typ":"at+jwt"}"#,
         r#"{"alg":"HS256","typ":7,"kid":"../../etc/passwd","jku":"http://evil.example"}"#,
         r#"{"alg":"none","alg":"HS256"}"#,
     ] {
-        assert!(jwt.verify(&signed(b"s", header, ALICE), NOW).is_ok(), "{header}");
+        assert!(jwt.verify(&sign_hs256(b"s", header, ALICE_CLAIMS), NOW).is_ok(), "{header}");
     }
-    let now = NOW.as_secs();
-    let at = |claims: String| {
-        let base = r#""username":"alice","revision":7"#;
-        jwt.verify(&hs_token(&format!("{{{base}{claims}}}")), NOW).map(|claims| claims.revision)
+}
+
+#[test]
+fn jwt_verify_checks_exp_and_nbf_like_etcd() {
+    let directory = KeyDirectory::new();
+    let jwt = load_hs256_jwt(&directory);
+    let now_secs = NOW.as_secs();
+    let verify_with_claims = |extra_claims: String| {
+        let base_claims = r#""username":"alice","revision":7"#;
+        let token = hs256_token(&format!("{{{base_claims}{extra_claims}}}"));
+        jwt.verify(&token, NOW).map(|claims| claims.revision)
     };
-    assert_eq!(at(String::new()), Ok(7), "etcd asks for no end");
-    assert_eq!(at(r#","exp":0"#.into()), Ok(7), "nor does golang-jwt of zero");
+
+    assert_eq!(verify_with_claims(String::new()), Ok(7), "etcd does not require exp");
+    assert_eq!(verify_with_claims(r#","exp":0"#.into()), Ok(7), "golang-jwt ignores a zero exp");
+
     for (name, seconds, expected) in [
-        ("exp", now, Err(JwtError::Expired)),
-        ("exp", now - 1, Err(JwtError::Expired)),
-        ("exp", now + 1, Ok(7)),
-        ("nbf", now, Ok(7)),
-        ("nbf", now + 1, Err(JwtError::NotYet)),
-        ("iat", now + 1000, Ok(7)),
+        ("exp", now_secs, Err(JwtError::Expired)),
+        ("exp", now_secs - 1, Err(JwtError::Expired)),
+        ("exp", now_secs + 1, Ok(7)),
+        ("nbf", now_secs, Ok(7)),
+        ("nbf", now_secs + 1, Err(JwtError::NotYet)),
+        ("iat", now_secs + 1000, Ok(7)),
     ] {
-        assert_eq!(at(format!(r#","{name}":{seconds}"#)), expected, "{name} {seconds}");
-        assert_eq!(at(format!(r#","{name}":{seconds}.4"#)), expected, "{name} {seconds}.4");
+        assert_eq!(
+            verify_with_claims(format!(r#","{name}":{seconds}"#)),
+            expected,
+            "{name} {seconds}"
+        );
+        assert_eq!(
+            verify_with_claims(format!(r#","{name}":{seconds}.4"#)),
+            expected,
+            "{name} {seconds}.4"
+        );
     }
-    assert_eq!(at(r#","exp":"4102444800""#.into()), Err(JwtError::ClaimType));
-    assert_eq!(at(r#","nbf":null"#.into()), Err(JwtError::ClaimType));
-    assert_eq!(at(r#","exp":-5"#.into()), Err(JwtError::Expired));
+
+    assert_eq!(verify_with_claims(r#","exp":"4102444800""#.into()), Err(JwtError::ClaimType));
+    assert_eq!(verify_with_claims(r#","nbf":null"#.into()), Err(JwtError::ClaimType));
+    assert_eq!(verify_with_claims(r#","exp":-5"#.into()), Err(JwtError::Expired));
+}
+
+#[test]
+fn jwt_verify_parses_username_and_revision_like_etcd() {
+    let directory = KeyDirectory::new();
+    let jwt = load_hs256_jwt(&directory);
+
     for (claims, expected) in [
         (r#"{"revision":7}"#, Err(JwtError::NoUser)),
         (r#"{"username":7,"revision":7}"#, Err(JwtError::NoUser)),
@@ -315,75 +417,89 @@ fn headers_and_claims_count_as_in_etcd() {
         ("", Err(JwtError::Malformed)),
         ("null", Err(JwtError::Malformed)),
     ] {
-        let found = jwt.verify(&hs_token(claims), NOW).map(|claims| claims.revision);
-        assert_eq!(found, expected, "{claims}");
+        let result = jwt.verify(&hs256_token(claims), NOW).map(|claims| claims.revision);
+        assert_eq!(result, expected, "{claims}");
     }
 }
 
 #[test]
-fn long_tokens_are_accepted_and_deep_ones_are_malformed() {
-    let directory = TempDir::new();
-    let secret = directory.put("secret", "s");
-    let jwt = load(&format!("jwt,sign-method=HS256,priv-key={secret}")).expect("a key");
+fn jwt_verify_accepts_long_tokens_and_rejects_malformed_tokens() {
+    let directory = KeyDirectory::new();
+    let jwt = load_hs256_jwt(&directory);
+
     let groups = "a".repeat(30_000);
-    let long = hs_token(&format!(r#"{{"username":"a","revision":1,"groups":"{groups}"}}"#));
-    assert_eq!(jwt.verify(&long, NOW).expect("valid").user, "a");
-    let deep = format!(r#"{{"username":"a","revision":1,"x":{}}}"#, "[".repeat(2000));
-    assert_eq!(jwt.verify(&hs_token(&deep), NOW), Err(JwtError::Malformed));
-    for text in ["", ".", "..", "...", "a.b.c", "e30.e30.", "\u{0}.\u{0}.\u{0}"] {
-        assert!(jwt.verify(text, NOW).is_err(), "{text:?}");
+    let long_token =
+        hs256_token(&format!(r#"{{"username":"a","revision":1,"groups":"{groups}"}}"#));
+    assert_eq!(jwt.verify(&long_token, NOW).expect("token is valid").user, "a");
+
+    let nested_claims = format!(r#"{{"username":"a","revision":1,"x":{}}}"#, "[".repeat(2000));
+    assert_eq!(jwt.verify(&hs256_token(&nested_claims), NOW), Err(JwtError::Malformed));
+
+    for token in ["", ".", "..", "...", "a.b.c", "e30.e30.", "\u{0}.\u{0}.\u{0}"] {
+        assert!(jwt.verify(token, NOW).is_err(), "{token:?}");
     }
 }
 
 #[test]
-fn cache_of_verified_tokens_is_bounded() {
-    let directory = TempDir::new();
-    let secret = directory.put("secret", "s");
-    let jwt = load(&format!("jwt,sign-method=HS256,priv-key={secret}")).expect("a key");
-    for n in 0..2 * JWTS_CACHED_MAX {
-        let token = hs_token(&format!(r#"{{"username":"a","revision":{n}}}"#));
-        assert_eq!(jwt.verify(&token, NOW).map(|claims| claims.revision), Ok(n as u64));
+fn verified_token_cache_is_bounded() {
+    let directory = KeyDirectory::new();
+    let jwt = load_hs256_jwt(&directory);
+
+    for revision in 0..2 * JWTS_CACHED_MAX {
+        let token = hs256_token(&format!(r#"{{"username":"a","revision":{revision}}}"#));
+        assert_eq!(jwt.verify(&token, NOW).map(|claims| claims.revision), Ok(revision as u64));
     }
+
     assert!(jwt.verified_tokens.read().len() <= JWTS_CACHED_MAX);
 }
 
 #[test]
-fn keys_are_read_again_and_former_tokens_last_their_time() {
-    let directory = TempDir::new();
-    let first = ec_pair(Method::Es256);
-    let second = ec_pair(Method::Es256);
-    let private = directory.put("private", &first.private);
-    let public = directory.put("public", &first.public);
-    let text = format!("jwt,sign-method=ES256,pub-key={public},priv-key={private},ttl=1m");
-    let jwt = load(&text).expect("keys");
-    let second_on = |n| NOW + Duration::from_secs(n);
-    let old = jwt.sign("alice", 7, b"", NOW).expect("signed");
+fn jwt_key_reload_keeps_old_tokens_valid_until_expiry() {
+    let directory = KeyDirectory::new();
+    let old_pair = generate_ecdsa_pair(Method::Es256);
+    let new_pair = generate_ecdsa_pair(Method::Es256);
+    let private_path = directory.write_file("private", &old_pair.private_pem);
+    let public_path = directory.write_file("public", &old_pair.public_pem);
+    let flag_value =
+        format!("jwt,sign-method=ES256,pub-key={public_path},priv-key={private_path},ttl=1m");
+    let jwt = load_jwt(&flag_value).expect("keys are valid");
+    let after_secs = |secs| NOW + Duration::from_secs(secs);
+    let old_token = jwt.sign("alice", 7, b"", NOW).expect("signing succeeds");
+
     // With only one of the two files replaced, the old keys stay in use.
-    directory.put("private", &second.private);
-    jwt.reload_changed_keys(|| second_on(1));
-    assert!(jwt.verify(&old, second_on(1)).is_ok());
-    directory.put("public", &second.public);
-    jwt.reload_changed_keys(|| second_on(2));
-    let new = jwt.sign("alice", 8, b"", second_on(2)).expect("signed");
-    assert!(jwt.verify(&old, second_on(3)).is_ok(), "tokens that were given stay good");
-    assert_eq!(load(&text).expect("keys").verify(&old, second_on(3)), Err(JwtError::Signature));
-    assert!(load(&text).expect("keys").verify(&new, second_on(3)).is_ok());
-    assert!(jwt.verify(&new, second_on(3)).is_ok());
-    assert_eq!(jwt.verify(&old, second_on(60)), Err(JwtError::Expired));
-    // A token that is now signed with the previous key must not last longer than the tokens issued
-    // with it.
-    let thief = directory.put("thief", &first.private);
-    let thief = load(&format!("jwt,sign-method=ES256,priv-key={thief},ttl=1m")).expect("a key");
-    let forged = thief.sign("root", 9, b"", second_on(30)).expect("signed");
-    assert_eq!(jwt.verify(&forged, second_on(30)), Err(JwtError::Signature));
-    let short = thief.sign("root", 9, b"", second_on(2)).expect("signed");
-    assert!(jwt.verify(&short, second_on(4)).is_ok());
-    assert!(jwt.verify(&short, second_on(63)).is_err());
-    // A rewritten file with the same content changes nothing.
-    directory.put("public", &second.public);
-    jwt.reload_changed_keys(|| second_on(5));
-    assert!(jwt.verify(&new, second_on(5)).is_ok());
-    assert!(
-        jwt.keys.load().former.as_ref().is_some_and(|(_, end)| *end == second_on(63).as_secs())
+    directory.write_file("private", &new_pair.private_pem);
+    jwt.reload_changed_keys(|| after_secs(1));
+    assert!(jwt.verify(&old_token, after_secs(1)).is_ok());
+
+    // Once both files are replaced, new tokens are signed with the new key.
+    directory.write_file("public", &new_pair.public_pem);
+    jwt.reload_changed_keys(|| after_secs(2));
+    let new_token = jwt.sign("alice", 8, b"", after_secs(2)).expect("signing succeeds");
+    assert!(jwt.verify(&old_token, after_secs(3)).is_ok(), "existing tokens stay valid");
+    assert_eq!(
+        load_jwt(&flag_value).expect("keys are valid").verify(&old_token, after_secs(3)),
+        Err(JwtError::Signature)
     );
+    assert!(
+        load_jwt(&flag_value).expect("keys are valid").verify(&new_token, after_secs(3)).is_ok()
+    );
+    assert!(jwt.verify(&new_token, after_secs(3)).is_ok());
+    assert_eq!(jwt.verify(&old_token, after_secs(60)), Err(JwtError::Expired));
+
+    // A token forged with the previous key must not outlive the tokens issued before the reload.
+    let stolen_key_path = directory.write_file("thief", &old_pair.private_pem);
+    let attacker = load_jwt(&format!("jwt,sign-method=ES256,priv-key={stolen_key_path},ttl=1m"))
+        .expect("key is valid");
+    let forged_token = attacker.sign("root", 9, b"", after_secs(30)).expect("signing succeeds");
+    assert_eq!(jwt.verify(&forged_token, after_secs(30)), Err(JwtError::Signature));
+    let short_lived_token = attacker.sign("root", 9, b"", after_secs(2)).expect("signing succeeds");
+    assert!(jwt.verify(&short_lived_token, after_secs(4)).is_ok());
+    assert!(jwt.verify(&short_lived_token, after_secs(63)).is_err());
+
+    // Rewriting a file with the same content has no effect.
+    directory.write_file("public", &new_pair.public_pem);
+    jwt.reload_changed_keys(|| after_secs(5));
+    assert!(jwt.verify(&new_token, after_secs(5)).is_ok());
+    let previous_key_expiry = jwt.keys.load().previous.as_ref().map(|key| key.expires_at_secs);
+    assert_eq!(previous_key_expiry, Some(after_secs(63).as_secs()));
 }

@@ -3,66 +3,78 @@
 use super::*;
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("runtime starts");
     runtime.block_on(future)
 }
 
-const HERE: ClientOrigin = ClientOrigin::V4([10, 0, 0, 1]);
-const THERE: ClientOrigin = ClientOrigin::V4([10, 0, 0, 2]);
+const DEFAULT_ORIGIN: ClientOrigin = ClientOrigin::V4([10, 0, 0, 1]);
+const OTHER_ORIGIN: ClientOrigin = ClientOrigin::V4([10, 0, 0, 2]);
 
-fn attempt<'a>(user: &'a str, password: &'a str, stored: Option<&'a [u8]>) -> Attempt<'a> {
+fn login_attempt<'a>(
+    user: &'a str,
+    password: &'a str,
+    stored_hash: Option<&'a [u8]>,
+) -> Attempt<'a> {
     let now = Duration::from_secs(1);
-    Attempt { user, password, stored, highest_cost: 4, from: HERE, now }
+    Attempt { user, password, stored: stored_hash, highest_cost: 4, from: DEFAULT_ORIGIN, now }
 }
 
 #[test]
-fn a_password_is_right_or_not() {
-    let passwords = PasswordHasher::new(4);
+fn password_check_accepts_only_matching_password() {
+    let hasher = PasswordHasher::new(4);
     block_on(async {
-        let hash = passwords.hash("secret".into()).await.expect("hashed");
-        assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "as Go writes it");
-        let other = passwords.hash("secret".into()).await.expect("hashed");
-        assert_ne!(hash, other, "each has a salt of its own");
-        let empty = passwords.hash(String::new()).await.expect("hashed");
-        let broken = format!("{}!", &hash[..59]);
-        for (n, (password, stored, right)) in [
+        let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
+        assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "format matches Go's bcrypt");
+        let other_hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
+        assert_ne!(hash, other_hash, "each hash has its own salt");
+
+        let empty_password_hash = hasher.hash(String::new()).await.expect("hashing succeeds");
+        let corrupt_hash = format!("{}!", &hash[..59]);
+        let cases = [
             ("secret", Some(&*hash), true),
             ("Secret", Some(&*hash), false),
             ("", Some(&*hash), false),
             ("", Some(""), false),
             ("x", Some("$2a$99$nonsense"), false),
-            ("secret", Some(&*broken), false),
+            ("secret", Some(&*corrupt_hash), false),
             ("secret", None, false),
-            ("", Some(&*empty), true),
-        ]
-        .into_iter()
-        .enumerate()
-        {
-            let user = format!("user{n}");
+            ("", Some(&*empty_password_hash), true),
+        ];
+        for (index, (password, stored_hash, is_correct)) in cases.into_iter().enumerate() {
+            let user = format!("user{index}");
+            // Check twice, so that the login cache is exercised too.
             for _ in 0..2 {
-                let stored = stored.map(str::as_bytes);
-                let answer = passwords.check(attempt(&user, password, stored)).await;
-                assert_eq!(answer, Ok(right), "{password:?} {stored:?}");
+                let stored_hash = stored_hash.map(str::as_bytes);
+                let result = hasher.check(login_attempt(&user, password, stored_hash)).await;
+                assert_eq!(result, Ok(is_correct), "{password:?} {stored_hash:?}");
             }
         }
-        let long = "x".repeat(PASSWORD_BYTES_MAX + 1);
-        assert_eq!(passwords.hash(long).await, Err(PasswordError::TooLong));
     });
 }
 
-/// The time of a failed login must not reveal whether the user exists. So the number of bcrypt
-/// rounds is always the same.
 #[test]
-fn to_be_wrong_is_the_same_work_for_everybody() {
+fn hash_rejects_password_over_72_bytes() {
+    let hasher = PasswordHasher::new(4);
     block_on(async {
-        let of_cost =
-            async |cost| PasswordHasher::new(cost).hash("secret".into()).await.expect("hash");
-        let cheap = of_cost(4).await;
-        let dear = of_cost(8).await;
-        let passwords = PasswordHasher::new(6);
-        for (user, stored) in [
-            ("known", Some(&*dear)),
-            ("known with a cheaper password", Some(&*cheap)),
+        let long_password = "x".repeat(PASSWORD_BYTES_MAX + 1);
+        assert_eq!(hasher.hash(long_password).await, Err(PasswordError::TooLong));
+    });
+}
+
+/// The duration of a failed login must not reveal whether the user exists.
+#[test]
+fn failed_login_takes_same_bcrypt_rounds_for_every_user() {
+    block_on(async {
+        let hash_with_cost = async |cost| {
+            PasswordHasher::new(cost).hash("secret".into()).await.expect("hashing succeeds")
+        };
+        let low_cost_hash = hash_with_cost(4).await;
+        let high_cost_hash = hash_with_cost(8).await;
+        let hasher = PasswordHasher::new(6);
+
+        for (user, stored_hash) in [
+            ("known", Some(&*high_cost_hash)),
+            ("known with a cheaper password", Some(&*low_cost_hash)),
             ("unknown", None),
             ("without a password", None),
             ("with an empty one", Some("")),
@@ -72,135 +84,151 @@ fn to_be_wrong_is_the_same_work_for_everybody() {
                 Some("$2a$04$!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!!"),
             ),
         ] {
-            let before = passwords.bcrypt_rounds();
-            let stored = stored.map(str::as_bytes);
-            let wrong = Attempt { highest_cost: 8, ..attempt(user, "wrong", stored) };
-            assert_eq!(passwords.check(wrong).await, Ok(false), "{user}");
-            assert_eq!(passwords.bcrypt_rounds() - before, 1 << 8, "{user}");
+            let rounds_before = hasher.bcrypt_rounds();
+            let stored_hash = stored_hash.map(str::as_bytes);
+            let wrong_login =
+                Attempt { highest_cost: 8, ..login_attempt(user, "wrong", stored_hash) };
+            assert_eq!(hasher.check(wrong_login).await, Ok(false), "{user}");
+            assert_eq!(hasher.bcrypt_rounds() - rounds_before, 1 << 8, "{user}");
         }
     });
 }
 
 #[test]
-fn correct_logins_are_cached_until_the_password_changes() {
-    let passwords = PasswordHasher::new(4);
+fn successful_login_is_cached_until_password_changes() {
+    let hasher = PasswordHasher::new(4);
     block_on(async {
-        let hash = passwords.hash("secret".into()).await.expect("hashed");
-        let right = attempt("alice", "secret", Some(hash.as_bytes()));
-        assert_eq!(passwords.check(right).await, Ok(true));
-        let before = passwords.bcrypt_rounds();
+        let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
+        let correct_login = login_attempt("alice", "secret", Some(hash.as_bytes()));
+        assert_eq!(hasher.check(correct_login).await, Ok(true));
+
+        let rounds_before = hasher.bcrypt_rounds();
         for _ in 0..1000 {
-            assert_eq!(passwords.check(right).await, Ok(true));
-            assert_eq!(passwords.check(Attempt { from: THERE, ..right }).await, Ok(true));
+            assert_eq!(hasher.check(correct_login).await, Ok(true));
+            assert_eq!(
+                hasher.check(Attempt { from: OTHER_ORIGIN, ..correct_login }).await,
+                Ok(true)
+            );
         }
-        assert_eq!(passwords.bcrypt_rounds(), before, "no run of bcrypt");
+        assert_eq!(hasher.bcrypt_rounds(), rounds_before, "cached logins skip bcrypt");
+
         // The same password has a new hash, so the cached entry does not match.
-        let changed = passwords.hash("secret".into()).await.expect("hashed");
-        let again = Attempt { stored: Some(changed.as_bytes()), ..right };
-        assert_eq!(passwords.check(again).await, Ok(true));
-        assert_eq!(passwords.bcrypt_rounds() - before, 1 << 4, "it was looked at");
-        let other = passwords.hash("other".into()).await.expect("hashed");
-        let old = Attempt { stored: Some(other.as_bytes()), ..right };
-        assert_eq!(passwords.check(old).await, Ok(false), "and another is wrong");
-        assert_eq!(passwords.check(Attempt { stored: None, ..right }).await, Ok(false));
+        let new_hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
+        let login_after_rehash = Attempt { stored: Some(new_hash.as_bytes()), ..correct_login };
+        assert_eq!(hasher.check(login_after_rehash).await, Ok(true));
+        assert_eq!(hasher.bcrypt_rounds() - rounds_before, 1 << 4, "bcrypt ran once");
+
+        let other_hash = hasher.hash("other".into()).await.expect("hashing succeeds");
+        let outdated_login = Attempt { stored: Some(other_hash.as_bytes()), ..correct_login };
+        assert_eq!(hasher.check(outdated_login).await, Ok(false), "old password is rejected");
+        assert_eq!(hasher.check(Attempt { stored: None, ..correct_login }).await, Ok(false));
     });
 }
 
 #[test]
-fn logins_that_come_together_take_one_bcrypt_on_each_thread() {
-    let passwords = PasswordHasher::new(4);
+fn concurrent_identical_logins_run_bcrypt_at_most_once_per_thread() {
+    let hasher = PasswordHasher::new(4);
     block_on(async {
-        let hash = passwords.hash("secret".into()).await.expect("hashed");
-        let before = passwords.bcrypt_rounds();
-        let (stop, stopped) = std::sync::mpsc::channel::<()>();
-        let _blocked = Blocked::new(&passwords, stopped);
-        let mut all: Vec<_> = (0..10_000)
-            .map(|_| Box::pin(passwords.check(attempt("alice", "secret", Some(hash.as_bytes())))))
+        let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
+        let rounds_before = hasher.bcrypt_rounds();
+
+        let worker_gate = block_workers(&hasher);
+        let mut pending_logins: Vec<_> = (0..10_000)
+            .map(|_| {
+                Box::pin(hasher.check(login_attempt("alice", "secret", Some(hash.as_bytes()))))
+            })
             .collect();
-        for one in &mut all {
-            assert!(poll(one).await.is_none(), "none is refused");
+        for login in &mut pending_logins {
+            assert!(poll_once(login).await.is_none(), "login is queued, not rejected");
         }
-        drop(stop);
-        for one in all {
-            assert_eq!(one.await, Ok(true));
+
+        drop(worker_gate);
+        for login in pending_logins {
+            assert_eq!(login.await, Ok(true));
         }
-        assert!(passwords.bcrypt_rounds() - before <= (threads() as u64) << 4);
+        assert!(hasher.bcrypt_rounds() - rounds_before <= (worker_thread_count() as u64) << 4);
     });
 }
 
 #[test]
-fn a_fleet_of_users_behind_one_address_waits() {
-    let passwords = PasswordHasher::new(4);
+fn many_logins_from_one_address_are_queued_not_rejected() {
+    let hasher = PasswordHasher::new(4);
     block_on(async {
-        let hash = passwords.hash("secret".into()).await.expect("hashed");
-        let (stop, stopped) = std::sync::mpsc::channel::<()>();
-        let _blocked = Blocked::new(&passwords, stopped);
+        let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
+
+        let worker_gate = block_workers(&hasher);
         let names: Vec<String> = (0..400).map(|n| format!("node{n}")).collect();
-        let login = |name| passwords.check(attempt(name, "secret", Some(hash.as_bytes())));
-        let mut all: Vec<_> = names.iter().map(|name| Box::pin(login(name))).collect();
-        for one in &mut all {
-            assert!(poll(one).await.is_none(), "none is refused");
+        let start_login = |name| hasher.check(login_attempt(name, "secret", Some(hash.as_bytes())));
+        let mut pending_logins: Vec<_> =
+            names.iter().map(|name| Box::pin(start_login(name))).collect();
+        for login in &mut pending_logins {
+            assert!(poll_once(login).await.is_none(), "login is queued, not rejected");
         }
-        drop(stop);
-        for one in all {
-            assert_eq!(one.await, Ok(true));
+
+        drop(worker_gate);
+        for login in pending_logins {
+            assert_eq!(login.await, Ok(true));
         }
     });
 }
 
 #[test]
-fn wrong_passwords_lock_nobody_out() {
-    let passwords = PasswordHasher::new(4);
+fn wrong_passwords_do_not_lock_out_user() {
+    let hasher = PasswordHasher::new(4);
     block_on(async {
-        let hash = passwords.hash("secret".into()).await.expect("hashed");
-        let right = attempt("alice", "secret", Some(hash.as_bytes()));
+        let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
+        let correct_login = login_attempt("alice", "secret", Some(hash.as_bytes()));
+
         for guess in (0..100).map(|n| format!("guess {n}")) {
-            assert_eq!(passwords.check(Attempt { password: &guess, ..right }).await, Ok(false));
+            assert_eq!(
+                hasher.check(Attempt { password: &guess, ..correct_login }).await,
+                Ok(false)
+            );
         }
-        assert_eq!(passwords.check(right).await, Ok(true));
+        assert_eq!(hasher.check(correct_login).await, Ok(true));
     });
 }
 
-/// Blocks all password threads until the sender is dropped.
-struct Blocked;
+/// Blocks all worker threads until the returned sender is dropped.
+fn block_workers(hasher: &PasswordHasher) -> std::sync::mpsc::Sender<()> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    hasher.ensure_workers_started().expect("worker threads start");
 
-impl Blocked {
-    fn new(passwords: &PasswordHasher, until: std::sync::mpsc::Receiver<()>) -> Blocked {
-        passwords.start().expect("threads");
-        let until = Arc::new(Mutex::new(until));
-        for _ in 0..threads() {
-            let until = Arc::clone(&until);
-            passwords.inner.queue.add_priority(Box::new(move |_| {
-                let _ = until.lock().recv();
-            }));
-        }
-        Blocked
+    let receiver = Arc::new(Mutex::new(receiver));
+    for _ in 0..worker_thread_count() {
+        let receiver = Arc::clone(&receiver);
+        hasher.worker_state.queue.push_priority(Box::new(move |_| {
+            let _ = receiver.lock().recv();
+        }));
     }
+    sender
 }
 
-async fn poll<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
+async fn poll_once<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
     std::future::poll_fn(|cx| {
         std::task::Poll::Ready(match std::pin::Pin::new(&mut *future).poll(cx) {
-            std::task::Poll::Ready(answer) => Some(answer),
+            std::task::Poll::Ready(result) => Some(result),
             std::task::Poll::Pending => None,
         })
     })
     .await
 }
 
-/// A guesser would otherwise need no response to a wrong password.
+/// If cache hits bypassed the queue, an attacker could recognize a wrong guess without waiting for
+/// the response.
 #[test]
-fn a_cached_login_waits_for_its_turn_like_a_wrong_one() {
-    let passwords = PasswordHasher::new(4);
+fn cached_login_does_not_bypass_queue() {
+    let hasher = PasswordHasher::new(4);
     block_on(async {
-        let hash = passwords.hash("secret".into()).await.expect("hashed");
-        let right = attempt("alice", "secret", Some(hash.as_bytes()));
-        assert_eq!(passwords.check(right).await, Ok(true));
-        let (stop, stopped) = std::sync::mpsc::channel::<()>();
-        let _blocked = Blocked::new(&passwords, stopped);
-        let mut cached = Box::pin(passwords.check(right));
-        assert!(poll(&mut cached).await.is_none());
-        drop(stop);
-        assert_eq!(cached.await, Ok(true));
+        let hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
+        let correct_login = login_attempt("alice", "secret", Some(hash.as_bytes()));
+        assert_eq!(hasher.check(correct_login).await, Ok(true));
+
+        let worker_gate = block_workers(&hasher);
+        let mut cached_login = Box::pin(hasher.check(correct_login));
+        assert!(poll_once(&mut cached_login).await.is_none());
+
+        drop(worker_gate);
+        assert_eq!(cached_login.await, Ok(true));
     });
 }
