@@ -12,35 +12,38 @@ use mainstay_proto::name::{stored, text};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::BOLT_KEY_BYTES_MAX;
 
-use crate::row::{ENABLED, REVISION, Rows, read_flags, read_role, read_user};
+use crate::row::{
+    AUTH_ENABLED_KEY, AUTH_REVISION_KEY, Rows, decode_auth_bucket, decode_role, decode_user,
+};
 use crate::{AuthError, AuthInfo, Intervals, RowError, gosort, password};
 
 /// The name of the user and of the role that have all permissions.
 const ROOT: &str = "root";
 /// The auth revision before the first change (semantics 11.1).
 const FIRST_REVISION: u64 = 1;
-/// Estimated memory of a user, role or grant besides its encoded bytes.
-const ITEM_BYTES: usize = 128;
+/// Estimated memory overhead of a user, role or grant, on top of its encoded size.
+const OVERHEAD_BYTES_PER_ITEM: usize = 128;
 
 /// Users, roles, the auth revision, and whether authentication is enabled. A clone costs one
 /// pointer per user and role, so readers can get an immutable copy.
 #[derive(Clone)]
+// RENAME Auth=AuthStore
 pub struct Auth {
-    enabled: bool,
+    is_enabled: bool,
     revision: u64,
-    /// Whether row `authRevision` exists; etcd writes it at its first start.
-    stored: bool,
+    /// Whether the `authRevision` row exists. etcd writes it on first startup.
+    has_revision_row: bool,
     users: BTreeMap<Bytes, Arc<Account>>,
     roles: BTreeMap<Bytes, Arc<Role>>,
-    /// See [`Auth::bytes`].
-    bytes: usize,
+    /// Estimated memory use of all users and roles.
+    memory_bytes: usize,
 }
 
 /// Omits the rows, because they contain password hashes.
 impl fmt::Debug for Auth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Auth")
-            .field("enabled", &self.enabled)
+            .field("enabled", &self.is_enabled)
             .field("revision", &self.revision)
             .field("users", &self.users.len())
             .field("roles", &self.roles.len())
@@ -50,9 +53,14 @@ impl fmt::Debug for Auth {
 
 impl Default for Auth {
     fn default() -> Auth {
-        let users = BTreeMap::new();
-        let roles = BTreeMap::new();
-        Auth { enabled: false, revision: FIRST_REVISION, stored: false, users, roles, bytes: 0 }
+        Auth {
+            is_enabled: false,
+            revision: FIRST_REVISION,
+            has_revision_row: false,
+            users: BTreeMap::new(),
+            roles: BTreeMap::new(),
+            memory_bytes: 0,
+        }
     }
 }
 
@@ -60,61 +68,64 @@ impl Default for Auth {
 /// is replaced whenever one of its roles changes.
 struct Account {
     user: User,
-    access: OnceLock<Access>,
+    granted_ranges: OnceLock<GrantedRanges>,
 }
 
 impl Account {
     fn new(user: User) -> Arc<Account> {
-        Arc::new(Account { user, access: OnceLock::new() })
+        Arc::new(Account { user, granted_ranges: OnceLock::new() })
     }
 
     fn has_role(&self, role: &str) -> bool {
-        self.user.roles.iter().any(|has| *has == *stored(role))
+        self.user.roles.iter().any(|granted_role| *granted_role == *stored(role))
     }
 
     /// Returns whether the user has role `root`. The search requires sorted roles, as in etcd.
     fn is_root(&self) -> bool {
-        search(&self.user.roles, |role| **role >= *ROOT.as_bytes()).is_some_and(|role| role == ROOT)
+        find_first(&self.user.roles, |role| **role >= *ROOT.as_bytes())
+            .is_some_and(|role| role == ROOT)
     }
 }
 
-/// The key ranges that a user may read, and those that it may write.
+/// The key ranges that a user may read and write.
 #[derive(Default)]
-struct Access {
+struct GrantedRanges {
     read: Intervals,
     write: Intervals,
 }
 
-impl Access {
-    fn of(user: &User, roles: &BTreeMap<Bytes, Arc<Role>>) -> Access {
-        let mut access = Access::default();
-        let granted = user.roles.iter().filter_map(|name| roles.get(name));
-        for permission in granted.flat_map(|role| &role.key_permission) {
+impl GrantedRanges {
+    fn for_user(user: &User, roles: &BTreeMap<Bytes, Arc<Role>>) -> GrantedRanges {
+        let mut granted_ranges = GrantedRanges::default();
+        let user_roles = user.roles.iter().filter_map(|name| roles.get(name));
+        for permission in user_roles.flat_map(|role| &role.key_permission) {
             let Permission { perm_type, key, range_end } = permission;
             // Unknown permission types permit nothing.
             let kind = Type::try_from(*perm_type).ok();
             if matches!(kind, Some(Type::Read | Type::Readwrite)) {
-                access.read.insert(key, range_end);
+                granted_ranges.read.insert(key, range_end);
             }
             if matches!(kind, Some(Type::Write | Type::Readwrite)) {
-                access.write.insert(key, range_end);
+                granted_ranges.write.insert(key, range_end);
             }
         }
-        access
+        granted_ranges
     }
 }
 
-/// Returns the first element of a sorted list for which `holds` is true, by Go's binary search.
-fn search<T>(list: &[T], holds: impl Fn(&T) -> bool) -> Option<&T> {
-    list.get(search_index(list, holds))
+/// Returns the first element of a sorted list that satisfies `predicate`.
+fn find_first<T>(list: &[T], predicate: impl Fn(&T) -> bool) -> Option<&T> {
+    list.get(find_first_index(list, predicate))
 }
 
-fn search_index<T>(list: &[T], holds: impl Fn(&T) -> bool) -> usize {
+/// Returns the index of the first element that satisfies `predicate`, or the length if none does.
+/// Mirrors Go's `sort.Search`, so that the result matches etcd's even for an unsorted list.
+fn find_first_index<T>(list: &[T], predicate: impl Fn(&T) -> bool) -> usize {
     let mut low = 0;
     let mut high = list.len();
     while low < high {
         let middle = low.midpoint(high);
-        if holds(&list[middle]) {
+        if predicate(&list[middle]) {
             high = middle;
         } else {
             low = middle + 1;
@@ -128,41 +139,43 @@ impl Auth {
     /// Builds the state from its rows.
     ///
     /// # Errors
-    /// When a row cannot be read.
+    /// Fails if a row cannot be decoded.
     pub fn load(rows: Rows) -> Result<Auth, RowError> {
-        let (enabled, revision) = read_flags(&rows.auth)?;
-        let mut auth = Auth { enabled, ..Auth::default() };
+        let (is_enabled, revision) = decode_auth_bucket(&rows.auth)?;
+        let mut auth = Auth { is_enabled, ..Auth::default() };
         if revision != 0 {
             auth.revision = revision;
-            auth.stored = true;
+            auth.has_revision_row = true;
         }
+
         for (key, value) in rows.users {
-            let user = read_user(&key, value)?;
-            auth.bytes += user_bytes(&user);
+            let user = decode_user(&key, value)?;
+            auth.memory_bytes += user_memory_bytes(&user);
             auth.users.insert(Bytes::copy_from_slice(&key), Account::new(user));
         }
         for (key, value) in rows.roles {
-            let role = read_role(&key, value)?;
-            auth.bytes += role_bytes(&role);
+            let role = decode_role(&key, value)?;
+            auth.memory_bytes += role_memory_bytes(&role);
             auth.roles.insert(Bytes::copy_from_slice(&key), Arc::new(role));
         }
+
         Ok(auth)
     }
 
     /// Returns whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
-        self.enabled
+        self.is_enabled
     }
 
-    /// Returns the auth revision. Every change of users, roles or permissions increments the
-    /// revision.
+    /// Returns the auth revision, which every change to users, roles or permissions increments.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Returns the estimated memory of all users and roles.
+    /// Returns the estimated memory use of all users and roles, in bytes.
+    // RENAME bytes=memory_bytes
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.memory_bytes
     }
 
     /// Returns the names of all users, sorted.
@@ -175,10 +188,11 @@ impl Auth {
         self.roles.values().map(|role| text(&role.name)).collect()
     }
 
-    /// Returns the roles of a user.
+    /// Returns the names of the roles granted to a user.
     ///
     /// # Errors
-    /// When the user does not exist.
+    /// Returns `UserNotFound` if the user does not exist.
+    // RENAME roles_of=user_roles
     pub fn roles_of(&self, user: &str) -> Result<Vec<String>, AuthError> {
         Ok(self.account(user)?.user.roles.iter().map(|role| text(role)).collect())
     }
@@ -187,7 +201,8 @@ impl Auth {
     /// keys, regardless of its grants.
     ///
     /// # Errors
-    /// When the role does not exist.
+    /// Returns `RoleNotFound` if the role does not exist.
+    // RENAME permissions_of=role_permissions
     pub fn permissions_of(&self, role: &str) -> Result<Vec<Permission>, AuthError> {
         let role = self.role(role)?;
         if *role.name == *ROOT.as_bytes() {
@@ -198,17 +213,18 @@ impl Auth {
         Ok(role.key_permission.clone())
     }
 
-    /// Returns whether a user has a role. For an unknown user the result is false.
+    /// Returns whether the user exists and has the role.
     pub fn has_role(&self, user: &str, role: &str) -> bool {
         self.account(user).is_ok_and(|account| account.has_role(role))
     }
 
-    /// Returns the stored password of a user, for comparison with a given one. The result is
-    /// secret: callers must not log it, and must drop it after the comparison or the session.
+    /// Returns a user's stored password hash, to verify a login against. The result is secret:
+    /// callers must not log it, and must drop it once the comparison or the session is over.
+    // RENAME password_of=stored_password
     pub fn password_of(&self, user: &str) -> Password {
         match self.account(user) {
             Err(_) => Password::NoUser,
-            Ok(account) if no_password(&account.user) => Password::NoPassword,
+            Ok(account) if is_passwordless(&account.user) => Password::NoPassword,
             Ok(account) => Password::Hash(account.user.password.clone()),
         }
     }
@@ -216,115 +232,123 @@ impl Auth {
     /// Checks that a user may receive a token. The caller has already checked the password.
     ///
     /// # Errors
-    /// When authentication is disabled, or when the user no longer exists or has no password.
+    /// Returns `NotEnabled` if authentication is disabled, and `Failed` if the user no longer
+    /// exists or has no password.
+    // RENAME may_have_token=check_token_allowed
     pub fn may_have_token(&self, user: &str) -> Result<(), AuthError> {
-        if !self.enabled {
+        if !self.is_enabled {
             return Err(AuthError::NotEnabled);
         }
         let account = self.account(user).map_err(|_| AuthError::Failed)?;
-        if no_password(&account.user) { Err(AuthError::Failed) } else { Ok(()) }
+        if is_passwordless(&account.user) { Err(AuthError::Failed) } else { Ok(()) }
     }
 
-    /// Checks that a user may manage the cluster. The auth revision of the identity is ignored.
+    /// Checks that a user may administer the cluster. The revision in `auth_info` is ignored.
     ///
     /// # Errors
-    /// When the identity is empty, or when the user does not exist or does not have role `root`.
+    /// Fails if the caller is anonymous, does not exist, or lacks the `root` role.
     pub fn check_admin(&self, auth_info: &AuthInfo) -> Result<(), AuthError> {
-        if !self.enabled {
+        if !self.is_enabled {
             return Ok(());
         }
         if auth_info.user.is_empty() {
             return Err(AuthError::UserEmpty);
         }
+
         let is_root = self.account(&auth_info.user)?.is_root();
         if is_root { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
 
-    /// Checks that a user may read a key, or with a `range_end` a range.
+    /// Checks that a user may read `key`, or the range up to `range_end` if that is not empty.
     ///
     /// # Errors
-    /// When the identity is empty or older than the last change of users and roles. Also when the
-    /// user lacks the permission for a part of the range.
+    /// Returns `UserEmpty` if the caller is anonymous, `OldRevision` if `auth_info` predates the
+    /// last auth change, and `PermissionDenied` if any part of the range is not permitted.
     pub fn check_read(
         &self,
         auth_info: &AuthInfo,
         key: &Bytes,
         range_end: &Bytes,
     ) -> Result<(), AuthError> {
-        self.check_keys(auth_info, |access| access.read.covers(key, range_end))
+        self.check_key_access(auth_info, |granted_ranges| {
+            granted_ranges.read.covers(key, range_end)
+        })
     }
 
     /// Checks that a user may put or delete a key, or delete a range.
     ///
     /// # Errors
-    /// As [`Auth::check_read`].
+    /// Fails in the same cases as [`Auth::check_read`].
     pub fn check_write(
         &self,
         auth_info: &AuthInfo,
         key: &Bytes,
         range_end: &Bytes,
     ) -> Result<(), AuthError> {
-        self.check_keys(auth_info, |access| access.write.covers(key, range_end))
+        self.check_key_access(auth_info, |granted_ranges| {
+            granted_ranges.write.covers(key, range_end)
+        })
     }
 
-    /// Checks that a user may read every key of a sorted set. `next` returns the first key of the
-    /// set that is not less than its argument. The cost is one lookup per granted range, not per
-    /// key.
+    /// Checks that a user may read every key of a sorted set. `seek_key` returns the first key of
+    /// the set that is not less than its argument. This takes one lookup per granted range rather
+    /// than one per key.
     ///
     /// # Errors
-    /// As [`Auth::check_read`].
+    /// Fails in the same cases as [`Auth::check_read`].
     pub fn check_read_all<'a>(
         &self,
         auth_info: &AuthInfo,
-        next: impl Fn(&Bytes) -> Option<&'a Bytes>,
+        seek_key: impl Fn(&Bytes) -> Option<&'a Bytes>,
     ) -> Result<(), AuthError> {
-        self.check_all(auth_info, next, |access| &access.read)
+        self.check_key_set(auth_info, seek_key, |granted_ranges| &granted_ranges.read)
     }
 
     /// Checks that a user may put or delete every key of a sorted set, as [`Auth::check_read_all`]
     /// does for reads.
     ///
     /// # Errors
-    /// As [`Auth::check_read`].
+    /// Fails in the same cases as [`Auth::check_read`].
     pub fn check_write_all<'a>(
         &self,
         auth_info: &AuthInfo,
-        next: impl Fn(&Bytes) -> Option<&'a Bytes>,
+        seek_key: impl Fn(&Bytes) -> Option<&'a Bytes>,
     ) -> Result<(), AuthError> {
-        self.check_all(auth_info, next, |access| &access.write)
+        self.check_key_set(auth_info, seek_key, |granted_ranges| &granted_ranges.write)
     }
 
-    fn check_all<'a>(
+    fn check_key_set<'a>(
         &self,
         auth_info: &AuthInfo,
-        next: impl Fn(&Bytes) -> Option<&'a Bytes>,
-        granted: impl Fn(&Access) -> &Intervals,
+        seek_key: impl Fn(&Bytes) -> Option<&'a Bytes>,
+        select_ranges: impl Fn(&GrantedRanges) -> &Intervals,
     ) -> Result<(), AuthError> {
-        let mut from = Bytes::new();
-        while let Some(key) = next(&from) {
-            // `check_keys` does not call the closure for users that may access all keys. `end` then
-            // stays empty.
-            let mut end = Bytes::new();
-            self.check_keys(auth_info, |access| {
-                let reach = granted(access).covered_until(key);
-                end = reach.cloned().unwrap_or_default();
-                reach.is_some()
+        let mut start_key = Bytes::new();
+        while let Some(key) = seek_key(&start_key) {
+            // `check_key_access` skips the closure if the user may access all keys. `covered_end`
+            // then stays empty, which means unbounded.
+            let mut covered_end = Bytes::new();
+            self.check_key_access(auth_info, |granted_ranges| {
+                let range_end = select_ranges(granted_ranges).covered_until(key);
+                covered_end = range_end.cloned().unwrap_or_default();
+                range_end.is_some()
             })?;
-            if end.is_empty() {
+            if covered_end.is_empty() {
                 break;
             }
-            assert!(end > key, "a range that covers a key ends behind it");
-            from = end;
+
+            assert!(covered_end > key, "a range that covers a key must end after it");
+            start_key = covered_end;
         }
         Ok(())
     }
 
-    fn check_keys(
+    fn check_key_access(
         &self,
         auth_info: &AuthInfo,
-        covers: impl FnOnce(&Access) -> bool,
+        is_covered: impl FnOnce(&GrantedRanges) -> bool,
     ) -> Result<(), AuthError> {
-        if !self.enabled {
+        if !self.is_enabled {
             return Ok(());
         }
         if auth_info.revision == 0 {
@@ -333,12 +357,16 @@ impl Auth {
         if auth_info.revision < self.revision {
             return Err(AuthError::OldRevision);
         }
+
         let account = self.account(&auth_info.user).map_err(|_| AuthError::PermissionDenied)?;
         if account.is_root() {
             return Ok(());
         }
-        let access = account.access.get_or_init(|| Access::of(&account.user, &self.roles));
-        if covers(access) { Ok(()) } else { Err(AuthError::PermissionDenied) }
+
+        let granted_ranges = account
+            .granted_ranges
+            .get_or_init(|| GrantedRanges::for_user(&account.user, &self.roles));
+        if is_covered(granted_ranges) { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
 
     fn account(&self, user: &str) -> Result<&Arc<Account>, AuthError> {
@@ -350,55 +378,59 @@ impl Auth {
     }
 }
 
-/// Changes. Each change writes its rows into the batch of the log entry that requests it. A change
-/// that fails writes nothing.
+/// Mutations. Each writes its rows to the batch of the log entry that requested it. A failed
+/// mutation writes nothing.
 impl Auth {
     /// Returns whether the auth revision has a row. See [`Auth::store_first_revision`].
+    // RENAME is_stored=has_revision_row
     pub fn is_stored(&self) -> bool {
-        self.stored
+        self.has_revision_row
     }
 
-    /// Writes the row that etcd writes at its first start, before any entry. The caller may pass
-    /// the batch of any entry.
+    /// Writes the initial `authRevision` row unless it exists. etcd does this on first startup,
+    /// before applying any entry, so the caller may pass the batch of any entry.
     pub fn store_first_revision(&mut self, batch: &mut Batch) {
-        if !self.stored {
-            self.stored = true;
+        if !self.has_revision_row {
+            self.has_revision_row = true;
             self.write_revision(batch);
         }
     }
 
-    /// Enables authentication and returns whether it was disabled.
+    /// Enables authentication. Returns `false` if it was already enabled.
     ///
     /// # Errors
-    /// When there is no user `root` with role `root`.
+    /// Fails if user `root` does not exist or lacks the `root` role.
     pub fn enable(&mut self, batch: &mut Batch) -> Result<bool, AuthError> {
-        if self.enabled {
+        if self.is_enabled {
             return Ok(false);
         }
+
         let root = self.account(ROOT).map_err(|_| AuthError::RootUserNotExist)?;
         if !root.is_root() {
             return Err(AuthError::RootRoleNotExist);
         }
-        self.enabled = true;
-        batch.put(Bucket::Auth, ENABLED, &[1][..]);
+
+        self.is_enabled = true;
+        batch.put(Bucket::Auth, AUTH_ENABLED_KEY, &[1][..]);
         Ok(true)
     }
 
-    /// Disables authentication and returns whether it was enabled.
+    /// Disables authentication. Returns `false` if it was already disabled.
     pub fn disable(&mut self, batch: &mut Batch) -> bool {
-        if !self.enabled {
+        if !self.is_enabled {
             return false;
         }
-        self.enabled = false;
-        batch.put(Bucket::Auth, ENABLED, &[0][..]);
-        self.next_revision(batch);
+
+        self.is_enabled = false;
+        batch.put(Bucket::Auth, AUTH_ENABLED_KEY, &[0][..]);
+        self.increment_revision(batch);
         true
     }
 
-    /// Adds a user.
+    /// Adds a user without any roles.
     ///
     /// # Errors
-    /// When the name is empty, too long or taken, or when the password cannot be stored.
+    /// Fails if the name is empty, too long or in use, or if the password cannot be stored.
     pub fn add_user(
         &mut self,
         request: &pb::AuthUserAddRequest,
@@ -414,29 +446,33 @@ impl Auth {
         if self.users.contains_key(&*stored(name)) {
             return Err(AuthError::UserExists);
         }
+
         let options = options.unwrap_or_default();
-        let mut user = User { name: bytes(name), options: Some(options), ..User::default() };
+        let mut user = User { name: encode_name(name), options: Some(options), ..User::default() };
         if !options.no_password {
-            let row = password::stored(password, hashed_password, batch.applied(), name)?;
-            user.password = row.into();
+            let password_hash =
+                password::to_stored_hash(password, hashed_password, batch.applied(), name)?;
+            user.password = password_hash.into();
         }
+
         self.put_user(user, batch);
-        self.next_revision(batch);
+        self.increment_revision(batch);
         Ok(())
     }
 
     /// Deletes a user, which invalidates its tokens.
     ///
     /// # Errors
-    /// When the user does not exist, or when it is `root` and authentication is enabled.
+    /// Fails if the user does not exist, or if it is `root` and authentication is enabled.
     pub fn delete_user(&mut self, name: &str, batch: &mut Batch) -> Result<(), AuthError> {
-        if self.enabled && name == ROOT {
+        if self.is_enabled && name == ROOT {
             return Err(AuthError::InvalidManagement);
         }
-        self.bytes -= user_bytes(&self.account(name)?.user);
+
+        self.memory_bytes -= user_memory_bytes(&self.account(name)?.user);
         self.users.remove(&*stored(name));
-        batch.delete(Bucket::AuthUsers, bytes(name));
-        self.next_revision(batch);
+        batch.delete(Bucket::AuthUsers, encode_name(name));
+        self.increment_revision(batch);
         Ok(())
     }
 
@@ -444,7 +480,7 @@ impl Auth {
     /// the auth revision changes.
     ///
     /// # Errors
-    /// When the user does not exist, or when the password cannot be stored.
+    /// Fails if the user does not exist, or if the password cannot be stored.
     pub fn change_password(
         &mut self,
         request: &pb::AuthUserChangePasswordRequest,
@@ -452,22 +488,23 @@ impl Auth {
     ) -> Result<(), AuthError> {
         let pb::AuthUserChangePasswordRequest { name, password, hashed_password } = request;
         let mut user = self.account(name)?.user.clone();
-        user.password = if no_password(&user) {
+        user.password = if is_passwordless(&user) {
             Bytes::new()
         } else {
-            password::stored(password, hashed_password, batch.applied(), name)?.into()
+            password::to_stored_hash(password, hashed_password, batch.applied(), name)?.into()
         };
-        user.name = bytes(name);
+        user.name = encode_name(name);
+
         self.put_user(user, batch);
-        self.next_revision(batch);
+        self.increment_revision(batch);
         Ok(())
     }
 
     /// Grants a role to a user. A repeated grant changes nothing.
     ///
     /// # Errors
-    /// When the user or the role does not exist. Role `root` can be granted even if it does not
-    /// exist.
+    /// Fails if the user or the role does not exist. As an exception, the `root` role can be
+    /// granted without having been created.
     pub fn grant_role(
         &mut self,
         name: &str,
@@ -478,43 +515,49 @@ impl Auth {
         if role != ROOT {
             self.role(role)?;
         }
+
         let roles = &account.user.roles;
-        let role = bytes(role);
-        if search(roles, |has| *has >= role).is_some_and(|has| *has == role) {
+        let role = encode_name(role);
+        if find_first(roles, |granted_role| *granted_role >= role)
+            .is_some_and(|granted_role| *granted_role == role)
+        {
             return Ok(());
         }
+
         let mut user = account.user.clone();
         user.roles.push(role);
         user.roles.sort_unstable();
         self.put_user(user, batch);
-        self.next_revision(batch);
+        self.increment_revision(batch);
         Ok(())
     }
 
     /// Revokes a role from a user.
     ///
     /// # Errors
-    /// When the user does not exist or does not have the role. Also when both are `root` and
-    /// authentication is enabled.
+    /// Fails if the user does not exist or lacks the role, or if both are `root` and authentication
+    /// is enabled.
     pub fn revoke_role(
         &mut self,
         name: &str,
         role: &str,
         batch: &mut Batch,
     ) -> Result<(), AuthError> {
-        if self.enabled && name == ROOT && role == ROOT {
+        if self.is_enabled && name == ROOT && role == ROOT {
             return Err(AuthError::InvalidManagement);
         }
-        let user = without_role(&self.account(name)?.user, role);
-        self.put_user(user.ok_or(AuthError::RoleNotGranted)?, batch);
-        self.next_revision(batch);
+
+        let user =
+            without_role(&self.account(name)?.user, role).ok_or(AuthError::RoleNotGranted)?;
+        self.put_user(user, batch);
+        self.increment_revision(batch);
         Ok(())
     }
 
     /// Adds a role without permissions.
     ///
     /// # Errors
-    /// When the name is empty, too long or taken.
+    /// Fails if the name is empty, too long or in use.
     pub fn add_role(&mut self, name: &str, batch: &mut Batch) -> Result<(), AuthError> {
         if name.is_empty() {
             return Err(AuthError::RoleEmpty);
@@ -525,69 +568,78 @@ impl Auth {
         if self.roles.contains_key(&*stored(name)) {
             return Err(AuthError::RoleExists);
         }
-        self.put_role(Role { name: bytes(name), ..Role::default() }, batch);
-        self.next_revision(batch);
+
+        self.put_role(Role { name: encode_name(name), ..Role::default() }, batch);
+        self.increment_revision(batch);
         Ok(())
     }
 
     /// Deletes a role and revokes it from all users.
     ///
     /// # Errors
-    /// When the role does not exist, or when it is `root` and authentication is enabled.
+    /// Fails if the role does not exist, or if it is `root` and authentication is enabled.
     pub fn delete_role(&mut self, name: &str, batch: &mut Batch) -> Result<(), AuthError> {
-        if self.enabled && name == ROOT {
+        if self.is_enabled && name == ROOT {
             return Err(AuthError::InvalidManagement);
         }
-        self.bytes -= role_bytes(self.role(name)?);
+
+        self.memory_bytes -= role_memory_bytes(self.role(name)?);
         self.roles.remove(&*stored(name));
-        batch.delete(Bucket::AuthRoles, bytes(name));
-        let accounts = self.users.values();
-        let users: Vec<User> =
-            accounts.filter_map(|account| without_role(&account.user, name)).collect();
-        users.into_iter().for_each(|user| self.put_user(user, batch));
-        self.next_revision(batch);
+        batch.delete(Bucket::AuthRoles, encode_name(name));
+
+        let updated_users: Vec<User> =
+            self.users.values().filter_map(|account| without_role(&account.user, name)).collect();
+        for user in updated_users {
+            self.put_user(user, batch);
+        }
+
+        self.increment_revision(batch);
         Ok(())
     }
 
-    /// Grants a permission to a role. Only the first permission with the same key is compared with
-    /// the new one. If its range end is equal too, it gets the new type. Otherwise the grant adds a
-    /// permission (semantics 11.6).
+    /// Grants a permission to a role. If the role's first permission with the same key also has the
+    /// same range end, only its type is updated. Otherwise the permission is added, even if a later
+    /// one has the same range (semantics 11.6).
     ///
     /// # Errors
-    /// When the permission is missing or its range is invalid, or when the role does not exist.
+    /// Fails if the permission is missing or has an invalid range, or if the role does not exist.
     pub fn grant_permission(
         &mut self,
         request: pb::AuthRoleGrantPermissionRequest,
         batch: &mut Batch,
     ) -> Result<(), AuthError> {
-        let given = request.perm.ok_or(AuthError::PermissionNotGiven)?;
-        if !is_valid(&given) {
+        let grant = request.perm.ok_or(AuthError::PermissionNotGiven)?;
+        if !has_valid_range(&grant) {
             return Err(AuthError::InvalidManagement);
         }
+
         let mut role = self.role(&request.name)?.as_ref().clone();
         let permissions = &mut role.key_permission;
-        let at = search_index(permissions, |has| has.key >= given.key);
-        match permissions.get_mut(at) {
-            Some(has) if has.key == given.key && has.range_end == given.range_end => {
-                has.perm_type = given.perm_type;
+        let index = find_first_index(permissions, |permission| permission.key >= grant.key);
+        match permissions.get_mut(index) {
+            Some(permission)
+                if permission.key == grant.key && permission.range_end == grant.range_end =>
+            {
+                permission.perm_type = grant.perm_type;
             }
             _ => {
-                // The copy does not keep the log entry in memory.
-                let key = Bytes::copy_from_slice(&given.key);
-                let range_end = Bytes::copy_from_slice(&given.range_end);
-                permissions.push(Permission { perm_type: given.perm_type, key, range_end });
+                // Copy the keys, so that they do not keep the whole log entry in memory.
+                let key = Bytes::copy_from_slice(&grant.key);
+                let range_end = Bytes::copy_from_slice(&grant.range_end);
+                permissions.push(Permission { perm_type: grant.perm_type, key, range_end });
                 gosort::sort(permissions, |a, b| a.key < b.key);
             }
         }
+
         self.put_role(role, batch);
-        self.next_revision(batch);
+        self.increment_revision(batch);
         Ok(())
     }
 
     /// Revokes all permissions on exactly this range from a role.
     ///
     /// # Errors
-    /// When the role does not exist or has no such permission.
+    /// Fails if the role does not exist or has no such permission.
     pub fn revoke_permission(
         &mut self,
         request: &pb::AuthRoleRevokePermissionRequest,
@@ -595,65 +647,71 @@ impl Auth {
     ) -> Result<(), AuthError> {
         let pb::AuthRoleRevokePermissionRequest { role, key, range_end } = request;
         let mut role = self.role(role)?.as_ref().clone();
-        let before = role.key_permission.len();
-        role.key_permission.retain(|has| has.key != *key || has.range_end != *range_end);
-        if role.key_permission.len() == before {
+        let len_before = role.key_permission.len();
+        role.key_permission
+            .retain(|permission| permission.key != *key || permission.range_end != *range_end);
+        if role.key_permission.len() == len_before {
             return Err(AuthError::PermissionNotGranted);
         }
+
         self.put_role(role, batch);
-        self.next_revision(batch);
+        self.increment_revision(batch);
         Ok(())
     }
 
     fn put_user(&mut self, user: User, batch: &mut Batch) {
         batch.put(Bucket::AuthUsers, user.name.clone(), user.encode_to_vec());
-        self.bytes += user_bytes(&user);
-        if let Some(old) = self.users.insert(user.name.clone(), Account::new(user)) {
-            self.bytes -= user_bytes(&old.user);
+        self.memory_bytes += user_memory_bytes(&user);
+        if let Some(old_account) = self.users.insert(user.name.clone(), Account::new(user)) {
+            self.memory_bytes -= user_memory_bytes(&old_account.user);
         }
     }
 
     fn put_role(&mut self, role: Role, batch: &mut Batch) {
         batch.put(Bucket::AuthRoles, role.name.clone(), role.encode_to_vec());
+
         let name = text(&role.name);
-        self.bytes += role_bytes(&role);
-        if let Some(old) = self.roles.insert(role.name.clone(), Arc::new(role)) {
-            self.bytes -= role_bytes(&old);
+        self.memory_bytes += role_memory_bytes(&role);
+        if let Some(old_role) = self.roles.insert(role.name.clone(), Arc::new(role)) {
+            self.memory_bytes -= role_memory_bytes(&old_role);
         }
+
+        // Discard the cached permissions of the users that have this role.
         for account in self.users.values_mut().filter(|account| account.has_role(&name)) {
             *account = Account::new(account.user.clone());
         }
     }
 
-    fn next_revision(&mut self, batch: &mut Batch) {
+    fn increment_revision(&mut self, batch: &mut Batch) {
         self.revision = self.revision.wrapping_add(1);
-        self.stored = true;
+        self.has_revision_row = true;
         self.write_revision(batch);
     }
 
     fn write_revision(&self, batch: &mut Batch) {
-        batch.put(Bucket::Auth, REVISION, self.revision.to_be_bytes().to_vec());
+        batch.put(Bucket::Auth, AUTH_REVISION_KEY, self.revision.to_be_bytes().to_vec());
     }
 }
 
-fn user_bytes(user: &User) -> usize {
-    user.encoded_len() + (1 + user.roles.len()) * ITEM_BYTES
+fn user_memory_bytes(user: &User) -> usize {
+    user.encoded_len() + (1 + user.roles.len()) * OVERHEAD_BYTES_PER_ITEM
 }
 
-fn role_bytes(role: &Role) -> usize {
-    role.encoded_len() + (1 + role.key_permission.len()) * ITEM_BYTES
+fn role_memory_bytes(role: &Role) -> usize {
+    role.encoded_len() + (1 + role.key_permission.len()) * OVERHEAD_BYTES_PER_ITEM
 }
 
-/// Returns the user without a role, or `None` when the user does not have the role.
+/// Returns a copy of `user` with `role` removed, or `None` if the user lacks that role.
 fn without_role(user: &User, role: &str) -> Option<User> {
     let mut user = user.clone();
-    let before = user.roles.len();
-    user.roles.retain(|has| *has != *stored(role));
-    (user.roles.len() < before).then_some(user)
+    let len_before = user.roles.len();
+    user.roles.retain(|granted_role| *granted_role != *stored(role));
+    (user.roles.len() < len_before).then_some(user)
 }
 
 /// The stored password of a user.
 #[derive(Clone, PartialEq, Eq)]
+// RENAME Password=StoredPassword
 pub enum Password {
     /// The user does not exist.
     NoUser,
@@ -676,17 +734,18 @@ impl fmt::Debug for Password {
 
 /// Returns whether the user was added without a password. Rows from before etcd 3.4 do not contain
 /// this option.
-fn no_password(user: &User) -> bool {
+fn is_passwordless(user: &User) -> bool {
     user.options.is_some_and(|options| options.no_password)
 }
 
-/// Returns whether a permission's range is a key, a non-empty range, or all keys from a key on.
-fn is_valid(permission: &Permission) -> bool {
+/// Returns whether a permission applies to a single key, a non-empty range or an open-ended range.
+fn has_valid_range(permission: &Permission) -> bool {
     let Permission { key, range_end, .. } = permission;
     !key.is_empty() && (range_end.is_empty() || **range_end == [0] || key < range_end)
 }
 
-fn bytes(name: &str) -> Bytes {
+/// Returns a user or role name in the form in which it is stored.
+fn encode_name(name: &str) -> Bytes {
     Bytes::copy_from_slice(&stored(name))
 }
 

@@ -1,7 +1,7 @@
-//! Errors for refused requests and for unreadable rows.
+//! Errors for rejected requests and undecodable rows.
 
-/// A refusal, which is the same on every member. The messages are those that etcd's clients
-/// receive.
+/// Why the auth store rejected a request. Every member reaches the same result, and the messages
+/// match what etcd sends to clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     /// Authentication cannot be enabled without a user `root`.
@@ -13,7 +13,7 @@ pub enum AuthError {
     /// The user to add already exists.
     #[error("etcdserver: user name already exists")]
     UserExists,
-    /// The name of the user to add is empty, or a key request has no user.
+    /// The name of the user to add is empty, or the caller is anonymous.
     #[error("etcdserver: user name is empty")]
     UserEmpty,
     /// The user does not exist.
@@ -28,7 +28,7 @@ pub enum AuthError {
     /// The name of the role to add is empty.
     #[error("etcdserver: role name is empty")]
     RoleEmpty,
-    /// The name of the user or role to add cannot be a key of the db. etcd ends instead.
+    /// The new user or role name is too long for a database key. etcd crashes in this case.
     #[error(
         "mainstay: the name is too long; use at most {} bytes",
         mainstay_types::limits::BOLT_KEY_BYTES_MAX
@@ -37,10 +37,10 @@ pub enum AuthError {
     /// A token was requested for a user that no longer exists or has no password.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     Failed,
-    /// The password cannot be stored. etcd uses this message for every such reason.
+    /// The password cannot be stored. etcd uses this message regardless of the cause.
     #[error("auth: authentication failed, password was given for no password user")]
     Password,
-    /// The request to grant a permission contains none.
+    /// The grant request does not contain a permission.
     #[error("etcdserver: permission not given")]
     PermissionNotGiven,
     /// The user lacks the permission for the request.
@@ -58,7 +58,7 @@ pub enum AuthError {
     /// The range of a permission is invalid, or the change would lock out `root`.
     #[error("etcdserver: invalid auth management")]
     InvalidManagement,
-    /// The request was checked before the last change of users or roles.
+    /// The request was authenticated before the last change to users or roles.
     #[error("etcdserver: revision of auth store is old")]
     OldRevision,
 }
@@ -66,11 +66,13 @@ pub enum AuthError {
 /// A row of an auth bucket that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("row {key:?} of bucket {bucket} cannot be read: {why}")]
+// RENAME RowError=AuthRowError
 pub struct RowError {
     /// The name of the bucket.
     pub bucket: &'static str,
     /// The row's key, as text.
     pub key: String,
-    /// The reason. The value itself is omitted, because it may contain a password hash.
+    /// Why decoding failed. Omits the value, which may contain a password hash.
+    // RENAME why=reason
     pub why: String,
 }

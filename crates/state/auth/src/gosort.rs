@@ -1,37 +1,37 @@
-//! Go's `sort.Sort`, which determines the order of equal elements.
+//! A port of Go's `sort.Sort` that reproduces its order of equal elements.
 //!
-//! The permissions of a role are stored sorted by key only, with an algorithm that is not stable. A
-//! later grant replaces the first permission with its key. Therefore the order of permissions with
-//! equal keys affects the rows and the result of grants. Only the same algorithm gives the same
-//! order: pattern-defeating quicksort, which Go uses since 1.19. Up to twelve elements the
-//! algorithm is an insertion sort.
+//! etcd sorts a role's permissions by key alone, with an unstable sort, and a later grant updates
+//! only the first permission with its key. The order of equal keys therefore affects both the
+//! stored rows and the result of grants. Matching that order requires the same algorithm:
+//! pattern-defeating quicksort, which Go has used since 1.19. For up to twelve elements, this is an
+//! insertion sort.
 
 /// The maximum length of ranges that are sorted by insertion.
-const INSERTION_MAX: usize = 12;
-/// The minimum length for a pivot from nine elements and for a partial insertion sort.
-const PARTIAL_SORT_MIN: usize = 50;
+const INSERTION_SORT_LEN_MAX: usize = 12;
+/// The minimum range length for a median-of-nine pivot and for a partial insertion sort.
+const LARGE_RANGE_LEN_MIN: usize = 50;
 /// The maximum number of out-of-order pairs that the partial insertion sort fixes.
 const SHIFTS_MAX: usize = 5;
-/// The number of exchanges among the nine elements when all of them were in descending order.
-const EXCHANGES_MAX: usize = 12;
+/// The number of swaps that pivot selection counts if all nine samples are in descending order.
+const PIVOT_SWAPS_MAX: usize = 12;
 
 /// Sorts like Go's `sort.Sort`.
-pub(crate) fn sort<T>(data: &mut [T], less: impl Fn(&T, &T) -> bool) {
+pub(crate) fn sort<T>(data: &mut [T], is_less: impl Fn(&T, &T) -> bool) {
     let len = data.len();
     if len > 1 {
-        let mut sorter = Sorter { data, less };
-        sorter.quicksort(0, len, bits(len));
+        let mut sorter = Sorter { data, is_less };
+        sorter.quicksort(0, len, bit_length(len));
     }
 }
 
-/// Returns the number of bits of `n`.
-fn bits(n: usize) -> u32 {
+/// Returns the number of bits needed to represent `n`.
+fn bit_length(n: usize) -> u32 {
     usize::BITS - n.leading_zeros()
 }
 
 /// The probable order of a range, estimated from a few elements.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Hint {
+enum OrderHint {
     Ascending,
     Descending,
     Unknown,
@@ -39,142 +39,155 @@ enum Hint {
 
 struct Sorter<'a, T, L> {
     data: &'a mut [T],
-    less: L,
+    is_less: L,
 }
 
 impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
-    fn less(&self, a: usize, b: usize) -> bool {
-        (self.less)(&self.data[a], &self.data[b])
+    fn is_less(&self, a: usize, b: usize) -> bool {
+        (self.is_less)(&self.data[a], &self.data[b])
     }
 
-    /// Sorts `from..to`. After `bad_left` bad pivots the function switches to heap sort.
-    fn quicksort(&mut self, mut from: usize, mut to: usize, mut bad_left: u32) {
-        let mut balanced = true;
-        let mut partitioned = true;
+    /// Sorts `start..end`. Falls back to heap sort after `bad_pivot_budget` unbalanced partitions.
+    fn quicksort(&mut self, mut start: usize, mut end: usize, mut bad_pivot_budget: u32) {
+        let mut was_balanced = true;
+        let mut was_partitioned = true;
         loop {
-            let len = to - from;
-            if len <= INSERTION_MAX {
-                return self.insertion_sort(from, to);
+            let len = end - start;
+            if len <= INSERTION_SORT_LEN_MAX {
+                return self.insertion_sort(start, end);
             }
-            if bad_left == 0 {
-                return self.heap_sort(from, to);
+            if bad_pivot_budget == 0 {
+                return self.heap_sort(start, end);
             }
-            if !balanced {
-                self.break_patterns(from, to);
-                bad_left -= 1;
+
+            if !was_balanced {
+                self.break_patterns(start, end);
+                bad_pivot_budget -= 1;
             }
-            let (mut pivot, mut hint) = self.choose_pivot(from, to);
-            if hint == Hint::Descending {
-                self.data[from..to].reverse();
-                pivot = (to - 1) - (pivot - from);
-                hint = Hint::Ascending;
+
+            let (mut pivot, mut hint) = self.choose_pivot(start, end);
+            if hint == OrderHint::Descending {
+                self.data[start..end].reverse();
+                pivot = (end - 1) - (pivot - start);
+                hint = OrderHint::Ascending;
             }
-            let seems_sorted = balanced && partitioned && hint == Hint::Ascending;
-            if seems_sorted && self.partial_insertion_sort(from, to) {
+
+            let seems_sorted = was_balanced && was_partitioned && hint == OrderHint::Ascending;
+            if seems_sorted && self.partial_insertion_sort(start, end) {
                 return;
             }
+
             // The element before the range is not larger than any element in it. A pivot that is
             // not larger than this element is therefore the minimum of the range.
-            if from > 0 && !self.less(from - 1, pivot) {
-                from = self.partition_equals(from, to, pivot);
+            if start > 0 && !self.is_less(start - 1, pivot) {
+                start = self.partition_equals(start, end, pivot);
                 continue;
             }
-            let (middle, untouched) = self.partition(from, to, pivot);
-            partitioned = untouched;
-            let left = middle - from;
-            let right = to - middle;
-            balanced = left.min(right) >= len / 8;
-            if left < right {
-                self.quicksort(from, middle, bad_left);
-                from = middle + 1;
+
+            let (middle, is_already_partitioned) = self.partition(start, end, pivot);
+            was_partitioned = is_already_partitioned;
+            let left_len = middle - start;
+            let right_len = end - middle;
+            was_balanced = left_len.min(right_len) >= len / 8;
+
+            if left_len < right_len {
+                self.quicksort(start, middle, bad_pivot_budget);
+                start = middle + 1;
             } else {
-                self.quicksort(middle + 1, to, bad_left);
-                to = middle;
+                self.quicksort(middle + 1, end, bad_pivot_budget);
+                end = middle;
             }
         }
     }
 
-    fn insertion_sort(&mut self, from: usize, to: usize) {
-        for i in from + 1..to {
+    fn insertion_sort(&mut self, start: usize, end: usize) {
+        for i in start + 1..end {
             let mut j = i;
-            while j > from && self.less(j, j - 1) {
+            while j > start && self.is_less(j, j - 1) {
                 self.data.swap(j, j - 1);
                 j -= 1;
             }
         }
     }
 
-    fn heap_sort(&mut self, from: usize, to: usize) {
-        let len = to - from;
+    fn heap_sort(&mut self, start: usize, end: usize) {
+        let len = end - start;
         for root in (0..=(len - 1) / 2).rev() {
-            self.sift_down(root, len, from);
+            self.sift_down(root, len, start);
         }
-        for last in (0..len).rev() {
-            self.data.swap(from, from + last);
-            self.sift_down(0, last, from);
+
+        for last_index in (0..len).rev() {
+            self.data.swap(start, start + last_index);
+            self.sift_down(0, last_index, start);
         }
     }
 
-    /// Restores the heap property below `root`, in the heap of `len` elements at `first`.
-    fn sift_down(&mut self, mut root: usize, len: usize, first: usize) {
+    /// Restores the heap property below `root`, in the heap of `len` elements at `heap_start`.
+    fn sift_down(&mut self, mut root: usize, len: usize, heap_start: usize) {
         loop {
             let mut child = 2 * root + 1;
             if child >= len {
                 return;
             }
-            if child + 1 < len && self.less(first + child, first + child + 1) {
+            if child + 1 < len && self.is_less(heap_start + child, heap_start + child + 1) {
                 child += 1;
             }
-            if !self.less(first + root, first + child) {
+            if !self.is_less(heap_start + root, heap_start + child) {
                 return;
             }
-            self.data.swap(first + root, first + child);
+
+            self.data.swap(heap_start + root, heap_start + child);
             root = child;
         }
     }
 
     /// Partitions the range into elements less than the pivot, the pivot, and the rest. Returns the
     /// new position of the pivot, and whether no other element moved.
-    fn partition(&mut self, from: usize, to: usize, pivot: usize) -> (usize, bool) {
-        self.data.swap(from, pivot);
-        let mut i = from + 1;
-        let mut j = to - 1;
-        let mut untouched = true;
+    fn partition(&mut self, start: usize, end: usize, pivot: usize) -> (usize, bool) {
+        self.data.swap(start, pivot);
+        let mut i = start + 1;
+        let mut j = end - 1;
+        let mut is_already_partitioned = true;
+
         loop {
-            while i <= j && self.less(i, from) {
+            while i <= j && self.is_less(i, start) {
                 i += 1;
             }
-            while i <= j && !self.less(j, from) {
+            while i <= j && !self.is_less(j, start) {
                 j -= 1;
             }
             if i > j {
                 break;
             }
+
             self.data.swap(i, j);
             i += 1;
             j -= 1;
-            untouched = false;
+            is_already_partitioned = false;
         }
-        self.data.swap(j, from);
-        (j, untouched)
+
+        self.data.swap(j, start);
+        (j, is_already_partitioned)
     }
 
-    /// Partitions a range without smaller elements into those equal to the pivot and larger ones.
-    /// Returns the start of the larger ones.
-    fn partition_equals(&mut self, from: usize, to: usize, pivot: usize) -> usize {
-        self.data.swap(from, pivot);
-        let mut i = from + 1;
-        let mut j = to - 1;
+    /// Partitions a range whose minimum is the pivot into equal elements followed by larger ones.
+    /// Returns the index of the first larger element.
+    fn partition_equals(&mut self, start: usize, end: usize, pivot: usize) -> usize {
+        self.data.swap(start, pivot);
+        let mut i = start + 1;
+        let mut j = end - 1;
+
         loop {
-            while i <= j && !self.less(from, i) {
+            while i <= j && !self.is_less(start, i) {
                 i += 1;
             }
-            while i <= j && self.less(from, j) {
+            while i <= j && self.is_less(start, j) {
                 j -= 1;
             }
             if i > j {
                 return i;
             }
+
             self.data.swap(i, j);
             i += 1;
             j -= 1;
@@ -182,30 +195,33 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
     }
 
     /// Tries to sort a nearly sorted range with a few shifts, and returns whether it is sorted.
-    /// Shifts to the left may continue beyond `from`, as in Go.
-    fn partial_insertion_sort(&mut self, from: usize, to: usize) -> bool {
-        let mut i = from + 1;
+    /// Shifts to the left may continue beyond `start`, as in Go.
+    fn partial_insertion_sort(&mut self, start: usize, end: usize) -> bool {
+        let mut i = start + 1;
         for _ in 0..SHIFTS_MAX {
-            while i < to && !self.less(i, i - 1) {
+            while i < end && !self.is_less(i, i - 1) {
                 i += 1;
             }
-            if i == to {
+            if i == end {
                 return true;
             }
-            if to - from < PARTIAL_SORT_MIN {
+            if end - start < LARGE_RANGE_LEN_MIN {
                 return false;
             }
+
             self.data.swap(i, i - 1);
-            if i - from >= 2 {
+
+            // Shift the smaller element of the pair to the left, and the larger one to the right.
+            if i - start >= 2 {
                 let mut j = i - 1;
-                while j >= 1 && self.less(j, j - 1) {
+                while j >= 1 && self.is_less(j, j - 1) {
                     self.data.swap(j, j - 1);
                     j -= 1;
                 }
             }
-            if to - i >= 2 {
+            if end - i >= 2 {
                 let mut j = i + 1;
-                while j < to && self.less(j, j - 1) {
+                while j < end && self.is_less(j, j - 1) {
                     self.data.swap(j, j - 1);
                     j += 1;
                 }
@@ -215,58 +231,64 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
     }
 
     /// Moves three elements to pseudo-random positions, which depend only on the length.
-    fn break_patterns(&mut self, from: usize, to: usize) {
-        let len = to - from;
+    fn break_patterns(&mut self, start: usize, end: usize) {
+        let len = end - start;
         if len < 8 {
             return;
         }
-        let mut random = len as u64;
-        let mask = (1u64 << bits(len)) - 1;
-        let middle = from + (len / 4) * 2;
+
+        let mut rng_state = len as u64;
+        let mask = (1u64 << bit_length(len)) - 1;
+        let middle = start + (len / 4) * 2;
         for index in middle - 1..=middle + 1 {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
+            rng_state ^= rng_state << 13;
+            rng_state ^= rng_state >> 7;
+            rng_state ^= rng_state << 17;
+
             // The mask is at most twice the length.
-            let mut other = (random & mask) as usize;
-            if other >= len {
-                other -= len;
+            let mut target_offset = (rng_state & mask) as usize;
+            if target_offset >= len {
+                target_offset -= len;
             }
-            self.data.swap(index, from + other);
+            self.data.swap(index, start + target_offset);
         }
     }
 
-    fn choose_pivot(&self, from: usize, to: usize) -> (usize, Hint) {
-        let len = to - from;
-        let mut exchanges = 0;
-        let quarter = len / 4;
-        let mut three = [from + quarter, from + quarter * 2, from + quarter * 3];
+    fn choose_pivot(&self, start: usize, end: usize) -> (usize, OrderHint) {
+        let len = end - start;
+        let mut swap_count = 0;
+        let quarter_len = len / 4;
+        let mut candidates =
+            [start + quarter_len, start + quarter_len * 2, start + quarter_len * 3];
         if len >= 8 {
-            if len >= PARTIAL_SORT_MIN {
-                three = three.map(|i| self.median([i - 1, i, i + 1], &mut exchanges));
+            if len >= LARGE_RANGE_LEN_MIN {
+                candidates =
+                    candidates.map(|i| self.median_index([i - 1, i, i + 1], &mut swap_count));
             }
-            three[1] = self.median(three, &mut exchanges);
+            candidates[1] = self.median_index(candidates, &mut swap_count);
         }
-        let hint = match exchanges {
-            0 => Hint::Ascending,
-            EXCHANGES_MAX => Hint::Descending,
-            _ => Hint::Unknown,
+
+        let hint = match swap_count {
+            0 => OrderHint::Ascending,
+            PIVOT_SWAPS_MAX => OrderHint::Descending,
+            _ => OrderHint::Unknown,
         };
-        (three[1], hint)
+        (candidates[1], hint)
     }
 
-    /// Returns the index of the median of three elements, and adds the necessary exchanges to
-    /// `exchanges`.
-    fn median(&self, [a, b, c]: [usize; 3], exchanges: &mut usize) -> usize {
-        let (a, b) = self.ordered(a, b, exchanges);
-        let (b, _) = self.ordered(b, c, exchanges);
-        let (_, b) = self.ordered(a, b, exchanges);
+    /// Returns the index of the median of three elements, and adds the number of swaps needed to
+    /// order them to `swap_count`.
+    fn median_index(&self, [a, b, c]: [usize; 3], swap_count: &mut usize) -> usize {
+        let (a, b) = self.order_pair(a, b, swap_count);
+        let (b, _) = self.order_pair(b, c, swap_count);
+        let (_, b) = self.order_pair(a, b, swap_count);
         b
     }
 
-    fn ordered(&self, a: usize, b: usize, exchanges: &mut usize) -> (usize, usize) {
-        if self.less(b, a) {
-            *exchanges += 1;
+    /// Returns the two indexes with the smaller element's first, and counts a swap if needed.
+    fn order_pair(&self, a: usize, b: usize, swap_count: &mut usize) -> (usize, usize) {
+        if self.is_less(b, a) {
+            *swap_count += 1;
             (b, a)
         } else {
             (a, b)

@@ -6,31 +6,31 @@ use mainstay_proto::{authpb, lenient};
 use crate::RowError;
 
 /// The key of the row that stores whether authentication is enabled, in one byte (1 or 0).
-pub(crate) const ENABLED: &[u8] = b"authEnabled";
+pub(crate) const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
 /// The key of the row with the auth revision, a big-endian u64.
-pub(crate) const REVISION: &[u8] = b"authRevision";
+pub(crate) const AUTH_REVISION_KEY: &[u8] = b"authRevision";
 
-/// All rows of the three buckets, as stored.
+/// The raw key-value rows of the three auth buckets.
 #[derive(Default)]
+// RENAME Rows=AuthRows
 pub struct Rows {
-    /// Bucket `auth`.
+    /// Rows of the `auth` bucket: the enabled flag and the auth revision.
     pub auth: Vec<(Bytes, Bytes)>,
-    /// Bucket `authUsers`.
+    /// Rows of the `authUsers` bucket, keyed by user name.
     pub users: Vec<(Bytes, Bytes)>,
-    /// Bucket `authRoles`.
+    /// Rows of the `authRoles` bucket, keyed by role name.
     pub roles: Vec<(Bytes, Bytes)>,
 }
 
-/// Reads bucket `auth` and returns whether authentication is enabled, and the auth revision.
-/// Without a row the revision is 0. Any value other than a single byte 1 means disabled, as in
-/// etcd.
-pub(crate) fn read_flags(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64), RowError> {
-    let mut enabled = false;
+/// Returns whether authentication is enabled, and the auth revision (0 if its row is missing).
+/// As in etcd, any value other than the single byte 1 means disabled.
+pub(crate) fn decode_auth_bucket(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64), RowError> {
+    let mut is_enabled = false;
     let mut revision = 0;
     for (key, value) in rows {
         match key.as_ref() {
-            ENABLED => enabled = value.as_ref() == [1],
-            REVISION => {
+            AUTH_ENABLED_KEY => is_enabled = value.as_ref() == [1],
+            AUTH_REVISION_KEY => {
                 let bytes = value.as_ref().try_into().map_err(|_| {
                     row_error(
                         "auth",
@@ -43,22 +43,22 @@ pub(crate) fn read_flags(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64), RowErro
             _ => {}
         }
     }
-    Ok((enabled, revision))
+    Ok((is_enabled, revision))
 }
 
-pub(crate) fn read_user(key: &Bytes, value: Bytes) -> Result<authpb::User, RowError> {
-    // The value is a slice of a page, and would keep the page in memory without the copy.
+pub(crate) fn decode_user(key: &Bytes, value: Bytes) -> Result<authpb::User, RowError> {
+    // Copy the value, which would otherwise keep its whole database page in memory.
     let value = Bytes::copy_from_slice(&value);
     lenient::decode(value).map_err(|error| row_error("authUsers", key, error.to_string()))
 }
 
-pub(crate) fn read_role(key: &Bytes, value: Bytes) -> Result<authpb::Role, RowError> {
+pub(crate) fn decode_role(key: &Bytes, value: Bytes) -> Result<authpb::Role, RowError> {
     let value = Bytes::copy_from_slice(&value);
     lenient::decode(value).map_err(|error| row_error("authRoles", key, error.to_string()))
 }
 
-fn row_error(bucket: &'static str, key: &Bytes, why: String) -> RowError {
-    RowError { bucket, key: String::from_utf8_lossy(key).into_owned(), why }
+fn row_error(bucket: &'static str, key: &Bytes, reason: String) -> RowError {
+    RowError { bucket, key: String::from_utf8_lossy(key).into_owned(), why: reason }
 }
 
 #[cfg(test)]
@@ -66,9 +66,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_has_the_fields_that_go_has_not_understood() {
-        // The name `u`, and options whose only field has the wrong wire type.
+    fn decode_user_tolerates_field_with_wrong_wire_type() {
+        // A user named `u`, with options whose only field has the wrong wire type.
         let row = Bytes::from_static(b"\x0a\x01u\x22\x03\x0a\x01x");
-        assert_eq!(read_user(&"u".into(), row).unwrap().name, "u");
+        assert_eq!(decode_user(&"u".into(), row).unwrap().name, "u");
     }
 }

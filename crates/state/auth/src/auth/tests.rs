@@ -1,4 +1,4 @@
-//! Tests of the rules of semantics 11, and of random changes against a simple model.
+//! Tests for the authentication rules in semantics 11.
 
 use std::path::Path;
 
@@ -11,11 +11,11 @@ use super::*;
 
 mod model;
 
-fn batch() -> Batch {
+fn empty_batch() -> Batch {
     Batch::new((Index(5), Term(1)))
 }
 
-fn user(name: &str) -> pb::AuthUserAddRequest {
+fn user_add_request(name: &str) -> pb::AuthUserAddRequest {
     pb::AuthUserAddRequest {
         name: name.to_owned(),
         hashed_password: "aGFzaA==".to_owned(),
@@ -23,17 +23,17 @@ fn user(name: &str) -> pb::AuthUserAddRequest {
     }
 }
 
-fn permission(kind: Type, key: &str, end: &str) -> Permission {
-    let bytes = |text: &str| Bytes::from(text.to_owned());
-    Permission { perm_type: kind as i32, key: bytes(key), range_end: bytes(end) }
+fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
+    let to_bytes = |text: &str| Bytes::from(text.to_owned());
+    Permission { perm_type: kind as i32, key: to_bytes(key), range_end: to_bytes(range_end) }
 }
 
-fn grant(role: &str, perm: Permission) -> pb::AuthRoleGrantPermissionRequest {
+fn grant_request(role: &str, perm: Permission) -> pb::AuthRoleGrantPermissionRequest {
     pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(perm) }
 }
 
-fn revoke(role: &str, key: &str, end: &str) -> pb::AuthRoleRevokePermissionRequest {
-    let Permission { key, range_end, .. } = permission(Type::Read, key, end);
+fn revoke_request(role: &str, key: &str, range_end: &str) -> pb::AuthRoleRevokePermissionRequest {
+    let Permission { key, range_end, .. } = permission(Type::Read, key, range_end);
     pb::AuthRoleRevokePermissionRequest { role: role.to_owned(), key, range_end }
 }
 
@@ -41,312 +41,356 @@ fn auth_info(user: &str, revision: u64) -> AuthInfo {
     AuthInfo { user: user.to_owned(), revision }
 }
 
-/// Returns a state with authentication enabled, users root and alice, and roles root and r (write
-/// permission for a..c).
-fn enabled() -> Auth {
+/// Returns a store with authentication enabled. User `root` has the `root` role, and user `alice`
+/// has role `r`, which may write `a..c`.
+fn enabled_auth_store() -> Auth {
     let mut auth = Auth::default();
-    let b = &mut batch();
+    let batch = &mut empty_batch();
     for name in ["root", "alice"] {
-        auth.add_user(&user(name), b).unwrap();
+        auth.add_user(&user_add_request(name), batch).unwrap();
     }
-    auth.grant_role("root", "root", b).unwrap();
-    auth.add_role("r", b).unwrap();
-    auth.grant_permission(grant("r", permission(Type::Write, "a", "c")), b).unwrap();
-    auth.grant_role("alice", "r", b).unwrap();
-    assert!(auth.enable(b).unwrap());
+
+    auth.grant_role("root", "root", batch).unwrap();
+    auth.add_role("r", batch).unwrap();
+    auth.grant_permission(grant_request("r", permission(Type::Write, "a", "c")), batch).unwrap();
+    auth.grant_role("alice", "r", batch).unwrap();
+    assert!(auth.enable(batch).unwrap());
     auth
 }
 
 #[test]
-fn changes_increment_the_auth_revision() {
+fn auth_changes_increment_auth_revision() {
     let mut auth = Auth::default();
     assert_eq!(auth.revision(), 1);
-    let mut expected = 1;
-    let mut moved = |auth: &Auth, by: u64, what: &str| {
-        expected += by;
-        assert_eq!(auth.revision(), expected, "{what}");
+    let mut expected_revision = 1;
+    let mut assert_incremented = |auth: &Auth, increment: u64, operation: &str| {
+        expected_revision += increment;
+        assert_eq!(auth.revision(), expected_revision, "{operation}");
     };
-    let b = &mut batch();
-    auth.add_user(&user("root"), b).unwrap();
-    moved(&auth, 1, "user add");
-    auth.grant_role("root", "root", b).unwrap();
-    moved(&auth, 1, "user grant role");
-    auth.grant_role("root", "root", b).unwrap();
-    moved(&auth, 0, "the same again");
-    auth.add_role("r", b).unwrap();
-    moved(&auth, 1, "role add");
-    auth.grant_permission(grant("r", permission(Type::Read, "k", "")), b).unwrap();
-    moved(&auth, 1, "role grant permission");
-    auth.grant_permission(grant("r", permission(Type::Read, "k", "")), b).unwrap();
-    moved(&auth, 1, "the same again");
-    auth.revoke_permission(&revoke("r", "k", ""), b).unwrap();
-    moved(&auth, 1, "role revoke permission");
-    let change = pb::AuthUserChangePasswordRequest { name: "root".into(), ..Default::default() };
-    auth.change_password(&change, b).unwrap();
-    moved(&auth, 1, "user change password");
-    assert_eq!(auth.enable(b), Ok(true));
-    assert_eq!(auth.enable(b), Ok(false));
-    moved(&auth, 0, "enable");
-    assert!(auth.disable(b));
-    moved(&auth, 1, "disable");
-    assert!(!auth.disable(b));
-    moved(&auth, 0, "disable again");
-    auth.revoke_role("root", "root", b).unwrap();
-    moved(&auth, 1, "user revoke role");
-    auth.delete_role("r", b).unwrap();
-    moved(&auth, 1, "role delete");
-    auth.delete_user("root", b).unwrap();
-    moved(&auth, 1, "user delete");
+
+    let batch = &mut empty_batch();
+    auth.add_user(&user_add_request("root"), batch).unwrap();
+    assert_incremented(&auth, 1, "user add");
+    auth.grant_role("root", "root", batch).unwrap();
+    assert_incremented(&auth, 1, "user grant role");
+    auth.grant_role("root", "root", batch).unwrap();
+    assert_incremented(&auth, 0, "repeated role grant");
+
+    auth.add_role("r", batch).unwrap();
+    assert_incremented(&auth, 1, "role add");
+    auth.grant_permission(grant_request("r", permission(Type::Read, "k", "")), batch).unwrap();
+    assert_incremented(&auth, 1, "role grant permission");
+    auth.grant_permission(grant_request("r", permission(Type::Read, "k", "")), batch).unwrap();
+    assert_incremented(&auth, 1, "repeated permission grant");
+    auth.revoke_permission(&revoke_request("r", "k", ""), batch).unwrap();
+    assert_incremented(&auth, 1, "role revoke permission");
+
+    let request = pb::AuthUserChangePasswordRequest { name: "root".into(), ..Default::default() };
+    auth.change_password(&request, batch).unwrap();
+    assert_incremented(&auth, 1, "user change password");
+
+    assert_eq!(auth.enable(batch), Ok(true));
+    assert_eq!(auth.enable(batch), Ok(false));
+    assert_incremented(&auth, 0, "enable");
+    assert!(auth.disable(batch));
+    assert_incremented(&auth, 1, "disable");
+    assert!(!auth.disable(batch));
+    assert_incremented(&auth, 0, "disable again");
+
+    auth.revoke_role("root", "root", batch).unwrap();
+    assert_incremented(&auth, 1, "user revoke role");
+    auth.delete_role("r", batch).unwrap();
+    assert_incremented(&auth, 1, "role delete");
+    auth.delete_user("root", batch).unwrap();
+    assert_incremented(&auth, 1, "user delete");
 }
 
 #[test]
-fn the_first_revision_is_stored_once() {
+fn store_first_revision_writes_row_only_once() {
     let mut auth = Auth::default();
-    let mut first = batch();
-    let mut second = batch();
-    auth.store_first_revision(&mut first);
-    auth.store_first_revision(&mut second);
-    let mut expected = batch();
-    expected.put(Bucket::Auth, REVISION, 1u64.to_be_bytes().to_vec());
-    assert_eq!((first, second), (expected, batch()));
+    let mut first_batch = empty_batch();
+    let mut second_batch = empty_batch();
+    auth.store_first_revision(&mut first_batch);
+    auth.store_first_revision(&mut second_batch);
+
+    let mut expected_batch = empty_batch();
+    expected_batch.put(Bucket::Auth, AUTH_REVISION_KEY, 1u64.to_be_bytes().to_vec());
+    assert_eq!(first_batch, expected_batch);
+    assert_eq!(second_batch, empty_batch());
 }
 
 #[test]
-fn enabling_needs_root() {
+fn auth_enable_requires_root_user_with_root_role() {
     let mut auth = Auth::default();
-    let b = &mut batch();
-    assert_eq!(auth.enable(b), Err(AuthError::RootUserNotExist));
-    auth.add_user(&user("root"), b).unwrap();
-    assert_eq!(auth.enable(b), Err(AuthError::RootRoleNotExist));
+    let batch = &mut empty_batch();
+    assert_eq!(auth.enable(batch), Err(AuthError::RootUserNotExist));
+
+    auth.add_user(&user_add_request("root"), batch).unwrap();
+    assert_eq!(auth.enable(batch), Err(AuthError::RootRoleNotExist));
     assert_eq!(auth.may_have_token("root"), Err(AuthError::NotEnabled));
-    auth.grant_role("root", "root", b).unwrap();
-    assert_eq!(auth.enable(b), Ok(true), "role root needs no object");
+
+    auth.grant_role("root", "root", batch).unwrap();
+    assert_eq!(auth.enable(batch), Ok(true), "role root need not be created");
     assert_eq!(auth.may_have_token("root"), Ok(()));
     assert_eq!(auth.may_have_token("nobody"), Err(AuthError::Failed));
 }
 
 #[test]
-fn root_is_not_locked_out_while_on() {
-    let mut auth = enabled();
-    let b = &mut batch();
-    auth.add_role("root", b).unwrap();
-    let refused = Err(AuthError::InvalidManagement);
-    assert_eq!(auth.delete_user("root", b), refused);
-    assert_eq!(auth.revoke_role("root", "root", b), refused);
-    assert_eq!(auth.delete_role("root", b), refused);
-    auth.grant_role("alice", "root", b).unwrap();
-    assert_eq!(auth.revoke_role("alice", "root", b), Ok(()));
-    auth.disable(b);
-    assert_eq!(auth.delete_role("root", b), Ok(()));
+fn root_user_and_role_cannot_be_removed_while_auth_is_enabled() {
+    let mut auth = enabled_auth_store();
+    let batch = &mut empty_batch();
+    auth.add_role("root", batch).unwrap();
+
+    let expected_error = Err(AuthError::InvalidManagement);
+    assert_eq!(auth.delete_user("root", batch), expected_error);
+    assert_eq!(auth.revoke_role("root", "root", batch), expected_error);
+    assert_eq!(auth.delete_role("root", batch), expected_error);
+
+    auth.grant_role("alice", "root", batch).unwrap();
+    assert_eq!(auth.revoke_role("alice", "root", batch), Ok(()));
+
+    auth.disable(batch);
+    assert_eq!(auth.delete_role("root", batch), Ok(()));
     assert_eq!(auth.roles_of("root").unwrap(), [""; 0]);
-    assert_eq!(auth.delete_user("root", b), Ok(()));
+    assert_eq!(auth.delete_user("root", batch), Ok(()));
 }
 
 #[test]
-fn names_must_be_there_once() {
-    let mut auth = enabled();
-    let b = &mut batch();
-    assert_eq!(auth.add_user(&user(""), b), Err(AuthError::UserEmpty));
-    assert_eq!(auth.add_user(&user("alice"), b), Err(AuthError::UserExists));
-    assert_eq!(auth.add_role("", b), Err(AuthError::RoleEmpty));
-    let long = "n".repeat(mainstay_types::limits::BOLT_KEY_BYTES_MAX + 1);
-    assert_eq!(auth.add_user(&user(&long), b), Err(AuthError::NameTooLong));
-    assert_eq!(auth.add_role(&long, b), Err(AuthError::NameTooLong));
-    assert_eq!(auth.add_role("r", b), Err(AuthError::RoleExists));
-    assert_eq!(auth.delete_user("x", b), Err(AuthError::UserNotFound));
-    assert_eq!(auth.grant_role("x", "y", b), Err(AuthError::UserNotFound));
-    assert_eq!(auth.grant_role("alice", "y", b), Err(AuthError::RoleNotFound));
-    assert_eq!(auth.revoke_role("alice", "root", b), Err(AuthError::RoleNotGranted));
-    assert_eq!(auth.delete_role("y", b), Err(AuthError::RoleNotFound));
+fn invalid_auth_requests_fail_without_writing_rows() {
+    let mut auth = enabled_auth_store();
+    let batch = &mut empty_batch();
+
+    assert_eq!(auth.add_user(&user_add_request(""), batch), Err(AuthError::UserEmpty));
+    assert_eq!(auth.add_user(&user_add_request("alice"), batch), Err(AuthError::UserExists));
+    assert_eq!(auth.add_role("", batch), Err(AuthError::RoleEmpty));
+    let long_name = "n".repeat(mainstay_types::limits::BOLT_KEY_BYTES_MAX + 1);
+    assert_eq!(auth.add_user(&user_add_request(&long_name), batch), Err(AuthError::NameTooLong));
+    assert_eq!(auth.add_role(&long_name, batch), Err(AuthError::NameTooLong));
+    assert_eq!(auth.add_role("r", batch), Err(AuthError::RoleExists));
+
+    assert_eq!(auth.delete_user("x", batch), Err(AuthError::UserNotFound));
+    assert_eq!(auth.grant_role("x", "y", batch), Err(AuthError::UserNotFound));
+    assert_eq!(auth.grant_role("alice", "y", batch), Err(AuthError::RoleNotFound));
+    assert_eq!(auth.revoke_role("alice", "root", batch), Err(AuthError::RoleNotGranted));
+    assert_eq!(auth.delete_role("y", batch), Err(AuthError::RoleNotFound));
     assert_eq!(auth.roles_of("x"), Err(AuthError::UserNotFound));
     assert_eq!(auth.permissions_of("y"), Err(AuthError::RoleNotFound));
-    let none = pb::AuthRoleGrantPermissionRequest { name: "y".into(), perm: None };
-    assert_eq!(auth.grant_permission(none, b), Err(AuthError::PermissionNotGiven));
-    for (key, end) in [("", ""), ("", "z"), ("b", "a"), ("b", "b"), ("", "\0")] {
-        let odd = grant("y", permission(Type::Read, key, end));
-        assert_eq!(auth.grant_permission(odd, b), Err(AuthError::InvalidManagement));
+
+    let empty_grant = pb::AuthRoleGrantPermissionRequest { name: "y".into(), perm: None };
+    assert_eq!(auth.grant_permission(empty_grant, batch), Err(AuthError::PermissionNotGiven));
+    for (key, range_end) in [("", ""), ("", "z"), ("b", "a"), ("b", "b"), ("", "\0")] {
+        let invalid_grant = grant_request("y", permission(Type::Read, key, range_end));
+        assert_eq!(auth.grant_permission(invalid_grant, batch), Err(AuthError::InvalidManagement));
     }
-    let sound = grant("y", permission(Type::Read, "b", "\0"));
-    assert_eq!(auth.grant_permission(sound, b), Err(AuthError::RoleNotFound));
-    let missing = auth.revoke_permission(&revoke("r", "a", ""), b);
-    assert_eq!(missing, Err(AuthError::PermissionNotGranted));
-    assert_eq!(*b, batch(), "what is refused writes nothing");
+    let valid_grant = grant_request("y", permission(Type::Read, "b", "\0"));
+    assert_eq!(auth.grant_permission(valid_grant, batch), Err(AuthError::RoleNotFound));
+    let result = auth.revoke_permission(&revoke_request("r", "a", ""), batch);
+    assert_eq!(result, Err(AuthError::PermissionNotGranted));
+
+    assert_eq!(*batch, empty_batch(), "failed requests write no rows");
 }
 
 #[test]
-fn only_the_first_permission_of_a_key_is_replaced() {
+fn grant_permission_updates_only_first_permission_with_same_key() {
     let mut auth = Auth::default();
-    let b = &mut batch();
-    auth.add_role("r", b).unwrap();
-    let mut put = |kind, end| {
-        auth.grant_permission(grant("r", permission(kind, "k", end)), b).unwrap();
+    let batch = &mut empty_batch();
+    auth.add_role("r", batch).unwrap();
+    let mut grant_and_list = |kind, range_end| {
+        auth.grant_permission(grant_request("r", permission(kind, "k", range_end)), batch).unwrap();
         auth.permissions_of("r").unwrap()
     };
-    put(Type::Read, "l");
-    put(Type::Read, "m");
-    let list = put(Type::Write, "l");
-    assert_eq!(list, [permission(Type::Write, "k", "l"), permission(Type::Read, "k", "m")]);
-    let list = put(Type::Readwrite, "m");
-    assert_eq!(list.len(), 3, "semantics 11.6");
-    auth.revoke_permission(&revoke("r", "k", "m"), b).unwrap();
+
+    grant_and_list(Type::Read, "l");
+    grant_and_list(Type::Read, "m");
+    let permissions = grant_and_list(Type::Write, "l");
+    assert_eq!(permissions, [permission(Type::Write, "k", "l"), permission(Type::Read, "k", "m")]);
+
+    let permissions = grant_and_list(Type::Readwrite, "m");
+    assert_eq!(permissions.len(), 3, "semantics 11.6");
+
+    auth.revoke_permission(&revoke_request("r", "k", "m"), batch).unwrap();
     assert_eq!(auth.permissions_of("r").unwrap(), [permission(Type::Write, "k", "l")]);
 }
 
 #[test]
-fn a_grant_leaves_permissions_of_one_key_where_go_does() {
-    // The first of every four lines of the file is a sorted list with one appended element.
+fn grant_permission_orders_equal_keys_like_go_sort() {
+    // Every fourth line of the file is a sorted list with one element appended.
     for line in include_str!("../../golden/sorts.txt").lines().step_by(4) {
-        let (letters, places) = line.split_once(' ').unwrap();
+        let (letters, positions) = line.split_once(' ').unwrap();
         // The range end stores the original position of each permission.
-        let at = |place: usize| {
-            let key = Bytes::copy_from_slice(&letters.as_bytes()[place..=place]);
-            Permission { perm_type: 0, key, range_end: format!("~{place}").into() }
+        let permission_at = |position: usize| {
+            let key = Bytes::copy_from_slice(&letters.as_bytes()[position..=position]);
+            Permission { perm_type: 0, key, range_end: format!("~{position}").into() }
         };
-        let b = &mut batch();
-        let last = letters.len() - 1;
+
+        let batch = &mut empty_batch();
+        let last_position = letters.len() - 1;
         let mut auth = Auth::default();
-        let key_permission = (0..last).map(at).collect();
-        auth.put_role(Role { name: bytes("r"), key_permission }, b);
-        auth.grant_permission(grant("r", at(last)), b).unwrap();
+        let key_permission = (0..last_position).map(permission_at).collect();
+        auth.put_role(Role { name: encode_name("r"), key_permission }, batch);
+        auth.grant_permission(grant_request("r", permission_at(last_position)), batch).unwrap();
+
         let expected: Vec<Permission> =
-            places.split(' ').map(|place| at(place.parse().unwrap())).collect();
+            positions.split(' ').map(|position| permission_at(position.parse().unwrap())).collect();
         assert_eq!(auth.permissions_of("r").unwrap(), expected, "{letters}");
     }
 }
 
 #[test]
-fn key_access_needs_a_permission_and_a_current_revision() {
-    let mut auth = enabled();
+fn key_access_requires_permission_and_current_auth_revision() {
+    let mut auth = enabled_auth_store();
     let revision = auth.revision();
     let key = Bytes::from("b");
-    let point = Bytes::new();
-    let write = |auth: &Auth, who: &AuthInfo| auth.check_write(who, &key, &point);
-    assert_eq!(write(&auth, &auth_info("alice", revision)), Ok(()));
-    assert_eq!(write(&auth, &auth_info("root", revision)), Ok(()));
-    assert_eq!(write(&auth, &auth_info("alice", revision + 7)), Ok(()));
-    assert_eq!(write(&auth, &auth_info("alice", revision - 1)), Err(AuthError::OldRevision));
-    assert_eq!(write(&auth, &auth_info("root", revision - 1)), Err(AuthError::OldRevision));
-    assert_eq!(write(&auth, &AuthInfo::default()), Err(AuthError::UserEmpty));
-    assert_eq!(write(&auth, &auth_info("x", revision)), Err(AuthError::PermissionDenied));
-    let alice = auth_info("alice", revision);
-    assert_eq!(auth.check_read(&alice, &key, &point), Err(AuthError::PermissionDenied));
-    let all = (Bytes::from_static(b"a"), Bytes::from_static(b"\0"));
-    assert_eq!(auth.check_write(&alice, &all.0, &all.1), Err(AuthError::PermissionDenied));
+    let no_range_end = Bytes::new();
+    let check_write =
+        |auth: &Auth, caller: &AuthInfo| auth.check_write(caller, &key, &no_range_end);
 
-    let b = &mut batch();
-    auth.grant_permission(grant("r", permission(Type::Readwrite, "c", "\0")), b).unwrap();
+    assert_eq!(check_write(&auth, &auth_info("alice", revision)), Ok(()));
+    assert_eq!(check_write(&auth, &auth_info("root", revision)), Ok(()));
+    assert_eq!(check_write(&auth, &auth_info("alice", revision + 7)), Ok(()));
+    assert_eq!(check_write(&auth, &auth_info("alice", revision - 1)), Err(AuthError::OldRevision));
+    assert_eq!(check_write(&auth, &auth_info("root", revision - 1)), Err(AuthError::OldRevision));
+    assert_eq!(check_write(&auth, &AuthInfo::default()), Err(AuthError::UserEmpty));
+    assert_eq!(check_write(&auth, &auth_info("x", revision)), Err(AuthError::PermissionDenied));
+
+    let alice = auth_info("alice", revision);
+    assert_eq!(auth.check_read(&alice, &key, &no_range_end), Err(AuthError::PermissionDenied));
+    let range_start = Bytes::from_static(b"a");
+    let open_end = Bytes::from_static(b"\0");
+    assert_eq!(auth.check_write(&alice, &range_start, &open_end), Err(AuthError::PermissionDenied));
+
+    let batch = &mut empty_batch();
+    auth.grant_permission(grant_request("r", permission(Type::Readwrite, "c", "\0")), batch)
+        .unwrap();
     let alice = auth_info("alice", auth.revision());
-    assert_eq!(auth.check_write(&alice, &all.0, &all.1), Ok(()), "the union counts");
-    auth.delete_role("r", b).unwrap();
+    assert_eq!(auth.check_write(&alice, &range_start, &open_end), Ok(()), "grants are combined");
+
+    auth.delete_role("r", batch).unwrap();
     let alice = auth_info("alice", auth.revision());
-    assert_eq!(write(&auth, &alice), Err(AuthError::PermissionDenied));
-    auth.disable(b);
-    assert_eq!(write(&auth, &AuthInfo::default()), Ok(()));
+    assert_eq!(check_write(&auth, &alice), Err(AuthError::PermissionDenied));
+
+    auth.disable(batch);
+    assert_eq!(check_write(&auth, &AuthInfo::default()), Ok(()));
 }
 
 #[test]
-fn only_users_with_role_root_may_manage() {
-    let mut auth = enabled();
+fn check_admin_requires_root_role() {
+    let mut auth = enabled_auth_store();
     assert_eq!(auth.check_admin(&auth_info("root", 0)), Ok(()), "at any revision");
     assert_eq!(auth.check_admin(&auth_info("alice", 99)), Err(AuthError::PermissionDenied));
     assert_eq!(auth.check_admin(&auth_info("x", 99)), Err(AuthError::UserNotFound));
     assert_eq!(auth.check_admin(&auth_info("", 99)), Err(AuthError::UserEmpty));
     assert!(auth.has_role("alice", "r") && !auth.has_role("x", "r"));
-    auth.disable(&mut batch());
+
+    auth.disable(&mut empty_batch());
     assert_eq!(auth.check_admin(&AuthInfo::default()), Ok(()));
 }
 
 #[test]
-fn passwords_as_they_are_stored() {
-    let mut auth = enabled();
-    let b = &mut batch();
+fn add_user_and_change_password_store_decoded_hash() {
+    let mut auth = enabled_auth_store();
+    let batch = &mut empty_batch();
     let options = Some(mainstay_proto::authpb::UserAddOptions { no_password: true });
-    auth.add_user(&pb::AuthUserAddRequest { options, ..user("cert") }, b).unwrap();
+    auth.add_user(&pb::AuthUserAddRequest { options, ..user_add_request("cert") }, batch).unwrap();
     assert_eq!(auth.may_have_token("cert"), Err(AuthError::Failed));
     assert_eq!(auth.users["cert".as_bytes()].user.password, "");
-    let mut change = |name: &str, hashed: &str| {
+
+    let mut change_password = |name: &str, encoded_hash: &str| {
         let request = pb::AuthUserChangePasswordRequest {
             name: name.to_owned(),
-            hashed_password: hashed.to_owned(),
+            hashed_password: encoded_hash.to_owned(),
             ..Default::default()
         };
-        let result = auth.change_password(&request, b);
+        let result = auth.change_password(&request, batch);
         result.map(|()| auth.users[name.as_bytes()].user.password.clone())
     };
-    assert_eq!(change("cert", "Zm9v"), Ok(Bytes::new()), "it has none");
-    assert_eq!(change("alice", "Zm9v"), Ok(Bytes::from("foo")));
-    assert_eq!(change("alice", ""), Ok(Bytes::new()));
-    assert_eq!(change("alice", "?"), Err(AuthError::Password));
-    assert_eq!(change("x", "?"), Err(AuthError::UserNotFound));
-    let odd = pb::AuthUserAddRequest { hashed_password: "?".into(), ..user("bob") };
-    assert_eq!(auth.add_user(&odd, b), Err(AuthError::Password));
+    assert_eq!(change_password("cert", "Zm9v"), Ok(Bytes::new()), "user stays passwordless");
+    assert_eq!(change_password("alice", "Zm9v"), Ok(Bytes::from("foo")));
+    assert_eq!(change_password("alice", ""), Ok(Bytes::new()));
+    assert_eq!(change_password("alice", "?"), Err(AuthError::Password));
+    assert_eq!(change_password("x", "?"), Err(AuthError::UserNotFound));
+
+    let invalid_request =
+        pb::AuthUserAddRequest { hashed_password: "?".into(), ..user_add_request("bob") };
+    assert_eq!(auth.add_user(&invalid_request, batch), Err(AuthError::Password));
     assert!(!format!("{auth:?}").contains("foo"));
 }
 
 #[test]
-fn role_root_is_everything() {
+fn root_role_reports_read_write_on_all_keys() {
     let mut auth = Auth::default();
-    let b = &mut batch();
-    auth.add_role("root", b).unwrap();
-    auth.grant_permission(grant("root", permission(Type::Read, "k", "")), b).unwrap();
-    let everything = permission(Type::Readwrite, "", "\0");
-    assert_eq!(auth.permissions_of("root").unwrap(), [everything]);
+    let batch = &mut empty_batch();
+    auth.add_role("root", batch).unwrap();
+    auth.grant_permission(grant_request("root", permission(Type::Read, "k", "")), batch).unwrap();
+
+    let full_access = permission(Type::Readwrite, "", "\0");
+    assert_eq!(auth.permissions_of("root").unwrap(), [full_access]);
 }
 
 /// Returns the complete state as text.
-fn dump(auth: &Auth) -> String {
+fn dump_state(auth: &Auth) -> String {
     let users: Vec<_> = auth.users.values().map(|account| &account.user).collect();
     let roles: Vec<_> = auth.roles.values().collect();
     format!("{auth:?} {users:?} {roles:?}")
 }
 
 #[test]
-fn rows_make_the_same_state() {
+fn auth_state_round_trips_through_backend_rows() {
     let disk = SimDisk::new(1);
     disk.create_dir_all(Path::new("/snap")).unwrap();
     let path = Path::new("/snap/db");
-    let open =
-        || Backend::open(Arc::new(disk.clone()), path, OpenOptions::default(), &mut |_, _, _| {});
-    let backend = open().unwrap();
-    let mut auth = enabled();
-    // Writes all rows again, in one batch.
-    let mut rows = batch();
+    let backend =
+        Backend::open(Arc::new(disk.clone()), path, OpenOptions::default(), &mut |_, _, _| {})
+            .unwrap();
+    let mut auth = enabled_auth_store();
+
+    // Rewrite all rows into a single batch.
+    let mut batch = empty_batch();
     for account in auth.users.clone().into_values() {
-        auth.put_user(account.user.clone(), &mut rows);
+        auth.put_user(account.user.clone(), &mut batch);
     }
     for role in auth.roles.clone().into_values() {
-        auth.put_role(role.as_ref().clone(), &mut rows);
+        auth.put_role(role.as_ref().clone(), &mut batch);
     }
-    rows.put(Bucket::Auth, ENABLED, &[1][..]);
-    auth.write_revision(&mut rows);
-    backend.append(rows);
+    batch.put(Bucket::Auth, AUTH_ENABLED_KEY, &[1][..]);
+    auth.write_revision(&mut batch);
+    backend.append(batch);
     backend.commit().unwrap();
-    let read = |bucket| backend.rows_of(bucket).unwrap();
-    let loaded = Auth::load(Rows {
-        auth: read(Bucket::Auth),
-        users: read(Bucket::AuthUsers),
-        roles: read(Bucket::AuthRoles),
-    });
-    let loaded = loaded.unwrap();
-    assert!(loaded.stored);
-    assert_eq!(dump(&loaded), dump(&auth));
+
+    let read_bucket = |bucket| backend.rows_of(bucket).unwrap();
+    let loaded_auth = Auth::load(Rows {
+        auth: read_bucket(Bucket::Auth),
+        users: read_bucket(Bucket::AuthUsers),
+        roles: read_bucket(Bucket::AuthRoles),
+    })
+    .unwrap();
+    assert!(loaded_auth.has_revision_row);
+    assert_eq!(dump_state(&loaded_auth), dump_state(&auth));
+}
+
+fn single_row(key: &str, value: &[u8]) -> Vec<(Bytes, Bytes)> {
+    vec![(Bytes::from(key.to_owned()), Bytes::copy_from_slice(value))]
 }
 
 #[test]
-fn rows_that_are_none_are_named() {
-    let row = |key: &str, value: &[u8]| {
-        vec![(Bytes::from(key.to_owned()), Bytes::copy_from_slice(value))]
-    };
-    let error = |rows| Auth::load(rows).map(|auth| dump(&auth)).unwrap_err().to_string();
-    let text = error(Rows { auth: row("authRevision", b"1"), ..Rows::default() });
-    assert!(text.contains("authRevision") && text.contains("8"), "{text}");
-    let text = error(Rows { users: row("alice", b"\x12\xffsecret"), ..Rows::default() });
-    assert!(text.contains("alice") && !text.contains("secret"), "{text}");
-    let text = error(Rows { roles: row("r", b"\x12\xff"), ..Rows::default() });
-    assert!(text.contains("authRoles"), "{text}");
-    // Any value other than 1 means disabled.
+fn auth_load_error_names_corrupt_row_without_its_value() {
+    let load_error = |rows| Auth::load(rows).map(|auth| dump_state(&auth)).unwrap_err().to_string();
+
+    let message = load_error(Rows { auth: single_row("authRevision", b"1"), ..Rows::default() });
+    assert!(message.contains("authRevision") && message.contains("8"), "{message}");
+
+    let message =
+        load_error(Rows { users: single_row("alice", b"\x12\xffsecret"), ..Rows::default() });
+    assert!(message.contains("alice") && !message.contains("secret"), "{message}");
+
+    let message = load_error(Rows { roles: single_row("r", b"\x12\xff"), ..Rows::default() });
+    assert!(message.contains("authRoles"), "{message}");
+}
+
+#[test]
+fn auth_load_treats_enabled_value_other_than_1_as_disabled() {
     for value in [&b"\x00"[..], b"\x02", b"", b"\x01\x01"] {
-        let rows = Rows { auth: row("authEnabled", value), ..Rows::default() };
+        let rows = Rows { auth: single_row("authEnabled", value), ..Rows::default() };
         assert!(!Auth::load(rows).unwrap().is_enabled());
     }
 }

@@ -1,41 +1,48 @@
-//! Comparison with a simple model, and for ranges without a plain meaning with etcd's tree.
+//! Compares ordinary ranges with a reference model, and degenerate ranges with etcd's tree.
 
 use proptest::prelude::*;
 
 use super::*;
 
 /// Parses a range. `0` means the zero byte, as in `golden/covers.txt`.
-fn range(text: &str) -> (Bytes, Bytes) {
+fn parse_range(text: &str) -> (Bytes, Bytes) {
     let (key, end) = text.split_once(',').unwrap();
-    let bytes = |text: &str| Bytes::from(text.replace('0', "\0"));
-    (bytes(key), bytes(end))
+    let to_bytes = |text: &str| Bytes::from(text.replace('0', "\0"));
+    (to_bytes(key), to_bytes(end))
 }
 
 #[test]
-fn odd_ranges_are_covered_as_in_etcds_tree() {
-    let mut yes = 0;
-    let mut odd = 0;
+fn covers_matches_etcd_interval_tree_for_degenerate_ranges() {
+    let mut covered_count = 0;
+    let mut covered_empty_count = 0;
     for line in include_str!("../../golden/covers.txt").lines() {
-        let mut set = Intervals::default();
-        for word in line.split_whitespace() {
-            if let Some(granted) = word.strip_prefix('+') {
-                let (key, end) = range(granted);
-                set.insert(&key, &end);
+        // `+RANGE` inserts a range, and `?RANGE=BOOL` is a query with etcd's result.
+        let mut ranges = Intervals::default();
+        for token in line.split_whitespace() {
+            if let Some(grant) = token.strip_prefix('+') {
+                let (key, end) = parse_range(grant);
+                ranges.insert(&key, &end);
                 continue;
             }
-            let (question, answer) = word.strip_prefix('?').unwrap().split_once('=').unwrap();
-            let (key, end) = range(question);
-            assert_eq!(set.covers(&key, &end).to_string(), answer, "{question} in {line}");
-            yes += usize::from(answer == "true");
-            let empty = !end.is_empty() && end != "\0" && end <= key;
-            odd += usize::from(empty && answer == "true");
+
+            let (query, expected) = token.strip_prefix('?').unwrap().split_once('=').unwrap();
+            let (key, end) = parse_range(query);
+            assert_eq!(ranges.covers(&key, &end).to_string(), expected, "{query} in {line}");
+
+            covered_count += usize::from(expected == "true");
+            let is_empty_range = !end.is_empty() && end != "\0" && end <= key;
+            covered_empty_count += usize::from(is_empty_range && expected == "true");
         }
     }
-    assert!(yes > 500 && odd > 50, "{yes} {odd}");
+
+    assert!(
+        covered_count > 500 && covered_empty_count > 50,
+        "{covered_count} {covered_empty_count}"
+    );
 }
 
 /// Returns whether `point` is in a non-empty range.
-fn holds((key, end): &(Bytes, Bytes), point: &Bytes) -> bool {
+fn range_contains((key, end): &(Bytes, Bytes), point: &Bytes) -> bool {
     match end.as_ref() {
         [] => key == point,
         [0] => key <= point,
@@ -43,16 +50,19 @@ fn holds((key, end): &(Bytes, Bytes), point: &Bytes) -> bool {
     }
 }
 
-/// Returns whether the granted ranges cover the requested one. The function checks every key in the
-/// requested range at which the coverage can change.
-pub(crate) fn model(granted: &[(Bytes, Bytes)], asked: &(Bytes, Bytes)) -> bool {
-    let places = granted.iter().flat_map(|(key, end)| match end.as_ref() {
-        [] => [key.clone(), successor(key)],
+/// Returns whether the granted ranges cover `query`, by testing every key in `query` at which
+/// coverage can change.
+pub(crate) fn model_covers(granted_ranges: &[(Bytes, Bytes)], query: &(Bytes, Bytes)) -> bool {
+    let boundaries = granted_ranges.iter().flat_map(|(key, end)| match end.as_ref() {
+        [] => [key.clone(), successor_key(key)],
         [0] => [key.clone(), key.clone()],
         _ => [key.clone(), end.clone()],
     });
-    let mut places = places.chain([asked.0.clone()]).filter(|place| holds(asked, place));
-    places.all(|place| granted.iter().any(|range| holds(range, &place)))
+    let (query_start, _) = query;
+    boundaries
+        .chain([query_start.clone()])
+        .filter(|key| range_contains(query, key))
+        .all(|key| granted_ranges.iter().any(|range| range_contains(range, &key)))
 }
 
 pub(crate) fn any_key() -> impl Strategy<Value = Bytes> {
@@ -60,7 +70,7 @@ pub(crate) fn any_key() -> impl Strategy<Value = Bytes> {
         .prop_map(Bytes::from)
 }
 
-/// Generates a non-empty range.
+/// Generates a single key, a bounded range or an open-ended range.
 pub(crate) fn non_empty_range() -> impl Strategy<Value = (Bytes, Bytes)> {
     (any_key(), any_key(), 0..8).prop_map(|(a, b, kind)| match kind {
         0 => (a, Bytes::from_static(&[0])),
@@ -75,17 +85,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn a_range_is_covered_by_the_union(
-        granted in prop::collection::vec(non_empty_range(), 0..20),
-        asked in prop::collection::vec(non_empty_range(), 1..30),
+    fn covers_matches_union_of_granted_ranges(
+        granted_ranges in prop::collection::vec(non_empty_range(), 0..20),
+        queries in prop::collection::vec(non_empty_range(), 1..30),
     ) {
-        let mut set = Intervals::default();
-        granted.iter().for_each(|(key, end)| set.insert(key, end));
-        for question in &asked {
-            let (key, end) = question;
-            // As an end the zero byte means no end. As the begin of a single key it is an ordinary
-            // key.
-            prop_assert_eq!(set.covers(key, end), model(&granted, question), "{:?}", question);
+        let mut ranges = Intervals::default();
+        for (key, end) in &granted_ranges {
+            ranges.insert(key, end);
+        }
+
+        for query in &queries {
+            // A zero byte means "unbounded" as a range end, but is an ordinary start key.
+            let (key, end) = query;
+            let expected = model_covers(&granted_ranges, query);
+            prop_assert_eq!(ranges.covers(key, end), expected, "{:?}", query);
         }
     }
 }
