@@ -11,14 +11,14 @@ use mainstay_types::gojson;
 pub struct Member {
     /// The member ID.
     pub id: MemberId,
-    /// The URLs for other members.
+    /// The URLs at which other members reach this member.
     pub peer_urls: Vec<String>,
     /// Whether the member is a learner, which has no vote.
     pub is_learner: bool,
     /// The name, or an empty string until the member has published its attributes. A member without
     /// a name counts as not started.
     pub name: String,
-    /// The URLs for clients. The list is empty until the member has published its attributes.
+    /// The URLs at which clients reach this member. Empty until it has published its attributes.
     pub client_urls: Vec<String>,
 }
 
@@ -29,6 +29,9 @@ impl Member {
     }
 
     /// Parses the value of a row in bucket `members`.
+    ///
+    /// # Errors
+    /// Fails if `json` is not a valid JSON-encoded member.
     pub fn from_json(json: &[u8]) -> Result<Member, serde_json::Error> {
         Ok(serde_json::from_slice::<MemberJson>(json)?.into())
     }
@@ -39,10 +42,12 @@ impl Member {
     }
 }
 
-/// The downgrade job of the cluster.
+/// The cluster's downgrade status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(expecting = "struct Downgrade")]
+// RENAME Downgrade=ClusterDowngrade
 pub struct Downgrade {
-    /// The target version, such as "3.6.0", or an empty string without a downgrade.
+    /// The target version, such as "3.6.0". Empty if no downgrade is in progress.
     #[serde(rename = "target-version", default)]
     pub target: String,
     /// Whether a downgrade is in progress.
@@ -57,12 +62,13 @@ impl Downgrade {
     }
 }
 
-/// A configuration change, as its effect on the membership.
+/// The effect of a Raft configuration change on the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Change=MembershipChange
 pub enum Change {
     /// Adds a new member, as a learner or as a voter (`is_learner`).
     Add(Member),
-    /// Makes a learner a voter.
+    /// Promotes a learner to a voter.
     Promote(MemberId),
     /// Removes a member permanently.
     Remove(MemberId),
@@ -70,12 +76,14 @@ pub enum Change {
     UpdatePeerUrls(MemberId, Vec<String>),
 }
 
-/// A configuration change on which etcd would panic. The cause is a foreign or damaged log, so the
-/// error stops the member.
+/// An undecodable configuration change, on which etcd would panic. It indicates a foreign or
+/// damaged log, so it stops the member.
 #[derive(Debug, thiserror::Error)]
+// RENAME ChangeError=MembershipDecodeError
 pub enum ChangeError {
-    /// The context is not the expected JSON.
+    /// The entry's context is not a JSON-encoded member.
     #[error("the context of the configuration change of member {id} is not a member's JSON")]
+    // RENAME Context=InvalidContext
     Context {
         /// The member ID in the entry.
         id: MemberId,
@@ -84,34 +92,42 @@ pub enum ChangeError {
     },
     /// The entry and its context name different members.
     #[error("the configuration change is about member {entry} but its context about {context}")]
+    // RENAME OtherMember=MemberIdMismatch
     OtherMember {
         /// The member ID in the entry.
         entry: MemberId,
         /// The member ID in the context.
         context: MemberId,
     },
-    /// The type of the change is unknown to raft.
+    /// The change type is not one that Raft defines.
     #[error("configuration change of unknown type {0}")]
     UnknownType(i32),
 }
 
 impl Change {
     /// Decodes the change in a log entry.
+    ///
+    /// # Errors
+    /// Fails if the change type is unknown, or if the context is not valid JSON or describes a
+    /// different member than the entry.
     pub fn decode(entry: &ConfChange) -> Result<Change, ChangeError> {
         let id = MemberId(entry.node_id.unwrap_or(0));
-        let kind = entry.r#type.unwrap_or(0);
-        let kind = ConfChangeType::try_from(kind).map_err(|_| ChangeError::UnknownType(kind))?;
+        let raw_kind = entry.r#type.unwrap_or(0);
+        let kind =
+            ConfChangeType::try_from(raw_kind).map_err(|_| ChangeError::UnknownType(raw_kind))?;
         if kind == ConfChangeType::ConfChangeRemoveNode {
             return Ok(Change::Remove(id));
         }
-        let context = entry.context.as_deref().unwrap_or_default();
-        let context: ContextJson = serde_json::from_slice(context)
+
+        let context_json = entry.context.as_deref().unwrap_or_default();
+        let context: ContextJson = serde_json::from_slice(context_json)
             .map_err(|source| ChangeError::Context { id, source })?;
         let is_promote = context.is_promote;
         let member = Member::from(context.member);
         if member.id != id {
             return Err(ChangeError::OtherMember { entry: id, context: member.id });
         }
+
         Ok(match kind {
             ConfChangeType::ConfChangeUpdateNode => Change::UpdatePeerUrls(id, member.peer_urls),
             _ if is_promote => Change::Promote(id),
@@ -129,19 +145,20 @@ impl Change {
                 } else {
                     ConfChangeType::ConfChangeAddNode
                 };
-                (kind, context(member, Some(false)))
+                (kind, encode_context(member, Some(false)))
             }
             Change::Promote(id) => {
                 // etcd passes a member that has only an ID.
                 let member = Member { id: *id, ..Member::default() };
-                (ConfChangeType::ConfChangeAddNode, context(&member, Some(true)))
+                (ConfChangeType::ConfChangeAddNode, encode_context(&member, Some(true)))
             }
             Change::Remove(_) => (ConfChangeType::ConfChangeRemoveNode, Vec::new()),
             Change::UpdatePeerUrls(id, peer_urls) => {
                 let member = Member { id: *id, peer_urls: peer_urls.clone(), ..Member::default() };
-                (ConfChangeType::ConfChangeUpdateNode, context(&member, None))
+                (ConfChangeType::ConfChangeUpdateNode, encode_context(&member, None))
             }
         };
+
         ConfChange {
             r#type: Some(kind as i32),
             node_id: Some(self.member().0),
@@ -152,6 +169,7 @@ impl Change {
     }
 
     /// Returns the ID of the affected member.
+    // RENAME member=member_id
     pub fn member(&self) -> MemberId {
         match self {
             Change::Add(member) => member.id,
@@ -160,7 +178,8 @@ impl Change {
     }
 }
 
-fn context(member: &Member, is_promote: Option<bool>) -> Vec<u8> {
+/// Encodes the JSON context of a `ConfChange`. Omits `isPromote` if `is_promote` is `None`.
+fn encode_context(member: &Member, is_promote: Option<bool>) -> Vec<u8> {
     let json = MemberJson::from(member);
     match is_promote {
         Some(is_promote) => gojson::to_vec(&ContextJson { member: json, is_promote }),
@@ -168,8 +187,8 @@ fn context(member: &Member, is_promote: Option<bool>) -> Vec<u8> {
     }
 }
 
-/// `RaftAttributes` of etcd. Go writes a nil slice as `null`, and an empty list of peer URLs is
-/// always a nil slice there.
+/// etcd's `RaftAttributes`. In etcd, an empty list of peer URLs is always a nil slice, which Go
+/// encodes as `null`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RaftAttributesJson {
     #[serde(rename = "peerURLs", default)]
@@ -178,7 +197,7 @@ pub(crate) struct RaftAttributesJson {
     pub(crate) is_learner: bool,
 }
 
-/// `Attributes` of etcd.
+/// etcd's `Attributes`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AttributesJson {
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -6,18 +6,20 @@ use mainstay_types::{MemberId, Version};
 
 use crate::{Change, Downgrade, Member, parse_member_id};
 
-/// The name and the client URLs, which a member publishes after its start.
+/// The name and client URLs that a member publishes after startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME Attributes=PublishedAttributes
 pub struct Attributes {
     /// The member's name.
     pub name: String,
-    /// The URLs for clients.
+    /// The URLs at which clients reach the member.
     pub client_urls: Vec<String>,
 }
 
-/// The reason for refusing a configuration change at apply. The entry stays in the log but changes
-/// nothing. The messages are etcd's.
+/// Why a configuration change was rejected at apply time. The entry stays in the log but has no
+/// effect. The messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME ValidateError=MembershipChangeError
 pub enum ValidateError {
     /// The member ID was removed earlier and cannot be used again.
     #[error("membership: ID removed")]
@@ -37,14 +39,15 @@ pub enum ValidateError {
     /// The number of learners has reached `--max-learners`.
     #[error("membership: too many learner members in cluster")]
     TooManyLearners,
-    /// The member to remove is the only voter. Two removals that members check against outdated
-    /// lists lead here. etcd panics on such an entry, at every start.
+    /// The member to remove is the only voter. This can happen when two removals are each checked
+    /// against an outdated member list. etcd panics on such an entry at every startup.
     #[error("membership: cannot remove the last voter")]
     LastVoter,
 }
 
 /// A row of the membership buckets that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
+// RENAME RowError=MembershipRowError
 pub enum RowError {
     /// The key is not a hexadecimal member ID.
     #[error("row {key:?} of bucket {bucket}: the key is not a member id in hex")]
@@ -69,12 +72,12 @@ pub enum RowError {
     Version(String),
 }
 
-/// Attributes for an ID that never belonged to a member. etcd panics in this case.
+/// Attributes were published for an ID that never belonged to a member. etcd panics in this case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("attributes published for member {0}, which is unknown and was never removed")]
 pub struct UpdateAttributesError(pub MemberId);
 
-/// The members, the removed members, the cluster version, and the downgrade job.
+/// The current and removed members, the cluster version, and the downgrade status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     pub(crate) members: BTreeMap<MemberId, Member>,
@@ -90,10 +93,13 @@ impl Membership {
         Membership { members, ..Membership::default() }
     }
 
-    /// Loads a row of bucket `members`. If the key and the value contain different IDs, the member
-    /// is found under the key's ID but has the value's, as in etcd.
+    /// Loads a row of bucket `members`. As in etcd, if the key and the value contain different IDs,
+    /// the member is indexed by the key but keeps the ID from the value.
+    ///
+    /// # Errors
+    /// Fails if the key is not a hexadecimal member ID, or the value is not a JSON-encoded member.
     pub fn load_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
-        let id = row_id("members", key)?;
+        let id = parse_row_key("members", key)?;
         let member = Member::from_json(value).map_err(|source| RowError::Json {
             bucket: "members",
             key: id.to_string(),
@@ -104,12 +110,18 @@ impl Membership {
     }
 
     /// Loads a row of bucket `members_removed`.
+    ///
+    /// # Errors
+    /// Fails if the key is not a hexadecimal member ID.
     pub fn load_removed(&mut self, key: &[u8]) -> Result<(), RowError> {
-        self.removed.insert(row_id("members_removed", key)?);
+        self.removed.insert(parse_row_key("members_removed", key)?);
         Ok(())
     }
 
     /// Loads row `clusterVersion` of bucket `cluster`.
+    ///
+    /// # Errors
+    /// Fails if the value is not a version string.
     pub fn load_version(&mut self, value: &[u8]) -> Result<(), RowError> {
         let text = String::from_utf8_lossy(value);
         let version = text.parse().map_err(|_| RowError::Version(text.into_owned()))?;
@@ -118,6 +130,9 @@ impl Membership {
     }
 
     /// Loads row `downgrade` of bucket `cluster`.
+    ///
+    /// # Errors
+    /// Fails if the value is not a JSON-encoded downgrade status.
     pub fn load_downgrade(&mut self, value: &[u8]) -> Result<(), RowError> {
         self.downgrade = serde_json::from_slice(value).map_err(|source| RowError::Json {
             bucket: "cluster",
@@ -127,19 +142,23 @@ impl Membership {
         Ok(())
     }
 
-    /// Checks that `change` may be applied now (semantics 8.6). `learners_max` is local
-    /// configuration, as in etcd.
-    pub fn validate(&self, change: &Change, learners_max: usize) -> Result<(), ValidateError> {
+    /// Checks that `change` may be applied now (semantics 8.6). As in etcd, `max_learners` comes
+    /// from the local configuration.
+    ///
+    /// # Errors
+    /// Returns the first rule that the change violates, in the order in which etcd checks them.
+    pub fn validate(&self, change: &Change, max_learners: usize) -> Result<(), ValidateError> {
         let id = change.member();
         if self.removed.contains(&id) {
             return Err(ValidateError::IdRemoved);
         }
+
         match (change, self.members.get(&id)) {
             (Change::Add(_), Some(_)) => Err(ValidateError::IdExists),
             (Change::Add(member), None) => {
-                self.check_urls_free(id, &member.peer_urls)?;
-                let learners = self.members.values().filter(|other| other.is_learner).count();
-                if member.is_learner && learners + 1 > learners_max {
+                self.check_peer_urls_unused(id, &member.peer_urls)?;
+                let learner_count = self.members.values().filter(|other| other.is_learner).count();
+                if member.is_learner && learner_count + 1 > max_learners {
                     return Err(ValidateError::TooManyLearners);
                 }
                 Ok(())
@@ -148,7 +167,7 @@ impl Membership {
             (Change::Promote(_), Some(member)) if !member.is_learner => {
                 Err(ValidateError::NotLearner)
             }
-            (Change::UpdatePeerUrls(_, urls), Some(_)) => self.check_urls_free(id, urls),
+            (Change::UpdatePeerUrls(_, urls), Some(_)) => self.check_peer_urls_unused(id, urls),
             (Change::Remove(_), Some(_)) if self.voters() == [id] => Err(ValidateError::LastVoter),
             (Change::Promote(_) | Change::Remove(_), Some(_)) => Ok(()),
         }
@@ -180,14 +199,17 @@ impl Membership {
     }
 
     /// Marks these members as learners, and all others as voters.
-    pub fn mark_learners(&mut self, ids: &[MemberId]) {
+    pub fn mark_learners(&mut self, ids_matching: &[MemberId]) {
         for member in self.members.values_mut() {
-            member.is_learner = ids.contains(&member.id);
+            member.is_learner = ids_matching.contains(&member.id);
         }
     }
 
-    /// Applies the attributes that a member published and returns the changed member. If the member
-    /// was removed in the meantime, the result is `None`.
+    /// Applies the attributes that a member published. Returns the updated member, or `None` if it
+    /// has been removed in the meantime.
+    ///
+    /// # Errors
+    /// Fails if `id` belongs to neither a current nor a removed member.
     pub fn update_attributes(
         &mut self,
         id: MemberId,
@@ -196,18 +218,19 @@ impl Membership {
         if self.removed.contains(&id) && !self.members.contains_key(&id) {
             return Ok(None);
         }
+
         let member = self.members.get_mut(&id).ok_or(UpdateAttributesError(id))?;
         member.name = attributes.name;
         member.client_urls = attributes.client_urls;
         Ok(Some(member))
     }
 
-    /// Sets the cluster version. The caller must refuse a version above its own.
+    /// Sets the cluster version. The caller must reject versions newer than the local server's.
     pub fn set_version(&mut self, version: Version) {
         self.version = Some(version);
     }
 
-    /// Sets the downgrade job.
+    /// Replaces the downgrade status, which starts or cancels a downgrade.
     pub fn set_downgrade(&mut self, downgrade: Downgrade) {
         self.downgrade = downgrade;
     }
@@ -227,19 +250,20 @@ impl Membership {
         self.removed.contains(&id)
     }
 
-    /// Returns the IDs of removed members, ascending.
+    /// Returns the IDs of removed members in ascending order.
+    // RENAME removed=removed_ids
     pub fn removed(&self) -> impl ExactSizeIterator<Item = MemberId> {
         self.removed.iter().copied()
     }
 
-    /// Returns the voters, ascending. Raft's configuration must have the same voters.
+    /// Returns the voters' IDs in ascending order. Raft's configuration must have the same voters.
     pub fn voters(&self) -> Vec<MemberId> {
-        self.ids(|member| !member.is_learner)
+        self.ids_matching(|member| !member.is_learner)
     }
 
-    /// Returns the learners, ascending.
+    /// Returns the learners' IDs in ascending order.
     pub fn learners(&self) -> Vec<MemberId> {
-        self.ids(|member| member.is_learner)
+        self.ids_matching(|member| member.is_learner)
     }
 
     /// Returns the cluster version, or `None` until the first leader has set it.
@@ -247,27 +271,27 @@ impl Membership {
         self.version
     }
 
-    /// Returns the downgrade job. The default is no downgrade.
+    /// Returns the downgrade status, which is disabled by default.
     pub fn downgrade(&self) -> &Downgrade {
         &self.downgrade
     }
 
-    fn ids(&self, of: impl Fn(&Member) -> bool) -> Vec<MemberId> {
-        self.members.iter().filter(|(_, member)| of(member)).map(|(id, _)| *id).collect()
+    fn ids_matching(&self, predicate: impl Fn(&Member) -> bool) -> Vec<MemberId> {
+        self.members.iter().filter(|(_, member)| predicate(member)).map(|(id, _)| *id).collect()
     }
 
-    fn check_urls_free(&self, id: MemberId, urls: &[String]) -> Result<(), ValidateError> {
-        let taken = self
+    fn check_peer_urls_unused(&self, id: MemberId, urls: &[String]) -> Result<(), ValidateError> {
+        let is_in_use = self
             .members
             .values()
             .filter(|member| member.id != id)
             .flat_map(|member| &member.peer_urls)
             .any(|url| urls.contains(url));
-        if taken { Err(ValidateError::PeerUrlExists) } else { Ok(()) }
+        if is_in_use { Err(ValidateError::PeerUrlExists) } else { Ok(()) }
     }
 }
 
-fn row_id(bucket: &'static str, key: &[u8]) -> Result<MemberId, RowError> {
+fn parse_row_key(bucket: &'static str, key: &[u8]) -> Result<MemberId, RowError> {
     std::str::from_utf8(key)
         .ok()
         .and_then(parse_member_id)

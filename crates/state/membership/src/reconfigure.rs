@@ -1,8 +1,8 @@
 //! Checks before a membership change is proposed (`--strict-reconfig-check`, semantics 8.2 to 8.5).
 //!
 //! The member that received the request performs these checks, based on its own connections to the
-//! other members. Checks that depend only on replicated state are performed at apply, with the same
-//! result on every member: [`Membership::validate`].
+//! other members. Checks that depend only on replicated state run at apply time instead, with the
+//! same result on every member. See [`Membership::validate`].
 
 use std::time::Duration;
 
@@ -10,18 +10,19 @@ use mainstay_types::{Index, MemberId};
 
 use crate::{Member, Membership};
 
-/// The minimum duration of a connection before the member counts as connected (etcd,
+/// How long a connection must have been up before the peer counts as healthy (etcd's
 /// `HealthInterval`).
 pub const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The share of the leader's log that a learner must have before its promotion (etcd,
+/// The fraction of the leader's log that a learner must have before it can be promoted (etcd's
 /// `readyPercentThreshold`).
-const LEARNER_READY_SHARE: f64 = 0.9;
+const LEARNER_READY_RATIO: f64 = 0.9;
 
-/// The reason for refusing to propose a change. The messages are etcd's.
+/// Why a membership change was rejected before being proposed. The messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME Refusal=ReconfigCheckError
 pub enum Refusal {
-    /// After the change, the voters that have ever started would not be a quorum.
+    /// After the change, too few voters would have started to form a quorum.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     NotEnoughStarted,
     /// Too few voters are connected.
@@ -35,50 +36,60 @@ pub enum Refusal {
     LearnerNotReady,
 }
 
-/// The connections of one member to the others.
+/// The state of the local member's connections to its peers.
 #[derive(Clone, Copy)]
+// RENAME Connections=PeerConnectivity
 pub struct Connections<'a> {
     /// The member that performs the check.
+    // RENAME me=local_id
     pub me: MemberId,
-    /// Returns the age of the working connection to another member. Without a connection, and for
-    /// an unknown member, the result is `None`.
+    /// Returns how long the connection to a peer has been up, or `None` if the peer is
+    /// disconnected or unknown.
+    // RENAME connected_for=connection_age
     pub connected_for: &'a dyn Fn(MemberId) -> Option<Duration>,
 }
 
 impl Connections<'_> {
     /// Returns the number of voters that have been connected long enough. The checking member
     /// counts as connected.
-    fn connected(&self, cluster: &Membership) -> usize {
-        let long = |id| (self.connected_for)(id).is_some_and(|time| time > HEALTH_INTERVAL);
-        voters(cluster).filter(|voter| voter.id == self.me || long(voter.id)).count()
+    fn count_healthy_voters(&self, cluster: &Membership) -> usize {
+        let is_healthy = |id| (self.connected_for)(id).is_some_and(|age| age > HEALTH_INTERVAL);
+        voters(cluster).filter(|voter| voter.id == self.me || is_healthy(voter.id)).count()
     }
 }
 
-/// The positions of a member's log and the leader's log, as known to the leader.
+/// The log positions of a learner and the leader, as known to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Progress=LearnerLogProgress
 pub struct Progress {
-    /// The last entry that the member has acknowledged, or `None` when the leader does not
+    /// Index of the last entry that the learner has acknowledged, or `None` if the leader does not
     /// replicate to it.
+    // RENAME member=learner_index
     pub member: Option<Index>,
-    /// The last entry of the leader.
+    /// Index of the leader's last entry.
+    // RENAME leader=leader_index
     pub leader: Index,
 }
 
 /// Checks that `member` may be added, as a voter or as a learner.
 ///
 /// # Errors
-/// [`Refusal::NotEnoughStarted`] or [`Refusal::Unhealthy`].
+/// Returns `NotEnoughStarted` or `Unhealthy` if too few voters have started or are connected to
+/// form a quorum after the addition.
+// RENAME may_add=check_can_add
 pub fn may_add(
     cluster: &Membership,
     member: &Member,
     connections: Connections<'_>,
 ) -> Result<(), Refusal> {
-    if !member.is_learner && !enough_started_to_add(cluster) {
+    if !member.is_learner && !has_started_quorum_after_add(cluster) {
         return Err(Refusal::NotEnoughStarted);
     }
-    let voters = voters(cluster).count();
+
+    let voter_count = voters(cluster).count();
     // A single voter may always add another one. The new member counts as disconnected.
-    if voters != 1 && connections.connected(cluster) < quorum(voters + 1) {
+    if voter_count != 1 && connections.count_healthy_voters(cluster) < quorum_size(voter_count + 1)
+    {
         return Err(Refusal::Unhealthy);
     }
     Ok(())
@@ -87,7 +98,9 @@ pub fn may_add(
 /// Checks that the member `id` may be removed.
 ///
 /// # Errors
-/// [`Refusal::NotEnoughStarted`] or [`Refusal::Unhealthy`].
+/// Returns `NotEnoughStarted` or `Unhealthy` if too few voters have started or are connected to
+/// form a quorum after the removal.
+// RENAME may_remove=check_can_remove
 pub fn may_remove(
     cluster: &Membership,
     id: MemberId,
@@ -96,58 +109,67 @@ pub fn may_remove(
     if cluster.member(id).is_some_and(|member| member.is_learner) {
         return Ok(());
     }
-    let rest = || voters(cluster).filter(|voter| voter.id != id);
-    if started(rest()) < quorum(rest().count()) {
+
+    let remaining_voters = || voters(cluster).filter(|voter| voter.id != id);
+    if count_started(remaining_voters()) < quorum_size(remaining_voters().count()) {
         return Err(Refusal::NotEnoughStarted);
     }
-    // A disconnected member does not belong to the active quorum.
+
+    // Removing a disconnected member cannot break the active quorum.
     if id != connections.me && (connections.connected_for)(id).is_none() {
         return Ok(());
     }
-    let voters = voters(cluster).count();
-    let left = connections.connected(cluster).saturating_sub(1);
-    if left < 1 + voters.saturating_sub(1) / 2 { Err(Refusal::Unhealthy) } else { Ok(()) }
+
+    let voters_after_removal = voters(cluster).count().saturating_sub(1);
+    let healthy_after_removal = connections.count_healthy_voters(cluster).saturating_sub(1);
+    if healthy_after_removal < quorum_size(voters_after_removal) {
+        return Err(Refusal::Unhealthy);
+    }
+    Ok(())
 }
 
-/// Checks that a learner's log is close enough to the leader's for a promotion. The check is also
-/// performed when the strict check is disabled.
+/// Checks that a learner's log is close enough to the leader's for a promotion. This check applies
+/// even if `--strict-reconfig-check` is disabled.
 ///
 /// # Errors
-/// [`Refusal::IdNotFound`] or [`Refusal::LearnerNotReady`].
+/// Returns `IdNotFound` if the leader does not replicate to the learner, and `LearnerNotReady` if
+/// the learner has less than 90% of the log.
+// RENAME is_in_sync=check_learner_in_sync
 pub fn is_in_sync(progress: Progress) -> Result<(), Refusal> {
-    let member = progress.member.ok_or(Refusal::IdNotFound)?;
-    // etcd divides floats, too. Equal numbers must give equal answers.
-    let share = member.0 as f64 / progress.leader.0 as f64;
-    if share < LEARNER_READY_SHARE { Err(Refusal::LearnerNotReady) } else { Ok(()) }
+    let learner_index = progress.member.ok_or(Refusal::IdNotFound)?;
+    // Divide as floats, like etcd, so that rounding leads to the same decision.
+    let replicated_ratio = learner_index.0 as f64 / progress.leader.0 as f64;
+    if replicated_ratio < LEARNER_READY_RATIO { Err(Refusal::LearnerNotReady) } else { Ok(()) }
 }
 
 /// Checks that the voters keep a quorum after a learner's promotion. The learner counts as started.
 ///
 /// # Errors
-/// [`Refusal::NotEnoughStarted`].
+/// Returns `NotEnoughStarted` if too few voters have started to form the new quorum.
+// RENAME may_promote=check_can_promote
 pub fn may_promote(cluster: &Membership) -> Result<(), Refusal> {
-    let started = started(voters(cluster)) + 1;
-    let voters = voters(cluster).count() + 1;
-    if started < quorum(voters) { Err(Refusal::NotEnoughStarted) } else { Ok(()) }
+    let started_count = count_started(voters(cluster)) + 1;
+    let voter_count = voters(cluster).count() + 1;
+    if started_count < quorum_size(voter_count) { Err(Refusal::NotEnoughStarted) } else { Ok(()) }
 }
 
-fn enough_started_to_add(cluster: &Membership) -> bool {
-    let started = started(voters(cluster));
-    let after = voters(cluster).count() + 1;
-    // A single started voter may always add another one. A restored cluster grows in this way.
-    (started == 1 && after == 2) || started >= quorum(after)
+fn has_started_quorum_after_add(cluster: &Membership) -> bool {
+    let started_count = count_started(voters(cluster));
+    let new_voter_count = voters(cluster).count() + 1;
+    // A single started voter may always add a second one, or a restored cluster could never grow.
+    (started_count == 1 && new_voter_count == 2) || started_count >= quorum_size(new_voter_count)
 }
 
 fn voters(cluster: &Membership) -> impl Iterator<Item = &Member> {
     cluster.members().filter(|member| !member.is_learner)
 }
 
-fn started<'a>(members: impl Iterator<Item = &'a Member>) -> usize {
+fn count_started<'a>(members: impl Iterator<Item = &'a Member>) -> usize {
     members.filter(|member| member.is_started()).count()
 }
 
-fn quorum(voters: usize) -> usize {
-    voters / 2 + 1
+fn quorum_size(voter_count: usize) -> usize {
+    voter_count / 2 + 1
 }
 
 #[cfg(test)]

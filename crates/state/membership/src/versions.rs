@@ -1,13 +1,13 @@
-//! The next cluster version, after a downgrade request (semantics 12.3) or our own `upgrade
-//! finalize`.
+//! Rules for changing the cluster version, through a downgrade request (semantics 12.3) or
+//! Mainstay's `upgrade finalize`.
 //!
-//! A member's version is its response at `/version`. Cluster versions have no patch number.
+//! A member's version is the one it reports at `/version`. Cluster versions have no patch number.
 
 use mainstay_types::{MemberId, Version};
 
 use crate::Membership;
 
-/// The reason for refusing to start or cancel a downgrade. The messages are etcd's.
+/// Why a downgrade cannot be started or canceled. The messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DowngradeError {
     /// The target is not a version.
@@ -30,31 +30,38 @@ pub enum DowngradeError {
 /// Parses the target of a downgrade: `X.Y`, or `X.Y.Z`. The patch number is ignored.
 ///
 /// # Errors
-/// [`DowngradeError::WrongFormat`].
+/// Returns `WrongFormat` if `text` has neither form.
+// RENAME downgrade_target=parse_downgrade_target
 pub fn downgrade_target(text: &str) -> Result<Version, DowngradeError> {
     // etcd's semver allows a suffix only after three numbers.
-    let end = text.find(['-', '+']).unwrap_or(text.len());
-    let parts: Option<Vec<u64>> = text[..end].split('.').map(number).collect();
+    let suffix_start = text.find(['-', '+']).unwrap_or(text.len());
+    let parts: Option<Vec<u64>> = text[..suffix_start].split('.').map(parse_component).collect();
     match parts.as_deref() {
-        Some([major, minor]) if end == text.len() => Ok(Version::major_minor(*major, *minor)),
+        Some([major, minor]) if suffix_start == text.len() => {
+            Ok(Version::major_minor(*major, *minor))
+        }
         Some([major, minor, _]) => Ok(Version::major_minor(*major, *minor)),
         _ => Err(DowngradeError::WrongFormat),
     }
 }
 
-/// Parses a number without a sign.
-fn number(text: &str) -> Option<u64> {
-    let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-    let number = if digits { text.parse().ok()? } else { return None };
-    // etcd parses the text as a signed number.
+/// Parses one component of a version, which must consist of digits only.
+fn parse_component(text: &str) -> Option<u64> {
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+
+    let number: u64 = text.parse().ok()?;
+    // etcd parses components as `int64`, so it rejects larger values.
     i64::try_from(number).is_ok().then_some(number)
 }
 
 /// Checks that a downgrade to `target` may start.
 ///
 /// # Errors
-/// The reason for a refusal. An invalid target takes precedence over a downgrade in progress, as in
-/// etcd.
+/// Fails if the cluster version is unset, if `target` is not the previous minor version, or if a
+/// downgrade is already in progress. As in etcd, the conditions are checked in this order.
+// RENAME may_downgrade=check_can_downgrade
 pub fn may_downgrade(cluster: &Membership, target: Version) -> Result<(), DowngradeError> {
     let version = cluster.version().ok_or(DowngradeError::NoClusterVersion)?;
     if previous_minor(version) != Some(target.without_patch()) {
@@ -66,18 +73,18 @@ pub fn may_downgrade(cluster: &Membership, target: Version) -> Result<(), Downgr
 /// Checks that there is a downgrade to cancel.
 ///
 /// # Errors
-/// [`DowngradeError::NotInProgress`].
+/// Returns `NotInProgress` if no downgrade is in progress.
+// RENAME may_cancel_downgrade=check_can_cancel_downgrade
 pub fn may_cancel_downgrade(cluster: &Membership) -> Result<(), DowngradeError> {
     if cluster.downgrade().enabled { Ok(()) } else { Err(DowngradeError::NotInProgress) }
 }
 
-/// Returns the lowest version of the members, or `None` when one of them is unknown.
-fn lowest(versions: impl IntoIterator<Item = Option<Version>>) -> Option<Version> {
-    let versions: Option<Vec<Version>> = versions.into_iter().collect();
+/// Returns the lowest server version among the members, or `None` if any is unknown.
+fn min_server_version(members: &[MemberVersion]) -> Option<Version> {
+    let versions: Option<Vec<Version>> = members.iter().map(|member| member.server).collect();
     versions?.into_iter().min()
 }
 
-/// Returns the next lower minor version.
 fn previous_minor(version: Version) -> Option<Version> {
     version.minor.checked_sub(1).map(|minor| Version::major_minor(version.major, minor))
 }
@@ -89,62 +96,69 @@ pub struct MemberVersion {
     pub id: MemberId,
     /// The name, or an empty string until the member has started.
     pub name: String,
-    /// The server version, or `None` when the member does not answer.
+    /// The server version, or `None` if the member does not respond.
+    // RENAME server=server_version
     pub server: Option<Version>,
 }
 
-/// A reason why the cluster version does not rise.
+/// A reason why the cluster version has not been raised.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UpgradeBlocker {
     /// A downgrade is in progress.
     #[error("a downgrade to {0} is in progress")]
     Downgrade(String),
-    /// A member does not answer, so its version is unknown.
-    #[error("member {} does not answer", shown(.0, .1))]
+    /// A member does not respond, so its version is unknown.
+    #[error("member {} does not answer", format_member(.0, .1))]
     Unreachable(MemberId, String),
     /// A member runs an older version than the others.
-    #[error("member {} runs {}", shown(.0, .1), .2)]
+    #[error("member {} runs {}", format_member(.0, .1), .2)]
+    // RENAME Older=OutdatedMember
     Older(MemberId, String, Version),
-    /// Only the command `etcdctl upgrade finalize` is missing.
+    /// The version could be raised, but `etcdctl upgrade finalize` has not been run.
     #[error("the cluster version is held until `etcdctl upgrade finalize`")]
     NotFinalized,
 }
 
-fn shown(id: &MemberId, name: &str) -> String {
+fn format_member(id: &MemberId, name: &str) -> String {
     if name.is_empty() { id.to_string() } else { format!("{name} ({id})") }
 }
 
 /// Returns all reasons why the cluster version is below the newest version among the members. The
 /// list is empty when the cluster has the newest version.
 pub fn upgrade_blockers(cluster: &Membership, members: &[MemberVersion]) -> Vec<UpgradeBlocker> {
-    let mut holds = Vec::new();
+    let mut blockers = Vec::new();
     if cluster.downgrade().enabled {
-        holds.push(UpgradeBlocker::Downgrade(cluster.downgrade().target.clone()));
+        blockers.push(UpgradeBlocker::Downgrade(cluster.downgrade().target.clone()));
     }
-    let silent = members.iter().filter(|member| member.server.is_none());
-    holds.extend(silent.map(|member| UpgradeBlocker::Unreachable(member.id, member.name.clone())));
-    let newest = members.iter().filter_map(|member| member.server).max();
+
+    for member in members.iter().filter(|member| member.server.is_none()) {
+        blockers.push(UpgradeBlocker::Unreachable(member.id, member.name.clone()));
+    }
+
+    let newest_version = members.iter().filter_map(|member| member.server).max();
     for member in members {
-        let Some((version, newest)) = member.server.zip(newest) else { continue };
-        if version.without_patch() < newest.without_patch() {
-            holds.push(UpgradeBlocker::Older(member.id, member.name.clone(), version));
+        let Some((version, newest_version)) = member.server.zip(newest_version) else { continue };
+        if version.without_patch() < newest_version.without_patch() {
+            blockers.push(UpgradeBlocker::Older(member.id, member.name.clone(), version));
         }
     }
-    let reachable = lowest(members.iter().map(|member| member.server));
-    let lags = |lowest: Version| cluster.version().is_none_or(|v| v < lowest.without_patch());
-    if holds.iter().all(|hold| matches!(hold, UpgradeBlocker::Older(..)))
-        && reachable.is_some_and(lags)
-    {
-        holds.push(UpgradeBlocker::NotFinalized);
+
+    // Outdated members do not prevent raising the cluster version as far as their own.
+    let can_finalize = blockers.iter().all(|blocker| matches!(blocker, UpgradeBlocker::Older(..)));
+    let would_raise_version = min_server_version(members).is_some_and(|min_version| {
+        cluster.version().is_none_or(|version| version < min_version.without_patch())
+    });
+    if can_finalize && would_raise_version {
+        blockers.push(UpgradeBlocker::NotFinalized);
     }
-    holds
+    blockers
 }
 
 /// Returns the cluster version after `upgrade finalize`: the lowest version of the members, without
-/// the patch number. The result may equal the present cluster version.
+/// the patch number. The result may equal the current cluster version.
 ///
 /// # Errors
-/// The first reason against the change: a downgrade, or a member that does not answer.
+/// Fails if a downgrade is in progress or a member does not respond.
 pub fn finalized_version(
     cluster: &Membership,
     members: &[MemberVersion],
@@ -152,15 +166,15 @@ pub fn finalized_version(
     if cluster.downgrade().enabled {
         return Err(UpgradeBlocker::Downgrade(cluster.downgrade().target.clone()));
     }
-    let silent = members.iter().find(|member| member.server.is_none());
-    if let Some(member) = silent {
+    if let Some(member) = members.iter().find(|member| member.server.is_none()) {
         return Err(UpgradeBlocker::Unreachable(member.id, member.name.clone()));
     }
-    let lowest = lowest(members.iter().map(|member| member.server));
-    let lowest = lowest.ok_or(UpgradeBlocker::NotFinalized)?.without_patch();
-    // Members do not run versions below the cluster version. If a member still reports one, the
-    // cluster version stays the same.
-    Ok(cluster.version().map_or(lowest, |version| version.max(lowest)))
+
+    let min_version =
+        min_server_version(members).ok_or(UpgradeBlocker::NotFinalized)?.without_patch();
+    // No member should run a version below the cluster version. If one reports such a version
+    // anyway, never lower the cluster version.
+    Ok(cluster.version().map_or(min_version, |version| version.max(min_version)))
 }
 
 #[cfg(test)]

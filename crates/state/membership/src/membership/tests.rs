@@ -1,77 +1,99 @@
-//! Tests of the validation at apply (semantics 8.6) and of loading rows.
+//! Tests for apply-time validation (semantics 8.6) and for loading rows.
 
 use super::*;
 
-fn member(id: u64, learner: bool) -> Member {
+fn member(id: u64, is_learner: bool) -> Member {
     Member {
         id: MemberId(id),
         peer_urls: vec![format!("http://m{id}:2380")],
-        is_learner: learner,
+        is_learner,
         name: format!("m{id}"),
         client_urls: vec![],
     }
 }
 
-fn cluster() -> Membership {
+/// Returns a cluster with voter 1, removed member 2 and learner 3.
+fn sample_cluster() -> Membership {
     let mut cluster = Membership::new([member(1, false), member(2, false), member(3, true)]);
     cluster.apply(Change::Remove(MemberId(2)));
     cluster
 }
 
 #[test]
-fn changes_are_refused_in_etcds_order() {
-    let cluster = cluster();
-    let check = |change: Change| cluster.validate(&change, 1);
-    let clash = Member { id: MemberId(9), ..member(3, true) };
-    assert_eq!(check(Change::Add(member(2, false))), Err(ValidateError::IdRemoved));
-    assert_eq!(check(Change::Remove(MemberId(2))), Err(ValidateError::IdRemoved));
-    assert_eq!(check(Change::Remove(MemberId(1))), Err(ValidateError::LastVoter));
-    assert_eq!(check(Change::Add(member(1, false))), Err(ValidateError::IdExists));
-    assert_eq!(check(Change::Add(clash)), Err(ValidateError::PeerUrlExists));
-    assert_eq!(check(Change::Add(member(4, true))), Err(ValidateError::TooManyLearners));
+fn validate_rejects_invalid_membership_changes_in_etcd_order() {
+    let cluster = sample_cluster();
+    let validate = |change: Change| cluster.validate(&change, 1);
+    let duplicate_url_member = Member { id: MemberId(9), ..member(3, true) };
+
+    assert_eq!(validate(Change::Add(member(2, false))), Err(ValidateError::IdRemoved));
+    assert_eq!(validate(Change::Remove(MemberId(2))), Err(ValidateError::IdRemoved));
+    assert_eq!(validate(Change::Remove(MemberId(1))), Err(ValidateError::LastVoter));
+    assert_eq!(validate(Change::Add(member(1, false))), Err(ValidateError::IdExists));
+    assert_eq!(validate(Change::Add(duplicate_url_member)), Err(ValidateError::PeerUrlExists));
+    assert_eq!(validate(Change::Add(member(4, true))), Err(ValidateError::TooManyLearners));
     assert_eq!(cluster.validate(&Change::Add(member(4, true)), 2), Ok(()));
-    assert_eq!(check(Change::Add(member(4, false))), Ok(()));
-    assert_eq!(check(Change::Remove(MemberId(4))), Err(ValidateError::IdNotFound));
-    assert_eq!(check(Change::Promote(MemberId(4))), Err(ValidateError::IdNotFound));
-    assert_eq!(check(Change::Promote(MemberId(1))), Err(ValidateError::NotLearner));
-    assert_eq!(check(Change::Promote(MemberId(3))), Ok(()));
-    let update = |id, url: &str| Change::UpdatePeerUrls(MemberId(id), vec![url.to_owned()]);
-    assert_eq!(check(update(4, "http://x")), Err(ValidateError::IdNotFound));
-    assert_eq!(check(update(1, "http://m3:2380")), Err(ValidateError::PeerUrlExists));
-    assert_eq!(check(update(1, "http://m1:2380")), Ok(()), "its own URL is free to it");
+    assert_eq!(validate(Change::Add(member(4, false))), Ok(()));
+    assert_eq!(validate(Change::Remove(MemberId(4))), Err(ValidateError::IdNotFound));
+
+    assert_eq!(validate(Change::Promote(MemberId(4))), Err(ValidateError::IdNotFound));
+    assert_eq!(validate(Change::Promote(MemberId(1))), Err(ValidateError::NotLearner));
+    assert_eq!(validate(Change::Promote(MemberId(3))), Ok(()));
+
+    let url_update = |id, url: &str| Change::UpdatePeerUrls(MemberId(id), vec![url.to_owned()]);
+    assert_eq!(validate(url_update(4, "http://x")), Err(ValidateError::IdNotFound));
+    assert_eq!(validate(url_update(1, "http://m3:2380")), Err(ValidateError::PeerUrlExists));
+    assert_eq!(validate(url_update(1, "http://m1:2380")), Ok(()), "a member may keep its own URL");
 }
 
 #[test]
-fn changes_change_what_they_say() {
-    let mut cluster = cluster();
+fn apply_promotes_learner_and_updates_peer_urls() {
+    let mut cluster = sample_cluster();
     assert_eq!(cluster.voters(), [MemberId(1)]);
     assert_eq!(cluster.learners(), [MemberId(3)]);
+
     cluster.apply(Change::Promote(MemberId(3)));
     assert_eq!(cluster.voters(), [MemberId(1), MemberId(3)]);
+
     cluster.apply(Change::UpdatePeerUrls(MemberId(3), vec!["http://y".to_owned()]));
     assert_eq!(cluster.member(MemberId(3)).unwrap().peer_urls, ["http://y"]);
     assert_eq!(cluster.member(MemberId(3)).unwrap().name, "m3");
-    let published = Attributes { name: "n".to_owned(), client_urls: vec!["c".to_owned()] };
-    let changed = cluster.update_attributes(MemberId(1), published.clone()).unwrap().unwrap();
-    assert_eq!((changed.name.as_str(), changed.client_urls.len()), ("n", 1));
-    assert_eq!(cluster.update_attributes(MemberId(2), published.clone()), Ok(None));
+}
+
+#[test]
+fn update_attributes_ignores_removed_and_rejects_unknown_members() {
+    let mut cluster = sample_cluster();
+    let attributes = Attributes { name: "n".to_owned(), client_urls: vec!["c".to_owned()] };
+
+    let updated_member =
+        cluster.update_attributes(MemberId(1), attributes.clone()).unwrap().unwrap();
+    assert_eq!(updated_member.name, "n");
+    assert_eq!(updated_member.client_urls.len(), 1);
+
+    assert_eq!(cluster.update_attributes(MemberId(2), attributes.clone()), Ok(None));
     assert_eq!(
-        cluster.update_attributes(MemberId(77), published),
+        cluster.update_attributes(MemberId(77), attributes),
         Err(UpdateAttributesError(MemberId(77)))
     );
 }
 
 #[test]
-fn rows_load_and_damage_is_named() {
+fn membership_loads_valid_rows() {
     let mut cluster = Membership::default();
     cluster.load_member(b"1", &member(1, false).to_json()).unwrap();
     cluster.load_removed(b"2e1259d415f2a040").unwrap();
     cluster.load_version(b"3.5.0").unwrap();
     cluster.load_downgrade(br#"{"target-version":"3.5.0","enabled":true}"#).unwrap();
+
     assert_eq!(cluster.members().collect::<Vec<_>>(), [&member(1, false)]);
     assert!(cluster.is_removed(MemberId(0x2e12_59d4_15f2_a040)));
     assert_eq!(cluster.version(), Some(Version::major_minor(3, 5)));
     assert!(cluster.downgrade().enabled);
+}
+
+#[test]
+fn membership_load_error_names_corrupt_row() {
+    let mut cluster = Membership::default();
+
     let error = cluster.load_member(b"zz", b"{}").unwrap_err().to_string();
     assert!(error.contains("\"zz\"") && error.contains("members"), "{error}");
     let error = cluster.load_member(b"a", b"{").unwrap_err().to_string();

@@ -2,157 +2,174 @@
 
 use super::*;
 
-/// The state of a member, as known to the checking member (1).
+/// The state of a member as seen by the local member, which has ID 1.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MemberState {
-    /// Connected for long enough.
-    Long,
-    /// Connected, but not for long enough.
-    Short,
+    /// Connected for longer than `HEALTH_INTERVAL`.
+    Healthy,
+    /// Connected, but not yet for longer than `HEALTH_INTERVAL`.
+    JustConnected,
     /// Started earlier, disconnected now.
     Disconnected,
     /// Never started.
-    New,
+    Unstarted,
     /// A connected learner.
     Learner,
 }
 
-use MemberState::{Disconnected, Learner, Long, New, Short};
+use MemberState::{Disconnected, Healthy, JustConnected, Learner, Unstarted};
 
 /// Returns a cluster of the members 1, 2, 3, and so on, in the given states. The returned function
 /// gives the age of each connection.
-fn cluster(seen: &[MemberState]) -> (Membership, impl Fn(MemberId) -> Option<Duration>) {
-    let members = seen.iter().zip(1..).map(|(seen, id)| Member {
+fn build_cluster(states: &[MemberState]) -> (Membership, impl Fn(MemberId) -> Option<Duration>) {
+    let members = states.iter().zip(1..).map(|(state, id)| Member {
         id: MemberId(id),
         peer_urls: vec![format!("http://m{id}:2380")],
-        is_learner: *seen == Learner,
-        name: if *seen == New { String::new() } else { format!("m{id}") },
+        is_learner: *state == Learner,
+        name: if *state == Unstarted { String::new() } else { format!("m{id}") },
         client_urls: vec![],
     });
     let membership = Membership::new(members);
-    let seen = seen.to_vec();
-    let connected = move |id: MemberId| match seen.get(id.0 as usize - 1)? {
+
+    let states = states.to_vec();
+    let connection_age = move |id: MemberId| match states.get(id.0 as usize - 1)? {
         // A member has no connection to itself.
-        _ if id == ME => None,
-        Long | Learner => Some(HEALTH_INTERVAL + Duration::from_millis(1)),
-        Short => Some(HEALTH_INTERVAL),
-        Disconnected | New => None,
+        _ if id == LOCAL_ID => None,
+        Healthy | Learner => Some(HEALTH_INTERVAL + Duration::from_millis(1)),
+        JustConnected => Some(HEALTH_INTERVAL),
+        Disconnected | Unstarted => None,
     };
-    (membership, connected)
+    (membership, connection_age)
 }
 
-const ME: MemberId = MemberId(1);
+const LOCAL_ID: MemberId = MemberId(1);
 
 fn new_member(is_learner: bool) -> Member {
     Member { id: MemberId(99), is_learner, ..Member::default() }
 }
 
 #[test]
-fn additions_need_started_and_connected_voters() {
+fn member_add_requires_quorum_of_started_and_connected_voters() {
     use Refusal::{NotEnoughStarted, Unhealthy};
-    // The existing members, then the responses for a new voter and for a new learner.
-    for (seen, voter, learner) in [
-        (&[Long][..], Ok(()), Ok(())),
+
+    // Each case lists the existing members, then the results of adding a voter and a learner.
+    for (states, expected_for_voter, expected_for_learner) in [
+        (&[Healthy][..], Ok(()), Ok(())),
         // A single voter that has never published its attributes cannot add a voter.
-        (&[New], Err(NotEnoughStarted), Ok(())),
-        (&[Long, Long], Ok(()), Ok(())),
+        (&[Unstarted], Err(NotEnoughStarted), Ok(())),
+        (&[Healthy, Healthy], Ok(()), Ok(())),
         // With three voters the quorum is two, so both existing voters must be connected.
-        (&[Long, Disconnected], Err(Unhealthy), Err(Unhealthy)),
-        (&[Long, Short], Err(Unhealthy), Err(Unhealthy)),
-        (&[Long, New], Err(NotEnoughStarted), Err(Unhealthy)),
-        (&[Long, Long, Long], Ok(()), Ok(())),
+        (&[Healthy, Disconnected], Err(Unhealthy), Err(Unhealthy)),
+        (&[Healthy, JustConnected], Err(Unhealthy), Err(Unhealthy)),
+        (&[Healthy, Unstarted], Err(NotEnoughStarted), Err(Unhealthy)),
+        (&[Healthy, Healthy, Healthy], Ok(()), Ok(())),
         // After the addition the quorum is three of four.
-        (&[Long, Long, Disconnected], Err(Unhealthy), Err(Unhealthy)),
-        (&[Long, Long, New], Err(NotEnoughStarted), Err(Unhealthy)),
-        (&[Long, Long, Long, New], Ok(()), Ok(())),
-        (&[Long, Long, Long, Disconnected, Disconnected], Err(Unhealthy), Err(Unhealthy)),
-        (&[Long, Long, Long, Long, Disconnected], Ok(()), Ok(())),
+        (&[Healthy, Healthy, Disconnected], Err(Unhealthy), Err(Unhealthy)),
+        (&[Healthy, Healthy, Unstarted], Err(NotEnoughStarted), Err(Unhealthy)),
+        (&[Healthy, Healthy, Healthy, Unstarted], Ok(()), Ok(())),
+        (&[Healthy, Healthy, Healthy, Disconnected, Disconnected], Err(Unhealthy), Err(Unhealthy)),
+        (&[Healthy, Healthy, Healthy, Healthy, Disconnected], Ok(()), Ok(())),
         // Learners are not voters, so this cluster has a single voter.
-        (&[Long, Learner], Ok(()), Ok(())),
-        (&[Long, Long, Learner], Ok(()), Ok(())),
-        (&[Long, Disconnected, Learner], Err(Unhealthy), Err(Unhealthy)),
+        (&[Healthy, Learner], Ok(()), Ok(())),
+        (&[Healthy, Healthy, Learner], Ok(()), Ok(())),
+        (&[Healthy, Disconnected, Learner], Err(Unhealthy), Err(Unhealthy)),
     ] {
-        let (membership, connected_for) = cluster(seen);
-        let sight = Connections { me: ME, connected_for: &connected_for };
-        let text = format!("{} members", seen.len());
-        assert_eq!(may_add(&membership, &new_member(false), sight), voter, "{text}, a voter");
-        assert_eq!(may_add(&membership, &new_member(true), sight), learner, "{text}, a learner");
+        let (membership, connection_age) = build_cluster(states);
+        let connections = Connections { me: LOCAL_ID, connected_for: &connection_age };
+        let label = format!("{} members", states.len());
+        assert_eq!(
+            may_add(&membership, &new_member(false), connections),
+            expected_for_voter,
+            "{label}, a voter"
+        );
+        assert_eq!(
+            may_add(&membership, &new_member(true), connections),
+            expected_for_learner,
+            "{label}, a learner"
+        );
     }
 }
 
 #[test]
-fn removals_need_started_and_connected_voters() {
+fn member_remove_requires_quorum_of_started_and_connected_voters() {
     use Refusal::{NotEnoughStarted, Unhealthy};
-    for (seen, id, answer) in [
+
+    for (states, id, expected) in [
         // The last voter cannot be removed.
-        (&[Long][..], 1, Err(NotEnoughStarted)),
-        (&[Long, Long], 2, Ok(())),
-        (&[Long, Long], 1, Ok(())),
-        (&[Long, Disconnected], 2, Ok(())),
+        (&[Healthy][..], 1, Err(NotEnoughStarted)),
+        (&[Healthy, Healthy], 2, Ok(())),
+        (&[Healthy, Healthy], 1, Ok(())),
+        (&[Healthy, Disconnected], 2, Ok(())),
         // Without member 1 no voter would be connected.
-        (&[Long, Disconnected], 1, Err(Unhealthy)),
-        (&[Long, New], 2, Ok(())),
+        (&[Healthy, Disconnected], 1, Err(Unhealthy)),
+        (&[Healthy, Unstarted], 2, Ok(())),
         // Only a member that never started would remain.
-        (&[Long, New], 1, Err(NotEnoughStarted)),
-        (&[Long, Long, Long], 3, Ok(())),
-        (&[Long, Long, Long], 1, Ok(())),
+        (&[Healthy, Unstarted], 1, Err(NotEnoughStarted)),
+        (&[Healthy, Healthy, Healthy], 3, Ok(())),
+        (&[Healthy, Healthy, Healthy], 1, Ok(())),
         // A disconnected member may be removed. A connected one may not while another is
         // disconnected.
-        (&[Long, Long, Disconnected], 3, Ok(())),
-        (&[Long, Long, Disconnected], 2, Err(Unhealthy)),
-        (&[Long, Long, Disconnected], 1, Err(Unhealthy)),
-        (&[Long, Long, Short], 2, Err(Unhealthy)),
-        // A short connection does not count as disconnected.
-        (&[Long, Long, Short], 3, Err(Unhealthy)),
-        (&[Long, Long, New], 2, Err(NotEnoughStarted)),
-        (&[Long, Long, New], 3, Ok(())),
+        (&[Healthy, Healthy, Disconnected], 3, Ok(())),
+        (&[Healthy, Healthy, Disconnected], 2, Err(Unhealthy)),
+        (&[Healthy, Healthy, Disconnected], 1, Err(Unhealthy)),
+        (&[Healthy, Healthy, JustConnected], 2, Err(Unhealthy)),
+        // A member that has only just connected does not count as disconnected.
+        (&[Healthy, Healthy, JustConnected], 3, Err(Unhealthy)),
+        (&[Healthy, Healthy, Unstarted], 2, Err(NotEnoughStarted)),
+        (&[Healthy, Healthy, Unstarted], 3, Ok(())),
         // Without a quorum of started voters no voter can be removed.
-        (&[Long, New, New], 2, Err(NotEnoughStarted)),
-        (&[Long, Long, Long, Disconnected, Disconnected], 4, Ok(())),
-        (&[Long, Long, Long, Disconnected, Disconnected], 3, Err(Unhealthy)),
-        (&[Long, Long, Long, Long, Disconnected], 4, Ok(())),
+        (&[Healthy, Unstarted, Unstarted], 2, Err(NotEnoughStarted)),
+        (&[Healthy, Healthy, Healthy, Disconnected, Disconnected], 4, Ok(())),
+        (&[Healthy, Healthy, Healthy, Disconnected, Disconnected], 3, Err(Unhealthy)),
+        (&[Healthy, Healthy, Healthy, Healthy, Disconnected], 4, Ok(())),
         // A learner can always be removed.
-        (&[Long, Learner], 2, Ok(())),
-        (&[Long, Disconnected, Disconnected, Learner], 4, Ok(())),
-        // The removal of an unknown member is refused at apply.
-        (&[Long, Long, Long], 9, Ok(())),
-        (&[New], 9, Err(NotEnoughStarted)),
+        (&[Healthy, Learner], 2, Ok(())),
+        (&[Healthy, Disconnected, Disconnected, Learner], 4, Ok(())),
+        // Removing an unknown member is rejected later, at apply time.
+        (&[Healthy, Healthy, Healthy], 9, Ok(())),
+        (&[Unstarted], 9, Err(NotEnoughStarted)),
     ] {
-        let (membership, connected_for) = cluster(seen);
-        let connected = |id: MemberId| if id.0 == 9 { None } else { connected_for(id) };
-        let sight = Connections { me: ME, connected_for: &connected };
-        let removed = may_remove(&membership, MemberId(id), sight);
-        assert_eq!(removed, answer, "{id} of {}", seen.len());
+        let (membership, connection_age) = build_cluster(states);
+        let age_if_known = |id: MemberId| if id.0 == 9 { None } else { connection_age(id) };
+        let connections = Connections { me: LOCAL_ID, connected_for: &age_if_known };
+        let result = may_remove(&membership, MemberId(id), connections);
+        assert_eq!(result, expected, "{id} of {}", states.len());
     }
 }
 
 #[test]
-fn promotions_need_a_caught_up_learner_and_started_voters() {
-    let sync = |member: Option<u64>, leader: u64| {
-        is_in_sync(Progress { member: member.map(Index), leader: Index(leader) })
+fn member_promote_requires_learner_with_90_percent_of_log() {
+    let check_sync = |learner_index: Option<u64>, leader_index: u64| {
+        is_in_sync(Progress { member: learner_index.map(Index), leader: Index(leader_index) })
     };
-    assert_eq!(sync(None, 100), Err(Refusal::IdNotFound));
-    assert_eq!(sync(Some(0), 100), Err(Refusal::LearnerNotReady));
-    assert_eq!(sync(Some(89), 100), Err(Refusal::LearnerNotReady));
-    assert_eq!(sync(Some(90), 100), Ok(()));
-    assert_eq!(sync(Some(100), 100), Ok(()));
+
+    assert_eq!(check_sync(None, 100), Err(Refusal::IdNotFound));
+    assert_eq!(check_sync(Some(0), 100), Err(Refusal::LearnerNotReady));
+    assert_eq!(check_sync(Some(89), 100), Err(Refusal::LearnerNotReady));
+    assert_eq!(check_sync(Some(90), 100), Ok(()));
+    assert_eq!(check_sync(Some(100), 100), Ok(()));
     // Large numbers are compared as floats, as in etcd.
-    assert_eq!(sync(Some(u64::MAX - 1), u64::MAX), Ok(()));
-    for (seen, answer) in [
-        (&[Long, Learner][..], Ok(())),
-        (&[New, Learner], Err(Refusal::NotEnoughStarted)),
-        (&[Long, New, Learner], Ok(())),
-        (&[Long, Long, Learner], Ok(())),
-        (&[Long, New, New, Learner], Err(Refusal::NotEnoughStarted)),
-        (&[Long, Disconnected, New, Learner], Ok(())),
+    assert_eq!(check_sync(Some(u64::MAX - 1), u64::MAX), Ok(()));
+}
+
+#[test]
+fn member_promote_requires_quorum_of_started_voters() {
+    for (states, expected) in [
+        (&[Healthy, Learner][..], Ok(())),
+        (&[Unstarted, Learner], Err(Refusal::NotEnoughStarted)),
+        (&[Healthy, Unstarted, Learner], Ok(())),
+        (&[Healthy, Healthy, Learner], Ok(())),
+        (&[Healthy, Unstarted, Unstarted, Learner], Err(Refusal::NotEnoughStarted)),
+        (&[Healthy, Disconnected, Unstarted, Learner], Ok(())),
     ] {
-        assert_eq!(may_promote(&cluster(seen).0), answer, "{} members", seen.len());
+        let (membership, _) = build_cluster(states);
+        assert_eq!(may_promote(&membership), expected, "{} members", states.len());
     }
 }
 
 #[test]
-fn refusals_say_what_etcd_says() {
-    for (refusal, text) in [
+fn reconfig_check_error_messages_match_etcd() {
+    for (error, message) in [
         (
             Refusal::NotEnoughStarted,
             "etcdserver: re-configuration failed due to not enough started members",
@@ -164,6 +181,6 @@ fn refusals_say_what_etcd_says() {
             "etcdserver: can only promote a learner member which is in sync with leader",
         ),
     ] {
-        assert_eq!(refusal.to_string(), text);
+        assert_eq!(error.to_string(), message);
     }
 }

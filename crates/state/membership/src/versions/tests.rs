@@ -3,24 +3,24 @@
 use super::*;
 use crate::Downgrade;
 
-fn cluster(version: Option<&str>, target: Option<&str>) -> Membership {
+fn cluster_at_version(version: Option<&str>, downgrade_target: Option<&str>) -> Membership {
     let mut cluster = Membership::default();
     if let Some(version) = version {
-        cluster.set_version(version.parse().expect("a version"));
+        cluster.set_version(parse_version(version));
     }
-    if let Some(target) = target {
+    if let Some(target) = downgrade_target {
         cluster.set_downgrade(Downgrade { target: target.to_owned(), enabled: true });
     }
     cluster
 }
 
-fn version(text: &str) -> Version {
-    text.parse().expect("a version")
+fn parse_version(text: &str) -> Version {
+    text.parse().expect("version is valid")
 }
 
 #[test]
-fn targets_are_read_as_etcd_reads_them() {
-    for (text, read) in [
+fn downgrade_target_is_parsed_like_etcd() {
+    for (text, expected) in [
         ("3.6", Some((3, 6))),
         ("3.6.0", Some((3, 6))),
         ("3.6.9", Some((3, 6))),
@@ -43,16 +43,18 @@ fn targets_are_read_as_etcd_reads_them() {
         ("3.9223372036854775808", None),
         ("3.9223372036854775807", Some((3, i64::MAX as u64))),
     ] {
-        let read = read.map(|(major, minor)| Version::major_minor(major, minor));
-        assert_eq!(downgrade_target(text).ok(), read, "{text:?}");
+        let expected = expected.map(|(major, minor)| Version::major_minor(major, minor));
+        assert_eq!(downgrade_target(text).ok(), expected, "{text:?}");
     }
+
     assert_eq!(downgrade_target("x"), Err(DowngradeError::WrongFormat));
 }
 
 #[test]
-fn only_the_next_lower_minor_can_be_reached() {
+fn downgrade_is_allowed_only_to_previous_minor_version() {
     use DowngradeError::{InProgress, InvalidTarget, NoClusterVersion};
-    for (now, job, target, answer) in [
+
+    for (cluster_version, downgrade, target, expected) in [
         (Some("3.7.0"), None, "3.6.0", Ok(())),
         (Some("3.7.0"), None, "3.6.5", Ok(())),
         (Some("3.7.0"), None, "3.7.0", Err(InvalidTarget)),
@@ -64,43 +66,59 @@ fn only_the_next_lower_minor_can_be_reached() {
         (Some("3.7.0"), Some("3.6.0"), "3.6.0", Err(InProgress)),
         // An invalid target takes precedence.
         (Some("3.7.0"), Some("3.6.0"), "3.5.0", Err(InvalidTarget)),
-        // The cluster already runs the target version, but the job is not finished.
+        // The cluster version has already been lowered, but that downgrade has not finished.
         (Some("3.6.0"), Some("3.6.0"), "3.5.0", Err(InProgress)),
     ] {
-        assert_eq!(may_downgrade(&cluster(now, job), version(target)), answer, "{now:?} {target}");
+        assert_eq!(
+            may_downgrade(&cluster_at_version(cluster_version, downgrade), parse_version(target)),
+            expected,
+            "{cluster_version:?} {target}"
+        );
     }
-    assert_eq!(may_cancel_downgrade(&cluster(Some("3.7.0"), Some("3.6.0"))), Ok(()));
-    let none = may_cancel_downgrade(&cluster(Some("3.7.0"), None));
-    assert_eq!(none, Err(DowngradeError::NotInProgress));
-}
-
-fn members(versions: &[Option<&str>]) -> Vec<MemberVersion> {
-    let named = versions.iter().zip(1..);
-    let members = named.map(|(text, id)| MemberVersion {
-        id: MemberId(id),
-        name: if id == 3 { String::new() } else { format!("m{id}") },
-        server: text.map(version),
-    });
-    members.collect()
 }
 
 #[test]
-fn holds_on_the_cluster_version_are_named() {
-    let ours = Some("3.7.1");
-    for (now, job, versions, texts) in [
-        (Some("3.7.0"), None, &[ours, ours][..], &[][..]),
+fn downgrade_cancel_requires_downgrade_in_progress() {
+    assert_eq!(may_cancel_downgrade(&cluster_at_version(Some("3.7.0"), Some("3.6.0"))), Ok(()));
+    let result = may_cancel_downgrade(&cluster_at_version(Some("3.7.0"), None));
+    assert_eq!(result, Err(DowngradeError::NotInProgress));
+}
+
+/// Returns members with IDs counting from 1. Member 3 has no name, as if it had not started.
+fn members_with_versions(versions: &[Option<&str>]) -> Vec<MemberVersion> {
+    versions
+        .iter()
+        .zip(1..)
+        .map(|(text, id)| MemberVersion {
+            id: MemberId(id),
+            name: if id == 3 { String::new() } else { format!("m{id}") },
+            server: text.map(parse_version),
+        })
+        .collect()
+}
+
+#[test]
+fn upgrade_blockers_lists_every_reason() {
+    let mainstay_version = Some("3.7.1");
+    for (cluster_version, downgrade, versions, expected_messages) in [
+        (Some("3.7.0"), None, &[mainstay_version, mainstay_version][..], &[][..]),
         (
             Some("3.5.0"),
             None,
-            &[ours, ours],
+            &[mainstay_version, mainstay_version],
             &["the cluster version is held until `etcdctl upgrade finalize`"],
         ),
-        (None, None, &[ours], &["the cluster version is held until `etcdctl upgrade finalize`"]),
-        (Some("3.5.0"), None, &[ours, Some("3.5.16")], &["member m2 (2) runs 3.5.16"]),
+        (
+            None,
+            None,
+            &[mainstay_version],
+            &["the cluster version is held until `etcdctl upgrade finalize`"],
+        ),
+        (Some("3.5.0"), None, &[mainstay_version, Some("3.5.16")], &["member m2 (2) runs 3.5.16"]),
         (
             Some("3.5.0"),
             None,
-            &[ours, Some("3.6.4")],
+            &[mainstay_version, Some("3.6.4")],
             &[
                 "member m2 (2) runs 3.6.4",
                 "the cluster version is held until `etcdctl upgrade finalize`",
@@ -109,41 +127,56 @@ fn holds_on_the_cluster_version_are_named() {
         (
             Some("3.5.0"),
             None,
-            &[ours, None, None],
+            &[mainstay_version, None, None],
             &["member m2 (2) does not answer", "member 3 does not answer"],
         ),
-        (Some("3.7.0"), Some("3.6.0"), &[ours], &["a downgrade to 3.6.0 is in progress"]),
+        (
+            Some("3.7.0"),
+            Some("3.6.0"),
+            &[mainstay_version],
+            &["a downgrade to 3.6.0 is in progress"],
+        ),
         // Versions that differ only in the patch number count as equal.
-        (Some("3.7.0"), None, &[ours, Some("3.7.0")], &[]),
+        (Some("3.7.0"), None, &[mainstay_version, Some("3.7.0")], &[]),
     ] {
-        let holds = upgrade_blockers(&cluster(now, job), &members(versions));
-        let said: Vec<String> = holds.iter().map(ToString::to_string).collect();
-        assert_eq!(said, texts, "{now:?} {versions:?}");
+        let blockers = upgrade_blockers(
+            &cluster_at_version(cluster_version, downgrade),
+            &members_with_versions(versions),
+        );
+        let messages: Vec<String> = blockers.iter().map(ToString::to_string).collect();
+        assert_eq!(messages, expected_messages, "{cluster_version:?} {versions:?}");
     }
 }
 
 #[test]
-fn a_cluster_is_finalized_at_its_lowest_member() {
-    let ours = Some("3.7.1");
-    for (now, job, versions, answer) in [
-        (Some("3.5.0"), None, &[ours, ours][..], Ok("3.7.0")),
-        (Some("3.5.0"), None, &[ours, Some("3.6.4")], Ok("3.6.0")),
-        (Some("3.5.0"), None, &[ours, Some("3.5.16")], Ok("3.5.0")),
-        (Some("3.7.0"), None, &[ours], Ok("3.7.0")),
+fn finalized_version_is_lowest_member_version() {
+    let mainstay_version = Some("3.7.1");
+    for (cluster_version, downgrade, versions, expected) in [
+        (Some("3.5.0"), None, &[mainstay_version, mainstay_version][..], Ok("3.7.0")),
+        (Some("3.5.0"), None, &[mainstay_version, Some("3.6.4")], Ok("3.6.0")),
+        (Some("3.5.0"), None, &[mainstay_version, Some("3.5.16")], Ok("3.5.0")),
+        (Some("3.7.0"), None, &[mainstay_version], Ok("3.7.0")),
         (Some("3.7.0"), None, &[Some("3.6.4")], Ok("3.7.0")),
-        (None, None, &[ours], Ok("3.7.0")),
-        (Some("3.5.0"), None, &[ours, None], Err("member m2 (2) does not answer")),
-        (Some("3.7.0"), Some("3.6.0"), &[ours], Err("a downgrade to 3.6.0 is in progress")),
+        (None, None, &[mainstay_version], Ok("3.7.0")),
+        (Some("3.5.0"), None, &[mainstay_version, None], Err("member m2 (2) does not answer")),
+        (
+            Some("3.7.0"),
+            Some("3.6.0"),
+            &[mainstay_version],
+            Err("a downgrade to 3.6.0 is in progress"),
+        ),
     ] {
-        let answered = finalized_version(&cluster(now, job), &members(versions));
-        let answered = answered.map_err(|hold| hold.to_string());
-        assert_eq!(answered, answer.map(version).map_err(str::to_owned), "{now:?} {versions:?}");
+        let cluster = cluster_at_version(cluster_version, downgrade);
+        let result = finalized_version(&cluster, &members_with_versions(versions))
+            .map_err(|blocker| blocker.to_string());
+        let expected = expected.map(parse_version).map_err(str::to_owned);
+        assert_eq!(result, expected, "{cluster_version:?} {versions:?}");
     }
 }
 
 #[test]
-fn refusals_say_what_etcd_says() {
-    for (error, text) in [
+fn downgrade_error_messages_match_etcd() {
+    for (error, message) in [
         (DowngradeError::WrongFormat, "etcdserver: wrong downgrade target version format"),
         (
             DowngradeError::NoClusterVersion,
@@ -153,6 +186,6 @@ fn refusals_say_what_etcd_says() {
         (DowngradeError::InProgress, "etcdserver: cluster has a downgrade job in progress"),
         (DowngradeError::NotInProgress, "etcdserver: no inflight downgrade job"),
     ] {
-        assert_eq!(error.to_string(), text);
+        assert_eq!(error.to_string(), message);
     }
 }
