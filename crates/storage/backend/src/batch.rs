@@ -1,4 +1,4 @@
-//! The db changes of one log entry.
+//! The database changes made by one log entry.
 
 use bytes::Bytes;
 use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
@@ -17,80 +17,93 @@ pub struct KeyRow {
     pub value: Bytes,
 }
 
-/// A row of another bucket, or the deletion of any row if `value` is `None`.
+/// A write that bypasses the overlay: a put to a bucket other than `key`, or, if `value` is `None`,
+/// a deletion from any bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OtherRow {
+pub(crate) struct RowMutation {
     pub(crate) bucket: Bucket,
     pub(crate) key: Bytes,
     pub(crate) value: Option<Bytes>,
 }
 
-/// The rows of one log entry. A batch always has the entry's index and term, so rows and applied
-/// index are committed together.
+/// The rows written by one log entry. A batch carries the entry's index and term, so that the rows
+/// and the applied index are committed atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    pub(crate) applied: (Index, Term),
-    pub(crate) rows: Vec<KeyRow>,
-    pub(crate) others: Vec<OtherRow>,
+    pub(crate) log_position: (Index, Term),
+    pub(crate) key_rows: Vec<KeyRow>,
+    pub(crate) mutations: Vec<RowMutation>,
 }
 
 impl Batch {
     /// Creates an empty batch for the entry at this index and term.
-    pub fn new(applied: (Index, Term)) -> Batch {
-        Batch { applied, rows: Vec::new(), others: Vec::new() }
+    pub fn new(log_position: (Index, Term)) -> Batch {
+        Batch { log_position, key_rows: Vec::new(), mutations: Vec::new() }
     }
 
     /// Returns the entry's index and term.
+    // RENAME applied=log_position
     pub fn applied(&self) -> (Index, Term) {
-        self.applied
+        self.log_position
     }
 
-    /// Adds a row of the `key` bucket. Revisions must ascend.
+    /// Adds a row to the `key` bucket.
+    ///
+    /// # Panics
+    /// Panics unless the row's revision is greater than all earlier ones in this batch.
     pub fn put_revision(&mut self, row: KeyRow) {
         assert!(
-            self.rows.last().is_none_or(|last| last.revision < row.revision),
-            "revisions ascend"
+            self.key_rows.last().is_none_or(|last| last.revision < row.revision),
+            "revisions must be strictly increasing"
         );
-        self.rows.push(row);
+        self.key_rows.push(row);
     }
 
     /// Deletes a row of the `key` bucket, for compaction.
     pub fn delete_revision(&mut self, revision: Revision, tombstone: bool) {
         let key = crate::encode_revision(revision, tombstone);
-        self.others.push(OtherRow { bucket: Bucket::Key, key, value: None });
+        self.mutations.push(RowMutation { bucket: Bucket::Key, key, value: None });
     }
 
-    /// Writes a row of any bucket but `key`.
+    /// Inserts or overwrites a row.
+    ///
+    /// # Panics
+    /// Panics if `bucket` is the `key` bucket. Use [`Batch::put_revision`] for that.
     pub fn put(&mut self, bucket: Bucket, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        assert!(bucket != Bucket::Key, "rows of the key bucket have revisions");
-        self.others.push(OtherRow { bucket, key: key.into(), value: Some(value.into()) });
+        assert!(bucket != Bucket::Key, "use put_revision for the key bucket");
+        self.mutations.push(RowMutation { bucket, key: key.into(), value: Some(value.into()) });
     }
 
-    /// Deletes a row of any bucket but `key`.
+    /// Deletes the row with this key.
+    ///
+    /// # Panics
+    /// Panics if `bucket` is the `key` bucket. Use [`Batch::delete_revision`] for that.
     pub fn delete(&mut self, bucket: Bucket, key: impl Into<Bytes>) {
-        assert!(bucket != Bucket::Key, "rows of the key bucket have revisions");
-        self.others.push(OtherRow { bucket, key: key.into(), value: None });
+        assert!(bucket != Bucket::Key, "use delete_revision for the key bucket");
+        self.mutations.push(RowMutation { bucket, key: key.into(), value: None });
     }
 
-    /// Returns the number of rows and deletions.
+    /// Returns the number of puts and deletions.
     pub fn len(&self) -> usize {
-        self.rows.len() + self.others.len()
+        self.key_rows.len() + self.mutations.len()
     }
 
-    /// Returns the bytes that the rows and deletions count for in limits of memory.
+    /// Returns the size that this batch counts toward memory limits, including per-row overhead.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let of_other = |row: &OtherRow| row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
-        let bytes =
-            self.rows.iter().map(|row| row.value.len()).chain(self.others.iter().map(of_other));
-        bytes.map(|bytes| bytes as u64 + ITEM_OVERHEAD_BYTES).sum()
+        let row_sizes = self.key_rows.iter().map(|row| row.value.len());
+        let mutation_sizes = self
+            .mutations
+            .iter()
+            .map(|mutation| mutation.key.len() + mutation.value.as_ref().map_or(0, Bytes::len));
+        row_sizes.chain(mutation_sizes).map(|size| size as u64 + ITEM_OVERHEAD_BYTES).sum()
     }
 
-    /// Returns the bytes of the new rows of the `key` bucket.
-    pub(crate) fn new_bytes(&self) -> u64 {
-        self.rows.iter().map(|row| row.value.len() as u64).sum()
+    /// Returns the total size of the values that this batch adds to the `key` bucket.
+    pub(crate) fn growth_bytes(&self) -> u64 {
+        self.key_rows.iter().map(|row| row.value.len() as u64).sum()
     }
 
-    /// Whether only the applied index changes.
+    /// Returns whether the batch changes nothing but the applied index.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -1,6 +1,6 @@
 //! The buckets of etcd's schema (disk.md 5).
 
-/// A top-level bucket.
+/// A top-level bucket of etcd's database schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "each variant is the bucket of that name")]
 pub enum Bucket {
@@ -50,13 +50,13 @@ impl Bucket {
 
 /// Keys of the `meta` bucket.
 pub mod meta {
-    /// Index of the last entry whose rows are in the file, u64 big-endian.
+    /// Index of the last entry whose rows are in the file, as a big-endian `u64`.
     pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";
-    /// Term of the entry at `consistent_index`, u64 big-endian.
+    /// Term of the entry at `consistent_index`, as a big-endian `u64`.
     pub const TERM: &[u8] = b"term";
-    /// The raft configuration, Go's JSON of a `ConfState`.
+    /// The Raft configuration, as a JSON-encoded `ConfState`.
     pub const CONF_STATE: &[u8] = b"confState";
-    /// The schema's version, since 3.6.
+    /// The storage schema version, written since etcd 3.6.
     pub const STORAGE_VERSION: &[u8] = b"storageVersion";
     /// The revision of the last started compaction.
     pub const SCHEDULED_COMPACT_REV: &[u8] = b"scheduledCompactRev";

@@ -4,22 +4,26 @@ use bytes::{BufMut, Bytes, BytesMut};
 use mainstay_types::Revision;
 use prost::encoding::encode_varint;
 
-/// Length of an encoded revision in bytes. A tombstone has one more.
+/// Length of an encoded revision in bytes, excluding the one-byte tombstone marker.
 const REVISION_BYTES: usize = 17;
 
-/// Error of a key in the `key` bucket that is not a revision.
+/// A key in the `key` bucket that is not an encoded revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a key of bucket \"key\" is {0} bytes {1:02x?}, not a revision")]
-pub struct BadRevision(usize, Vec<u8>);
+#[error("a key of bucket \"key\" is {key_len} bytes {key_prefix:02x?}, not a revision")]
+// RENAME BadRevision=InvalidRevisionKey
+pub struct BadRevision {
+    key_len: usize,
+    key_prefix: Vec<u8>,
+}
 
 /// Encodes a revision as `main`, `_`, `sub`, with big-endian numbers. A tombstone has `t` at the
 /// end.
-pub fn encode_revision(revision: Revision, tombstone: bool) -> Bytes {
+pub fn encode_revision(revision: Revision, is_tombstone: bool) -> Bytes {
     let mut out = BytesMut::with_capacity(REVISION_BYTES + 1);
     out.put_i64(revision.main);
     out.put_u8(b'_');
     out.put_i64(revision.sub);
-    if tombstone {
+    if is_tombstone {
         out.put_u8(b't');
     }
     out.freeze()
@@ -36,28 +40,32 @@ pub fn revision_key(revision: Revision) -> [u8; REVISION_BYTES] {
 /// Decodes the result of [`encode_revision`]: the revision, and whether it is a tombstone.
 ///
 /// # Errors
-/// When the bytes have another form.
+/// Fails if `bytes` is not a validly encoded, non-negative revision.
 pub fn decode_revision(bytes: &[u8]) -> Result<(Revision, bool), BadRevision> {
-    let bad = || BadRevision(bytes.len(), bytes.iter().copied().take(32).collect());
-    let tombstone = match bytes.get(REVISION_BYTES..) {
+    let invalid_key_error = || BadRevision {
+        key_len: bytes.len(),
+        key_prefix: bytes.iter().copied().take(32).collect(),
+    };
+    let is_tombstone = match bytes.get(REVISION_BYTES..) {
         Some([]) => false,
         Some([b't']) => true,
-        _ => return Err(bad()),
+        _ => return Err(invalid_key_error()),
     };
-    let number = |at: usize| -> Option<i64> {
-        Some(i64::from_be_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
+
+    let read_i64 = |offset: usize| -> Option<i64> {
+        Some(i64::from_be_bytes(bytes.get(offset..offset + 8)?.try_into().ok()?))
     };
-    match (number(0), bytes[8], number(9)) {
+    match (read_i64(0), bytes[8], read_i64(9)) {
         (Some(main), b'_', Some(sub)) if main >= 0 && sub >= 0 => {
-            Ok((Revision::new(main, sub), tombstone))
+            Ok((Revision::new(main, sub), is_tombstone))
         }
-        _ => Err(bad()),
+        _ => Err(invalid_key_error()),
     }
 }
 
 /// The fields of an `mvccpb.KeyValue`, borrowed from its bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields of the message")]
+#[expect(missing_docs, reason = "the fields mirror the protobuf message")]
 pub struct KeyValueRef<'a> {
     pub key: &'a [u8],
     pub create_revision: i64,
@@ -74,15 +82,19 @@ impl<'a> KeyValueRef<'a> {
         let mut kv = KeyValueRef::default();
         while !bytes.is_empty() {
             let tag = take_varint(&mut bytes)?;
-            match (tag >> 3, tag & 7) {
-                (1, 2) => kv.key = take_bytes(&mut bytes)?,
+            let field_number = tag >> 3;
+            let wire_type = tag & 7;
+
+            // Wire types: 0 is a varint, 1 is 64 bits, 2 is length-delimited, and 5 is 32 bits.
+            match (field_number, wire_type) {
+                (1, 2) => kv.key = take_length_delimited(&mut bytes)?,
                 (2, 0) => kv.create_revision = take_varint(&mut bytes)? as i64,
                 (3, 0) => kv.mod_revision = take_varint(&mut bytes)? as i64,
                 (4, 0) => kv.version = take_varint(&mut bytes)? as i64,
-                (5, 2) => kv.value = take_bytes(&mut bytes)?,
+                (5, 2) => kv.value = take_length_delimited(&mut bytes)?,
                 (6, 0) => kv.lease = take_varint(&mut bytes)? as i64,
                 (_, 0) => drop(take_varint(&mut bytes)?),
-                (_, 2) => drop(take_bytes(&mut bytes)?),
+                (_, 2) => drop(take_length_delimited(&mut bytes)?),
                 (_, 1) => bytes = bytes.get(8..)?,
                 (_, 5) => bytes = bytes.get(4..)?,
                 _ => return None,
@@ -92,21 +104,21 @@ impl<'a> KeyValueRef<'a> {
     }
 }
 
-/// Encodes a `KeyValue` in the canonical form: ascending fields, without zeros. HashKV compares
-/// these bytes between members, including those written in Go.
+/// Encodes a `KeyValue` canonically: in field order, omitting default values. The exact bytes
+/// matter because HashKV compares them between members, including upstream members.
 pub fn encode_key_value(kv: &KeyValueRef<'_>) -> Bytes {
-    let numbers = [(0x10, kv.create_revision), (0x18, kv.mod_revision), (0x20, kv.version)];
     let mut out = BytesMut::with_capacity(kv.key.len() + kv.value.len() + 64);
-    put_bytes(&mut out, 0x0a, kv.key);
-    for (tag, number) in numbers {
-        put_number(&mut out, tag, number);
-    }
-    put_bytes(&mut out, 0x2a, kv.value);
-    put_number(&mut out, 0x30, kv.lease);
+    // Each tag is `field_number << 3 | wire_type`.
+    put_bytes_field(&mut out, 0x0a, kv.key);
+    put_varint_field(&mut out, 0x10, kv.create_revision);
+    put_varint_field(&mut out, 0x18, kv.mod_revision);
+    put_varint_field(&mut out, 0x20, kv.version);
+    put_bytes_field(&mut out, 0x2a, kv.value);
+    put_varint_field(&mut out, 0x30, kv.lease);
     out.freeze()
 }
 
-fn put_bytes(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
+fn put_bytes_field(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         out.put_u8(tag);
         encode_varint(bytes.len() as u64, out);
@@ -114,7 +126,7 @@ fn put_bytes(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
     }
 }
 
-fn put_number(out: &mut BytesMut, tag: u8, number: i64) {
+fn put_varint_field(out: &mut BytesMut, tag: u8, number: i64) {
     if number != 0 {
         out.put_u8(tag);
         encode_varint(number as u64, out);
@@ -136,11 +148,11 @@ fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_length_delimited<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::try_from(take_varint(bytes)?).ok()?;
-    let (taken, rest) = bytes.split_at_checked(len)?;
+    let (payload, rest) = bytes.split_at_checked(len)?;
     *bytes = rest;
-    Some(taken)
+    Some(payload)
 }
 
 #[cfg(test)]
@@ -151,35 +163,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn revisions_have_etcds_form() {
-        let encoded = encode_revision(Revision::new(0x0102, 3), true);
-        assert_eq!(encoded.as_ref(), b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03t");
-        assert_eq!(decode_revision(&encoded), Ok((Revision::new(0x0102, 3), true)));
-        assert_eq!(revision_key(Revision::new(0x0102, 3))[..], encoded[..REVISION_BYTES]);
+    fn revision_encoding_matches_etcd() {
+        let key = encode_revision(Revision::new(0x0102, 3), true);
+        assert_eq!(key.as_ref(), b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03t");
+        assert_eq!(decode_revision(&key), Ok((Revision::new(0x0102, 3), true)));
+        assert_eq!(revision_key(Revision::new(0x0102, 3))[..], key[..REVISION_BYTES]);
+
         assert!(decode_revision(b"short").is_err());
         assert!(decode_revision(&[0; 17]).is_err(), "no underscore");
     }
 
     proptest! {
         #[test]
-        fn key_values_are_as_protobuf_has_them(
-            key: Vec<u8>, create in 0i64.., modified in 0i64.., version in 0i64.., value: Vec<u8>, lease: i64,
+        fn key_value_codec_matches_prost(
+            key: Vec<u8>,
+            create_revision in 0i64..,
+            mod_revision in 0i64..,
+            version in 0i64..,
+            value: Vec<u8>,
+            lease: i64,
         ) {
             let kv = KeyValueRef {
-                key: &key, create_revision: create, mod_revision: modified, version, value: &value, lease,
+                key: &key,
+                create_revision,
+                mod_revision,
+                version,
+                value: &value,
+                lease,
             };
             let message = mvccpb::KeyValue {
-                key: key.clone().into(), create_revision: create, mod_revision: modified, version,
-                value: value.clone().into(), lease,
+                key: key.clone().into(),
+                create_revision,
+                mod_revision,
+                version,
+                value: value.clone().into(),
+                lease,
             };
-            let encoded = encode_key_value(&kv);
-            prop_assert_eq!(encoded.as_ref(), message.encode_to_vec());
-            prop_assert_eq!(KeyValueRef::decode(&encoded), Some(kv));
+
+            let bytes = encode_key_value(&kv);
+            prop_assert_eq!(bytes.as_ref(), message.encode_to_vec());
+            prop_assert_eq!(KeyValueRef::decode(&bytes), Some(kv));
         }
 
         #[test]
-        fn nonsense_is_no_key_value(bytes: Vec<u8>) {
-            // The test passes if neither call panics.
+        fn key_value_and_revision_decoding_never_panics(bytes: Vec<u8>) {
             let _ = KeyValueRef::decode(&bytes);
             let _ = decode_revision(&bytes);
         }

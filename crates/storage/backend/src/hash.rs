@@ -11,20 +11,22 @@ const EXCLUDED_META_KEYS: [&[u8]; 3] = [meta::CONSISTENT_INDEX, meta::TERM, meta
 /// Returns the CRC-32C over the names, keys and values of all buckets, in order.
 ///
 /// # Errors
-/// When the disk fails or a page is damaged.
+/// Fails on an I/O error or a damaged page.
+// RENAME hash=hash_buckets
 pub fn hash(reader: &Reader) -> Result<u32, BackendError> {
     let mut crc = 0;
     for bucket in reader.buckets()? {
         crc = crc32c::crc32c_append(crc, &bucket);
-        let in_meta = bucket == Bucket::Meta.name();
+
+        let is_meta_bucket = bucket == Bucket::Meta.name();
         let mut cursor = reader.cursor(&bucket)?;
-        let mut next = cursor.first()?;
-        while let Some((key, value)) = next {
-            if !(in_meta && EXCLUDED_META_KEYS.contains(&key.as_ref())) {
+        let mut next_row = cursor.first()?;
+        while let Some((key, value)) = next_row {
+            if !(is_meta_bucket && EXCLUDED_META_KEYS.contains(&key.as_ref())) {
                 crc = crc32c::crc32c_append(crc, &key);
                 crc = crc32c::crc32c_append(crc, &value);
             }
-            next = cursor.next()?;
+            next_row = cursor.next()?;
         }
     }
     Ok(crc)

@@ -5,9 +5,37 @@
 //! writes all appended batches in one bolt transaction, together with the index and term of the
 //! last entry.
 //!
-//! Until then, rows of the `key` bucket are in the *overlay*: append-only chunks that readers
-//! share, because the row of a revision never changes. Rows of other buckets are read only at
-//! startup, so they are not readable before the commit.
+//! Until then, rows of the `key` bucket live in the *overlay*, a list of append-only chunks.
+//! Readers can share these chunks because the row of a revision never changes. The other buckets
+//! are read only at startup, so their rows become visible only once they are committed.
+//!
+//! Start with [`Backend`] for writing and [`BackendView`] for reading. This crate must not know
+//! about Raft, the key index or the meaning of requests. It does all I/O through
+//! [`mainstay_env::Disk`], and leaves it to the caller to decide when to commit.
+//!
+//! # Examples
+//!
+//! ```
+//! use std::{path::Path, sync::Arc};
+//!
+//! use mainstay_backend::{Backend, Batch, KeyRow, OpenOptions};
+//! use mainstay_env_sim::SimDisk;
+//! use mainstay_types::{Index, Revision, Term};
+//!
+//! let disk = Arc::new(SimDisk::new(1));
+//! let backend = Backend::open(disk, Path::new("/db"), OpenOptions::default(), &mut |_, _, _| {})?;
+//!
+//! let revision = Revision::new(2, 0);
+//! let mut batch = Batch::new((Index(1), Term(1)));
+//! batch.put_revision(KeyRow { revision, tombstone: false, value: "row".into() });
+//! backend.append(batch);
+//!
+//! // The row is readable immediately, but durable only after the commit.
+//! assert_eq!(backend.value(revision)?, Some("row".into()));
+//! backend.commit()?;
+//! assert_eq!(backend.meta()?.term, Term(1));
+//! # Ok::<(), mainstay_backend::BackendError>(())
+//! ```
 
 mod batch;
 mod bucket;

@@ -8,14 +8,15 @@ use parking_lot::RwLock;
 
 use crate::batch::KeyRow;
 
-/// Number of rows per chunk. More chunks make snapshots slower, and larger ones lookups.
-const CHUNK_ROWS: usize = 1024;
+/// Target number of rows per chunk. Smaller chunks make snapshots slower, and larger chunks make
+/// lookups slower.
+const ROWS_PER_CHUNK: usize = 1024;
 
 /// Rows in ascending order. Only the newest chunk of an overlay grows, and existing rows never
 /// change, so chunks can be read at any time.
 #[derive(Debug)]
 pub(crate) struct Chunk {
-    first: Revision,
+    first_revision: Revision,
     rows: RwLock<Vec<KeyRow>>,
 }
 
@@ -23,73 +24,74 @@ impl Chunk {
     /// Returns the value that was put at exactly this revision.
     fn value(&self, revision: Revision) -> Option<Bytes> {
         let rows = self.rows.read();
-        let at = rows.binary_search_by_key(&revision, |row| row.revision).ok()?;
-        Some(rows[at].value.clone())
+        let index = rows.binary_search_by_key(&revision, |row| row.revision).ok()?;
+        Some(rows[index].value.clone())
     }
 
-    /// Returns up to `max` rows from `from` on.
-    pub(crate) fn rows_from(&self, from: Revision, max: usize) -> Vec<KeyRow> {
+    /// Returns up to `max_rows` rows with a revision of at least `start`.
+    pub(crate) fn rows_from(&self, start: Revision, max_rows: usize) -> Vec<KeyRow> {
         let rows = self.rows.read();
-        let at = rows.partition_point(|row| row.revision < from);
-        rows[at..].iter().take(max).cloned().collect()
+        let index = rows.partition_point(|row| row.revision < start);
+        rows[index..].iter().take(max_rows).cloned().collect()
     }
 
-    /// Calls `each` for all rows.
-    pub(crate) fn for_each(&self, mut each: impl FnMut(&KeyRow)) {
-        self.rows.read().iter().for_each(&mut each);
+    pub(crate) fn for_each_row(&self, mut visit: impl FnMut(&KeyRow)) {
+        for row in self.rows.read().iter() {
+            visit(row);
+        }
     }
 }
 
-/// A list of chunks, the oldest first. Cheap to clone.
+/// The uncommitted chunks, oldest first. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Overlay(Arc<Vec<Arc<Chunk>>>);
+pub(crate) struct Overlay {
+    chunks: Arc<Vec<Arc<Chunk>>>,
+}
 
 impl Overlay {
     /// Returns the value that was put at exactly this revision, if the overlay contains it.
     pub(crate) fn value(&self, revision: Revision) -> Option<Bytes> {
-        let behind = self.0.partition_point(|chunk| chunk.first <= revision);
-        self.0[..behind].last()?.value(revision)
+        let end_index = self.chunks.partition_point(|chunk| chunk.first_revision <= revision);
+        self.chunks[..end_index].last()?.value(revision)
     }
 
     /// Returns the oldest revision of the overlay.
-    pub(crate) fn first(&self) -> Option<Revision> {
-        self.0.first().map(|chunk| chunk.first)
+    pub(crate) fn first_revision(&self) -> Option<Revision> {
+        self.chunks.first().map(|chunk| chunk.first_revision)
     }
 
-    /// Returns the chunks that may contain rows from `from` on, the oldest first.
-    pub(crate) fn chunks_from(&self, from: Revision) -> &[Arc<Chunk>] {
-        let behind = self.0.partition_point(|chunk| chunk.first <= from);
-        &self.0[behind.saturating_sub(1)..]
+    /// Returns the chunks that may contain revisions from `start` onward, oldest first.
+    pub(crate) fn chunks_from(&self, start: Revision) -> &[Arc<Chunk>] {
+        let end_index = self.chunks.partition_point(|chunk| chunk.first_revision <= start);
+        &self.chunks[end_index.saturating_sub(1)..]
     }
 
-    /// Appends rows. With `open`, the newest chunk may grow.
-    pub(crate) fn append(&mut self, rows: Vec<KeyRow>, open: bool) {
-        let Some(first) = rows.first().map(|row| row.revision) else { return };
-        if let Some(last) = self.0.last().filter(|_| open) {
-            let mut held = last.rows.write();
-            let newest = held.last().map(|row| row.revision);
-            assert!(newest.is_none_or(|newest| newest < first), "revisions ascend");
-            if held.len() < CHUNK_ROWS {
-                held.extend(rows);
+    /// Appends rows to the last chunk if it is open and not full, and to a new chunk otherwise.
+    pub(crate) fn append(&mut self, rows: Vec<KeyRow>, is_last_chunk_open: bool) {
+        let Some(first_revision) = rows.first().map(|row| row.revision) else { return };
+
+        if is_last_chunk_open && let Some(last_chunk) = self.chunks.last() {
+            let mut chunk_rows = last_chunk.rows.write();
+            assert!(
+                chunk_rows.last().is_none_or(|row| row.revision < first_revision),
+                "revisions must be strictly increasing"
+            );
+            if chunk_rows.len() < ROWS_PER_CHUNK {
+                chunk_rows.extend(rows);
                 return;
             }
         }
-        let chunk = Arc::new(Chunk { first, rows: RwLock::new(rows) });
-        Arc::make_mut(&mut self.0).push(chunk);
+
+        let chunk = Arc::new(Chunk { first_revision, rows: RwLock::new(rows) });
+        Arc::make_mut(&mut self.chunks).push(chunk);
     }
 
-    /// Returns the number of chunks.
-    pub(crate) fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Removes the oldest `count` chunks, whose rows are in the file.
+    /// Removes the oldest `count` chunks once their rows have been committed.
     pub(crate) fn drop_oldest(&mut self, count: usize) {
-        Arc::make_mut(&mut self.0).drain(..count);
+        Arc::make_mut(&mut self.chunks).drain(..count);
     }
 
-    /// Returns the oldest `count` chunks.
-    pub(crate) fn oldest(&self, count: usize) -> &[Arc<Chunk>] {
-        &self.0[..count]
+    pub(crate) fn chunks(&self) -> &[Arc<Chunk>] {
+        &self.chunks
     }
 }

@@ -1,4 +1,4 @@
-//! The backend: appends batches to memory and commits them to the db file.
+//! The backend, which buffers batches in memory and commits them to the database file.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +11,7 @@ use mainstay_failpoints::fail_point;
 use mainstay_types::{ClusterId, Index, MemberId, Revision, Term};
 use parking_lot::Mutex;
 
-use crate::batch::{Batch, OtherRow};
+use crate::batch::{Batch, RowMutation};
 use crate::bucket::{Bucket, meta};
 use crate::codec::{BadRevision, decode_revision, encode_revision};
 use crate::overlay::{Chunk, Overlay};
@@ -20,10 +20,10 @@ use crate::view::BackendView;
 mod checksums;
 mod defragment;
 
-/// Error of the backend.
+/// An error while opening, reading or writing the database.
 #[derive(Debug, thiserror::Error)]
 pub enum BackendError {
-    /// A call to the db file failed.
+    /// The underlying bolt file reported an error.
     #[error(transparent)]
     Bolt(#[from] mainstay_bolt::Error),
     /// A key of the `key` bucket is not a revision.
@@ -32,33 +32,36 @@ pub enum BackendError {
     /// A row has an invalid value.
     #[error("row {key:?} of bucket {bucket:?} cannot be read: {why}")]
     Row {
-        /// The bucket.
+        /// The name of the bucket.
         bucket: String,
         /// The key as text.
         key: String,
-        /// Description of the problem.
+        /// What is wrong with the row.
+        // RENAME why=reason
         why: String,
     },
-    /// Another file replaced the db and could not be opened.
+    /// The database was replaced by another file, which then could not be opened.
     #[error("{}: a defragmented file replaced it and could not be opened", path.display())]
     ReplaceFailed {
-        /// The file.
+        /// Path of the database file.
         path: PathBuf,
     },
-    /// A file operation failed while the db was replaced.
+    /// A file system operation failed while replacing the database or removing temporary files.
     #[error("failed to {doing} {path}: {source}")]
     Disk {
-        /// The failed operation.
+        /// The failed operation as a verb, such as "rename".
+        // RENAME doing=operation
         doing: &'static str,
-        /// The file.
+        /// The file or directory that was operated on.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }
 
 /// Options for opening a backend.
 #[derive(Clone, Debug, Default)]
+// RENAME OpenOptions=BackendOptions
 pub struct OpenOptions {
     /// Disables syncs (`--unsafe-no-fsync`).
     pub no_sync: bool,
@@ -67,29 +70,31 @@ pub struct OpenOptions {
     pub checksums: Option<ChecksumConfig>,
 }
 
-/// Location and owner of the db's page checksums.
+/// Where the database's page checksums are stored, and which member they belong to.
 #[derive(Clone, Debug)]
 pub struct ChecksumConfig {
-    /// The file, `member/mainstay/pages` in the data directory.
+    /// Path of the checksum file, `member/mainstay/pages` in the data directory.
     pub path: PathBuf,
-    /// The cluster.
+    /// The cluster that the database belongs to.
     pub cluster: ClusterId,
-    /// The member.
+    /// The member that owns the database.
     pub member: MemberId,
     /// A random number, which makes a new [`Lineage`] unique.
     pub seed: u64,
 }
 
-/// The content of the `meta` bucket.
+/// The decoded contents of the `meta` bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME Meta=BackendMeta
 pub struct Meta {
-    /// Index of the last entry whose rows are in the file; 0 before the first.
+    /// Index of the last entry whose rows are in the file, or 0 if there is none.
+    // RENAME applied=applied_index
     pub applied: Index,
-    /// Term of the entry at `applied`; 0 when it was never written (before 3.5).
+    /// Term of the last applied entry, or 0 if it was never written, as before etcd 3.5.
     pub term: Term,
-    /// Go's JSON of the raft configuration.
+    /// The Raft configuration, as a JSON-encoded `ConfState`.
     pub conf_state: Option<Bytes>,
-    /// The schema's version as text, since 3.6.
+    /// The storage schema version as text, written since etcd 3.6.
     pub storage_version: Option<Bytes>,
     /// The revision of the last started compaction.
     pub scheduled_compaction: Option<i64>,
@@ -97,53 +102,58 @@ pub struct Meta {
     pub finished_compaction: Option<i64>,
 }
 
-/// Result of a commit.
+/// Statistics about a successful commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommitStats {
-    /// Number of committed rows and deletions. An entry without any counts as one.
+    /// Number of committed puts and deletions. An empty batch counts as one.
     pub ops: usize,
 }
 
-/// The backend of one member. Clones share it.
+/// A handle to a member's database. Clones refer to the same database.
 #[derive(Clone)]
-pub struct Backend(Arc<Inner>);
+pub struct Backend {
+    inner: Arc<BackendInner>,
+}
 
-struct Inner {
+struct BackendInner {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     options: OpenOptions,
     shared: Mutex<SharedState>,
-    /// Callback for damaged pages in this file and in those that replace it.
+    /// Callback for damaged pages, which is registered again whenever the file is replaced.
     on_damage: OnceLock<OnDamage>,
-    /// Kept outside of `front`'s lock, because every write reads them.
-    sizes: Sizes,
-    /// See [`Backend::pending_bytes`]. Changed under the lock `shared`.
+    /// Kept outside the `shared` lock, because every write request reads the sizes.
+    sizes: FileSizes,
+    /// See [`Backend::pending_bytes`]. Appends and commits update this while holding `shared`.
     pending_bytes: AtomicU64,
-    /// The part of these that will make the file grow. Deletions and overhead do not.
-    new_bytes: AtomicU64,
-    /// The writer, which must be locked before `front`. `None` once another file has replaced the
-    /// db and could not be opened.
+    /// The part of `pending_bytes` that will grow the file, which excludes deletions and overhead.
+    growth_bytes: AtomicU64,
+    /// The writer, which must be locked before `shared`. `None` if the database was replaced by a
+    /// file that could not be opened.
     writer: Mutex<Option<Bolt>>,
 }
 
 /// Sizes of the committed file in bytes.
-struct Sizes {
-    file: AtomicU64,
-    in_use: AtomicU64,
+struct FileSizes {
+    total_bytes: AtomicU64,
+    in_use_bytes: AtomicU64,
 }
 
-impl Sizes {
-    fn of(reader: &Reader) -> Sizes {
-        Sizes { file: AtomicU64::new(reader.size()), in_use: AtomicU64::new(reader.in_use()) }
+impl FileSizes {
+    fn new(reader: &Reader) -> FileSizes {
+        FileSizes {
+            total_bytes: AtomicU64::new(reader.size()),
+            in_use_bytes: AtomicU64::new(reader.in_use()),
+        }
     }
 
-    fn set(&self, reader: &Reader) {
-        self.file.store(reader.size(), Ordering::Relaxed);
-        self.in_use.store(reader.in_use(), Ordering::Relaxed);
+    fn update(&self, reader: &Reader) {
+        self.total_bytes.store(reader.size(), Ordering::Relaxed);
+        self.in_use_bytes.store(reader.in_use(), Ordering::Relaxed);
     }
 }
 
-fn key_bucket(reader: &Reader) -> Result<mainstay_bolt::Bucket, BackendError> {
+fn open_key_bucket(reader: &Reader) -> Result<mainstay_bolt::Bucket, BackendError> {
     reader.bucket(Bucket::Key.name())?.ok_or_else(|| BackendError::Row {
         bucket: "key".into(),
         key: String::new(),
@@ -155,24 +165,36 @@ fn key_bucket(reader: &Reader) -> Result<mainstay_bolt::Bucket, BackendError> {
 struct SharedState {
     lineage: Lineage,
     reader: Reader,
-    /// The bucket `key` of `reader`, looked up once per commit instead of once per read.
-    keys: mainstay_bolt::Bucket,
+    /// The `key` bucket of `reader`, looked up once per commit instead of once per read.
+    key_bucket: mainstay_bolt::Bucket,
     overlay: Overlay,
-    /// Whether the newest chunk may grow. A chunk that a commit has taken may not.
-    open: bool,
-    others: Vec<OtherRow>,
-    applied: (Index, Term),
+    /// Whether the overlay's last chunk may still grow. A commit closes it when it starts.
+    is_last_chunk_open: bool,
+    /// Uncommitted writes that bypass the overlay, in order.
+    mutations: Vec<RowMutation>,
+    /// Index and term of the last appended entry.
+    applied_position: (Index, Term),
     /// Index of the last entry whose rows are in the file.
-    committed: Index,
-    ops: usize,
+    committed_index: Index,
+    pending_ops: usize,
+}
+
+/// The buffered writes that go into one commit.
+struct PendingWrites {
+    chunks: Vec<Arc<Chunk>>,
+    mutations: Vec<RowMutation>,
+    applied_position: (Index, Term),
+    op_count: usize,
+    memory_bytes: u64,
+    growth_bytes: u64,
 }
 
 impl Backend {
-    /// Opens the db, or creates it with etcd's buckets. Calls `visit` for every row of the `key`
-    /// bucket, in order.
+    /// Opens the database, or creates it with etcd's buckets. Calls
+    /// `visit(revision, is_tombstone, value)` for every row of the `key` bucket, in order.
     ///
     /// # Errors
-    /// When the disk fails, another process has locked the file, or the file is damaged.
+    /// Fails on an I/O error, or if the file is damaged or locked by another process.
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -180,15 +202,15 @@ impl Backend {
         visit: &mut dyn FnMut(Revision, bool, &[u8]),
     ) -> Result<Backend, BackendError> {
         remove_temporary_files(&*disk, path)?;
-        let opened = open_file(&disk, path, &options, visit)?;
-        Ok(Backend::new(disk, path, options, opened))
+        let (bolt, state) = open_file(&disk, path, &options, visit)?;
+        Ok(Backend::new(disk, path, options, bolt, state))
     }
 
-    /// Opens the db without reading its rows. Returns `None` unless the db has valid page checksums
-    /// of `lineage`.
+    /// Opens the database without reading its rows. Returns `None` unless it has valid page
+    /// checksums that belong to `lineage`.
     ///
     /// # Errors
-    /// As [`Backend::open`].
+    /// Fails in the same cases as [`Backend::open`].
     pub fn resume(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -196,234 +218,271 @@ impl Backend {
         lineage: Lineage,
     ) -> Result<Option<Backend>, BackendError> {
         remove_temporary_files(&*disk, path)?;
-        let Some(sums) = options.checksum_location(&disk) else { return Ok(None) };
-        let Some(bolt) = Bolt::resume(&*disk, path, bolt_options(&options), sums, lineage)? else {
+
+        let Some(checksums) = options.checksum_location(&disk) else { return Ok(None) };
+        let Some(bolt) = Bolt::resume(&*disk, path, bolt_options(&options), checksums, lineage)?
+        else {
             return Ok(None);
         };
-        let front = SharedState::of(&bolt)?;
-        Ok(Some(Backend::new(disk, path, options, (bolt, front))))
+
+        let state = SharedState::new(&bolt)?;
+        Ok(Some(Backend::new(disk, path, options, bolt, state)))
     }
 
     fn new(
         disk: Arc<dyn Disk>,
         path: &Path,
         options: OpenOptions,
-        (bolt, front): (Bolt, SharedState),
+        bolt: Bolt,
+        state: SharedState,
     ) -> Backend {
-        let sizes = Sizes::of(&front.reader);
-        let path = path.to_owned();
-        let front = Mutex::new(front);
-        let writer = Mutex::new(Some(bolt));
-        let on_damage = OnceLock::new();
-        Backend(Arc::new(Inner {
+        let inner = BackendInner {
             disk,
-            path,
+            path: path.to_owned(),
             options,
-            shared: front,
-            on_damage,
-            sizes,
+            sizes: FileSizes::new(&state.reader),
+            shared: Mutex::new(state),
+            on_damage: OnceLock::new(),
             pending_bytes: AtomicU64::new(0),
-            new_bytes: AtomicU64::new(0),
-            writer,
-        }))
+            growth_bytes: AtomicU64::new(0),
+            writer: Mutex::new(Some(bolt)),
+        };
+        Backend { inner: Arc::new(inner) }
     }
 
-    /// Returns the lineage of the db file. A file that replaces it has another one.
+    /// Returns the lineage of the database file, which changes whenever the file is replaced.
     pub fn lineage(&self) -> Lineage {
-        self.0.shared.lock().lineage
+        self.inner.shared.lock().lineage
     }
 
     /// Appends the rows of the next entry, without waiting for the disk.
+    ///
+    /// # Panics
+    /// Panics if batches are appended out of log or revision order.
     pub fn append(&self, batch: Batch) {
         fail_point!("beforeWritebackBuf");
-        let bytes = batch.memory_bytes();
-        let new_bytes = batch.new_bytes();
-        let mut front = self.0.shared.lock();
-        self.0.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.0.new_bytes.fetch_add(new_bytes, Ordering::Relaxed);
-        assert!(batch.applied.0 >= front.applied.0, "entries are applied in order");
-        front.applied = batch.applied;
+        let memory_bytes = batch.memory_bytes();
+        let growth_bytes = batch.growth_bytes();
+
+        let mut state = self.inner.shared.lock();
+        self.inner.pending_bytes.fetch_add(memory_bytes, Ordering::Relaxed);
+        self.inner.growth_bytes.fetch_add(growth_bytes, Ordering::Relaxed);
+
+        let (batch_index, _) = batch.log_position;
+        let (applied_index, _) = state.applied_position;
+        assert!(batch_index >= applied_index, "entries are applied in order");
+        state.applied_position = batch.log_position;
+
         // An entry without rows counts as one operation, so that the applied index is committed
         // eventually.
-        front.ops += batch.len().max(1);
-        let open = front.open;
-        if !batch.rows.is_empty() {
-            front.overlay.append(batch.rows, open);
-            front.open = true;
+        state.pending_ops += batch.len().max(1);
+        let is_last_chunk_open = state.is_last_chunk_open;
+        if !batch.key_rows.is_empty() {
+            state.overlay.append(batch.key_rows, is_last_chunk_open);
+            state.is_last_chunk_open = true;
         }
-        front.others.extend(batch.others);
-        drop(front);
+        state.mutations.extend(batch.mutations);
+        drop(state);
+
         fail_point!("afterWritebackBuf");
     }
 
     /// Returns a view of everything appended so far.
     pub fn snapshot(&self) -> BackendView {
-        let front = self.0.shared.lock();
+        let state = self.inner.shared.lock();
         BackendView {
-            reader: front.reader.clone(),
-            keys: front.keys.clone(),
-            overlay: front.overlay.clone(),
+            reader: state.reader.clone(),
+            key_bucket: state.key_bucket.clone(),
+            overlay: state.overlay.clone(),
         }
     }
 
     /// Returns the encoded `KeyValue` that was put at exactly this revision.
     ///
     /// # Errors
-    /// When the disk fails or a page is damaged.
+    /// Fails on an I/O error or a damaged page.
     pub fn value(&self, revision: Revision) -> Result<Option<Bytes>, BackendError> {
         self.snapshot().value(revision)
     }
 
-    /// Returns the number of uncommitted rows and deletions. An entry without any counts as one.
+    /// Returns the number of uncommitted puts and deletions. An empty batch counts as one.
     pub fn pending_ops(&self) -> usize {
-        self.0.shared.lock().ops
+        self.inner.shared.lock().pending_ops
     }
 
-    /// Returns the memory of the rows and deletions that are not in the file, in bytes. The rows of
-    /// a running commit count until it ends.
+    /// Returns the memory used by uncommitted puts and deletions, in bytes. This includes the
+    /// writes of a commit that is still in progress.
     pub fn pending_bytes(&self) -> u64 {
-        self.0.pending_bytes.load(Ordering::Relaxed)
+        self.inner.pending_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of open read transactions: the one that new views share, and older ones
-    /// in use.
+    /// Returns the number of open read transactions: the current one, which new views share, plus
+    /// any older ones that are still in use.
     pub fn open_readers(&self) -> usize {
-        self.0.shared.lock().reader.open_snapshots()
+        self.inner.shared.lock().reader.open_snapshots()
     }
 
     /// Returns the index and term of the last appended entry.
+    // RENAME applied=applied_position
     pub fn applied(&self) -> (Index, Term) {
-        self.0.shared.lock().applied
+        self.inner.shared.lock().applied_position
     }
 
-    /// Returns the index of the last entry that is completely in the file.
+    /// Returns the index of the last entry that has been committed to the file.
+    // RENAME committed=committed_index
     pub fn committed(&self) -> Index {
-        self.0.shared.lock().committed
+        self.inner.shared.lock().committed_index
     }
 
     /// Commits everything appended so far as one transaction, with the index and term of the last
     /// entry. New views then read it from the file.
     ///
     /// # Errors
-    /// After [`mainstay_bolt::Error::Full`] everything stays queued, and a later commit retries.
-    /// After any other error no further commit is possible, and the member must stop. The log still
-    /// contains all entries.
+    /// Returns [`mainstay_bolt::Error::Full`] if the disk is full. The writes then stay queued for
+    /// the next commit. After any other error, no further commit is possible and the member must
+    /// stop. No data is lost, because the log still contains all entries.
     pub fn commit(&self) -> Result<CommitStats, BackendError> {
         self.commit_moving(0)
     }
 
-    fn open_writer<'w>(&self, writer: &'w mut Option<Bolt>) -> Result<&'w mut Bolt, BackendError> {
-        writer.as_mut().ok_or_else(|| BackendError::ReplaceFailed { path: self.0.path.clone() })
+    fn require_writer<'w>(
+        &self,
+        writer: &'w mut Option<Bolt>,
+    ) -> Result<&'w mut Bolt, BackendError> {
+        writer.as_mut().ok_or_else(|| BackendError::ReplaceFailed { path: self.inner.path.clone() })
     }
 
-    /// Commits with a locked writer. While the file is being shrunk, also moves `moving` bytes of
-    /// pages.
-    fn commit_locked(&self, bolt: &mut Bolt, moving: u64) -> Result<CommitStats, BackendError> {
+    /// Claims everything appended so far for a commit. The chunks also stay in the overlay, so that
+    /// readers can see their rows until the commit has finished.
+    fn take_pending_writes(&self) -> PendingWrites {
+        let mut state = self.inner.shared.lock();
+        state.is_last_chunk_open = false;
+
+        PendingWrites {
+            op_count: std::mem::take(&mut state.pending_ops),
+            mutations: std::mem::take(&mut state.mutations),
+            chunks: state.overlay.chunks().to_vec(),
+            memory_bytes: self.pending_bytes(),
+            growth_bytes: self.inner.growth_bytes.load(Ordering::Relaxed),
+            applied_position: state.applied_position,
+        }
+    }
+
+    /// Commits while the caller holds the writer lock. If the file is being shrunk, also relocates
+    /// about `relocation_bytes` of pages.
+    fn commit_locked(
+        &self,
+        bolt: &mut Bolt,
+        relocation_bytes: u64,
+    ) -> Result<CommitStats, BackendError> {
         fail_point!("beforeStartDBTxn");
-        let (chunks, others, applied, ops, (pending_bytes, new_bytes)) = {
-            let mut front = self.0.shared.lock();
-            front.open = false;
-            let ops = std::mem::take(&mut front.ops);
-            let others = std::mem::take(&mut front.others);
-            let chunks = front.overlay.oldest(front.overlay.len()).to_vec();
-            let bytes = (self.pending_bytes(), self.0.new_bytes.load(Ordering::Relaxed));
-            (chunks, others, front.applied, ops, bytes)
-        };
-        if ops == 0 && moving == 0 {
-            return Ok(CommitStats { ops });
+        let writes = self.take_pending_writes();
+        if writes.op_count == 0 && relocation_bytes == 0 {
+            return Ok(CommitStats { ops: 0 });
         }
         fail_point!("afterStartDBTxn");
-        let taken = chunks.len();
-        // `write_batch` adds the applied index. In etcd, the pre-commit hook does.
+        // `build_write_batch` adds the applied index, which etcd does in its pre-commit hook.
         fail_point!("commitBeforePreCommitHook");
-        let batch = match ops {
-            0 => WriteBatch::new(),
-            _ => write_batch(&chunks, &others, applied),
-        };
+        let batch =
+            if writes.op_count == 0 { WriteBatch::new() } else { build_write_batch(&writes) };
         fail_point!("commitAfterPreCommitHook");
+
         fail_point!("beforeCommit");
-        let result = bolt.commit_moving(batch, moving).map_err(Into::into);
+        let commit_result = bolt.commit_moving(batch, relocation_bytes).map_err(Into::into);
         fail_point!("afterCommit");
+
         let reader = bolt.reader();
-        let taken_up = result.and_then(|()| key_bucket(&reader));
-        let mut front = self.0.shared.lock();
-        front.keys = match taken_up {
-            Ok(keys) => keys,
+        let key_bucket_result = commit_result.and_then(|()| open_key_bucket(&reader));
+        let mut state = self.inner.shared.lock();
+        state.key_bucket = match key_bucket_result {
+            Ok(key_bucket) => key_bucket,
             Err(error) => {
-                // The rows stay queued, because a commit to a full disk may be retried.
-                let later = std::mem::replace(&mut front.others, others);
-                front.others.extend(later);
-                front.ops += ops;
+                // Requeue the writes ahead of newer ones, so that the commit can be retried if the
+                // disk was full.
+                let newer_mutations = std::mem::replace(&mut state.mutations, writes.mutations);
+                state.mutations.extend(newer_mutations);
+                state.pending_ops += writes.op_count;
                 return Err(error);
             }
         };
-        // Subtracted before the file's size grows, so that the quota never counts a row twice.
-        self.0.new_bytes.fetch_sub(new_bytes, Ordering::SeqCst);
-        self.0.pending_bytes.fetch_sub(pending_bytes, Ordering::Relaxed);
-        self.0.sizes.set(&reader);
-        let before = std::mem::replace(&mut front.reader, reader);
-        front.overlay.drop_oldest(taken);
-        front.committed = applied.0;
-        drop(front);
+
+        // Subtract before publishing the new file size, so that the quota never counts a row twice.
+        self.inner.growth_bytes.fetch_sub(writes.growth_bytes, Ordering::SeqCst);
+        self.inner.pending_bytes.fetch_sub(writes.memory_bytes, Ordering::Relaxed);
+        self.inner.sizes.update(&reader);
+
+        let old_reader = std::mem::replace(&mut state.reader, reader);
+        state.overlay.drop_oldest(writes.chunks.len());
+        let (committed_index, _) = writes.applied_position;
+        state.committed_index = committed_index;
+        drop(state);
+
         // Freeing many rows takes time, so the lock is released first.
-        drop((before, chunks));
-        Ok(CommitStats { ops })
+        drop(old_reader);
+        drop(writes.chunks);
+        Ok(CommitStats { ops: writes.op_count })
     }
 
-    /// Replaces the db by a file that another member sent. Uncommitted rows are dropped, because
-    /// `received` contains them. Calls `visit` for every row of the new `key` bucket. Existing
-    /// views keep reading the old file.
+    /// Replaces the database with a snapshot received from another member. Uncommitted rows are
+    /// discarded, because the snapshot supersedes them. Calls `visit` for every row of the new
+    /// `key` bucket. Existing views keep reading the old file.
     ///
-    /// The caller must have synced `received`, and recorded its snapshot in the log. After a crash
-    /// during the exchange, the next start can then complete it.
+    /// The caller must have synced `snapshot_path` and recorded the snapshot in the log, so that
+    /// the next startup can finish the replacement after a crash.
     ///
     /// # Errors
-    /// When the disk fails or the file is damaged. No further commit is possible then.
+    /// Fails on an I/O error or if the snapshot is damaged. No further commit is possible then.
     pub fn replace_db(
         &self,
-        received: &Path,
+        snapshot_path: &Path,
         visit: &mut dyn FnMut(Revision, bool, &[u8]),
     ) -> Result<(), BackendError> {
-        let mut writer = self.0.writer.lock();
-        let inner = &*self.0;
-        // The old file loses its name below, so no further commit may go there.
+        let mut writer = self.inner.writer.lock();
+        let inner = &*self.inner;
+
+        // The rename below unlinks the old file, so no further commit may go there.
         *writer = None;
         inner.remove_checksums()?;
-        inner.disk.rename(received, &inner.path).map_err(|e| fail("rename", received, e))?;
-        let directory = directory_of(&inner.path);
-        inner.disk.sync_dir(directory).map_err(|e| fail("sync", directory, e))?;
-        let (bolt, fresh) = open_file(&inner.disk, &inner.path, &inner.options, visit)?;
+        inner
+            .disk
+            .rename(snapshot_path, &inner.path)
+            .map_err(|error| disk_error("rename", snapshot_path, error))?;
+        let directory = parent_directory(&inner.path);
+        inner.disk.sync_dir(directory).map_err(|error| disk_error("sync", directory, error))?;
+
+        let (bolt, new_state) = open_file(&inner.disk, &inner.path, &inner.options, visit)?;
         inner.register_damage_callback(&bolt);
-        inner.sizes.set(&fresh.reader);
-        let before = std::mem::replace(&mut *inner.shared.lock(), fresh);
-        // Only the caller appends rows.
+        inner.sizes.update(&new_state.reader);
+        let old_state = std::mem::replace(&mut *inner.shared.lock(), new_state);
+
+        // These resets cannot race with `append`, because only the calling thread appends rows.
         inner.pending_bytes.store(0, Ordering::Relaxed);
-        inner.new_bytes.store(0, Ordering::Relaxed);
+        inner.growth_bytes.store(0, Ordering::Relaxed);
         *writer = Some(bolt);
-        drop(before);
+        drop(old_state);
         Ok(())
     }
 
     /// Returns the used length of the file in bytes (etcd's `DbSize`).
     pub fn size(&self) -> u64 {
-        self.0.sizes.file.load(Ordering::Relaxed)
+        self.inner.sizes.total_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the size that the quota sees: about that of the file once the pending rows are in
-    /// it.
+    /// Returns the size in bytes that counts toward the quota: an estimate of the file size once
+    /// the pending rows have been committed.
     pub fn size_with_pending(&self) -> u64 {
-        self.size().max(self.size_in_use() + self.0.new_bytes.load(Ordering::SeqCst))
+        self.size().max(self.size_in_use() + self.inner.growth_bytes.load(Ordering::SeqCst))
     }
 
     /// Returns the size of the pages in use, in bytes (etcd's `DbSizeInUse`).
     pub fn size_in_use(&self) -> u64 {
-        self.0.sizes.in_use.load(Ordering::Relaxed)
+        self.inner.sizes.in_use_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the committed `meta` bucket.
     ///
     /// # Errors
-    /// When the disk fails or a row is malformed.
+    /// Fails on an I/O error or a malformed row.
     pub fn meta(&self) -> Result<Meta, BackendError> {
         self.snapshot().meta()
     }
@@ -431,79 +490,82 @@ impl Backend {
     /// Returns the committed rows of a bucket, in order.
     ///
     /// # Errors
-    /// When the disk fails or a page is damaged.
+    /// Fails on an I/O error or a damaged page.
+    // RENAME rows_of=read_bucket
     pub fn rows_of(&self, bucket: Bucket) -> Result<Vec<(Bytes, Bytes)>, BackendError> {
         self.snapshot().rows_of(bucket)
     }
 }
 
-/// Opens the file, or creates it with etcd's buckets. The overlay is empty.
+/// Opens the file, or creates it with etcd's buckets. The returned state has an empty overlay.
 fn open_file(
     disk: &Arc<dyn Disk>,
     path: &Path,
     options: &OpenOptions,
     visit: &mut dyn FnMut(Revision, bool, &[u8]),
 ) -> Result<(Bolt, SharedState), BackendError> {
-    let mut bad = None;
-    let mut show = |key: &[u8], value: &[u8]| match decode_revision(key) {
-        Ok((revision, tombstone)) => visit(revision, tombstone, value),
-        Err(error) => bad = Some(error),
+    let mut decode_error = None;
+    let mut visit_raw_row = |key: &[u8], value: &[u8]| match decode_revision(key) {
+        Ok((revision, is_tombstone)) => visit(revision, is_tombstone, value),
+        Err(error) => decode_error = Some(error),
     };
+
     let checksums = options.checksum_location(disk);
-    let name = Bucket::Key.name();
+    let bucket_name = Bucket::Key.name();
     let mut bolt = Bolt::open_with_checksums(
         &**disk,
         path,
         bolt_options(options),
         checksums,
-        name,
-        &mut show,
+        bucket_name,
+        &mut visit_raw_row,
     )?;
-    if let Some(error) = bad {
+    if let Some(error) = decode_error {
         return Err(error.into());
     }
-    make_buckets(&mut bolt)?;
-    let front = SharedState::of(&bolt)?;
-    Ok((bolt, front))
+
+    create_missing_buckets(&mut bolt)?;
+    let state = SharedState::new(&bolt)?;
+    Ok((bolt, state))
 }
 
 impl SharedState {
     /// Returns the state of a file that was just opened.
-    fn of(bolt: &Bolt) -> Result<SharedState, BackendError> {
+    fn new(bolt: &Bolt) -> Result<SharedState, BackendError> {
         let reader = bolt.reader();
         let meta = read_meta(&reader)?;
         Ok(SharedState {
             lineage: bolt.lineage(),
-            keys: key_bucket(&reader)?,
+            key_bucket: open_key_bucket(&reader)?,
             reader,
             overlay: Overlay::default(),
-            open: false,
-            others: Vec::new(),
-            applied: (meta.applied, meta.term),
-            committed: meta.applied,
-            ops: 0,
+            is_last_chunk_open: false,
+            mutations: Vec::new(),
+            applied_position: (meta.applied, meta.term),
+            committed_index: meta.applied,
+            pending_ops: 0,
         })
     }
 }
 
-/// Prefix of the names of temporary db files.
-const TEMPORARY_PREFIX: &str = "db.tmp.";
+/// File name prefix of temporary database files.
+const TEMP_FILE_PREFIX: &str = "db.tmp.";
 
-fn fail(doing: &'static str, path: &Path, source: std::io::Error) -> BackendError {
-    BackendError::Disk { doing, path: path.to_owned(), source }
+fn disk_error(operation: &'static str, path: &Path, source: std::io::Error) -> BackendError {
+    BackendError::Disk { doing: operation, path: path.to_owned(), source }
 }
 
-fn directory_of(path: &Path) -> &Path {
+fn parent_directory(path: &Path) -> &Path {
     path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Removes the files of an interrupted defragmentation.
+/// Removes the files left over from an interrupted defragmentation.
 fn remove_temporary_files(disk: &dyn Disk, path: &Path) -> Result<(), BackendError> {
-    let directory = directory_of(path);
-    let names = disk.list(directory).map_err(|e| fail("list", directory, e))?;
-    for name in names.iter().filter(|name| name.starts_with(TEMPORARY_PREFIX)) {
-        let left = directory.join(name);
-        disk.remove_file(&left).map_err(|e| fail("remove", &left, e))?;
+    let directory = parent_directory(path);
+    let names = disk.list(directory).map_err(|error| disk_error("list", directory, error))?;
+    for name in names.iter().filter(|name| name.starts_with(TEMP_FILE_PREFIX)) {
+        let temp_path = directory.join(name);
+        disk.remove_file(&temp_path).map_err(|error| disk_error("remove", &temp_path, error))?;
     }
     Ok(())
 }
@@ -512,71 +574,78 @@ fn bolt_options(options: &OpenOptions) -> Options {
     Options { no_sync: options.no_sync, ..Options::default() }
 }
 
-fn make_buckets(bolt: &mut Bolt) -> Result<(), BackendError> {
-    let have = bolt.reader().buckets()?;
+fn create_missing_buckets(bolt: &mut Bolt) -> Result<(), BackendError> {
+    let existing_buckets = bolt.reader().buckets()?;
     let mut batch = WriteBatch::new();
     for bucket in Bucket::ALL {
-        if !have.iter().any(|name| name == bucket.name()) {
+        if !existing_buckets.iter().any(|name| name == bucket.name()) {
             batch.create_bucket(bucket.name());
         }
     }
+
     if !batch.is_empty() {
         bolt.commit(batch)?;
     }
     Ok(())
 }
 
-fn write_batch(
-    chunks: &[Arc<Chunk>],
-    others: &[OtherRow],
-    (index, term): (Index, Term),
-) -> WriteBatch {
+/// Converts the buffered writes and their applied index to a single bolt transaction.
+fn build_write_batch(writes: &PendingWrites) -> WriteBatch {
     let mut batch = WriteBatch::new();
-    for chunk in chunks {
-        chunk.for_each(|row| {
+    for chunk in &writes.chunks {
+        chunk.for_each_row(|row| {
             let key = encode_revision(row.revision, row.tombstone);
             batch.put(Bucket::Key.name(), key, row.value.clone());
         });
     }
-    for OtherRow { bucket, key, value } in others {
+
+    // Mutations come second, because a compaction may delete rows from the same commit.
+    for RowMutation { bucket, key, value } in &writes.mutations {
         match value {
             Some(value) => batch.put(bucket.name(), key.clone(), value.clone()),
             None => batch.delete(bucket.name(), key.clone()),
         }
     }
-    let number = |n: u64| Bytes::copy_from_slice(&n.to_be_bytes());
-    let name = Bucket::Meta.name();
-    batch.put(name, Bytes::from_static(meta::CONSISTENT_INDEX), number(index.0));
+
+    let (index, term) = writes.applied_position;
+    let encode_u64 = |n: u64| Bytes::copy_from_slice(&n.to_be_bytes());
+    let meta_bucket = Bucket::Meta.name();
+    batch.put(meta_bucket, Bytes::from_static(meta::CONSISTENT_INDEX), encode_u64(index.0));
     if term.0 > 0 {
-        batch.put(name, Bytes::from_static(meta::TERM), number(term.0));
+        batch.put(meta_bucket, Bytes::from_static(meta::TERM), encode_u64(term.0));
     }
     batch
 }
 
 pub(crate) fn read_meta(reader: &Reader) -> Result<Meta, BackendError> {
-    let get = |key: &[u8]| reader.get(Bucket::Meta.name(), key);
-    let bad = |key: &[u8], why: String| BackendError::Row {
+    let read_row = |key: &[u8]| reader.get(Bucket::Meta.name(), key);
+    let row_error = |key: &[u8], reason: String| BackendError::Row {
         bucket: "meta".into(),
         key: String::from_utf8_lossy(key).into_owned(),
-        why,
+        why: reason,
     };
-    let number = |key: &[u8]| -> Result<u64, BackendError> {
-        let Some(value) = get(key)? else { return Ok(0) };
-        let bytes = value.as_ref().try_into();
-        let bytes = bytes.map_err(|_| bad(key, format!("{} bytes, not 8", value.len())))?;
+
+    let read_u64 = |key: &[u8]| -> Result<u64, BackendError> {
+        let Some(value) = read_row(key)? else { return Ok(0) };
+        let bytes = value
+            .as_ref()
+            .try_into()
+            .map_err(|_| row_error(key, format!("{} bytes, not 8", value.len())))?;
         Ok(u64::from_be_bytes(bytes))
     };
-    let revision = |key: &[u8]| -> Result<Option<i64>, BackendError> {
-        let Some(value) = get(key)? else { return Ok(None) };
-        let (revision, _) = decode_revision(&value).map_err(|e| bad(key, e.to_string()))?;
+    let read_revision = |key: &[u8]| -> Result<Option<i64>, BackendError> {
+        let Some(value) = read_row(key)? else { return Ok(None) };
+        let (revision, _) =
+            decode_revision(&value).map_err(|error| row_error(key, error.to_string()))?;
         Ok(Some(revision.main))
     };
+
     Ok(Meta {
-        applied: Index(number(meta::CONSISTENT_INDEX)?),
-        term: Term(number(meta::TERM)?),
-        conf_state: get(meta::CONF_STATE)?,
-        storage_version: get(meta::STORAGE_VERSION)?,
-        scheduled_compaction: revision(meta::SCHEDULED_COMPACT_REV)?,
-        finished_compaction: revision(meta::FINISHED_COMPACT_REV)?,
+        applied: Index(read_u64(meta::CONSISTENT_INDEX)?),
+        term: Term(read_u64(meta::TERM)?),
+        conf_state: read_row(meta::CONF_STATE)?,
+        storage_version: read_row(meta::STORAGE_VERSION)?,
+        scheduled_compaction: read_revision(meta::SCHEDULED_COMPACT_REV)?,
+        finished_compaction: read_revision(meta::FINISHED_COMPACT_REV)?,
     })
 }

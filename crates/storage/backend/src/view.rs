@@ -12,13 +12,13 @@ use crate::codec::{decode_revision, encode_revision, revision_key};
 use crate::overlay::Overlay;
 use crate::store::{BackendError, Meta, read_meta};
 
-/// A view of the `key` bucket. Every row appended before its creation is in the snapshot or in the
-/// overlay. Later rows may appear in the overlay, so callers must limit their reads to a known
-/// revision.
+/// A read view of the `key` bucket. Every row appended before the view was created is either in its
+/// file snapshot or in its overlay. Later rows may also appear in the overlay, so callers must
+/// limit their reads to a known revision.
 #[derive(Clone)]
 pub struct BackendView {
     pub(crate) reader: Reader,
-    pub(crate) keys: mainstay_bolt::Bucket,
+    pub(crate) key_bucket: mainstay_bolt::Bucket,
     pub(crate) overlay: Overlay,
 }
 
@@ -26,82 +26,84 @@ impl BackendView {
     /// Returns the encoded `KeyValue` that was put at exactly this revision.
     ///
     /// # Errors
-    /// When the disk fails or a page is damaged.
+    /// Fails on an I/O error or a damaged page.
     pub fn value(&self, revision: Revision) -> Result<Option<Bytes>, BackendError> {
         if let Some(value) = self.overlay.value(revision) {
             return Ok(Some(value));
         }
-        Ok(self.keys.get(&revision_key(revision))?)
+        Ok(self.key_bucket.get(&revision_key(revision))?)
     }
 
     /// Returns the values of many revisions, in the order of `revisions`. Adjacent rows of the file
     /// are read together.
     ///
     /// # Errors
-    /// When the disk fails or a page is damaged.
+    /// Fails on an I/O error or a damaged page.
     pub fn values(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>, BackendError> {
-        let mut found = vec![None; revisions.len()];
-        let overlay_from = self.overlay.first();
-        let mut in_file = Vec::with_capacity(revisions.len());
-        for (at, revision) in revisions.iter().enumerate() {
-            if overlay_from.is_some_and(|first| *revision >= first) {
-                found[at] = self.overlay.value(*revision);
+        let mut values = vec![None; revisions.len()];
+        let overlay_start = self.overlay.first_revision();
+        let mut file_lookups = Vec::with_capacity(revisions.len());
+        for (position, revision) in revisions.iter().enumerate() {
+            if overlay_start.is_some_and(|start| *revision >= start) {
+                values[position] = self.overlay.value(*revision);
             }
-            if found[at].is_none() {
-                in_file.push((revision_key(*revision), at));
+            if values[position].is_none() {
+                file_lookups.push((revision_key(*revision), position));
             }
         }
-        in_file.sort_unstable();
-        let (keys, positions): (Vec<_>, Vec<_>) = in_file.into_iter().unzip();
-        for (value, at) in self.keys.get_many(&keys)?.into_iter().zip(positions) {
-            found[at] = value;
+
+        file_lookups.sort_unstable();
+        let (row_keys, positions): (Vec<_>, Vec<_>) = file_lookups.into_iter().unzip();
+        for (value, position) in self.key_bucket.get_many(&row_keys)?.into_iter().zip(positions) {
+            values[position] = value;
         }
-        Ok(found)
+        Ok(values)
     }
 
-    /// Returns the rows of the `key` bucket from `from` on, in order, while `main <= until`.
+    /// Iterates over the `key` bucket from `start` through main revision `max_revision`.
     ///
     /// # Errors
-    /// When the disk fails or a page is damaged.
-    pub fn rows(&self, from: Revision, until: i64) -> Result<Rows, BackendError> {
-        let mut cursor = self.keys.cursor();
-        let next = cursor.seek(&encode_revision(from, false))?;
+    /// Fails on an I/O error or a damaged page.
+    pub fn rows(&self, start: Revision, max_revision: i64) -> Result<Rows, BackendError> {
+        let mut cursor = self.key_bucket.cursor();
+        let next_file_row = cursor.seek(&encode_revision(start, false))?;
         Ok(Rows {
             view: self.clone(),
             cursor,
-            next,
-            until,
-            last: from,
-            fresh: true,
-            buffer: VecDeque::new(),
+            next_file_row,
+            max_revision,
+            position: start,
+            is_at_start: true,
+            overlay_buffer: VecDeque::new(),
         })
     }
 
-    /// Calls `visit(revision, tombstone, value)` for every row with `main <= until`, in order. The
-    /// whole bucket is read, in large pieces.
+    /// Calls `visit(revision, is_tombstone, value)` in order for every row through main revision
+    /// `max_revision`. Always scans the whole bucket, using large reads.
     ///
     /// # Errors
-    /// When the disk fails, a page is damaged, or a key is not a revision.
+    /// Fails on an I/O error, a damaged page, or a key that is not a revision.
     pub fn for_each_row(
         &self,
-        until: i64,
+        max_revision: i64,
         visit: &mut dyn FnMut(Revision, bool, &[u8]),
     ) -> Result<(), BackendError> {
-        let mut next = Revision::default();
-        let mut bad = None;
-        self.keys.for_each_row(&mut |key, value| match decode_revision(key) {
-            Ok((revision, tombstone)) if revision.main <= until => {
-                next = Revision::new(revision.main, revision.sub.saturating_add(1));
-                visit(revision, tombstone, value);
+        let mut next_revision = Revision::default();
+        let mut decode_error = None;
+        self.key_bucket.for_each_row(&mut |key, value| match decode_revision(key) {
+            Ok((revision, is_tombstone)) if revision.main <= max_revision => {
+                next_revision = Revision::new(revision.main, revision.sub.saturating_add(1));
+                visit(revision, is_tombstone, value);
             }
             Ok(_) => {}
-            Err(error) => bad = Some(error),
+            Err(error) => decode_error = Some(error),
         })?;
-        if let Some(error) = bad {
+        if let Some(error) = decode_error {
             return Err(error.into());
         }
-        let mut in_overlay = self.rows(next, until)?;
-        while let Some(row) = in_overlay.next()? {
+
+        let mut overlay_rows = self.rows(next_revision, max_revision)?;
+        while let Some(row) = overlay_rows.next()? {
             visit(row.revision, row.tombstone, &row.value);
         }
         Ok(())
@@ -110,7 +112,7 @@ impl BackendView {
     /// Returns the `meta` bucket of the committed state.
     ///
     /// # Errors
-    /// When the disk fails or a row is malformed.
+    /// Fails on an I/O error or a malformed row.
     pub fn meta(&self) -> Result<Meta, BackendError> {
         read_meta(&self.reader)
     }
@@ -118,77 +120,86 @@ impl BackendView {
     /// Returns the rows of a bucket in the committed state, in order.
     ///
     /// # Errors
-    /// When the disk fails or a page is damaged.
+    /// Fails on an I/O error or a damaged page.
+    // RENAME rows_of=read_bucket
     pub fn rows_of(&self, bucket: Bucket) -> Result<Vec<(Bytes, Bytes)>, BackendError> {
         if self.reader.bucket(bucket.name())?.is_none() {
             return Ok(Vec::new());
         }
+
         let mut cursor = self.reader.cursor(bucket.name())?;
         let mut rows = Vec::new();
-        let mut next = cursor.first()?;
-        while let Some(row) = next {
+        let mut next_row = cursor.first()?;
+        while let Some(row) = next_row {
             rows.push(row);
-            next = cursor.next()?;
+            next_row = cursor.next()?;
         }
         Ok(rows)
     }
 
-    /// Returns the committed state, for the other buckets, hashes and copies.
+    /// Returns a reader of the committed state, to access other buckets or hash or copy the file.
     pub fn reader(&self) -> &Reader {
         &self.reader
     }
 }
 
-/// Iterator over rows in ascending order; see [`BackendView::rows`].
+/// A fallible iterator over the `key` bucket in revision order. See [`BackendView::rows`].
+// RENAME Rows=KeyRowIter
 pub struct Rows {
     view: BackendView,
     cursor: Cursor,
-    next: Option<(Bytes, Bytes)>,
-    until: i64,
-    /// The revision of the last returned row, or the start.
-    last: Revision,
-    /// Whether no row was returned yet.
-    fresh: bool,
-    buffer: VecDeque<KeyRow>,
+    /// The cursor's current row. Once this is `None`, iteration continues in the overlay.
+    next_file_row: Option<(Bytes, Bytes)>,
+    max_revision: i64,
+    /// The revision of the last returned row, or the starting revision if `is_at_start` is set.
+    position: Revision,
+    /// Whether no row has been returned yet.
+    is_at_start: bool,
+    overlay_buffer: VecDeque<KeyRow>,
 }
 
-/// Maximum number of overlay rows copied at once, so that no lock is held while they are used.
-const OVERLAY_ROWS: usize = 256;
+/// Maximum number of overlay rows to buffer. Copying them avoids holding a lock between calls.
+const OVERLAY_READ_ROWS_MAX: usize = 256;
 
 impl Rows {
-    /// Returns the next row.
+    /// Returns the next row, or `None` at the end of the range.
     ///
     /// # Errors
-    /// When the disk fails, a page is damaged, or a key is not a revision.
-    #[expect(clippy::should_implement_trait, reason = "it can fail at every step")]
+    /// Fails on an I/O error, a damaged page, or a key that is not a revision.
+    #[expect(clippy::should_implement_trait, reason = "returns a Result, unlike Iterator::next")]
     pub fn next(&mut self) -> Result<Option<KeyRow>, BackendError> {
-        let row = match self.next.take() {
+        let row = match self.next_file_row.take() {
             Some((key, value)) => {
-                let (revision, tombstone) = decode_revision(&key)?;
-                self.next = self.cursor.next()?;
-                Some(KeyRow { revision, tombstone, value })
+                let (revision, is_tombstone) = decode_revision(&key)?;
+                self.next_file_row = self.cursor.next()?;
+                Some(KeyRow { revision, tombstone: is_tombstone, value })
             }
             None => self.next_in_overlay(),
         };
-        let Some(row) = row.filter(|row| row.revision.main <= self.until) else { return Ok(None) };
-        self.last = row.revision;
-        self.fresh = false;
+        let Some(row) = row.filter(|row| row.revision.main <= self.max_revision) else {
+            return Ok(None);
+        };
+
+        self.position = row.revision;
+        self.is_at_start = false;
         Ok(Some(row))
     }
 
     fn next_in_overlay(&mut self) -> Option<KeyRow> {
-        if self.buffer.is_empty() {
-            let from = match self.fresh {
-                true => self.last,
-                false => Revision::new(self.last.main, self.last.sub + 1),
+        if self.overlay_buffer.is_empty() {
+            let start = if self.is_at_start {
+                self.position
+            } else {
+                Revision::new(self.position.main, self.position.sub + 1)
             };
-            for chunk in self.view.overlay.chunks_from(from) {
-                self.buffer.extend(chunk.rows_from(from, OVERLAY_ROWS));
-                if !self.buffer.is_empty() {
+            for chunk in self.view.overlay.chunks_from(start) {
+                self.overlay_buffer.extend(chunk.rows_from(start, OVERLAY_READ_ROWS_MAX));
+                if !self.overlay_buffer.is_empty() {
                     break;
                 }
             }
         }
-        self.buffer.pop_front()
+
+        self.overlay_buffer.pop_front()
     }
 }

@@ -1,109 +1,136 @@
-//! Defragmentation: shrinks the db file while it is in use, or rewrites it.
+//! Defragmentation, either by shrinking the database file in place or by rewriting it.
 
 use std::io;
 
 use mainstay_bolt::{Bolt, Goal, Options, ShrinkProgress, write_compacted};
 use mainstay_failpoints::{fail_point, fail_value};
 
-use super::{Backend, BackendError, CommitStats, bolt_options, directory_of, fail, key_bucket};
+use super::{
+    Backend, BackendError, CommitStats, bolt_options, disk_error, open_key_bucket, parent_directory,
+};
 
 /// The temporary name of a rewritten file, as in etcd.
-const REWRITTEN_FILE: &str = "db.tmp.0";
+const DEFRAG_TEMP_FILE: &str = "db.tmp.0";
 
 impl Backend {
-    /// Starts to shrink the file while it is in use, in place of any earlier pass. Each
-    /// [`Backend::commit_moving`] continues the pass.
+    /// Starts a pass that shrinks the file while it is in use, replacing any earlier pass. Each
+    /// call to [`Backend::commit_moving`] advances it.
     ///
     /// # Errors
-    /// When another file replaced the db and could not be opened.
+    /// Returns `ReplaceFailed` if the database was replaced by a file that could not be opened.
     pub fn shrink(&self, goal: Goal) -> Result<(), BackendError> {
-        self.open_writer(&mut self.0.writer.lock())?.shrink(goal);
+        self.require_writer(&mut self.inner.writer.lock())?.shrink(goal);
         Ok(())
     }
 
-    /// Cuts the unused end of the file as far as possible, and returns the progress of shrinking.
+    /// Truncates unused space at the end of the file, and returns the progress of the shrink pass.
     ///
     /// # Errors
-    /// When the disk fails. No further commit is possible then.
+    /// Fails on an I/O error, after which no further commit is possible.
     pub fn shrink_progress(&self) -> Result<ShrinkProgress, BackendError> {
-        Ok(self.open_writer(&mut self.0.writer.lock())?.shrink_progress()?)
+        Ok(self.require_writer(&mut self.inner.writer.lock())?.shrink_progress()?)
     }
 
-    /// Returns about the size that [`Backend::defragment`] would leave, between the end of the walk
-    /// of a pass that packs leaves and the end of that pass.
+    /// Estimates the file size in bytes after [`Backend::defragment`]. The estimate is available
+    /// only during a shrink pass that packs leaves, once that pass has traversed the whole tree.
     pub fn rewritten_size(&self) -> Option<u64> {
-        self.0.writer.lock().as_ref()?.rewritten_size()
+        self.inner.writer.lock().as_ref()?.rewritten_size()
     }
 
-    /// Returns, once, the error of the damaged page that ended shrinking early. The page stays
-    /// where it is, and reads report it.
+    /// Takes the error for the damaged page that aborted the shrink pass, if any. The page stays in
+    /// place, and reads continue to report it.
     pub fn take_shrink_error(&self) -> Option<BackendError> {
-        self.0.writer.lock().as_mut()?.take_shrink_error().map(BackendError::Bolt)
+        self.inner.writer.lock().as_mut()?.take_shrink_error().map(BackendError::Bolt)
     }
 
-    /// Commits like [`Backend::commit`]. While the file is being shrunk, also moves about `bytes`
-    /// of pages, and may write even if nothing was appended.
+    /// Commits like [`Backend::commit`]. If the file is being shrunk, also relocates about
+    /// `relocation_bytes` of pages, so it may write even if nothing was appended.
     ///
     /// # Errors
-    /// As [`Backend::commit`].
-    pub fn commit_moving(&self, bytes: u64) -> Result<CommitStats, BackendError> {
-        let mut writer = self.0.writer.lock();
-        self.commit_locked(self.open_writer(&mut writer)?, bytes)
+    /// Fails in the same cases as [`Backend::commit`].
+    // RENAME commit_moving=commit_and_shrink
+    pub fn commit_moving(&self, relocation_bytes: u64) -> Result<CommitStats, BackendError> {
+        let mut writer = self.inner.writer.lock();
+        self.commit_locked(self.require_writer(&mut writer)?, relocation_bytes)
     }
 
-    /// Rewrites the file without its free pages and continues with the new file. Appends and reads
-    /// continue meanwhile, but commits wait. Existing views keep reading the old file. So
-    /// [shrinking](Backend::shrink) comes first under load.
+    /// Rewrites the file without its free pages and switches to the new file. Existing views keep
+    /// reading the old one. Appends and reads continue in the meantime, but commits are blocked, so
+    /// [shrinking](Backend::shrink) is preferable under load.
     ///
     /// # Errors
-    /// When the disk fails. Before the rename, the old file stays in use. After it, no further
-    /// commit is possible, because commits to the old file would be lost.
+    /// Fails on an I/O error. If that happens before the rename, the old file stays in use.
+    /// Afterwards, no further commit is possible, because commits to the old file would be lost.
     pub fn defragment(&self) -> Result<(), BackendError> {
-        let mut writer = self.0.writer.lock();
-        let bolt = self.open_writer(&mut writer)?;
+        let mut writer = self.inner.writer.lock();
+        let bolt = self.require_writer(&mut writer)?;
         self.commit_locked(bolt, 0)?;
         let reader = bolt.reader();
-        let inner = &*self.0;
-        let next = inner.path.with_file_name(REWRITTEN_FILE);
-        if inner.disk.metadata(&next).map_err(|e| fail("look for", &next, e))?.is_some() {
-            inner.disk.remove_file(&next).map_err(|e| fail("remove", &next, e))?;
+
+        let inner = &*self.inner;
+        let temp_path = inner.path.with_file_name(DEFRAG_TEMP_FILE);
+        if inner
+            .disk
+            .metadata(&temp_path)
+            .map_err(|error| disk_error("look for", &temp_path, error))?
+            .is_some()
+        {
+            inner
+                .disk
+                .remove_file(&temp_path)
+                .map_err(|error| disk_error("remove", &temp_path, error))?;
         }
+
         // Injected failures are reported like a full disk, and the old file stays in use.
-        let injected =
-            |text| fail("write", &next, io::Error::new(io::ErrorKind::StorageFull, text));
-        if let Some(text) = fail_value!("defragOpenFileError") {
-            return Err(injected(text));
+        let injected_error = |message| {
+            disk_error("write", &temp_path, io::Error::new(io::ErrorKind::StorageFull, message))
+        };
+        if let Some(message) = fail_value!("defragOpenFileError") {
+            return Err(injected_error(message));
         }
+
         fail_point!("defragBeforeCopy");
         let options = Options { page_size: reader.page_size(), ..bolt_options(&inner.options) };
-        if let Err(error) = write_compacted(&reader, &*inner.disk, &next, options) {
-            // Best effort: the file would take space until the next start.
-            let _ = inner.disk.remove_file(&next);
+        if let Err(error) = write_compacted(&reader, &*inner.disk, &temp_path, options) {
+            // Best effort: otherwise the file takes up space until the next startup.
+            let _ = inner.disk.remove_file(&temp_path);
             return Err(error.into());
         }
-        if let Some(text) = fail_value!("defragdbFail") {
-            return Err(injected(text));
+        if let Some(message) = fail_value!("defragdbFail") {
+            return Err(injected_error(message));
         }
+
         fail_point!("defragBeforeRename");
         inner.remove_checksums()?;
-        inner.disk.rename(&next, &inner.path).map_err(|e| fail("rename", &next, e))?;
-        // The old file has lost its name, so no further commit may go there.
+        inner
+            .disk
+            .rename(&temp_path, &inner.path)
+            .map_err(|error| disk_error("rename", &temp_path, error))?;
+        // The rename has unlinked the old file, so no further commit may go there.
         *writer = None;
-        let directory = directory_of(&inner.path);
-        inner.disk.sync_dir(directory).map_err(|e| fail("sync", directory, e))?;
+        let directory = parent_directory(&inner.path);
+        inner.disk.sync_dir(directory).map_err(|error| disk_error("sync", directory, error))?;
+
         let options = bolt_options(&inner.options);
         let checksums = inner.options.checksum_location(&inner.disk);
-        let visit = &mut |_: &[u8], _: &[u8]| {};
-        let bolt =
-            Bolt::open_with_checksums(&*inner.disk, &inner.path, options, checksums, b"", visit)?;
+        let ignore_row = &mut |_: &[u8], _: &[u8]| {};
+        let bolt = Bolt::open_with_checksums(
+            &*inner.disk,
+            &inner.path,
+            options,
+            checksums,
+            b"",
+            ignore_row,
+        )?;
         inner.register_damage_callback(&bolt);
+
         let reader = bolt.reader();
-        let keys = key_bucket(&reader)?;
-        inner.sizes.set(&reader);
-        let mut front = inner.shared.lock();
-        front.reader = reader;
-        front.keys = keys;
-        front.lineage = bolt.lineage();
+        let key_bucket = open_key_bucket(&reader)?;
+        inner.sizes.update(&reader);
+        let mut state = inner.shared.lock();
+        state.reader = reader;
+        state.key_bucket = key_bucket;
+        state.lineage = bolt.lineage();
         *writer = Some(bolt);
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Power cuts before every disk operation leave the last acknowledged commit or the pending one,
-//! complete in all buckets.
+//! Crash tests. A power cut before any disk operation must leave all buckets in the state of either
+//! the last acknowledged commit or the commit in flight.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,56 +11,63 @@ use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::Index;
 
-use crate::support::{CHECKSUM_PATH, Generator, PATH, State, read_all, try_open};
+use crate::support::{
+    BatchGenerator, CHECKSUM_PATH, DB_PATH, DbContents, read_all_buckets, try_open,
+};
 
-/// The states that the db may have after a power cut.
+/// Tracks the states that the database may have after a power cut, and records violations.
 #[derive(Default)]
-struct AllowedStates {
-    /// The state of the last acknowledged commit; `None` before the first open returned.
-    acknowledged: Option<(Index, State)>,
-    /// The state after the pending commit.
-    in_flight: Option<(Index, State)>,
-    cuts: u64,
-    /// Number of cuts after which the pending commit was found.
-    ahead: u64,
-    complaints: Vec<String>,
+struct CrashChecker {
+    /// The state after the last acknowledged commit. `None` until the database has been created.
+    acknowledged_commit: Option<(Index, DbContents)>,
+    /// The state after the commit in flight.
+    in_flight_commit: Option<(Index, DbContents)>,
+    cut_count: u64,
+    /// Number of power cuts that the commit in flight survived.
+    in_flight_recoveries: u64,
+    violations: Vec<String>,
 }
 
-impl AllowedStates {
-    fn check_after_cut(&mut self, after: &SimDisk, no_sync: bool, what: &str) {
-        self.cuts += 1;
-        if let Err(complaint) = self.try_check(after, no_sync) {
-            self.complaints.push(format!("{what}: {complaint}"));
+impl CrashChecker {
+    fn check_after_cut(&mut self, crashed_disk: &SimDisk, no_sync: bool, context: &str) {
+        self.cut_count += 1;
+        if let Err(violation) = self.verify_recovery(crashed_disk, no_sync) {
+            self.violations.push(format!("{context}: {violation}"));
         }
     }
 
-    fn try_check(&mut self, after: &SimDisk, no_sync: bool) -> anyhow::Result<()> {
-        if self.acknowledged.is_none() && after.contents(PATH).is_none() {
+    fn verify_recovery(&mut self, crashed_disk: &SimDisk, no_sync: bool) -> anyhow::Result<()> {
+        if self.acknowledged_commit.is_none() && crashed_disk.contents(DB_PATH).is_none() {
             return Ok(());
         }
-        let backend = try_open(after, no_sync)?;
+
+        let backend = try_open(crashed_disk, no_sync)?;
         let index = backend.committed();
-        let found = read_all(&backend)?;
-        let (acknowledged, before) = self.acknowledged.clone().unwrap_or_default();
-        if index < acknowledged {
-            bail!("at {index:?}, behind the acknowledged {acknowledged:?}");
+        let recovered_contents = read_all_buckets(&backend)?;
+        let (acknowledged_index, acknowledged_contents) =
+            self.acknowledged_commit.clone().unwrap_or_default();
+        if index < acknowledged_index {
+            bail!("at {index:?}, behind the acknowledged {acknowledged_index:?}");
         }
-        let expected = match &self.in_flight {
-            Some((ahead, state)) if *ahead == index => state,
-            _ if index == acknowledged => &before,
+
+        let expected_contents = match &self.in_flight_commit {
+            Some((in_flight_index, contents)) if *in_flight_index == index => contents,
+            _ if index == acknowledged_index => &acknowledged_contents,
             _ => bail!("at {index:?}, which no commit made"),
         };
-        self.ahead += u64::from(index > acknowledged);
-        if found != *expected {
+        self.in_flight_recoveries += u64::from(index > acknowledged_index);
+        if recovered_contents != *expected_contents {
             bail!("the rows are not those up to {index:?}");
         }
+
         // Opening removes the files of an interrupted defragmentation.
-        if after.paths().iter().any(|path| path != PATH && path != CHECKSUM_PATH) {
-            bail!("left behind: {:?}", after.paths());
+        if crashed_disk.paths().iter().any(|path| path != DB_PATH && path != CHECKSUM_PATH) {
+            bail!("left behind: {:?}", crashed_disk.paths());
         }
+
         drop(backend);
         let options = bolt::Options::default();
-        let bolt = bolt::Bolt::open(after, PATH.as_ref(), options)?;
+        let bolt = bolt::Bolt::open(crashed_disk, DB_PATH.as_ref(), options)?;
         match bolt.check()?.as_slice() {
             [] => Ok(()),
             problems => Err(anyhow!("{problems:?}")),
@@ -68,126 +75,155 @@ impl AllowedStates {
     }
 }
 
-/// Runs random operations, and simulates a power cut before every disk operation. Some operations
-/// defragment or shrink the file.
-fn trace(seed: u64, operations: usize, no_sync: bool) -> AllowedStates {
+/// Runs random appends, commits, shrinks, defragmentations and restarts, and simulates a power cut
+/// before every disk operation.
+fn run_with_power_cuts(seed: u64, operation_count: usize, no_sync: bool) -> CrashChecker {
     let disk = SimDisk::new(seed);
-    let allowed = Arc::new(Mutex::new(AllowedStates::default()));
-    let judge = allowed.clone();
+    let checker = Arc::new(Mutex::new(CrashChecker::default()));
+
+    let observer_checker = checker.clone();
     disk.observe(move |disk, step| {
-        let n = step.number;
-        let way = Unsynced::ALL[(n % 4) as usize];
-        let what = format!("seed {seed}, cut before step {n} ({:?}), {way:?}", step.kind);
-        let mut judge = judge.lock().unwrap();
-        judge.check_after_cut(&disk.crash_with(way, seed ^ n), no_sync, &what);
-        let what = what + ", second throw";
-        judge.check_after_cut(&disk.crash_with(Unsynced::Scattered, !n), no_sync, &what);
+        let step_number = step.number;
+        let crash_mode = Unsynced::ALL[(step_number % 4) as usize];
+        let context =
+            format!("seed {seed}, cut before step {step_number} ({:?}), {crash_mode:?}", step.kind);
+        let mut checker = observer_checker.lock().unwrap();
+        checker.check_after_cut(
+            &disk.crash_with(crash_mode, seed ^ step_number),
+            no_sync,
+            &context,
+        );
+        let context = context + ", second crash with scattered writes";
+        checker.check_after_cut(
+            &disk.crash_with(Unsynced::Scattered, !step_number),
+            no_sync,
+            &context,
+        );
     });
+
     let mut backend = try_open(&disk, no_sync).unwrap();
-    allowed.lock().unwrap().acknowledged = Some(Default::default());
-    let mut generator = Generator::new(seed);
-    for n in 0..operations {
+    checker.lock().unwrap().acknowledged_commit = Some(Default::default());
+
+    let mut generator = BatchGenerator::new(seed);
+    for iteration in 0..operation_count {
         match generator.rng.below(100) {
-            0..=7 => write(&backend, &generator, &allowed, Backend::commit),
-            8..=15 => write(&backend, &generator, &allowed, |b| b.commit_moving(16 << 10)),
-            // Later `commit_moving` calls move pages, and finally cut the file.
-            18 => backend.shrink(Goal { bytes: backend.size_in_use(), pack: n % 2 == 0 }).unwrap(),
-            16 if n > 50 => write(&backend, &generator, &allowed, Backend::defragment),
-            // Commits first, because a restart drops uncommitted rows, which the log would replay.
+            0..=7 => commit_and_record(&backend, &generator, &checker, Backend::commit),
+            8..=15 => commit_and_record(&backend, &generator, &checker, |backend| {
+                backend.commit_moving(16 << 10)
+            }),
+            // Later commits relocate pages, and eventually truncate the file.
+            18 => backend
+                .shrink(Goal { bytes: backend.size_in_use(), pack: iteration % 2 == 0 })
+                .unwrap(),
+            16 if iteration > 50 => {
+                commit_and_record(&backend, &generator, &checker, Backend::defragment)
+            }
+            // Commit before restarting, because there is no log to replay uncommitted rows from.
             17 => {
-                write(&backend, &generator, &allowed, Backend::commit);
+                commit_and_record(&backend, &generator, &checker, Backend::commit);
                 drop(backend);
                 backend = try_open(&disk, no_sync).unwrap();
             }
-            _ => backend.append(generator.batch()),
+            _ => backend.append(generator.next_batch()),
         }
     }
+
     drop(backend);
     drop(disk);
-    Arc::into_inner(allowed).unwrap().into_inner().unwrap()
+    Arc::into_inner(checker).unwrap().into_inner().unwrap()
 }
 
-fn write<T>(
+/// Runs `commit`, recording its state as in flight beforehand and as acknowledged afterwards.
+fn commit_and_record<T>(
     backend: &Backend,
-    generator: &Generator,
-    allowed: &Mutex<AllowedStates>,
-    by: impl FnOnce(&Backend) -> Result<T, BackendError>,
+    generator: &BatchGenerator,
+    checker: &Mutex<CrashChecker>,
+    commit: impl FnOnce(&Backend) -> Result<T, BackendError>,
 ) {
-    let next = (backend.applied().0, generator.state.clone());
-    allowed.lock().unwrap().in_flight = Some(next.clone());
-    by(backend).unwrap();
-    assert_eq!(backend.committed(), next.0);
-    allowed.lock().unwrap().acknowledged = Some(next);
+    let (index, _) = backend.applied();
+    checker.lock().unwrap().in_flight_commit = Some((index, generator.contents.clone()));
+
+    commit(backend).unwrap();
+
+    assert_eq!(backend.committed(), index);
+    checker.lock().unwrap().acknowledged_commit = Some((index, generator.contents.clone()));
 }
 
 #[test]
-fn a_power_cut_at_any_step_loses_nothing_acknowledged() {
-    let mut cuts = 0;
-    let mut ahead = 0;
+fn power_cut_at_any_step_preserves_acknowledged_commits() {
+    let mut cut_count = 0;
+    let mut in_flight_recoveries = 0;
     for seed in 0..gate_or_soak(1, 3) {
-        let judged = trace(seed, 1000, false);
-        let count = judged.complaints.len();
-        let first = judged.complaints.first();
-        assert_eq!(first, None, "and {count} in all");
-        cuts += judged.cuts;
-        ahead += judged.ahead;
+        let checker = run_with_power_cuts(seed, 1000, false);
+        let violation_count = checker.violations.len();
+        assert_eq!(checker.violations.first(), None, "first of {violation_count} violations");
+        cut_count += checker.cut_count;
+        in_flight_recoveries += checker.in_flight_recoveries;
     }
+
     assert!(
-        cuts > gate_or_soak(900, 3000) && ahead > gate_or_soak(25, 100),
-        "{cuts} cuts, {ahead} of them ahead"
+        cut_count > gate_or_soak(900, 3000) && in_flight_recoveries > gate_or_soak(25, 100),
+        "{cut_count} power cuts, {in_flight_recoveries} of which kept the commit in flight"
     );
 }
 
-/// Test of the checks themselves: without syncs, the same operations fail.
+/// Verifies the checker itself: with syncs disabled, power cuts must cause violations.
 #[test]
-fn without_syncs_the_judge_complains() {
-    assert!(trace(1, 300, true).complaints.len() > 10);
+fn crash_checker_detects_data_loss_without_fsync() {
+    assert!(run_with_power_cuts(1, 300, true).violations.len() > 10);
 }
 
 /// After a failed commit, or a rename whose durability is unknown, nothing more is acknowledged.
 #[test]
-fn after_a_failure_nothing_more_is_committed() {
-    for (call, nth, defragment) in [
+fn commit_fails_permanently_after_io_error() {
+    for (call, call_number, fails_in_defragment) in [
         (FailingCall::Sync, 1, false),
         (FailingCall::Write, 1, false),
         (FailingCall::SyncDir, 3, true),
     ] {
         let disk = SimDisk::new(1);
         let backend = try_open(&disk, false).unwrap();
-        let mut generator = Generator::new(3);
-        backend.append(generator.batch());
+        let mut generator = BatchGenerator::new(3);
+        backend.append(generator.next_batch());
         backend.commit().unwrap();
-        let committed = backend.committed();
-        if !defragment {
-            backend.append(generator.batch());
+        let committed_index = backend.committed();
+
+        if !fails_in_defragment {
+            backend.append(generator.next_batch());
         }
-        disk.fail(call, nth);
-        match defragment {
-            true => drop(backend.defragment().unwrap_err()),
-            false => drop(backend.commit().unwrap_err()),
+        disk.fail(call, call_number);
+        if fails_in_defragment {
+            backend.defragment().unwrap_err();
+        } else {
+            backend.commit().unwrap_err();
         }
-        backend.append(generator.batch());
+
+        backend.append(generator.next_batch());
         assert!(backend.commit().is_err(), "{call:?}");
-        assert_eq!(backend.committed(), committed, "{call:?}");
+        assert_eq!(backend.committed(), committed_index, "{call:?}");
     }
 }
 
-/// A commit that failed on a full disk succeeds once there is space.
 #[test]
-fn a_full_disk_delays_commits() {
+fn commit_on_full_disk_succeeds_after_space_is_freed() {
     let disk = SimDisk::new(1);
     let backend = try_open(&disk, false).unwrap();
-    let mut generator = Generator::new(5);
-    disk.set_capacity(Some(disk.contents(PATH).unwrap().len() as u64));
+    let mut generator = BatchGenerator::new(5);
+
+    disk.set_capacity(Some(disk.contents(DB_PATH).unwrap().len() as u64));
     while backend.commit().is_ok() {
-        (0..20).for_each(|_| backend.append(generator.batch()));
+        for _ in 0..20 {
+            backend.append(generator.next_batch());
+        }
     }
-    let pending = backend.pending_ops();
-    assert!(pending > 20);
-    backend.append(generator.batch());
+
+    let pending_ops = backend.pending_ops();
+    assert!(pending_ops > 20);
+    backend.append(generator.next_batch());
     assert!(backend.commit().is_err());
+
     disk.set_capacity(None);
-    assert!(backend.commit().unwrap().ops > pending);
-    assert_eq!(read_all(&backend).unwrap(), generator.state);
+    assert!(backend.commit().unwrap().ops > pending_ops);
+    assert_eq!(read_all_buckets(&backend).unwrap(), generator.contents);
     assert_eq!(backend.pending_ops(), 0);
 }

@@ -1,4 +1,5 @@
-//! A view contains every row appended before its creation exactly once, whatever happens meanwhile.
+//! Tests that a view contains every row appended before its creation exactly once, regardless of
+//! later appends, commits and defragmentations.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,54 +12,72 @@ use mainstay_env_sim::SimDisk;
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{Index, Revision, Term};
 
-use crate::support::{Generator, try_open};
+use crate::support::{BatchGenerator, try_open};
 
+/// Maps each revision to its tombstone flag and value.
 type KeyRows = BTreeMap<Revision, (bool, Bytes)>;
 
 /// A view with its expected content.
-struct Pinned {
+struct PinnedView {
     view: BackendView,
     /// Rows that the view must contain: those present when it was created.
-    must: KeyRows,
-    /// Rows that the view may contain: also those whose deletion is not committed.
-    may: KeyRows,
-    until: i64,
+    required_rows: KeyRows,
+    /// Rows that the view may contain. Includes deleted rows, whose deletion may be uncommitted.
+    allowed_rows: KeyRows,
+    max_revision: i64,
 }
 
-impl Pinned {
+impl PinnedView {
     /// Checks the view. Rows with an uncommitted deletion may or may not appear.
-    fn check(&self) {
-        let mut rows = self.view.rows(Revision::default(), self.until).unwrap();
-        self.compare(|| rows.next().unwrap(), Revision::default());
-        let puts = self.must.iter().rev().filter(|(_, (tombstone, _))| !tombstone);
-        let (revisions, expected): (Vec<_>, Vec<_>) =
+    fn verify(&self) {
+        let mut rows = self.view.rows(Revision::default(), self.max_revision).unwrap();
+        self.assert_yields_expected_rows(|| rows.next().unwrap(), Revision::default());
+
+        let puts = self.required_rows.iter().rev().filter(|(_, (is_tombstone, _))| !is_tombstone);
+        let (revisions, expected_values): (Vec<_>, Vec<_>) =
             puts.map(|(revision, (_, value))| (*revision, Some(value.clone()))).unzip();
-        let one_by_one: Vec<_> =
+        let individual_values: Vec<_> =
             revisions.iter().map(|revision| self.view.value(*revision).unwrap()).collect();
-        assert_eq!(one_by_one, expected);
-        assert_eq!(self.view.values(&revisions).unwrap(), expected);
-        // Every fourth revision, each followed by one that never existed.
-        let some = revisions.iter().step_by(4);
-        let some: Vec<_> = some.flat_map(|at| [*at, Revision::new(at.main, 1000)]).collect();
-        let expected: Vec<_> =
-            expected.into_iter().step_by(4).flat_map(|value| [value, None]).collect();
-        assert_eq!(self.view.values(&some).unwrap(), expected);
+        assert_eq!(individual_values, expected_values);
+        assert_eq!(self.view.values(&revisions).unwrap(), expected_values);
+
+        // Look up every fourth revision, each followed by one that never existed.
+        let sparse_revisions: Vec<_> = revisions
+            .iter()
+            .step_by(4)
+            .flat_map(|revision| [*revision, Revision::new(revision.main, 1000)])
+            .collect();
+        let expected_values: Vec<_> =
+            expected_values.into_iter().step_by(4).flat_map(|value| [value, None]).collect();
+        assert_eq!(self.view.values(&sparse_revisions).unwrap(), expected_values);
     }
 
-    fn compare(&self, mut next: impl FnMut() -> Option<KeyRow>, from: Revision) {
-        let mut must = self.must.range(from..).peekable();
-        let mut last = None;
-        while let Some(row) = next() {
-            assert!(last < Some(row.revision), "rows ascend, each once");
-            last = Some(row.revision);
-            let have = (row.tombstone, row.value);
-            assert_eq!(self.may.get(&row.revision), Some(&have), "{:?}", row.revision);
-            if must.next_if(|(revision, _)| **revision == row.revision).is_none() {
-                let ahead = must.peek().is_none_or(|(revision, _)| **revision > row.revision);
-                assert!(ahead, "{:?} is missing", must.peek());
+    fn assert_yields_expected_rows(
+        &self,
+        mut next_row: impl FnMut() -> Option<KeyRow>,
+        start: Revision,
+    ) {
+        let mut required_rows = self.required_rows.range(start..).peekable();
+        let mut previous_revision = None;
+        while let Some(row) = next_row() {
+            assert!(previous_revision < Some(row.revision), "revisions must strictly increase");
+            previous_revision = Some(row.revision);
+
+            let actual_row = (row.tombstone, row.value);
+            assert_eq!(
+                self.allowed_rows.get(&row.revision),
+                Some(&actual_row),
+                "{:?}",
+                row.revision
+            );
+            if required_rows.next_if(|(revision, _)| **revision == row.revision).is_none() {
+                let is_gap_free =
+                    required_rows.peek().is_none_or(|(revision, _)| **revision > row.revision);
+                assert!(is_gap_free, "{:?} is missing", required_rows.peek());
             }
         }
-        assert_eq!(must.peek(), None, "rows are missing at the end");
+
+        assert_eq!(required_rows.peek(), None, "rows are missing at the end");
     }
 }
 
@@ -69,161 +88,222 @@ struct ExpectedState {
     rows: KeyRows,
     /// Every row that ever existed.
     all_rows: KeyRows,
-    until: i64,
-    pinned: Vec<Pinned>,
-    taken: usize,
+    max_revision: i64,
+    pinned_views: Vec<PinnedView>,
+    view_count: usize,
 }
 
 impl ExpectedState {
-    fn take(&mut self) {
+    fn pin_view(&mut self) {
         let Some(backend) = &self.backend else { return };
-        let must = self.rows.clone();
-        let may = self.all_rows.clone();
-        let pinned = Pinned { view: backend.snapshot(), must, may, until: self.until };
-        pinned.check();
-        self.taken += 1;
-        self.pinned.push(pinned);
+        let required_rows = self.rows.clone();
+        let allowed_rows = self.all_rows.clone();
+        let pinned_view = PinnedView {
+            view: backend.snapshot(),
+            required_rows,
+            allowed_rows,
+            max_revision: self.max_revision,
+        };
+        pinned_view.verify();
+
+        self.view_count += 1;
+        self.pinned_views.push(pinned_view);
+    }
+    fn verify_pinned_views(&self) {
+        for view in &self.pinned_views {
+            view.verify();
+        }
     }
 }
 
 /// An iteration that is interleaved with other operations.
-struct InterleavedWalk {
+struct InterleavedScan {
     rows: Rows,
-    from: Revision,
-    seen: Vec<KeyRow>,
-    of: Pinned,
+    start: Revision,
+    scanned_rows: Vec<KeyRow>,
+    pinned_view: PinnedView,
 }
 
-impl InterleavedWalk {
-    fn new(backend: &Backend, truth: &ExpectedState, rng: &mut impl Rng) -> InterleavedWalk {
-        let until = truth.until - rng.below(20) as i64;
-        let from = Revision::new(rng.below(truth.until as u64) as i64, rng.below(3) as i64);
-        let below = |rows: &KeyRows| {
-            rows.iter().filter(|(r, _)| r.main <= until).map(|(r, v)| (*r, v.clone())).collect()
+impl InterleavedScan {
+    fn new(
+        backend: &Backend,
+        expected_state: &ExpectedState,
+        rng: &mut impl Rng,
+    ) -> InterleavedScan {
+        let max_revision = expected_state.max_revision - rng.below(20) as i64;
+        let start = Revision::new(
+            rng.below(expected_state.max_revision as u64) as i64,
+            rng.below(3) as i64,
+        );
+        let rows_in_range = |rows: &KeyRows| {
+            rows.iter()
+                .filter(|(revision, _)| revision.main <= max_revision)
+                .map(|(revision, row)| (*revision, row.clone()))
+                .collect()
         };
+
         let view = backend.snapshot();
-        let rows = view.rows(from, until).unwrap();
-        let of = Pinned { view, must: below(&truth.rows), may: below(&truth.all_rows), until };
-        InterleavedWalk { rows, from, seen: Vec::new(), of }
+        let rows = view.rows(start, max_revision).unwrap();
+        let pinned_view = PinnedView {
+            view,
+            required_rows: rows_in_range(&expected_state.rows),
+            allowed_rows: rows_in_range(&expected_state.all_rows),
+            max_revision,
+        };
+        InterleavedScan { rows, start, scanned_rows: Vec::new(), pinned_view }
     }
 
-    /// Reads up to `count` more rows. Returns whether there were so many.
-    fn read_more(&mut self, mut count: u64) -> bool {
-        while count > 0 {
+    /// Reads up to `count` more rows. Returns `false` if the scan reached the end first.
+    fn read_more(&mut self, count: u64) -> bool {
+        for _ in 0..count {
             let Some(row) = self.rows.next().unwrap() else { return false };
-            self.seen.push(row);
-            count -= 1;
+            self.scanned_rows.push(row);
         }
         true
     }
 
-    fn end(mut self) {
+    fn finish(mut self) {
         while self.read_more(1000) {}
-        assert!(self.seen.iter().all(|row| row.revision >= self.from));
-        let mut seen = self.seen.into_iter();
-        self.of.compare(|| seen.next(), self.from);
+        assert!(self.scanned_rows.iter().all(|row| row.revision >= self.start));
+        let mut scanned_rows = self.scanned_rows.into_iter();
+        self.pinned_view.assert_yields_expected_rows(|| scanned_rows.next(), self.start);
     }
 }
 
 #[test]
-fn a_view_shows_every_row_once() {
+fn backend_view_yields_every_row_exactly_once() {
     for seed in 0..gate_or_soak(1, 4) {
-        run(seed);
+        check_views_under_random_operations(seed);
     }
 }
 
-fn run(seed: u64) {
+fn check_views_under_random_operations(seed: u64) {
     let disk = SimDisk::new(seed);
-    let truth = Arc::new(Mutex::new(ExpectedState::default()));
-    let observer = truth.clone();
+    let expected_state = Arc::new(Mutex::new(ExpectedState::default()));
+
+    let observer_state = expected_state.clone();
     // Views are also created during commits, between any two disk operations.
     disk.observe(move |_, step| {
         if step.number % 5 == 0 {
-            observer.lock().unwrap().take();
+            observer_state.lock().unwrap().pin_view();
         }
     });
+
     let backend = try_open(&disk, false).unwrap();
-    truth.lock().unwrap().backend = Some(backend.clone());
-    let mut generator = Generator::new(seed);
-    let mut walks = Vec::new();
-    let mut shrunk = 0;
+    expected_state.lock().unwrap().backend = Some(backend.clone());
+    let mut generator = BatchGenerator::new(seed);
+    let mut scans = Vec::new();
+    let mut max_free_bytes = 0;
+
     for _ in 0..1500 {
-        let what = generator.rng.below(200);
-        if what < 12 {
-            backend.commit_moving((what % 2) * (16 << 10)).unwrap();
-        } else if what == 12 {
+        let choice = generator.rng.below(200);
+        if choice < 12 {
+            backend.commit_moving((choice % 2) * (16 << 10)).unwrap();
+        } else if choice == 12 {
             backend.defragment().unwrap();
-        } else if what < 16 {
-            let bytes = backend.size_in_use();
-            backend.shrink(Goal { bytes, pack: what == 13 }).unwrap();
-            shrunk = shrunk.max(backend.size() - bytes);
+        } else if choice < 16 {
+            let in_use_bytes = backend.size_in_use();
+            backend.shrink(Goal { bytes: in_use_bytes, pack: choice == 13 }).unwrap();
+            max_free_bytes = max_free_bytes.max(backend.size() - in_use_bytes);
         } else {
-            let batch = generator.batch();
-            let mut truth = truth.lock().unwrap();
-            truth.rows = generator.rows();
-            truth.all_rows.clone_from(&generator.all_rows);
+            let batch = generator.next_batch();
+            let mut expected_state = expected_state.lock().unwrap();
+            expected_state.rows = generator.rows();
+            expected_state.all_rows.clone_from(&generator.all_rows);
             backend.append(batch);
-            truth.until = generator.revision();
+            expected_state.max_revision = generator.revision();
         }
-        let mut truth = truth.lock().unwrap();
+
+        let mut expected_state = expected_state.lock().unwrap();
         match generator.rng.below(60) {
-            0 => truth.take(),
-            1 => truth.pinned.iter().for_each(Pinned::check),
-            2 if truth.pinned.len() > 5 => truth.pinned.truncate(3),
-            3 if walks.len() < 6 => {
-                walks.push(InterleavedWalk::new(&backend, &truth, &mut generator.rng))
+            0 => expected_state.pin_view(),
+            1 => expected_state.verify_pinned_views(),
+            2 if expected_state.pinned_views.len() > 5 => expected_state.pinned_views.truncate(3),
+            3 if scans.len() < 6 => {
+                scans.push(InterleavedScan::new(&backend, &expected_state, &mut generator.rng))
             }
-            4 if !walks.is_empty() => walks.swap_remove(0).end(),
+            4 if !scans.is_empty() => scans.swap_remove(0).finish(),
             _ => {}
         }
-        for walk in &mut walks {
-            walk.read_more(generator.rng.below(5));
+
+        for scan in &mut scans {
+            scan.read_more(generator.rng.below(5));
         }
     }
-    walks.into_iter().for_each(InterleavedWalk::end);
-    let mut truth = truth.lock().unwrap();
-    truth.pinned.iter().for_each(Pinned::check);
-    assert!(truth.taken > 100 && shrunk > 1 << 16, "{} views, {shrunk} bytes", truth.taken);
-    // The observer creates a cycle of references between the backend and its disk.
-    truth.backend = None;
+
+    for scan in scans {
+        scan.finish();
+    }
+    let mut expected_state = expected_state.lock().unwrap();
+    expected_state.verify_pinned_views();
+    assert!(
+        expected_state.view_count > 100 && max_free_bytes > 1 << 16,
+        "{} views, {max_free_bytes} bytes",
+        expected_state.view_count
+    );
+
+    // Break the reference cycle that the observer creates between the backend and its disk.
+    expected_state.backend = None;
 }
 
-/// An iteration over more rows than a chunk has, while the current chunk grows.
 #[test]
-fn a_walk_crosses_chunks() {
+fn row_scan_crosses_overlay_chunks_during_appends() {
     let disk = SimDisk::new(9);
     let backend = try_open(&disk, false).unwrap();
-    let mut generator = Generator::new(9);
-    let mut truth = ExpectedState::default();
-    for n in 0..4000 {
-        backend.append(generator.batch());
-        if n == 2000 {
+    let mut generator = BatchGenerator::new(9);
+    let mut expected_state = ExpectedState::default();
+    for batch_number in 0..4000 {
+        backend.append(generator.next_batch());
+        if batch_number == 2000 {
             backend.commit().unwrap();
         }
     }
-    truth.rows = generator.rows();
-    truth.all_rows = generator.all_rows.clone();
-    truth.until = generator.revision();
+    expected_state.rows = generator.rows();
+    expected_state.all_rows = generator.all_rows.clone();
+    expected_state.max_revision = generator.revision();
+
     let view = backend.snapshot();
-    let mut walk = InterleavedWalk::new(&backend, &truth, &mut generator.rng);
-    walk.read_more(100);
-    (0..500).for_each(|_| backend.append(generator.batch()));
-    let count = truth.rows.range(walk.from..).filter(|(r, _)| r.main <= walk.of.until).count();
-    while walk.read_more(1) {}
-    assert!(walk.seen.len() >= count, "{} of {count}", walk.seen.len());
-    let mut rows = view.rows(Revision::default(), truth.until).unwrap();
-    let mut seen = std::collections::BTreeSet::new();
-    while let Some(row) = rows.next().unwrap() {
-        assert!(seen.insert(row.revision));
+    let mut scan = InterleavedScan::new(&backend, &expected_state, &mut generator.rng);
+    scan.read_more(100);
+    for _ in 0..500 {
+        backend.append(generator.next_batch());
     }
-    let missing: Vec<_> = truth.rows.keys().filter(|revision| !seen.contains(revision)).collect();
-    assert!(missing.is_empty(), "{} of {}: {missing:?}", missing.len(), truth.rows.len());
+
+    let expected_count = expected_state
+        .rows
+        .range(scan.start..)
+        .filter(|(revision, _)| revision.main <= scan.pinned_view.max_revision)
+        .count();
+    while scan.read_more(1) {}
+    assert!(
+        scan.scanned_rows.len() >= expected_count,
+        "{} of {expected_count}",
+        scan.scanned_rows.len()
+    );
+
+    let mut rows = view.rows(Revision::default(), expected_state.max_revision).unwrap();
+    let mut scanned_revisions = std::collections::BTreeSet::new();
+    while let Some(row) = rows.next().unwrap() {
+        assert!(scanned_revisions.insert(row.revision));
+    }
+    let missing_revisions: Vec<_> = expected_state
+        .rows
+        .keys()
+        .filter(|revision| !scanned_revisions.contains(revision))
+        .collect();
+    assert!(
+        missing_revisions.is_empty(),
+        "{} of {}: {missing_revisions:?}",
+        missing_revisions.len(),
+        expected_state.rows.len()
+    );
 }
 
 #[test]
-fn the_quota_counts_pending_rows_and_no_pending_deletions() {
+fn size_with_pending_counts_puts_but_not_deletions() {
     let backend = try_open(&SimDisk::new(1), false).unwrap();
     let revisions = (2..1_000).map(|main| Revision::new(main, 0));
+
     let mut puts = Batch::new((Index(1), Term(1)));
     for revision in revisions.clone() {
         puts.put_revision(KeyRow { revision, tombstone: false, value: vec![0; 1_000].into() });
@@ -231,10 +311,13 @@ fn the_quota_counts_pending_rows_and_no_pending_deletions() {
     backend.append(puts);
     assert!(backend.size_with_pending() > 998_000 && backend.size() < 998_000);
     backend.commit().unwrap();
+
     let mut deletions = Batch::new((Index(2), Term(1)));
-    revisions.for_each(|revision| deletions.delete_revision(revision, false));
-    let size = backend.size_with_pending();
+    for revision in revisions {
+        deletions.delete_revision(revision, false);
+    }
+    let size_before = backend.size_with_pending();
     backend.append(deletions);
     assert!(backend.pending_bytes() > 0);
-    assert_eq!(backend.size_with_pending(), size);
+    assert_eq!(backend.size_with_pending(), size_before);
 }
