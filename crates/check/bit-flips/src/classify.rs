@@ -1,4 +1,4 @@
-//! Draws a flip, and classifies its effect.
+//! Chooses a bit to flip and classifies the outcome.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,298 +17,340 @@ use mainstay_snapshot_file::{InitialMembers, Restore, restore};
 use mainstay_types::Index;
 use mainstay_wal::{Replay, WalOptions};
 
-use crate::fixture::{DATA, Fixture, SEGMENT_BYTES, apply, bootstrap};
-use crate::replies::{Replies, read_replies};
+use crate::fixture::{DATA_DIR, DataDirFixture, SEGMENT_BYTES, apply_entry, bootstrap_config};
+use crate::responses::{ResponseDigests, read_responses};
 
-/// Paths of a snapshot file, and of the directory restored from it.
-const FILE: &str = "/backup/snapshot.db";
-const RESTORED: &str = "/restored";
-/// Path of the checkpoint of the key index.
-const INDEX: &str = "/m/member/mainstay/index";
-/// Length of the SHA-256 checksum behind a snapshot.
+/// Path of the snapshot file that is restored into `RESTORED_DIR`.
+const SNAPSHOT_PATH: &str = "/backup/snapshot.db";
+const RESTORED_DIR: &str = "/restored";
+const INDEX_CHECKPOINT_PATH: &str = "/m/member/mainstay/index";
+/// Length of the SHA-256 checksum at the end of a snapshot file.
 const TRAILER_BYTES: usize = 32;
 
-/// Kind of file with a flipped bit.
+/// Which file a bit is flipped in, and when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// Segment of the log, before a start.
+pub enum FlipKind {
+    /// A WAL segment, before startup.
     Wal,
-    /// `.snap` file, before a start.
+    /// A `.snap` file, before startup.
     Snap,
-    /// The db, before a start.
+    /// The database, before startup.
     Db,
-    /// The db of a running member.
+    /// The database of a running member.
     DbInUse,
-    /// File with the checksums of the db's pages.
+    /// The file that holds the database's page checksums.
     Sums,
-    /// Checkpoint of the key index.
+    /// The key index checkpoint.
     Index,
-    /// The db, before a start from a checkpoint of the key index.
+    /// The database, before a startup that loads the key index from a checkpoint.
     DbWithIndex,
-    /// Snapshot file, before it is restored.
+    /// A snapshot file, before it is restored.
     Snapshot,
-    /// Copy of a db without a checksum, restored with `--skip-hash-check`.
+    /// A copy of the database without a checksum, restored with `--skip-hash-check`.
     BareCopy,
 }
 
-impl Kind {
-    /// Distribution of the kinds. Log and db are more frequent.
-    const DRAWN: [Kind; 12] = [
-        Kind::Wal,
-        Kind::Wal,
-        Kind::Wal,
-        Kind::Db,
-        Kind::Db,
-        Kind::DbInUse,
-        Kind::Snap,
-        Kind::Sums,
-        Kind::Index,
-        Kind::DbWithIndex,
-        Kind::Snapshot,
-        Kind::BareCopy,
+impl FlipKind {
+    /// The kinds to choose from. The WAL and the database are repeated to make them more likely.
+    const WEIGHTED_CHOICES: [FlipKind; 12] = [
+        FlipKind::Wal,
+        FlipKind::Wal,
+        FlipKind::Wal,
+        FlipKind::Db,
+        FlipKind::Db,
+        FlipKind::DbInUse,
+        FlipKind::Snap,
+        FlipKind::Sums,
+        FlipKind::Index,
+        FlipKind::DbWithIndex,
+        FlipKind::Snapshot,
+        FlipKind::BareCopy,
     ];
 
-    /// Parses a name from the command line.
+    /// Parses the value of `--kind`, ignoring case.
     #[must_use]
-    pub fn named(name: &str) -> Option<Kind> {
-        Kind::DRAWN.into_iter().find(|kind| format!("{kind:?}").eq_ignore_ascii_case(name))
+    pub fn from_name(name: &str) -> Option<FlipKind> {
+        FlipKind::WEIGHTED_CHOICES
+            .into_iter()
+            .find(|kind| format!("{kind:?}").eq_ignore_ascii_case(name))
     }
 }
 
-/// Flipped bit of one file.
+/// The location of a bit to flip.
 #[derive(Clone, Debug)]
-pub struct Flip {
-    /// Kind of the file.
-    pub kind: Kind,
-    /// Path of the file.
+pub struct BitFlip {
+    /// Which kind of file is damaged, and when.
+    pub kind: FlipKind,
+    /// Path of the file on the simulated disk.
     pub path: String,
-    /// Offset of the byte.
-    pub at: u64,
-    /// Number of the bit.
+    /// Byte offset within the file.
+    pub offset: u64,
+    /// Bit within the byte; 0 is the least significant.
     pub bit: u8,
 }
 
-impl fmt::Display for Flip {
+impl fmt::Display for BitFlip {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: bit {} of byte {} of {}", self.kind, self.bit, self.at, self.path)
+        write!(f, "{:?}: bit {} of byte {} of {}", self.kind, self.bit, self.offset, self.path)
     }
 }
 
-impl Flip {
-    /// Returns the flip with a number, optionally of a single `kind`.
+impl BitFlip {
+    /// Derives a pseudorandom flip from `seed` and the sequence `number`. If `kind` is `None`,
+    /// the kind is random too.
     #[must_use]
-    pub fn draw(made: &Fixture, seed: u64, number: u64, kind: Option<Kind>) -> Flip {
+    pub fn draw(
+        fixture: &DataDirFixture,
+        seed: u64,
+        number: u64,
+        kind: Option<FlipKind>,
+    ) -> BitFlip {
         let mut rng = SimRng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number);
-        let drawn = Kind::DRAWN[rng.below(Kind::DRAWN.len() as u64) as usize];
-        let kind = kind.unwrap_or(drawn);
-        let named = |what: &str| -> Vec<String> {
-            made.disk.paths().into_iter().filter(|path| path.contains(what)).collect()
+        let random_kind =
+            FlipKind::WEIGHTED_CHOICES[rng.below(FlipKind::WEIGHTED_CHOICES.len() as u64) as usize];
+        let kind = kind.unwrap_or(random_kind);
+
+        let paths_containing = |pattern: &str| -> Vec<String> {
+            fixture.disk.paths().into_iter().filter(|path| path.contains(pattern)).collect()
         };
         let paths = match kind {
-            Kind::Wal => named("/wal/"),
-            Kind::Snap => named(".snap"),
-            Kind::Db | Kind::DbInUse | Kind::DbWithIndex => named("/snap/db"),
-            Kind::Index => vec![INDEX.to_owned()],
-            Kind::Sums => named("/mainstay/pages"),
-            Kind::Snapshot | Kind::BareCopy => vec![FILE.to_owned()],
+            FlipKind::Wal => paths_containing("/wal/"),
+            FlipKind::Snap => paths_containing(".snap"),
+            FlipKind::Db | FlipKind::DbInUse | FlipKind::DbWithIndex => {
+                paths_containing("/snap/db")
+            }
+            FlipKind::Index => vec![INDEX_CHECKPOINT_PATH.to_owned()],
+            FlipKind::Sums => paths_containing("/mainstay/pages"),
+            FlipKind::Snapshot | FlipKind::BareCopy => vec![SNAPSHOT_PATH.to_owned()],
         };
         let path = paths[rng.below(paths.len() as u64) as usize].clone();
-        let len = match kind {
-            Kind::Index => made.index.len(),
-            Kind::Snapshot => made.snapshot.len(),
-            Kind::BareCopy => made.snapshot.len() - TRAILER_BYTES,
-            _ => made.disk.contents(&path).map_or(0, |bytes| bytes.len()),
+
+        let file_len = match kind {
+            FlipKind::Index => fixture.index_checkpoint.len(),
+            FlipKind::Snapshot => fixture.snapshot.len(),
+            FlipKind::BareCopy => fixture.snapshot.len() - TRAILER_BYTES,
+            _ => fixture.disk.contents(&path).map_or(0, |bytes| bytes.len()),
         };
-        Flip { kind, at: rng.below(len as u64), bit: rng.below(8) as u8, path }
+        BitFlip { kind, offset: rng.below(file_len as u64), bit: rng.below(8) as u8, path }
     }
 }
 
-/// Effect of a flip.
+/// How a member behaves after a bit flip.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// All replies are correct, and the damage was not detected.
+pub enum FlipOutcome {
+    /// The damage went unnoticed, but all responses are correct.
     Harmless,
-    /// The damage was detected and repaired, and all replies are correct.
+    /// The damage was detected and repaired, and all responses are correct.
     Healed,
-    /// The member refused the file, and its error names the file.
+    /// The member rejected the damaged file with this error message.
     Refused(String),
     /// A copy without a checksum was restored with different content, which cannot be detected.
     Undetectable,
-    /// A reply is wrong, an acknowledged write is lost, or an error names no file.
+    /// A response is wrong, an acknowledged write is lost, or an error does not name the file.
     Wrong(String),
 }
 
-/// Number of flips for each kind and effect.
+/// Number of flips by kind and outcome.
 #[derive(Clone, Debug, Default)]
-pub struct OutcomeCounts(BTreeMap<(Kind, &'static str), u64>);
+pub struct FlipOutcomeCounts(BTreeMap<(FlipKind, &'static str), u64>);
 
-impl OutcomeCounts {
-    /// Counts one flip.
-    pub fn count(&mut self, kind: Kind, outcome: &Outcome) {
-        let word = match outcome {
-            Outcome::Harmless => "harmless",
-            Outcome::Healed => "healed",
-            Outcome::Refused(_) => "refused",
-            Outcome::Undetectable => "unprovable",
-            Outcome::Wrong(_) => "WRONG",
+impl FlipOutcomeCounts {
+    /// Increments the counter for this combination of kind and outcome.
+    pub fn record(&mut self, kind: FlipKind, outcome: &FlipOutcome) {
+        let label = match outcome {
+            FlipOutcome::Harmless => "harmless",
+            FlipOutcome::Healed => "healed",
+            FlipOutcome::Refused(_) => "refused",
+            FlipOutcome::Undetectable => "unprovable",
+            FlipOutcome::Wrong(_) => "WRONG",
         };
-        *self.0.entry((kind, word)).or_default() += 1;
+        *self.0.entry((kind, label)).or_default() += 1;
     }
 
-    /// Returns the number of flips with a wrong effect.
+    /// Returns the number of flips whose outcome was [`FlipOutcome::Wrong`].
     #[must_use]
-    pub fn wrong(&self) -> u64 {
-        self.0.iter().filter(|((_, word), _)| *word == "WRONG").map(|(_, n)| n).sum()
+    pub fn wrong_count(&self) -> u64 {
+        self.0.iter().filter(|((_, label), _)| *label == "WRONG").map(|(_, count)| count).sum()
     }
 }
 
-impl fmt::Display for OutcomeCounts {
+impl fmt::Display for FlipOutcomeCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut before = None;
-        for ((kind, word), n) in &self.0 {
-            match before == Some(*kind) {
-                true => write!(f, ", {word} {n}")?,
-                false => {
-                    write!(f, "{}{kind:?}: {word} {n}", if before.is_some() { "\n" } else { "" })?
-                }
+        let mut previous_kind = None;
+        for ((kind, label), count) in &self.0 {
+            if previous_kind == Some(*kind) {
+                write!(f, ", {label} {count}")?;
+            } else {
+                let separator = if previous_kind.is_some() { "\n" } else { "" };
+                write!(f, "{separator}{kind:?}: {label} {count}")?;
             }
-            before = Some(*kind);
+            previous_kind = Some(*kind);
         }
         Ok(())
     }
 }
 
-/// Flips the bit in a copy of the directory, and determines the effect.
+/// Applies `flip` to a copy of the data directory and reports how the member behaves.
 #[must_use]
-pub fn classify(made: &Fixture, flip: &Flip) -> Outcome {
-    let tried = catch_unwind(AssertUnwindSafe(|| match flip.kind {
-        Kind::Wal | Kind::Snap | Kind::Db | Kind::Sums | Kind::Index | Kind::DbWithIndex => {
-            classify_before_start(made, flip)
-        }
-        Kind::DbInUse => classify_in_use(made, flip),
-        Kind::Snapshot | Kind::BareCopy => classify_restored(made, flip),
+pub fn classify(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
+    let outcome = catch_unwind(AssertUnwindSafe(|| match flip.kind {
+        FlipKind::Wal
+        | FlipKind::Snap
+        | FlipKind::Db
+        | FlipKind::Sums
+        | FlipKind::Index
+        | FlipKind::DbWithIndex => classify_at_startup(fixture, flip),
+        FlipKind::DbInUse => classify_in_use(fixture, flip),
+        FlipKind::Snapshot | FlipKind::BareCopy => classify_restored(fixture, flip),
     }));
-    tried.unwrap_or_else(|_| Outcome::Wrong("it panicked".to_owned()))
+    outcome.unwrap_or_else(|_| FlipOutcome::Wrong("it panicked".to_owned()))
 }
 
-/// Observer of a start: the entries read from the log, and whether damage was detected.
+/// Records which entries a booting member read from the WAL, and whether it detected damage.
 #[derive(Default)]
-struct StartObserver {
+struct BootObserver {
     entries: Vec<Entry>,
     damage_detected: bool,
-    last: Index,
+    last_index: Index,
 }
 
-impl BootHooks for StartObserver {
+impl BootHooks for BootObserver {
     fn wal_options(&mut self, options: &mut WalOptions) {
         options.segment_bytes = SEGMENT_BYTES;
     }
 
-    fn log_read(&mut self, from: Index, damaged: usize, replay: &mut Replay) {
-        self.damage_detected = damaged > 0 || replay.torn_tail.is_some();
-        self.last = replay.entries.last().map_or(from, |entry| entry.index);
+    fn log_read(&mut self, start_index: Index, damaged_count: usize, replay: &mut Replay) {
+        self.damage_detected = damaged_count > 0 || replay.torn_tail.is_some();
+        self.last_index = replay.entries.last().map_or(start_index, |entry| entry.index);
         self.entries.clone_from(&replay.entries);
     }
 }
 
-/// Member that has applied its whole log, as a sole voter does.
-struct Started {
+/// A member that has applied its entire log, as the only voter of a cluster would.
+struct BootedMember {
     machine: Machine,
     damage_detected: bool,
-    last: Index,
+    last_index: Index,
 }
 
-fn start(disk: &SimDisk, data_dir: &str) -> anyhow::Result<Started> {
+fn boot_member(disk: &SimDisk, data_dir: &str) -> anyhow::Result<BootedMember> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let options =
-        Options { data_dir: data_dir.into(), bootstrap: bootstrap(), ..Options::default() };
-    let mut eye = StartObserver::default();
-    let booted = boot(&disk, &options, 1, &mut eye)?;
-    let mut machine = booted.machine;
-    let dropped = matches!(machine.backend().checksum_state(), ChecksumState::Discarded { .. });
-    for entry in eye.entries.iter().filter(|entry| entry.index > booted.applied) {
-        apply(&mut machine, entry)?;
+        Options { data_dir: data_dir.into(), bootstrap: bootstrap_config(), ..Options::default() };
+    let mut observer = BootObserver::default();
+    let boot_state = boot(&disk, &options, 1, &mut observer)?;
+
+    let mut machine = boot_state.machine;
+    let has_discarded_checksums =
+        matches!(machine.backend().checksum_state(), ChecksumState::Discarded { .. });
+    for entry in observer.entries.iter().filter(|entry| entry.index > boot_state.applied) {
+        apply_entry(&mut machine, entry)?;
     }
-    Ok(Started { machine, damage_detected: eye.damage_detected || dropped, last: eye.last })
+
+    let damage_detected = observer.damage_detected || has_discarded_checksums;
+    Ok(BootedMember { machine, damage_detected, last_index: observer.last_index })
 }
 
-fn refused(flip: &Flip, why: String) -> Outcome {
-    match why.contains(&flip.path) {
-        true => Outcome::Refused(why),
-        false => Outcome::Wrong(format!("the words do not name the file: {why}")),
+/// Accepts an error only if its message names the damaged file.
+fn classify_error(flip: &BitFlip, message: String) -> FlipOutcome {
+    if message.contains(&flip.path) {
+        FlipOutcome::Refused(message)
+    } else {
+        FlipOutcome::Wrong(format!("the words do not name the file: {message}"))
     }
 }
 
-fn compare(found: &Replies, right: &Replies, noticed: bool) -> Outcome {
-    match found == right {
-        true if noticed => Outcome::Healed,
-        true => Outcome::Harmless,
-        false => Outcome::Wrong(format!("answered wrongly: {}", found.differ_from(right))),
+fn classify_responses(
+    actual: &ResponseDigests,
+    expected: &ResponseDigests,
+    damage_detected: bool,
+) -> FlipOutcome {
+    if actual != expected {
+        FlipOutcome::Wrong(format!("answered wrongly: {}", actual.describe_differences(expected)))
+    } else if damage_detected {
+        FlipOutcome::Healed
+    } else {
+        FlipOutcome::Harmless
     }
 }
 
-fn classify_before_start(made: &Fixture, flip: &Flip) -> Outcome {
-    let disk = made.disk.copy();
-    if matches!(flip.kind, Kind::Index | Kind::DbWithIndex) {
-        disk.install(INDEX, &made.index);
+fn classify_at_startup(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
+    let disk = fixture.disk.copy();
+    if matches!(flip.kind, FlipKind::Index | FlipKind::DbWithIndex) {
+        disk.install(INDEX_CHECKPOINT_PATH, &fixture.index_checkpoint);
     }
-    disk.flip(&flip.path, flip.at, flip.bit);
-    let started = match start(&disk, DATA) {
-        Ok(started) => started,
-        Err(why) => return refused(flip, why.to_string()),
+    disk.flip(&flip.path, flip.offset, flip.bit);
+
+    let member = match boot_member(&disk, DATA_DIR) {
+        Ok(member) => member,
+        Err(error) => return classify_error(flip, error.to_string()),
     };
-    if started.last < made.acknowledged {
-        let last = started.last;
-        let acknowledged = made.acknowledged;
-        return Outcome::Wrong(format!("the log ends at {last}, acknowledged is {acknowledged}"));
+
+    let last_index = member.last_index;
+    let acked_index = fixture.acked_index;
+    if last_index < acked_index {
+        return FlipOutcome::Wrong(format!(
+            "the log ends at {last_index}, acknowledged is {acked_index}"
+        ));
     }
-    let Some(right) = made.expected.get(&started.last) else {
-        return Outcome::Wrong(format!("the log ends at {}, which nobody wrote", started.last));
+    let Some(expected) = fixture.expected_responses.get(&last_index) else {
+        return FlipOutcome::Wrong(format!("the log ends at {last_index}, which nobody wrote"));
     };
-    match read_replies(&started.machine) {
-        Ok(found) => {
-            let has_dropped_index = flip.kind == Kind::Index && disk.contents(INDEX).is_none();
-            compare(&found, right, started.damage_detected || has_dropped_index)
+
+    match read_responses(&member.machine) {
+        Ok(actual) => {
+            let has_dropped_index =
+                flip.kind == FlipKind::Index && disk.contents(INDEX_CHECKPOINT_PATH).is_none();
+            classify_responses(&actual, expected, member.damage_detected || has_dropped_index)
         }
-        Err(why) => refused(flip, why.0),
+        Err(error) => classify_error(flip, error.0),
     }
 }
 
-fn classify_in_use(made: &Fixture, flip: &Flip) -> Outcome {
-    let disk = made.disk.copy();
-    let started = start(&disk, DATA).expect("a sound directory starts");
-    disk.flip(&flip.path, flip.at, flip.bit);
-    let right = &made.expected[&started.last];
-    match read_replies(&started.machine) {
-        Ok(found) => compare(&found, right, false),
-        Err(why) => refused(flip, why.0),
+fn classify_in_use(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
+    let disk = fixture.disk.copy();
+    let member =
+        boot_member(&disk, DATA_DIR).expect("the member boots from an undamaged directory");
+    disk.flip(&flip.path, flip.offset, flip.bit);
+
+    let expected = &fixture.expected_responses[&member.last_index];
+    match read_responses(&member.machine) {
+        Ok(actual) => classify_responses(&actual, expected, false),
+        Err(error) => classify_error(flip, error.0),
     }
 }
 
-fn classify_restored(made: &Fixture, flip: &Flip) -> Outcome {
-    let bare = flip.kind == Kind::BareCopy;
-    let len = made.snapshot.len() - if bare { TRAILER_BYTES } else { 0 };
-    let mut bytes = made.snapshot[..len].to_vec();
-    let right = restored_replies(&bytes, bare).expect("a sound file");
-    bytes[flip.at as usize] ^= 1 << flip.bit;
-    match restored_replies(&bytes, bare) {
-        Ok(found) if bare && found != right => Outcome::Undetectable,
-        Ok(found) => compare(&found, &right, false),
-        // The command line names the file, and some of the texts are Go's.
-        Err(why) => Outcome::Refused(why.to_string()),
+fn classify_restored(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
+    let is_bare_copy = flip.kind == FlipKind::BareCopy;
+    let len = fixture.snapshot.len() - if is_bare_copy { TRAILER_BYTES } else { 0 };
+    let mut bytes = fixture.snapshot[..len].to_vec();
+    let expected = restore_and_read_responses(&bytes, is_bare_copy)
+        .expect("the undamaged snapshot can be restored");
+
+    bytes[flip.offset as usize] ^= 1 << flip.bit;
+    match restore_and_read_responses(&bytes, is_bare_copy) {
+        Ok(actual) if is_bare_copy && actual != expected => FlipOutcome::Undetectable,
+        Ok(actual) => classify_responses(&actual, &expected, false),
+        // This error need not name the file: the user passed it on the command line, and some
+        // of the messages have to match upstream's.
+        Err(error) => FlipOutcome::Refused(error.to_string()),
     }
 }
 
-fn restored_replies(bytes: &[u8], skip_hash_check: bool) -> anyhow::Result<Replies> {
-    let sim = SimDisk::new(1);
-    sim.install(FILE, bytes);
-    let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-    let by_name =
+fn restore_and_read_responses(
+    bytes: &[u8],
+    skip_hash_check: bool,
+) -> anyhow::Result<ResponseDigests> {
+    let sim_disk = SimDisk::new(1);
+    sim_disk.install(SNAPSHOT_PATH, bytes);
+    let disk: Arc<dyn Disk> = Arc::new(sim_disk.clone());
+
+    let peer_urls_by_name =
         BTreeMap::from([("default".to_owned(), vec!["http://127.0.0.1:2380".to_owned()])]);
-    let initial_members = InitialMembers::new(&by_name, "token", "default")?;
-    let wanted = Restore {
-        snapshot: Path::new(FILE),
-        data_dir: Path::new(RESTORED),
+    let initial_members = InitialMembers::new(&peer_urls_by_name, "token", "default")?;
+    let restore_options = Restore {
+        snapshot: Path::new(SNAPSHOT_PATH),
+        data_dir: Path::new(RESTORED_DIR),
         wal_dir: None,
         initial_members: &initial_members,
         skip_hash_check,
@@ -318,7 +360,8 @@ fn restored_replies(bytes: &[u8], skip_hash_check: bool) -> anyhow::Result<Repli
         target_version: None,
         wal: WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() },
     };
-    restore(&disk, &wanted, &mut |_| {})?;
-    let started = start(&sim, RESTORED)?;
-    read_replies(&started.machine).map_err(|why| anyhow!(why.0))
+    restore(&disk, &restore_options, &mut |_| {})?;
+
+    let member = boot_member(&sim_disk, RESTORED_DIR)?;
+    read_responses(&member.machine).map_err(|error| anyhow!(error.0))
 }

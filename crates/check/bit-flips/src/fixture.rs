@@ -1,4 +1,4 @@
-//! Builds a member's directory from a seed, with the crates that a real member uses.
+//! Builds a data directory from a seed, using the same storage crates as a production member.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -18,52 +18,50 @@ use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
 use sha2::{Digest as _, Sha256};
 
-use crate::replies::{Replies, read_replies};
+use crate::responses::{ResponseDigests, read_responses};
 
-/// Path of the data directory.
-pub(crate) const DATA: &str = "/m";
-/// Length of a log segment. The log needs several.
+/// Path of the data directory on the simulated disk.
+pub(crate) const DATA_DIR: &str = "/m";
+/// Size of a WAL segment, small enough that the log spans several.
 pub(crate) const SEGMENT_BYTES: u64 = 128 << 10;
-/// Number of acknowledged entries.
-const ENTRIES: u64 = 900;
-/// Number of further entries, which were written but not acknowledged.
-const AHEAD: u64 = 3;
-/// Number of entries in one write of the log.
-const SAVE: usize = 7;
-/// Number of entries between two commits of the db.
-const COMMIT: u64 = 60;
-/// Indexes of the `.snap` files.
-const SNAPSHOTS: [u64; 3] = [300, 500, 700];
-/// Last entry in the db.
-const COMMITTED: u64 = 780;
-/// Last entry in the checkpoint of the key index.
-const CHECKPOINT: u64 = 750;
+/// Number of entries that were acknowledged to clients and so must never be lost.
+const ACKED_ENTRIES: u64 = 900;
+/// Number of additional entries that were written but not acknowledged.
+const UNACKED_ENTRIES: u64 = 3;
+const ENTRIES_PER_WAL_WRITE: usize = 7;
+const ENTRIES_PER_DB_COMMIT: u64 = 60;
+/// Raft indexes at which a `.snap` file is written.
+const SNAPSHOT_INDEXES: [u64; 3] = [300, 500, 700];
+/// Index of the last entry that is committed to the database.
+const LAST_DB_INDEX: u64 = 780;
+/// Index of the last entry covered by the key index checkpoint.
+const CHECKPOINT_INDEX: u64 = 750;
 /// Rows deleted by one step of a compaction.
-const SLICE: usize = 64;
+const COMPACTION_SLICE_ROWS: usize = 64;
 /// Term of all entries.
 const TERM: Term = Term(2);
 
-/// Directory with its correct replies.
-pub struct Fixture {
-    /// Directory as a killed member leaves it.
+/// A generated data directory, and the responses expected from a member that starts on it.
+pub struct DataDirFixture {
+    /// The data directory as a killed member would leave it.
     pub disk: SimDisk,
-    /// Directory without the entries that were not acknowledged.
-    pub without_unacknowledged: SimDisk,
-    /// Last acknowledged entry.
-    pub acknowledged: Index,
-    /// Correct replies for each entry with which the log may end.
-    pub expected: BTreeMap<Index, Replies>,
-    /// Snapshot file of the committed db, with its checksum.
+    /// The same directory before the unacknowledged entries were written.
+    pub acked_only_disk: SimDisk,
+    /// Index of the last acknowledged entry.
+    pub acked_index: Index,
+    /// The correct responses for each index at which the recovered log may end.
+    pub expected_responses: BTreeMap<Index, ResponseDigests>,
+    /// A snapshot file of the committed database, including the trailing checksum.
     pub snapshot: Vec<u8>,
-    /// A checkpoint of the key index, which is not on `disk`.
-    pub index: Vec<u8>,
+    /// An encoded key index checkpoint. It is not installed on `disk`.
+    pub index_checkpoint: Vec<u8>,
 }
 
 pub(crate) fn member_dir() -> PathBuf {
-    Path::new(DATA).join("member")
+    Path::new(DATA_DIR).join("member")
 }
 
-/// Returns the options of the state machine, as in a member's boot.
+/// Returns state machine options that match what a member uses at startup.
 pub(crate) fn machine_options() -> Options {
     Options {
         lease_ttl_min: 2,
@@ -74,32 +72,34 @@ pub(crate) fn machine_options() -> Options {
     }
 }
 
-pub(crate) fn bootstrap() -> Bootstrap {
+pub(crate) fn bootstrap_config() -> Bootstrap {
     Bootstrap::single("default", vec!["http://127.0.0.1:2380".to_owned()], "token")
 }
 
 fn initial_member() -> Member {
-    let Bootstrap::New { members, .. } = bootstrap() else { unreachable!("a new cluster") };
-    members.into_iter().next().expect("a cluster of one")
+    let Bootstrap::New { members, .. } = bootstrap_config() else {
+        unreachable!("the cluster is new")
+    };
+    members.into_iter().next().expect("the cluster has one member")
 }
 
-/// Generator for the requests in the entries.
+/// Generates the payloads of Raft log entries.
 struct EntryGenerator {
     rng: SimRng,
     revision: i64,
-    id: u64,
+    last_request_id: u64,
 }
 
 impl EntryGenerator {
-    fn key(&mut self) -> Bytes {
-        let n = self.rng.below(120);
-        Bytes::from(match n % 9 {
-            0 => format!("/registry/{n:0>90}"),
-            _ => format!("key-{n}"),
+    fn random_key(&mut self) -> Bytes {
+        let key_number = self.rng.below(120);
+        Bytes::from(match key_number % 9 {
+            0 => format!("/registry/{key_number:0>90}"),
+            _ => format!("key-{key_number}"),
         })
     }
 
-    fn value(&mut self) -> Bytes {
+    fn random_value(&mut self) -> Bytes {
         let len = match self.rng.below(40) {
             0 => self.rng.below(30_000),
             1..6 => self.rng.below(3_000),
@@ -108,22 +108,27 @@ impl EntryGenerator {
         Bytes::from((0..len).map(|_| self.rng.below(256) as u8).collect::<Vec<_>>())
     }
 
-    fn put(&mut self) -> pb::PutRequest {
+    fn random_put(&mut self) -> pb::PutRequest {
         let lease = if self.rng.one_in(5) { 1 + self.rng.below(5) as i64 } else { 0 };
-        pb::PutRequest { key: self.key(), value: self.value(), lease, ..Default::default() }
+        pb::PutRequest {
+            key: self.random_key(),
+            value: self.random_value(),
+            lease,
+            ..Default::default()
+        }
     }
 
-    fn normal(&mut self, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Bytes {
-        self.id += 1;
-        let header = Some(pb::RequestHeader { id: self.id, ..Default::default() });
+    fn encode_request(&mut self, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Bytes {
+        self.last_request_id += 1;
+        let header = Some(pb::RequestHeader { id: self.last_request_id, ..Default::default() });
         let mut request = pb::InternalRaftRequest { header, ..Default::default() };
         fill(&mut request);
         Bytes::from(request.encode_to_vec())
     }
 
-    /// Returns an entry. The first ones are those of a new member, the others are clients'
-    /// requests.
-    fn entry(&mut self, index: u64) -> (EntryKind, Bytes) {
+    /// Generates the entry at `index`. The first entries bootstrap the cluster and grant leases;
+    /// the rest are random client requests.
+    fn generate_entry(&mut self, index: u64) -> (EntryKind, Bytes) {
         let member = initial_member();
         let data = match index {
             1 => {
@@ -133,8 +138,8 @@ impl EntryGenerator {
                 return (EntryKind::ConfChange, change.encode());
             }
             2 => Bytes::new(),
-            3 => self.normal(|r| {
-                r.cluster_member_attr_set = Some(membershippb::ClusterMemberAttrSetRequest {
+            3 => self.encode_request(|request| {
+                request.cluster_member_attr_set = Some(membershippb::ClusterMemberAttrSetRequest {
                     member_id: member.id.0,
                     member_attributes: Some(membershippb::Attributes {
                         name: member.name.clone(),
@@ -142,225 +147,244 @@ impl EntryGenerator {
                     }),
                 });
             }),
-            4 => self.normal(|r| {
-                let ver = "3.5.0".to_owned();
-                r.cluster_version_set = Some(membershippb::ClusterVersionSetRequest { ver });
+            4 => self.encode_request(|request| {
+                let version = "3.5.0".to_owned();
+                request.cluster_version_set =
+                    Some(membershippb::ClusterVersionSetRequest { ver: version });
             }),
             5..10 => {
                 let id = index as i64 - 4;
-                self.normal(|r| {
+                self.encode_request(|request| {
                     let ttl = 600 + 100 * id;
-                    r.lease_grant = Some(pb::LeaseGrantRequest { id, ttl });
+                    request.lease_grant = Some(pb::LeaseGrantRequest { id, ttl });
                 })
             }
-            _ => self.request(index, member.id),
+            _ => self.random_request(index, member.id),
         };
         (EntryKind::Normal, data)
     }
 
-    fn request(&mut self, index: u64, me: MemberId) -> Bytes {
+    fn random_request(&mut self, index: u64, local_id: MemberId) -> Bytes {
         match self.rng.below(100) {
             0..8 => {
-                let key = self.key();
-                self.normal(|r| {
-                    r.delete_range = Some(pb::DeleteRangeRequest { key, ..Default::default() });
+                let key = self.random_key();
+                self.encode_request(|request| {
+                    request.delete_range =
+                        Some(pb::DeleteRangeRequest { key, ..Default::default() });
                 })
             }
             8..14 => {
                 let puts: Vec<pb::RequestOp> = (0..1 + self.rng.below(4))
-                    .map(|n| {
-                        let key = Bytes::from(format!("txn-{n}-{}", self.rng.below(20)));
-                        let put = pb::PutRequest { key, ..self.put() };
+                    .map(|op_index| {
+                        let key = Bytes::from(format!("txn-{op_index}-{}", self.rng.below(20)));
+                        let put = pb::PutRequest { key, ..self.random_put() };
                         let request = Some(pb::request_op::Request::RequestPut(put));
                         pb::RequestOp { request }
                     })
                     .collect();
-                self.normal(|r| {
-                    r.txn = Some(pb::TxnRequest { success: puts, ..Default::default() });
+                self.encode_request(|request| {
+                    request.txn = Some(pb::TxnRequest { success: puts, ..Default::default() });
                 })
             }
             14 if self.revision > 100 => {
                 let revision = self.revision - 60;
-                self.normal(|r| {
-                    r.compaction = Some(pb::CompactionRequest { revision, ..Default::default() });
+                self.encode_request(|request| {
+                    request.compaction =
+                        Some(pb::CompactionRequest { revision, ..Default::default() });
                 })
             }
             15 => {
-                let raise = index.is_multiple_of(2);
-                self.normal(|r| {
-                    r.alarm = Some(pb::AlarmRequest {
-                        action: if raise { 1 } else { 2 },
-                        member_id: me.0 ^ 1,
+                let is_activation = index.is_multiple_of(2);
+                self.encode_request(|request| {
+                    request.alarm = Some(pb::AlarmRequest {
+                        action: if is_activation { 1 } else { 2 },
+                        member_id: local_id.0 ^ 1,
                         alarm: pb::AlarmType::Nospace as i32,
                     });
                 })
             }
             _ => {
-                let put = self.put();
-                self.normal(|r| r.put = Some(put))
+                let put = self.random_put();
+                self.encode_request(|request| request.put = Some(put))
             }
         }
     }
 }
 
-/// Applies an entry, and runs a compaction that it starts.
-pub(crate) fn apply(machine: &mut Machine, entry: &Entry) -> anyhow::Result<()> {
-    let applied = machine.apply(entry, |_| false)?;
-    if let Some(batch) = applied.batch {
+/// Applies an entry. If it starts a compaction, runs the compaction to completion.
+pub(crate) fn apply_entry(machine: &mut Machine, entry: &Entry) -> anyhow::Result<()> {
+    let outcome = machine.apply(entry, |_| false)?;
+    if let Some(batch) = outcome.batch {
         machine.backend().append(batch);
     }
-    while let Some((batch, _)) = machine.compaction_slice(SLICE) {
+    while let Some((batch, _)) = machine.compaction_slice(COMPACTION_SLICE_ROWS) {
         machine.backend().append(batch);
     }
     Ok(())
 }
 
-impl Fixture {
-    /// Builds the directory of a seed.
+impl DataDirFixture {
+    /// Builds the data directory. The same seed always produces the same contents.
     ///
     /// # Panics
-    /// The directory cannot be built, which is a bug in this program.
+    /// Panics if a storage operation fails, which indicates a bug.
     #[must_use]
-    pub fn new(seed: u64) -> Fixture {
+    pub fn new(seed: u64) -> DataDirFixture {
         let disk = SimDisk::new(seed);
-        let mut maker = FixtureBuilder::new(&disk, seed);
+        let mut builder = FixtureBuilder::new(&disk, seed);
         let mut checkpoint = Vec::new();
-        for index in 1..=ENTRIES {
-            maker.add(Index(index));
-            if index == CHECKPOINT {
-                let written = maker
+        for index in 1..=ACKED_ENTRIES {
+            builder.append_entry(Index(index));
+            if index == CHECKPOINT_INDEX {
+                builder
                     .machine
                     .index_checkpoint()
-                    .encode(&mut |block| checkpoint.write_all(block));
-                written.expect("it is in memory");
+                    .encode(&mut |block| checkpoint.write_all(block))
+                    .expect("writing to a Vec cannot fail");
             }
         }
-        maker.save();
-        let mut right = BTreeMap::new();
-        let mut take = |maker: &FixtureBuilder, index: u64| {
-            right.insert(Index(index), replies_of(&maker.machine));
-        };
-        let before = disk.copy();
-        take(&maker, ENTRIES);
-        for index in ENTRIES + 1..=ENTRIES + AHEAD {
-            maker.add(Index(index));
-            maker.save();
-            take(&maker, index);
+        builder.flush_wal();
+        let acked_only_disk = disk.copy();
+
+        // Recovery may drop unacknowledged entries, so record the responses for each possible end.
+        let mut responses_by_index = BTreeMap::new();
+        responses_by_index.insert(Index(ACKED_ENTRIES), expected_responses(&builder.machine));
+        for index in ACKED_ENTRIES + 1..=ACKED_ENTRIES + UNACKED_ENTRIES {
+            builder.append_entry(Index(index));
+            builder.flush_wal();
+            responses_by_index.insert(Index(index), expected_responses(&builder.machine));
         }
-        // Reading the correct replies has committed the db, so use the older copy.
-        let db = member_dir().join("snap/db");
-        let sums = member_dir().join("mainstay/pages");
-        drop(maker);
+        drop(builder);
+
+        // Reading the responses committed the database. Put the earlier version back, so that
+        // startup has WAL entries to replay.
+        let db_path = member_dir().join("snap/db");
+        let checksums_path = member_dir().join("mainstay/pages");
         let disk = disk.copy();
-        for path in [db, sums] {
-            disk.install(&path, &before.contents(&path).expect("it is there"));
+        for path in [db_path, checksums_path] {
+            disk.install(&path, &acked_only_disk.contents(&path).expect("the file exists"));
         }
-        let snapshot = snapshot_file(&before);
-        Fixture {
+
+        let snapshot = build_snapshot_file(&acked_only_disk);
+        DataDirFixture {
             disk,
-            without_unacknowledged: before,
-            acknowledged: Index(ENTRIES),
-            expected: right,
-            index: checkpoint,
+            acked_only_disk,
+            acked_index: Index(ACKED_ENTRIES),
+            expected_responses: responses_by_index,
+            index_checkpoint: checkpoint,
             snapshot,
         }
     }
 }
 
-fn replies_of(machine: &Machine) -> Replies {
-    read_replies(machine).unwrap_or_else(|why| panic!("a sound disk: {why:?}"))
+fn expected_responses(machine: &Machine) -> ResponseDigests {
+    read_responses(machine)
+        .unwrap_or_else(|error| panic!("cannot read the undamaged state: {error:?}"))
 }
 
-fn snapshot_file(disk: &SimDisk) -> Vec<u8> {
+fn build_snapshot_file(disk: &SimDisk) -> Vec<u8> {
     let path = member_dir().join("snap/db");
-    let reader =
-        mainstay_backend::bolt::Reader::open(disk, &path).expect("a db that was just written");
-    let copy = reader.file_image();
-    let mut bytes = vec![0; usize::try_from(copy.len()).expect("a small db")];
-    copy.read_at(0, &mut bytes).expect("a sound disk");
-    let sum = Sha256::digest(&bytes);
-    bytes.extend_from_slice(&sum);
+    let reader = mainstay_backend::bolt::Reader::open(disk, &path).expect("the database is valid");
+    let image = reader.file_image();
+    let mut bytes = vec![0; usize::try_from(image.len()).expect("the database fits in memory")];
+    image.read_at(0, &mut bytes).expect("the disk has no faults");
+
+    let checksum = Sha256::digest(&bytes);
+    bytes.extend_from_slice(&checksum);
     bytes
 }
 
-/// Writer of the directory.
+/// Writes the WAL, database and `.snap` files of a fixture, one entry at a time.
 struct FixtureBuilder {
     disk: Arc<dyn Disk>,
     machine: Machine,
     wal: Wal,
     generator: EntryGenerator,
-    unsaved: Vec<Entry>,
-    snapshots: Vec<Index>,
+    unsaved_entries: Vec<Entry>,
+    snapshot_indexes: Vec<Index>,
 }
 
 impl FixtureBuilder {
     fn new(disk: &SimDisk, seed: u64) -> FixtureBuilder {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-        let member = initial_member().id;
-        let cluster = mainstay_membership::cluster_id([member]);
-        disk.create_dir_all(&member_dir().join("snap")).expect("an empty disk");
-        let checksums =
-            ChecksumConfig { path: member_dir().join("mainstay/pages"), cluster, member, seed: 0 };
-        let file = OpenOptions { no_sync: false, checksums: Some(checksums) };
-        let db = member_dir().join("snap/db");
-        let machine =
-            Machine::open(Arc::clone(&disk), &db, file, machine_options()).expect("a new db");
-        let metadata = Metadata { member, cluster };
+        let member_id = initial_member().id;
+        let cluster_id = mainstay_membership::cluster_id([member_id]);
+        disk.create_dir_all(&member_dir().join("snap")).expect("the disk has no faults");
+
+        let checksums = ChecksumConfig {
+            path: member_dir().join("mainstay/pages"),
+            cluster: cluster_id,
+            member: member_id,
+            seed: 0,
+        };
+        let db_options = OpenOptions { no_sync: false, checksums: Some(checksums) };
+        let db_path = member_dir().join("snap/db");
+        let machine = Machine::open(Arc::clone(&disk), &db_path, db_options, machine_options())
+            .expect("the disk has no faults");
+
+        let metadata = Metadata { member: member_id, cluster: cluster_id };
         let options = WalOptions { segment_bytes: SEGMENT_BYTES, sync: true };
         let wal = Wal::create_with(Arc::clone(&disk), &member_dir().join("wal"), metadata, options)
-            .expect("a new log");
-        let author = EntryGenerator { rng: SimRng::new(!seed), revision: 1, id: 0 };
+            .expect("the disk has no faults");
+
+        let generator = EntryGenerator { rng: SimRng::new(!seed), revision: 1, last_request_id: 0 };
         FixtureBuilder {
             disk,
             machine,
             wal,
-            generator: author,
-            unsaved: Vec::new(),
-            snapshots: Vec::new(),
+            generator,
+            unsaved_entries: Vec::new(),
+            snapshot_indexes: Vec::new(),
         }
     }
 
-    fn add(&mut self, index: Index) {
-        let (kind, data) = self.generator.entry(index.0);
+    fn append_entry(&mut self, index: Index) {
+        let (kind, data) = self.generator.generate_entry(index.0);
         let entry = Entry { term: TERM, index, kind, data };
-        apply(&mut self.machine, &entry).expect("a sound entry");
+        apply_entry(&mut self.machine, &entry).expect("generated entries are valid");
         self.generator.revision = self.machine.view().revision();
-        self.unsaved.push(entry);
-        if self.unsaved.len() >= SAVE {
-            self.save();
+        self.unsaved_entries.push(entry);
+
+        if self.unsaved_entries.len() >= ENTRIES_PER_WAL_WRITE {
+            self.flush_wal();
         }
-        if index.0 <= COMMITTED && (index.0.is_multiple_of(COMMIT) || index.0 == COMMITTED) {
-            self.machine.backend().commit().expect("a sound disk");
+        if index.0 <= LAST_DB_INDEX
+            && (index.0.is_multiple_of(ENTRIES_PER_DB_COMMIT) || index.0 == LAST_DB_INDEX)
+        {
+            self.machine.backend().commit().expect("the disk has no faults");
         }
-        if SNAPSHOTS.contains(&index.0) {
-            self.snapshot(index);
+        if SNAPSHOT_INDEXES.contains(&index.0) {
+            self.take_snapshot(index);
         }
     }
 
-    fn save(&mut self) {
-        let Some(last) = self.unsaved.last() else { return };
-        let state = HardState { term: TERM, vote: initial_member().id, commit: last.index };
-        self.wal.save(Some(&state), &self.unsaved, true).expect("a sound disk");
-        self.unsaved.clear();
+    fn flush_wal(&mut self) {
+        let Some(last_entry) = self.unsaved_entries.last() else { return };
+        let state = HardState { term: TERM, vote: initial_member().id, commit: last_entry.index };
+        self.wal.save(Some(&state), &self.unsaved_entries, true).expect("the disk has no faults");
+        self.unsaved_entries.clear();
     }
 
-    /// Takes a snapshot in a member's order: commit the db, write the `.snap` file, write the log's
-    /// record, remove old files. Two snapshots are kept.
-    fn snapshot(&mut self, index: Index) {
-        self.save();
-        self.machine.backend().commit().expect("a sound disk");
+    /// Takes a snapshot in the same order as a member: commits the database, writes the `.snap`
+    /// file, records it in the WAL, and purges old files. The last two snapshots are kept.
+    fn take_snapshot(&mut self, index: Index) {
+        self.flush_wal();
+        self.machine.backend().commit().expect("the disk has no faults");
+
         let data = Bytes::from(self.machine.snapshot_v2_json());
         let conf_state = self.machine.conf_state();
         let snapshot = Snapshot { data, index, term: TERM, conf_state: conf_state.clone() };
         let dir = member_dir().join("snap");
-        snap::save(&*self.disk, &dir, &snapshot).expect("a sound disk");
+        snap::save(&*self.disk, &dir, &snapshot).expect("the disk has no faults");
+
         let mark = SnapshotMark { index, term: TERM, conf_state: Some(conf_state) };
-        self.wal.save_snapshot(&mark).expect("a sound disk");
-        self.snapshots.push(index);
-        if let [.., older, _] = self.snapshots[..] {
-            self.wal.release_to(older).expect("nothing in the way");
-            self.wal.purge(1).expect("a sound disk");
+        self.wal.save_snapshot(&mark).expect("the disk has no faults");
+        self.snapshot_indexes.push(index);
+
+        if let [.., previous_index, _] = self.snapshot_indexes[..] {
+            self.wal.release_to(previous_index).expect("the disk has no faults");
+            self.wal.purge(1).expect("the disk has no faults");
         }
-        snap::purge(&*self.disk, &dir, index, 2).expect("a sound disk");
+        snap::purge(&*self.disk, &dir, index, 2).expect("the disk has no faults");
     }
 }

@@ -1,17 +1,20 @@
-//! Tests the effect of single flipped bits in a member's files. Either an error names the damaged
-//! file, or all replies are correct.
+//! Tests the effect of a single flipped bit in a member's files. Either the member must report an
+//! error that names the damaged file, or all of its responses must be correct.
 //!
-//! [`Fixture`] builds a directory in memory from a seed, with several log segments, `.snap` files,
-//! a compacted db, leases and alarms. The correct replies ([`replies`]) come from the state machine
-//! that wrote the directory, not from the files. [`classify`] draws a flip from a number, so that
-//! each one can be repeated, and returns its effect.
+//! Start at [`classify()`], which applies a [`BitFlip`] and returns its outcome. Each flip is
+//! derived from a seed and a sequence number, so it can be reproduced.
+//!
+//! [`DataDirFixture`] builds a data directory in memory, with several WAL segments, `.snap` files,
+//! a compacted database, leases and alarms. The expected responses ([`ResponseDigests`]) must not
+//! depend on the recovery code under test, so they come from the state machine that wrote the
+//! directory.
 
 mod classify;
-mod etcd;
 mod fixture;
-mod replies;
+mod responses;
+mod upstream;
 
-pub use classify::{Flip, Kind, Outcome, OutcomeCounts, classify};
-pub use etcd::Etcd;
-pub use fixture::Fixture;
-pub use replies::{Replies, read_replies};
+pub use classify::{BitFlip, FlipKind, FlipOutcome, FlipOutcomeCounts, classify};
+pub use fixture::DataDirFixture;
+pub use responses::{ResponseDigests, read_responses};
+pub use upstream::UpstreamEtcd;

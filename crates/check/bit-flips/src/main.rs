@@ -1,23 +1,25 @@
 //! `flips --flips N --seed S [--from F] [--kind KIND] [--etcd PATH]`
 //!
-//! Flips N single bits, one at a time, in the files of generated directories. The exit code is 1 if
-//! a flip is neither detected nor harmless. With `--etcd`, a real etcd starts on each directory
-//! instead, which tests that the checker recognizes wrong replies.
+//! Flips N bits, one at a time, in generated data directories. Exits with code 1 if a flip is
+//! neither detected nor harmless. With `--etcd`, upstream etcd is started on each directory instead
+//! of Mainstay, to show that the checker recognizes wrong responses.
 
 use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use mainstay_bit_flips::{Etcd, Fixture, Flip, Kind, Outcome, OutcomeCounts, classify};
+use mainstay_bit_flips::{
+    BitFlip, DataDirFixture, FlipKind, FlipOutcome, FlipOutcomeCounts, UpstreamEtcd, classify,
+};
 
-/// Number of flips in one directory.
-const EACH: u64 = 1000;
+/// Number of flips after which a new data directory is generated.
+const FLIPS_PER_FIXTURE: u64 = 1000;
 
 /// Flips single bits in the files of generated data directories.
 #[derive(Parser)]
 #[command(name = "flips")]
-struct Options {
+struct BitFlipsArgs {
     /// Number of flips.
     #[arg(long, default_value_t = 1000)]
     flips: u64,
@@ -28,51 +30,59 @@ struct Options {
     #[arg(long, default_value_t = 0)]
     from: u64,
     /// Flip bits only in this kind of place.
-    #[arg(long, value_parser = |name: &str| Kind::named(name).ok_or("no such kind"))]
-    kind: Option<Kind>,
+    #[arg(long, value_parser = |name: &str| FlipKind::from_name(name).ok_or("no such kind"))]
+    kind: Option<FlipKind>,
     /// Start this real etcd on each directory.
     #[arg(long, value_name = "PATH")]
     etcd: Option<String>,
 }
 
 fn main() -> ExitCode {
-    let options = Options::parse();
-    let begun = Instant::now();
-    let mut counts = OutcomeCounts::default();
-    let mut made = None;
-    let mut etcd = options.etcd.as_deref().map(Etcd::new);
-    for number in options.from..options.from + options.flips {
-        let seed = options.seed.wrapping_mul(1_000_003).wrapping_add(number / EACH);
-        if made.as_ref().is_none_or(|(of, _)| *of != seed) {
-            made = Some((seed, Fixture::new(seed)));
+    let args = BitFlipsArgs::parse();
+    let start_time = Instant::now();
+    let mut counts = FlipOutcomeCounts::default();
+    let mut cached_fixture = None;
+    let mut etcd = args.etcd.as_deref().map(UpstreamEtcd::new);
+
+    for number in args.from..args.from + args.flips {
+        let seed = args.seed.wrapping_mul(1_000_003).wrapping_add(number / FLIPS_PER_FIXTURE);
+        if cached_fixture.as_ref().is_none_or(|(cached_seed, _)| *cached_seed != seed) {
+            cached_fixture = Some((seed, DataDirFixture::new(seed)));
         }
-        let Some((_, made)) = &made else { continue };
-        let kind = options.kind.or(etcd.as_ref().map(|_| Etcd::kind(number)));
-        let flip = Flip::draw(made, options.seed, number, kind);
+        let Some((_, fixture)) = &cached_fixture else { continue };
+
+        let kind = args.kind.or(etcd.as_ref().map(|_| UpstreamEtcd::flip_kind(number)));
+        let flip = BitFlip::draw(fixture, args.seed, number, kind);
         let outcome = match &mut etcd {
-            Some(etcd) => etcd.classify(seed, made, &flip),
-            None => classify(made, &flip),
+            Some(etcd) => etcd.classify(seed, fixture, &flip),
+            None => classify(fixture, &flip),
         };
-        counts.count(flip.kind, &outcome);
-        if let Outcome::Wrong(why) = &outcome {
+
+        counts.record(flip.kind, &outcome);
+        if let FlipOutcome::Wrong(reason) = &outcome {
             print_line(&format!(
-                "{flip}\n  {why}\n  flips --seed {} --from {number} --flips 1",
-                options.seed
+                "{flip}\n  {reason}\n  flips --seed {} --from {number} --flips 1",
+                args.seed
             ));
-        } else if options.flips == 1 {
+        } else if args.flips == 1 {
             print_line(&format!("{flip}\n  {outcome:?}"));
         }
     }
+
     print_line(&format!(
         "{} flips, seed {}, {:.0} s\n{counts}",
-        options.flips,
-        options.seed,
-        begun.elapsed().as_secs_f64()
+        args.flips,
+        args.seed,
+        start_time.elapsed().as_secs_f64()
     ));
-    if counts.wrong() > 0 && options.etcd.is_none() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if counts.wrong_count() > 0 && args.etcd.is_none() {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    }
 }
 
 fn print_line(text: &str) {
-    // A closed standard output is ignored.
+    // Unlike `println!`, do not panic if stdout is closed.
     let _ = writeln!(std::io::stdout(), "{text}");
 }

@@ -1,46 +1,53 @@
-//! Tests a few flips of every kind. `flips --flips 10000` is the long run.
+//! Tests a few bit flips of every kind. For a thorough run, use `flips --flips 10000`.
 
-use mainstay_bit_flips::{Fixture, Flip, Kind, Outcome, OutcomeCounts, classify};
+use mainstay_bit_flips::{
+    BitFlip, DataDirFixture, FlipKind, FlipOutcome, FlipOutcomeCounts, classify,
+};
 
 #[test]
-fn every_flipped_bit_is_found_or_harmless() {
-    let made = Fixture::new(1);
-    let mut tally = OutcomeCounts::default();
+fn random_bit_flips_are_detected_or_harmless() {
+    let fixture = DataDirFixture::new(1);
+    let mut counts = FlipOutcomeCounts::default();
     for number in 0..150 {
-        let flip = Flip::draw(&made, 1, number, None);
-        let outcome = classify(&made, &flip);
-        assert!(!matches!(outcome, Outcome::Wrong(_)), "number {number}: {flip}\n{outcome:?}");
-        tally.count(flip.kind, &outcome);
+        let flip = BitFlip::draw(&fixture, 1, number, None);
+        let outcome = classify(&fixture, &flip);
+        assert!(!matches!(outcome, FlipOutcome::Wrong(_)), "number {number}: {flip}\n{outcome:?}");
+        counts.record(flip.kind, &outcome);
     }
-    assert!(tally.to_string().contains("Wal: "), "{tally}");
+    assert!(counts.to_string().contains("Wal: "), "{counts}");
 }
 
 /// Tests the checker itself: without page checksums, a member accepts a damaged db.
 #[test]
-fn without_checksums_the_judge_complains() {
-    let made = Fixture::new(2);
-    let disk = made.disk.copy();
-    let sums = disk.paths().into_iter().find(|path| path.ends_with("/pages")).unwrap();
-    disk.install(&sums, b"");
-    let blind = Fixture { disk, ..made };
-    let wrong = (0..60)
+fn checker_reports_wrong_responses_without_page_checksums() {
+    let fixture = DataDirFixture::new(2);
+    let disk = fixture.disk.copy();
+    let checksums_path = disk.paths().into_iter().find(|path| path.ends_with("/pages")).unwrap();
+    disk.install(&checksums_path, b"");
+    let unprotected_fixture = DataDirFixture { disk, ..fixture };
+
+    let wrong_count = (0..60)
         .filter(|number| {
-            let flip = Flip::draw(&blind, 2, *number, Some(Kind::Db));
-            matches!(classify(&blind, &flip), Outcome::Wrong(_))
+            let flip = BitFlip::draw(&unprotected_fixture, 2, *number, Some(FlipKind::Db));
+            matches!(classify(&unprotected_fixture, &flip), FlipOutcome::Wrong(_))
         })
         .count();
-    assert!(wrong > 10, "{wrong} wrong answers were noticed");
+    assert!(wrong_count > 10, "only {wrong_count} wrong responses were detected");
 }
 
-/// Tests the fixture: a start uses its checkpoint, unless a bit of it is flipped.
+/// Also shows that the fixture's index checkpoint is valid, so that startup really loads it.
 #[test]
-fn only_a_damaged_checkpoint_of_the_index_is_dropped() {
-    let made = Fixture::new(1);
-    let flip = |number, kind| Flip::draw(&made, 1, number, Some(kind));
+fn startup_discards_index_checkpoint_only_if_damaged() {
+    let fixture = DataDirFixture::new(1);
+    let draw_flip = |number, kind| BitFlip::draw(&fixture, 1, number, Some(kind));
     for number in 0..10 {
-        assert_eq!(classify(&made, &flip(number, Kind::Index)), Outcome::Healed);
+        assert_eq!(classify(&fixture, &draw_flip(number, FlipKind::Index)), FlipOutcome::Healed);
     }
-    let behind_the_end = Flip { at: made.index.len() as u64, ..flip(0, Kind::Index) };
-    let index = [&made.index[..], &[0]].concat();
-    assert_eq!(classify(&Fixture { index, ..made }, &behind_the_end), Outcome::Harmless);
+
+    // Flipping a padding byte after the end of the checkpoint does not damage it.
+    let padding_flip =
+        BitFlip { offset: fixture.index_checkpoint.len() as u64, ..draw_flip(0, FlipKind::Index) };
+    let index_checkpoint = [&fixture.index_checkpoint[..], &[0]].concat();
+    let padded_fixture = DataDirFixture { index_checkpoint, ..fixture };
+    assert_eq!(classify(&padded_fixture, &padding_flip), FlipOutcome::Harmless);
 }

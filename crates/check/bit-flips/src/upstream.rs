@@ -1,0 +1,199 @@
+//! Runs bit flips against upstream etcd, to show that the checker recognizes wrong responses.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use mainstay_env_sim::SimDisk;
+use mainstay_testing::http::Client;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::classify::{BitFlip, FlipKind, FlipOutcome};
+use crate::fixture::{DATA_DIR, DataDirFixture};
+use crate::responses::ResponseDigests;
+
+/// If etcd is not serving after this time, it is considered to have rejected the directory.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of historical revisions to read.
+const OLD_REVISIONS: i64 = 6;
+/// A zero byte in base64. Used as both key and range end, it selects all keys.
+const ALL_KEYS: &str = "AA==";
+
+/// Runs an upstream etcd binary on damaged data directories.
+pub struct UpstreamEtcd {
+    binary: PathBuf,
+    /// The seed of the most recent fixture, and etcd's responses for its undamaged directory.
+    expected: Option<(u64, ResponseDigests)>,
+}
+
+impl UpstreamEtcd {
+    /// Creates a runner for the etcd binary at `path`.
+    #[must_use]
+    pub fn new(path: &str) -> UpstreamEtcd {
+        UpstreamEtcd { binary: path.into(), expected: None }
+    }
+
+    /// Returns the kind for the flip with this sequence number. Only files that upstream etcd
+    /// reads are damaged.
+    #[must_use]
+    pub fn flip_kind(number: u64) -> FlipKind {
+        [FlipKind::Wal, FlipKind::Db, FlipKind::Db, FlipKind::Snap][(number % 4) as usize]
+    }
+
+    /// Starts etcd on a copy of `fixture` with `flip` applied, and compares its responses with
+    /// an undamaged run. That run is cached under `seed`, the fixture's seed.
+    ///
+    /// # Panics
+    /// Panics if etcd does not start on the undamaged directory.
+    pub fn classify(&mut self, seed: u64, fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
+        if self.expected.as_ref().is_none_or(|(cached_seed, _)| *cached_seed != seed) {
+            let expected = self
+                .start_and_read_responses(&fixture.acked_only_disk)
+                .expect("etcd starts on an undamaged directory");
+            self.expected = Some((seed, expected));
+        }
+        let Some((_, expected)) = &self.expected else { return FlipOutcome::Harmless };
+
+        let disk = fixture.acked_only_disk.copy();
+        if disk.contents(&flip.path).is_none_or(|bytes| bytes.len() as u64 <= flip.offset) {
+            return FlipOutcome::Harmless;
+        }
+        disk.flip(&flip.path, flip.offset, flip.bit);
+
+        match self.start_and_read_responses(&disk) {
+            Ok(actual) if actual == *expected => FlipOutcome::Harmless,
+            Ok(actual) => FlipOutcome::Wrong(format!(
+                "answered wrongly: {}",
+                actual.describe_differences(expected)
+            )),
+            Err(error) => FlipOutcome::Refused(format!("{error:#}")),
+        }
+    }
+
+    fn start_and_read_responses(&self, disk: &SimDisk) -> anyhow::Result<ResponseDigests> {
+        let directory = TempDataDir::copy_from(disk)?;
+        let (client_port, peer_port) = mainstay_testing::free_ports();
+        let log_file = fs::File::create(directory.0.path().join("log"))?;
+        let local_url = |port: u16| format!("http://127.0.0.1:{port}");
+
+        let child = Command::new(&self.binary)
+            .arg(format!("--data-dir={}", directory.0.path().join("data").display()))
+            .arg(format!("--listen-client-urls={}", local_url(client_port)))
+            // Advertise a fixed URL, because the member list is part of the comparison.
+            .arg("--advertise-client-urls=http://127.0.0.1:2379")
+            .arg(format!("--listen-peer-urls={}", local_url(peer_port)))
+            .stdout(Stdio::null())
+            .stderr(log_file)
+            .spawn()?;
+        let mut process = KillOnDrop(child);
+
+        let start_time = Instant::now();
+        let range_request = json!({ "key": ALL_KEYS, "range_end": ALL_KEYS });
+        let latest_range = loop {
+            if let Ok(Some(status)) = process.0.try_wait() {
+                bail!("it ended with {status}: {}", directory.last_error_line());
+            }
+            match post_json(client_port, "/v3/kv/range", &range_request) {
+                Ok(response) if response["header"].is_object() => break response,
+                _ if start_time.elapsed() > STARTUP_TIMEOUT => {
+                    bail!("it does not come up");
+                }
+                _ => std::thread::sleep(STARTUP_POLL_INTERVAL),
+            }
+        };
+
+        read_responses(client_port, &latest_range)
+    }
+}
+
+fn read_responses(port: u16, latest_range: &Value) -> anyhow::Result<ResponseDigests> {
+    let mut digests = ResponseDigests::default();
+    let revision: i64 =
+        latest_range["header"]["revision"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0);
+    digests.add("revision", revision as u64);
+    digests.add("keys", digest_response(latest_range));
+
+    for step in 0..OLD_REVISIONS {
+        let old_revision = (revision - 10 * step).max(1);
+        let request =
+            json!({ "key": ALL_KEYS, "range_end": ALL_KEYS, "revision": old_revision.to_string() });
+        digests.add(
+            format!("keys at {old_revision}"),
+            digest_response(&post_json(port, "/v3/kv/range", &request)?),
+        );
+    }
+
+    // Some damage is visible only when keys are read individually.
+    for kv in latest_range["kvs"].as_array().into_iter().flatten() {
+        let response = post_json(port, "/v3/kv/range", &json!({ "key": kv["key"] }))?;
+        digests.add(format!("key {}", kv["key"]), digest_response(&response));
+    }
+
+    digests.add("leases", digest_response(&post_json(port, "/v3/lease/leases", &json!({}))?));
+    digests.add(
+        "alarms",
+        digest_response(&post_json(port, "/v3/maintenance/alarm", &json!({ "action": "GET" }))?),
+    );
+    digests
+        .add("members", digest_response(&post_json(port, "/v3/cluster/member/list", &json!({}))?));
+    Ok(digests)
+}
+
+/// Hashes a response without its header, because the Raft term increases on every startup.
+fn digest_response(response: &Value) -> u64 {
+    let mut response = response.clone();
+    if let Some(fields) = response.as_object_mut() {
+        fields.remove("header");
+    }
+    u64::from(crc32c::crc32c(response.to_string().as_bytes()))
+}
+
+fn post_json(port: u16, path: &str, body: &Value) -> anyhow::Result<Value> {
+    let client = Client::tcp(&format!("127.0.0.1:{port}"), STARTUP_TIMEOUT);
+    let response = client.request_once("POST", path, &[], body.to_string().as_bytes())?;
+    Ok(serde_json::from_slice(&response.body)?)
+}
+
+/// A child process that is killed when dropped.
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // The process may already have exited.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// A temporary directory that holds etcd's data directory (`data`) and its log (`log`).
+struct TempDataDir(TempDir);
+
+impl TempDataDir {
+    fn copy_from(disk: &SimDisk) -> io::Result<TempDataDir> {
+        let directory = TempDataDir(TempDir::with_prefix("mainstay-flips-")?);
+        for path in disk.paths().iter().filter(|path| path.starts_with(DATA_DIR)) {
+            let relative_path = Path::new(path).strip_prefix(DATA_DIR).map_err(io::Error::other)?;
+            // Skip Mainstay's own files, which etcd does not read.
+            if relative_path.starts_with("member/mainstay") {
+                continue;
+            }
+
+            let destination = directory.0.path().join("data").join(relative_path);
+            fs::create_dir_all(destination.parent().unwrap_or(directory.0.path()))?;
+            fs::write(destination, disk.contents(path).unwrap_or_default())?;
+        }
+        Ok(directory)
+    }
+
+    fn last_error_line(&self) -> String {
+        let log = fs::read_to_string(self.0.path().join("log")).unwrap_or_default();
+        let is_error = |line: &&str| line.contains("fatal") || line.contains("panic");
+        let line = log.lines().rev().find(is_error).or(log.lines().last());
+        line.unwrap_or_default().chars().take(300).collect()
+    }
+}
