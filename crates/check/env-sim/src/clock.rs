@@ -1,42 +1,42 @@
-//! Simulated clock, which advances only on request.
+//! A simulated clock.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mainstay_env::Clock;
 
-/// Simulated clock, which advances only on request. Clones share the time.
+/// A clock that moves only when it is explicitly advanced. Clones share the same time.
 #[derive(Clone, Debug)]
 pub struct SimClock {
-    time: Arc<Mutex<Time>>,
+    time: Arc<Mutex<ClockState>>,
 }
 
 #[derive(Debug)]
-struct Time {
+struct ClockState {
     now: Duration,
     wall: Duration,
 }
 
 impl SimClock {
-    /// Returns a clock whose monotonic time is zero and whose time of day is `wall` after the Unix
-    /// epoch.
+    /// Creates a clock with a monotonic time of zero and a wall-clock time of `wall` since the
+    /// Unix epoch.
     pub fn new(wall: Duration) -> SimClock {
-        SimClock { time: Arc::new(Mutex::new(Time { now: Duration::ZERO, wall })) }
+        SimClock { time: Arc::new(Mutex::new(ClockState { now: Duration::ZERO, wall })) }
     }
 
-    /// Advances the monotonic time and the time of day.
-    pub fn advance(&self, by: Duration) {
+    /// Advances both the monotonic time and the wall-clock time.
+    pub fn advance(&self, duration: Duration) {
         let mut time = self.lock();
-        time.now += by;
-        time.wall += by;
+        time.now += duration;
+        time.wall += duration;
     }
 
-    /// Sets the time of day, which may jump in either direction. The monotonic time is not changed.
+    /// Sets the wall-clock time, forward or backward, without affecting the monotonic time.
     pub fn set_wall(&self, wall: Duration) {
         self.lock().wall = wall;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Time> {
+    fn lock(&self) -> MutexGuard<'_, ClockState> {
         self.time.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

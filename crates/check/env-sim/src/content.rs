@@ -1,5 +1,5 @@
-//! Content of one file: the bytes that programs see, the bytes on the disk, and the changes between
-//! them.
+//! The contents of one file: what reads return, what is durable, and the unsynced changes that
+//! make up the difference.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,208 +7,242 @@ use std::sync::Arc;
 
 use mainstay_env::Rng;
 
-use crate::pages::{PAGE, Page, Pages};
+use crate::pages::{PAGE_BYTES, Page, Pages};
 use crate::rng::SimRng;
 
-/// Smallest unit that a real disk writes atomically.
-const SECTOR: u64 = 512;
+/// The smallest unit that a physical disk writes atomically.
+const SECTOR_BYTES: u64 = 512;
 
-/// Effect of a crash on changes that were not synced.
+/// What a crash does to changes that were not synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Unsynced=CrashEffect
 pub enum Unsynced {
-    /// All changes are on the disk, as if the system had written them back in time.
+    /// All changes survive, as if the kernel had written them back in time.
     Kept,
-    /// No change is on the disk.
+    /// No unsynced change survives.
     Lost,
-    /// The first changes are on the disk, up to a random one, which may be torn.
+    /// A random prefix of the changes survives, and the next change may be torn.
     Ordered,
-    /// Each block of 512 or 4096 bytes has its content of some random moment. So each write may be
-    /// kept, lost or torn. Lengths and names are kept in order.
+    /// Each block of 512 or 4096 bytes independently reverts to a random point in its history, so
+    /// any write may be kept, lost or torn. Length and directory changes still persist in order.
     Scattered,
 }
 
 impl Unsynced {
-    /// All effects.
+    /// Every variant, for tests that try each in turn.
     pub const ALL: [Unsynced; 4] =
         [Unsynced::Kept, Unsynced::Lost, Unsynced::Ordered, Unsynced::Scattered];
 
-    /// Returns a random effect.
+    /// Chooses a variant uniformly at random.
+    // RENAME any=random
     pub fn any(rng: &mut SimRng) -> Unsynced {
         Unsynced::ALL[rng.below(4) as usize]
     }
 }
 
-/// Change of a file that was not synced yet.
+/// A change to a file that has not been synced yet.
 #[derive(Clone, Debug)]
-enum Change {
+enum UnsyncedChange {
     Write {
-        at: u64,
+        offset: u64,
         bytes: Arc<[u8]>,
     },
-    /// Write of whole pages, starting with page `first`.
+    /// A page-aligned write, which shares its pages with the live contents to save memory.
     Pages {
-        first: u64,
+        first_page: u64,
         pages: Vec<Arc<Page>>,
     },
     Len(u64),
 }
 
-impl Change {
-    /// Returns the pieces of a write with their positions, in order.
-    fn pieces(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        let some = match self {
-            Change::Write { at, bytes } => Some((*at, &**bytes)),
-            Change::Pages { .. } | Change::Len(_) => None,
+impl UnsyncedChange {
+    /// Returns the written data as `(offset, bytes)` chunks in ascending order.
+    fn chunks(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        let unaligned_chunk = match self {
+            UnsyncedChange::Write { offset, bytes } => Some((*offset, &**bytes)),
+            UnsyncedChange::Pages { .. } | UnsyncedChange::Len(_) => None,
         };
-        let whole: &[Arc<Page>] = if let Change::Pages { pages, .. } = self { pages } else { &[] };
-        let first = if let Change::Pages { first, .. } = self { *first } else { 0 };
-        let whole = (first..).zip(whole).map(|(page, bytes)| (page * PAGE, bytes.as_slice()));
-        some.into_iter().chain(whole)
+        let (first_page, pages) = match self {
+            UnsyncedChange::Pages { first_page, pages } => (*first_page, pages.as_slice()),
+            UnsyncedChange::Write { .. } | UnsyncedChange::Len(_) => (0, &[][..]),
+        };
+
+        let page_chunks =
+            (first_page..).zip(pages).map(|(page, bytes)| (page * PAGE_BYTES, bytes.as_slice()));
+        unaligned_chunk.into_iter().chain(page_chunks)
     }
 }
 
-/// Content of one file.
+/// The cached and durable contents of one file.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Content {
-    /// Content that programs see.
+pub(crate) struct FileContent {
+    /// The contents that reads return, as if from the page cache.
     pub(crate) live: Pages,
-    /// Content that survives any crash.
+    /// The contents that survive any crash.
     durable: Pages,
     /// Changes that lead from `durable` to `live`, in order.
-    pending: Vec<Change>,
+    pending: Vec<UnsyncedChange>,
 }
 
-impl Content {
-    /// Returns a file whose content is synced.
-    pub(crate) fn synced(bytes: Pages) -> Content {
-        Content { live: bytes.clone(), durable: bytes, ..Content::default() }
+impl FileContent {
+    /// Creates file contents with no unsynced changes.
+    pub(crate) fn from_synced(bytes: Pages) -> FileContent {
+        FileContent { live: bytes.clone(), durable: bytes, ..FileContent::default() }
     }
 
-    pub(crate) fn write(&mut self, at: u64, bytes: &[u8]) {
+    pub(crate) fn write(&mut self, offset: u64, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
-        self.pending.push(match self.live.write(at, bytes) {
-            Some(pages) => Change::Pages { first: at / PAGE, pages },
-            None => Change::Write { at, bytes: bytes.into() },
-        });
+
+        let change = match self.live.write(offset, bytes) {
+            Some(pages) => UnsyncedChange::Pages { first_page: offset / PAGE_BYTES, pages },
+            None => UnsyncedChange::Write { offset, bytes: bytes.into() },
+        };
+        self.pending.push(change);
     }
 
     pub(crate) fn set_len(&mut self, len: u64) {
-        let old = self.live.len();
-        if len == old {
+        let old_len = self.live.len();
+        if len == old_len {
             return;
         }
         self.live.set_len(len);
-        self.pending.push(Change::Len(len));
+        self.pending.push(UnsyncedChange::Len(len));
     }
 
     pub(crate) fn sync(&mut self) {
         for change in self.pending.drain(..) {
             match change {
-                Change::Write { at, bytes } => {
-                    self.durable.write(at, &bytes);
+                UnsyncedChange::Write { offset, bytes } => {
+                    self.durable.write(offset, &bytes);
                 }
-                Change::Pages { first, pages } => self.durable.write_pages(first, pages),
-                Change::Len(len) => self.durable.set_len(len),
+                UnsyncedChange::Pages { first_page, pages } => {
+                    self.durable.write_pages(first_page, pages)
+                }
+                UnsyncedChange::Len(len) => self.durable.set_len(len),
             }
         }
     }
 
-    /// Simulates a failed sync. Each pending change may be on the disk or not. No later sync writes
-    /// the lost ones, because the system regards the pages as clean.
+    /// Simulates a failed sync. Each pending change may or may not have reached the disk. A later
+    /// sync does not retry the lost ones, because the kernel has marked their pages clean.
     pub(crate) fn fail_sync(&mut self, rng: &mut SimRng) {
         self.durable = self.after_crash(Unsynced::any(rng), rng);
         self.pending.clear();
     }
 
-    /// Flips a bit of a byte, which must be within the file.
-    pub(crate) fn flip(&mut self, at: u64, bit: u8) {
+    /// Flips a bit in both the live and the durable contents. `offset` must be within the file.
+    pub(crate) fn flip_bit(&mut self, offset: u64, bit: u8) {
         for pages in [&mut self.live, &mut self.durable] {
             let mut byte = [0];
-            if pages.read(at, &mut byte) == 1 {
-                pages.write(at, &[byte[0] ^ (1 << bit)]);
+            if pages.read(offset, &mut byte) == 1 {
+                pages.write(offset, &[byte[0] ^ (1 << bit)]);
             }
         }
     }
 
-    /// Returns the content after a crash.
-    pub(crate) fn after_crash(&self, unsynced: Unsynced, rng: &mut SimRng) -> Pages {
-        let mut disk = self.durable.clone();
-        let all = self.pending.len();
-        // Number of changes whose new length is on the disk. Data may be on the disk without the
-        // length that makes it visible, and the reverse.
-        let lengths = match unsynced {
-            Unsynced::Kept => all,
-            Unsynced::Lost => return disk,
-            Unsynced::Ordered | Unsynced::Scattered => rng.below(all as u64 + 1) as usize,
+    /// Returns the contents that the file would have after a crash.
+    pub(crate) fn after_crash(&self, effect: Unsynced, rng: &mut SimRng) -> Pages {
+        let mut contents = self.durable.clone();
+        let change_count = self.pending.len();
+
+        // Only changes before this position update the file's length. Data can reach the disk
+        // without the length that makes it visible, and vice versa.
+        let length_cutoff = match effect {
+            Unsynced::Kept => change_count,
+            Unsynced::Lost => return contents,
+            Unsynced::Ordered | Unsynced::Scattered => rng.below(change_count as u64 + 1) as usize,
         };
-        let mut outcomes = match unsynced {
-            Unsynced::Scattered => BlockVersions::scattered(all, rng),
-            _ => BlockVersions::ordered(lengths, rng),
+        let mut block_versions = match effect {
+            Unsynced::Scattered => BlockVersions::scattered(change_count, rng),
+            _ => BlockVersions::ordered(length_cutoff, rng),
         };
+
         for (position, change) in self.pending.iter().enumerate() {
             match change {
-                Change::Len(len) if position < lengths => disk.set_len(*len),
-                // Truncating a file frees its blocks, and later writes use other ones.
-                Change::Len(len) if *len < disk.len() => break,
-                Change::Len(_) => {}
-                Change::Write { .. } | Change::Pages { .. } => {
-                    if position < lengths {
-                        let end = change.pieces().map(|(at, bytes)| at + bytes.len() as u64).max();
-                        disk.set_len(disk.len().max(end.unwrap_or_default()));
+                UnsyncedChange::Len(len) if position < length_cutoff => contents.set_len(*len),
+                // This truncation was lost. It freed the file's blocks, so later writes went
+                // to different blocks and cannot show up in the old contents.
+                UnsyncedChange::Len(len) if *len < contents.len() => break,
+                UnsyncedChange::Len(_) => {}
+                UnsyncedChange::Write { .. } | UnsyncedChange::Pages { .. } => {
+                    if position < length_cutoff {
+                        let end = change
+                            .chunks()
+                            .map(|(offset, bytes)| offset + bytes.len() as u64)
+                            .max();
+                        contents.set_len(contents.len().max(end.unwrap_or_default()));
                     }
-                    for (at, bytes) in change.pieces() {
-                        let capacity =
-                            disk.len().saturating_sub(at).min(bytes.len() as u64) as usize;
-                        outcomes.write(position, &mut disk, at, &bytes[..capacity], rng);
+                    for (offset, bytes) in change.chunks() {
+                        let visible_len =
+                            contents.len().saturating_sub(offset).min(bytes.len() as u64) as usize;
+                        block_versions.write(
+                            position,
+                            &mut contents,
+                            offset,
+                            &bytes[..visible_len],
+                            rng,
+                        );
                     }
                 }
             }
         }
-        disk
+        contents
     }
 }
 
-/// Versions of a file's blocks on the disk. The system copies each write into its cache from front
-/// to back. A written block is a copy of the cache at some moment. So a block contains all writes
-/// up to some position, and perhaps the first bytes of the next one.
+/// How much of a block's history reached the disk.
+#[derive(Clone, Copy)]
+struct BlockVersion {
+    /// Number of pending changes that the block contains in full.
+    complete_changes: usize,
+    /// Whether the block also contains the first bytes of the next change.
+    is_torn: bool,
+}
+
+/// Decides which version of each block of a file survives a crash.
+///
+/// The kernel copies each write into the page cache from front to back, and writeback captures a
+/// block at an arbitrary moment. A block therefore contains all writes up to some point, and
+/// possibly the first bytes of the next one.
 struct BlockVersions {
-    /// Length of a block, which is written atomically.
-    block: u64,
-    /// Number of changes that may be on the disk.
-    all: usize,
-    /// Whether each block has its own version.
-    scattered: bool,
-    /// For each block the number of its changes, and whether the next change is partly there.
-    blocks: BTreeMap<u64, (usize, bool)>,
+    /// Size of the unit that is written atomically.
+    block_bytes: u64,
+    /// Number of changes that may have reached the disk.
+    change_count: usize,
+    /// Whether each block's version is independent of the others.
+    is_scattered: bool,
+    /// The versions chosen so far, by block number.
+    versions: BTreeMap<u64, BlockVersion>,
 }
 
 impl BlockVersions {
     /// Chooses the version of each block independently.
-    fn scattered(all: usize, rng: &mut SimRng) -> BlockVersions {
-        let block = if rng.one_in(2) { SECTOR } else { PAGE };
-        BlockVersions { block, all, scattered: true, blocks: BTreeMap::new() }
+    fn scattered(change_count: usize, rng: &mut SimRng) -> BlockVersions {
+        let block_bytes = if rng.one_in(2) { SECTOR_BYTES } else { PAGE_BYTES };
+        BlockVersions { block_bytes, change_count, is_scattered: true, versions: BTreeMap::new() }
     }
 
-    /// Includes all changes before `all`, and chooses the blocks of that change independently.
-    fn ordered(all: usize, rng: &mut SimRng) -> BlockVersions {
-        BlockVersions { scattered: false, ..BlockVersions::scattered(all, rng) }
+    /// Keeps the first `change_count` changes. Each block of the next change is independently
+    /// kept, lost or torn.
+    fn ordered(change_count: usize, rng: &mut SimRng) -> BlockVersions {
+        BlockVersions { is_scattered: false, ..BlockVersions::scattered(change_count, rng) }
     }
 
-    fn of(&mut self, block: u64, rng: &mut SimRng) -> (usize, bool) {
-        let all = self.all;
-        let scattered = self.scattered;
-        *self.blocks.entry(block).or_insert_with(|| {
-            let versions = all as u64 + 1;
-            match rng.below(4) {
-                0 if scattered => (0, false),
-                0 | 1 => (all, false),
-                2 if scattered => (rng.below(versions) as usize, true),
-                2 => (all, true),
-                _ if scattered => (rng.below(versions) as usize, false),
-                _ => (all + 1, false),
-            }
+    /// Returns the surviving version of a block, choosing it on first use.
+    fn choose_version(&mut self, block: u64, rng: &mut SimRng) -> BlockVersion {
+        let intact_after = |complete_changes| BlockVersion { complete_changes, is_torn: false };
+        let torn_after = |complete_changes| BlockVersion { complete_changes, is_torn: true };
+        let version_count = self.change_count as u64 + 1;
+
+        *self.versions.entry(block).or_insert_with(|| match rng.below(4) {
+            0 if self.is_scattered => intact_after(0),
+            0 | 1 => intact_after(self.change_count),
+            2 if self.is_scattered => torn_after(rng.below(version_count) as usize),
+            2 => torn_after(self.change_count),
+            _ if self.is_scattered => intact_after(rng.below(version_count) as usize),
+            _ => intact_after(self.change_count + 1),
         })
     }
 
@@ -216,33 +250,37 @@ impl BlockVersions {
     fn write(
         &mut self,
         position: usize,
-        disk: &mut Pages,
-        at: u64,
+        contents: &mut Pages,
+        offset: u64,
         bytes: &[u8],
         rng: &mut SimRng,
     ) {
-        for range in blocks(at, bytes.len(), self.block) {
-            let start = at + range.start as u64;
-            let (changes, torn) = self.of(start / self.block, rng);
-            let piece = &bytes[range];
-            if position < changes {
-                disk.write(start, piece);
-            } else if position == changes && torn {
-                disk.write(start, &piece[..rng.below(piece.len() as u64 + 1) as usize]);
+        for range in split_into_blocks(offset, bytes.len(), self.block_bytes) {
+            let start = offset + range.start as u64;
+            let version = self.choose_version(start / self.block_bytes, rng);
+            let chunk = &bytes[range];
+            if position < version.complete_changes {
+                contents.write(start, chunk);
+            } else if position == version.complete_changes && version.is_torn {
+                contents.write(start, &chunk[..rng.below(chunk.len() as u64 + 1) as usize]);
             }
         }
     }
 }
 
-/// Splits `len` bytes at `at` at the boundaries of blocks.
-fn blocks(at: u64, len: usize, size: u64) -> impl Iterator<Item = Range<usize>> {
+/// Splits a write of `len` bytes at block boundaries. The ranges index the write's buffer.
+fn split_into_blocks(
+    offset: u64,
+    len: usize,
+    block_bytes: u64,
+) -> impl Iterator<Item = Range<usize>> {
     let mut start = 0;
     std::iter::from_fn(move || {
         if start == len {
             return None;
         }
-        let capacity = size - (at + start as u64) % size;
-        let block = start..len.min(start + capacity as usize);
+        let bytes_to_boundary = block_bytes - (offset + start as u64) % block_bytes;
+        let block = start..len.min(start + bytes_to_boundary as usize);
         start = block.end;
         Some(block)
     })

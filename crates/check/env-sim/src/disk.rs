@@ -1,4 +1,4 @@
-//! Simulated disk, and the methods that control its faults.
+//! The simulated disk and its fault injection API.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -9,12 +9,13 @@ use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode, Rng};
 
 use crate::clock::SimClock;
 use crate::content::Unsynced;
-use crate::names::{Inode, NameChange};
+use crate::namespace::{Inode, NameChange};
 use crate::rng::SimRng;
-use crate::state::{SlowDisk, State, describe, error, power_cut};
+use crate::state::{DiskLatency, DiskState, io_error, path_message, power_cut_error};
 
-/// Kind of a mutating call.
+/// The kind of call that modifies a [`SimDisk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME StepKind=DiskStepKind
 pub enum StepKind {
     /// [`File::write_at`].
     Write,
@@ -36,14 +37,15 @@ pub enum StepKind {
     SyncDir,
 }
 
-/// Mutating call that is about to run.
+/// A call that is about to modify a [`SimDisk`]. The power can be cut at any such step.
 #[derive(Clone, Debug)]
+// RENAME Step=DiskStep
 pub struct Step {
-    /// Number as in [`SimDisk::cut_at`]: the first is 1.
+    /// Sequence number of the step, starting at 1, as accepted by [`SimDisk::cut_at`].
     pub number: u64,
-    /// Kind of the call.
+    /// The operation being performed.
     pub kind: StepKind,
-    /// Path of the call. For an open file this is the path with which it was opened.
+    /// The affected path. For an open file, this is the path it was opened with.
     pub path: PathBuf,
 }
 
@@ -63,10 +65,10 @@ pub enum FailingCall {
 
 type Observer = Arc<Mutex<dyn FnMut(&SimDisk, &Step) + Send>>;
 
-/// Simulated disk, whose random decisions follow from a seed. Clones share the disk.
+/// An in-memory disk whose random decisions derive from a seed. Clones share the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
     observer: Arc<Mutex<Option<Observer>>>,
 }
 
@@ -76,72 +78,77 @@ pub struct SimFile {
     inode: Inode,
     handle: u64,
     path: PathBuf,
-    writable: bool,
+    is_writable: bool,
 }
 
 impl SimDisk {
     /// Returns an empty disk.
     pub fn new(seed: u64) -> SimDisk {
-        SimDisk::from_state(State::new(seed))
+        SimDisk::from_state(DiskState::new(seed))
     }
 
-    fn from_state(state: State) -> SimDisk {
+    fn from_state(state: DiskState) -> SimDisk {
         SimDisk { state: Arc::new(Mutex::new(state)), observer: Arc::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, DiskState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the number of mutating calls while the power was on, including failed ones.
+    /// Returns the number of mutating calls made while the power was on, including failed ones.
     pub fn steps(&self) -> u64 {
         self.lock().steps
     }
 
-    /// Cuts the power during the step with this number (the first is 1). The step and all later
-    /// calls fail. The effect of this step is an unsynced change.
+    /// Schedules a power failure during the given step, counting from 1. That step and all later
+    /// calls fail, but the step may still leave an unsynced change.
+    // RENAME cut_at=cut_power_at
     pub fn cut_at(&self, step: u64) {
         self.lock().cut_at = Some(step);
     }
 
-    /// Cuts the power now.
+    /// Cuts the power immediately, so that all later calls fail.
+    // RENAME cut=cut_power
     pub fn cut(&self) {
-        self.lock().powered = false;
+        self.lock().has_power = false;
     }
 
-    /// Restores the power, as if only the program had ended at that step. The program's writes are
-    /// in the system's cache and still not synced. A planned power failure is canceled.
+    /// Restores the power, as if only the process had crashed: its writes remain in the page cache,
+    /// still unsynced. Cancels any scheduled power failure.
+    // RENAME revive=restore_power
     pub fn revive(&self) {
         let mut state = self.lock();
-        state.powered = true;
+        state.has_power = true;
         state.cut_at = None;
     }
 
     /// Returns whether the power is off.
+    // RENAME is_cut=is_power_cut
     pub fn is_cut(&self) -> bool {
-        !self.lock().powered
+        !self.lock().has_power
     }
 
-    /// Returns the disk after a power failure at this moment. The effect on unsynced changes
-    /// follows from the seed and from the number of such calls. The original disk is not changed.
-    /// Settings (capacity, faults) are not copied.
+    /// Returns a copy of the disk as it would be after a power failure at this moment.
+    ///
+    /// What happens to unsynced changes derives from the seed and varies from call to call. The
+    /// original's files are unaffected. The capacity and injected faults are not copied.
     pub fn crash(&self) -> SimDisk {
         let mut state = self.lock();
         let mut rng = state.rng.fork();
-        let unsynced = Unsynced::any(&mut rng);
-        let after = state.crash(unsynced, rng);
+        let effect = Unsynced::any(&mut rng);
+        let crashed_state = state.crash(effect, rng);
         drop(state);
-        SimDisk::from_state(after)
+        SimDisk::from_state(crashed_state)
     }
 
-    /// Returns the disk after a power failure like [`SimDisk::crash`], with a chosen effect on
-    /// unsynced changes. Equal seeds give equal disks.
-    pub fn crash_with(&self, unsynced: Unsynced, seed: u64) -> SimDisk {
-        let after = self.lock().crash(unsynced, SimRng::new(seed));
-        SimDisk::from_state(after)
+    /// Like [`SimDisk::crash`], but the caller chooses what happens to unsynced changes. The same
+    /// seed always produces the same disk.
+    pub fn crash_with(&self, effect: Unsynced, seed: u64) -> SimDisk {
+        let crashed_state = self.lock().crash(effect, SimRng::new(seed));
+        SimDisk::from_state(crashed_state)
     }
 
-    /// Returns a disk with equal files, all synced, as after a clean shutdown.
+    /// Returns an independent copy with everything synced, as after a clean shutdown.
     pub fn copy(&self) -> SimDisk {
         self.crash_with(Unsynced::Kept, 0)
     }
@@ -153,20 +160,25 @@ impl SimDisk {
         *self.observer.lock().unwrap_or_else(PoisonError::into_inner) = Some(observer);
     }
 
-    /// Makes the `nth` next call of a kind fail with EIO; 1 is the very next call.
+    /// Makes the `nth` future call of this kind fail with EIO, where 1 is the next call.
+    ///
+    /// # Panics
+    /// Panics if `nth` is 0.
     pub fn fail(&self, call: FailingCall, nth: u64) {
         assert!(nth > 0, "calls are counted from 1");
-        self.lock().failing.push((call, nth));
+        self.lock().injected_failures.push((call, nth));
     }
 
-    /// Makes each read of this offset of a file fail with the system's EIO, until the next crash.
-    pub fn break_sector(&self, path: impl Into<PathBuf>, at: u64) {
-        self.lock().bad_sectors.push((path.into(), at));
+    /// Makes every read that covers `offset` fail with the OS error EIO, until the next crash.
+    pub fn break_sector(&self, path: impl Into<PathBuf>, offset: u64) {
+        self.lock().bad_sectors.push((path.into(), offset));
     }
 
-    /// Flips a bit of a file that only uncached reads see, until the next crash.
-    pub fn flip_behind_cache(&self, path: impl Into<PathBuf>, at: u64) {
-        self.lock().hidden_flips.push((path.into(), at));
+    /// Flips a bit on the disk but not in the page cache, so that only uncached reads see it. The
+    /// flip lasts until the next crash.
+    // RENAME flip_behind_cache=flip_bit_uncached
+    pub fn flip_behind_cache(&self, path: impl Into<PathBuf>, offset: u64) {
+        self.lock().hidden_flips.push((path.into(), offset));
     }
 
     /// Limits the total length of all files. Growth beyond the limit fails with `StorageFull`.
@@ -175,29 +187,34 @@ impl SimDisk {
         self.lock().capacity = bytes;
     }
 
-    /// Makes the statistics show no free space, as those of ext4 do when only root may still write.
+    /// Makes `fs_stats` report no free space, as ext4 does when only root's reserve is left.
     pub fn hide_free_space(&self) {
         self.lock().hides_free_space = true;
     }
 
     /// Returns the total length of all files. Not counted as a step, and works without power.
+    // RENAME used=used_bytes
     pub fn used(&self) -> u64 {
-        self.lock().used()
+        self.lock().used_bytes()
     }
 
-    /// Makes every step advance a clock.
-    pub fn set_slow(&self, clock: SimClock, write: Duration, sync: Duration) {
-        self.lock().slow = Some(SlowDisk { clock, write, sync });
+    /// Simulates latency by advancing `clock` on every step.
+    pub fn set_slow(&self, clock: SimClock, write_latency: Duration, sync_latency: Duration) {
+        self.lock().latency = Some(DiskLatency { clock, write_latency, sync_latency });
     }
 
-    /// Flips a bit of a stored byte. Panics if the byte does not exist.
+    /// Flips one bit of a file, both in the page cache and on the disk.
+    ///
+    /// # Panics
+    /// Panics if the file does not exist, or if `offset` or `bit` is out of range.
+    // RENAME flip=flip_bit
     pub fn flip(&self, path: impl AsRef<Path>, offset: u64, bit: u8) {
         let mut state = self.lock();
-        let found = state.find(path.as_ref()).ok().and_then(|entry| entry.inode);
-        let inode = found.expect("a file to flip a bit of");
+        let inode =
+            state.find(path.as_ref()).ok().and_then(|entry| entry.inode).expect("the file exists");
         let content = &mut state.node_mut(inode).content;
-        assert!(offset < content.live.len() && bit < 8, "a bit that is there");
-        content.flip(offset, bit);
+        assert!(offset < content.live.len() && bit < 8, "the bit is out of range");
+        content.flip_bit(offset, bit);
     }
 
     /// Returns a file's bytes, or `None`. Not counted as a step, and works without power.
@@ -207,10 +224,12 @@ impl SimDisk {
         Some(state.nodes.get(&inode)?.content.live.to_bytes())
     }
 
-    /// Creates a synced file, and makes every name on the disk durable. Not counted as a step.
-    /// Panics if the path is a directory.
+    /// Creates or replaces a synced file, and syncs every directory. Not counted as a step.
+    ///
+    /// # Panics
+    /// Panics if `path` is a directory or one of its ancestors is a file.
     pub fn install(&self, path: impl AsRef<Path>, bytes: &[u8]) {
-        self.lock().install(path.as_ref(), bytes).expect("no directory in the way");
+        self.lock().install(path.as_ref(), bytes).expect("the path is valid for a file");
     }
 
     /// Returns the paths of all files, sorted. Not counted as a step.
@@ -218,13 +237,13 @@ impl SimDisk {
         self.lock().files().into_iter().map(|(path, _)| path).collect()
     }
 
-    /// Counts a step, calls the observer and runs `action`. Fails afterwards if the power fails
-    /// during this step.
-    fn step<T>(
+    /// Notifies the observer, counts a step and runs `action`. If the power is cut during this
+    /// step, the call fails: a sync has no effect, while any other action still takes place.
+    fn run_step<T>(
         &self,
         kind: StepKind,
         path: &Path,
-        action: impl FnOnce(&mut State) -> io::Result<T>,
+        action: impl FnOnce(&mut DiskState) -> io::Result<T>,
     ) -> io::Result<T> {
         let observer = self.observer.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(observer) = observer
@@ -233,44 +252,49 @@ impl SimDisk {
             let step = Step { number: self.steps() + 1, kind, path: path.to_owned() };
             observer.lock().unwrap_or_else(PoisonError::into_inner)(self, &step);
         }
+
         let mut state = self.lock();
-        let cut = state.step()?;
-        if cut && matches!(kind, StepKind::Sync | StepKind::SyncDir) {
-            return Err(power_cut());
+        let loses_power = state.begin_step()?;
+        if loses_power && matches!(kind, StepKind::Sync | StepKind::SyncDir) {
+            return Err(power_cut_error());
         }
-        state.pass_time(kind);
-        let done = action(&mut state)?;
-        if cut { Err(power_cut()) } else { Ok(done) }
+
+        state.simulate_latency(kind);
+        let result = action(&mut state)?;
+        if loses_power { Err(power_cut_error()) } else { Ok(result) }
     }
 
     fn open_file(&self, path: &Path, mode: OpenMode) -> io::Result<SimFile> {
-        let find = |state: &State| -> io::Result<Inode> {
+        let find_file = |state: &DiskState| -> io::Result<Inode> {
             match state.find(path)?.inode {
                 Some(inode) if state.is_dir(inode) => {
-                    Err(error(ErrorKind::IsADirectory, describe(path)))
+                    Err(io_error(ErrorKind::IsADirectory, path_message(path)))
                 }
                 Some(inode) => Ok(inode),
-                None => Err(error(ErrorKind::NotFound, describe(path))),
+                None => Err(io_error(ErrorKind::NotFound, path_message(path))),
             }
         };
+
         let (inode, handle) = if mode == OpenMode::CreateNew {
-            self.step(StepKind::Create, path, |state| {
+            self.run_step(StepKind::Create, path, |state| {
                 let entry = state.find(path)?;
                 if entry.inode.is_some() {
-                    return Err(error(ErrorKind::AlreadyExists, describe(path)));
+                    return Err(io_error(ErrorKind::AlreadyExists, path_message(path)));
                 }
                 let inode = state.create(&entry, false);
-                // If the power fails, the caller gets no file.
-                Ok((inode, if state.powered { state.opened(inode) } else { 0 }))
+                // After a power cut the caller gets an error, so nobody would close a handle.
+                let handle = if state.has_power { state.open_handle(inode) } else { 0 };
+                Ok((inode, handle))
             })?
         } else {
             let mut state = self.lock();
             state.check_power()?;
-            let inode = find(&state)?;
-            (inode, state.opened(inode))
+            let inode = find_file(&state)?;
+            (inode, state.open_handle(inode))
         };
-        let writable = mode != OpenMode::Read;
-        Ok(SimFile { disk: self.clone(), inode, handle, path: path.to_owned(), writable })
+
+        let is_writable = mode != OpenMode::Read;
+        Ok(SimFile { disk: self.clone(), inode, handle, path: path.to_owned(), is_writable })
     }
 }
 
@@ -287,33 +311,40 @@ impl Disk for SimDisk {
                 return Ok(());
             }
         }
-        self.step(StepKind::CreateDir, path, |state| state.make_dirs(path).map(|_| ()))
+
+        self.run_step(StepKind::CreateDir, path, |state| state.make_dirs(path).map(|_| ()))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.step(StepKind::Rename, from, |state| {
+        self.run_step(StepKind::Rename, from, |state| {
             let source = state.find(from)?;
             let target = state.find(to)?;
-            let Some(moved) = source.inode else {
-                return Err(error(ErrorKind::NotFound, describe(from)));
+            let Some(source_inode) = source.inode else {
+                return Err(io_error(ErrorKind::NotFound, path_message(from)));
             };
-            if let Some(replaced) = target.inode {
-                if replaced == moved {
+
+            if let Some(target_inode) = target.inode {
+                if target_inode == source_inode {
                     return Ok(());
                 }
-                match (state.is_dir(moved), state.names.live.get(&replaced)) {
+                match (state.is_dir(source_inode), state.namespace.live.get(&target_inode)) {
                     (_, Some(names)) if !names.is_empty() => {
-                        return Err(error(ErrorKind::DirectoryNotEmpty, describe(to)));
+                        return Err(io_error(ErrorKind::DirectoryNotEmpty, path_message(to)));
                     }
-                    (true, None) => return Err(error(ErrorKind::NotADirectory, describe(to))),
-                    (false, Some(_)) => return Err(error(ErrorKind::IsADirectory, describe(to))),
+                    (true, None) => {
+                        return Err(io_error(ErrorKind::NotADirectory, path_message(to)));
+                    }
+                    (false, Some(_)) => {
+                        return Err(io_error(ErrorKind::IsADirectory, path_message(to)));
+                    }
                     (true, Some(_)) => {
-                        state.names.live.remove(&replaced);
+                        state.namespace.live.remove(&target_inode);
                     }
-                    (false, None) => state.without_name(replaced),
+                    (false, None) => state.mark_unlinked(target_inode),
                 }
             }
-            state.names.change(NameChange::Rename {
+
+            state.namespace.record_change(NameChange::Rename {
                 from_dir: source.dir,
                 from: source.name,
                 to_dir: target.dir,
@@ -324,23 +355,23 @@ impl Disk for SimDisk {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.step(StepKind::Remove, path, |state| {
+        self.run_step(StepKind::Remove, path, |state| {
             let entry = state.find(path)?;
             match entry.inode {
                 Some(inode) if state.is_dir(inode) => {
-                    Err(error(ErrorKind::IsADirectory, describe(path)))
+                    Err(io_error(ErrorKind::IsADirectory, path_message(path)))
                 }
                 Some(inode) => {
                     state.unlink(entry.dir, &entry.name, inode);
                     Ok(())
                 }
-                None => Err(error(ErrorKind::NotFound, describe(path))),
+                None => Err(io_error(ErrorKind::NotFound, path_message(path))),
             }
         })
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.step(StepKind::Remove, path, |state| {
+        self.run_step(StepKind::Remove, path, |state| {
             let inode = state.find_dir(path)?;
             let entry = state.find(path)?;
             state.unlink(entry.dir, &entry.name, inode);
@@ -352,28 +383,29 @@ impl Disk for SimDisk {
         let state = self.lock();
         state.check_power()?;
         let dir = state.find_dir(path)?;
-        Ok(state.names.live[&dir].keys().cloned().collect())
+        Ok(state.namespace.live[&dir].keys().cloned().collect())
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>> {
         let state = self.lock();
         state.check_power()?;
-        let found = match state.find(path) {
+
+        let inode = match state.find(path) {
             Ok(entry) => entry.inode,
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        Ok(found.map(|inode| match state.nodes.get(&inode) {
+        Ok(inode.map(|inode| match state.nodes.get(&inode) {
             Some(node) => Metadata { len: node.content.live.len(), is_dir: false, mode: 0o600 },
             None => Metadata { len: 0, is_dir: true, mode: 0o700 },
         }))
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.step(StepKind::SyncDir, path, |state| {
+        self.run_step(StepKind::SyncDir, path, |state| {
             let dir = state.find_dir(path)?;
-            if state.fails(FailingCall::SyncDir) {
-                return Err(broken("sync of a directory"));
+            if state.should_fail(FailingCall::SyncDir) {
+                return Err(injected_io_error("sync of a directory"));
             }
             state.sync_dir(dir);
             Ok(())
@@ -387,24 +419,24 @@ impl Disk for SimDisk {
     }
 }
 
-/// Error number of a system that cannot read a sector.
+/// The `errno` for an unreadable sector.
 const EIO: i32 = 5;
 
-fn broken(what: &str) -> io::Error {
-    io::Error::other(format!("simulated: EIO: {what} failed"))
+fn injected_io_error(operation: &str) -> io::Error {
+    io::Error::other(format!("simulated: EIO: {operation} failed"))
 }
 
 impl SimFile {
     fn mutate<T>(
         &self,
         kind: StepKind,
-        action: impl FnOnce(&mut State) -> io::Result<T>,
+        action: impl FnOnce(&mut DiskState) -> io::Result<T>,
     ) -> io::Result<T> {
-        if !self.writable {
-            let text = format!("{} is open for reading only", describe(&self.path));
-            return Err(error(ErrorKind::PermissionDenied, text));
+        if !self.is_writable {
+            let message = format!("{} is open for reading only", path_message(&self.path));
+            return Err(io_error(ErrorKind::PermissionDenied, message));
         }
-        self.disk.step(kind, &self.path, action)
+        self.disk.run_step(kind, &self.path, action)
     }
 }
 
@@ -415,38 +447,45 @@ impl File for SimFile {
         Ok(state.node(self.inode).content.live.len())
     }
 
-    fn read_at(&self, at: u64, buf: &mut [u8]) -> io::Result<usize> {
+    fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         let mut state = self.disk.lock();
         state.check_power()?;
-        if state.fails(FailingCall::Read) {
-            return Err(broken("read"));
+        if state.should_fail(FailingCall::Read) {
+            return Err(injected_io_error("read"));
         }
-        let read = at..at.saturating_add(buf.len() as u64);
-        if state.bad_sectors.iter().any(|(path, at)| *path == self.path && read.contains(at)) {
+
+        let read_range = offset..offset.saturating_add(buf.len() as u64);
+        let hits_bad_sector = state
+            .bad_sectors
+            .iter()
+            .any(|(path, bad_offset)| *path == self.path && read_range.contains(bad_offset));
+        if hits_bad_sector {
             return Err(io::Error::from_raw_os_error(EIO));
         }
-        Ok(state.node(self.inode).content.live.read(at, buf))
+
+        Ok(state.node(self.inode).content.live.read(offset, buf))
     }
 
-    fn read_uncached_at(&self, at: u64, buf: &mut [u8]) -> io::Result<()> {
-        self.read_exact_at(at, buf)?;
-        for (path, flipped) in &self.disk.lock().hidden_flips {
-            if *path == self.path && (at..at + buf.len() as u64).contains(flipped) {
-                buf[(flipped - at) as usize] ^= 1;
+    fn read_uncached_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
+        self.read_exact_at(offset, buf)?;
+        for (path, flip_offset) in &self.disk.lock().hidden_flips {
+            if *path == self.path && (offset..offset + buf.len() as u64).contains(flip_offset) {
+                buf[(flip_offset - offset) as usize] ^= 1;
             }
         }
         Ok(())
     }
 
-    fn write_at(&self, at: u64, buf: &[u8]) -> io::Result<()> {
+    fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
         self.mutate(StepKind::Write, |state| {
-            state.check_capacity(self.inode, at + buf.len() as u64)?;
-            if state.fails(FailingCall::Write) {
-                let part = state.rng.below(buf.len() as u64 + 1) as usize;
-                state.node_mut(self.inode).content.write(at, &buf[..part]);
-                return Err(broken("write"));
+            state.check_capacity(self.inode, offset + buf.len() as u64)?;
+            if state.should_fail(FailingCall::Write) {
+                let written_len = state.rng.below(buf.len() as u64 + 1) as usize;
+                state.node_mut(self.inode).content.write(offset, &buf[..written_len]);
+                return Err(injected_io_error("write"));
             }
-            state.node_mut(self.inode).content.write(at, buf);
+
+            state.node_mut(self.inode).content.write(offset, buf);
             Ok(())
         })
     }
@@ -469,14 +508,14 @@ impl File for SimFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // A file that is open only for reading may be synced, too.
-        self.disk.step(StepKind::Sync, &self.path, |state| {
-            let fails = state.fails(FailingCall::Sync);
+        // Bypass `mutate`, because a read-only file can be synced too.
+        self.disk.run_step(StepKind::Sync, &self.path, |state| {
+            let should_fail = state.should_fail(FailingCall::Sync);
             let mut rng = state.rng.fork();
             let content = &mut state.node_mut(self.inode).content;
-            if fails {
+            if should_fail {
                 content.fail_sync(&mut rng);
-                return Err(broken("fdatasync"));
+                return Err(injected_io_error("fdatasync"));
             }
             content.sync();
             Ok(())
@@ -492,6 +531,6 @@ impl File for SimFile {
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        self.disk.lock().closed(self.inode, self.handle);
+        self.disk.lock().close_handle(self.inode, self.handle);
     }
 }

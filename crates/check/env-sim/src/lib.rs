@@ -1,9 +1,12 @@
-//! Simulated disk and clock, and reproducible random numbers, all controlled by one seed.
+//! Deterministic implementations of the disk, clock and random number traits of `mainstay-env`.
 //!
-//! [`SimDisk`] records which writes and which names were synced. [`SimDisk::crash`] returns the
-//! disk after a power failure: unsynced writes are kept, lost or torn, and unsynced names are kept
-//! or lost. The power can fail at any step, calls can fail, the disk can be full or slow, and bits
-//! can flip. All decisions follow from the seed.
+//! Start at [`SimDisk`], which tracks which writes and directory entries have been synced.
+//! [`SimDisk::crash`] returns the disk as it would be after a power failure: unsynced writes are
+//! kept, lost or torn, and unsynced directory entries are kept or lost. Tests can also cut the
+//! power at any step, inject I/O errors, make the disk full or slow, and flip bits.
+//!
+//! Every random decision derives from a seed, so this crate must never use the operating system's
+//! clock, files or entropy. It knows nothing about the formats of the files it stores.
 //!
 //! ```
 //! use mainstay_env::{Disk, OpenMode};
@@ -13,7 +16,7 @@
 //! let file = disk.open("/d/a".as_ref(), OpenMode::CreateNew).unwrap();
 //! file.write_at(0, b"hello").unwrap();
 //! file.sync().unwrap();
-//! // The bytes are safe but neither name is.
+//! // The contents are durable, but the directory entries for `/d` and `/d/a` are not.
 //! assert_eq!(disk.crash_with(Unsynced::Lost, 1).paths(), Vec::<String>::new());
 //! disk.sync_dir("/d".as_ref()).unwrap();
 //! disk.sync_dir("/".as_ref()).unwrap();
@@ -23,7 +26,7 @@
 mod clock;
 mod content;
 mod disk;
-mod names;
+mod namespace;
 mod pages;
 mod rng;
 mod state;

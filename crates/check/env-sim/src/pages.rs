@@ -1,16 +1,15 @@
-//! Sparse content of a file, in pages that copies share.
+//! Sparse file contents, stored in copy-on-write pages.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Length of a page.
-pub(crate) const PAGE: u64 = 4096;
+pub(crate) const PAGE_BYTES: u64 = 4096;
 
-pub(crate) type Page = [u8; PAGE as usize];
+pub(crate) type Page = [u8; PAGE_BYTES as usize];
 
-/// Content of a file. A missing page reads as zeros. A clone shares pages until one side writes to
-/// them.
+/// The bytes of a file. Missing pages read as zeros. Clones share a page until one of them
+/// writes to it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pages {
     len: u64,
@@ -29,56 +28,66 @@ impl Pages {
     }
 
     /// Reads up to the end of the file, and returns the number of bytes read.
-    pub(crate) fn read(&self, at: u64, buf: &mut [u8]) -> usize {
-        let wanted = (buf.len() as u64).min(self.len.saturating_sub(at)) as usize;
-        for (page, within, part) in parts(at, wanted) {
-            match self.pages.get(&page) {
-                Some(bytes) => buf[part.clone()].copy_from_slice(&bytes[within..][..part.len()]),
-                None => buf[part].fill(0),
+    pub(crate) fn read(&self, offset: u64, buf: &mut [u8]) -> usize {
+        let read_len = (buf.len() as u64).min(self.len.saturating_sub(offset)) as usize;
+        for PageSpan { page_number, offset_in_page, buf_range } in
+            split_into_pages(offset, read_len)
+        {
+            match self.pages.get(&page_number) {
+                Some(bytes) => buf[buf_range.clone()]
+                    .copy_from_slice(&bytes[offset_in_page..][..buf_range.len()]),
+                None => buf[buf_range].fill(0),
             }
         }
-        wanted
+        read_len
     }
 
-    /// Writes bytes, and extends the file if necessary. If the bytes are whole pages, the pages are
-    /// returned, so that others can share them.
-    pub(crate) fn write(&mut self, at: u64, bytes: &[u8]) -> Option<Vec<Arc<Page>>> {
-        self.len = self.len.max(at + bytes.len() as u64);
-        if at.is_multiple_of(PAGE) && (bytes.len() as u64).is_multiple_of(PAGE) {
-            let whole = bytes.chunks_exact(PAGE as usize);
-            let pages: Vec<Arc<Page>> =
-                whole.map(|page| Arc::new(page.try_into().expect("chunks of a page"))).collect();
-            self.pages.extend((at / PAGE..).zip(pages.iter().cloned()));
+    /// Writes `bytes`, extending the file if necessary. If the write consists of whole pages,
+    /// returns them so that the caller can share them instead of copying.
+    pub(crate) fn write(&mut self, offset: u64, bytes: &[u8]) -> Option<Vec<Arc<Page>>> {
+        self.len = self.len.max(offset + bytes.len() as u64);
+
+        if offset.is_multiple_of(PAGE_BYTES) && (bytes.len() as u64).is_multiple_of(PAGE_BYTES) {
+            let pages: Vec<Arc<Page>> = bytes
+                .chunks_exact(PAGE_BYTES as usize)
+                .map(|page| Arc::new(page.try_into().expect("each chunk is one page long")))
+                .collect();
+            self.pages.extend((offset / PAGE_BYTES..).zip(pages.iter().cloned()));
             return Some(pages);
         }
-        for (page, within, part) in parts(at, bytes.len()) {
-            let page = self.pages.entry(page).or_insert_with(|| Arc::new([0; PAGE as usize]));
-            Arc::make_mut(page)[within..][..part.len()].copy_from_slice(&bytes[part]);
+
+        for PageSpan { page_number, offset_in_page, buf_range } in
+            split_into_pages(offset, bytes.len())
+        {
+            let page =
+                self.pages.entry(page_number).or_insert_with(|| Arc::new([0; PAGE_BYTES as usize]));
+            Arc::make_mut(page)[offset_in_page..][..buf_range.len()]
+                .copy_from_slice(&bytes[buf_range]);
         }
         None
     }
 
-    /// Writes whole pages from `first` on, and extends the file if necessary.
-    pub(crate) fn write_pages(&mut self, first: u64, pages: Vec<Arc<Page>>) {
-        self.len = self.len.max((first + pages.len() as u64) * PAGE);
-        self.pages.extend((first..).zip(pages));
+    /// Writes whole pages starting at `first_page`, extending the file if necessary.
+    pub(crate) fn write_pages(&mut self, first_page: u64, pages: Vec<Arc<Page>>) {
+        self.len = self.len.max((first_page + pages.len() as u64) * PAGE_BYTES);
+        self.pages.extend((first_page..).zip(pages));
     }
 
     /// Truncates the file, or extends it with zeros.
     pub(crate) fn set_len(&mut self, len: u64) {
         if len < self.len {
-            self.pages.split_off(&len.div_ceil(PAGE));
-            let within = (len % PAGE) as usize;
-            if within > 0
-                && let Some(page) = self.pages.get_mut(&(len / PAGE))
+            self.pages.split_off(&len.div_ceil(PAGE_BYTES));
+            let offset_in_page = (len % PAGE_BYTES) as usize;
+            if offset_in_page > 0
+                && let Some(page) = self.pages.get_mut(&(len / PAGE_BYTES))
             {
-                Arc::make_mut(page)[within..].fill(0);
+                Arc::make_mut(page)[offset_in_page..].fill(0);
             }
         }
         self.len = len;
     }
 
-    /// Returns all bytes, including zeros.
+    /// Returns the entire file, with holes filled with zeros.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = vec![0; self.len as usize];
         self.read(0, &mut bytes);
@@ -86,18 +95,26 @@ impl Pages {
     }
 }
 
-/// Splits `len` bytes at `at` into pages. Each item has the page, the offset in it, and the range
-/// of the bytes.
-fn parts(at: u64, len: usize) -> impl Iterator<Item = (u64, usize, Range<usize>)> {
-    let mut done = 0;
+/// The part of a read or write that falls within one page.
+struct PageSpan {
+    page_number: u64,
+    offset_in_page: usize,
+    /// The corresponding bytes of the caller's buffer.
+    buf_range: Range<usize>,
+}
+
+/// Splits an access of `len` bytes at page boundaries.
+fn split_into_pages(offset: u64, len: usize) -> impl Iterator<Item = PageSpan> {
+    let mut consumed_len = 0;
     std::iter::from_fn(move || {
-        if done == len {
+        if consumed_len == len {
             return None;
         }
-        let position = at + done as u64;
-        let within = (position % PAGE) as usize;
-        let part = done..len.min(done + PAGE as usize - within);
-        done = part.end;
-        Some((position / PAGE, within, part))
+
+        let position = offset + consumed_len as u64;
+        let offset_in_page = (position % PAGE_BYTES) as usize;
+        let buf_range = consumed_len..len.min(consumed_len + PAGE_BYTES as usize - offset_in_page);
+        consumed_len = buf_range.end;
+        Some(PageSpan { page_number: position / PAGE_BYTES, offset_in_page, buf_range })
     })
 }

@@ -1,4 +1,4 @@
-//! State of a simulated disk, which a lock protects.
+//! The mutable state of a simulated disk, shared by all of its clones and open files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -8,56 +8,55 @@ use std::time::Duration;
 use mainstay_env::{FsStats, LockKind};
 
 use crate::clock::SimClock;
-use crate::content::{Content, Unsynced};
+use crate::content::{FileContent, Unsynced};
 use crate::disk::{FailingCall, StepKind};
-use crate::names::{Inode, NameChange, Names, ROOT, Tree};
+use crate::namespace::{DirTree, Inode, NameChange, Namespace, ROOT_INODE};
 use crate::pages::Pages;
 use crate::rng::SimRng;
 
-/// One file.
+/// The contents and metadata of a regular file.
 #[derive(Debug, Default)]
-pub(crate) struct Node {
-    pub(crate) content: Content,
-    /// Number of open handles.
-    handles: u64,
-    /// Whether programs see a name of the file.
-    linked: bool,
-    /// Whether the last name is also gone from the disk.
-    unlinked_on_disk: bool,
-    /// Handle that holds each lock; the index is the [`LockKind`].
+pub(crate) struct FileNode {
+    pub(crate) content: FileContent,
+    handle_count: u64,
+    /// Whether the file has a live directory entry.
+    is_linked: bool,
+    /// Whether the removal of the file's directory entry is durable.
+    is_unlinked_on_disk: bool,
+    /// The handle that holds each lock, indexed by [`LockKind`].
     locks: [Option<u64>; 2],
 }
 
-/// Delays of a slow disk.
+/// How far each step advances the simulated clock.
 #[derive(Debug)]
-pub(crate) struct SlowDisk {
+pub(crate) struct DiskLatency {
     pub(crate) clock: SimClock,
-    pub(crate) write: Duration,
-    pub(crate) sync: Duration,
+    pub(crate) write_latency: Duration,
+    pub(crate) sync_latency: Duration,
 }
 
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct DiskState {
     pub(crate) rng: SimRng,
-    pub(crate) nodes: BTreeMap<Inode, Node>,
-    pub(crate) names: Names,
+    pub(crate) nodes: BTreeMap<Inode, FileNode>,
+    pub(crate) namespace: Namespace,
     next_inode: Inode,
     next_handle: u64,
     /// Number of mutating steps so far.
     pub(crate) steps: u64,
     /// Step during which the power fails.
     pub(crate) cut_at: Option<u64>,
-    pub(crate) powered: bool,
+    pub(crate) has_power: bool,
     /// Maximum total length of all files.
     pub(crate) capacity: Option<u64>,
     pub(crate) hides_free_space: bool,
-    /// Calls that will fail, each with the number of calls that succeed before.
-    pub(crate) failing: Vec<(FailingCall, u64)>,
+    /// Injected failures, each with a countdown of calls. The call that reaches zero fails.
+    pub(crate) injected_failures: Vec<(FailingCall, u64)>,
     /// Files and offsets that cannot be read.
     pub(crate) bad_sectors: Vec<(std::path::PathBuf, u64)>,
-    /// Files and offsets at which the disk has another byte than the cache.
+    /// Files and offsets at which the disk differs from the page cache.
     pub(crate) hidden_flips: Vec<(std::path::PathBuf, u64)>,
-    pub(crate) slow: Option<SlowDisk>,
+    pub(crate) latency: Option<DiskLatency>,
 }
 
 /// Result of a path lookup.
@@ -67,99 +66,104 @@ pub(crate) struct PathEntry {
     pub(crate) inode: Option<Inode>,
 }
 
-pub(crate) fn error(kind: ErrorKind, text: impl Into<String>) -> io::Error {
-    io::Error::new(kind, text.into())
+pub(crate) fn io_error(kind: ErrorKind, message: impl Into<String>) -> io::Error {
+    io::Error::new(kind, message.into())
 }
 
-pub(crate) fn power_cut() -> io::Error {
+pub(crate) fn power_cut_error() -> io::Error {
     io::Error::other("simulated: the power is cut")
 }
 
-impl State {
-    pub(crate) fn new(seed: u64) -> State {
-        State::booted(SimRng::new(seed), Tree::new(), BTreeMap::new())
+impl DiskState {
+    pub(crate) fn new(seed: u64) -> DiskState {
+        DiskState::from_synced(SimRng::new(seed), DirTree::new(), BTreeMap::new())
     }
 
-    /// Returns a disk just after boot, with all content synced.
-    fn booted(rng: SimRng, tree: Tree, nodes: BTreeMap<Inode, Node>) -> State {
-        let highest = tree.keys().chain(nodes.keys()).copied().max().unwrap_or(ROOT);
-        State {
+    /// Creates the state of a freshly booted disk, on which everything is synced.
+    fn from_synced(rng: SimRng, tree: DirTree, nodes: BTreeMap<Inode, FileNode>) -> DiskState {
+        let max_inode = tree.keys().chain(nodes.keys()).copied().max().unwrap_or(ROOT_INODE);
+        DiskState {
             rng,
             nodes,
-            names: Names::synced(tree),
-            next_inode: highest + 1,
+            namespace: Namespace::from_synced(tree),
+            next_inode: max_inode + 1,
             next_handle: 1,
             steps: 0,
             cut_at: None,
-            powered: true,
+            has_power: true,
             capacity: None,
             hides_free_space: false,
-            failing: Vec::new(),
+            injected_failures: Vec::new(),
             bad_sectors: Vec::new(),
             hidden_flips: Vec::new(),
-            slow: None,
+            latency: None,
         }
     }
 
-    /// Returns the disk after a crash.
-    pub(crate) fn crash(&self, unsynced: Unsynced, mut rng: SimRng) -> State {
-        let tree = self.names.after_crash(unsynced, &mut rng);
-        // Keep only files that the root reaches. A real fsck removes the others.
-        let mut kept = Tree::new();
+    /// Returns the state that the disk would have after a crash.
+    pub(crate) fn crash(&self, effect: Unsynced, mut rng: SimRng) -> DiskState {
+        let tree = self.namespace.after_crash(effect, &mut rng);
+
+        // Keep only the files reachable from the root, as fsck would.
+        let mut reachable_tree = DirTree::new();
         let mut nodes = BTreeMap::new();
-        let mut todo = vec![ROOT];
-        while let Some(dir) = todo.pop() {
+        let mut pending_dirs = vec![ROOT_INODE];
+        while let Some(dir) = pending_dirs.pop() {
             let names = tree.get(&dir).cloned().unwrap_or_default();
             for inode in names.values() {
                 match self.nodes.get(inode) {
                     Some(node) => {
-                        let bytes = node.content.after_crash(unsynced, &mut rng);
-                        let content = Content::synced(bytes);
-                        nodes.insert(*inode, Node { content, linked: true, ..Node::default() });
+                        let bytes = node.content.after_crash(effect, &mut rng);
+                        let content = FileContent::from_synced(bytes);
+                        nodes.insert(
+                            *inode,
+                            FileNode { content, is_linked: true, ..FileNode::default() },
+                        );
                     }
-                    None => todo.push(*inode),
+                    None => pending_dirs.push(*inode),
                 }
             }
-            kept.insert(dir, names);
+            reachable_tree.insert(dir, names);
         }
-        State::booted(rng, kept, nodes)
+
+        DiskState::from_synced(rng, reachable_tree, nodes)
     }
 
     /// Counts a mutating step. Returns `Ok(true)` if the power fails during this step. The step's
     /// effect is then unsynced, and the caller must fail.
-    pub(crate) fn step(&mut self) -> io::Result<bool> {
+    pub(crate) fn begin_step(&mut self) -> io::Result<bool> {
         self.check_power()?;
         self.steps += 1;
-        let cut = self.cut_at == Some(self.steps);
-        if cut {
-            self.powered = false;
+        let loses_power = self.cut_at == Some(self.steps);
+        if loses_power {
+            self.has_power = false;
         }
-        Ok(cut)
+        Ok(loses_power)
     }
 
     pub(crate) fn check_power(&self) -> io::Result<()> {
-        if self.powered { Ok(()) } else { Err(power_cut()) }
+        if self.has_power { Ok(()) } else { Err(power_cut_error()) }
     }
 
-    /// Returns whether this call must fail.
-    pub(crate) fn fails(&mut self, call: FailingCall) -> bool {
-        let mut hit = false;
-        self.failing.retain_mut(|(kind, left)| {
+    /// Counts a call toward the injected failures, and returns whether it must fail.
+    pub(crate) fn should_fail(&mut self, call: FailingCall) -> bool {
+        let mut should_fail = false;
+        self.injected_failures.retain_mut(|(kind, remaining_calls)| {
             if *kind != call {
                 return true;
             }
-            *left -= 1;
-            hit |= *left == 0;
-            *left > 0
+            *remaining_calls -= 1;
+            should_fail |= *remaining_calls == 0;
+            *remaining_calls > 0
         });
-        hit
+        should_fail
     }
 
-    pub(crate) fn pass_time(&self, kind: StepKind) {
-        if let Some(slow) = &self.slow {
-            slow.clock.advance(match kind {
-                StepKind::Sync | StepKind::SyncDir => slow.sync,
-                _ => slow.write,
+    pub(crate) fn simulate_latency(&self, kind: StepKind) {
+        if let Some(latency) = &self.latency {
+            latency.clock.advance(match kind {
+                StepKind::Sync | StepKind::SyncDir => latency.sync_latency,
+                _ => latency.write_latency,
             });
         }
     }
@@ -171,207 +175,222 @@ impl State {
         if new_len <= old_len {
             return Ok(());
         }
-        if self.used() + (new_len - old_len) > capacity {
-            return Err(error(ErrorKind::StorageFull, "simulated: no space left on device"));
+
+        if self.used_bytes() + (new_len - old_len) > capacity {
+            return Err(io_error(ErrorKind::StorageFull, "simulated: no space left on device"));
         }
         Ok(())
     }
 
-    /// Returns the total length of all files.
-    pub(crate) fn used(&self) -> u64 {
-        let kept = self.nodes.values().filter(|node| node.linked || node.handles > 0);
-        kept.map(|node| node.content.live.len()).sum()
+    /// Returns the total length of all files, including unlinked files that are still open.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.nodes
+            .values()
+            .filter(|node| node.is_linked || node.handle_count > 0)
+            .map(|node| node.content.live.len())
+            .sum()
     }
 
     pub(crate) fn disk_space(&self) -> FsStats {
-        let total = self.capacity.unwrap_or(u64::MAX);
-        let free = if self.hides_free_space { 0 } else { total.saturating_sub(self.used()) };
-        FsStats { total, free, is_in_memory: false }
+        let total_bytes = self.capacity.unwrap_or(u64::MAX);
+        let free_bytes =
+            if self.hides_free_space { 0 } else { total_bytes.saturating_sub(self.used_bytes()) };
+        FsStats { total: total_bytes, free: free_bytes, is_in_memory: false }
     }
 
-    pub(crate) fn node(&self, inode: Inode) -> &Node {
+    pub(crate) fn node(&self, inode: Inode) -> &FileNode {
         self.nodes.get(&inode).expect("an open file's node stays until it is closed")
     }
 
-    pub(crate) fn node_mut(&mut self, inode: Inode) -> &mut Node {
+    pub(crate) fn node_mut(&mut self, inode: Inode) -> &mut FileNode {
         self.nodes.get_mut(&inode).expect("an open file's node stays until it is closed")
     }
 
-    /// Looks up a path, whose parent must exist.
+    /// Looks up a path. The parent directory must exist, but the last component need not.
     pub(crate) fn find(&self, path: &Path) -> io::Result<PathEntry> {
-        let parts = components(path)?;
-        let Some((last, above)) = parts.split_last() else {
-            return Ok(PathEntry { dir: ROOT, name: String::new(), inode: Some(ROOT) });
+        let parts = split_path(path)?;
+        let Some((file_name, ancestors)) = parts.split_last() else {
+            return Ok(PathEntry { dir: ROOT_INODE, name: String::new(), inode: Some(ROOT_INODE) });
         };
-        let mut dir = ROOT;
-        for part in above {
-            dir = match self.names.live.get(&dir).and_then(|names| names.get(part)) {
-                Some(inode) if self.names.live.contains_key(inode) => *inode,
-                Some(_) => return Err(error(ErrorKind::NotADirectory, describe(path))),
-                None => return Err(error(ErrorKind::NotFound, describe(path))),
+
+        let mut dir = ROOT_INODE;
+        for ancestor in ancestors {
+            dir = match self.namespace.live.get(&dir).and_then(|names| names.get(ancestor)) {
+                Some(inode) if self.namespace.live.contains_key(inode) => *inode,
+                Some(_) => return Err(io_error(ErrorKind::NotADirectory, path_message(path))),
+                None => return Err(io_error(ErrorKind::NotFound, path_message(path))),
             };
         }
-        let inode = self.names.live.get(&dir).and_then(|names| names.get(last)).copied();
-        Ok(PathEntry { dir, name: last.clone(), inode })
+
+        let inode = self.namespace.live.get(&dir).and_then(|names| names.get(file_name)).copied();
+        Ok(PathEntry { dir, name: file_name.clone(), inode })
     }
 
-    /// Looks up a directory.
     pub(crate) fn find_dir(&self, path: &Path) -> io::Result<Inode> {
         match self.find(path)?.inode {
             Some(inode) if self.is_dir(inode) => Ok(inode),
-            Some(_) => Err(error(ErrorKind::NotADirectory, describe(path))),
-            None => Err(error(ErrorKind::NotFound, describe(path))),
+            Some(_) => Err(io_error(ErrorKind::NotADirectory, path_message(path))),
+            None => Err(io_error(ErrorKind::NotFound, path_message(path))),
         }
     }
 
     pub(crate) fn is_dir(&self, inode: Inode) -> bool {
-        self.names.live.contains_key(&inode)
+        self.namespace.live.contains_key(&inode)
     }
 
     /// Creates a file or directory.
-    pub(crate) fn create(&mut self, entry: &PathEntry, dir: bool) -> Inode {
+    pub(crate) fn create(&mut self, entry: &PathEntry, is_dir: bool) -> Inode {
         let inode = self.next_inode;
         self.next_inode += 1;
-        if dir {
-            self.names.live.insert(inode, BTreeMap::new());
+        if is_dir {
+            self.namespace.live.insert(inode, BTreeMap::new());
         } else {
-            self.nodes.insert(inode, Node { linked: true, ..Node::default() });
+            self.nodes.insert(inode, FileNode { is_linked: true, ..FileNode::default() });
         }
+
         let name = entry.name.clone();
-        self.names.change(NameChange::Link { dir: entry.dir, name, inode });
+        self.namespace.record_change(NameChange::Link { dir: entry.dir, name, inode });
         inode
     }
 
-    /// Removes a name. For a directory, all names below are removed, too.
+    /// Removes a directory entry, recursively if it refers to a directory.
     pub(crate) fn unlink(&mut self, dir: Inode, name: &str, inode: Inode) {
-        let below = self.names.live.get(&inode).cloned().unwrap_or_default();
-        for (name, child) in below {
+        let children = self.namespace.live.get(&inode).cloned().unwrap_or_default();
+        for (name, child) in children {
             self.unlink(inode, &name, child);
         }
-        self.names.change(NameChange::Unlink { dir, name: name.to_owned() });
-        self.names.live.remove(&inode);
-        self.without_name(inode);
+
+        self.namespace.record_change(NameChange::Unlink { dir, name: name.to_owned() });
+        self.namespace.live.remove(&inode);
+        self.mark_unlinked(inode);
     }
 
-    /// Records that programs no longer see a name of this file.
-    pub(crate) fn without_name(&mut self, inode: Inode) {
+    /// Records that the file no longer has a live directory entry.
+    pub(crate) fn mark_unlinked(&mut self, inode: Inode) {
         if let Some(node) = self.nodes.get_mut(&inode) {
-            node.linked = false;
+            node.is_linked = false;
         }
     }
 
     pub(crate) fn sync_dir(&mut self, dir: Inode) {
-        for inode in self.names.sync(dir) {
+        for inode in self.namespace.sync(dir) {
             if let Some(node) = self.nodes.get_mut(&inode) {
-                node.unlinked_on_disk = true;
+                node.is_unlinked_on_disk = true;
             }
-            self.drop_unused(inode);
+            self.free_if_unused(inode);
         }
     }
 
-    pub(crate) fn opened(&mut self, inode: Inode) -> u64 {
-        self.node_mut(inode).handles += 1;
+    pub(crate) fn open_handle(&mut self, inode: Inode) -> u64 {
+        self.node_mut(inode).handle_count += 1;
         self.next_handle += 1;
         self.next_handle
     }
 
-    pub(crate) fn closed(&mut self, inode: Inode, handle: u64) {
+    pub(crate) fn close_handle(&mut self, inode: Inode, handle: u64) {
         let node = self.node_mut(inode);
-        node.handles -= 1;
+        node.handle_count -= 1;
         for lock in &mut node.locks {
             lock.take_if(|holder| *holder == handle);
         }
-        self.drop_unused(inode);
+        self.free_if_unused(inode);
     }
 
-    fn drop_unused(&mut self, inode: Inode) {
-        if self.nodes.get(&inode).is_some_and(|node| node.unlinked_on_disk && node.handles == 0) {
+    fn free_if_unused(&mut self, inode: Inode) {
+        if self
+            .nodes
+            .get(&inode)
+            .is_some_and(|node| node.is_unlinked_on_disk && node.handle_count == 0)
+        {
             self.nodes.remove(&inode);
         }
     }
 
     pub(crate) fn try_lock(&mut self, inode: Inode, handle: u64, kind: LockKind) -> bool {
-        let lock = &mut self.node_mut(inode).locks[match kind {
+        let lock_index = match kind {
             LockKind::OpenFileDescription => 0,
             LockKind::Flock => 1,
-        }];
-        *lock.get_or_insert(handle) == handle
+        };
+        let holder = self.node_mut(inode).locks[lock_index].get_or_insert(handle);
+        *holder == handle
     }
 
     /// Returns every file with its path, sorted.
     pub(crate) fn files(&self) -> Vec<(String, Inode)> {
         let mut files = Vec::new();
-        let mut todo = vec![(String::new(), ROOT)];
-        let mut seen = BTreeSet::new();
-        while let Some((path, dir)) = todo.pop() {
-            assert!(seen.insert(dir), "directories make a tree");
-            for (name, inode) in self.names.live.get(&dir).into_iter().flatten() {
+        let mut pending_dirs = vec![(String::new(), ROOT_INODE)];
+        let mut visited_dirs = BTreeSet::new();
+        while let Some((path, dir)) = pending_dirs.pop() {
+            assert!(visited_dirs.insert(dir), "the directory tree contains a cycle");
+            for (name, inode) in self.namespace.live.get(&dir).into_iter().flatten() {
                 let path = format!("{path}/{name}");
                 if self.is_dir(*inode) {
-                    todo.push((path, *inode));
+                    pending_dirs.push((path, *inode));
                 } else {
                     files.push((path, *inode));
                 }
             }
         }
+
         files.sort_unstable();
         files
     }
 
-    /// Creates a synced file, and missing directories.
+    /// Creates or replaces a synced file, along with any missing parent directories.
     pub(crate) fn install(&mut self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         self.make_dirs(path.parent().unwrap_or(Path::new("/")))?;
         let entry = self.find(path)?;
         let inode = match entry.inode {
             Some(inode) if self.is_dir(inode) => {
-                return Err(error(ErrorKind::IsADirectory, describe(path)));
+                return Err(io_error(ErrorKind::IsADirectory, path_message(path)));
             }
             Some(inode) => inode,
             None => self.create(&entry, false),
         };
-        self.node_mut(inode).content = Content::synced(Pages::from_bytes(bytes));
-        let dirs: Vec<Inode> = self.names.live.keys().copied().collect();
+        self.node_mut(inode).content = FileContent::from_synced(Pages::from_bytes(bytes));
+
+        let dirs: Vec<Inode> = self.namespace.live.keys().copied().collect();
         for dir in dirs {
             self.sync_dir(dir);
         }
         Ok(())
     }
 
-    /// Creates missing directories, and returns whether there were any.
+    /// Creates the missing directories of `path`, and returns whether it created any.
     pub(crate) fn make_dirs(&mut self, path: &Path) -> io::Result<bool> {
-        let mut dir = ROOT;
-        let mut made = false;
-        for name in components(path)? {
-            let inode = self.names.live.get(&dir).and_then(|names| names.get(&name)).copied();
+        let mut dir = ROOT_INODE;
+        let mut has_created_dir = false;
+        for name in split_path(path)? {
+            let inode = self.namespace.live.get(&dir).and_then(|names| names.get(&name)).copied();
             dir = match inode {
                 Some(inode) if self.is_dir(inode) => inode,
-                Some(_) => return Err(error(ErrorKind::NotADirectory, describe(path))),
+                Some(_) => return Err(io_error(ErrorKind::NotADirectory, path_message(path))),
                 None => {
-                    made = true;
+                    has_created_dir = true;
                     self.create(&PathEntry { dir, name, inode }, true)
                 }
             };
         }
-        Ok(made)
+        Ok(has_created_dir)
     }
 }
 
-pub(crate) fn describe(path: &Path) -> String {
+pub(crate) fn path_message(path: &Path) -> String {
     format!("simulated: {}", path.display())
 }
 
 /// Returns the components of a path. A relative path starts at the root.
-fn components(path: &Path) -> io::Result<Vec<String>> {
+fn split_path(path: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for component in path.components() {
         match component {
             Component::RootDir | Component::CurDir => {}
             Component::Normal(name) => match name.to_str() {
                 Some(name) => names.push(name.to_owned()),
-                None => return Err(error(ErrorKind::InvalidInput, describe(path))),
+                None => return Err(io_error(ErrorKind::InvalidInput, path_message(path))),
             },
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(error(ErrorKind::InvalidInput, describe(path)));
+                return Err(io_error(ErrorKind::InvalidInput, path_message(path)));
             }
         }
     }
