@@ -1,31 +1,32 @@
-//! Fuzz tests for all parsers: files, messages of peers and clients, command lines.
+//! Fuzz tests for everything that parses input: files, peer and client messages, and command lines.
 //!
-//! A [`Target`] is a function that reads bytes. For any input it must neither panic, nor hang, nor
-//! use unlimited memory, and it asserts properties of accepted inputs.
+//! Start at [`TARGETS`]. A [`FuzzTarget`] accepts arbitrary bytes. It must never panic, hang or use
+//! unbounded memory, and it asserts invariants on the inputs that are accepted.
 //!
-//! `.ci/fuzz` runs the targets under libFuzzer, with coverage feedback (`fuzz/` at the root). The
-//! ordinary tests need no such tool: they run each target on a few [mutations](mutate) of valid
-//! inputs, and on the inputs in `corpus/TARGET/`, which once failed.
+//! This crate does not depend on libFuzzer. `.ci/fuzz` runs the targets with coverage guidance
+//! through the top-level `fuzz/` directory. `cargo test` runs each target on a few
+//! [mutations](mutate) of valid inputs, and on the regression inputs in `corpus/TARGET/`.
 
+pub mod input;
 pub mod mutate;
-pub mod pieces;
+pub mod outcome;
 pub mod runner;
 pub mod targets;
 pub mod test_machine;
 
-/// Fuzz target: a parser with its initial inputs.
-pub struct Target {
-    /// Name on the command line, and of the directory in `corpus`.
+/// A function to fuzz, together with its seed inputs.
+pub struct FuzzTarget {
+    /// The value of `FUZZ_TARGET` that selects this target, and its directory under `corpus`.
     pub name: &'static str,
     /// Returns valid inputs to start from.
-    pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Runs an input and returns a number for the kind of its outcome. Another input with an equal
-    /// number is not kept.
-    pub run: fn(&[u8]) -> u64,
+    pub seed_inputs: fn() -> Vec<Vec<u8>>,
+    /// Runs one input and returns a coarse hash of the outcome. The runner keeps an input for
+    /// further mutation only if its hash is new.
+    pub run_input: fn(&[u8]) -> u64,
 }
 
-/// All targets.
-pub const TARGETS: &[Target] = &[
+/// Every fuzz target in this crate.
+pub const TARGETS: &[FuzzTarget] = &[
     targets::certificates::TARGET,
     targets::wal::TARGET,
     targets::snap::TARGET,
@@ -46,6 +47,6 @@ pub const TARGETS: &[Target] = &[
 ];
 
 /// Returns the target with this name.
-pub fn find(name: &str) -> Option<&'static Target> {
+pub fn find_target(name: &str) -> Option<&'static FuzzTarget> {
     TARGETS.iter().find(|target| target.name == name)
 }

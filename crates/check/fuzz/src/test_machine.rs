@@ -1,4 +1,4 @@
-//! State machine on a simulated disk, with data of every kind.
+//! A state machine on a simulated disk, preloaded with every kind of data.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,23 +15,31 @@ use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb};
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use mainstay_types::{MemberId, Term};
 
-/// Path of the db.
-pub const DB: &str = "/snap/db";
-/// Id of a lease that exists.
-pub const LEASE: i64 = 100;
+/// Path of the database on the simulated disk.
+pub const DB_PATH: &str = "/snap/db";
+/// ID of the lease that [`setup_entries`] grants.
+pub const LEASE_ID: i64 = 100;
 /// Maximum number of steps in which a compaction must finish.
-const SLICES_MAX: usize = 1000;
+const COMPACTION_SLICES_MAX: usize = 1000;
 
-/// State machine and its disk.
+/// The state that must be the same on all members that applied the same entries.
+#[derive(Debug, PartialEq)]
+pub struct ReplicatedStateDigest {
+    hash: HashKv,
+    revision: i64,
+    membership_and_alarms: String,
+}
+
+/// A state machine that fuzz targets can apply entries to and restart.
 pub struct TestMachine {
-    /// Simulated disk.
+    /// The disk that holds the database.
     pub disk: SimDisk,
-    /// State machine.
+    /// The state machine under test.
     pub machine: Machine,
 }
 
-/// Returns the options of all state machines of this crate.
-pub fn options() -> Options {
+/// Returns the state machine options that all fuzz targets use.
+pub fn machine_options() -> Options {
     Options {
         lease_ttl_min: 2,
         learners_max: 1,
@@ -41,25 +49,25 @@ pub fn options() -> Options {
     }
 }
 
-/// Encodes a request as an entry's data.
-pub fn internal(id: u64, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Vec<u8> {
+/// Encodes an `InternalRaftRequest` as entry data, after `fill` has set its operation.
+pub fn encode_request(id: u64, fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Vec<u8> {
     let header = Some(pb::RequestHeader { id, ..Default::default() });
     let mut request = pb::InternalRaftRequest { header, ..Default::default() };
     fill(&mut request);
     request.encode_to_vec()
 }
 
-/// Returns a put of a small value.
-pub fn put(key: &str, lease: i64) -> pb::PutRequest {
+/// Returns a request that sets `key` to a short, fixed value.
+pub fn put_request(key: &str, lease: i64) -> pb::PutRequest {
     let key = Bytes::from(key.to_owned());
     let value = Bytes::from_static(b"value");
     pb::PutRequest { key, value, lease, ..Default::default() }
 }
 
-/// Returns the entries that create the initial data: members, keys, a lease, a compaction, the
-/// version.
-pub fn script() -> Vec<(EntryKind, Vec<u8>)> {
-    let member = |id, is_learner| {
+/// Returns the entries that create the initial state: members, the cluster version, a lease,
+/// keys and a compaction.
+pub fn setup_entries() -> Vec<(EntryKind, Vec<u8>)> {
+    let encode_member_add = |id, is_learner| {
         let member = Member {
             id: MemberId(id),
             peer_urls: vec!["http://127.0.0.1:2380".into()],
@@ -71,127 +79,142 @@ pub fn script() -> Vec<(EntryKind, Vec<u8>)> {
         let context = Bytes::from(member.to_json());
         ConfChange { id, kind, node: member.id, context }.encode().to_vec()
     };
-    let change = EntryKind::ConfChange;
-    let mut script = vec![(change, member(7, false)), (change, member(9, true))];
-    script.push((EntryKind::Normal, Vec::new()));
-    let mut add = |fill: &mut dyn FnMut(&mut pb::InternalRaftRequest)| {
-        script.push((EntryKind::Normal, internal(1, fill)));
+
+    let mut entries = vec![
+        (EntryKind::ConfChange, encode_member_add(7, false)),
+        (EntryKind::ConfChange, encode_member_add(9, true)),
+        (EntryKind::Normal, Vec::new()),
+    ];
+    let mut add_request = |fill: &mut dyn FnMut(&mut pb::InternalRaftRequest)| {
+        entries.push((EntryKind::Normal, encode_request(1, fill)));
     };
+
     let version = membershippb::ClusterVersionSetRequest { ver: "3.5.0".into() };
-    add(&mut |r| r.cluster_version_set = Some(version.clone()));
-    add(&mut |r| {
-        r.lease_grant = Some(pb::LeaseGrantRequest { id: LEASE, ttl: 60 });
+    add_request(&mut |request| request.cluster_version_set = Some(version.clone()));
+    add_request(&mut |request| {
+        request.lease_grant = Some(pb::LeaseGrantRequest { id: LEASE_ID, ttl: 60 });
     });
-    for (key, lease) in [("a", 0), ("b", LEASE), ("a", LEASE), ("c", 0), ("d", 0), ("b", 0)] {
-        add(&mut |r| r.put = Some(put(key, lease)));
+    for (key, lease) in [("a", 0), ("b", LEASE_ID), ("a", LEASE_ID), ("c", 0), ("d", 0), ("b", 0)] {
+        add_request(&mut |request| request.put = Some(put_request(key, lease)));
     }
-    let gone = pb::DeleteRangeRequest { key: "c".into(), ..Default::default() };
-    add(&mut |r| r.delete_range = Some(gone.clone()));
+
+    let delete = pb::DeleteRangeRequest { key: "c".into(), ..Default::default() };
+    add_request(&mut |request| request.delete_range = Some(delete.clone()));
     let compaction = pb::CompactionRequest { revision: 5, ..Default::default() };
-    add(&mut |r| r.compaction = Some(compaction));
-    script
+    add_request(&mut |request| request.compaction = Some(compaction));
+    entries
 }
 
 impl TestMachine {
     /// Opens the state machine on a disk.
     ///
     /// # Errors
-    /// The db cannot be loaded.
+    /// Fails if the database cannot be loaded.
     pub fn open(disk: &SimDisk) -> Result<TestMachine, LoadError> {
-        let shared = Arc::new(disk.clone());
-        let machine = Machine::open(shared, Path::new(DB), OpenOptions::default(), options())?;
+        let shared_disk = Arc::new(disk.clone());
+        let machine = Machine::open(
+            shared_disk,
+            Path::new(DB_PATH),
+            OpenOptions::default(),
+            machine_options(),
+        )?;
         Ok(TestMachine { disk: disk.clone(), machine })
     }
 
-    /// Returns a state machine that has applied [`script`].
+    /// Returns a state machine that has applied [`setup_entries`].
     ///
     /// # Panics
-    /// Never: the script is valid.
+    /// Panics if a setup entry cannot be applied, which indicates a bug.
     pub fn new() -> TestMachine {
         let disk = SimDisk::new(1);
-        disk.create_dir_all(Path::new("/snap")).expect("a sound disk");
-        let mut bed = TestMachine::open(&disk).expect("a new db");
-        for (kind, data) in script() {
-            bed.apply(kind, &data, true).expect("a sound script");
+        disk.create_dir_all(Path::new("/snap")).expect("the disk has no faults");
+        let mut test_machine = TestMachine::open(&disk).expect("a new database can be created");
+        for (kind, data) in setup_entries() {
+            test_machine.apply(kind, &data, true).expect("the setup entries are valid");
         }
-        bed
+        test_machine
     }
 
-    /// Applies an entry, and executes its effects.
+    /// Applies an entry at the next index, and runs any compaction that it starts to completion.
     ///
     /// # Errors
-    /// The entry stops the member.
+    /// Fails if the entry would make a member stop.
     pub fn apply(
         &mut self,
         kind: EntryKind,
         data: &[u8],
-        local: bool,
+        is_local: bool,
     ) -> Result<Applied, StopError> {
         let index = self.machine.applied().0.next();
         let data = Bytes::copy_from_slice(data);
         let entry = Entry { term: Term(1), index, kind, data };
-        let mut applied = self.machine.apply(&entry, |_| local)?;
-        if let Some(batch) = applied.batch.take() {
+
+        let mut applied_entry = self.machine.apply(&entry, |_| is_local)?;
+        if let Some(batch) = applied_entry.batch.take() {
             self.machine.backend().append(batch);
         }
+
         for round in 0.. {
             let Some((batch, _)) = self.machine.compaction_slice(3) else { break };
             self.machine.backend().append(batch);
-            assert!(round < SLICES_MAX, "a compaction ends");
+            assert!(round < COMPACTION_SLICES_MAX, "the compaction does not finish");
         }
-        Ok(applied)
+        Ok(applied_entry)
     }
 
-    /// Returns the state that members compare: hash, revision, members, alarms.
+    /// Summarizes the replicated state for comparison with another member.
     ///
     /// # Panics
-    /// The state cannot be read.
-    pub fn digest(&self) -> (HashKv, i64, String) {
+    /// Panics if the keys cannot be hashed.
+    pub fn digest(&self) -> ReplicatedStateDigest {
         let view = self.machine.view();
         let hash = view.hash_kv(0).expect("the state can be read");
-        let others = format!("{:?} {:?}", self.machine.membership(), self.machine.alarms());
-        (hash, view.revision(), others)
+        let membership_and_alarms =
+            format!("{:?} {:?}", self.machine.membership(), self.machine.alarms());
+        ReplicatedStateDigest { hash, revision: view.revision(), membership_and_alarms }
     }
 
-    /// Closes the state machine and opens it again.
+    /// Commits, closes and reopens the state machine.
     ///
     /// # Panics
-    /// The state machine does not open.
+    /// Panics if the database cannot be committed or reloaded.
     pub fn restart(self) -> TestMachine {
-        self.machine.backend().commit().expect("a sound disk");
+        self.machine.backend().commit().expect("the disk has no faults");
         let disk = self.disk.clone();
         drop(self);
-        TestMachine::open(&disk).expect("what we wrote we load")
+        TestMachine::open(&disk).expect("the database reopens after a commit")
     }
 
-    /// Reads all data in every way.
+    /// Reads all keys in every sort order and at past revisions. Returns the number of keys.
     ///
     /// # Errors
-    /// A read fails.
+    /// Fails if any of the reads fails.
     pub fn read_all(&self) -> Result<usize, mainstay_mvcc::MvccError> {
         let view = self.machine.view();
-        let all =
+        let all_keys_request =
             pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-        let now = view.range(&all)?;
-        assert_eq!(now.count, now.kvs.len() as i64);
-        for order in 0..3 {
-            for target in 0..5 {
-                let sorted = pb::RangeRequest {
-                    sort_order: order,
-                    sort_target: target,
+        let response = view.range(&all_keys_request)?;
+        assert_eq!(response.count, response.kvs.len() as i64);
+
+        for sort_order in 0..3 {
+            for sort_target in 0..5 {
+                let sorted_request = pb::RangeRequest {
+                    sort_order,
+                    sort_target,
                     limit: 2,
-                    ..all.clone()
+                    ..all_keys_request.clone()
                 };
-                view.range(&sorted)?;
+                view.range(&sorted_request)?;
             }
         }
-        let from = view.compact_revision().max(1);
-        for revision in from..=view.revision().min(from.saturating_add(20)) {
-            view.range(&pb::RangeRequest { revision, ..all.clone() })?;
+
+        let oldest_revision = view.compact_revision().max(1);
+        for revision in oldest_revision..=view.revision().min(oldest_revision.saturating_add(20)) {
+            view.range(&pb::RangeRequest { revision, ..all_keys_request.clone() })?;
             view.hash_kv(revision)?;
         }
         view.hash_kv(0)?;
-        Ok(now.kvs.len())
+        Ok(response.kvs.len())
     }
 }
 

@@ -1,19 +1,21 @@
-//! Short runs of every target with a fixed seed, and of all inputs that once failed.
+//! Runs every fuzz target briefly with a fixed seed, and replays the regression corpus.
 
 use mainstay_fuzz::TARGETS;
-use mainstay_fuzz::runner::{regressions, run};
+use mainstay_fuzz::runner::{read_regression_inputs, run_mutations};
 
 #[test]
-fn a_short_run_of_every_target_is_clean() {
-    TARGETS.iter().for_each(|target| run(target, 7, 150));
+fn fuzz_targets_pass_on_mutated_seeds() {
+    for target in TARGETS {
+        run_mutations(target, 7, 150);
+    }
 }
 
 #[test]
-fn inputs_that_once_failed_are_clean() {
+fn fuzz_targets_pass_on_regression_corpus() {
     for target in TARGETS {
-        for (path, input) in regressions(target) {
+        for (path, input) in read_regression_inputs(target) {
             eprintln!("{}", path.display());
-            (target.run)(&input);
+            (target.run_input)(&input);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Target for bbolt files: opens, reads, checks and changes a file, and checks it again.
+//! Fuzzes bbolt files: opens, reads and checks a file, then writes to it and checks it again.
 //!
-//! If the first byte is not 0, both metas get valid checksums. The second byte selects the changes
-//! to the open file.
+//! If the first byte is nonzero, the checksums of both meta pages are corrected. The second byte
+//! selects the number of commits.
 
 use std::path::Path;
 
@@ -10,48 +10,50 @@ use mainstay_bolt::{Bolt, Bucket, Options, Reader, WriteBatch};
 use mainstay_env::Disk as _;
 use mainstay_env_sim::SimDisk;
 
-use crate::Target;
-use crate::pieces::Kind;
+use crate::FuzzTarget;
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "bolt", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "bolt", seed_inputs, run_input };
 
-const FILE: &str = "/d/db";
-const PAGE: usize = 1024;
-const OPTIONS: Options = Options { page_size: PAGE, no_sync: false };
-/// Range of a meta page that its checksum covers, behind the page header.
-const META: std::ops::Range<usize> = 16..72;
+const DB_PATH: &str = "/d/db";
+const PAGE_BYTES: usize = 1024;
+const OPTIONS: Options = Options { page_size: PAGE_BYTES, no_sync: false };
+/// The bytes of a meta page that its checksum covers. They follow the page header.
+const META_CHECKSUM_RANGE: std::ops::Range<usize> = 16..72;
 
-fn path() -> &'static Path {
-    Path::new(FILE)
+fn db_path() -> &'static Path {
+    Path::new(DB_PATH)
 }
 
-fn disk(bytes: &[u8]) -> SimDisk {
+fn disk_with_db(bytes: &[u8]) -> SimDisk {
     let disk = SimDisk::new(1);
-    disk.create_dir_all(Path::new("/d")).expect("a sound disk");
+    disk.create_dir_all(Path::new("/d")).expect("the disk has no faults");
     if !bytes.is_empty() {
-        disk.install(FILE, bytes);
+        disk.install(DB_PATH, bytes);
     }
     disk
 }
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
-    for (rows, len) in [(0_u32, 0_usize), (3, 10), (60, 40), (200, 20), (4, 3000)] {
-        let disk = disk(&[]);
-        let mut bolt = Bolt::open(&disk, path(), OPTIONS).expect("a new file");
+    for (row_count, value_len) in [(0_u32, 0_usize), (3, 10), (60, 40), (200, 20), (4, 3000)] {
+        let disk = disk_with_db(&[]);
+        let mut bolt =
+            Bolt::open(&disk, db_path(), OPTIONS).expect("a new database can be created");
         for name in [&b"key"[..], b"meta"] {
             let mut batch = WriteBatch::new();
             batch.create_bucket(name);
-            for row in 0..rows {
+            for row in 0..row_count {
                 let key = Bytes::copy_from_slice(&row.to_be_bytes());
-                batch.put(name, key, Bytes::from(vec![row as u8; len]));
+                batch.put(name, key, Bytes::from(vec![row as u8; value_len]));
             }
-            bolt.commit(batch).expect("a sound disk");
+            bolt.commit(batch).expect("the disk has no faults");
         }
         drop(bolt);
-        let file = disk.contents(FILE).expect("just written");
-        let used = file.len().min(40 << 10);
-        seeds.push([&[1, 3], &file[..used]].concat());
+
+        let file = disk.contents(DB_PATH).expect("the file exists");
+        let seed_len = file.len().min(40 << 10);
+        seeds.push([&[1, 3], &file[..seed_len]].concat());
     }
     seeds
 }
@@ -62,87 +64,100 @@ fn fnv1a(bytes: &[u8]) -> u64 {
     })
 }
 
-fn run(input: &[u8]) -> u64 {
-    let [how, writes, rest @ ..] = input else { return 0 };
+fn run_input(input: &[u8]) -> u64 {
+    let [mode, commit_selector, rest @ ..] = input else { return 0 };
     let mut file = rest.to_vec();
-    for meta in [0, PAGE] {
-        if *how != 0 && file.len() >= meta + META.end + 8 {
-            let sum = fnv1a(&file[meta + META.start..meta + META.end]);
-            file[meta + META.end..meta + META.end + 8].copy_from_slice(&sum.to_le_bytes());
+    for meta_offset in [0, PAGE_BYTES] {
+        let start = meta_offset + META_CHECKSUM_RANGE.start;
+        let end = meta_offset + META_CHECKSUM_RANGE.end;
+        if *mode != 0 && file.len() >= end + 8 {
+            let checksum = fnv1a(&file[start..end]);
+            file[end..end + 8].copy_from_slice(&checksum.to_le_bytes());
         }
     }
     if file.is_empty() {
         return 0;
     }
-    let disk = disk(&file);
-    let mut kind = Kind::default();
-    match Reader::open(&disk, path()) {
+
+    let disk = disk_with_db(&file);
+    let mut outcome = OutcomeHasher::default();
+    match Reader::open(&disk, db_path()) {
         Ok(reader) => {
             match reader.check() {
-                Ok(problems) => kind.add_size(problems.len()),
-                Err(error) => kind.add_text(&error.to_string()),
+                Ok(problems) => outcome.add_size(problems.len()),
+                Err(error) => outcome.add_text(&error.to_string()),
             }
-            walk(&reader, &mut kind);
+            scan_buckets(&reader, &mut outcome);
         }
-        Err(error) => kind.add_text(&error.to_string()),
+        Err(error) => outcome.add_text(&error.to_string()),
     }
-    match Bolt::open(&disk, path(), OPTIONS) {
-        Ok(bolt) => write(bolt, *writes, &disk, &mut kind),
+
+    match Bolt::open(&disk, db_path(), OPTIONS) {
+        Ok(bolt) => write_and_recheck(bolt, *commit_selector, &disk, &mut outcome),
         Err(error) => {
-            let now = disk.contents(FILE).expect("it was there");
-            assert!(now == file, "a refused file is not changed: {error}");
-            kind.add_text(&error.to_string());
+            let current_contents = disk.contents(DB_PATH).expect("the file exists");
+            assert!(current_contents == file, "a rejected file was modified: {error}");
+            outcome.add_text(&error.to_string());
         }
     }
-    kind.end()
+    outcome.finish()
 }
 
-/// Maximum number of rows read from one bucket. In a damaged file, the tree may contain a page many
-/// times.
+/// Maximum number of rows to read from one bucket. A damaged tree can reference the same page
+/// many times.
 const ROWS_MAX: usize = 2_000;
 
-/// Reads every bucket forwards and backwards, which must give equal numbers of rows.
-fn walk(reader: &Reader, kind: &mut Kind) {
+/// Scans each bucket forward and backward, and asserts that the row counts match.
+fn scan_buckets(reader: &Reader, outcome: &mut OutcomeHasher) {
     let names = match reader.buckets() {
         Ok(names) => names,
-        Err(error) => return kind.add_text(&error.to_string()),
+        Err(error) => return outcome.add_text(&error.to_string()),
     };
+
     for name in names.into_iter().take(20) {
         match reader.bucket(&name) {
-            Ok(Some(bucket)) => match (count(&bucket, true), count(&bucket, false)) {
-                (Ok(there), Ok(back)) if there < ROWS_MAX && back < ROWS_MAX => {
-                    assert_eq!(there, back, "as many rows both ways");
-                    kind.add_size(there);
+            Ok(Some(bucket)) => match (count_rows(&bucket, true), count_rows(&bucket, false)) {
+                (Ok(forward_count), Ok(backward_count))
+                    if forward_count < ROWS_MAX && backward_count < ROWS_MAX =>
+                {
+                    assert_eq!(forward_count, backward_count, "row counts differ by direction");
+                    outcome.add_size(forward_count);
                 }
-                (Err(error), _) | (_, Err(error)) => kind.add_text(&error.to_string()),
+                (Err(error), _) | (_, Err(error)) => outcome.add_text(&error.to_string()),
                 _ => {}
             },
-            Ok(None) => kind.add(1),
-            Err(error) => kind.add_text(&error.to_string()),
+            Ok(None) => outcome.add(1),
+            Err(error) => outcome.add_text(&error.to_string()),
         }
     }
 }
 
-fn count(bucket: &Bucket, forward: bool) -> mainstay_bolt::Result<usize> {
+fn count_rows(bucket: &Bucket, is_forward: bool) -> mainstay_bolt::Result<usize> {
     let mut cursor = bucket.cursor();
-    let mut at = if forward { cursor.first()? } else { cursor.last()? };
-    let mut rows = 0;
-    while at.is_some() && rows < ROWS_MAX {
-        rows += 1;
-        at = if forward { cursor.next()? } else { cursor.prev()? };
+    let mut row = if is_forward { cursor.first()? } else { cursor.last()? };
+    let mut row_count = 0;
+    while row.is_some() && row_count < ROWS_MAX {
+        row_count += 1;
+        row = if is_forward { cursor.next()? } else { cursor.prev()? };
     }
-    Ok(rows)
+    Ok(row_count)
 }
 
-/// Writes to an opened file. A valid file must remain valid.
-fn write(mut bolt: Bolt, writes: u8, disk: &SimDisk, kind: &mut Kind) {
+/// Commits a few batches and asserts that the file remains valid.
+fn write_and_recheck(
+    mut bolt: Bolt,
+    commit_selector: u8,
+    disk: &SimDisk,
+    outcome: &mut OutcomeHasher,
+) {
     let is_valid = match bolt.check() {
         Ok(problems) => problems.is_empty(),
-        Err(error) => return kind.add_text(&error.to_string()),
+        Err(error) => return outcome.add_text(&error.to_string()),
     };
-    assert!(is_valid, "opening checks all that a check does: {:?}", bolt.check());
-    walk(&bolt.reader(), kind);
-    for round in 0..u32::from(writes % 4) {
+    assert!(is_valid, "open accepted a file that fails the check: {:?}", bolt.check());
+    scan_buckets(&bolt.reader(), outcome);
+
+    for round in 0..u32::from(commit_selector % 4) {
         let mut batch = WriteBatch::new();
         for row in 0..20_u32 {
             let key = Bytes::copy_from_slice(&(row * 7 + round).to_be_bytes());
@@ -152,16 +167,20 @@ fn write(mut bolt: Bolt, writes: u8, disk: &SimDisk, kind: &mut Kind) {
                 batch.put(b"key", key, Bytes::from(vec![9; 50]));
             }
         }
+
         if let Err(error) = bolt.commit(batch) {
-            // The write may be refused, for example if `key` is not a bucket. Then nothing is
-            // changed.
-            kind.add_text(&error.to_string());
+            // A commit may be rejected, for example if `key` is not a bucket. The file must
+            // still be valid afterward.
+            outcome.add_text(&error.to_string());
             break;
         }
     }
-    let problems = bolt.check().expect("a sound disk");
-    assert!(problems.is_empty(), "sound before, not after a commit: {problems:?}");
+
+    let problems = bolt.check().expect("the disk has no faults");
+    assert!(problems.is_empty(), "a commit corrupted a valid file: {problems:?}");
     drop(bolt);
-    let again = Bolt::open(disk, path(), OPTIONS).expect("what we wrote we open");
-    assert!(again.check().expect("a sound disk").is_empty());
+
+    let reopened_db =
+        Bolt::open(disk, db_path(), OPTIONS).expect("the database reopens after a commit");
+    assert!(reopened_db.check().expect("the disk has no faults").is_empty());
 }

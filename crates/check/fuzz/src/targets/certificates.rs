@@ -1,7 +1,7 @@
-//! Target for certificates, which are parsed before any authentication, and for revocation lists.
+//! Fuzzes the parsers for certificates, which run before any authentication, and for CRLs.
 //!
-//! The first byte selects the parser. A certificate is also verified as a leaf, and trusted as a
-//! CA.
+//! The first byte selects the parser. A certificate is also verified as a leaf and used as a
+//! trusted CA.
 
 use std::path::Path;
 
@@ -13,19 +13,20 @@ use rcgen::{
     date_time_ymd,
 };
 
-use crate::Target;
-use crate::pieces::Kind;
+use crate::FuzzTarget;
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "certificates", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "certificates", seed_inputs, run_input };
 
-/// A time in 2026, in seconds since 1970.
-const NOW: i64 = 1_798_000_000;
+/// A fixed verification time in 2026.
+const NOW_UNIX_SECS: i64 = 1_798_000_000;
 
-fn params() -> CertificateParams {
-    let text = |text: &str| text.try_into().expect("ASCII");
-    let mut params = CertificateParams::new(["*.a.example".into(), "::1".into()]).expect("names");
-    params.subject_alt_names.push(SanType::URI(text("spiffe://u@a.example:1/x")));
-    params.subject_alt_names.push(SanType::Rfc822Name(text("u@a.example")));
+fn certificate_params() -> CertificateParams {
+    let to_ia5_string = |text: &str| text.try_into().expect("the text is ASCII");
+    let mut params =
+        CertificateParams::new(["*.a.example".into(), "::1".into()]).expect("the names are valid");
+    params.subject_alt_names.push(SanType::URI(to_ia5_string("spiffe://u@a.example:1/x")));
+    params.subject_alt_names.push(SanType::Rfc822Name(to_ia5_string("u@a.example")));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -38,68 +39,86 @@ fn params() -> CertificateParams {
         ],
         excluded_subtrees: vec![GeneralSubtree::IpAddress(CidrSubnet::from_v4_prefix([9; 4], 8))],
     });
-    // Policies, their mappings, and their constraints.
+
+    // The certificatePolicies, policyMappings and policyConstraints extensions.
     let policies: [(u64, &[u8]); 3] = [
         (32, &[0x30, 6, 0x30, 4, 6, 2, 42, 3]),
         (33, &[0x30, 10, 0x30, 8, 6, 2, 42, 3, 6, 2, 42, 4]),
         (36, &[0x30, 6, 0x80, 1, 0, 0x81, 1, 1]),
     ];
-    let extension =
+    let make_extension =
         |(id, der): (u64, &[u8])| CustomExtension::from_oid_content(&[2, 5, 29, id], der.into());
-    params.custom_extensions = policies.map(extension).into();
+    params.custom_extensions = policies.map(make_extension).into();
     params
 }
 
-fn seeds() -> Vec<Vec<u8>> {
-    let seed = |how: u8, bytes: &[u8]| [&[how], bytes].concat();
+fn seed_inputs() -> Vec<Vec<u8>> {
+    let make_seed = |mode: u8, bytes: &[u8]| [&[mode], bytes].concat();
     let algorithms =
         [&rcgen::PKCS_ED25519, &rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_RSA_SHA256];
-    let keys = algorithms.map(|algorithm| KeyPair::generate_for(algorithm).expect("a key"));
-    let certificate = |key| params().self_signed(key).expect("valid parameters");
-    let revoked = RevokedCertParams {
+    let keys = algorithms
+        .map(|algorithm| KeyPair::generate_for(algorithm).expect("the key type is supported"));
+    let self_sign = |key| certificate_params().self_signed(key).expect("valid parameters");
+
+    let revoked_cert = RevokedCertParams {
         serial_number: 7.into(),
         revocation_time: date_time_ymd(2026, 1, 1),
         reason_code: None,
         invalidity_date: None,
     };
-    let list = CertificateRevocationListParams {
+    let crl_params = CertificateRevocationListParams {
         this_update: date_time_ymd(2026, 1, 1),
         next_update: date_time_ymd(2056, 1, 1),
         crl_number: 1.into(),
         issuing_distribution_point: None,
-        revoked_certs: vec![revoked],
+        revoked_certs: vec![revoked_cert],
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    let list = list.signed_by(&Issuer::new(params(), &keys[0])).expect("valid parameters");
-    let others = [seed(1, list.der()), seed(2, certificate(&keys[0]).pem().as_bytes())];
-    keys.iter().map(|key| seed(0, certificate(key).der())).chain(others).collect()
+    let crl = crl_params
+        .signed_by(&Issuer::new(certificate_params(), &keys[0]))
+        .expect("valid parameters");
+
+    let other_seeds = [make_seed(1, crl.der()), make_seed(2, self_sign(&keys[0]).pem().as_bytes())];
+    keys.iter().map(|key| make_seed(0, self_sign(key).der())).chain(other_seeds).collect()
 }
 
-fn run(input: &[u8]) -> u64 {
-    let mut kind = Kind::default();
-    let Some((how, bytes)) = input.split_first() else { return 0 };
-    match how % 3 {
-        0 => certificate(bytes, &mut kind),
-        1 => kind.add(RevokedSerials::read(bytes).map_or(0, |list| 1 + list.serials.len() as u64)),
-        _ => kind.add(u64::from(first_key_block(bytes).is_some())),
+fn run_input(input: &[u8]) -> u64 {
+    let mut outcome = OutcomeHasher::default();
+    let Some((mode, bytes)) = input.split_first() else { return 0 };
+    match mode % 3 {
+        0 => check_certificate(bytes, &mut outcome),
+        1 => outcome.add(RevokedSerials::read(bytes).map_or(0, |crl| 1 + crl.serials.len() as u64)),
+        _ => outcome.add(u64::from(first_key_block(bytes).is_some())),
     }
-    kind.end()
+    outcome.finish()
 }
 
-fn certificate(der: &[u8], kind: &mut Kind) {
+fn check_certificate(der: &[u8], outcome: &mut OutcomeHasher) {
     let chain = [der.into()];
     let certificate = match Certificate::read(&chain[0]) {
         Ok(certificate) => certificate,
-        Err(why) => return kind.add_text(&why.to_string()),
+        Err(error) => return outcome.add_text(&error.to_string()),
     };
-    assert!(!certificate.to_string().contains(char::is_control), "a name reaches the log");
-    let trusted = CaPool::new(Path::new("ca.crt"), &chain).expect("it was parsed");
+    assert!(
+        !certificate.to_string().contains(char::is_control),
+        "control characters could reach the log"
+    );
+
+    let ca_pool =
+        CaPool::new(Path::new("ca.crt"), &chain).expect("the certificate was already parsed");
     for (purpose, host) in [(Purpose::Client, None), (Purpose::Server, Some("b.a.example"))] {
-        kind.add(u64::from(trusted.verify(&chain, purpose, host, NOW).is_ok()));
-        assert!(CaPool::default().verify(&chain, purpose, host, NOW).is_err(), "no CA");
+        outcome.add(u64::from(ca_pool.verify(&chain, purpose, host, NOW_UNIX_SECS).is_ok()));
+        assert!(
+            CaPool::default().verify(&chain, purpose, host, NOW_UNIX_SECS).is_err(),
+            "an empty CA pool accepted the certificate"
+        );
     }
-    // Another last byte makes a leaf of this CA, whose signature is verified with the CA's key.
+
+    // Changing the last byte makes the certificate differ from the trusted CA, so it is treated as
+    // a leaf and its signature is verified with the CA's key.
     let mut leaf = der.to_vec();
-    *leaf.last_mut().expect("it was parsed") ^= 1;
-    kind.add(u64::from(trusted.verify(&[leaf.into()], Purpose::Client, None, NOW).is_ok()));
+    *leaf.last_mut().expect("the certificate was already parsed") ^= 1;
+    outcome.add(u64::from(
+        ca_pool.verify(&[leaf.into()], Purpose::Client, None, NOW_UNIX_SECS).is_ok(),
+    ));
 }

@@ -1,19 +1,19 @@
-//! Target for command lines, environment variables and configuration files.
+//! Fuzzes command lines, environment variables and configuration files.
 //!
-//! The lines up to an empty one are arguments, those up to the next are variables, and the rest is
-//! the file.
+//! The input has three sections separated by blank lines: arguments (one per line), environment
+//! variables, and the contents of the configuration file.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
 use mainstay_config::{Input, Loaded, load};
 
-use crate::Target;
-use crate::pieces::Kind;
+use crate::FuzzTarget;
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "config", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "config", seed_inputs, run_input };
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     [
         "--name=a\n--listen-client-urls=http://127.0.0.1:2379,unix://x:0\n--advertise-client-urls\nhttp://[::1]:2379\n\nETCD_HEARTBEAT_INTERVAL=100\nETCD_ELECTION_TIMEOUT=1000\n\n",
         "--snapshot-count=10000\n--quota-backend-bytes=-1\n--auto-compaction-retention=5m30s\n--auto-compaction-mode=periodic\n--feature-gates=A=true,B=false\n--initial-cluster=default=http://localhost:2380\n\nETCD_NAME=b\n\n",
@@ -29,36 +29,38 @@ fn seeds() -> Vec<Vec<u8>> {
     .collect()
 }
 
-fn run(input: &[u8]) -> u64 {
+fn run_input(input: &[u8]) -> u64 {
     let text = String::from_utf8_lossy(input);
     let (args, rest) = text.split_once("\n\n").unwrap_or((&text, ""));
-    let (variables, file) = rest.split_once("\n\n").unwrap_or((rest, ""));
+    let (variables, config_file) = rest.split_once("\n\n").unwrap_or((rest, ""));
     let args: Vec<String> = args.lines().map(str::to_owned).collect();
     let env: Vec<(String, String)> = variables
         .lines()
         .filter_map(|line| line.split_once('='))
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect();
-    let loaded = load(&Input {
+
+    let load_result = load(&Input {
         args: &args,
         env: &env,
         read_file: &|path| match path {
             "" => Err(io::ErrorKind::NotFound.into()),
-            _ => Ok(file.to_owned()),
+            _ => Ok(config_file.to_owned()),
         },
         default_host: &|| Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
     });
-    let mut kind = Kind::default();
-    match loaded {
-        Loaded::Run { notices, .. } => kind.add_size(notices.len()),
+
+    let mut outcome = OutcomeHasher::default();
+    match load_result {
+        Loaded::Run { notices, .. } => outcome.add_size(notices.len()),
         Loaded::Print { code, stderr, .. } => {
-            kind.add(u64::from(code));
-            kind.add_size(stderr.len());
+            outcome.add(u64::from(code));
+            outcome.add_size(stderr.len());
         }
         Loaded::Refused { invalid, .. } => {
-            let text = invalid.to_string();
-            kind.add_text(text.get(..24).unwrap_or(&text));
+            let message = invalid.to_string();
+            outcome.add_text(message.get(..24).unwrap_or(&message));
         }
     }
-    kind.end()
+    outcome.finish()
 }

@@ -1,4 +1,4 @@
-//! Target for small encodings: revisions, key-values, configuration changes, ids.
+//! Fuzzes the small encodings: revisions, key-values, configuration changes, IDs and versions.
 
 use bytes::Bytes;
 use mainstay_backend::{KeyValueRef, decode_revision, encode_key_value, encode_revision};
@@ -7,12 +7,12 @@ use mainstay_proto::{Message as _, mvccpb, raftpb};
 use mainstay_raft::{ConfChange, ConfChangeKind, ConfChangeV2};
 use mainstay_types::{MemberId, Revision, Version};
 
-use crate::Target;
-use crate::pieces::Kind;
+use crate::FuzzTarget;
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "encodings", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "encodings", seed_inputs, run_input };
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     let kv = KeyValueRef {
         key: b"key",
         create_revision: 2,
@@ -27,80 +27,89 @@ fn seeds() -> Vec<Vec<u8>> {
         node: MemberId(u64::MAX),
         context: Bytes::from_static(b"{}"),
     };
-    let seed = |how: u8, bytes: &[u8]| [&[how], bytes].concat();
+
+    let make_seed = |mode: u8, bytes: &[u8]| [&[mode], bytes].concat();
     vec![
-        seed(0, &encode_revision(Revision::new(5, 1), true)),
-        seed(1, &encode_key_value(&kv)),
-        seed(2, &change.encode()),
-        seed(2, &ConfChangeV2::from(change).encode()),
-        seed(3, b"8e9e05c52164694d"),
-        seed(3, b"3.5.16"),
+        make_seed(0, &encode_revision(Revision::new(5, 1), true)),
+        make_seed(1, &encode_key_value(&kv)),
+        make_seed(2, &change.encode()),
+        make_seed(2, &ConfChangeV2::from(change).encode()),
+        make_seed(3, b"8e9e05c52164694d"),
+        make_seed(3, b"3.5.16"),
     ]
 }
 
-fn run(input: &[u8]) -> u64 {
-    let mut kind = Kind::default();
-    let Some((how, bytes)) = input.split_first() else { return 0 };
-    kind.add(u64::from(how % 4));
-    match how % 4 {
-        0 => revision(bytes, &mut kind),
-        1 => key_value(bytes, &mut kind),
-        2 => change(bytes, &mut kind),
+fn run_input(input: &[u8]) -> u64 {
+    let mut outcome = OutcomeHasher::default();
+    let Some((mode, bytes)) = input.split_first() else { return 0 };
+    outcome.add(u64::from(mode % 4));
+
+    match mode % 4 {
+        0 => check_revision(bytes, &mut outcome),
+        1 => check_key_value(bytes, &mut outcome),
+        2 => check_conf_change(bytes, &mut outcome),
         _ => {
             let text = String::from_utf8_lossy(bytes);
-            kind.add(u64::from(parse_member_id(&text).is_some()));
+            outcome.add(u64::from(parse_member_id(&text).is_some()));
             if let Ok(version) = text.parse::<Version>() {
                 assert_eq!(version.to_string().parse(), Ok(version));
-                kind.add(1);
+                outcome.add(1);
             }
         }
     }
-    kind.end()
+    outcome.finish()
 }
 
-fn revision(bytes: &[u8], kind: &mut Kind) {
+fn check_revision(bytes: &[u8], outcome: &mut OutcomeHasher) {
     match decode_revision(bytes) {
-        Ok((revision, tombstone)) => {
-            assert_eq!(encode_revision(revision, tombstone), bytes, "one form only");
-            kind.add(u64::from(tombstone));
+        Ok((revision, is_tombstone)) => {
+            assert_eq!(
+                encode_revision(revision, is_tombstone),
+                bytes,
+                "the encoding is not canonical"
+            );
+            outcome.add(u64::from(is_tombstone));
         }
-        Err(error) => kind.add_text(&error.to_string()),
+        Err(error) => outcome.add_text(&error.to_string()),
     }
 }
 
-/// Compares our decoder with the generated one. Ours must accept all that the other accepts, with
-/// equal fields.
-fn key_value(bytes: &[u8], kind: &mut Kind) {
-    let ours = KeyValueRef::decode(bytes);
-    kind.add(u64::from(ours.is_some()));
-    let Ok(theirs) = mvccpb::KeyValue::decode(bytes) else { return };
-    kind.add(1);
-    let Some(ours) = ours else {
-        // prost skips groups, which no program writes.
+/// Compares the handwritten `KeyValue` decoder with prost's. If both accept the input, they must
+/// agree on every field.
+fn check_key_value(bytes: &[u8], outcome: &mut OutcomeHasher) {
+    let kv = KeyValueRef::decode(bytes);
+    outcome.add(u64::from(kv.is_some()));
+    let Ok(prost_kv) = mvccpb::KeyValue::decode(bytes) else { return };
+    outcome.add(1);
+    let Some(kv) = kv else {
+        // prost also accepts the deprecated group wire types, which etcd never writes.
         return;
     };
-    assert_eq!((ours.key, ours.value), (&theirs.key[..], &theirs.value[..]));
-    let numbers = (ours.create_revision, ours.mod_revision, ours.version, ours.lease);
+
+    assert_eq!((kv.key, kv.value), (&prost_kv.key[..], &prost_kv.value[..]));
+    let numeric_fields = (kv.create_revision, kv.mod_revision, kv.version, kv.lease);
     assert_eq!(
-        numbers,
-        (theirs.create_revision, theirs.mod_revision, theirs.version, theirs.lease)
+        numeric_fields,
+        (prost_kv.create_revision, prost_kv.mod_revision, prost_kv.version, prost_kv.lease)
     );
-    let encoded = encode_key_value(&ours);
-    assert_eq!(KeyValueRef::decode(&encoded), Some(ours));
-    assert_eq!(encoded, theirs.encode_to_vec(), "one canonical form");
+
+    let encoded_kv = encode_key_value(&kv);
+    assert_eq!(KeyValueRef::decode(&encoded_kv), Some(kv));
+    assert_eq!(encoded_kv, prost_kv.encode_to_vec(), "the encoding differs from prost's");
 }
 
-fn change(bytes: &[u8], kind: &mut Kind) {
+fn check_conf_change(bytes: &[u8], outcome: &mut OutcomeHasher) {
     let data = Bytes::copy_from_slice(bytes);
     if let Ok(change) = ConfChange::decode(&data) {
         assert_eq!(ConfChange::decode(&change.encode()).as_ref(), Ok(&change));
-        kind.add(2);
-        if let Ok(theirs) = raftpb::ConfChange::decode(bytes) {
-            assert_eq!(theirs.node_id.unwrap_or(0), change.node.0);
+        outcome.add(2);
+        if let Ok(prost_change) = raftpb::ConfChange::decode(bytes) {
+            assert_eq!(prost_change.node_id.unwrap_or(0), change.node.0);
         }
     }
+
     if let Ok(change) = ConfChangeV2::decode(&data) {
         assert_eq!(ConfChangeV2::decode(&change.encode()).as_ref(), Ok(&change));
-        kind.add(3);
+        outcome.add(3);
     }
 }

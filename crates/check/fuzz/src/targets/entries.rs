@@ -1,7 +1,8 @@
-//! Target for entries from a log or a peer, which are applied. No entry may cause a panic. The
-//! proposer, its peers and a restarted member must reach equal states.
+//! Fuzzes the state machine with arbitrary log entries. No entry may cause a panic, and the
+//! proposer, its peers and a restarted member must all reach the same state.
 //!
-//! Each entry is a byte (its kind, and whether a client waits for it) and a string.
+//! Each entry is a flags byte (the entry kind, and whether a local client is waiting) followed by
+//! length-prefixed data.
 
 use mainstay_apply::{Applied, StopError};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
@@ -9,23 +10,24 @@ use mainstay_raft::EntryKind;
 use pb::compare::{CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
 
-use crate::Target;
-use crate::pieces::{Kind, Pieces, put_string};
-use crate::test_machine::{LEASE, TestMachine, internal, put, script};
+use crate::FuzzTarget;
+use crate::input::{InputReader, write_length_prefixed};
+use crate::outcome::OutcomeHasher;
+use crate::test_machine::{LEASE_ID, TestMachine, encode_request, put_request, setup_entries};
 
-pub(crate) const TARGET: Target = Target { name: "entries", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "entries", seed_inputs, run_input };
 
 /// Maximum number of entries in an input.
 const ENTRIES_MAX: usize = 16;
-/// Bit of the first byte that means that a client waits for the entry.
-const LOCAL: u8 = 4;
+/// Set in the flags byte if a client on this member is waiting for the entry's result.
+const LOCAL_CLIENT_FLAG: u8 = 4;
 
-fn op(op: Op) -> pb::RequestOp {
+fn wrap_op(op: Op) -> pb::RequestOp {
     pb::RequestOp { request: Some(op) }
 }
 
 /// Returns a transaction with every kind of operation, nested once.
-pub(crate) fn txn() -> pb::TxnRequest {
+pub(crate) fn sample_txn() -> pb::TxnRequest {
     let compare = pb::Compare {
         target: CompareTarget::Version as i32,
         key: "a".into(),
@@ -34,41 +36,51 @@ pub(crate) fn txn() -> pb::TxnRequest {
     };
     let range = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
     let delete = pb::DeleteRangeRequest { key: "d".into(), range_end: "\0".into(), prev_kv: true };
-    let kept = pb::PutRequest { ignore_value: true, value: "".into(), ..put("b", LEASE) };
-    let inner = pb::TxnRequest {
-        success: vec![op(Op::RequestPut(put("e", 0))), op(Op::RequestDeleteRange(delete))],
+    let put_ignoring_value =
+        pb::PutRequest { ignore_value: true, value: "".into(), ..put_request("b", LEASE_ID) };
+    let nested_txn = pb::TxnRequest {
+        success: vec![
+            wrap_op(Op::RequestPut(put_request("e", 0))),
+            wrap_op(Op::RequestDeleteRange(delete)),
+        ],
         ..Default::default()
     };
+
     pb::TxnRequest {
         compare: vec![compare],
         success: vec![
-            op(Op::RequestRange(range.clone())),
-            op(Op::RequestTxn(inner)),
-            op(Op::RequestPut(kept)),
+            wrap_op(Op::RequestRange(range.clone())),
+            wrap_op(Op::RequestTxn(nested_txn)),
+            wrap_op(Op::RequestPut(put_ignoring_value)),
         ],
-        failure: vec![op(Op::RequestRange(range))],
+        failure: vec![wrap_op(Op::RequestRange(range))],
     }
 }
 
-/// Returns one request of each kind that is not in the script.
-fn requests() -> Vec<Vec<u8>> {
+/// Returns one encoded request of each kind that the setup entries do not cover.
+fn additional_requests() -> Vec<Vec<u8>> {
     let alarm = pb::AlarmRequest { action: 1, member_id: 7, alarm: 1 };
-    let checkpoint = pb::LeaseCheckpoint { id: LEASE, remaining_ttl: 5 };
+    let checkpoint = pb::LeaseCheckpoint { id: LEASE_ID, remaining_ttl: 5 };
     let attributes = mainstay_proto::membershippb::ClusterMemberAttrSetRequest {
         member_id: 7,
         ..Default::default()
     };
+
     vec![
-        internal(2, |r| r.txn = Some(txn())),
-        internal(3, |r| r.alarm = Some(alarm)),
-        internal(4, |r| {
+        encode_request(2, |request| request.txn = Some(sample_txn())),
+        encode_request(3, |request| request.alarm = Some(alarm)),
+        encode_request(4, |request| {
             let checkpoints = vec![checkpoint];
-            r.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints });
+            request.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints });
         }),
-        internal(5, |r| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: LEASE })),
-        internal(6, |r| r.cluster_member_attr_set = Some(attributes)),
-        internal(7, |r| r.range = Some(pb::RangeRequest { key: "a".into(), ..Default::default() })),
-        internal(8, |r| r.auth_status = Some(pb::AuthStatusRequest {})),
+        encode_request(5, |request| {
+            request.lease_revoke = Some(pb::LeaseRevokeRequest { id: LEASE_ID })
+        }),
+        encode_request(6, |request| request.cluster_member_attr_set = Some(attributes)),
+        encode_request(7, |request| {
+            request.range = Some(pb::RangeRequest { key: "a".into(), ..Default::default() })
+        }),
+        encode_request(8, |request| request.auth_status = Some(pb::AuthStatusRequest {})),
         pb::Request {
             id: Some(9),
             method: Some("PUT".into()),
@@ -80,69 +92,80 @@ fn requests() -> Vec<Vec<u8>> {
     ]
 }
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
-    let mut all = Vec::new();
-    for (kind, data) in script() {
-        let mut seed = vec![LOCAL | u8::from(kind == EntryKind::ConfChange)];
-        put_string(&mut seed, &data);
+    let mut combined_seed = Vec::new();
+    for (kind, data) in setup_entries() {
+        let mut seed = vec![LOCAL_CLIENT_FLAG | u8::from(kind == EntryKind::ConfChange)];
+        write_length_prefixed(&mut seed, &data);
         seeds.push(seed);
     }
-    for data in requests() {
-        let mut seed = vec![LOCAL];
-        put_string(&mut seed, &data);
-        all.extend_from_slice(&seed);
+
+    for data in additional_requests() {
+        let mut seed = vec![LOCAL_CLIENT_FLAG];
+        write_length_prefixed(&mut seed, &data);
+        combined_seed.extend_from_slice(&seed);
         seeds.push(seed);
     }
-    seeds.push(all);
+    seeds.push(combined_seed);
     seeds
 }
 
-fn run(input: &[u8]) -> u64 {
-    let mut pieces = Pieces::new(input);
-    let mut here = TestMachine::new();
-    let mut there = TestMachine::new();
-    let mut kind = Kind::default();
+fn run_input(input: &[u8]) -> u64 {
+    let mut reader = InputReader::new(input);
+    let mut member = TestMachine::new();
+    let mut peer = TestMachine::new();
+    let mut outcome = OutcomeHasher::default();
+
     for _ in 0..ENTRIES_MAX {
-        if pieces.is_empty() {
+        if reader.is_empty() {
             break;
         }
-        let flags = pieces.byte();
-        let data = pieces.string();
-        let entry = match flags % 4 {
+        let flags = reader.read_u8();
+        let data = reader.read_length_prefixed();
+        let entry_kind = match flags % 4 {
             1 => EntryKind::ConfChange,
             2 => EntryKind::ConfChangeV2,
             _ => EntryKind::Normal,
         };
-        let result = here.apply(entry, data, flags & LOCAL != 0);
-        let other = there.apply(entry, data, flags & LOCAL == 0);
-        assert_eq!(result.is_ok(), other.is_ok(), "members agree on what stops them");
-        add_outcome(&mut kind, &result);
+
+        let result = member.apply(entry_kind, data, flags & LOCAL_CLIENT_FLAG != 0);
+        let peer_result = peer.apply(entry_kind, data, flags & LOCAL_CLIENT_FLAG == 0);
+        assert_eq!(
+            result.is_ok(),
+            peer_result.is_ok(),
+            "the entry stopped only one of the members"
+        );
+        hash_apply_result(&mut outcome, &result);
         if result.is_err() {
             break;
         }
     }
-    let digest = here.digest();
-    assert_eq!(digest, there.digest(), "the proposer and the others come to the same state");
-    kind.add_size(here.read_all().expect("a sound disk"));
-    let again = here.restart();
-    assert_eq!(digest, again.digest(), "a restart comes to the same state");
-    kind.end()
+
+    let digest = member.digest();
+    assert_eq!(digest, peer.digest(), "the proposer and its peer diverged");
+    outcome.add_size(member.read_all().expect("the disk has no faults"));
+
+    let restarted_member = member.restart();
+    assert_eq!(digest, restarted_member.digest(), "the state changed across a restart");
+    outcome.finish()
 }
 
-/// Adds the variant of an outcome to the kind.
-pub(crate) fn add_outcome(kind: &mut Kind, result: &Result<Applied, StopError>) {
+/// Hashes the response variant or error of an applied entry, and the size of its effects.
+pub(crate) fn hash_apply_result(outcome: &mut OutcomeHasher, result: &Result<Applied, StopError>) {
     match result {
-        Ok(applied) => {
-            match &applied.outcome {
-                Ok(reply) => {
-                    kind.add_text(format!("{reply:?}").split(['(', ' ']).next().unwrap_or(""))
+        Ok(applied_entry) => {
+            match &applied_entry.outcome {
+                Ok(response) => {
+                    let debug_text = format!("{response:?}");
+                    let variant_name = debug_text.split(['(', ' ']).next().unwrap_or("");
+                    outcome.add_text(variant_name);
                 }
-                Err(error) => kind.add_text(&error.to_string()),
+                Err(error) => outcome.add_text(&error.to_string()),
             }
-            kind.add_size(applied.events.len());
-            kind.add_size(applied.leases.len());
+            outcome.add_size(applied_entry.events.len());
+            outcome.add_size(applied_entry.leases.len());
         }
-        Err(stop) => kind.add_text(&stop.why.to_string()),
+        Err(stop_error) => outcome.add_text(&stop_error.why.to_string()),
     }
 }

@@ -1,20 +1,19 @@
-//! Target for requests to the JSON gateway: JSON texts, one after another, in pieces of any size.
+//! Fuzzes JSON gateway requests: a stream of JSON objects that arrives in chunks.
 //!
-//! The first byte selects the call, and the second the size of the pieces. The values found in the
-//! text must not depend on the pieces. A parsed message is written and parsed again, and must be
-//! equal.
+//! The first byte selects the RPC and the second the chunk size. The chunk size must not affect how
+//! the stream is split into objects, and every accepted message must round-trip through JSON.
 
 use mainstay_proto::descriptors::call;
 use mainstay_proto::reflect::MessageDescriptor;
 use mainstay_proto_json::{NextObject, ObjectSplitter, read, write};
 
-use crate::Target;
-use crate::pieces::Kind;
+use crate::FuzzTarget;
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "json", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "json", seed_inputs, run_input };
 
-/// Calls whose requests have fields of every kind.
-const CALLS: [&str; 8] = [
+/// RPCs whose requests together cover every field type.
+const RPC_PATHS: [&str; 8] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Put",
     "/etcdserverpb.KV/Txn",
@@ -24,11 +23,11 @@ const CALLS: [&str; 8] = [
     "/etcdserverpb.Auth/RoleGrantPermission",
     "/etcdserverpb.Maintenance/Alarm",
 ];
-/// Limit of a message's length, low enough for mutations to reach it.
+/// Message size limit, low enough for mutated inputs to exceed it.
 const MESSAGE_BYTES_MAX: usize = 4_096;
 
-fn seeds() -> Vec<Vec<u8>> {
-    let texts = [
+fn seed_inputs() -> Vec<Vec<u8>> {
+    let requests = [
         (
             0,
             r#"{"key":"YQ==","range_end":"-_8","limit":"7","sort_order":"DESCEND","keys_only":true}"#,
@@ -49,62 +48,74 @@ fn seeds() -> Vec<Vec<u8>> {
         (6, r#"{"name":"r\ud83d\ude00","perm":{"permType":"READWRITE","key":"AA=="}}"#),
         (7, r#"{"action":"ACTIVATE","memberID":"18446744073709551615","alarm":"NOSPACE"}"#),
     ];
-    let deep = format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(60), "{}".repeat(3));
-    let seed = |(call, text): (u8, &str)| [&[call, 7], text.as_bytes()].concat();
-    texts.into_iter().map(seed).chain([seed((2, &deep))]).collect()
+
+    let deeply_nested_txn =
+        format!("{}{}", r#"{"success":[{"request_txn":"#.repeat(60), "{}".repeat(3));
+    let make_seed = |(rpc_index, text): (u8, &str)| [&[rpc_index, 7], text.as_bytes()].concat();
+    requests.into_iter().map(make_seed).chain([make_seed((2, &deeply_nested_txn))]).collect()
 }
 
-fn run(input: &[u8]) -> u64 {
-    let Some((&[which, piece], text)) = input.split_first_chunk() else { return 0 };
-    let which = usize::from(which) % CALLS.len();
-    let descriptor = &call(CALLS[which]).expect("a call of the API").input();
-    let mut kind = Kind::default();
-    kind.add(which as u64);
-    let objects = cut(text, text.len().max(1));
-    assert_eq!(objects, cut(text, usize::from(piece).max(1)), "whatever the pieces");
+fn run_input(input: &[u8]) -> u64 {
+    let Some((&[rpc_index, chunk_len], text)) = input.split_first_chunk() else { return 0 };
+    let rpc_index = usize::from(rpc_index) % RPC_PATHS.len();
+    let descriptor = &call(RPC_PATHS[rpc_index]).expect("the RPC exists").input();
+    let mut outcome = OutcomeHasher::default();
+    outcome.add(rpc_index as u64);
+
+    let objects = split_objects(text, text.len().max(1));
+    assert_eq!(
+        objects,
+        split_objects(text, usize::from(chunk_len).max(1)),
+        "the chunk size changed the result"
+    );
+
     for object in &objects {
         match object {
-            None => kind.add(1),
-            Some(object) => one(descriptor, object, &mut kind),
+            None => outcome.add(1),
+            Some(object) => check_json_round_trip(descriptor, object, &mut outcome),
         }
     }
-    kind.end()
+    outcome.finish()
 }
 
-/// Returns the objects of a text, followed by `None` if there is other content.
-fn cut(text: &[u8], piece: usize) -> Vec<Option<Vec<u8>>> {
-    let mut values = ObjectSplitter::default();
-    let mut found = Vec::new();
-    for piece in text.chunks(piece) {
-        values.add(piece);
+/// Splits `text` into JSON objects. A final `None` stands for content that is not an object.
+fn split_objects(text: &[u8], chunk_len: usize) -> Vec<Option<Vec<u8>>> {
+    let mut splitter = ObjectSplitter::default();
+    let mut objects = Vec::new();
+    for chunk in text.chunks(chunk_len) {
+        splitter.add(chunk);
         loop {
-            match values.next_object() {
-                NextObject::Object(object) => found.push(Some(object.to_vec())),
+            match splitter.next_object() {
+                NextObject::Object(object) => objects.push(Some(object.to_vec())),
                 NextObject::Incomplete { .. } => break,
                 NextObject::NotAnObject => {
-                    found.push(None);
-                    return found;
+                    objects.push(None);
+                    return objects;
                 }
             }
         }
-        assert!(values.buffered_bytes() <= text.len(), "it holds what came");
+        assert!(splitter.buffered_bytes() <= text.len(), "more bytes buffered than received");
     }
-    found
+    objects
 }
 
-fn one(descriptor: &MessageDescriptor, text: &[u8], kind: &mut Kind) {
+fn check_json_round_trip(descriptor: &MessageDescriptor, text: &[u8], outcome: &mut OutcomeHasher) {
     match read(descriptor, text, MESSAGE_BYTES_MAX) {
-        Err(error) => kind.add_text(&error.to_string()),
+        Err(error) => outcome.add_text(&error.to_string()),
         Ok(message) => {
             assert!(message.len() <= MESSAGE_BYTES_MAX);
-            let mut once = Vec::new();
-            let mut twice = Vec::new();
-            write(descriptor, &message, &mut once).expect("what was read is a message");
-            let again =
-                read(descriptor, &once, MESSAGE_BYTES_MAX).expect("what was written is read");
-            write(descriptor, &again, &mut twice).expect("what was read is a message");
-            assert_eq!(once, twice);
-            kind.add_size(message.len());
+
+            let mut first_json = Vec::new();
+            let mut second_json = Vec::new();
+            write(descriptor, &message, &mut first_json)
+                .expect("a parsed message can be serialized");
+            let reparsed_message = read(descriptor, &first_json, MESSAGE_BYTES_MAX)
+                .expect("serialized JSON can be parsed");
+            write(descriptor, &reparsed_message, &mut second_json)
+                .expect("a parsed message can be serialized");
+
+            assert_eq!(first_json, second_json);
+            outcome.add_size(message.len());
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Target for streams and posts of a peer, in pieces of any size.
+//! Fuzzes the peer protocol decoders, for both streams and single POSTed messages.
 //!
-//! The first byte selects the kind: 0 for a message, 1 for a stream of appends, 2 for a stream of
-//! messages. The second is the size of the pieces. The decoded messages must not depend on the
-//! pieces, and must be encoded to equal bytes.
+//! The first byte selects the decoder: 0 for a single message, 1 for a stream of appends, 2 for a
+//! stream of arbitrary messages. The second byte is the chunk size, which must not affect the
+//! result. Every decoded message must round-trip through the encoder.
 
 use std::hash::{DefaultHasher, Hasher as _};
 
@@ -14,18 +14,18 @@ use mainstay_peer::codec::{
 use mainstay_raft::{ConfState, Entry, Message, MessageKind, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
 
-use crate::Target;
+use crate::FuzzTarget;
 
-pub(crate) const TARGET: Target = Target { name: "peer", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "peer", seed_inputs, run_input };
 
-const MESSAGE: u8 = 0;
-const APPENDS: u8 = 1;
-const MESSAGES: u8 = 2;
-/// Limit of a message's length, low enough for mutations to reach it.
+const MODE_SINGLE_MESSAGE: u8 = 0;
+const MODE_APPEND_STREAM: u8 = 1;
+const MODE_MESSAGE_STREAM: u8 = 2;
+/// Message size limit, low enough for mutated inputs to exceed it.
 const MESSAGE_BYTES_MAX: usize = 1 << 12;
 
-fn messages() -> Vec<Message> {
-    let base = Message {
+fn sample_messages() -> Vec<Message> {
+    let template = Message {
         from: MemberId(2),
         to: MemberId(1),
         term: Term(2),
@@ -34,8 +34,9 @@ fn messages() -> Vec<Message> {
         commit: Index(3),
         ..Message::default()
     };
-    let make = |kind: MessageKind| {
-        let mut message = Message { kind, ..base.clone() };
+
+    let make_message = |kind: MessageKind| {
+        let mut message = Message { kind, ..template.clone() };
         if kind == MessageKind::Snap {
             let conf_state =
                 ConfState { voters: vec![MemberId(1), MemberId(2)], ..ConfState::default() };
@@ -49,13 +50,13 @@ fn messages() -> Vec<Message> {
         }
         message
     };
-    MessageKind::ALL.map(make).to_vec()
+    MessageKind::ALL.map(make_message).to_vec()
 }
 
 /// Returns three appends in sequence, and one out of sequence.
-fn appends() -> Vec<Message> {
-    let append = |index: u64, count: u64| {
-        let entry = |index| Entry {
+fn sample_appends() -> Vec<Message> {
+    let make_append = |index: u64, count: u64| {
+        let make_entry = |index| Entry {
             term: Term(2),
             index: Index(index),
             data: Bytes::from_static(b"data"),
@@ -68,113 +69,127 @@ fn appends() -> Vec<Message> {
             term: Term(2),
             log_term: Term(2),
             index: Index(index),
-            entries: (index + 1..=index + count).map(entry).collect(),
+            entries: (index + 1..=index + count).map(make_entry).collect(),
             commit: Index(index),
             ..Message::default()
         }
     };
-    vec![append(3, 1), append(4, 3), append(7, 0), append(2, 2)]
+    vec![make_append(3, 1), make_append(4, 3), make_append(7, 0), make_append(2, 2)]
 }
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
-    for message in messages().iter().chain(&appends()) {
-        let mut out = BytesMut::from(&[MESSAGE, 0][..]);
-        encode_message(message, &mut out);
-        seeds.push(out.to_vec());
+    for message in sample_messages().iter().chain(&sample_appends()) {
+        let mut buffer = BytesMut::from(&[MODE_SINGLE_MESSAGE, 0][..]);
+        encode_message(message, &mut buffer);
+        seeds.push(buffer.to_vec());
     }
-    for step in [0, 1, 7] {
+
+    for chunk_len in [0, 1, 7] {
         let mut encoder = AppEncoder::default();
-        let mut out = BytesMut::from(&[APPENDS, step][..]);
-        for message in appends() {
-            encoder.encode(&message, &mut out);
-            encoder.heartbeat(&mut out);
+        let mut buffer = BytesMut::from(&[MODE_APPEND_STREAM, chunk_len][..]);
+        for message in sample_appends() {
+            encoder.encode(&message, &mut buffer);
+            encoder.heartbeat(&mut buffer);
         }
-        seeds.push(out.to_vec());
-        let mut out = BytesMut::from(&[MESSAGES, step][..]);
-        encode_plain_heartbeat(&mut out);
-        messages().iter().for_each(|message| encode_plain(message, &mut out));
-        seeds.push(out.to_vec());
+        seeds.push(buffer.to_vec());
+
+        let mut buffer = BytesMut::from(&[MODE_MESSAGE_STREAM, chunk_len][..]);
+        encode_plain_heartbeat(&mut buffer);
+        for message in sample_messages() {
+            encode_plain(&message, &mut buffer);
+        }
+        seeds.push(buffer.to_vec());
     }
     seeds
 }
 
-fn run(bytes: &[u8]) -> u64 {
-    let [kind, step, rest @ ..] = bytes else { return 0 };
-    match *kind {
-        APPENDS => {
-            let read = |step| {
+fn run_input(bytes: &[u8]) -> u64 {
+    let [mode, chunk_len, rest @ ..] = bytes else { return 0 };
+    match *mode {
+        MODE_APPEND_STREAM => {
+            let decode_stream = |chunk_len| {
                 let mut decoder = AppDecoder::new(MemberId(1), MemberId(2));
-                pieces(rest, step, |chunks| decoder.decode(chunks))
+                decode_in_chunks(rest, chunk_len, |chunks| decoder.decode(chunks))
             };
-            stream(read, *step, rest.len())
+            check_stream(decode_stream, *chunk_len, rest.len())
         }
-        MESSAGES => {
-            let read = |step| {
+        MODE_MESSAGE_STREAM => {
+            let decode_stream = |chunk_len| {
                 let mut decoder = PlainDecoder::new(MESSAGE_BYTES_MAX);
-                pieces(rest, step, |chunks| decoder.decode(chunks))
+                decode_in_chunks(rest, chunk_len, |chunks| decoder.decode(chunks))
             };
-            stream(read, *step, rest.len())
+            check_stream(decode_stream, *chunk_len, rest.len())
         }
         _ => match decode_message(Bytes::copy_from_slice(rest)) {
             Ok(message) => {
                 check_round_trip(&message);
-                hashed(&(message.kind as u8, message.entries.len().min(3), message.reject))
+                hash_outcome(&(message.kind as u8, message.entries.len().min(3), message.reject))
             }
-            Err(error) => hashed(&error.to_string()),
+            Err(error) => hash_outcome(&error.to_string()),
         },
     }
 }
 
-type Read = (Vec<StreamItem>, Option<Malformed>);
+/// The items decoded from a stream, and the error that stopped decoding, if any.
+type DecodedStream = (Vec<StreamItem>, Option<Malformed>);
 
-/// Reads a stream as a whole and in pieces, which must give equal results.
-fn stream(read: impl Fn(usize) -> Read, step: u8, length: usize) -> u64 {
-    let (arrivals, error) = read(length);
-    let in_pieces = read(usize::from(step));
-    assert_eq!(in_pieces, (arrivals.clone(), error), "in pieces of {step}");
-    for arrival in &arrivals {
-        if let StreamItem::Message(message) = arrival {
+/// Decodes a stream both whole and in chunks, and asserts that the results match.
+fn check_stream(
+    decode_stream: impl Fn(usize) -> DecodedStream,
+    chunk_len: u8,
+    stream_len: usize,
+) -> u64 {
+    let (items, error) = decode_stream(stream_len);
+    let chunked_result = decode_stream(usize::from(chunk_len));
+    assert_eq!(chunked_result, (items.clone(), error), "with {chunk_len}-byte chunks");
+
+    for item in &items {
+        if let StreamItem::Message(message) = item {
             check_round_trip(message);
         }
     }
-    let kinds = arrivals.iter().map(|arrival| match arrival {
-        StreamItem::Heartbeat => u8::MAX,
-        StreamItem::Message(message) => message.kind as u8,
-    });
-    let kinds: Vec<u8> = kinds.take(3).collect();
-    hashed(&(kinds, error.map(|error| error.to_string())))
+
+    let kinds: Vec<u8> = items
+        .iter()
+        .take(3)
+        .map(|item| match item {
+            StreamItem::Heartbeat => u8::MAX,
+            StreamItem::Message(message) => message.kind as u8,
+        })
+        .collect();
+    hash_outcome(&(kinds, error.map(|error| error.to_string())))
 }
 
-fn pieces(
+fn decode_in_chunks(
     bytes: &[u8],
-    step: usize,
+    chunk_len: usize,
     mut decode: impl FnMut(&mut ChunkQueue) -> Result<Option<StreamItem>, Malformed>,
-) -> Read {
+) -> DecodedStream {
     let mut chunks = ChunkQueue::default();
-    let mut arrivals = Vec::new();
-    for piece in bytes.chunks(step.max(1)) {
-        chunks.push(Bytes::copy_from_slice(piece));
+    let mut items = Vec::new();
+    for chunk in bytes.chunks(chunk_len.max(1)) {
+        chunks.push(Bytes::copy_from_slice(chunk));
         loop {
             match decode(&mut chunks) {
                 Ok(None) => break,
-                Ok(Some(arrival)) => arrivals.push(arrival),
-                Err(error) => return (arrivals, Some(error)),
+                Ok(Some(item)) => items.push(item),
+                Err(error) => return (items, Some(error)),
             }
         }
     }
-    (arrivals, None)
+    (items, None)
 }
 
-/// Encodes and decodes a message, which must stay equal.
+/// Asserts that encoding and then decoding a message leaves it unchanged.
 fn check_round_trip(message: &Message) {
-    let mut out = BytesMut::new();
-    encode_message(message, &mut out);
-    assert_eq!(out.len(), message_len(message));
-    assert_eq!(decode_message(out.freeze()).as_ref(), Ok(message));
+    let mut buffer = BytesMut::new();
+    encode_message(message, &mut buffer);
+    assert_eq!(buffer.len(), message_len(message));
+    assert_eq!(decode_message(buffer.freeze()).as_ref(), Ok(message));
 }
 
-fn hashed(outcome: &impl std::hash::Hash) -> u64 {
+fn hash_outcome(outcome: &impl std::hash::Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     outcome.hash(&mut hasher);
     hasher.finish()

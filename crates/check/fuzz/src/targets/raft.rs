@@ -1,4 +1,4 @@
-//! Target for messages of a peer, which a member of a cluster of three decodes and handles.
+//! Fuzzes Raft by sending arbitrary peer messages to one member of a three-member cluster.
 
 use bytes::Bytes;
 use mainstay_proto::{Message as _, raftpb};
@@ -11,10 +11,11 @@ use mainstay_wal::convert::{
     UnknownKind, entry_from_pb, entry_to_pb, snapshot_from_pb, snapshot_to_pb,
 };
 
-use crate::Target;
-use crate::pieces::{Kind, Pieces, put_string};
+use crate::FuzzTarget;
+use crate::input::{InputReader, write_length_prefixed};
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "raft", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "raft", seed_inputs, run_input };
 
 fn conf_state() -> ConfState {
     ConfState { voters: [1, 2, 3].map(MemberId).to_vec(), ..ConfState::default() }
@@ -29,8 +30,8 @@ fn entry(term: u64, index: u64) -> Entry {
     }
 }
 
-fn seeds() -> Vec<Vec<u8>> {
-    let base = Message {
+fn seed_inputs() -> Vec<Vec<u8>> {
+    let template = Message {
         from: MemberId(2),
         to: MemberId(1),
         term: Term(2),
@@ -39,9 +40,10 @@ fn seeds() -> Vec<Vec<u8>> {
         commit: Index(3),
         ..Message::default()
     };
+
     let mut seeds = vec![Vec::new()];
     for kind in MessageKind::ALL {
-        let mut message = Message { kind, ..base.clone() };
+        let mut message = Message { kind, ..template.clone() };
         if kind == MessageKind::App {
             message.entries = vec![entry(2, 4), entry(2, 5)];
         }
@@ -52,96 +54,105 @@ fn seeds() -> Vec<Vec<u8>> {
             let data = Bytes::from_static(b"{}");
             message.snapshot = Some(Box::new(Snapshot { data, index, term, conf_state }));
         }
-        for start in [0, 1] {
-            let mut seed = vec![start];
-            put_string(&mut seed, &message_to_pb(&message).encode_to_vec());
+
+        for role_selector in [0, 1] {
+            let mut seed = vec![role_selector];
+            write_length_prefixed(&mut seed, &message_to_pb(&message).encode_to_vec());
             seeds.push(seed.clone());
-            // The member replies, and then receives the message a second time.
-            put_string(&mut seed, &message_to_pb(&message).encode_to_vec());
+            // A second seed delivers the same message twice.
+            write_length_prefixed(&mut seed, &message_to_pb(&message).encode_to_vec());
             seeds.push(seed);
         }
     }
     seeds
 }
 
-fn raft(leads: bool) -> Raft {
+fn new_raft(is_leader: bool) -> Raft {
     let entries = (1..=3).map(|index| entry(1, index)).collect();
-    let start = LogStart { entries, ..LogStart::default() };
-    let state = HardState { term: Term(1), vote: MemberId(1), commit: Index(1) };
+    let log_start = LogStart { entries, ..LogStart::default() };
+    let hard_state = HardState { term: Term(1), vote: MemberId(1), commit: Index(1) };
     let config = Config { pre_vote: false, ..Config::new(MemberId(1)) };
-    let mut raft = Raft::new(config, state, conf_state(), start).expect("it fits");
-    if leads {
+    let mut raft = Raft::new(config, hard_state, conf_state(), log_start)
+        .expect("the initial state is consistent");
+
+    if is_leader {
         raft.campaign();
-        execute_output(&mut raft, &mut Kind::default());
+        execute_output(&mut raft, &mut OutcomeHasher::default());
         for voter in [2, 3].map(MemberId) {
-            let vote = MessageKind::VoteResp;
-            let granted = Message {
-                kind: vote,
+            let vote_response = Message {
+                kind: MessageKind::VoteResp,
                 from: voter,
                 to: MemberId(1),
                 term: Term(2),
                 ..Message::default()
             };
-            let _ = raft.step(granted);
+            let _ = raft.step(vote_response);
         }
-        execute_output(&mut raft, &mut Kind::default());
+        execute_output(&mut raft, &mut OutcomeHasher::default());
     }
     raft
 }
 
-/// Executes the output of raft, as a driver does.
-fn execute_output(raft: &mut Raft, kind: &mut Kind) {
+/// Processes Raft's pending output, as the runtime would.
+fn execute_output(raft: &mut Raft, outcome: &mut OutcomeHasher) {
     for _ in 0..8 {
         if !raft.has_output() {
             return;
         }
+
         let output = raft.take_output();
-        kind.add_size(output.messages.len() + output.after_persist.len());
-        kind.add_size(output.entries.len());
+        outcome.add_size(output.messages.len() + output.after_persist.len());
+        outcome.add_size(output.entries.len());
         for message in output.messages.iter().chain(&output.after_persist) {
-            let pb = message_to_pb(message).encode_to_vec();
-            let back = raftpb::Message::decode(&pb[..]).expect("what we write we read");
-            assert_eq!(message_from_pb(back).as_ref(), Ok(message));
+            let bytes = message_to_pb(message).encode_to_vec();
+            let decoded_message =
+                raftpb::Message::decode(&bytes[..]).expect("an encoded message can be decoded");
+            assert_eq!(message_from_pb(decoded_message).as_ref(), Ok(message));
         }
+
         raft.persisted(output.mark);
         for entry in &output.committed {
             if let Ok(Some(change)) = ConfChangeV2::of_entry(entry) {
-                // An invalid change is refused, and the member continues.
-                kind.add(u64::from(raft.apply_conf_change(change).is_ok()));
+                // Raft rejects an invalid change and keeps running.
+                outcome.add(u64::from(raft.apply_conf_change(change).is_ok()));
             }
             raft.applied(entry.index);
         }
     }
 }
 
-fn run(input: &[u8]) -> u64 {
-    let mut pieces = Pieces::new(input);
-    let mut raft = raft(pieces.byte() % 2 == 1);
-    let mut kind = Kind::default();
+fn run_input(input: &[u8]) -> u64 {
+    let mut reader = InputReader::new(input);
+    let is_leader = reader.read_u8() % 2 == 1;
+    let mut raft = new_raft(is_leader);
+    let mut outcome = OutcomeHasher::default();
+
     for _ in 0..12 {
-        if pieces.is_empty() {
+        if reader.is_empty() {
             break;
         }
-        let bytes = pieces.string();
-        let Ok(pb) = raftpb::Message::decode(bytes) else {
+        let bytes = reader.read_length_prefixed();
+        let Ok(proto_message) = raftpb::Message::decode(bytes) else {
             raft.tick();
-            execute_output(&mut raft, &mut kind);
+            execute_output(&mut raft, &mut outcome);
             continue;
         };
-        match message_from_pb(pb) {
+
+        match message_from_pb(proto_message) {
             Ok(message) => match raft.step(message) {
-                Ok(()) => kind.add(1),
-                Err(error) => kind.add_text(&error.to_string()),
+                Ok(()) => outcome.add(1),
+                Err(error) => outcome.add_text(&error.to_string()),
             },
-            Err(error) => kind.add_text(&error.to_string()),
+            Err(error) => outcome.add_text(&error.to_string()),
         }
-        execute_output(&mut raft, &mut kind);
+        execute_output(&mut raft, &mut outcome);
     }
-    kind.add(raft.status().term.0.min(8));
-    kind.end()
+
+    outcome.add(raft.status().term.0.min(8));
+    outcome.finish()
 }
 
-/// Encodes a message. Data is shared, not copied.
+/// Converts a message to its protobuf form without copying the payloads.
 fn message_to_pb(message: &Message) -> raftpb::Message {
     raftpb::Message {
         r#type: Some(message.kind.number()),
@@ -162,16 +173,17 @@ fn message_to_pb(message: &Message) -> raftpb::Message {
     }
 }
 
-/// Decodes a message. Go before 3.7 sends an empty snapshot with every message, which counts as
-/// none.
+/// Converts a message from its protobuf form. Upstream etcd before 3.7 sends an empty snapshot
+/// with every message, which is treated as absent.
 ///
 /// # Errors
-/// When its kind, or that of an entry, is unknown.
+/// Fails if the type of the message or of one of its entries is unknown.
 fn message_from_pb(message: raftpb::Message) -> Result<Message, UnknownKind> {
     let number = message.r#type.unwrap_or_default();
     let entries: Result<Vec<Entry>, UnknownKind> =
         message.entries.into_iter().map(entry_from_pb).collect();
     let snapshot = message.snapshot.map(snapshot_from_pb);
+
     Ok(Message {
         kind: MessageKind::from_number(number).ok_or(UnknownKind { of: "message", number })?,
         to: MemberId(message.to.unwrap_or_default()),
@@ -193,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_back() {
+    fn raft_message_round_trips_through_protobuf() {
         for kind in MessageKind::ALL {
             let entry = Entry {
                 term: Term(3),
@@ -220,18 +232,28 @@ mod tests {
             };
             assert_eq!(message_from_pb(message_to_pb(&message)), Ok(message));
         }
-        let unknown = raftpb::Message { r#type: Some(99), ..raftpb::Message::default() };
-        assert_eq!(message_from_pb(unknown), Err(UnknownKind { of: "message", number: 99 }));
     }
 
     #[test]
-    fn an_empty_message_has_gos_bytes() {
-        // Go 3.5 sends the same bytes, with an empty snapshot before the last two fields.
+    fn message_from_pb_rejects_unknown_type() {
+        let unknown_message = raftpb::Message { r#type: Some(99), ..raftpb::Message::default() };
+        assert_eq!(
+            message_from_pb(unknown_message),
+            Err(UnknownKind { of: "message", number: 99 })
+        );
+    }
+
+    #[test]
+    fn empty_raft_message_encoding_matches_upstream() {
         let bytes = message_to_pb(&Message::default()).encode_to_vec();
-        let wanted = [8, 0, 16, 0, 24, 0, 32, 0, 40, 0, 48, 0, 64, 0, 80, 0, 88, 0];
-        assert_eq!(bytes, wanted);
-        let theirs = [&wanted[..14], &[74, 10, 18, 8, 10, 2, 40, 0, 16, 0, 24, 0], &wanted[14..]];
-        let theirs = raftpb::Message::decode(&theirs.concat()[..]).expect("a message");
-        assert_eq!(message_from_pb(theirs), Ok(Message::default()));
+        let expected = [8, 0, 16, 0, 24, 0, 32, 0, 40, 0, 48, 0, 64, 0, 80, 0, 88, 0];
+        assert_eq!(bytes, expected);
+
+        // etcd 3.5 sends the same bytes, plus an empty snapshot before the last two fields.
+        let empty_snapshot = [74, 10, 18, 8, 10, 2, 40, 0, 16, 0, 24, 0];
+        let upstream_bytes = [&expected[..14], &empty_snapshot, &expected[14..]].concat();
+        let upstream_message =
+            raftpb::Message::decode(&upstream_bytes[..]).expect("the message is valid");
+        assert_eq!(message_from_pb(upstream_message), Ok(Message::default()));
     }
 }

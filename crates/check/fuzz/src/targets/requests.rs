@@ -1,5 +1,5 @@
-//! Target for clients' requests, which are decoded and checked as in the server. Accepted ones are
-//! applied. No accepted request may stop a member.
+//! Fuzzes client requests. Each is decoded and validated as in the server, then applied if valid.
+//! No valid request may stop a member.
 //!
 //! The first byte selects the type of the request.
 
@@ -9,17 +9,16 @@ use mainstay_proto::{Message, etcdserverpb as pb};
 use mainstay_raft::EntryKind;
 use mainstay_types::limits::TXN_OPS_DEFAULT;
 
-use super::entries::{add_outcome, txn};
-use crate::Target;
-use crate::pieces::Kind;
-use crate::test_machine::{LEASE, TestMachine, internal, put};
+use super::entries::{hash_apply_result, sample_txn};
+use crate::FuzzTarget;
+use crate::outcome::OutcomeHasher;
+use crate::test_machine::{LEASE_ID, TestMachine, encode_request, put_request};
 
-pub(crate) const TARGET: Target = Target { name: "requests", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "requests", seed_inputs, run_input };
 
-/// Number of request types.
-const KINDS: u8 = 10;
+const REQUEST_TYPE_COUNT: u8 = 10;
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     let range = pb::RangeRequest {
         key: "a".into(),
         range_end: "z".into(),
@@ -33,118 +32,133 @@ fn seeds() -> Vec<Vec<u8>> {
     };
     let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), prev_kv: true };
     let compaction = pb::CompactionRequest { revision: 7, physical: true };
-    let mut deep = txn();
+
+    let mut deeply_nested_txn = sample_txn();
     for _ in 0..40 {
-        let op = pb::request_op::Request::RequestTxn(deep);
+        let op = pb::request_op::Request::RequestTxn(deeply_nested_txn);
         let success = vec![pb::RequestOp { request: Some(op) }];
-        deep = pb::TxnRequest { success, ..Default::default() };
+        deeply_nested_txn = pb::TxnRequest { success, ..Default::default() };
     }
+
     let watch = pb::WatchCreateRequest { key: "a".into(), start_revision: 3, ..Default::default() };
-    let union = Some(pb::watch_request::RequestUnion::CreateRequest(watch));
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(watch));
+
     vec![
-        seed(0, &range),
-        seed(1, &pb::PutRequest { prev_kv: true, ..put("a", LEASE) }),
-        seed(2, &delete),
-        seed(3, &txn()),
-        seed(3, &deep),
-        seed(4, &compaction),
-        seed(5, &pb::LeaseGrantRequest { ttl: 10, id: 3 }),
-        seed(6, &pb::LeaseRevokeRequest { id: LEASE }),
-        seed(7, &pb::AlarmRequest { action: 1, member_id: 7, alarm: 2 }),
-        seed(8, &pb::WatchRequest { request_union: union }),
-        seed(9, &pb::LeaseTimeToLiveRequest { id: LEASE, keys: true }),
+        make_seed(0, &range),
+        make_seed(1, &pb::PutRequest { prev_kv: true, ..put_request("a", LEASE_ID) }),
+        make_seed(2, &delete),
+        make_seed(3, &sample_txn()),
+        make_seed(3, &deeply_nested_txn),
+        make_seed(4, &compaction),
+        make_seed(5, &pb::LeaseGrantRequest { ttl: 10, id: 3 }),
+        make_seed(6, &pb::LeaseRevokeRequest { id: LEASE_ID }),
+        make_seed(7, &pb::AlarmRequest { action: 1, member_id: 7, alarm: 2 }),
+        make_seed(8, &pb::WatchRequest { request_union }),
+        make_seed(9, &pb::LeaseTimeToLiveRequest { id: LEASE_ID, keys: true }),
     ]
 }
 
-fn seed(kind: u8, message: &impl Message) -> Vec<u8> {
-    [&[kind], &message.encode_to_vec()[..]].concat()
+fn make_seed(request_type: u8, message: &impl Message) -> Vec<u8> {
+    [&[request_type], &message.encode_to_vec()[..]].concat()
 }
 
-fn run(input: &[u8]) -> u64 {
-    let Some((which, rest)) = input.split_first() else { return 0 };
-    let which = which % KINDS;
+fn run_input(input: &[u8]) -> u64 {
+    let Some((request_type, rest)) = input.split_first() else { return 0 };
+    let request_type = request_type % REQUEST_TYPE_COUNT;
     let bytes = Bytes::copy_from_slice(rest);
-    let mut kind = Kind::default();
-    kind.add(u64::from(which));
-    let mut bed = TestMachine::new();
-    let entry = match which {
-        0 => range(&bed, bytes, &mut kind),
-        3 => transaction(&bed, bytes, &mut kind),
-        8 => decoded::<pb::WatchRequest>(bytes).map(|_| Vec::new()),
-        9 => decoded::<pb::LeaseTimeToLiveRequest>(bytes).map(|_| Vec::new()),
-        _ => proposal(which, bytes),
+    let mut outcome = OutcomeHasher::default();
+    outcome.add(u64::from(request_type));
+
+    let mut member = TestMachine::new();
+    // Empty data means that the request does not go through the log.
+    let entry_data = match request_type {
+        0 => handle_range(&member, bytes, &mut outcome),
+        3 => handle_txn(&member, bytes, &mut outcome),
+        8 => decode_request::<pb::WatchRequest>(bytes).map(|_| Vec::new()),
+        9 => decode_request::<pb::LeaseTimeToLiveRequest>(bytes).map(|_| Vec::new()),
+        _ => encode_proposal(request_type, bytes),
     };
-    match entry {
-        Err(error) => kind.add_text(&error.to_string()),
-        Ok(entry) if entry.is_empty() => {}
-        Ok(entry) => {
-            let applied = bed.apply(EntryKind::Normal, &entry, true);
-            add_outcome(&mut kind, &applied);
-            let applied = applied.expect("no client can stop a member");
-            // An error is a normal reply to the client.
-            if let Err(error) = applied.outcome {
-                kind.add_text(&error.to_string());
+
+    match entry_data {
+        Err(error) => outcome.add_text(&error.to_string()),
+        Ok(entry_data) if entry_data.is_empty() => {}
+        Ok(entry_data) => {
+            let result = member.apply(EntryKind::Normal, &entry_data, true);
+            hash_apply_result(&mut outcome, &result);
+            let applied_entry = result.expect("no client request can stop a member");
+            // An error here is just returned to the client.
+            if let Err(error) = applied_entry.outcome {
+                outcome.add_text(&error.to_string());
             }
-            kind.add_size(bed.read_all().expect("a sound disk"));
+            outcome.add_size(member.read_all().expect("the disk has no faults"));
         }
     }
-    kind.end()
+    outcome.finish()
 }
 
-fn decoded<M: Message + Default>(bytes: Bytes) -> anyhow::Result<M> {
+fn decode_request<M: Message + Default>(bytes: Bytes) -> anyhow::Result<M> {
     Ok(M::decode(bytes)?)
 }
 
-fn range(bed: &TestMachine, bytes: Bytes, kind: &mut Kind) -> anyhow::Result<Vec<u8>> {
-    let request: pb::RangeRequest = decoded(bytes)?;
+fn handle_range(
+    member: &TestMachine,
+    bytes: Bytes,
+    outcome: &mut OutcomeHasher,
+) -> anyhow::Result<Vec<u8>> {
+    let request: pb::RangeRequest = decode_request(bytes)?;
     check::range(&request)?;
-    match bed.machine.view().range(&request) {
-        Ok(reply) => kind.add_size(reply.kvs.len()),
-        Err(error) => kind.add_text(&error.to_string()),
+    match member.machine.view().range(&request) {
+        Ok(response) => outcome.add_size(response.kvs.len()),
+        Err(error) => outcome.add_text(&error.to_string()),
     }
     Ok(Vec::new())
 }
 
-fn transaction(bed: &TestMachine, bytes: Bytes, kind: &mut Kind) -> anyhow::Result<Vec<u8>> {
-    let request: pb::TxnRequest = decoded(bytes)?;
-    kind.add_size(quota::txn_cost(&request) as usize);
+fn handle_txn(
+    member: &TestMachine,
+    bytes: Bytes,
+    outcome: &mut OutcomeHasher,
+) -> anyhow::Result<Vec<u8>> {
+    let request: pb::TxnRequest = decode_request(bytes)?;
+    outcome.add_size(quota::txn_cost(&request) as usize);
     check::txn(&request, TXN_OPS_DEFAULT)?;
+
     if classify::is_read_only(&request) {
-        match classify::read_only_txn(&bed.machine.view(), &request) {
-            Ok(reply) => kind.add_size(reply.responses.len()),
-            Err(error) => kind.add_text(&error.to_string()),
+        match classify::read_only_txn(&member.machine.view(), &request) {
+            Ok(response) => outcome.add_size(response.responses.len()),
+            Err(error) => outcome.add_text(&error.to_string()),
         }
     }
-    Ok(internal(1, |r| r.txn = Some(request)))
+    Ok(encode_request(1, |proposal| proposal.txn = Some(request)))
 }
 
-fn proposal(which: u8, bytes: Bytes) -> anyhow::Result<Vec<u8>> {
-    Ok(match which {
+fn encode_proposal(request_type: u8, bytes: Bytes) -> anyhow::Result<Vec<u8>> {
+    Ok(match request_type {
         1 => {
-            let request: pb::PutRequest = decoded(bytes)?;
+            let request: pb::PutRequest = decode_request(bytes)?;
             check::put(&request)?;
-            internal(1, |r| r.put = Some(request))
+            encode_request(1, |proposal| proposal.put = Some(request))
         }
         2 => {
-            let request: pb::DeleteRangeRequest = decoded(bytes)?;
+            let request: pb::DeleteRangeRequest = decode_request(bytes)?;
             check::delete_range(&request)?;
-            internal(1, |r| r.delete_range = Some(request))
+            encode_request(1, |proposal| proposal.delete_range = Some(request))
         }
         4 => {
-            let request = decoded(bytes)?;
-            internal(1, |r| r.compaction = Some(request))
+            let request = decode_request(bytes)?;
+            encode_request(1, |proposal| proposal.compaction = Some(request))
         }
         5 => {
-            let request = decoded(bytes)?;
-            internal(1, |r| r.lease_grant = Some(request))
+            let request = decode_request(bytes)?;
+            encode_request(1, |proposal| proposal.lease_grant = Some(request))
         }
         6 => {
-            let request = decoded(bytes)?;
-            internal(1, |r| r.lease_revoke = Some(request))
+            let request = decode_request(bytes)?;
+            encode_request(1, |proposal| proposal.lease_revoke = Some(request))
         }
         _ => {
-            let request = decoded(bytes)?;
-            internal(1, |r| r.alarm = Some(request))
+            let request = decode_request(bytes)?;
+            encode_request(1, |proposal| proposal.alarm = Some(request))
         }
     })
 }

@@ -1,7 +1,7 @@
-//! Target for the rows of a db, which is then loaded. Any content must either be refused with an
-//! error, or load and work.
+//! Fuzzes the loading of a database with arbitrary rows. The state machine must either reject the
+//! database with an error, or load it and keep working.
 //!
-//! Each row is a byte (its bucket), a key and a value.
+//! Each row is a byte that selects the bucket, followed by a length-prefixed key and value.
 
 use std::path::Path;
 
@@ -13,43 +13,48 @@ use mainstay_env_sim::SimDisk;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::EntryKind;
 
-use super::entries::{add_outcome, txn};
-use crate::Target;
-use crate::pieces::{Kind, Pieces, put_string};
-use crate::test_machine::{DB, LEASE, TestMachine, internal, put};
+use super::entries::{hash_apply_result, sample_txn};
+use crate::FuzzTarget;
+use crate::input::{InputReader, write_length_prefixed};
+use crate::outcome::OutcomeHasher;
+use crate::test_machine::{DB_PATH, LEASE_ID, TestMachine, encode_request, put_request};
 
-pub(crate) const TARGET: Target = Target { name: "rows", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "rows", seed_inputs, run_input };
 
 const OPTIONS: Options = Options { page_size: 1024, no_sync: true };
 
-fn seeds() -> Vec<Vec<u8>> {
-    let bed = TestMachine::new().restart();
-    let mut all = Vec::new();
-    let mut keys = Vec::new();
-    for (at, bucket) in Bucket::ALL.into_iter().enumerate() {
-        for (key, value) in bed.machine.backend().rows_of(bucket).expect("a sound disk") {
-            let mut row = vec![at as u8];
-            put_string(&mut row, &key);
-            put_string(&mut row, &value);
+fn seed_inputs() -> Vec<Vec<u8>> {
+    let member = TestMachine::new().restart();
+    let mut all_rows = Vec::new();
+    let mut key_rows = Vec::new();
+    for (bucket_index, bucket) in Bucket::ALL.into_iter().enumerate() {
+        for (key, value) in
+            member.machine.backend().rows_of(bucket).expect("the disk has no faults")
+        {
+            let mut row = vec![bucket_index as u8];
+            write_length_prefixed(&mut row, &key);
+            write_length_prefixed(&mut row, &value);
             if bucket == Bucket::Key {
-                keys.extend_from_slice(&row);
+                key_rows.extend_from_slice(&row);
             }
-            all.extend_from_slice(&row);
+            all_rows.extend_from_slice(&row);
         }
     }
-    vec![all, keys]
+    vec![all_rows, key_rows]
 }
 
-fn disk(input: &[u8]) -> SimDisk {
+fn disk_with_rows(input: &[u8]) -> SimDisk {
     let disk = SimDisk::new(1);
-    disk.create_dir_all(Path::new("/snap")).expect("a sound disk");
-    let mut bolt = Bolt::open(&disk, Path::new(DB), OPTIONS).expect("a new file");
+    disk.create_dir_all(Path::new("/snap")).expect("the disk has no faults");
+    let mut bolt =
+        Bolt::open(&disk, Path::new(DB_PATH), OPTIONS).expect("a new database can be created");
+
     let mut batch = WriteBatch::new();
-    let mut pieces = Pieces::new(input);
-    while !pieces.is_empty() {
-        let bucket = Bucket::ALL[usize::from(pieces.byte()) % Bucket::ALL.len()];
-        let key = pieces.string();
-        let value = pieces.string();
+    let mut reader = InputReader::new(input);
+    while !reader.is_empty() {
+        let bucket = Bucket::ALL[usize::from(reader.read_u8()) % Bucket::ALL.len()];
+        let key = reader.read_length_prefixed();
+        let value = reader.read_length_prefixed();
         batch.create_bucket(bucket.name());
         if !key.is_empty() && key.len() < 1000 {
             let key = Bytes::copy_from_slice(key);
@@ -57,54 +62,67 @@ fn disk(input: &[u8]) -> SimDisk {
             batch.put(bucket.name(), key, value);
         }
     }
-    bolt.commit(batch).expect("a sound disk");
+
+    bolt.commit(batch).expect("the disk has no faults");
     disk
 }
 
-/// Returns the requests that test a loaded db.
-fn script(revision: i64) -> Vec<Vec<u8>> {
-    let all =
+/// Returns requests that exercise a database after it has been loaded.
+fn probe_requests(revision: i64) -> Vec<Vec<u8>> {
+    let delete_all =
         pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let compaction = pb::CompactionRequest { revision, ..Default::default() };
     let lease = pb::LeaseGrantRequest { id: 5, ttl: 9 };
-    let checkpoints = vec![pb::LeaseCheckpoint { id: LEASE, remaining_ttl: -1 }];
+    let checkpoints = vec![pb::LeaseCheckpoint { id: LEASE_ID, remaining_ttl: -1 }];
+
     vec![
-        internal(1, |r| r.put = Some(pb::PutRequest { prev_kv: true, ..put("a", 0) })),
-        internal(1, |r| r.lease_grant = Some(lease)),
-        internal(1, |r| r.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints })),
-        internal(1, |r| r.put = Some(put("b", 5))),
-        internal(1, |r| r.txn = Some(txn())),
-        internal(1, |r| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: LEASE })),
-        internal(1, |r| r.compaction = Some(compaction)),
-        internal(1, |r| r.delete_range = Some(all)),
+        encode_request(1, |request| {
+            request.put = Some(pb::PutRequest { prev_kv: true, ..put_request("a", 0) })
+        }),
+        encode_request(1, |request| request.lease_grant = Some(lease)),
+        encode_request(1, |request| {
+            request.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints })
+        }),
+        encode_request(1, |request| request.put = Some(put_request("b", 5))),
+        encode_request(1, |request| request.txn = Some(sample_txn())),
+        encode_request(1, |request| {
+            request.lease_revoke = Some(pb::LeaseRevokeRequest { id: LEASE_ID })
+        }),
+        encode_request(1, |request| request.compaction = Some(compaction)),
+        encode_request(1, |request| request.delete_range = Some(delete_all)),
     ]
 }
 
-fn run(input: &[u8]) -> u64 {
-    let disk = disk(input);
-    let mut kind = Kind::default();
-    let mut bed = match TestMachine::open(&disk) {
-        Ok(bed) => bed,
+fn run_input(input: &[u8]) -> u64 {
+    let disk = disk_with_rows(input);
+    let mut outcome = OutcomeHasher::default();
+    let mut member = match TestMachine::open(&disk) {
+        Ok(member) => member,
         Err(error) => {
-            kind.add_text(&error.to_string());
-            return kind.end();
+            outcome.add_text(&error.to_string());
+            return outcome.finish();
         }
     };
-    match bed.read_all() {
-        Ok(rows) => kind.add_size(rows),
-        Err(error) => kind.add_text(&error.to_string()),
+
+    match member.read_all() {
+        Ok(key_count) => outcome.add_size(key_count),
+        Err(error) => outcome.add_text(&error.to_string()),
     }
-    let revision = bed.machine.view().revision();
-    if bed.machine.applied().0.0 > u64::MAX / 2 {
-        // No real log has such an index. A boot compares log and db, and refuses.
-        return kind.end();
+
+    let revision = member.machine.view().revision();
+    let (applied_index, _) = member.machine.applied();
+    if applied_index.0 > u64::MAX / 2 {
+        // No log gets this long, so startup would reject the database when it compares the
+        // applied index with the WAL.
+        return outcome.finish();
     }
-    for entry in script(revision) {
-        let result = bed.apply(EntryKind::Normal, &entry, true);
-        add_outcome(&mut kind, &result);
+
+    for entry in probe_requests(revision) {
+        let result = member.apply(EntryKind::Normal, &entry, true);
+        hash_apply_result(&mut outcome, &result);
         if result.is_err() {
             break;
         }
     }
-    kind.end()
+    outcome.finish()
 }

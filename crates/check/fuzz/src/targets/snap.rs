@@ -1,7 +1,7 @@
-//! Target for `.snap` files, and the v2 store in them.
+//! Fuzzes `.snap` files and the v2 store that they contain.
 //!
-//! If the first byte is 0, the rest is the file. With 1, a checksum is added. With 2, the rest is
-//! only the store's JSON.
+//! The first byte selects what the rest is: 1 for a Raft snapshot, which gets a valid checksum, 2
+//! for the v2 store's JSON, and anything else for a complete file.
 
 use std::path::Path;
 
@@ -15,14 +15,14 @@ use mainstay_types::{Index, MemberId, Term, Version};
 use mainstay_wal::snap::{list, load, load_newest, save};
 use mainstay_wal::{SnapshotMark, convert};
 
-use crate::Target;
-use crate::pieces::Kind;
+use crate::FuzzTarget;
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "snap", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "snap", seed_inputs, run_input };
 
-const DIR: &str = "/snap";
+const SNAP_DIR: &str = "/snap";
 
-fn membership() -> Membership {
+fn sample_membership() -> Membership {
     let mut membership = Membership::default();
     for id in [7, 9] {
         membership.apply(mainstay_membership::Change::Add(Member {
@@ -33,85 +33,96 @@ fn membership() -> Membership {
             ..Member::default()
         }));
     }
+
     membership.apply(mainstay_membership::Change::Remove(MemberId(9)));
     membership.set_version(Version::major_minor(3, 5));
     membership
 }
 
-fn snapshot() -> Snapshot {
-    let data = Bytes::from(membership().to_v2_json());
+fn sample_snapshot() -> Snapshot {
+    let data = Bytes::from(sample_membership().to_v2_json());
     let conf_state = ConfState { voters: vec![MemberId(7)], ..ConfState::default() };
     Snapshot { data, index: Index(5), term: Term(2), conf_state }
 }
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     let disk = SimDisk::new(1);
-    disk.create_dir_all(Path::new(DIR)).expect("a sound disk");
-    let path = save(&disk, Path::new(DIR), &snapshot()).expect("a sound disk");
-    let file = disk.contents(path).expect("just saved");
-    let inner = convert::snapshot_to_pb(&snapshot()).encode_to_vec();
+    disk.create_dir_all(Path::new(SNAP_DIR)).expect("the disk has no faults");
+    let path =
+        save(&disk, Path::new(SNAP_DIR), &sample_snapshot()).expect("the disk has no faults");
+    let file = disk.contents(path).expect("the file exists");
+    let raft_snapshot = convert::snapshot_to_pb(&sample_snapshot()).encode_to_vec();
+
     vec![
         [&[0], &file[..]].concat(),
-        [&[1], &inner[..]].concat(),
-        [&[2], &membership().to_v2_json()[..]].concat(),
+        [&[1], &raft_snapshot[..]].concat(),
+        [&[2], &sample_membership().to_v2_json()[..]].concat(),
     ]
 }
 
-fn run(input: &[u8]) -> u64 {
-    let mut kind = Kind::default();
-    let Some((how, rest)) = input.split_first() else { return 0 };
-    match how {
-        2 => store(rest, &mut kind),
+fn run_input(input: &[u8]) -> u64 {
+    let mut outcome = OutcomeHasher::default();
+    let Some((mode, rest)) = input.split_first() else { return 0 };
+    match mode {
+        2 => check_v2_store(rest, &mut outcome),
         1 => {
-            let inside = raftpb::Snapshot::decode(rest).ok().and_then(|s| s.metadata);
-            let inside = inside.unwrap_or_default();
-            let term = inside.term.unwrap_or(0);
-            let index = inside.index.unwrap_or(0);
+            let metadata = raftpb::Snapshot::decode(rest)
+                .ok()
+                .and_then(|snapshot| snapshot.metadata)
+                .unwrap_or_default();
+            let term = metadata.term.unwrap_or(0);
+            let index = metadata.index.unwrap_or(0);
             let data = Bytes::copy_from_slice(rest);
-            let outer =
+            let envelope =
                 snappb::Snapshot { crc: Some(super::wal::crc32c(0, rest)), data: Some(data) };
-            file(&outer.encode_to_vec(), term, index, &mut kind);
+            check_snap_file(&envelope.encode_to_vec(), term, index, &mut outcome);
         }
-        _ => file(rest, 2, 5, &mut kind),
+        _ => check_snap_file(rest, 2, 5, &mut outcome),
     }
-    kind.end()
+    outcome.finish()
 }
 
-/// Tests a directory with this file and an older, valid one, which must be used if this file is
-/// invalid.
-fn file(bytes: &[u8], term: u64, index: u64, kind: &mut Kind) {
+/// Loads `bytes` from a directory that also holds an older, valid snapshot. If `bytes` is
+/// invalid, loading must fall back to the older one.
+fn check_snap_file(bytes: &[u8], term: u64, index: u64, outcome: &mut OutcomeHasher) {
     let disk = SimDisk::new(1);
-    let dir = Path::new(DIR);
-    disk.create_dir_all(dir).expect("a sound disk");
-    let older = Snapshot { index: Index(1), term: Term(1), ..snapshot() };
-    save(&disk, dir, &older).expect("a sound disk");
-    disk.install(format!("{DIR}/{term:016x}-{index:016x}.snap"), bytes);
-    for name in list(&disk, dir).expect("a sound disk") {
+    let dir = Path::new(SNAP_DIR);
+    disk.create_dir_all(dir).expect("the disk has no faults");
+    let older_snapshot = Snapshot { index: Index(1), term: Term(1), ..sample_snapshot() };
+    save(&disk, dir, &older_snapshot).expect("the disk has no faults");
+    disk.install(format!("{SNAP_DIR}/{term:016x}-{index:016x}.snap"), bytes);
+
+    for name in list(&disk, dir).expect("the disk has no faults") {
         match load(&disk, dir, name) {
-            Ok(snapshot) => store(&snapshot.data, kind),
-            Err(error) => kind.add_text(&error.to_string()),
+            Ok(snapshot) => check_v2_store(&snapshot.data, outcome),
+            Err(error) => outcome.add_text(&error.to_string()),
         }
     }
-    let mark =
+
+    let make_mark =
         |term, index| SnapshotMark { index: Index(index), term: Term(term), conf_state: None };
-    let marks = [mark(1, 1), mark(term, index)];
-    let (newest, broken) = load_newest(&disk, dir, &marks).expect("a sound disk");
-    kind.add_size(broken.len());
+    let marks = [make_mark(1, 1), make_mark(term, index)];
+    let (newest_snapshot, damaged_files) =
+        load_newest(&disk, dir, &marks).expect("the disk has no faults");
+    outcome.add_size(damaged_files.len());
     if (term, index) != (1, 1) {
-        assert!(newest.is_some(), "the older snapshot is there");
+        assert!(newest_snapshot.is_some(), "loading did not fall back to the older snapshot");
     }
 }
 
-/// Parses the store's JSON. An accepted one is written and parsed again.
-fn store(json: &[u8], kind: &mut Kind) {
+/// Parses v2 store JSON. If it is accepted, the member IDs must survive a round trip.
+fn check_v2_store(json: &[u8], outcome: &mut OutcomeHasher) {
     match V2Snapshot::parse(json) {
-        Ok(parsed) => {
-            let again = V2Snapshot::parse(&parsed.membership.to_v2_json());
-            let again = again.expect("what we write we read").membership;
-            let ids = |m: &Membership| m.members().map(|member| member.id).collect::<Vec<_>>();
-            assert_eq!(ids(&again), ids(&parsed.membership));
-            kind.add_size(ids(&again).len());
+        Ok(v2_store) => {
+            let round_trip_membership = V2Snapshot::parse(&v2_store.membership.to_v2_json())
+                .expect("serialized membership can be parsed")
+                .membership;
+            let member_ids = |membership: &Membership| {
+                membership.members().map(|member| member.id).collect::<Vec<_>>()
+            };
+            assert_eq!(member_ids(&round_trip_membership), member_ids(&v2_store.membership));
+            outcome.add_size(member_ids(&round_trip_membership).len());
         }
-        Err(error) => kind.add_text(&error.to_string()),
+        Err(error) => outcome.add_text(&error.to_string()),
     }
 }

@@ -1,7 +1,7 @@
-//! Target for credentials of clients: headers, simple tokens, signed tokens, logins.
+//! Fuzzes client credentials: headers, simple tokens, JWTs and `Authenticate` requests.
 //!
-//! The first byte selects the kind. Only issued tokens may be accepted, and of signed claims only
-//! the signed content.
+//! The first byte selects which of these the input is. Only tokens that were issued may be
+//! accepted, and a verified JWT must yield exactly the claims that were signed.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -15,164 +15,194 @@ use mainstay_proto::{Message as _, descriptors, etcdserverpb as pb};
 use mainstay_types::base64;
 use serde_json::Value;
 
-use crate::Target;
-use crate::pieces::Kind;
+use crate::FuzzTarget;
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "tokens", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "tokens", seed_inputs, run_input };
 
-const SECRET: &[u8] = b"a secret of thirty-two bytes, hm";
-const SIMPLE: &str = "abcdefghijklmnop.17";
-/// Time of day in all tests.
+const HMAC_SECRET: &[u8] = b"a secret of thirty-two bytes, hm";
+const SIMPLE_TOKEN: &str = "abcdefghijklmnop.17";
+/// The fixed wall-clock time at which tokens are issued and verified.
 const NOW: Duration = Duration::from_secs(1_700_000_000);
-const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
+const AUTHENTICATE_RPC: &str = "/etcdserverpb.Auth/Authenticate";
 
 /// Token providers, and the tokens that they have issued.
-struct Issuers {
-    simple: SimpleTokens,
+struct TokenIssuers {
+    simple_tokens: SimpleTokens,
     signers: [Jwt; 2],
-    signed: [String; 2],
+    signed_tokens: [String; 2],
 }
 
-fn issuers() -> &'static Issuers {
-    static ISSUERS: OnceLock<Issuers> = OnceLock::new();
+fn token_issuers() -> &'static TokenIssuers {
+    static ISSUERS: OnceLock<TokenIssuers> = OnceLock::new();
     ISSUERS.get_or_init(|| {
-        let simple = SimpleTokens::new(Duration::from_secs(60));
-        simple.issue("alice", SIMPLE, NOW);
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key");
-        let der = pair.to_pkcs8v1().expect("a document");
-        let mut text = Vec::new();
-        base64::encode_into(der.as_ref(), &mut text);
-        let lines = text.chunks(64).collect::<Vec<_>>().join(&b'\n');
-        let ends = |word: &str| format!("-----{word} PRIVATE KEY-----\n").into_bytes();
-        let pem = [ends("BEGIN"), lines, b"\n".to_vec(), ends("END")].concat();
-        let signers = [signer("HS256", SECRET), signer("ES256", &pem)];
-        let signed = [&signers[0], &signers[1]]
-            .map(|jwt| jwt.sign("alice", 7, b"hash", NOW).expect("a private key"));
-        Issuers { simple, signers, signed }
+        let simple_tokens = SimpleTokens::new(Duration::from_secs(60));
+        simple_tokens.issue("alice", SIMPLE_TOKEN, NOW);
+
+        let key_pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING)
+            .expect("the key type is supported");
+        let der = key_pair.to_pkcs8v1().expect("the key can be serialized");
+        let mut base64_key = Vec::new();
+        base64::encode_into(der.as_ref(), &mut base64_key);
+        let lines = base64_key.chunks(64).collect::<Vec<_>>().join(&b'\n');
+        let pem_boundary =
+            |keyword: &str| format!("-----{keyword} PRIVATE KEY-----\n").into_bytes();
+        let pem = [pem_boundary("BEGIN"), lines, b"\n".to_vec(), pem_boundary("END")].concat();
+
+        let signers = [load_jwt_signer("HS256", HMAC_SECRET), load_jwt_signer("ES256", &pem)];
+        let signed_tokens = [&signers[0], &signers[1]]
+            .map(|jwt| jwt.sign("alice", 7, b"hash", NOW).expect("the signer has a private key"));
+        TokenIssuers { simple_tokens, signers, signed_tokens }
     })
 }
 
-fn signer(method: &str, key: &[u8]) -> Jwt {
-    let path = tempfile::NamedTempFile::new().expect("a temporary file").into_temp_path();
-    std::fs::write(&path, key).expect("the temporary directory takes a file");
-    let text = format!("jwt,sign-method={method},priv-key={}", path.display());
-    let Ok((TokenKind::Jwt(options), _)) = TokenKind::parse(&text, |_| None) else {
-        panic!("{text} is understood")
+fn load_jwt_signer(method: &str, key: &[u8]) -> Jwt {
+    let path =
+        tempfile::NamedTempFile::new().expect("a temporary file can be created").into_temp_path();
+    std::fs::write(&path, key).expect("the temporary file is writable");
+
+    let auth_token_flag = format!("jwt,sign-method={method},priv-key={}", path.display());
+    let Ok((TokenKind::Jwt(options), _)) = TokenKind::parse(&auth_token_flag, |_| None) else {
+        panic!("cannot parse {auth_token_flag}")
     };
-    Jwt::load(options).expect("a key")
+    Jwt::load(options).expect("the key type is supported")
 }
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     let headers = "authorization: Bearer a.1\ntoken: b.2\ngrpc-metadata-token: c.3\n\
                    cookie: x=y; token=d.4\nsec-websocket-protocol: Bearer, e.5\n\
                    grpcgateway-accept: no\ngrpc-metadata-authorization: f.6";
     let claims = r#"{"alg":"HS256","typ":"JWT"}{"username":"alice","revision":7,
         "exp":1700000300,"nbf":1.6e9,"mainstay_password":"x"}"#;
-    let other = r#"{"alg":"HS256"}{"username":"a\u0000","revision":-1e300,"exp":0}"#;
+    let extreme_claims = r#"{"alg":"HS256"}{"username":"a\u0000","revision":-1e300,"exp":0}"#;
     let login = pb::AuthenticateRequest { name: "alice".into(), password: "p:\u{e9}".into() };
-    let seed = |kind: u8, text: &[u8]| [&[kind], text].concat();
-    let signed = issuers().signed.iter().map(|token| seed(1, token.as_bytes()));
-    let others = [
-        seed(0, headers.as_bytes()),
-        seed(1, SIMPLE.as_bytes()),
-        seed(2, claims.as_bytes()),
-        seed(2, other.as_bytes()),
-        seed(3, &login.encode_to_vec()),
-        seed(4, br#"{"name":"alice","password":"p:\u00e9"}"#),
+
+    let make_seed = |mode: u8, text: &[u8]| [&[mode], text].concat();
+    let jwt_seeds =
+        token_issuers().signed_tokens.iter().map(|token| make_seed(1, token.as_bytes()));
+    let other_seeds = [
+        make_seed(0, headers.as_bytes()),
+        make_seed(1, SIMPLE_TOKEN.as_bytes()),
+        make_seed(2, claims.as_bytes()),
+        make_seed(2, extreme_claims.as_bytes()),
+        make_seed(3, &login.encode_to_vec()),
+        make_seed(4, br#"{"name":"alice","password":"p:\u00e9"}"#),
     ];
-    signed.chain(others).collect()
+    jwt_seeds.chain(other_seeds).collect()
 }
 
-fn run(input: &[u8]) -> u64 {
-    let Some((which, rest)) = input.split_first() else { return 0 };
-    let mut kind = Kind::default();
-    kind.add(u64::from(which % 5));
-    match which % 5 {
-        0 => headers(rest, &mut kind),
-        1 => token(&String::from_utf8_lossy(rest), &mut kind),
-        2 => claims(rest, &mut kind),
-        3 => login(rest, &mut kind),
+fn run_input(input: &[u8]) -> u64 {
+    let Some((mode, rest)) = input.split_first() else { return 0 };
+    let mut outcome = OutcomeHasher::default();
+    outcome.add(u64::from(mode % 5));
+
+    match mode % 5 {
+        0 => check_headers(rest, &mut outcome),
+        1 => check_token(&String::from_utf8_lossy(rest), &mut outcome),
+        2 => check_jwt_claims(rest, &mut outcome),
+        3 => check_authenticate_request(rest, &mut outcome),
         _ => {
-            let request = descriptors::call(LOGIN).expect("a call").input();
-            match mainstay_proto_json::read(&request, rest, 4_096) {
-                Ok(message) => login(&message, &mut kind),
-                Err(error) => kind.add_text(&error.to_string()),
+            let descriptor = descriptors::call(AUTHENTICATE_RPC).expect("the RPC exists").input();
+            match mainstay_proto_json::read(&descriptor, rest, 4_096) {
+                Ok(message) => check_authenticate_request(&message, &mut outcome),
+                Err(error) => outcome.add_text(&error.to_string()),
             }
         }
     }
-    kind.end()
+    outcome.finish()
 }
 
-/// Checks the credentials from headers. The token must be in one of the headers, and certificates
-/// do not count behind the gateway.
-fn headers(text: &[u8], kind: &mut Kind) {
-    let lines = text.split(|byte| *byte == b'\n');
-    let pairs = lines.filter_map(|line| {
-        let colon = line.iter().position(|byte| *byte == b':')?;
-        Some((&line[..colon], line[colon + 1..].trim_ascii()))
-    });
-    let pairs: Vec<(&[u8], &[u8])> = pairs.collect();
+/// Extracts credentials from headers. Any token must come from one of the headers, and a client
+/// certificate must not authenticate requests made through the gateway.
+fn check_headers(text: &[u8], outcome: &mut OutcomeHasher) {
+    let headers: Vec<(&[u8], &[u8])> = text
+        .split(|byte| *byte == b'\n')
+        .filter_map(|line| {
+            let colon = line.iter().position(|byte| *byte == b':')?;
+            Some((&line[..colon], line[colon + 1..].trim_ascii()))
+        })
+        .collect();
+
     for api in fuzz_targets::Api::ALL {
-        let (token, certificate) = fuzz_targets::credentials(api, &pairs);
-        kind.add(u64::from(token.is_some()) << 1 | u64::from(certificate));
-        assert!(!certificate || api == fuzz_targets::Api::Grpc);
+        let (token, accepts_certificate) = fuzz_targets::credentials(api, &headers);
+        outcome.add(u64::from(token.is_some()) << 1 | u64::from(accepts_certificate));
+        assert!(!accepts_certificate || api == fuzz_targets::Api::Grpc);
+
         let Some(token) = token.filter(|token| !token.is_empty()) else { continue };
         let contains_token =
-            |value: &[u8]| value.windows(token.len()).any(|at| at == token.as_bytes());
-        assert!(pairs.iter().any(|(_, value)| contains_token(value)), "{token:?} is in none");
-        self::token(&token, kind);
+            |value: &[u8]| value.windows(token.len()).any(|window| window == token.as_bytes());
+        assert!(
+            headers.iter().any(|(_, value)| contains_token(value)),
+            "{token:?} is not in any header"
+        );
+        check_token(&token, outcome);
     }
 }
 
-fn token(token: &str, kind: &mut Kind) {
-    let known = issuers();
-    let simple = known.simple.user_of(token, NOW);
-    assert_eq!(simple.is_some(), token == SIMPLE, "{token:?}");
-    kind.add(token_index(token).map_or(0, |index| 1 + u64::from(index > 17)));
-    assert!(!fingerprint(token).contains(token) || token.len() < 6, "{token:?} can be read");
-    for (jwt, signed) in known.signers.iter().zip(&known.signed) {
+fn check_token(token: &str, outcome: &mut OutcomeHasher) {
+    let issuers = token_issuers();
+    let user = issuers.simple_tokens.user_of(token, NOW);
+    assert_eq!(user.is_some(), token == SIMPLE_TOKEN, "{token:?}");
+    outcome.add(token_index(token).map_or(0, |index| 1 + u64::from(index > 17)));
+    assert!(
+        !fingerprint(token).contains(token) || token.len() < 6,
+        "the fingerprint reveals {token:?}"
+    );
+
+    for (jwt, signed_token) in issuers.signers.iter().zip(&issuers.signed_tokens) {
         match jwt.verify(token, NOW) {
-            Ok(_) => assert_eq!(token, signed, "nobody has signed it"),
-            Err(refusal) => kind.add_text(&refusal.to_string()),
+            Ok(_) => assert_eq!(token, signed_token, "a forged token was accepted"),
+            Err(error) => outcome.add_text(&error.to_string()),
         }
     }
 }
 
-/// Checks a signed token. The input is its header and its claims, and the signature is valid.
-fn claims(text: &[u8], kind: &mut Kind) {
-    let end = text.iter().position(|byte| *byte == b'}').map_or(0, |at| at + 1);
-    let (header, claims) = text.split_at(end);
-    let part = |bytes: &[u8]| {
+/// Treats `text` as a JWT header followed by claims, signs them correctly, and verifies the token.
+fn check_jwt_claims(text: &[u8], outcome: &mut OutcomeHasher) {
+    let header_len = text.iter().position(|byte| *byte == b'}').map_or(0, |offset| offset + 1);
+    let (header, claims) = text.split_at(header_len);
+    let encode_base64url = |bytes: &[u8]| {
         let mut text = Vec::new();
         base64::encode_into(bytes, &mut text);
-        let text = String::from_utf8(text).expect("letters");
+        let text = String::from_utf8(text).expect("base64 is ASCII");
         text.trim_end_matches('=').replace('+', "-").replace('/', "_")
     };
-    let text = format!("{}.{}", part(header), part(claims));
-    let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET);
-    let signed = format!("{text}.{}", part(hmac::sign(&key, text.as_bytes()).as_ref()));
-    match issuers().signers[0].verify(&signed, NOW) {
-        Err(refusal) => kind.add_text(&refusal.to_string()),
-        Ok(verified) => {
-            let parsed: Value = serde_json::from_slice(claims).expect("it was read");
-            assert_eq!(parsed["username"].as_str(), Some(&*verified.user));
-            let exp = parsed["exp"].as_f64().filter(|exp| *exp != 0.0);
-            assert!(exp.is_none_or(|exp| exp > NOW.as_secs_f64()), "{exp:?} is over");
-            kind.add(
-                u64::from(verified.revision > 7) << 1 | u64::from(verified.password.is_some()),
+
+    let signing_input = format!("{}.{}", encode_base64url(header), encode_base64url(claims));
+    let key = hmac::Key::new(hmac::HMAC_SHA256, HMAC_SECRET);
+    let signed_token = format!(
+        "{signing_input}.{}",
+        encode_base64url(hmac::sign(&key, signing_input.as_bytes()).as_ref())
+    );
+
+    match token_issuers().signers[0].verify(&signed_token, NOW) {
+        Err(error) => outcome.add_text(&error.to_string()),
+        Ok(verified_claims) => {
+            let json_claims: Value =
+                serde_json::from_slice(claims).expect("verified claims are valid JSON");
+            assert_eq!(json_claims["username"].as_str(), Some(&*verified_claims.user));
+            let expiry = json_claims["exp"].as_f64().filter(|expiry| *expiry != 0.0);
+            assert!(
+                expiry.is_none_or(|expiry| expiry > NOW.as_secs_f64()),
+                "accepted a token that expired at {expiry:?}"
+            );
+            outcome.add(
+                u64::from(verified_claims.revision > 7) << 1
+                    | u64::from(verified_claims.password.is_some()),
             );
         }
     }
 }
 
-/// Checks a login, as a protobuf message and as JSON.
-fn login(message: &[u8], kind: &mut Kind) {
+/// Decodes an `AuthenticateRequest` and asserts that it round-trips.
+fn check_authenticate_request(message: &[u8], outcome: &mut OutcomeHasher) {
     match pb::AuthenticateRequest::decode(Bytes::copy_from_slice(message)) {
-        Err(error) => kind.add_text(&error.to_string()),
+        Err(error) => outcome.add_text(&error.to_string()),
         Ok(request) => {
-            let again = pb::AuthenticateRequest::decode(Bytes::from(request.encode_to_vec()));
-            assert_eq!(again.as_ref(), Ok(&request));
-            kind.add(
+            let decoded_request =
+                pb::AuthenticateRequest::decode(Bytes::from(request.encode_to_vec()));
+            assert_eq!(decoded_request.as_ref(), Ok(&request));
+            outcome.add(
                 u64::from(request.name.is_empty()) << 1 | u64::from(request.password.is_empty()),
             );
         }

@@ -1,7 +1,7 @@
-//! Target for segments of the log: opens and reads them, appends records, and opens them again.
+//! Fuzzes WAL segments: reads and opens them, appends an entry, and reopens them.
 //!
-//! If the first byte is 0, the rest is a segment. Otherwise the rest describes records, which get
-//! valid frames and checksums, so that mutations reach the code behind these checks.
+//! If the first byte is 0, the rest is a raw segment. Otherwise the rest is a list of records,
+//! which are given valid framing and checksums so that mutations get past those checks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,73 +13,83 @@ use mainstay_raft::{ConfState, Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 use mainstay_wal::{Metadata, SnapshotMark, Wal, WalError, WalOptions, read, valid_snapshots};
 
-use crate::Target;
-use crate::pieces::{Kind, Pieces, put_string};
+use crate::FuzzTarget;
+use crate::input::{InputReader, write_length_prefixed};
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "wal", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "wal", seed_inputs, run_input };
 
-const DIR: &str = "/wal";
+const WAL_DIR: &str = "/wal";
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, sync: true };
-const AS_IS: u8 = 0;
-const RECORDS: u8 = 1;
-/// Value in the place of a record's kind that starts the next segment.
-const CUT: u8 = 9;
+const MODE_RAW_SEGMENT: u8 = 0;
+const MODE_RECORDS: u8 = 1;
+/// A pseudo record type that starts a new segment.
+const NEW_SEGMENT: u8 = 9;
+/// Type of the record that begins each segment and carries the running checksum.
+const CRC_RECORD: u8 = 4;
 
 fn entry(index: u64, data: &[u8]) -> Entry {
     let data = Bytes::copy_from_slice(data);
     Entry { term: Term(2), index: Index(index), kind: EntryKind::Normal, data }
 }
 
-/// Returns a log of one or more segments, from our own writer.
-fn log(entries: u64, data: &[u8]) -> SimDisk {
+/// Returns a disk with a valid WAL of one or more segments.
+fn disk_with_wal(entry_count: u64, data: &[u8]) -> SimDisk {
     let disk = SimDisk::new(1);
     let metadata = Metadata { member: MemberId(7), cluster: ClusterId(8) };
-    let shared = Arc::new(disk.clone());
-    let mut wal = Wal::create_with(shared, Path::new(DIR), metadata, OPTIONS).expect("a new log");
-    for index in 1..=entries {
+    let shared_disk = Arc::new(disk.clone());
+    let mut wal = Wal::create_with(shared_disk, Path::new(WAL_DIR), metadata, OPTIONS)
+        .expect("a new WAL can be created");
+
+    for index in 1..=entry_count {
         let state = HardState { term: Term(2), vote: MemberId(7), commit: Index(index - 1) };
-        wal.save(Some(&state), &[entry(index, data)], true).expect("a sound disk");
+        wal.save(Some(&state), &[entry(index, data)], true).expect("the disk has no faults");
         if index == 3 {
             let conf_state = Some(ConfState { voters: vec![MemberId(7)], ..ConfState::default() });
             let mark = SnapshotMark { index: Index(2), term: Term(2), conf_state };
-            wal.save_snapshot(&mark).expect("a sound disk");
+            wal.save_snapshot(&mark).expect("the disk has no faults");
         }
     }
-    wal.close().expect("a sound disk");
+
+    wal.close().expect("the disk has no faults");
     disk
 }
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
-    for (entries, data) in [(0, &b""[..]), (2, b"x"), (6, b""), (12, &[7; 200])] {
-        let disk = log(entries, data);
+    for (entry_count, data) in [(0, &b""[..]), (2, b"x"), (6, b""), (12, &[7; 200])] {
+        let disk = disk_with_wal(entry_count, data);
         for path in disk.paths().into_iter().filter(|path| path.ends_with(".wal")) {
-            let segment = disk.contents(&path).expect("listed");
-            let end = segment.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 9);
-            let mut seed = vec![AS_IS];
+            let segment = disk.contents(&path).expect("the file exists");
+            let end = segment.iter().rposition(|byte| *byte != 0).map_or(0, |offset| offset + 9);
+            let mut seed = vec![MODE_RAW_SEGMENT];
             seed.extend_from_slice(&segment[..end.next_multiple_of(8).min(segment.len())]);
             seeds.push(seed);
         }
     }
+
+    // Protobuf payloads for a metadata, snapshot, hard state and entry record.
     let metadata = [8, 7, 16, 8];
     let mark = [8, 0, 16, 0];
     let state = [8, 2, 16, 7, 24, 0];
     let entry = [8, 0, 16, 2, 24, 1, 34, 1, 120];
-    let mut seed = vec![RECORDS];
-    for (kind, data) in [(1, &metadata[..]), (5, &mark), (2, &entry), (3, &state)] {
-        seed.push(kind);
-        put_string(&mut seed, data);
+
+    let mut seed = vec![MODE_RECORDS];
+    for (record_type, data) in [(1, &metadata[..]), (5, &mark), (2, &entry), (3, &state)] {
+        seed.push(record_type);
+        write_length_prefixed(&mut seed, data);
     }
     seeds.push(seed.clone());
-    for (kind, data) in [(CUT, &[][..]), (1, &metadata), (3, &state), (2, &entry)] {
-        seed.push(kind);
-        put_string(&mut seed, data);
+
+    for (record_type, data) in [(NEW_SEGMENT, &[][..]), (1, &metadata), (3, &state), (2, &entry)] {
+        seed.push(record_type);
+        write_length_prefixed(&mut seed, data);
     }
     seeds.push(seed);
     seeds
 }
 
-fn varint(out: &mut Vec<u8>, mut number: u64) {
+fn append_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -87,111 +97,124 @@ fn varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-fn frame(out: &mut Vec<u8>, crc: &mut u32, kind: u8, data: &[u8]) {
+fn append_record(out: &mut Vec<u8>, crc: &mut u32, record_type: u8, data: &[u8]) {
     *crc = crc32c(*crc, data);
-    let mut record = vec![0x08, kind, 0x10];
-    varint(&mut record, u64::from(*crc));
-    if kind != 4 {
+    let mut record = vec![0x08, record_type, 0x10];
+    append_varint(&mut record, u64::from(*crc));
+    if record_type != CRC_RECORD {
         record.push(0x1a);
-        varint(&mut record, data.len() as u64);
+        append_varint(&mut record, data.len() as u64);
         record.extend_from_slice(data);
     }
+
+    // Records are padded to 8 bytes. The top byte of the length field encodes the padding.
     let padding = record.len().wrapping_neg() % 8;
-    let top = if padding == 0 { 0 } else { 0x80 | padding as u64 };
-    out.extend_from_slice(&(record.len() as u64 | top << 56).to_le_bytes());
+    let padding_tag = if padding == 0 { 0 } else { 0x80 | padding as u64 };
+    out.extend_from_slice(&(record.len() as u64 | padding_tag << 56).to_le_bytes());
     out.extend_from_slice(&record);
     out.resize(out.len() + padding, 0);
 }
 
 /// Computes CRC-32C bit by bit, which is fast enough for small inputs.
-pub(crate) fn crc32c(before: u32, data: &[u8]) -> u32 {
-    !data.iter().fold(!before, |crc, byte| {
+pub(crate) fn crc32c(initial_crc: u32, data: &[u8]) -> u32 {
+    !data.iter().fold(!initial_crc, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| {
             (crc >> 1) ^ (0x82f6_3b78 & (crc & 1).wrapping_neg())
         })
     })
 }
 
-/// Returns the segments that an input describes.
-fn segments(input: &[u8]) -> Vec<Vec<u8>> {
-    let mut pieces = Pieces::new(input);
-    if pieces.byte() == AS_IS {
-        return vec![pieces.rest().to_vec()];
+/// Converts a fuzz input into the contents of segment files.
+fn build_segments(input: &[u8]) -> Vec<Vec<u8>> {
+    let mut reader = InputReader::new(input);
+    if reader.read_u8() == MODE_RAW_SEGMENT {
+        return vec![reader.read_to_end().to_vec()];
     }
+
     let mut crc = 0;
     let mut segments = vec![Vec::new()];
-    frame(&mut segments[0], &mut crc, 4, &[]);
-    while !pieces.is_empty() {
-        let kind = pieces.byte();
-        let data = pieces.string();
-        if kind == CUT && segments.len() < 4 {
+    append_record(&mut segments[0], &mut crc, CRC_RECORD, &[]);
+    while !reader.is_empty() {
+        let record_type = reader.read_u8();
+        let data = reader.read_length_prefixed();
+        if record_type == NEW_SEGMENT && segments.len() < 4 {
             segments.push(Vec::new());
         }
-        let last = segments.last_mut().expect("there is a first");
-        match kind {
-            CUT => frame(last, &mut crc, 4, &[]),
-            _ => frame(last, &mut crc, kind, data),
+        let segment = segments.last_mut().expect("there is at least one segment");
+        match record_type {
+            NEW_SEGMENT => append_record(segment, &mut crc, CRC_RECORD, &[]),
+            _ => append_record(segment, &mut crc, record_type, data),
         }
     }
-    let last = segments.last_mut().expect("there is a first");
-    last.resize(last.len() + 64, 0);
+
+    let segment = segments.last_mut().expect("there is at least one segment");
+    segment.resize(segment.len() + 64, 0);
     segments
 }
 
-fn run(input: &[u8]) -> u64 {
+fn run_input(input: &[u8]) -> u64 {
     let disk = SimDisk::new(1);
-    let dir = Path::new(DIR);
-    disk.create_dir_all(dir).expect("a sound disk");
-    for (seq, segment) in segments(input).into_iter().enumerate() {
-        // The first index in the name may be wrong, because the records have the entries' indexes.
-        disk.install(format!("{DIR}/{seq:016x}-{seq:016x}.wal"), &segment);
+    let dir = Path::new(WAL_DIR);
+    disk.create_dir_all(dir).expect("the disk has no faults");
+    for (seq, segment) in build_segments(input).into_iter().enumerate() {
+        // The index in the file name need not be accurate, because each entry carries its own.
+        disk.install(format!("{WAL_DIR}/{seq:016x}-{seq:016x}.wal"), &segment);
     }
-    let mut kind = Kind::default();
+
+    let mut outcome = OutcomeHasher::default();
     let marks = valid_snapshots(&disk, dir);
-    let mut starts = vec![SnapshotMark::default()];
+    let mut start_marks = vec![SnapshotMark::default()];
     match marks {
-        Ok(marks) => starts.extend(marks.into_iter().take(2)),
-        Err(error) => kind.add_text(&error.to_string()),
+        Ok(marks) => start_marks.extend(marks.into_iter().take(2)),
+        Err(error) => outcome.add_text(&error.to_string()),
     }
-    for from in starts {
-        match check(&disk, &from) {
-            Ok(entries) => kind.add_size(entries),
-            Err(error) => kind.add_text(&error.to_string()),
+
+    for start_mark in start_marks {
+        match check_read_and_reopen(&disk, &start_mark) {
+            Ok(entry_count) => outcome.add_size(entry_count),
+            Err(error) => outcome.add_text(&error.to_string()),
         }
     }
-    kind.end()
+    outcome.finish()
 }
 
-/// Reads and opens the log from `from`. Both must agree. If opening is refused, the files must not
-/// change. An opened log must accept writes, and open again.
-fn check(disk: &SimDisk, from: &SnapshotMark) -> Result<usize, WalError> {
+/// Checks that reading and opening the WAL at `start_mark` agree, that a failed open leaves the
+/// files unchanged, and that an opened WAL can be appended to and reopened. Returns the number of
+/// entries.
+fn check_read_and_reopen(disk: &SimDisk, start_mark: &SnapshotMark) -> Result<usize, WalError> {
     let disk = disk.copy();
-    let dir = Path::new(DIR);
-    let before = read(&disk, dir, from);
-    let contents = |disk: &SimDisk| -> Vec<_> {
+    let dir = Path::new(WAL_DIR);
+    let read_result = read(&disk, dir, start_mark);
+    let read_files = |disk: &SimDisk| -> Vec<_> {
         disk.paths().into_iter().map(|path| disk.contents(path)).collect()
     };
-    let untouched = contents(&disk);
-    let shared = Arc::new(disk.clone());
-    let (mut wal, replay) = match Wal::open_with(shared.clone(), dir, from, OPTIONS) {
-        Ok(opened) => opened,
+    let original_files = read_files(&disk);
+
+    let shared_disk = Arc::new(disk.clone());
+    let (mut wal, replay) = match Wal::open_with(shared_disk.clone(), dir, start_mark, OPTIONS) {
+        Ok(wal_and_replay) => wal_and_replay,
         Err(error) => {
-            assert!(before.is_err(), "what can be read can be opened: {error}");
-            assert!(contents(&disk) == untouched, "a refusal changes nothing: {error}");
+            assert!(read_result.is_err(), "a readable WAL failed to open: {error}");
+            assert!(read_files(&disk) == original_files, "a failed open modified the WAL: {error}");
             return Err(error);
         }
     };
-    let before = before.expect("what can be opened can be read");
-    assert_eq!((&before.entries, before.hard_state), (&replay.entries, replay.hard_state));
-    let last = replay.entries.last().map_or(from.index, |entry| entry.index);
-    if last.0 == u64::MAX || wal.last_index() != last {
+    let read_only_replay = read_result.expect("a WAL that opens can also be read");
+    assert_eq!(
+        (&read_only_replay.entries, read_only_replay.hard_state),
+        (&replay.entries, replay.hard_state)
+    );
+
+    let last_index = replay.entries.last().map_or(start_mark.index, |entry| entry.index);
+    if last_index.0 == u64::MAX || wal.last_index() != last_index {
         return Ok(replay.entries.len());
     }
-    let next = Entry { term: Term(u64::MAX), ..entry(last.0 + 1, b"next") };
-    wal.save(None, std::slice::from_ref(&next), true)?;
+    let next_entry = Entry { term: Term(u64::MAX), ..entry(last_index.0 + 1, b"next") };
+    wal.save(None, std::slice::from_ref(&next_entry), true)?;
     wal.close()?;
-    let again = Wal::open_with(shared, dir, from, OPTIONS)?.1;
-    assert_eq!(again.entries.last(), Some(&next), "what was saved is there");
-    assert_eq!(again.entries.len(), replay.entries.len() + 1);
+
+    let (_, second_replay) = Wal::open_with(shared_disk, dir, start_mark, OPTIONS)?;
+    assert_eq!(second_replay.entries.last(), Some(&next_entry), "the appended entry was lost");
+    assert_eq!(second_replay.entries.len(), replay.entries.len() + 1);
     Ok(replay.entries.len())
 }

@@ -1,82 +1,87 @@
-//! Target for data from clients without authentication: HTTP/2 frames and websocket frames.
+//! Fuzzes the HTTP/2 and WebSocket frame parsers, which unauthenticated clients can reach.
 //!
-//! The first byte selects the protocol, and the second the size of the pieces. The result must not
-//! depend on the pieces.
+//! The first byte selects the protocol. The second is the chunk size, which must not affect the
+//! result.
 
 use mainstay_client_api::fuzz_targets;
 use mainstay_connections::filter_http2;
 
-use crate::Target;
-use crate::pieces::Kind;
+use crate::FuzzTarget;
+use crate::outcome::OutcomeHasher;
 
-pub(crate) const TARGET: Target = Target { name: "wire", seeds, run };
+pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "wire", seed_inputs, run_input };
 
-const HTTP2: u8 = 0;
-/// Limit of a message's length, low enough for mutations to reach it.
+const MODE_HTTP2: u8 = 0;
+/// Message size limit, low enough for mutated inputs to exceed it.
 const MESSAGE_BYTES_MAX: usize = 300;
 
-fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+fn http2_frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = vec![0, 0, payload.len() as u8, kind, flags, 0, 0, 0, 1];
     frame.extend(payload);
     frame
 }
 
-fn seeds() -> Vec<Vec<u8>> {
+fn seed_inputs() -> Vec<Vec<u8>> {
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let headers = b"\x83\x86\x45\x05/a/b/\x41\x12http://member:2379\x5f\x10application/grpc";
-    let coded = b"\x83\x86\x41\x86\x9d\x29\xae\xe3\x0c\x50\x40\x02te\x08trailers";
-    let http2 = [
+    let huffman_headers = b"\x83\x86\x41\x86\x9d\x29\xae\xe3\x0c\x50\x40\x02te\x08trailers";
+    let http2_stream = [
         &preface[..],
-        &frame(4, 0, &[0, 3, 0, 0, 0, 1]),
-        &frame(1, 4, headers),
-        &frame(1, 0x2c, &[&[3, 0, 0, 0, 0, 9], &coded[..], &[0, 0, 0]].concat()),
-        &frame(9, 4, coded),
-        &frame(0, 1, b"\0\0\0\0\x01x"),
-        &frame(6, 0, &[1; 8]),
-        &frame(8, 0, &[0, 0, 1, 0]),
+        &http2_frame(4, 0, &[0, 3, 0, 0, 0, 1]),
+        &http2_frame(1, 4, headers),
+        &http2_frame(1, 0x2c, &[&[3, 0, 0, 0, 0, 9], &huffman_headers[..], &[0, 0, 0]].concat()),
+        &http2_frame(9, 4, huffman_headers),
+        &http2_frame(0, 1, b"\0\0\0\0\x01x"),
+        &http2_frame(6, 0, &[1; 8]),
+        &http2_frame(8, 0, &[0, 0, 1, 0]),
     ]
     .concat();
+
     let mask = [9, 8, 7, 6];
-    let text = |first: u8, payload: &[u8]| {
-        let hidden = payload.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask);
-        let head = if payload.len() < 126 {
-            vec![first, 0x80 | payload.len() as u8]
+    let websocket_frame = |fin_and_opcode: u8, payload: &[u8]| {
+        let masked_payload =
+            payload.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask);
+        let header = if payload.len() < 126 {
+            vec![fin_and_opcode, 0x80 | payload.len() as u8]
         } else {
-            vec![first, 0xfe, (payload.len() >> 8) as u8, payload.len() as u8]
+            vec![fin_and_opcode, 0xfe, (payload.len() >> 8) as u8, payload.len() as u8]
         };
-        head.into_iter().chain(mask).chain(hidden).collect::<Vec<u8>>()
+        header.into_iter().chain(mask).chain(masked_payload).collect::<Vec<u8>>()
     };
-    let long = vec![b'a'; 200];
-    let websocket = [
-        text(0x81, b"{}"),
-        text(0x01, b"{\"a\":"),
-        text(0x89, b"ping"),
-        text(0x80, b"1}"),
-        text(0x82, &long),
-        text(0x88, &[3, 232]),
+
+    let long_payload = vec![b'a'; 200];
+    let websocket_stream = [
+        websocket_frame(0x81, b"{}"),
+        websocket_frame(0x01, b"{\"a\":"),
+        websocket_frame(0x89, b"ping"),
+        websocket_frame(0x80, b"1}"),
+        websocket_frame(0x82, &long_payload),
+        websocket_frame(0x88, &[3, 232]),
     ]
     .concat();
-    vec![[&[HTTP2, 5], &http2[..]].concat(), [&[1, 5], &websocket[..]].concat()]
+
+    vec![[&[MODE_HTTP2, 5], &http2_stream[..]].concat(), [&[1, 5], &websocket_stream[..]].concat()]
 }
 
-fn run(input: &[u8]) -> u64 {
-    let Some((&[which, piece], bytes)) = input.split_first_chunk() else { return 0 };
-    let whole = bytes.len().max(1);
-    let piece = usize::from(piece).max(1);
-    let mut kind = Kind::default();
-    kind.add(u64::from(which.min(1)));
-    if which == HTTP2 {
-        let once = filter_http2(bytes, whole);
-        let pieces = filter_http2(bytes, piece);
-        assert_eq!(once, pieces, "the same bytes are read");
-        kind.add_size(once.len().abs_diff(bytes.len()));
+fn run_input(input: &[u8]) -> u64 {
+    let Some((&[mode, chunk_len], bytes)) = input.split_first_chunk() else { return 0 };
+    let total_len = bytes.len().max(1);
+    let chunk_len = usize::from(chunk_len).max(1);
+    let mut outcome = OutcomeHasher::default();
+    outcome.add(u64::from(mode.min(1)));
+
+    if mode == MODE_HTTP2 {
+        let unchunked_output = filter_http2(bytes, total_len);
+        let chunked_output = filter_http2(bytes, chunk_len);
+        assert_eq!(unchunked_output, chunked_output, "the chunk size changed the result");
+        outcome.add_size(unchunked_output.len().abs_diff(bytes.len()));
     } else {
-        let once = fuzz_targets::websocket(bytes, whole, MESSAGE_BYTES_MAX);
-        assert_eq!(once, fuzz_targets::websocket(bytes, piece, MESSAGE_BYTES_MAX));
-        let (frames, end) = once;
+        let unchunked_output = fuzz_targets::websocket(bytes, total_len, MESSAGE_BYTES_MAX);
+        assert_eq!(unchunked_output, fuzz_targets::websocket(bytes, chunk_len, MESSAGE_BYTES_MAX));
+        let (frames, close_code) = unchunked_output;
         assert!(frames.iter().all(|frame| frame.len() <= MESSAGE_BYTES_MAX));
-        kind.add_size(frames.len());
-        kind.add(end.map_or(0, u64::from));
+        outcome.add_size(frames.len());
+        outcome.add(close_code.map_or(0, u64::from));
     }
-    kind.end()
+    outcome.finish()
 }
