@@ -1,10 +1,10 @@
-//! Checks, tests and code generators of the project.
+//! Development tasks: source checks, test suites, code generation and packaging.
 //!
-//! `verify` only reads files, `test` runs the tests, and `fix` edits files. CI runs `verify` and
-//! `test`, too.
+//! Start at [`Task`], which lists the subcommands. CI runs `verify`, which never modifies the
+//! source, and `test`. No shipping crate may depend on this one.
 
-mod circles;
 mod citations;
+mod import_cycles;
 mod packages;
 mod parallel;
 mod suites;
@@ -18,70 +18,73 @@ use clap::{Args, Parser};
 
 use packages::{ImageFlags, PackageFlags};
 
-/// Checks, tests and generators of Mainstay.
+/// Check, test and package Mainstay.
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 enum Task {
-    /// Run every read-only gate: formatting, lints, tidy, generated code.
+    /// Run all read-only checks: formatting, lints, tidy and generated code.
     Verify,
-    /// Run every test but the soak tests.
-    Test(Suite),
-    /// Format and regenerate.
+    /// Run all tests except the soak tests.
+    Test(TestSuiteArgs),
+    /// Regenerate the protobuf code and format the workspace.
     Fix,
-    /// Check the rules about the source that no lint checks.
+    /// Check the source conventions that no lint covers.
     Tidy,
     /// Generate protobuf types from the .proto files.
     Codegen {
-        /// Only compare them with those that are checked in.
+        /// Fail if the checked-in code is out of date, instead of updating it.
         #[arg(long)]
         check: bool,
     },
-    /// Build the fastest `etcd`, with profile-guided optimization.
+    /// Build `etcd` with profile-guided optimization.
     Pgo,
-    /// Make static programs that run on any Linux, with their debug information beside them.
+    /// Build static Linux binaries, with debug symbols in separate files.
     Programs(PackageFlags),
-    /// Make an OCI image with etcd, etcdctl, etcdutl and the operator.
+    /// Build an OCI image with etcd, etcdctl, etcdutl and the operator.
     Image(ImageFlags),
-    /// Make Debian packages: etcd-server with all programs and a unit; etcd-client with the tools.
+    /// Build the Debian packages etcd-server (all binaries, systemd unit) and etcd-client (tools).
     Deb(PackageFlags),
-    /// Make all files of a release: tarballs, Debian packages, image, chart, SBOMs and checksums.
+    /// Build a release: tarballs, Debian packages, image, Helm chart, SBOMs and checksums.
     Release(ImageFlags),
 }
 
 #[derive(Args)]
 #[group(multiple = false)]
-struct Suite {
-    /// Only the tests that did not run in the last `cargo test --workspace`.
+struct TestSuiteArgs {
+    /// Run only the tests that the last `cargo test --workspace` skipped.
     #[arg(long)]
     missed: bool,
-    /// Every test at its full size, with etcd 3.5, 3.6 and 3.7.
+    /// Run all tests at full size, against etcd 3.5, 3.6 and 3.7.
     #[arg(long)]
     soak: bool,
-    /// The static binaries and the files of a release.
+    /// Test the static binaries and the release artifacts.
     #[arg(long)]
     packages: bool,
-    /// The scenarios of the operator whose names have one of the words, or all.
+    /// Run the operator scenarios, optionally only those whose name contains a WORD.
     #[arg(long, num_args = 0.., value_name = "WORD")]
     operator: Option<Vec<String>>,
 }
 
 fn main() -> ExitCode {
     let result = match Task::parse() {
-        Task::Codegen { check } => codegen(if check { &["--check"] } else { &[] }),
+        Task::Codegen { check } => run_codegen(if check { &["--check"] } else { &[] }),
         Task::Tidy => tidy::run(),
         Task::Verify => verify(),
-        Task::Test(Suite { missed: true, .. }) => suites::missed(),
-        Task::Test(Suite { soak: true, .. }) => suites::soak(),
-        Task::Test(Suite { operator: Some(chosen), .. }) => suites::operator(&chosen),
-        Task::Test(Suite { packages: true, .. }) => suites::packages(),
+        Task::Test(TestSuiteArgs { missed: true, .. }) => suites::run_skipped_tests(),
+        Task::Test(TestSuiteArgs { soak: true, .. }) => suites::run_soak_tests(),
+        Task::Test(TestSuiteArgs { operator: Some(filters), .. }) => {
+            suites::run_operator_tests(&filters)
+        }
+        Task::Test(TestSuiteArgs { packages: true, .. }) => suites::run_package_tests(),
         Task::Test(_) => suites::run_all(),
-        Task::Pgo => packages::pgo(),
-        Task::Programs(flags) => packages::programs(&flags),
-        Task::Image(flags) => packages::image(&flags),
-        Task::Deb(flags) => packages::deb(&flags),
-        Task::Release(flags) => packages::release(&flags),
-        Task::Fix => codegen(&[]).and_then(|()| cargo(&["fmt", "--all"])),
+        Task::Pgo => packages::build_with_pgo(),
+        Task::Programs(flags) => packages::build_binaries(&flags),
+        Task::Image(flags) => packages::build_image(&flags),
+        Task::Deb(flags) => packages::build_debs(&flags),
+        Task::Release(flags) => packages::build_release(&flags),
+        Task::Fix => run_codegen(&[]).and_then(|()| run_cargo(&["fmt", "--all"])),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -92,20 +95,21 @@ fn main() -> ExitCode {
 }
 
 fn verify() -> anyhow::Result<()> {
-    cargo(&["fmt", "--all", "--check"])?;
+    run_cargo(&["fmt", "--all", "--check"])?;
     tidy::run()?;
-    codegen(&["--check"])?;
-    let targets = ["clippy", "--workspace", "--all-targets", "--features", "codegen/generators"];
-    cargo(&[&targets[..], &["--locked", "--", "-D", "warnings"]].concat())
+    run_codegen(&["--check"])?;
+    let clippy_args =
+        ["clippy", "--workspace", "--all-targets", "--features", "codegen/generators"];
+    run_cargo(&[&clippy_args[..], &["--locked", "--", "-D", "warnings"]].concat())
 }
 
-/// Builds and runs the program in `xtask/codegen`.
-fn codegen(options: &[&str]) -> anyhow::Result<()> {
-    let run = ["run", "--quiet", "--package", "codegen", "--features", "generators", "--"];
-    cargo(&[&run, options].concat())
+/// Builds and runs the code generator in `xtask/codegen`.
+fn run_codegen(options: &[&str]) -> anyhow::Result<()> {
+    let cargo_args = ["run", "--quiet", "--package", "codegen", "--features", "generators", "--"];
+    run_cargo(&[&cargo_args, options].concat())
 }
 
-fn cargo(args: &[&str]) -> anyhow::Result<()> {
+fn run_cargo(args: &[&str]) -> anyhow::Result<()> {
     let status = Command::new("cargo").args(args).status().context("cargo")?;
     if status.success() { Ok(()) } else { Err(anyhow!("`cargo {}` failed", args.join(" "))) }
 }

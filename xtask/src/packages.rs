@@ -1,48 +1,48 @@
-//! Packages for operators: static binaries, an OCI image, two Debian packages, and a release
-//! that contains them all.
+//! Builds the distributable artifacts: static binaries, an OCI image, two Debian packages, and a
+//! release that contains them all.
 //!
-//! Times are those of the commit (or `SOURCE_DATE_EPOCH`). Entries are sorted and belong to root.
-//! So equal programs make equal packages.
+//! Packaging is reproducible. Timestamps come from the commit (or `SOURCE_DATE_EPOCH`), and archive
+//! entries are sorted and owned by root.
 
+mod binaries;
 mod deb;
 mod dependencies;
 mod image;
-mod manuals;
+mod man_pages;
 mod pgo;
-mod programs;
 mod release;
-mod stage;
+mod staging;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, anyhow, bail};
+use binaries::BINARIES;
 use clap::{Args, ValueEnum};
 use dependencies::Dependencies;
 use mainstay_types::ETCD_VERSION;
-use programs::PROGRAMS;
-use stage::{StagingDir, run};
+use staging::{StagingDir, run_tool};
 
-/// The repository of the image in the manifests, the chart and the guides.
+/// The image repository that the checked-in manifests, chart and guides refer to.
 const DEFAULT_REPOSITORY: &str = "localhost/mainstay";
 
-/// The flags of all commands that make packages.
+/// Flags shared by all packaging commands.
 #[derive(Args)]
 pub(crate) struct PackageFlags {
-    /// Architectures (default both for a release, otherwise that of this machine).
+    /// Target architectures (default: both for a release, otherwise the host's).
     #[arg(long, value_delimiter = ',')]
     arch: Vec<Arch>,
-    /// Profile of Cargo: `dev` builds sooner, for tests.
+    /// Cargo profile; `dev` builds faster and is meant for tests.
     #[arg(long, default_value = "release")]
     profile: String,
-    /// Take static programs from there instead of building them.
+    /// Use the static binaries in this directory instead of building them.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Take this program as etcd, such as that of `cargo xtask pgo`.
+    /// Use this binary as etcd, for example the output of `cargo xtask pgo`.
     #[arg(long, value_name = "FILE")]
     etcd: Option<PathBuf>,
-    /// Output directory (default target/packages). A release is in its subdirectory `release`.
+    /// Output directory (default: target/packages). A release goes in its `release` subdirectory.
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
 }
@@ -52,16 +52,16 @@ pub(crate) struct PackageFlags {
 pub(crate) struct ImageFlags {
     #[command(flatten)]
     package: PackageFlags,
-    /// Name of the repository, as imageRepository of kubeadm.
+    /// Image repository, as in kubeadm's imageRepository.
     #[arg(long, value_name = "NAME", default_value = DEFAULT_REPOSITORY)]
     repository: String,
-    /// A root directory with a static BusyBox, / for that of this machine (default Debian's
-    /// current package, by apt).
+    /// Root directory that contains a static BusyBox, or / for the host's (default: download
+    /// Debian's package with apt).
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
 }
 
-/// An architecture that there are packages for.
+/// A CPU architecture for which packages can be built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Arch {
     Amd64,
@@ -69,35 +69,34 @@ enum Arch {
 }
 
 impl Arch {
-    /// Architecture of this program.
+    /// The architecture that xtask itself was built for.
     const HOST: Arch = if cfg!(target_arch = "aarch64") { Arch::Arm64 } else { Arch::Amd64 };
 
-    /// The name that Debian, Go and OCI images have for it.
-    fn debian(self) -> &'static str {
+    /// Returns the architecture's name in Debian, Go and OCI images.
+    fn debian_name(self) -> &'static str {
         match self {
             Arch::Amd64 => "amd64",
             Arch::Arm64 => "arm64",
         }
     }
 
-    /// The prefix of the GNU tools for it.
-    fn gnu(self) -> &'static str {
+    /// Returns the prefix of the GNU cross tools for this architecture.
+    fn gnu_prefix(self) -> &'static str {
         match self {
             Arch::Amd64 => "x86_64-linux-gnu",
             Arch::Arm64 => "aarch64-linux-gnu",
         }
     }
 
-    /// Rust's target.
-    fn target(self) -> &'static str {
+    fn rust_target(self) -> &'static str {
         match self {
             Arch::Amd64 => "x86_64-unknown-linux-gnu",
             Arch::Arm64 => "aarch64-unknown-linux-gnu",
         }
     }
 
-    /// The name that `readelf` prints.
-    fn machine(self) -> &'static str {
+    /// Returns the `Machine` field that `readelf` prints for this architecture.
+    fn elf_machine(self) -> &'static str {
         match self {
             Arch::Amd64 => "Advanced Micro Devices X86-64",
             Arch::Arm64 => "AArch64",
@@ -105,130 +104,156 @@ impl Arch {
     }
 }
 
-/// The binaries of one architecture, and what their packages need to know.
-struct PackageOptions {
+/// The binaries for one architecture, and the metadata needed to package them.
+struct ArchBuild {
     arch: Arch,
-    /// Where the stripped programs are.
-    programs: PathBuf,
-    to: PathBuf,
-    /// Modification time of every file, in seconds since 1970.
-    time: u64,
+    /// Directory of the stripped binaries and their debug symbols.
+    binaries_dir: PathBuf,
+    output_dir: PathBuf,
+    /// Modification time for every packaged file, in seconds since the Unix epoch.
+    mtime_secs: u64,
     dependencies: Dependencies,
 }
 
-/// `cargo xtask programs`.
-pub(crate) fn programs(flags: &PackageFlags) -> anyhow::Result<()> {
+/// Implements `cargo xtask programs`.
+pub(crate) fn build_binaries(flags: &PackageFlags) -> anyhow::Result<()> {
     for build in flags.build(&[Arch::HOST])? {
-        eprintln!("{}", build.programs.display());
+        eprintln!("{}", build.binaries_dir.display());
     }
     Ok(())
 }
 
-/// `cargo xtask image`.
-pub(crate) fn image(flags: &ImageFlags) -> anyhow::Result<()> {
+/// Implements `cargo xtask image`.
+pub(crate) fn build_image(flags: &ImageFlags) -> anyhow::Result<()> {
     let builds = flags.package.build(&[Arch::HOST])?;
-    let path = image::make(&builds, flags.repository.trim_end_matches('/'), flags.root.as_deref())?;
+    let path =
+        image::write_image(&builds, flags.repository.trim_end_matches('/'), flags.root.as_deref())?;
     eprintln!("{}", path.display());
     Ok(())
 }
 
-/// `cargo xtask deb`.
-pub(crate) fn deb(flags: &PackageFlags) -> anyhow::Result<()> {
+/// Implements `cargo xtask deb`.
+pub(crate) fn build_debs(flags: &PackageFlags) -> anyhow::Result<()> {
     for build in flags.build(&[Arch::HOST])? {
-        for package in [deb::Package::Server, deb::Package::Client] {
-            eprintln!("{}", deb::make(&build, package)?.display());
+        for package in [deb::DebPackage::Server, deb::DebPackage::Client] {
+            let path = deb::build_package(&build, package)?;
+            eprintln!("{}", path.display());
         }
     }
     Ok(())
 }
 
-/// `cargo xtask release`.
-pub(crate) fn release(flags: &ImageFlags) -> anyhow::Result<()> {
+/// Implements `cargo xtask release`.
+pub(crate) fn build_release(flags: &ImageFlags) -> anyhow::Result<()> {
     if flags.package.profile == "release" {
         release::check_committed()?;
     }
+
     let builds = flags.package.build(&[Arch::Amd64, Arch::Arm64])?;
-    let to = builds[0].to.join("release");
-    release::make(&builds, flags.repository.trim_end_matches('/'), flags.root.as_deref(), &to)?;
-    eprintln!("{}", to.display());
+    let release_dir = builds[0].output_dir.join("release");
+    release::write_release(
+        &builds,
+        flags.repository.trim_end_matches('/'),
+        flags.root.as_deref(),
+        &release_dir,
+    )?;
+    eprintln!("{}", release_dir.display());
     Ok(())
 }
 
-/// Builds the programs of `--profile dev`.
+/// Builds the static binaries with the `dev` profile, which the packaging tests use.
 pub(crate) fn build_for_tests() -> anyhow::Result<()> {
-    programs::build(Arch::HOST, "dev", &target_directory()?).map(drop)
+    binaries::build(Arch::HOST, "dev", &target_directory()?)?;
+    Ok(())
 }
 
-/// `cargo xtask pgo`.
-pub(crate) fn pgo() -> anyhow::Result<()> {
-    let program = pgo::build(&target_directory()?)?;
-    eprintln!("{}", program.display());
+/// Implements `cargo xtask pgo`.
+pub(crate) fn build_with_pgo() -> anyhow::Result<()> {
+    let binary = pgo::build(&target_directory()?)?;
+    eprintln!("{}", binary.display());
     Ok(())
 }
 
 impl PackageFlags {
-    /// Prepares the binaries for each chosen architecture, or else for each of `default`.
-    fn build(&self, default: &[Arch]) -> anyhow::Result<Vec<PackageOptions>> {
-        let chosen = if self.arch.is_empty() { default } else { &self.arch };
-        // A missing cross compiler is reported before the first build, which takes long.
-        for arch in chosen.iter().filter(|_| self.programs.is_none()) {
-            programs::cross_tools(*arch)?;
+    /// Prepares the binaries for each `--arch`, or for `default_archs` if the flag is absent.
+    fn build(&self, default_archs: &[Arch]) -> anyhow::Result<Vec<ArchBuild>> {
+        let archs = if self.arch.is_empty() { default_archs } else { &self.arch };
+
+        // Report a missing cross compiler now, rather than after the first long build.
+        if self.programs.is_none() {
+            for arch in archs {
+                binaries::cross_compile_env(*arch)?;
+            }
         }
-        chosen.iter().map(|arch| PackageOptions::new(self, *arch)).collect()
+
+        archs.iter().map(|arch| ArchBuild::new(self, *arch)).collect()
     }
 }
 
-impl PackageOptions {
-    /// Builds the programs unless they are given, and strips them into `TO/ARCH`.
-    fn new(flags: &PackageFlags, arch: Arch) -> anyhow::Result<PackageOptions> {
-        let target = target_directory()?;
-        let time = time()?;
-        let build = || programs::build(arch, &flags.profile, &target);
-        let built = flags.programs.clone().map_or_else(build, Ok)?;
-        let to = flags.to.clone().unwrap_or_else(|| target.join("packages"));
-        let programs = to.join(arch.debian());
-        if fs::canonicalize(&programs).is_ok_and(|it| fs::canonicalize(&built).ok() == Some(it)) {
-            bail!("{} is replaced by the stripped programs: give another --to", built.display());
+impl ArchBuild {
+    /// Builds the binaries unless `--programs` supplies them, and strips them into a subdirectory
+    /// of the output directory.
+    fn new(flags: &PackageFlags, arch: Arch) -> anyhow::Result<ArchBuild> {
+        let target_dir = target_directory()?;
+        let mtime_secs = source_date_epoch()?;
+        let unstripped_dir = match &flags.programs {
+            Some(directory) => directory.clone(),
+            None => binaries::build(arch, &flags.profile, &target_dir)?,
+        };
+
+        let output_dir = flags.to.clone().unwrap_or_else(|| target_dir.join("packages"));
+        let binaries_dir = output_dir.join(arch.debian_name());
+        let overwrites_input = fs::canonicalize(&binaries_dir)
+            .is_ok_and(|path| fs::canonicalize(&unstripped_dir).ok() == Some(path));
+        if overwrites_input {
+            bail!("the output would overwrite {}; use a different --to", unstripped_dir.display());
         }
-        let new = StagingDir::new(programs.clone())?;
-        for name in PROGRAMS {
-            let given = flags.etcd.clone().filter(|_| name == "etcd");
-            programs::strip(&given.unwrap_or_else(|| built.join(name)), name, arch, &new)?;
+
+        let staging = StagingDir::new(binaries_dir.clone())?;
+        for name in BINARIES {
+            let binary = match &flags.etcd {
+                Some(path) if name == "etcd" => path.clone(),
+                _ => unstripped_dir.join(name),
+            };
+            binaries::strip(&binary, name, arch, &staging)?;
         }
-        Ok(PackageOptions { arch, programs, to, time, dependencies: Dependencies::find(arch)? })
+
+        let dependencies = Dependencies::find(arch)?;
+        Ok(ArchBuild { arch, binaries_dir, output_dir, mtime_secs, dependencies })
     }
 
-    /// Returns the path of a program.
-    fn program(&self, name: &str) -> PathBuf {
-        self.programs.join(name)
+    fn binary_path(&self, name: &str) -> PathBuf {
+        self.binaries_dir.join(name)
     }
 
-    /// Formats the time as `strftime` does.
-    fn date(&self, format: &str) -> anyhow::Result<String> {
-        Ok(jiff::Timestamp::from_second(self.time.try_into()?)?.strftime(format).to_string())
+    /// Formats the package timestamp with a `strftime` format string.
+    fn format_mtime(&self, format: &str) -> anyhow::Result<String> {
+        let timestamp = jiff::Timestamp::from_second(self.mtime_secs.try_into()?)?;
+        Ok(timestamp.strftime(format).to_string())
     }
 }
 
-/// The version of etcd whose interfaces the programs have, and their own behind it.
-fn version(between: &str) -> String {
-    format!("{ETCD_VERSION}{between}mainstay{}", env!("CARGO_PKG_VERSION"))
+/// Returns the etcd version that Mainstay is compatible with, followed by Mainstay's own version.
+fn package_version(separator: &str) -> String {
+    format!("{ETCD_VERSION}{separator}mainstay{}", env!("CARGO_PKG_VERSION"))
 }
 
-/// Cargo's target directory: this program is in `target/PROFILE`.
+/// Returns Cargo's target directory, assuming that xtask runs from `target/PROFILE`.
 fn target_directory() -> anyhow::Result<PathBuf> {
-    let program = std::env::current_exe().context("this program")?;
-    let target = program.parent().and_then(Path::parent);
-    target.map(Path::to_owned).context("this program lies in no target directory")
+    let xtask_path = std::env::current_exe().context("cannot locate the xtask binary")?;
+    let target_dir = xtask_path.parent().and_then(Path::parent);
+    target_dir.map(Path::to_owned).context("the xtask binary is not in a target directory")
 }
 
-fn time() -> anyhow::Result<u64> {
-    let output = match std::env::var("SOURCE_DATE_EPOCH") {
-        Ok(output) => output,
-        Err(_) => run(Command::new("git").args(["log", "-1", "--format=%ct"]))
-            .map_err(|e| anyhow!("{e}; without a commit, SOURCE_DATE_EPOCH gives the time"))?,
+/// Returns `SOURCE_DATE_EPOCH`, or else the time of the last commit, in Unix seconds.
+fn source_date_epoch() -> anyhow::Result<u64> {
+    let timestamp = match std::env::var("SOURCE_DATE_EPOCH") {
+        Ok(timestamp) => timestamp,
+        Err(_) => run_tool(Command::new("git").args(["log", "-1", "--format=%ct"]))
+            .map_err(|e| anyhow!("{e}; set SOURCE_DATE_EPOCH to build outside a Git checkout"))?,
     };
-    output
+    timestamp
         .trim()
         .parse()
-        .map_err(|_| anyhow!("SOURCE_DATE_EPOCH is not a number of seconds: {output}"))
+        .map_err(|_| anyhow!("SOURCE_DATE_EPOCH is not a number of seconds: {timestamp}"))
 }

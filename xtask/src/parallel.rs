@@ -1,7 +1,7 @@
-//! Runs the test programs of the workspace beside one another.
+//! Runs the workspace's test binaries in parallel.
 //!
-//! `cargo test` runs one program at a time, and leaves processors idle while the last test of each
-//! program waits. The output of a program is printed only if the program fails.
+//! `cargo test` runs one binary at a time, which leaves CPUs idle while each binary's last test
+//! finishes. Here, a binary's output is printed only if it fails.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -13,112 +13,139 @@ use anyhow::{Context as _, anyhow, bail};
 
 use crate::watchdog;
 
-/// Number of programs that run at once, and of tests in each.
-const PROGRAMS_AT_ONCE: usize = 2;
-const TESTS_AT_ONCE: &str = "8";
-/// The program that takes longer than all others together, and starts first.
-const LONGEST: &str = "interop/interop";
-/// The program that lists the tests that did not run, and runs last.
-const SUMMARY: &str = "xtask/missing";
+const CONCURRENT_BINARIES: usize = 2;
+const TEST_THREADS_PER_BINARY: &str = "8";
+/// This binary takes longer than all the others combined, so it starts first.
+const SLOWEST_BINARY: &str = "interop/interop";
+/// This binary lists the skipped tests, so it runs last.
+const SUMMARY_BINARY: &str = "xtask/missing";
 
-/// A compiled test program.
-struct Program {
-    /// `PACKAGE-DIRECTORY/TARGET`.
+/// A test executable that Cargo has built.
+struct TestBinary {
+    /// The display name, in the form `PACKAGE-DIRECTORY/TARGET`.
     name: String,
     path: PathBuf,
-    /// Directory of the package, in which cargo would run the program.
+    /// The package directory, which Cargo would use as the working directory.
     directory: PathBuf,
 }
 
-/// Builds and runs all test programs. The error names those that failed.
-pub(crate) fn all_tests() -> anyhow::Result<()> {
-    let (summary, programs) = programs()?;
-    let failed = run_all(&programs, &[]);
-    Command::new(&summary.path).status().with_context(|| SUMMARY.to_string())?;
-    if failed.is_empty() { Ok(()) } else { Err(anyhow!(failed.join("; "))) }
+/// Builds and runs all test binaries. The error lists the ones that failed.
+pub(crate) fn run_all_tests() -> anyhow::Result<()> {
+    let (summary, binaries) = prepare_binaries()?;
+    let failures = run_binaries(&binaries, &[]);
+    Command::new(&summary.path).status().with_context(|| SUMMARY_BINARY.to_string())?;
+    if failures.is_empty() { Ok(()) } else { Err(anyhow!(failures.join("; "))) }
 }
 
-/// Runs the tests with these names. A name that no program has is an error.
-pub(crate) fn named_tests(names: &[&str]) -> anyhow::Result<()> {
-    let (summary, programs) = programs()?;
-    let failed = run_all(&programs, &[&["--exact"], names].concat());
-    if !failed.is_empty() {
-        return Err(anyhow!(failed.join("; ")));
+/// Runs the tests with exactly these names. Fails if one of them does not exist.
+pub(crate) fn run_named_tests(names: &[&str]) -> anyhow::Result<()> {
+    let (summary, binaries) = prepare_binaries()?;
+    let failures = run_binaries(&binaries, &[&["--exact"], names].concat());
+    if !failures.is_empty() {
+        return Err(anyhow!(failures.join("; ")));
     }
-    let logs = programs.iter().filter_map(|p| fs::read(p.path.with_extension("log")).ok());
-    let logs = String::from_utf8_lossy(&logs.flatten().collect::<Vec<u8>>()).into_owned();
+
+    let log_bytes: Vec<u8> = binaries
+        .iter()
+        .filter_map(|binary| fs::read(binary.path.with_extension("log")).ok())
+        .flatten()
+        .collect();
+    let logs = String::from_utf8_lossy(&log_bytes);
     if let Some(name) = names.iter().find(|name| !logs.contains(&format!("test {name} "))) {
-        bail!("no test program has the test {name:?}");
+        bail!("no test binary contains the test {name:?}");
     }
-    // The summary replaces the list of missed tests, which must outlast a failure.
-    Command::new(&summary.path).status().map(drop).with_context(|| SUMMARY.to_string())
+
+    // The summary overwrites the list of skipped tests. Run it only on success, so that a failed
+    // run can be retried.
+    Command::new(&summary.path).status().with_context(|| SUMMARY_BINARY.to_string())?;
+    Ok(())
 }
 
-/// Returns [`SUMMARY`], and the other programs in the order in which they start.
-fn programs() -> anyhow::Result<(Program, Vec<Program>)> {
-    let mut programs = build()?;
-    programs.sort_by_key(|program| (program.name != LONGEST, program.name.clone()));
-    let summary = programs.iter().position(|program| program.name == SUMMARY);
-    Ok((programs.remove(summary.context("cargo has not listed its test programs")?), programs))
+/// Builds the test binaries. Returns [`SUMMARY_BINARY`] and, in start order, all the others.
+fn prepare_binaries() -> anyhow::Result<(TestBinary, Vec<TestBinary>)> {
+    let mut binaries = build_test_binaries()?;
+    binaries.sort_by_key(|binary| (binary.name != SLOWEST_BINARY, binary.name.clone()));
+
+    let summary_index = binaries
+        .iter()
+        .position(|binary| binary.name == SUMMARY_BINARY)
+        .context("cargo did not list the test binaries")?;
+    let summary = binaries.remove(summary_index);
+    Ok((summary, binaries))
 }
 
-fn build() -> anyhow::Result<Vec<Program>> {
+fn build_test_binaries() -> anyhow::Result<Vec<TestBinary>> {
     let mut cargo = Command::new("cargo");
     cargo.args(["test", "--workspace", "--locked", "--no-run"]);
     cargo.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit());
-    let built = cargo.output().context("cargo")?;
-    if !built.status.success() {
+    let output = cargo.output().context("cargo")?;
+    if !output.status.success() {
         bail!("the tests do not compile");
     }
-    Ok(String::from_utf8_lossy(&built.stdout).lines().filter_map(parse_artifact).collect())
+    Ok(String::from_utf8_lossy(&output.stdout).lines().filter_map(parse_artifact).collect())
 }
 
-/// Returns the test program that a message of cargo announces.
-fn parse_artifact(line: &str) -> Option<Program> {
+/// Parses one of Cargo's JSON messages. Returns `None` unless it describes a test binary.
+fn parse_artifact(line: &str) -> Option<TestBinary> {
     let message: serde_json::Value = serde_json::from_str(line).ok()?;
-    message["profile"]["test"].as_bool().filter(|is_test| *is_test)?;
+    if !message["profile"]["test"].as_bool()? {
+        return None;
+    }
+
     let directory = PathBuf::from(message["manifest_path"].as_str()?).parent()?.to_owned();
     let name =
         format!("{}/{}", directory.file_name()?.display(), message["target"]["name"].as_str()?);
-    Some(Program { name, path: message["executable"].as_str()?.into(), directory })
+    Some(TestBinary { name, path: message["executable"].as_str()?.into(), directory })
 }
 
-/// Returns one error for each program that failed.
-fn run_all(programs: &[Program], args: &[&str]) -> Vec<String> {
-    let queue = Mutex::new(programs.iter());
-    let next = || queue.lock().expect("no thread panics with the lock").next();
-    let work = || -> Vec<String> {
-        let error = |p: &Program| run(p, args).err().map(|why| format!("{}: {why}", p.name));
-        std::iter::from_fn(next).filter_map(error).collect()
+/// Runs the binaries concurrently and returns an error message for each one that failed.
+fn run_binaries(binaries: &[TestBinary], args: &[&str]) -> Vec<String> {
+    let queue = Mutex::new(binaries.iter());
+    let next_binary = || queue.lock().expect("no thread panics with the lock").next();
+    let run_worker = || -> Vec<String> {
+        let mut failures = Vec::new();
+        while let Some(binary) = next_binary() {
+            if let Err(error) = run_binary(binary, args) {
+                failures.push(format!("{}: {error}", binary.name));
+            }
+        }
+        failures
     };
+
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..PROGRAMS_AT_ONCE).map(|_| scope.spawn(work)).collect();
+        let workers: Vec<_> = (0..CONCURRENT_BINARIES).map(|_| scope.spawn(run_worker)).collect();
         workers.into_iter().flat_map(|worker| worker.join().expect("no worker panics")).collect()
     })
 }
 
-fn run(program: &Program, args: &[&str]) -> std::io::Result<()> {
-    let log = program.path.with_extension("log");
-    let file = File::create(&log)?;
-    let mut command = Command::new(&program.path);
-    command.args(args).args(["--test-threads", TESTS_AT_ONCE]).current_dir(&program.directory);
-    command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
-    if program.name == LONGEST {
-        eprintln!("{LONGEST} takes minutes; its progress is in {}", log.display());
+fn run_binary(binary: &TestBinary, args: &[&str]) -> std::io::Result<()> {
+    let log_path = binary.path.with_extension("log");
+    let log_file = File::create(&log_path)?;
+    let mut command = Command::new(&binary.path);
+    command
+        .args(args)
+        .args(["--test-threads", TEST_THREADS_PER_BINARY])
+        .current_dir(&binary.directory);
+    command.stdin(Stdio::null()).stdout(log_file.try_clone()?).stderr(log_file.try_clone()?);
+    if binary.name == SLOWEST_BINARY {
+        eprintln!("{SLOWEST_BINARY} takes minutes; its progress is in {}", log_path.display());
     }
-    let begun = Instant::now();
-    let status = watchdog::wait(command.spawn()?, &file, watchdog::SILENCE_MAX)?;
-    let output = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
+
+    let start_time = Instant::now();
+    let status = watchdog::wait_or_kill(command.spawn()?, &log_file, watchdog::SILENCE_TIMEOUT)?;
+    let output = String::from_utf8_lossy(&fs::read(&log_path)?).into_owned();
     if !status.success() {
         eprintln!("{output}");
         return Err(std::io::Error::other(format!("tests failed ({status})")));
     }
-    let counts = output.rsplit_once("test result: ok. ").map(|(_, counts)| counts);
-    let passed = counts.and_then(|counts| counts.split(' ').next());
-    let passed = passed.ok_or_else(|| std::io::Error::other("ended without a result"))?;
-    if passed != "0" {
-        let seconds = begun.elapsed().as_secs_f64();
-        eprintln!("{:<40} {passed:>4} passed {seconds:>7.1} s", program.name);
+
+    let passed_count = output
+        .rsplit_once("test result: ok. ")
+        .and_then(|(_, counts)| counts.split(' ').next())
+        .ok_or_else(|| std::io::Error::other("ended without a result"))?;
+    if passed_count != "0" {
+        let seconds = start_time.elapsed().as_secs_f64();
+        eprintln!("{:<40} {passed_count:>4} passed {seconds:>7.1} s", binary.name);
     }
     Ok(())
 }
@@ -128,16 +155,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_failing_program_is_reported() {
-        let directory = tempfile::tempdir().expect("a new directory");
-        let directory = directory.path().to_owned();
-        let programs = [("a", "false"), ("b", "true"), ("c", "echo")].map(|(name, program)| {
+    fn run_binaries_reports_every_failing_binary() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().to_owned();
+        let binaries = [("a", "false"), ("b", "true"), ("c", "echo")].map(|(name, binary)| {
             let path = directory.join(name);
-            std::os::unix::fs::symlink(format!("/bin/{program}"), &path).expect("a new link");
-            Program { name: name.to_owned(), path, directory: directory.clone() }
+            std::os::unix::fs::symlink(format!("/bin/{binary}"), &path).unwrap();
+            TestBinary { name: name.to_owned(), path, directory: directory.clone() }
         });
-        let mut failed = run_all(&programs, &["test result: ok. 0 passed"]);
-        failed.sort();
-        assert_eq!(failed, ["a: tests failed (exit status: 1)", "b: ended without a result"]);
+
+        let mut failures = run_binaries(&binaries, &["test result: ok. 0 passed"]);
+        failures.sort();
+        assert_eq!(failures, ["a: tests failed (exit status: 1)", "b: ended without a result"]);
     }
 }

@@ -1,98 +1,106 @@
-//! Test suites: the normal one, the soak tests, and a list of the tests that did not run.
+//! The test suites that `cargo xtask test` can run.
 //!
-//! A slow test has the attribute `#[ignore = "soak"]`, with which `cargo test` skips it.
+//! Slow tests are marked `#[ignore = "soak"]`, so plain `cargo test` skips them.
 
 use anyhow::{Context as _, anyhow};
 use mainstay_testing::{SOAK_VARIABLE, last_skipped_tests};
 
 use crate::parallel;
-use crate::watchdog::tests;
+use crate::watchdog::run_cargo_test;
 
-/// Tests that replace the program `etcd` while they build, so that no other test may run meanwhile.
-const FAILPOINTS: &str = "failpoints::";
+/// These tests rebuild and replace the `etcd` binary, so no other test may run at the same time.
+const FAILPOINT_TESTS: &str = "failpoints::";
 
 /// Runs every test of the workspace except the soak tests.
 pub(crate) fn run_all() -> anyhow::Result<()> {
-    crate::cargo(&["test", "--workspace", "--locked", "--no-run", "--quiet"])?;
-    doctests().and(parallel::all_tests())
+    crate::run_cargo(&["test", "--workspace", "--locked", "--no-run", "--quiet"])?;
+
+    // Run the other tests even if a doctest fails.
+    let doctest_result = run_doctests();
+    let test_result = parallel::run_all_tests();
+    doctest_result.and(test_result)
 }
 
-/// Runs the examples in comments, which are named after their files. `--doc` would also search the
-/// crates that have turned doctests off.
-fn doctests() -> anyhow::Result<()> {
+/// Runs the doctests, selecting them by the `.rs` in their names. `--doc` would also scan the
+/// crates that set `doctest = false`.
+fn run_doctests() -> anyhow::Result<()> {
     let mut cargo = std::process::Command::new("cargo");
     cargo.args(["test", "--workspace", "--locked", "--quiet", "--", ".rs"]);
-    let done = cargo.output().context("cargo")?;
-    if done.status.success() {
+    let output = cargo.output().context("cargo")?;
+    if output.status.success() {
         return Ok(());
     }
+
     Err(anyhow!(
         "doctests failed:\n{}",
-        String::from_utf8_lossy(&[done.stdout, done.stderr].concat())
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
     ))
 }
 
-/// Runs the tests that did not run in the last `cargo test --workspace` because a program or right
-/// was missing.
-pub(crate) fn missed() -> anyhow::Result<()> {
-    let program = std::env::current_exe()?;
-    let directory = program.parent().context("xtask lies in no directory")?;
-    let notes = last_skipped_tests(directory)
-        .map_err(|e| anyhow!("no list of `cargo test --workspace` ({e}): run that first"))?;
-    let mut names: Vec<&str> = notes.iter().map(|note| note.test.as_str()).collect();
+/// Runs the tests that the last `cargo test --workspace` skipped for lack of a tool or privilege.
+pub(crate) fn run_skipped_tests() -> anyhow::Result<()> {
+    let xtask_path = std::env::current_exe()?;
+    let directory = xtask_path.parent().context("the xtask binary has no parent directory")?;
+    let skipped_tests = last_skipped_tests(directory)
+        .map_err(|e| anyhow!("no list of skipped tests ({e}); run `cargo test --workspace`"))?;
+
+    let mut names: Vec<&str> =
+        skipped_tests.iter().map(|skipped_test| skipped_test.test.as_str()).collect();
     names.sort_unstable();
     names.dedup();
     if names.is_empty() {
         eprintln!("every test ran in the last `cargo test --workspace`");
         return Ok(());
     }
-    parallel::named_tests(&names)
+    parallel::run_named_tests(&names)
 }
 
-/// Runs all tests at their full size, the soak tests among them. Mixed clusters also run with other
-/// versions of etcd.
-pub(crate) fn soak() -> anyhow::Result<()> {
-    // The operator's scenarios take hours, and have a command of their own.
-    let packages = ["test", "--workspace", "--exclude", "mainstay-kubeadm-testbed", "--locked"];
-    // Some checks of a soak run measure time, so few tests run at once.
-    let options = ["--no-fail-fast", "--", "--include-ignored", "--test-threads=3"];
-    let run = |filter: &[&str]| {
-        tests(&[&packages[..], &options, filter].concat(), &[(SOAK_VARIABLE, "1")])
+/// Runs all tests at full size, including the soak tests, and repeats the mixed-cluster tests
+/// with other etcd versions.
+pub(crate) fn run_soak_tests() -> anyhow::Result<()> {
+    // The operator scenarios take hours, so they run only with `--operator`.
+    let cargo_args = ["test", "--workspace", "--exclude", "mainstay-kubeadm-testbed", "--locked"];
+    // Limit concurrency, because some soak tests are sensitive to timing.
+    let harness_args = ["--no-fail-fast", "--", "--include-ignored", "--test-threads=3"];
+    let run_filtered = |filter: &[&str]| {
+        run_cargo_test(&[&cargo_args[..], &harness_args, filter].concat(), &[(SOAK_VARIABLE, "1")])
     };
-    // A failure does not end the run, because a second run takes as long again.
+
+    // Continue after a failure, because rerunning the suite takes a long time.
     let results = [
-        run(&["--skip", FAILPOINTS]),
-        run(&[FAILPOINTS]),
-        with_etcd_version("3.6"),
-        with_etcd_version("3.7"),
-        tests(&["test", "--locked", "-p", "mainstay-failpoints", "--features", "on"], &[]),
+        run_filtered(&["--skip", FAILPOINT_TESTS]),
+        run_filtered(&[FAILPOINT_TESTS]),
+        run_mixed_cluster_tests("3.6"),
+        run_mixed_cluster_tests("3.7"),
+        run_cargo_test(&["test", "--locked", "-p", "mainstay-failpoints", "--features", "on"], &[]),
     ];
-    let failed: Vec<String> =
+
+    let failures: Vec<String> =
         results.into_iter().filter_map(Result::err).map(|e| format!("{e:#}")).collect();
-    if failed.is_empty() { Ok(()) } else { Err(anyhow!(failed.join("\n"))) }
+    if failures.is_empty() { Ok(()) } else { Err(anyhow!(failures.join("\n"))) }
 }
 
-/// Runs the tests of the packages, for which the programs are built a second time.
-pub(crate) fn packages() -> anyhow::Result<()> {
-    // The tests would be silent while this builds.
+/// Runs the packaging tests, which need a separate, static build of the binaries.
+pub(crate) fn run_package_tests() -> anyhow::Result<()> {
+    // Build up front, so that the watchdog does not mistake the build for a hung test.
     crate::packages::build_for_tests()?;
-    let test = ["test", "--locked", "--workspace", "--test", "interop", "--"];
-    tests(&[&test[..], &["--include-ignored", "packages::"]].concat(), &[])
+    let cargo_args = ["test", "--locked", "--workspace", "--test", "interop", "--"];
+    run_cargo_test(&[&cargo_args[..], &["--include-ignored", "packages::"]].concat(), &[])
 }
 
-/// Runs the acceptance scenarios of the operator whose names contain one of the words, or all.
-pub(crate) fn operator(chosen: &[String]) -> anyhow::Result<()> {
-    let test = ["test", "--locked", "--workspace", "--test", "operator", "--"];
-    // The scenarios print their progress, so that a long one is not silent.
-    let options = ["--include-ignored", "--nocapture", "--test-threads", "1"];
-    let chosen: Vec<&str> = chosen.iter().map(String::as_str).collect();
-    tests(&[&test[..], &options, &chosen].concat(), &[])
+/// Runs the operator scenarios whose names contain one of `filters`, or all if there are none.
+pub(crate) fn run_operator_tests(filters: &[String]) -> anyhow::Result<()> {
+    let cargo_args = ["test", "--locked", "--workspace", "--test", "operator", "--"];
+    // `--nocapture` shows progress, which keeps the watchdog from killing a long scenario.
+    let harness_args = ["--include-ignored", "--nocapture", "--test-threads", "1"];
+    let filters: Vec<&str> = filters.iter().map(String::as_str).collect();
+    run_cargo_test(&[&cargo_args[..], &harness_args, &filters].concat(), &[])
 }
 
-/// Runs the tests of rolling upgrades and of joining members with an etcd of another minor version.
-fn with_etcd_version(version: &str) -> anyhow::Result<()> {
+/// Runs the rolling upgrade and member join tests against the given upstream etcd version.
+fn run_mixed_cluster_tests(version: &str) -> anyhow::Result<()> {
     eprintln!("mixed clusters with etcd {version}");
     let filters = ["--test-threads=3", "mixed::rolling::", "mixed::joining::"];
     let args = [&["test", "--workspace", "--locked", "--test", "interop", "--"], &filters[..]];
-    tests(&args.concat(), &[("MAINSTAY_MIXED_WITH", version), (SOAK_VARIABLE, "1")])
+    run_cargo_test(&args.concat(), &[("MAINSTAY_MIXED_WITH", version), (SOAK_VARIABLE, "1")])
 }

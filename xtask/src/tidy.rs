@@ -1,4 +1,4 @@
-//! Rules for the source that no lint checks. Each failure says what to do.
+//! Checks the source conventions that no lint covers. Each message explains how to comply.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,23 +6,24 @@ use std::process::Command;
 
 use anyhow::{Context as _, anyhow};
 
-use crate::{circles, citations};
+use crate::{citations, import_cycles};
 
 /// The directories of `crates/`, lowest first. A crate may depend only on its own layer and lower
 /// ones.
 const LAYERS: &[&str] =
     &["base", "consensus", "storage", "state", "os", "net", "server", "tools", "operator", "check"];
-/// Number of layers that the simulator runs. They have no clock, thread or socket.
-const PURE_LAYERS: usize = 4;
+/// Number of leading [`LAYERS`] that run in the simulator and so use no clock, thread or socket.
+const PURE_LAYER_COUNT: usize = 4;
 
 /// Crates that the pure layers must not use.
 const IO_CRATES: &[&str] = &["tokio", "tonic", "hyper", "hyper-util", "rustls", "tokio-rustls"];
 
-const BANNED_NAMES: &[&str] =
+/// File names that say nothing about the contents, or that clash with a built-in crate.
+const BANNED_FILE_NAMES: &[&str] =
     &["utils", "util", "common", "manager", "helpers", "core", "alloc", "std", "test"];
 
-/// Phrases that etcd's documents do not use, and what they say instead.
-const WORDING: &[(&str, &str)] = &[
+/// Phrases to avoid, each with the wording that etcd's documentation uses instead.
+const PREFERRED_WORDING: &[(&str, &str)] = &[
     ("Go's etcd", "upstream etcd"),
     ("member of Go", "upstream member"),
     ("Go member", "upstream member"),
@@ -33,102 +34,117 @@ const WORDING: &[(&str, &str)] = &[
     ("writes a second", "writes per second"),
 ];
 
-/// Maximum lines of a file.
 const FILE_LINES_MAX: usize = 1000;
 
-/// Runs every rule. The error lists all failures.
+/// Checks every rule. The error lists all violations.
 pub(crate) fn run() -> anyhow::Result<()> {
-    let mut faults = Vec::new();
-    let sources = rust_sources();
+    let mut violations = Vec::new();
+    let sources = find_rust_sources();
     for path in &sources {
         let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
-        check_source(path, &text, &mut faults);
-        check_examples(path, &text, &mut faults);
+        check_source(path, &text, &mut violations);
+        check_doctests_enabled(path, &text, &mut violations);
     }
-    check_manifests(&mut faults);
-    let listed = list_files()?;
-    check_names(&listed, &mut faults);
-    for path in listed.lines().filter(|path| *path != file!()) {
-        // Pictures and test data are not text.
-        check_wording(path, &fs::read_to_string(path).unwrap_or_default(), &mut faults);
+    check_manifests(&mut violations);
+
+    let tracked_files = list_tracked_files()?;
+    check_file_names(&tracked_files, &mut violations);
+    for path in tracked_files.lines().filter(|path| *path != file!()) {
+        // Binary files, such as images and test data, are treated as empty.
+        check_wording(path, &fs::read_to_string(path).unwrap_or_default(), &mut violations);
     }
-    circles::check(&sources, &mut faults);
-    citations::check(&sources, &citations::documents(&listed), &mut faults);
-    if faults.is_empty() {
-        println_line(&format!("tidy: {} source files are in order", sources.len()));
+
+    import_cycles::check(&sources, &mut violations);
+    citations::check(&sources, &citations::markdown_files(&tracked_files), &mut violations);
+
+    if violations.is_empty() {
+        print_line(&format!("tidy: checked {} source files", sources.len()));
         return Ok(());
     }
-    faults.sort();
-    Err(anyhow!("tidy found {} faults:\n{}", faults.len(), faults.join("\n")))
+    violations.sort();
+    Err(anyhow!("tidy found {} violations:\n{}", violations.len(), violations.join("\n")))
 }
 
-fn check_source(path: &Path, text: &str, faults: &mut Vec<String>) {
-    let shown = path.display();
+fn check_source(path: &Path, text: &str, violations: &mut Vec<String>) {
+    let path = path.display();
     if !text.starts_with("//!") {
-        faults.push(format!("{shown}: must open with `//!` and say what the file is"));
+        violations.push(format!("{path}: start the file with a `//!` comment that describes it"));
     }
-    let lines = text.lines().count();
-    if lines > FILE_LINES_MAX {
-        faults.push(format!("{shown}: {lines} lines; split it by story (cap {FILE_LINES_MAX})"));
+
+    let line_count = text.lines().count();
+    if line_count > FILE_LINES_MAX {
+        violations.push(format!("{path}: {line_count} lines (limit {FILE_LINES_MAX}); split it"));
     }
 }
 
-fn check_wording(path: &str, text: &str, faults: &mut Vec<String>) {
-    for (phrase, usual) in WORDING.iter().filter(|(phrase, _)| text.contains(phrase)) {
-        faults.push(format!("{path}: write {usual:?}, not {:?}", phrase.trim()));
+fn check_wording(path: &str, text: &str, violations: &mut Vec<String>) {
+    for (phrase, replacement) in
+        PREFERRED_WORDING.iter().filter(|(phrase, _)| text.contains(phrase))
+    {
+        violations.push(format!("{path}: write {replacement:?}, not {:?}", phrase.trim()));
     }
 }
 
-/// Refuses an example in a crate without doctests. Crates without examples turn doctests off,
-/// because rustdoc takes a second to find none.
-fn check_examples(path: &Path, text: &str, faults: &mut Vec<String>) {
-    let docs = text.lines().map(str::trim_start);
-    let fences = docs.filter_map(|l| l.strip_prefix("/// ```").or(l.strip_prefix("//! ```")));
+/// Reports a doc example in a crate that sets `doctest = false`. Crates without examples set it
+/// because rustdoc otherwise spends a second on each of them.
+fn check_doctests_enabled(path: &Path, text: &str, violations: &mut Vec<String>) {
+    let fences = text
+        .lines()
+        .map(str::trim_start)
+        .filter_map(|line| line.strip_prefix("/// ```").or(line.strip_prefix("//! ```")));
+    // Every other fence opens a code block and names its language.
     if fences.step_by(2).all(|language| language == "text") {
         return;
     }
+
     let manifest = path.ancestors().find_map(|dir| fs::read_to_string(dir.join("Cargo.toml")).ok());
     if manifest.is_some_and(|manifest| manifest.contains("doctest = false")) {
-        faults
+        violations
             .push(format!("{}: the example never runs; remove `doctest = false`", path.display()));
     }
 }
 
-fn check_manifests(faults: &mut Vec<String>) {
-    for (layer_at, layer) in LAYERS.iter().enumerate() {
-        for manifest in manifests(layer) {
+fn check_manifests(violations: &mut Vec<String>) {
+    for (layer_index, layer) in LAYERS.iter().enumerate() {
+        for manifest in find_manifests(layer) {
             let Ok(text) = fs::read_to_string(&manifest) else { continue };
-            let shown = manifest.display();
-            for name in dependencies(&text) {
-                check_dependency(&shown.to_string(), layer_at, &name, faults);
+            let manifest_path = manifest.display();
+            for name in parse_dependency_names(&text) {
+                check_dependency(&manifest_path.to_string(), layer_index, &name, violations);
             }
         }
     }
 }
 
-fn check_dependency(shown: &str, layer_at: usize, name: &str, faults: &mut Vec<String>) {
-    if layer_at < PURE_LAYERS && IO_CRATES.contains(&name) {
-        faults.push(format!("{shown}: the simulator runs this crate, and cannot run {name}"));
+fn check_dependency(
+    manifest_path: &str,
+    layer_index: usize,
+    name: &str,
+    violations: &mut Vec<String>,
+) {
+    if layer_index < PURE_LAYER_COUNT && IO_CRATES.contains(&name) {
+        violations.push(format!("{manifest_path}: a simulated crate must not depend on {name}"));
     }
-    let Some(ours) = name.strip_prefix("mainstay-") else { return };
-    let Some(theirs) = LAYERS.iter().position(|r| Path::new("crates").join(r).join(ours).is_dir())
-    else {
-        faults.push(format!("{shown}: {name} lies in no layer"));
+
+    let Some(crate_dir) = name.strip_prefix("mainstay-") else { return };
+    let contains_crate = |layer: &&str| Path::new("crates").join(layer).join(crate_dir).is_dir();
+    let Some(dependency_layer_index) = LAYERS.iter().position(contains_crate) else {
+        violations.push(format!("{manifest_path}: {name} is not in any layer"));
         return;
     };
-    if theirs > layer_at {
-        faults.push(format!("{shown}: dependencies point down, {name} lies above"));
+    if dependency_layer_index > layer_index {
+        violations.push(format!("{manifest_path}: must not depend on {name} in a higher layer"));
     }
 }
 
 /// Returns the names under `[dependencies]`. Test dependencies have no restrictions.
-fn dependencies(manifest: &str) -> Vec<String> {
-    let mut inside = false;
+fn parse_dependency_names(manifest: &str) -> Vec<String> {
+    let mut is_in_dependencies = false;
     let mut names = Vec::new();
     for line in manifest.lines() {
         if line.starts_with('[') {
-            inside = line == "[dependencies]";
-        } else if inside
+            is_in_dependencies = line == "[dependencies]";
+        } else if is_in_dependencies
             && let Some(name) = line.split(['.', '=', ' ']).next()
             && !name.is_empty()
             && !name.starts_with('#')
@@ -139,52 +155,54 @@ fn dependencies(manifest: &str) -> Vec<String> {
     names
 }
 
-/// Lists the files of the repository, one per line.
-fn list_files() -> anyhow::Result<String> {
-    let listed = Command::new("git").args(["ls-files"]).output()?;
-    Ok(String::from_utf8_lossy(&listed.stdout).into_owned())
+/// Returns the paths of all files tracked by Git, one per line.
+fn list_tracked_files() -> anyhow::Result<String> {
+    let output = Command::new("git").args(["ls-files"]).output()?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn check_names(listed: &str, faults: &mut Vec<String>) {
-    for path in listed.lines() {
-        let stem = Path::new(path).file_stem().and_then(|s| s.to_str()).unwrap_or_default();
-        let in_crate = path.starts_with("crates/") && path.ends_with(".rs");
-        if in_crate && BANNED_NAMES.contains(&stem) {
-            faults.push(format!("{path}: name the noun, not {stem:?}"));
+fn check_file_names(tracked_files: &str, violations: &mut Vec<String>) {
+    for path in tracked_files.lines() {
+        let stem = Path::new(path).file_stem().and_then(|stem| stem.to_str()).unwrap_or_default();
+        let is_crate_source = path.starts_with("crates/") && path.ends_with(".rs");
+        if is_crate_source && BANNED_FILE_NAMES.contains(&stem) {
+            violations.push(format!("{path}: name the file after its contents, not {stem:?}"));
         }
     }
 }
 
-fn manifests(layer: &str) -> Vec<PathBuf> {
+fn find_manifests(layer: &str) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(Path::new("crates").join(layer)) else { return Vec::new() };
-    let mut found: Vec<PathBuf> =
-        entries.filter_map(|e| Some(e.ok()?.path().join("Cargo.toml"))).collect();
-    found.retain(|path| path.is_file());
-    found.sort();
-    found
+    let mut paths: Vec<PathBuf> =
+        entries.filter_map(|entry| Some(entry.ok()?.path().join("Cargo.toml"))).collect();
+    paths.retain(|path| path.is_file());
+    paths.sort();
+    paths
 }
 
-fn rust_sources() -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let mut todo = vec![PathBuf::from("crates"), PathBuf::from("xtask"), PathBuf::from("fuzz")];
-    while let Some(dir) = todo.pop() {
+fn find_rust_sources() -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    let mut pending_dirs =
+        vec![PathBuf::from("crates"), PathBuf::from("xtask"), PathBuf::from("fuzz")];
+    while let Some(dir) = pending_dirs.pop() {
         let Ok(entries) = fs::read_dir(&dir) else { continue };
-        for path in entries.filter_map(|e| Some(e.ok()?.path())) {
-            let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
+        for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if path.is_dir() && name != "generated" && name != "target" {
-                todo.push(path);
+                pending_dirs.push(path);
             } else if name.ends_with(".rs") {
-                found.push(path);
+                paths.push(path);
             }
         }
     }
-    found.sort();
-    found
+
+    paths.sort();
+    paths
 }
 
-fn println_line(line: &str) {
+fn print_line(line: &str) {
     use std::io::Write as _;
-    // A closed standard output does not fail the check.
+    // Unlike `println!`, do not panic if stdout is closed.
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
@@ -193,19 +211,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dependencies_stop_at_the_next_table() {
+    fn parse_dependency_names_ignores_dev_dependencies() {
         let text = "[dependencies]\nbytes.workspace = true\ntokio = { workspace = true }\n\n[dev-dependencies]\nproptest.workspace = true\n";
-        assert_eq!(dependencies(text), vec!["bytes", "tokio"]);
+        assert_eq!(parse_dependency_names(text), vec!["bytes", "tokio"]);
     }
 
     #[test]
-    fn a_dependency_that_points_up_is_a_fault() {
-        // Tests run in xtask's directory; the rule looks at crates/ from the root.
-        std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).expect("the root");
-        let mut faults = Vec::new();
-        check_dependency("base/types", 0, "mainstay-client-api", &mut faults);
-        check_dependency("state/mvcc", 3, "tokio", &mut faults);
-        check_dependency("server/client-api", 6, "mainstay-types", &mut faults);
-        assert_eq!(faults.len(), 2, "{faults:?}");
+    fn check_dependency_rejects_higher_layers_and_io_in_pure_layers() {
+        // Tests start in `xtask/`, but the rule looks for `crates/` in the workspace root.
+        std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+            .expect("the workspace root exists");
+
+        let mut violations = Vec::new();
+        check_dependency("base/types", 0, "mainstay-client-api", &mut violations);
+        check_dependency("state/mvcc", 3, "tokio", &mut violations);
+        check_dependency("server/client-api", 6, "mainstay-types", &mut violations);
+        assert_eq!(violations.len(), 2, "{violations:?}");
     }
 }

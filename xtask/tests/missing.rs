@@ -1,48 +1,55 @@
-//! Lists the tests that did not run in this `cargo test`, and what to install for them.
+//! Lists the tests that this `cargo test` run skipped, and what to install to run them.
 //!
-//! Cargo runs test programs in the order of their packages' names, so this one is the last.
+//! Cargo runs test binaries in order of package name, so this one runs last.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use mainstay_testing::{SkippedTest, skipped_tests};
 
-/// The width of a line of test names.
-const WIDTH: usize = 100;
+/// Column at which the list of test names wraps.
+const LINE_WIDTH: usize = 100;
 
 fn main() {
-    let notes = skipped_tests();
-    // `print!` is not allowed in a test program. A closed standard output is ignored.
-    let _ = std::io::Write::write_all(&mut std::io::stdout(), listed(&notes).as_bytes());
+    let report = format_report(&skipped_tests());
+    // The workspace lints forbid `print!`. A closed stdout is ignored.
+    let _ = std::io::Write::write_all(&mut std::io::stdout(), report.as_bytes());
 }
 
-fn listed(notes: &[SkippedTest]) -> String {
-    if notes.is_empty() {
-        return "\nEvery test that was asked for ran.\n\n".to_owned();
+fn format_report(skipped_tests: &[SkippedTest]) -> String {
+    if skipped_tests.is_empty() {
+        return "\nAll selected tests ran.\n\n".to_owned();
     }
-    let mut needs: BTreeMap<(&str, &str), Vec<String>> = BTreeMap::new();
-    for note in notes {
-        let tests = needs.entry((&note.what, &note.remedy)).or_default();
-        tests.push(format!("{}::{}", note.program, note.test));
+
+    let mut tests_by_requirement: BTreeMap<(&str, &str), Vec<String>> = BTreeMap::new();
+    for skipped_test in skipped_tests {
+        let tests =
+            tests_by_requirement.entry((&skipped_test.what, &skipped_test.remedy)).or_default();
+        tests.push(format!("{}::{}", skipped_test.program, skipped_test.test));
     }
-    let mut text = format!("\n{} tests did not run, or not as a whole:\n", tests(notes));
-    for ((what, remedy), tests) in needs {
-        let _ = write!(text, "\n  without {what}\n    to have it: {remedy}\n");
+
+    let test_count = count_distinct_tests(skipped_tests);
+    let mut report = format!("\n{test_count} tests were skipped in whole or in part:\n");
+    for ((requirement, remedy), tests) in tests_by_requirement {
+        let _ = write!(report, "\n  missing: {requirement}\n    to fix: {remedy}\n");
         let mut line = String::from("   ");
         for test in tests {
-            if line.len() + test.len() > WIDTH {
-                let _ = writeln!(text, "{line}");
+            if line.len() + test.len() > LINE_WIDTH {
+                let _ = writeln!(report, "{line}");
                 line = String::from("   ");
             }
             let _ = write!(line, " {test}");
         }
-        let _ = writeln!(text, "{line}");
+        let _ = writeln!(report, "{line}");
     }
-    text + "\n"
+    report + "\n"
 }
 
-fn tests(notes: &[SkippedTest]) -> usize {
-    let mut names: Vec<_> = notes.iter().map(|note| (&note.program, &note.test)).collect();
+fn count_distinct_tests(skipped_tests: &[SkippedTest]) -> usize {
+    let mut names: Vec<_> = skipped_tests
+        .iter()
+        .map(|skipped_test| (&skipped_test.program, &skipped_test.test))
+        .collect();
     names.sort();
     names.dedup();
     names.len()

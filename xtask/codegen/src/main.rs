@@ -1,7 +1,8 @@
 //! Generates the protobuf types and the client stubs from `crates/base/proto/proto`.
 //!
-//! The output is checked in, so that a build needs no code generator; `--check`
-//! regenerates and compares.
+//! The output is checked in, so ordinary builds need no code generator. With `--check`, the code
+//! is regenerated and compared instead of written. This tool must not depend on the crates that it
+//! generates code for, so that it still builds when they do not.
 
 use std::fs;
 use std::path::Path;
@@ -10,10 +11,10 @@ use anyhow::{Context as _, ensure};
 use prost::Message as _;
 
 const PROTO_DIR: &str = "crates/base/proto/proto";
-const MESSAGES: &str = "crates/base/proto/src/generated";
-const STUBS: &str = "crates/net/client/src/generated";
+const MESSAGES_DIR: &str = "crates/base/proto/src/generated";
+const STUBS_DIR: &str = "crates/net/client/src/generated";
 
-const FILES: &[&str] = &[
+const PROTO_FILES: &[&str] = &[
     "auth.proto",
     "etcdserver.proto",
     "health.proto",
@@ -31,8 +32,8 @@ const FILES: &[&str] = &[
     "wal.proto",
 ];
 
-/// The files with services that a client calls.
-const SERVICES: &[&str] = &[
+/// The files that define the services for which client stubs are generated.
+const SERVICE_FILES: &[&str] = &[
     "health.proto",
     "insight.proto",
     "mainstay.proto",
@@ -41,7 +42,8 @@ const SERVICES: &[&str] = &[
     "v3lock.proto",
 ];
 
-const PACKAGES: &[(&str, &str)] = &[
+/// Where the client stubs find the message types of each protobuf package.
+const EXTERN_PATHS: &[(&str, &str)] = &[
     (".etcdserverpb", "::mainstay_proto::etcdserverpb"),
     (".mvccpb", "::mainstay_proto::mvccpb"),
     (".authpb", "::mainstay_proto::authpb"),
@@ -52,79 +54,92 @@ const PACKAGES: &[(&str, &str)] = &[
     (".mainstaypb", "::mainstay_proto::mainstaypb"),
 ];
 
-/// Bytes of the descriptor set in one line of its file.
+/// Number of descriptor set bytes per line of generated code.
 const BYTES_PER_LINE: usize = 64;
 
-/// Writes the generated files, or with `--check` fails when they differ.
+/// Writes the generated files. With `--check`, fails instead if any of them is out of date.
 fn main() -> anyhow::Result<()> {
-    let check = std::env::args().any(|arg| arg == "--check");
-    for (target, stubs) in [(MESSAGES, false), (STUBS, true)] {
-        let out = tempfile::tempdir()?;
-        generate(out.path(), stubs)?;
-        write_or_compare(out.path(), Path::new(target), check)?;
+    let check_only = std::env::args().any(|arg| arg == "--check");
+    for (source_dir, is_client) in [(MESSAGES_DIR, false), (STUBS_DIR, true)] {
+        let out_dir = tempfile::tempdir()?;
+        generate(out_dir.path(), is_client)?;
+        write_or_compare(out_dir.path(), Path::new(source_dir), check_only)?;
     }
     Ok(())
 }
 
-fn generate(out: &Path, stubs: bool) -> anyhow::Result<()> {
-    let files = protox::compile(if stubs { SERVICES } else { FILES }, [PROTO_DIR])?;
+/// Generates the client stubs if `is_client` is set, and the message types otherwise.
+fn generate(out_dir: &Path, is_client: bool) -> anyhow::Result<()> {
+    let files = protox::compile(if is_client { SERVICE_FILES } else { PROTO_FILES }, [PROTO_DIR])?;
     let mut config = prost_build::Config::new();
-    config.out_dir(out).bytes(["."]).btree_map(["."]);
-    if !stubs {
-        fs::write(out.join("descriptor_set.rs"), descriptor_set(files.clone()))?;
-        fs::write(out.join("rpcs.rs"), rpcs(&files))?;
-        // Comments of the .proto files would otherwise become doc tests.
+    config.out_dir(out_dir).bytes(["."]).btree_map(["."]);
+
+    if !is_client {
+        fs::write(out_dir.join("descriptor_set.rs"), render_descriptor_set(files.clone()))?;
+        fs::write(out_dir.join("rpcs.rs"), render_rpc_paths(&files))?;
+        // Indented comments in the .proto files would otherwise be run as doctests.
         config.disable_comments(["."]).enable_type_names();
         return Ok(config.compile_fds(files)?);
     }
-    for (proto, rust) in PACKAGES {
-        config.extern_path(*proto, *rust);
+
+    for (proto_package, rust_path) in EXTERN_PATHS {
+        config.extern_path(*proto_package, *rust_path);
     }
     let builder = tonic_prost_build::configure().build_server(false).build_transport(false);
-    Ok(builder.out_dir(out).compile_fds_with_config(files, config)?)
+    Ok(builder.out_dir(out_dir).compile_fds_with_config(files, config)?)
 }
 
-/// Returns Rust code with the encoded descriptors, as a string of bytes.
-fn descriptor_set(mut files: prost_types::FileDescriptorSet) -> String {
-    files.file.iter_mut().for_each(|file| file.source_code_info = None);
-    // Rust skips the spaces at the start of a continued line.
-    let line = |bytes: &[u8]| bytes.escape_ascii().to_string().replace(' ', "\\x20") + "\\\n";
-    let lines: String = files.encode_to_vec().chunks(BYTES_PER_LINE).map(line).collect();
+/// Returns Rust code that defines the encoded descriptors as a byte string literal.
+fn render_descriptor_set(mut files: prost_types::FileDescriptorSet) -> String {
+    for file in &mut files.file {
+        file.source_code_info = None;
+    }
+
+    // Escape spaces, because Rust skips leading whitespace on a continued line.
+    let escape_line =
+        |bytes: &[u8]| bytes.escape_ascii().to_string().replace(' ', "\\x20") + "\\\n";
+    let lines: String = files.encode_to_vec().chunks(BYTES_PER_LINE).map(escape_line).collect();
     format!(
         "// This file is generated by `cargo xtask codegen`.\n\
          const DESCRIPTOR_SET: &[u8] = b\"\\\n{lines}\";\n"
     )
 }
 
-/// Returns the paths of all calls of all services. A test compares the server's table with this
-/// list.
-fn rpcs(files: &prost_types::FileDescriptorSet) -> String {
-    let mut out = String::from("// This file is generated by `cargo xtask codegen`.\n");
-    out.push_str("pub const RPCS: &[&str] = &[\n");
+/// Returns Rust code that lists the path of every RPC. A test compares the server's routing table
+/// with this list.
+fn render_rpc_paths(files: &prost_types::FileDescriptorSet) -> String {
+    let mut code = String::from("// This file is generated by `cargo xtask codegen`.\n");
+    code.push_str("pub const RPCS: &[&str] = &[\n");
     for file in &files.file {
         for service in &file.service {
             for method in &service.method {
                 let service = service.name();
                 let method = method.name();
-                out.push_str(&format!("    \"/{}.{service}/{method}\",\n", file.package()));
+                code.push_str(&format!("    \"/{}.{service}/{method}\",\n", file.package()));
             }
         }
     }
-    out.push_str("];\n");
-    out
+    code.push_str("];\n");
+    code
 }
 
-fn write_or_compare(from: &Path, to: &Path, check: bool) -> anyhow::Result<()> {
-    for entry in fs::read_dir(from)? {
+fn write_or_compare(
+    generated_dir: &Path,
+    source_dir: &Path,
+    check_only: bool,
+) -> anyhow::Result<()> {
+    for entry in fs::read_dir(generated_dir)? {
         let entry = entry?;
-        let fresh = fs::read_to_string(entry.path())?;
-        let path = to.join(entry.file_name());
-        let is_empty = fresh.lines().all(|line| line.starts_with("//") || line.trim().is_empty());
-        if is_empty || fs::read_to_string(&path).is_ok_and(|old| old == fresh) {
+        let new_code = fs::read_to_string(entry.path())?;
+        let path = source_dir.join(entry.file_name());
+        let is_empty =
+            new_code.lines().all(|line| line.starts_with("//") || line.trim().is_empty());
+        if is_empty || fs::read_to_string(&path).is_ok_and(|old_code| old_code == new_code) {
             continue;
         }
-        ensure!(!check, "{} is stale: run `cargo xtask codegen`", path.display());
-        fs::write(&path, fresh).with_context(|| path.display().to_string())?;
+
+        ensure!(!check_only, "{} is stale: run `cargo xtask codegen`", path.display());
+        fs::write(&path, new_code).with_context(|| path.display().to_string())?;
     }
     Ok(())
 }

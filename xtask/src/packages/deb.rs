@@ -1,145 +1,171 @@
-//! The Debian packages.
+//! Builds the Debian packages.
 //!
-//! The packages have the names of Debian's own, and a higher version: to install one is an upgrade.
-//! A server of another name would replace Debian's, and a later purge of what was left of that one
-//! would delete `/var/lib/etcd`.
+//! They have the same names as Debian's own packages and a higher version, so installing one is an
+//! upgrade. Under a different name, the server package would displace Debian's, and purging the
+//! leftovers of that package later would delete `/var/lib/etcd`.
 //!
-//! `/etc/default/etcd` is not in the package, so that what an operator wrote there stays, and
-//! nothing is asked about it.
+//! `/etc/default/etcd` is deliberately not packaged, so dpkg neither overwrites the administrator's
+//! settings nor prompts about them.
 
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::stage::{StagingDir, gzip, io_error, run, sum};
-use super::{PROGRAMS, PackageOptions, manuals, version};
+use super::staging::{StagingDir, checksum_file, gzip, io_error, run_tool};
+use super::{ArchBuild, BINARIES, man_pages, package_version};
 
-/// Scripts of `deploy/debian` that dpkg runs.
-const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
+/// The scripts in `deploy/debian` that dpkg runs on installation and removal.
+const MAINTAINER_SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 
 /// Contact for questions about the package.
 const MAINTAINER: &str = "Mainstay <root@localhost>";
 
-/// One of the two packages, of which a host has at most one.
+/// The two Debian packages, which cannot be installed together.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Package {
-    /// All programs, and a unit that starts a member.
+pub(super) enum DebPackage {
+    /// All binaries, plus a systemd unit that starts a member.
     Server,
-    /// The tools alone, for hosts whose member is a pod.
+    /// Only the tools, for hosts where etcd runs in a pod.
     Client,
 }
 
-impl Package {
+impl DebPackage {
     fn name(self) -> &'static str {
         match self {
-            Package::Server => "etcd-server",
-            Package::Client => "etcd-client",
+            DebPackage::Server => "etcd-server",
+            DebPackage::Client => "etcd-client",
         }
     }
 
-    fn has(self, program: &str) -> bool {
-        self == Package::Server || program != "etcd"
+    fn includes_binary(self, binary: &str) -> bool {
+        self == DebPackage::Server || binary != "etcd"
     }
 }
 
-/// Writes a package, and returns its path.
-pub(super) fn make(options: &PackageOptions, package: Package) -> anyhow::Result<PathBuf> {
-    let work = options.to.join(format!("deb-{}", options.arch.debian()));
-    let files = StagingDir::new(work.join("files"))?;
-    for program in PROGRAMS.into_iter().filter(|program| package.has(program)) {
-        files.copy(&options.program(program), &format!("usr/bin/{program}"), 0o755)?;
+/// Builds a `.deb` file and returns its path.
+pub(super) fn build_package(build: &ArchBuild, package: DebPackage) -> anyhow::Result<PathBuf> {
+    let work_dir = build.output_dir.join(format!("deb-{}", build.arch.debian_name()));
+    let staging = StagingDir::new(work_dir.join("files"))?;
+    for binary in BINARIES.into_iter().filter(|binary| package.includes_binary(binary)) {
+        staging.copy(&build.binary_path(binary), &format!("usr/bin/{binary}"), 0o755)?;
     }
-    if package == Package::Server {
-        files.copy(
+    if package == DebPackage::Server {
+        staging.copy(
             Path::new("deploy/etcd.service"),
             "usr/lib/systemd/system/etcd.service",
             0o644,
         )?;
     }
-    documents(options, package, &files)?;
-    for program in manuals::programs().into_iter().filter(|it| package.has(it.get_name())) {
-        manuals::write(program, &options.date("%Y-%m-%d")?, &files)?;
+
+    add_documentation(build, package, &staging)?;
+    for command in man_pages::cli_definitions() {
+        if package.includes_binary(command.get_name()) {
+            man_pages::write_pages_and_completions(
+                command,
+                &build.format_mtime("%Y-%m-%d")?,
+                &staging,
+            )?;
+        }
     }
-    let (size, sums) = content(files.root())?;
-    files.write("DEBIAN/control", header(options, package, size).as_bytes(), 0o644)?;
-    files.write("DEBIAN/md5sums", sums.as_bytes(), 0o644)?;
-    for script in SCRIPTS.into_iter().filter(|_| package == Package::Server) {
-        files.copy(&Path::new("deploy/debian").join(script), &format!("DEBIAN/{script}"), 0o755)?;
+
+    let (total_bytes, md5sums) = measure_and_checksum(staging.root())?;
+    staging.write(
+        "DEBIAN/control",
+        render_control_file(build, package, total_bytes).as_bytes(),
+        0o644,
+    )?;
+    staging.write("DEBIAN/md5sums", md5sums.as_bytes(), 0o644)?;
+    if package == DebPackage::Server {
+        for script in MAINTAINER_SCRIPTS {
+            staging.copy(
+                &Path::new("deploy/debian").join(script),
+                &format!("DEBIAN/{script}"),
+                0o755,
+            )?;
+        }
     }
-    let name = format!("{}_{}_{}.deb", package.name(), version("+"), options.arch.debian());
-    let path = options.to.join(name);
+
+    let name =
+        format!("{}_{}_{}.deb", package.name(), package_version("+"), build.arch.debian_name());
+    let path = build.output_dir.join(name);
     let mut dpkg = Command::new("dpkg-deb");
-    dpkg.env("SOURCE_DATE_EPOCH", options.time.to_string());
-    run(dpkg
-        .args(["--build", "--root-owner-group", "-Zgzip", "-z1"])
-        .arg(files.root())
-        .arg(&path))?;
-    fs::remove_dir_all(&work).map_err(|e| io_error(&work, &e))?;
+    dpkg.env("SOURCE_DATE_EPOCH", build.mtime_secs.to_string());
+    dpkg.args(["--build", "--root-owner-group", "-Zgzip", "-z1"]);
+    run_tool(dpkg.arg(staging.root()).arg(&path))?;
+
+    fs::remove_dir_all(&work_dir).map_err(|e| io_error(&work_dir, &e))?;
     Ok(path)
 }
 
-/// Adds the copyright and the changelog, which Debian wants of every package.
-fn documents(options: &PackageOptions, package: Package, files: &StagingDir) -> anyhow::Result<()> {
-    let directory = &format!("usr/share/doc/{}", package.name());
+/// Adds the copyright file and changelog that Debian requires in every package.
+fn add_documentation(
+    build: &ArchBuild,
+    package: DebPackage,
+    staging: &StagingDir,
+) -> anyhow::Result<()> {
+    let doc_dir = &format!("usr/share/doc/{}", package.name());
     let copyright = format!(
         "Mainstay: etcd, written in Rust.\n\nCopyright {} the authors of Mainstay\n\n\
          License: {license}, in full in /usr/share/common-licenses/{license}\n\n\
          The programs contain the GNU C Library, under /usr/share/common-licenses/LGPL-2.1.\n",
-        options.date("%Y")?,
+        build.format_mtime("%Y")?,
         license = env!("CARGO_PKG_LICENSE"),
     );
-    files.write(&format!("{directory}/copyright"), copyright.as_bytes(), 0o644)?;
-    options.dependencies.write_licenses(files, directory)?;
-    let entry = format!(
+    staging.write(&format!("{doc_dir}/copyright"), copyright.as_bytes(), 0o644)?;
+    build.dependencies.write_licenses(staging, doc_dir)?;
+
+    let changelog_entry = format!(
         "mainstay ({}) unstable; urgency=medium\n\n  * CHANGELOG.md.gz says what has changed.\n\n \
          -- {MAINTAINER}  {}\n",
-        version("+"),
-        options.date("%a, %d %b %Y %T %z")?,
+        package_version("+"),
+        build.format_mtime("%a, %d %b %Y %T %z")?,
     );
-    files.write(&format!("{directory}/changelog"), entry.as_bytes(), 0o644)?;
-    files.copy(Path::new("CHANGELOG.md"), &format!("{directory}/CHANGELOG.md"), 0o644)?;
+    staging.write(&format!("{doc_dir}/changelog"), changelog_entry.as_bytes(), 0o644)?;
+    staging.copy(Path::new("CHANGELOG.md"), &format!("{doc_dir}/CHANGELOG.md"), 0o644)?;
     for file in ["changelog", "CHANGELOG.md"] {
-        gzip(&files.root().join(directory).join(file), "--best")?;
+        gzip(&staging.root().join(doc_dir).join(file), "--best")?;
     }
     Ok(())
 }
 
-/// The size of all files in bytes, and the lines of `md5sums`.
-fn content(root: &Path) -> anyhow::Result<(u64, String)> {
-    let mut files = Vec::new();
-    let mut todo = vec![root.to_owned()];
-    let mut size = 0;
-    while let Some(directory) = todo.pop() {
+/// Returns the total size in bytes of the files under `root`, and the contents of `md5sums`.
+fn measure_and_checksum(root: &Path) -> anyhow::Result<(u64, String)> {
+    let mut paths = Vec::new();
+    let mut pending_dirs = vec![root.to_owned()];
+    let mut total_bytes = 0;
+    while let Some(directory) = pending_dirs.pop() {
         for entry in fs::read_dir(&directory).map_err(|e| io_error(&directory, &e))? {
             let entry = entry.map_err(|e| io_error(&directory, &e))?;
-            let about = entry.metadata().map_err(|e| io_error(&entry.path(), &e))?;
-            if about.is_dir() {
-                todo.push(entry.path());
+            let metadata = entry.metadata().map_err(|e| io_error(&entry.path(), &e))?;
+            if metadata.is_dir() {
+                pending_dirs.push(entry.path());
             } else {
-                size += about.len();
-                files.push(entry.path());
+                total_bytes += metadata.len();
+                paths.push(entry.path());
             }
         }
     }
-    files.sort_unstable();
-    let mut sums = String::new();
-    for path in files {
+    paths.sort_unstable();
+
+    let mut md5sums = String::new();
+    for path in paths {
         let name = path.strip_prefix(root).unwrap_or(&path).display();
         // Writing to a String cannot fail.
-        let _ = writeln!(sums, "{}  {name}", sum("md5sum", &path)?);
+        let _ = writeln!(md5sums, "{}  {name}", checksum_file("md5sum", &path)?);
     }
-    Ok((size, sums))
+    Ok((total_bytes, md5sums))
 }
 
-/// The file `control`.
-fn header(options: &PackageOptions, package: Package, size: u64) -> String {
+/// Returns the contents of `DEBIAN/control`.
+fn render_control_file(build: &ArchBuild, package: DebPackage, total_bytes: u64) -> String {
     let name = package.name();
-    let version = version("+");
-    let arch = options.arch.debian();
-    let kib = size.div_ceil(1024);
-    let rest = match package {
-        Package::Server => format!(
+    let version = package_version("+");
+    let arch = build.arch.debian_name();
+    let size_kib = total_bytes.div_ceil(1024);
+
+    let package_fields = match package {
+        DebPackage::Server => format!(
             "Depends: adduser\nProvides: etcd-client (= {version})\n\
              Conflicts: etcd, etcd-client\nReplaces: etcd, etcd-client\n\
              Description: etcd, written in Rust (Mainstay): member, client and tools\n \
@@ -147,16 +173,17 @@ fn header(options: &PackageOptions, package: Package, size: u64) -> String {
              It takes the place of Debian's etcd-server and etcd-client, with their data\n \
              and configuration.\n"
         ),
-        // Debian 13 has etcdutl in its etcd-server.
-        Package::Client => format!(
+        // Debian 13 ships etcdutl in etcd-server, hence the `Replaces` field.
+        DebPackage::Client => format!(
             "Replaces: etcd-server (<< {version})\n\
              Description: etcd, written in Rust (Mainstay): etcdctl and etcdutl\n \
              The client, the tools for snapshots and data directories, and backup and\n \
              restore for control plane hosts. This package starts no member.\n"
         ),
     };
+
     format!(
         "Package: {name}\nSource: mainstay\nVersion: {version}\nArchitecture: {arch}\n\
-         Maintainer: {MAINTAINER}\nInstalled-Size: {kib}\nSection: net\nPriority: optional\n{rest}"
+         Maintainer: {MAINTAINER}\nInstalled-Size: {size_kib}\nSection: net\nPriority: optional\n{package_fields}"
     )
 }

@@ -1,8 +1,10 @@
-//! The OCI image, as one file for all architectures, which containerd, Docker and Podman load.
+//! Builds the multi-architecture OCI image, as one file that containerd, Docker and Podman can
+//! load.
 //!
-//! Programs are where registry.k8s.io/etcd has them. BusyBox serves probes, `kubectl exec` and
-//! `kubectl cp`. The name is REPOSITORY/etcd:TAG, which kubeadm makes of `imageRepository` and
-//! `imageTag`; kubeadm chooses etcd's flags by the version that the tag begins with.
+//! The binaries have the same paths as in registry.k8s.io/etcd. BusyBox is included for probes,
+//! `kubectl exec` and `kubectl cp`. The image is named `REPOSITORY/etcd:TAG`, as kubeadm derives it
+//! from `imageRepository` and `imageTag`. The tag starts with the etcd version, because kubeadm
+//! uses that to choose etcd's flags.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,135 +13,153 @@ use std::process::Command;
 use anyhow::{Context as _, anyhow};
 use serde_json::{Value, json};
 
-use super::programs::check_static;
-use super::stage::{StagingDir, gzip, io_error, run, sum};
-use super::{Arch, PROGRAMS, PackageOptions, version};
+use super::binaries::check_static;
+use super::staging::{StagingDir, checksum_file, gzip, io_error, run_tool};
+use super::{Arch, ArchBuild, BINARIES, package_version};
 
-/// Debian's package with a shell that needs no library.
-const BUSYBOX: &str = "busybox-static";
-/// Commands of BusyBox that get a name in `/bin`. `busybox NAME` runs the others.
-const COMMANDS: &str = "awk base64 basename cat chmod chown chroot clear cmp cp cut date dd df diff \
+/// The Debian package that provides a statically linked shell.
+const BUSYBOX_PACKAGE: &str = "busybox-static";
+/// The applets that get a symlink in `/bin`. The others are available as `busybox NAME`.
+const BUSYBOX_APPLETS: &str = "awk base64 basename cat chmod chown chroot clear cmp cp cut date dd df diff \
     dirname du echo env false find grep gunzip gzip head hexdump hostname id kill less ln ls mkdir \
     mktemp mv nc netstat nslookup od printf ps pwd readlink realpath rm rmdir sed sh sha256sum sleep \
     sort stat strings sync tail tar tee test timeout top touch tr true uname uniq vi watch wc wget \
     which xargs";
-/// The CAs of this machine, for discovery over https.
-const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+/// The build machine's CA certificates, which the image needs for discovery over HTTPS.
+const CA_BUNDLE_PATH: &str = "/etc/ssl/certs/ca-certificates.crt";
 
 /// Writes the image with one platform for each of `builds`, and returns its path.
-pub(super) fn make(
-    builds: &[PackageOptions],
+pub(super) fn write_image(
+    builds: &[ArchBuild],
     repository: &str,
-    root: Option<&Path>,
+    busybox_root: Option<&Path>,
 ) -> anyhow::Result<PathBuf> {
-    let to = &builds[0].to;
-    let time = builds[0].time;
-    let work = to.join("image");
-    let name = format!("{repository}/etcd:{}", version("-"));
-    let blobs = StagingDir::new(work.join("blobs"))?;
+    let output_dir = &builds[0].output_dir;
+    let mtime_secs = builds[0].mtime_secs;
+    let work_dir = output_dir.join("image");
+    let image_name = format!("{repository}/etcd:{}", package_version("-"));
+    let blobs = StagingDir::new(work_dir.join("blobs"))?;
+
     let mut manifests = Vec::new();
-    let mut docker = Vec::new();
-    for options in builds {
-        let arch = options.arch.debian();
-        let files = StagingDir::new(work.join("files"))?;
-        let root = match root {
-            Some(root) => root.to_owned(),
-            None => debian(options.arch, StagingDir::new(work.join("debian"))?.root())?,
+    let mut docker_manifests = Vec::new();
+    for build in builds {
+        let arch = build.arch.debian_name();
+        let rootfs = StagingDir::new(work_dir.join("files"))?;
+        let busybox_root = match busybox_root {
+            Some(busybox_root) => busybox_root.to_owned(),
+            None => download_busybox(build.arch, StagingDir::new(work_dir.join("debian"))?.root())?,
         };
-        fill(options, &root, &files)?;
-        let (config, layer) = add_platform(options, &files, &blobs)?;
+        populate_rootfs(build, &busybox_root, &rootfs)?;
+
+        let (config, layer) = add_platform(build, &rootfs, &blobs)?;
         let manifest = json!({
             "schemaVersion": 2,
-            "mediaType": media("manifest.v1+json"),
+            "mediaType": media_type("manifest.v1+json"),
             "config": config.descriptor("config.v1+json"),
             "layers": [layer.descriptor("layer.v1.tar+gzip")],
         });
-        let mut manifest = add_json(&blobs, &manifest)?.descriptor("manifest.v1+json");
-        manifest["platform"] = json!({ "architecture": arch, "os": "linux" });
-        manifests.push(manifest);
-        // Docker's own format has one platform per tag. Upstream etcd has the same suffixes.
-        let tag = if docker.is_empty() { name.clone() } else { format!("{name}-{arch}") };
-        docker
+        let mut descriptor = add_json_blob(&blobs, &manifest)?.descriptor("manifest.v1+json");
+        descriptor["platform"] = json!({ "architecture": arch, "os": "linux" });
+        manifests.push(descriptor);
+
+        // Docker's format allows one platform per tag. The suffixes match upstream etcd's.
+        let tag = if docker_manifests.is_empty() {
+            image_name.clone()
+        } else {
+            format!("{image_name}-{arch}")
+        };
+        docker_manifests
             .push(json!({ "Config": config.path(), "RepoTags": [tag], "Layers": [layer.path()] }));
     }
-    let mut image = add_json(&blobs, &index(&manifests))?.descriptor("index.v1+json");
+
+    let mut image = add_json_blob(&blobs, &image_index(&manifests))?.descriptor("index.v1+json");
     image["annotations"] = json!({
-        "io.containerd.image.name": name,
-        "org.opencontainers.image.ref.name": version("-"),
+        "io.containerd.image.name": image_name,
+        "org.opencontainers.image.ref.name": package_version("-"),
     });
     for (file, value) in [
         ("oci-layout", json!({ "imageLayoutVersion": "1.0.0" })),
-        ("index.json", index(&[image])),
-        ("manifest.json", json!(docker)),
+        ("index.json", image_index(&[image])),
+        ("manifest.json", json!(docker_manifests)),
     ] {
         blobs.write(file, value.to_string().as_bytes(), 0o644)?;
     }
-    let path = to.join(format!("etcd-{}-image.tar", version("-")));
-    blobs.pack(&path, time)?;
-    fs::remove_dir_all(&work).map_err(|e| io_error(&work, &e))?;
-    eprintln!("{name}");
+
+    let path = output_dir.join(format!("etcd-{}-image.tar", package_version("-")));
+    blobs.pack(&path, mtime_secs)?;
+    fs::remove_dir_all(&work_dir).map_err(|e| io_error(&work_dir, &e))?;
+    eprintln!("{image_name}");
     Ok(path)
 }
 
-fn index(manifests: &[Value]) -> Value {
-    json!({ "schemaVersion": 2, "mediaType": media("index.v1+json"), "manifests": manifests })
+fn image_index(manifests: &[Value]) -> Value {
+    json!({ "schemaVersion": 2, "mediaType": media_type("index.v1+json"), "manifests": manifests })
 }
 
-fn media(kind: &str) -> String {
+fn media_type(kind: &str) -> String {
     format!("application/vnd.oci.image.{kind}")
 }
 
-/// Adds every file that a container sees.
-fn fill(options: &PackageOptions, root: &Path, files: &StagingDir) -> anyhow::Result<()> {
-    for program in PROGRAMS {
-        let path = format!("usr/local/bin/{program}");
-        files.copy(&options.program(program), &path, 0o755)?;
+/// Adds all files of the container's root file system.
+fn populate_rootfs(
+    build: &ArchBuild,
+    busybox_root: &Path,
+    rootfs: &StagingDir,
+) -> anyhow::Result<()> {
+    for binary in BINARIES {
+        let path = format!("usr/local/bin/{binary}");
+        rootfs.copy(&build.binary_path(binary), &path, 0o755)?;
     }
-    // Packages of Debian 13 and later have no files in `/bin`.
-    let mut busybox =
-        ["bin", "usr/bin"].into_iter().map(|directory| root.join(directory).join("busybox"));
-    let busybox = busybox.find(|path| path.is_file());
-    let busybox = busybox.with_context(|| format!("{} has no busybox", root.display()))?;
-    check_static(&busybox, options.arch).with_context(|| format!("install {BUSYBOX}"))?;
-    files.copy(&busybox, "bin/busybox", 0o755)?;
-    for command in COMMANDS.split_whitespace() {
-        files.link(&format!("bin/{command}"), "busybox")?;
+
+    // Since Debian 13, packages install into `/usr/bin` instead of `/bin`.
+    let busybox = ["bin", "usr/bin"]
+        .into_iter()
+        .map(|directory| busybox_root.join(directory).join("busybox"))
+        .find(|path| path.is_file())
+        .with_context(|| format!("{} has no busybox", busybox_root.display()))?;
+    check_static(&busybox, build.arch).with_context(|| format!("install {BUSYBOX_PACKAGE}"))?;
+    rootfs.copy(&busybox, "bin/busybox", 0o755)?;
+    for applet in BUSYBOX_APPLETS.split_whitespace() {
+        rootfs.create_symlink(&format!("bin/{applet}"), "busybox")?;
     }
-    let notice = format!("usr/share/doc/{BUSYBOX}/copyright");
-    if root.join(&notice).is_file() {
-        files.copy(&root.join(&notice), &notice, 0o644)?;
+    let copyright_path = format!("usr/share/doc/{BUSYBOX_PACKAGE}/copyright");
+    if busybox_root.join(&copyright_path).is_file() {
+        rootfs.copy(&busybox_root.join(&copyright_path), &copyright_path, 0o644)?;
     }
-    if Path::new(AUTHORITIES).is_file() {
-        files.copy(Path::new(AUTHORITIES), AUTHORITIES.trim_start_matches('/'), 0o644)?;
+
+    if Path::new(CA_BUNDLE_PATH).is_file() {
+        rootfs.copy(Path::new(CA_BUNDLE_PATH), CA_BUNDLE_PATH.trim_start_matches('/'), 0o644)?;
     }
-    options.dependencies.write_licenses(files, "usr/share/doc/etcd")?;
-    files.write("etc/passwd", b"root:x:0:0:root:/root:/bin/sh\n", 0o644)?;
-    files.write("etc/group", b"root:x:0:\n", 0o644)?;
-    files.write("etc/nsswitch.conf", b"hosts: files dns\n", 0o644)?;
-    files.directory("root", 0o700)?;
-    files.directory("tmp", 0o1777)?;
-    files.directory("var/lib/etcd", 0o700)
+    build.dependencies.write_licenses(rootfs, "usr/share/doc/etcd")?;
+
+    rootfs.write("etc/passwd", b"root:x:0:0:root:/root:/bin/sh\n", 0o644)?;
+    rootfs.write("etc/group", b"root:x:0:\n", 0o644)?;
+    rootfs.write("etc/nsswitch.conf", b"hosts: files dns\n", 0o644)?;
+    rootfs.create_dir("root", 0o700)?;
+    rootfs.create_dir("tmp", 0o1777)?;
+    rootfs.create_dir("var/lib/etcd", 0o700)
 }
 
-/// Unpacks Debian's current BusyBox for the architecture, which the system itself may lack. The
-/// system's own lists and packages stay as they are.
-fn debian(arch: Arch, work: &Path) -> anyhow::Result<PathBuf> {
+/// Downloads and unpacks Debian's BusyBox for `arch`, and returns the directory that holds it.
+/// apt runs with private state, so the host's package lists and packages are unaffected.
+fn download_busybox(arch: Arch, work_dir: &Path) -> anyhow::Result<PathBuf> {
     for directory in ["state/lists/partial", "cache/archives/partial", "packages", "root"] {
-        let directory = work.join(directory);
+        let directory = work_dir.join(directory);
         fs::create_dir_all(&directory).map_err(|e| io_error(&directory, &e))?;
     }
-    let work = fs::canonicalize(work).map_err(|e| io_error(work, &e))?;
-    let status = work.join("status");
-    fs::write(&status, "").map_err(|e| io_error(&status, &e))?;
-    let apt = || {
+    let work_dir = fs::canonicalize(work_dir).map_err(|e| io_error(work_dir, &e))?;
+    let status_path = work_dir.join("status");
+    fs::write(&status_path, "").map_err(|e| io_error(&status_path, &e))?;
+
+    let apt_command = || {
         let mut apt = Command::new("apt-get");
-        apt.current_dir(work.join("packages")).arg("--quiet=2");
+        apt.current_dir(work_dir.join("packages")).arg("--quiet=2");
         for (option, value) in [
-            ("Dir::State", work.join("state").display().to_string()),
-            ("Dir::State::status", status.display().to_string()),
-            ("Dir::Cache", work.join("cache").display().to_string()),
-            ("APT::Architecture", arch.debian().to_owned()),
-            ("APT::Architectures", arch.debian().to_owned()),
+            ("Dir::State", work_dir.join("state").display().to_string()),
+            ("Dir::State::status", status_path.display().to_string()),
+            ("Dir::Cache", work_dir.join("cache").display().to_string()),
+            ("APT::Architecture", arch.debian_name().to_owned()),
+            ("APT::Architectures", arch.debian_name().to_owned()),
             ("APT::Sandbox::User", "root".to_owned()),
             ("Acquire::Languages", "none".to_owned()),
         ] {
@@ -147,80 +167,83 @@ fn debian(arch: Arch, work: &Path) -> anyhow::Result<PathBuf> {
         }
         apt
     };
-    let without = |e| anyhow!("{e:#}; --root DIR takes BusyBox from there, not by apt");
-    run(apt().arg("update")).map_err(without)?;
-    run(apt().arg("download").arg(BUSYBOX)).map_err(without)?;
-    let packages = work.join("packages");
-    let root = work.join("root");
-    for entry in fs::read_dir(&packages).map_err(|e| io_error(&packages, &e))?.flatten() {
-        run(Command::new("dpkg-deb").arg("--extract").arg(entry.path()).arg(&root))?;
+
+    let add_root_hint = |e| anyhow!("{e:#}; --root DIR uses a local BusyBox instead of apt");
+    run_tool(apt_command().arg("update")).map_err(add_root_hint)?;
+    run_tool(apt_command().arg("download").arg(BUSYBOX_PACKAGE)).map_err(add_root_hint)?;
+
+    let packages_dir = work_dir.join("packages");
+    let busybox_root = work_dir.join("root");
+    for entry in fs::read_dir(&packages_dir).map_err(|e| io_error(&packages_dir, &e))?.flatten() {
+        run_tool(Command::new("dpkg-deb").arg("--extract").arg(entry.path()).arg(&busybox_root))?;
     }
-    Ok(root)
+    Ok(busybox_root)
 }
 
-/// Packs the files as the only layer of a platform, and returns its configuration and that layer.
+/// Packs `rootfs` as a platform's only layer. Returns the config blob and the layer blob.
 fn add_platform(
-    options: &PackageOptions,
-    files: &StagingDir,
+    build: &ArchBuild,
+    rootfs: &StagingDir,
     blobs: &StagingDir,
 ) -> anyhow::Result<(Blob, Blob)> {
-    let layer = blobs.root().join("layer.tar");
-    files.pack(&layer, options.time)?;
-    let unpacked = sum("sha256sum", &layer)?;
-    let layer = add(blobs, &gzip(&layer, "--fast")?)?;
-    let arch = options.arch.debian();
-    let created = options.date("%Y-%m-%dT%H:%M:%SZ")?;
+    let layer_tar = blobs.root().join("layer.tar");
+    rootfs.pack(&layer_tar, build.mtime_secs)?;
+    let diff_id = checksum_file("sha256sum", &layer_tar)?;
+    let layer = add_blob(blobs, &gzip(&layer_tar, "--fast")?)?;
+
+    let arch = build.arch.debian_name();
+    let creation_time = build.format_mtime("%Y-%m-%dT%H:%M:%SZ")?;
     let config = json!({
         "architecture": arch,
         "os": "linux",
-        "created": created,
+        "created": creation_time,
         "config": {
             "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"],
-            // `kubectl cp` needs the working directory of Kubernetes' image. Without a command, the
-            // data directory is where the image of etcd's own releases has it.
+            // `kubectl cp` needs the same working directory as in Kubernetes' image. The default
+            // command changes directory, so the data ends up where upstream's image puts it.
             "Cmd": ["/bin/sh", "-c", "cd /var/lib/etcd && exec /usr/local/bin/etcd"],
             "WorkingDir": "/",
             "ExposedPorts": { "2379/tcp": {}, "2380/tcp": {} },
             "Labels": {
                 "org.opencontainers.image.title": "etcd (Mainstay)",
-                "org.opencontainers.image.version": version("-"),
+                "org.opencontainers.image.version": package_version("-"),
                 "org.opencontainers.image.licenses": env!("CARGO_PKG_LICENSE"),
             },
         },
-        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{unpacked}")] },
-        "history": [{ "created": created, "created_by": "cargo xtask image" }],
+        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{diff_id}")] },
+        "history": [{ "created": creation_time, "created_by": "cargo xtask image" }],
     });
-    Ok((add_json(blobs, &config)?, layer))
+    Ok((add_json_blob(blobs, &config)?, layer))
 }
 
-/// A file that is named for its sum.
+/// A content-addressed file in the image.
 struct Blob {
-    sum: String,
+    sha256: String,
     size: u64,
 }
 
 impl Blob {
     fn path(&self) -> String {
-        format!("blobs/sha256/{}", self.sum)
+        format!("blobs/sha256/{}", self.sha256)
     }
 
     fn descriptor(&self, kind: &str) -> Value {
-        let digest = format!("sha256:{}", self.sum);
-        json!({ "mediaType": media(kind), "digest": digest, "size": self.size })
+        let digest = format!("sha256:{}", self.sha256);
+        json!({ "mediaType": media_type(kind), "digest": digest, "size": self.size })
     }
 }
 
-fn add_json(blobs: &StagingDir, value: &Value) -> anyhow::Result<Blob> {
+fn add_json_blob(blobs: &StagingDir, value: &Value) -> anyhow::Result<Blob> {
     blobs.write("new.json", value.to_string().as_bytes(), 0o644)?;
-    add(blobs, &blobs.root().join("new.json"))
+    add_blob(blobs, &blobs.root().join("new.json"))
 }
 
-/// Gives a file of the directory its name.
-fn add(blobs: &StagingDir, path: &Path) -> anyhow::Result<Blob> {
+/// Moves the file at `path` into the blob directory, named after its SHA-256 digest.
+fn add_blob(blobs: &StagingDir, path: &Path) -> anyhow::Result<Blob> {
     let size = fs::metadata(path).map_err(|e| io_error(path, &e))?.len();
-    let blob = Blob { sum: sum("sha256sum", path)?, size };
-    blobs.directory("blobs/sha256", 0o755)?;
+    let blob = Blob { sha256: checksum_file("sha256sum", path)?, size };
+    blobs.create_dir("blobs/sha256", 0o755)?;
     fs::rename(path, blobs.root().join(blob.path())).map_err(|e| io_error(path, &e))?;
-    blobs.mode(Path::new(&blob.path()), 0o644)?;
+    blobs.set_mode(Path::new(&blob.path()), 0o644)?;
     Ok(blob)
 }

@@ -1,4 +1,4 @@
-//! All files of a release. `docs/install.md` describes them for users.
+//! Assembles the release artifacts, which `docs/install.md` describes for users.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,105 +7,125 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use mainstay_types::ETCD_VERSION;
 
-use super::stage::{StagingDir, gzip, io_error, run};
-use super::{DEFAULT_REPOSITORY, PROGRAMS, PackageOptions, deb, image, version};
+use super::staging::{StagingDir, gzip, io_error, run_tool};
+use super::{ArchBuild, BINARIES, DEFAULT_REPOSITORY, deb, image, package_version};
 
-/// The files of the repository that a tarball contains beside the binaries.
-const DOCUMENTS: [&str; 4] = ["LICENSE", ":(glob)*.md", "docs", "deploy"];
+/// The repository files that a tarball contains in addition to the binaries.
+const TARBALL_PATHSPECS: [&str; 4] = ["LICENSE", ":(glob)*.md", "docs", "deploy"];
 
-/// Fails if the files would not be those of the commit whose time they carry.
+/// Fails if there are uncommitted changes, since a release must be reproducible from its commit.
 pub(super) fn check_committed() -> anyhow::Result<()> {
-    let changes = run(Command::new("git").args(["status", "--short", "--untracked-files=no"]))?;
+    let changes =
+        run_tool(Command::new("git").args(["status", "--short", "--untracked-files=no"]))?;
     ensure!(changes.is_empty(), "a release is built from a commit; commit or stash:\n{changes}");
     Ok(())
 }
 
-/// Replaces the directory `to` with the release. `builds` has one element per architecture.
-pub(super) fn make(
-    builds: &[PackageOptions],
+/// Writes all artifacts to `release_dir`, replacing it. `builds` has one element per architecture.
+pub(super) fn write_release(
+    builds: &[ArchBuild],
     repository: &str,
-    root: Option<&Path>,
-    to: &Path,
+    busybox_root: Option<&Path>,
+    release_dir: &Path,
 ) -> anyhow::Result<()> {
-    let mut files = vec![image::make(builds, repository, root)?, chart(&builds[0], repository)?];
+    let mut artifacts = vec![
+        image::write_image(builds, repository, busybox_root)?,
+        build_helm_chart(&builds[0], repository)?,
+    ];
     for build in builds {
-        let name = format!("etcd-v{ETCD_VERSION}-linux-{}", build.arch.debian());
-        files.push(tarball(build, &name, repository)?);
-        files.push(debug_symbols(build, &name)?);
-        files.push(deb::make(build, deb::Package::Server)?);
-        files.push(deb::make(build, deb::Package::Client)?);
-        let sbom = build.to.join(format!("{name}.cdx.json"));
-        let text = build.dependencies.cyclonedx(&version("-"));
-        fs::write(&sbom, text).map_err(|e| io_error(&sbom, &e))?;
-        files.push(sbom);
+        let name = format!("etcd-v{ETCD_VERSION}-linux-{}", build.arch.debian_name());
+        artifacts.push(build_tarball(build, &name, repository)?);
+        artifacts.push(build_debug_tarball(build, &name)?);
+        artifacts.push(deb::build_package(build, deb::DebPackage::Server)?);
+        artifacts.push(deb::build_package(build, deb::DebPackage::Client)?);
+
+        let sbom_path = build.output_dir.join(format!("{name}.cdx.json"));
+        let sbom = build.dependencies.to_cyclonedx(&package_version("-"));
+        fs::write(&sbom_path, sbom).map_err(|e| io_error(&sbom_path, &e))?;
+        artifacts.push(sbom_path);
     }
-    let release = StagingDir::new(to.to_owned())?;
+
+    let release = StagingDir::new(release_dir.to_owned())?;
     let mut names = Vec::new();
-    for file in &files {
-        let name = file.file_name().context("a file without a name")?;
-        fs::rename(file, to.join(name)).map_err(|e| io_error(file, &e))?;
+    for artifact in &artifacts {
+        let name = artifact.file_name().context("the file has no name")?;
+        fs::rename(artifact, release_dir.join(name)).map_err(|e| io_error(artifact, &e))?;
         names.push(name);
     }
+
     names.sort_unstable();
-    let sums = run(Command::new("sha256sum").args(names).current_dir(to))?;
-    release.write("SHA256SUMS", sums.as_bytes(), 0o644)
+    let checksums = run_tool(Command::new("sha256sum").args(names).current_dir(release_dir))?;
+    release.write("SHA256SUMS", checksums.as_bytes(), 0o644)
 }
 
-/// The file and its directory are named as in upstream etcd, because installers such as Kubespray
-/// compute both names from etcd's version.
-fn tarball(build: &PackageOptions, name: &str, repository: &str) -> anyhow::Result<PathBuf> {
-    let files = StagingDir::new(build.to.join("tarball").join(name))?;
-    for program in PROGRAMS {
-        files.copy(&build.program(program), program, 0o755)?;
+/// Builds the tarball of binaries. It and its top-level directory are named like upstream's,
+/// because installers such as Kubespray derive both names from the etcd version.
+fn build_tarball(build: &ArchBuild, name: &str, repository: &str) -> anyhow::Result<PathBuf> {
+    let staging = StagingDir::new(build.output_dir.join("tarball").join(name))?;
+    for binary in BINARIES {
+        staging.copy(&build.binary_path(binary), binary, 0o755)?;
     }
-    copy_tracked(Path::new("."), &DOCUMENTS, repository, &files)?;
-    build.dependencies.write_licenses(&files, ".")?;
-    pack(files, &build.to.join(format!("{name}.tar")), build.time)
+    copy_tracked_files(Path::new("."), &TARBALL_PATHSPECS, repository, &staging)?;
+    build.dependencies.write_licenses(&staging, ".")?;
+    pack_and_compress(staging, &build.output_dir.join(format!("{name}.tar")), build.mtime_secs)
 }
 
-/// Unpacks into the directory of the tarball, where backtraces and debuggers find the symbols.
-fn debug_symbols(build: &PackageOptions, name: &str) -> anyhow::Result<PathBuf> {
-    let files = StagingDir::new(build.to.join("tarball").join(name))?;
-    for file in PROGRAMS.map(|program| format!("{program}.debug")) {
-        files.copy(&build.program(&file), &file, 0o644)?;
+/// Builds the tarball of debug symbols. It unpacks into the same directory as the binaries, where
+/// backtraces and debuggers look for them.
+fn build_debug_tarball(build: &ArchBuild, name: &str) -> anyhow::Result<PathBuf> {
+    let staging = StagingDir::new(build.output_dir.join("tarball").join(name))?;
+    for file in BINARIES.map(|binary| format!("{binary}.debug")) {
+        staging.copy(&build.binary_path(&file), &file, 0o644)?;
     }
-    pack(files, &build.to.join(format!("{name}-debug.tar")), build.time)
+    pack_and_compress(
+        staging,
+        &build.output_dir.join(format!("{name}-debug.tar")),
+        build.mtime_secs,
+    )
 }
 
-/// A packaged chart is a compressed archive of its directory, named after `Chart.yaml`.
-fn chart(build: &PackageOptions, repository: &str) -> anyhow::Result<PathBuf> {
-    let files = StagingDir::new(build.to.join("tarball").join("etcd"))?;
-    copy_tracked(Path::new("deploy/chart"), &["."], repository, &files)?;
-    let packed = pack(files, &build.to.join("chart.tar"), build.time)?;
-    let path = build.to.join(format!("etcd-{}.tgz", env!("CARGO_PKG_VERSION")));
-    fs::rename(&packed, &path).map_err(|e| io_error(&packed, &e))?;
+/// Packages the Helm chart: a gzipped tarball named after the name and version in `Chart.yaml`.
+fn build_helm_chart(build: &ArchBuild, repository: &str) -> anyhow::Result<PathBuf> {
+    let staging = StagingDir::new(build.output_dir.join("tarball").join("etcd"))?;
+    copy_tracked_files(Path::new("deploy/chart"), &["."], repository, &staging)?;
+    let archive_path =
+        pack_and_compress(staging, &build.output_dir.join("chart.tar"), build.mtime_secs)?;
+    let path = build.output_dir.join(format!("etcd-{}.tgz", env!("CARGO_PKG_VERSION")));
+    fs::rename(&archive_path, &path).map_err(|e| io_error(&archive_path, &e))?;
     Ok(path)
 }
 
-/// Copies the files of git that match `patterns`. Manifests and guides then name the image of this
-/// release.
-fn copy_tracked(
-    from: &Path,
+/// Copies the Git-tracked files that match `patterns`, rewriting image references in them to
+/// point to `repository`.
+fn copy_tracked_files(
+    source_dir: &Path,
     patterns: &[&str],
     repository: &str,
-    to: &StagingDir,
+    staging: &StagingDir,
 ) -> anyhow::Result<()> {
-    let listed =
-        run(Command::new("git").args(["ls-files", "--"]).args(patterns).current_dir(from))?;
-    for name in listed.lines() {
-        let bytes = fs::read(from.join(name)).map_err(|e| io_error(&from.join(name), &e))?;
+    let tracked_files = run_tool(
+        Command::new("git").args(["ls-files", "--"]).args(patterns).current_dir(source_dir),
+    )?;
+    for name in tracked_files.lines() {
+        let bytes =
+            fs::read(source_dir.join(name)).map_err(|e| io_error(&source_dir.join(name), &e))?;
         let bytes = match String::from_utf8(bytes) {
             Ok(text) => text.replace(DEFAULT_REPOSITORY, repository).into_bytes(),
-            Err(picture) => picture.into_bytes(),
+            Err(not_utf8) => not_utf8.into_bytes(),
         };
-        to.write(name, &bytes, if bytes.starts_with(b"#!") { 0o755 } else { 0o644 })?;
+        let mode = if bytes.starts_with(b"#!") { 0o755 } else { 0o644 };
+        staging.write(name, &bytes, mode)?;
     }
     Ok(())
 }
 
-/// Packs a directory under its own name, removes it, and returns the path of `TAR.gz`.
-fn pack(files: StagingDir, tar: &Path, time: u64) -> anyhow::Result<PathBuf> {
-    files.pack_with_name(tar, time)?;
-    fs::remove_dir_all(files.root()).map_err(|e| io_error(files.root(), &e))?;
-    gzip(tar, "--fast")
+/// Archives the staging directory, removes it, and returns the path of the `.tar.gz` file.
+fn pack_and_compress(
+    staging: StagingDir,
+    tar_path: &Path,
+    mtime_secs: u64,
+) -> anyhow::Result<PathBuf> {
+    staging.pack_with_name(tar_path, mtime_secs)?;
+    fs::remove_dir_all(staging.root()).map_err(|e| io_error(staging.root(), &e))?;
+    gzip(tar_path, "--fast")
 }

@@ -1,4 +1,4 @@
-//! Man pages and shell completions, from the definitions that the programs parse with.
+//! Generates man pages and shell completions from the binaries' command-line definitions.
 
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 use mainstay_cli::args::{Shell, for_readers};
@@ -7,24 +7,27 @@ use mainstay_cli::etcdctl::Etcdctl;
 use mainstay_cli::etcdutl::Etcdutl;
 use mainstay_config::table::{Flag, Kind, SECTIONS, Status};
 
-use super::stage::{StagingDir, gzip};
+use super::staging::{StagingDir, gzip};
 
-const MEMBER_NOTES: &str = "\
+const SERVER_NOTES: &str = "\
 Every flag --x-y of a member is also the variable ETCD_X_Y. A flag on the command line and the same \
 variable together stop the start. With --config-file only the file counts.
 
 /etc/default/etcd has the variables for the member of etcd.service, and /var/lib/etcd/default its \
 data.";
 
-/// Returns the command lines of `etcd`, `etcdctl` and `etcdutl`.
-pub(super) fn programs() -> [Command; 3] {
-    let flags = SECTIONS.iter().flat_map(|section| section.flags);
-    let flags = flags.filter(|flag| flag.status != Status::Ignored).map(member_flag);
-    let etcd = Etcd::command().subcommand_required(false).args(flags).after_help(MEMBER_NOTES);
+/// Returns the clap definitions of `etcd`, `etcdctl` and `etcdutl`.
+pub(super) fn cli_definitions() -> [Command; 3] {
+    let flags = SECTIONS
+        .iter()
+        .flat_map(|section| section.flags)
+        .filter(|flag| flag.status != Status::Ignored)
+        .map(server_flag_to_arg);
+    let etcd = Etcd::command().subcommand_required(false).args(flags).after_help(SERVER_NOTES);
     [etcd, Etcdctl::command(), Etcdutl::command()]
 }
 
-fn member_flag(flag: &Flag) -> Arg {
+fn server_flag_to_arg(flag: &Flag) -> Arg {
     let arg = Arg::new(flag.name).long(flag.name).help(flag.help);
     match flag.kind {
         Kind::Bool if flag.default != "true" => arg.action(ArgAction::SetTrue),
@@ -32,33 +35,43 @@ fn member_flag(flag: &Flag) -> Arg {
     }
 }
 
-/// Writes the pages and the completions of a program. `date` stands at the foot of each page.
-pub(super) fn write(program: Command, date: &str, files: &StagingDir) -> anyhow::Result<()> {
-    let name = program.get_name().to_owned();
+/// Writes the man pages and shell completions for one binary. `date` goes in each page's footer.
+pub(super) fn write_pages_and_completions(
+    command: Command,
+    date: &str,
+    staging: &StagingDir,
+) -> anyhow::Result<()> {
+    let name = command.get_name().to_owned();
     for (shell, path) in [
         (Shell::Bash, format!("bash-completion/completions/{name}")),
         (Shell::Zsh, format!("zsh/vendor-completions/_{name}")),
         (Shell::Fish, format!("fish/vendor_completions.d/{name}.fish")),
     ] {
-        files.write(
+        staging.write(
             &format!("usr/share/{path}"),
-            shell.script(program.clone()).as_bytes(),
+            shell.script(command.clone()).as_bytes(),
             0o644,
         )?;
     }
-    let mut program = for_readers(program);
-    program.build();
-    pages(&program, date, files)
+
+    let mut command = for_readers(command);
+    command.build();
+    write_man_pages(&command, date, staging)
 }
 
-/// Writes the page of a command, and those of its subcommands.
-fn pages(command: &Command, date: &str, files: &StagingDir) -> anyhow::Result<()> {
+/// Writes the man page for a command and, recursively, for its subcommands.
+fn write_man_pages(command: &Command, date: &str, staging: &StagingDir) -> anyhow::Result<()> {
     let source = format!("Mainstay {}", env!("CARGO_PKG_VERSION"));
     let man = clap_mangen::Man::new(command.clone()).date(date).source(source);
     let path = format!("usr/share/man/man1/{}", man.get_filename());
+
     let mut page = Vec::new();
     man.render(&mut page)?;
-    files.write(&path, &page, 0o644)?;
-    gzip(&files.root().join(path), "--best")?;
-    command.get_subcommands().try_for_each(|command| pages(command, date, files))
+    staging.write(&path, &page, 0o644)?;
+    gzip(&staging.root().join(path), "--best")?;
+
+    for subcommand in command.get_subcommands() {
+        write_man_pages(subcommand, date, staging)?;
+    }
+    Ok(())
 }

@@ -1,0 +1,157 @@
+//! Builds the static, stripped binaries that go into every package.
+//!
+//! They link glibc, because stable Rust can link it statically with only a C compiler, and its
+//! memory and string functions are faster than musl's. `crates/os/name-service` prevents it from
+//! loading the host's shared libraries.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::bail;
+
+use super::Arch;
+use super::staging::{StagingDir, run_tool};
+
+/// The binaries in the container image and in the `etcd-server` package.
+pub(super) const BINARIES: [&str; 4] = ["etcd", "etcdctl", "etcdutl", "mainstay-operator"];
+/// The Cargo flags that select the packages for [`BINARIES`].
+pub(super) const CARGO_PACKAGE_FLAGS: [&str; 4] =
+    ["-pmainstay-etcd", "-pmainstay-etcdctl", "-pmainstay-etcdutl", "-pmainstay-operator"];
+
+/// Builds the binaries with the given Cargo profile and returns their directory.
+pub(super) fn build(arch: Arch, profile: &str, target_dir: &Path) -> anyhow::Result<PathBuf> {
+    let mut cargo = static_build_command(arch, target_dir, &[])?;
+    run_tool(
+        cargo.args(["--profile", profile]).args(CARGO_PACKAGE_FLAGS).envs(cross_compile_env(arch)?),
+    )?;
+    Ok(target_dir.join(arch.rust_target()).join(if profile == "dev" { "debug" } else { profile }))
+}
+
+/// Returns a `cargo build` command that links statically and passes `flags` to rustc. This
+/// overrides `rustflags` in Cargo's configuration, so any other flags must come from `RUSTFLAGS`.
+///
+/// The build is reproducible: the binaries contain neither local paths nor timestamps.
+pub(super) fn static_build_command(
+    arch: Arch,
+    target_dir: &Path,
+    flags: &[&str],
+) -> anyhow::Result<Command> {
+    let cargo_home = std::env::var_os("CARGO_HOME")
+        .map(PathBuf::from)
+        .or_else(|| Some(std::env::home_dir()?.join(".cargo")))
+        .unwrap_or_default();
+    let sysroot = run_tool(Command::new("rustc").args(["--print", "sysroot"]))?;
+    // Both rustc and the C compiler apply the last matching prefix.
+    let prefixes = [
+        (std::env::current_dir()?, "/mainstay"),
+        (cargo_home, "/cargo"),
+        (sysroot.trim_end().into(), "/rust"),
+        (target_dir.to_owned(), "/target"),
+    ]
+    .map(|(path, name)| format!("{}={name}", path.display()));
+
+    let env_or_empty = |name: &str| std::env::var(name).unwrap_or_default();
+    let mut rustflags: Vec<String> =
+        env_or_empty("RUSTFLAGS").split_whitespace().map(str::to_owned).collect();
+    rustflags.push("-Ctarget-feature=+crt-static".to_owned());
+    rustflags.extend(flags.iter().map(|flag| (*flag).to_owned()));
+    rustflags.extend(prefixes.iter().map(|prefix| format!("--remap-path-prefix={prefix}")));
+    let c_flags = prefixes.map(|prefix| format!("-ffile-prefix-map={prefix}")).join(" ");
+    let cflags_variable = format!("CFLAGS_{}", arch.rust_target().replace('-', "_"));
+
+    let mut cargo = Command::new("cargo");
+    // With an explicit target, build scripts and macros are compiled without the flags.
+    cargo
+        .args(["build", "--locked", "--target", arch.rust_target()])
+        .arg("--target-dir")
+        .arg(target_dir);
+    cargo.env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"));
+    cargo.env(&cflags_variable, format!("{} {c_flags}", env_or_empty(&cflags_variable)));
+    // mimalloc embeds `__DATE__`. Using the commit time would recompile it on every commit.
+    cargo.env("SOURCE_DATE_EPOCH", "0").env("CARGO_INCREMENTAL", "0");
+    Ok(cargo)
+}
+
+/// Writes the stripped binary to `NAME` and its symbols to `NAME.debug`. Backtraces, `perf` and
+/// `gdb` find the symbols as long as both files are in the same directory.
+pub(super) fn strip(
+    binary: &Path,
+    name: &str,
+    arch: Arch,
+    staging: &StagingDir,
+) -> anyhow::Result<()> {
+    check_static(binary, arch)?;
+    let objcopy = if arch == Arch::HOST {
+        "objcopy".to_owned()
+    } else {
+        format!("{}-objcopy", arch.gnu_prefix())
+    };
+
+    let debug_path = staging.root().join(format!("{name}.debug"));
+    run_tool(Command::new(&objcopy).arg("--only-keep-debug").arg(binary).arg(&debug_path))?;
+
+    let mut strip_command = Command::new(&objcopy);
+    strip_command.args(["--strip-all", "--add-gnu-debuglink"]).arg(debug_path);
+    run_tool(strip_command.arg(binary).arg(staging.root().join(name)))?;
+    Ok(())
+}
+
+/// Fails unless `path` is a statically linked executable for `arch`.
+pub(super) fn check_static(path: &Path, arch: Arch) -> anyhow::Result<()> {
+    let options = ["--wide", "--file-header", "--program-headers", "--dynamic"];
+    let elf_headers = run_tool(Command::new("readelf").args(options).arg(path))?;
+
+    let machine = elf_headers.lines().find_map(|line| line.trim().strip_prefix("Machine:"));
+    if machine.map(str::trim) != Some(arch.elf_machine()) {
+        let machine = machine.map_or("not an ELF file", str::trim);
+        bail!("{}: expected a binary for {}, found: {machine}", path.display(), arch.debian_name());
+    }
+
+    if elf_headers.contains("(NEEDED)") || elf_headers.contains("program interpreter") {
+        bail!("{} is dynamically linked, but packages require static binaries", path.display());
+    }
+    Ok(())
+}
+
+/// Returns the environment variables that select the cross toolchain for `arch`, omitting any that
+/// are already set. Fails if part of the toolchain is not installed.
+pub(super) fn cross_compile_env(arch: Arch) -> anyhow::Result<Vec<(String, String)>> {
+    let mut variables = Vec::new();
+    if arch == Arch::HOST {
+        return Ok(variables);
+    }
+
+    let target = arch.rust_target();
+    let gnu_prefix = arch.gnu_prefix();
+    let arch_name = arch.debian_name();
+    let lib_dir =
+        run_tool(Command::new("rustc").args(["--print", "target-libdir", "--target", target]))?;
+    if !Path::new(lib_dir.trim_end()).is_dir() {
+        bail!("Rust has no standard library for {arch_name}: rustup target add {target}");
+    }
+
+    let env_suffix = target.replace('-', "_");
+    let linker_variable = format!("CARGO_TARGET_{}_LINKER", env_suffix.to_uppercase());
+    let tools = [
+        (linker_variable, "gcc"),
+        (format!("CC_{env_suffix}"), "gcc"),
+        (format!("AR_{env_suffix}"), "ar"),
+    ];
+    for (variable, tool) in tools {
+        if std::env::var_os(&variable).is_some() {
+            continue;
+        }
+
+        let tool = format!("{gnu_prefix}-{tool}");
+        let is_installed = Command::new(&tool)
+            .arg("--version")
+            .output()
+            .is_ok_and(|output| output.status.success());
+        if !is_installed {
+            let package = format!("gcc-{}", gnu_prefix.replace('_', "-"));
+            bail!("{tool} is missing: apt-get install {package}, or set {variable}");
+        }
+        variables.push((variable, tool));
+    }
+    Ok(variables)
+}
