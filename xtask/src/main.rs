@@ -8,12 +8,14 @@ mod import_cycles;
 mod packages;
 mod parallel;
 mod suites;
+mod syntax_rules;
 mod tidy;
+mod type_names;
 mod watchdog;
 
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Parser};
 
 use packages::{ImageFlags, PackageFlags};
@@ -22,7 +24,7 @@ use packages::{ImageFlags, PackageFlags};
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 enum Task {
-    /// Run all read-only checks: formatting, lints, tidy and generated code.
+    /// Run all read-only checks: formatting, lints, tidy, generated code and rustdoc.
     Verify,
     /// Run all tests except the soak tests.
     Test(TestSuiteArgs),
@@ -98,9 +100,24 @@ fn verify() -> anyhow::Result<()> {
     run_cargo(&["fmt", "--all", "--check"])?;
     tidy::run()?;
     run_codegen(&["--check"])?;
+
     let clippy_args =
         ["clippy", "--workspace", "--all-targets", "--features", "codegen/generators"];
-    run_cargo(&[&clippy_args[..], &["--locked", "--", "-D", "warnings"]].concat())
+    run_cargo(&[&clippy_args[..], &["--locked", "--", "-D", "warnings"]].concat())?;
+    check_rustdoc()
+}
+
+/// Builds the API documentation, treating warnings such as broken links as errors.
+fn check_rustdoc() -> anyhow::Result<()> {
+    let args = ["doc", "--workspace", "--no-deps", "--locked"];
+    let inherited_flags = std::env::var("RUSTDOCFLAGS").unwrap_or_default();
+    let status = Command::new("cargo")
+        .args(args)
+        .env("RUSTDOCFLAGS", format!("{inherited_flags} -D warnings"))
+        .status()
+        .context("cargo")?;
+    ensure!(status.success(), "`cargo {}` failed", args.join(" "));
+    Ok(())
 }
 
 /// Builds and runs the code generator in `xtask/codegen`.

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, anyhow};
 
-use crate::{citations, import_cycles};
+use crate::type_names::PublicTypeIndex;
+use crate::{citations, import_cycles, syntax_rules};
 
 /// The directories of `crates/`, lowest first. A crate may depend only on its own layer and lower
 /// ones.
@@ -35,16 +36,31 @@ const PREFERRED_WORDING: &[(&str, &str)] = &[
 ];
 
 const FILE_LINES_MAX: usize = 1000;
+/// A line with this prefix and a reason exempts its file from [`FILE_LINES_MAX`].
+const LONG_FILE_WAIVER: &str = "// tidy: long file:";
 
 /// Checks every rule. The error lists all violations.
 pub(crate) fn run() -> anyhow::Result<()> {
     let mut violations = Vec::new();
+    let mut public_types = PublicTypeIndex::default();
     let sources = find_rust_sources();
     for path in &sources {
         let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
         check_source(path, &text, &mut violations);
         check_doctests_enabled(path, &text, &mut violations);
+
+        match syn::parse_file(&text) {
+            Ok(file) => {
+                syntax_rules::check(path, &file, &mut violations);
+                public_types.add_file(path, &file);
+            }
+            Err(error) => {
+                let line = error.span().start().line;
+                violations.push(format!("{}:{line}: syntax error: {error}", path.display()));
+            }
+        }
     }
+    public_types.report_duplicates(&mut violations);
     check_manifests(&mut violations);
 
     let tracked_files = list_tracked_files()?;
@@ -72,9 +88,18 @@ fn check_source(path: &Path, text: &str, violations: &mut Vec<String>) {
     }
 
     let line_count = text.lines().count();
-    if line_count > FILE_LINES_MAX {
-        violations.push(format!("{path}: {line_count} lines (limit {FILE_LINES_MAX}); split it"));
+    if line_count > FILE_LINES_MAX && !has_long_file_waiver(text) {
+        violations.push(format!(
+            "{path}: {line_count} lines (limit {FILE_LINES_MAX}); split the file, or add \
+             `{LONG_FILE_WAIVER} REASON` after its module comment"
+        ));
     }
+}
+
+fn has_long_file_waiver(text: &str) -> bool {
+    text.lines()
+        .filter_map(|line| line.strip_prefix(LONG_FILE_WAIVER))
+        .any(|reason| !reason.trim().is_empty())
 }
 
 fn check_wording(path: &str, text: &str, violations: &mut Vec<String>) {
@@ -209,6 +234,39 @@ fn print_line(line: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Checks a file of `line_count` lines: a module comment, `second_line`, and blank lines.
+    fn check_padded_file(second_line: &str, line_count: usize) -> Vec<String> {
+        let text = format!("//! Example.\n{second_line}\n{}", "\n".repeat(line_count - 2));
+        let mut violations = Vec::new();
+        check_source(Path::new("example.rs"), &text, &mut violations);
+        violations
+    }
+
+    #[test]
+    fn file_at_line_limit_is_accepted() {
+        assert!(check_padded_file("", FILE_LINES_MAX).is_empty());
+    }
+
+    #[test]
+    fn long_file_error_mentions_waiver() {
+        let violations = check_padded_file("", FILE_LINES_MAX + 1);
+        assert_eq!(violations.len(), 1);
+        assert!(violations[0].contains("`// tidy: long file: REASON`"), "{violations:?}");
+    }
+
+    #[test]
+    fn long_file_with_waiver_is_accepted() {
+        let waiver = "// tidy: long file: one table of flags";
+        assert!(check_padded_file(waiver, FILE_LINES_MAX + 1).is_empty());
+    }
+
+    #[test]
+    fn long_file_waiver_requires_reason_and_own_line() {
+        for line in ["// tidy: long file: ", "//! See `// tidy: long file: REASON`."] {
+            assert_eq!(check_padded_file(line, FILE_LINES_MAX + 1).len(), 1, "{line}");
+        }
+    }
 
     #[test]
     fn parse_dependency_names_ignores_dev_dependencies() {
