@@ -1,4 +1,4 @@
-//! Reads and writes single objects: compression, encryption, and the checks of foreign bytes.
+//! Reads and writes individual objects: compression, encryption and validation of untrusted input.
 
 use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::sync::Arc;
@@ -12,109 +12,116 @@ use prost::Message as _;
 
 use crate::error::ArchiveError;
 use crate::names::{self, BaseName};
-use crate::object::{FORMAT, LogObject};
+use crate::object::{FORMAT_VERSION, LogObject};
 use crate::store::{Cipher, Listed, Store, StoreError};
 
-/// The fastest level of zstd, which shrinks the log of Kubernetes about twelve times.
-const LEVEL: i32 = 1;
-/// A reader allocates at most 2^23 bytes for the window of zstd. Our level needs 2^19.
+/// The fastest zstd level. It compresses a Kubernetes cluster's log by a factor of about 12.
+const COMPRESSION_LEVEL: i32 = 1;
+/// Limits the zstd window that a reader allocates to 2^23 bytes. Mainstay's objects need 2^19.
 const WINDOW_LOG_MAX: u32 = 23;
 /// Magic number of a frame that `zstd -d` skips (RFC 8878, 3.1.2).
-const SKIPPABLE: u32 = 0x184d_2a50;
-/// Bytes at the start of a base that have its keys and its name.
-const HEAD_BYTES: u64 = 512 << 10;
-/// An empty object that shows whether the store refuses to overwrite.
+const SKIPPABLE_FRAME_MAGIC: u32 = 0x184d_2a50;
+/// Length of a prefix of a base that is sure to include its encryption header and its name.
+const BASE_HEADER_BYTES_MAX: u64 = 512 << 10;
+/// Name of the empty object that tests whether the store rejects overwrites.
+// RENAME PROBE=PROBE_OBJECT
 pub const PROBE: &str = "probe";
 
-/// A store with its keys.
+/// A handle to an archive: its store, and the cipher that protects its objects.
 #[derive(Clone)]
 pub struct Archive {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) cipher: Arc<dyn Cipher>,
     pub(crate) events: Events,
-    /// Size of the largest log object that is read, with or without compression.
-    bytes_max: u64,
+    /// Size limit for reading a log object, which applies before and after decompression.
+    object_bytes_max: u64,
 }
 
 impl Archive {
-    /// Makes no request.
+    /// Creates a handle without contacting the store.
     pub fn new(store: Arc<dyn Store>, cipher: Arc<dyn Cipher>) -> Archive {
-        Archive { store, cipher, events: Events::default(), bytes_max: ARCHIVE_OBJECT_BYTES_MAX }
+        Archive {
+            store,
+            cipher,
+            events: Events::default(),
+            object_bytes_max: ARCHIVE_OBJECT_BYTES_MAX,
+        }
     }
 
-    /// Returns the archive for a member, whose memory a hostile object must not fill.
+    /// Limits the size of log objects to what a member with this request size limit can write, so
+    /// that a malicious object cannot exhaust the member's memory.
     #[must_use]
-    pub fn for_requests_up_to(self, bytes: u64) -> Archive {
-        Archive { bytes_max: ARCHIVE_MEMBER_BYTES_MAX.saturating_add(bytes), ..self }
+    // RENAME for_requests_up_to=with_request_size_limit
+    pub fn for_requests_up_to(self, request_bytes_max: u64) -> Archive {
+        Archive {
+            object_bytes_max: ARCHIVE_MEMBER_BYTES_MAX.saturating_add(request_bytes_max),
+            ..self
+        }
     }
 
-    /// Returns the archive for a member that records its events in `events`.
+    /// Sets the event log that receives notable events, such as the start of a timeline.
     #[must_use]
     pub fn with_events(self, events: Events) -> Archive {
         Archive { events, ..self }
     }
 
-    pub(crate) fn upload(&self, name: &str, from: &mut dyn Read) -> Result<(), ArchiveError> {
-        self.store.upload(name, from).map_err(ArchiveError::store(name))
+    pub(crate) fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveError> {
+        self.store.upload(name, reader).map_err(ArchiveError::store(name))
     }
 
-    /// Returns the numbers of all timelines, ascending.
+    /// Returns the numbers of all timelines in ascending order.
     ///
     /// # Errors
-    /// The store fails.
+    /// Fails if the store cannot be listed.
     pub fn timelines(&self) -> Result<Vec<u32>, ArchiveError> {
-        let all = self.store.directories().map_err(ArchiveError::store("the archive"))?;
-        let mut numbers: Vec<u32> = all.iter().filter_map(|name| names::timeline(name)).collect();
+        let directories = self.store.directories().map_err(ArchiveError::store("the archive"))?;
+        let mut numbers: Vec<u32> =
+            directories.iter().filter_map(|name| names::parse_timeline(name)).collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
 
-    /// Returns the whole names of all objects of a timeline, bases first.
+    /// Lists all objects of a timeline by their full names, starting with the bases.
     ///
     /// # Errors
-    /// The store fails.
+    /// Fails if the store cannot be listed, or a directory has too many objects.
     pub fn objects(&self, timeline: u32) -> Result<Vec<Listed>, ArchiveError> {
-        let mut all = Vec::new();
-        for kind in [names::BASE, names::VERIFIED, names::MERGED, names::LOG] {
-            let directory = names::directory(timeline, kind);
-            let whole = |it: Listed| Listed { name: format!("{directory}/{}", it.name), ..it };
-            all.extend(self.list(timeline, kind, "")?.into_iter().map(whole));
+        let mut objects = Vec::new();
+        for kind in [names::BASE_DIR, names::VERIFIED_DIR, names::MERGED_DIR, names::LOG_DIR] {
+            let directory = names::directory_name(timeline, kind);
+            for object in self.list(timeline, kind, "")? {
+                objects.push(Listed { name: format!("{directory}/{}", object.name), ..object });
+            }
         }
-        Ok(all)
+        Ok(objects)
     }
 
-    /// Returns whether a timeline has a base.
+    /// Returns whether a timeline has at least one base, judging by object names alone.
     ///
     /// # Errors
-    /// The store fails.
+    /// Fails if the bases cannot be listed.
     pub fn has_base(&self, timeline: u32) -> Result<bool, ArchiveError> {
-        Ok(self
-            .list(timeline, names::BASE, "")?
-            .iter()
-            .any(|it| BaseName::parse(&it.name).is_some()))
+        let objects = self.list(timeline, names::BASE_DIR, "")?;
+        Ok(objects.iter().any(|object| BaseName::parse(&object.name).is_some()))
     }
 
-    /// Returns whether a timeline has no object.
+    /// Returns whether a timeline has neither log objects nor bases.
     pub(crate) fn is_empty(&self, timeline: u32) -> Result<bool, ArchiveError> {
-        for directory in
-            [names::LOG, names::MERGED, names::BASE].map(|it| names::directory(timeline, it))
-        {
-            if !self
-                .store
-                .list(&directory, "", 1)
-                .map_err(ArchiveError::store(&directory))?
-                .is_empty()
-            {
+        for kind in [names::LOG_DIR, names::MERGED_DIR, names::BASE_DIR] {
+            let directory = names::directory_name(timeline, kind);
+            let objects =
+                self.store.list(&directory, "", 1).map_err(ArchiveError::store(&directory))?;
+            if !objects.is_empty() {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Deletes an object.
+    /// Deletes the object with this full name, if it exists.
     ///
     /// # Errors
-    /// The store fails.
+    /// Fails if the store rejects the request or is unavailable.
     pub fn delete(&self, name: &str) -> Result<(), ArchiveError> {
         self.store.delete(name).map_err(ArchiveError::store(name))
     }
@@ -123,260 +130,293 @@ impl Archive {
         &self,
         timeline: u32,
         kind: &str,
-        after: &str,
+        start_after: &str,
     ) -> Result<Vec<Listed>, ArchiveError> {
-        let directory = names::directory(timeline, kind);
-        let listed = self.store.list(&directory, after, ARCHIVE_NAMES_MAX);
-        let listed = listed.map_err(ArchiveError::store(&directory))?;
-        if listed.len() == ARCHIVE_NAMES_MAX {
+        let directory = names::directory_name(timeline, kind);
+        let objects = self
+            .store
+            .list(&directory, start_after, ARCHIVE_NAMES_MAX)
+            .map_err(ArchiveError::store(&directory))?;
+        if objects.len() == ARCHIVE_NAMES_MAX {
             return Err(ArchiveError::damaged(&directory, "it has too many objects"));
         }
-        Ok(listed)
+        Ok(objects)
     }
 
     pub(crate) fn create(&self, name: &str, bytes: Bytes) -> Result<(), ArchiveError> {
         self.store.create(name, bytes).map_err(ArchiveError::store(name))
     }
 
-    /// Fails unless the store refuses to create a name twice.
-    pub(crate) fn check_store(&self) -> Result<(), ArchiveError> {
+    /// Checks that the store refuses to create the same name twice.
+    pub(crate) fn check_conditional_writes(&self) -> Result<(), ArchiveError> {
         for _ in 0..2 {
             match self.create(PROBE, Bytes::new()) {
-                Err(error) if error.is_taken() => return Ok(()),
-                created => created?,
+                Err(error) if error.is_name_taken() => return Ok(()),
+                result => result?,
             }
         }
         Err(ArchiveError::Overwrites)
     }
 
-    /// Returns the stored bytes of a log object or a merged one.
+    /// Downloads a log object or a merged object without decoding it.
     pub(crate) fn download(&self, name: &str) -> Result<Bytes, ArchiveError> {
-        let from = self.store.open(name).map_err(ArchiveError::store(name))?;
-        let bytes = read_bounded(from, self.bytes_max)
+        let reader = self.store.open(name).map_err(ArchiveError::store(name))?;
+        let bytes = read_bounded(reader, self.object_bytes_max)
             .map_err(StoreError::from)
             .map_err(ArchiveError::store(name))?;
         bytes.ok_or_else(|| ArchiveError::damaged(name, "it is too large"))
     }
 
-    /// Returns the first stored bytes of a base.
-    pub(crate) fn head(&self, name: &str) -> Result<Vec<u8>, ArchiveError> {
-        let read = || {
-            let mut head = Vec::new();
-            self.store.open(name)?.take(HEAD_BYTES).read_to_end(&mut head)?;
-            Ok(head)
+    /// Downloads the beginning of a base without decoding it.
+    pub(crate) fn download_base_header(&self, name: &str) -> Result<Vec<u8>, ArchiveError> {
+        let read_header = || {
+            let mut header = Vec::new();
+            self.store.open(name)?.take(BASE_HEADER_BYTES_MAX).read_to_end(&mut header)?;
+            Ok(header)
         };
-        read().map_err(ArchiveError::store(name))
+        read_header().map_err(ArchiveError::store(name))
     }
 
-    /// Returns the names of the keys, any of which opens a base. A plain base has none.
+    /// Returns the names of the keys that can each decrypt a base, or none if it is unencrypted.
     ///
     /// # Errors
-    /// The store fails.
-    pub fn keys_of(&self, base: &str) -> Result<Vec<String>, ArchiveError> {
-        Ok(self.cipher.key_names_in(&self.head(base)?))
+    /// Fails if the base cannot be downloaded.
+    // RENAME keys_of=base_key_names
+    pub fn keys_of(&self, base_name: &str) -> Result<Vec<String>, ArchiveError> {
+        Ok(self.cipher.key_names_in(&self.download_base_header(base_name)?))
     }
 
     pub(crate) fn encode(&self, object: &LogObject) -> Result<Bytes, ArchiveError> {
-        let mut compressed = zstd::bulk::Compressor::new(LEVEL).and_then(|mut compressor| {
-            compressor.include_checksum(true)?;
-            compressor.compress(&object.encode_to_vec())
-        });
-        let compressed = compressed.as_mut().expect("zstd compresses any bytes in memory");
-        let mut stored = Vec::new();
-        let encrypted = self.cipher.encrypt(&mut stored, &mut |to| to.write_all(compressed));
-        encrypted.map_err(ArchiveError::Keys)?;
-        Ok(stored.into())
+        let compressed_bytes = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)
+            .and_then(|mut compressor| {
+                compressor.include_checksum(true)?;
+                compressor.compress(&object.encode_to_vec())
+            })
+            .expect("in-memory compression cannot fail");
+
+        let mut stored_bytes = Vec::new();
+        self.cipher
+            .encrypt(&mut stored_bytes, &mut |writer| writer.write_all(&compressed_bytes))
+            .map_err(ArchiveError::Keys)?;
+        Ok(stored_bytes.into())
     }
 
-    pub(crate) fn decode(&self, name: &str, stored: &[u8]) -> Result<LogObject, ArchiveError> {
-        decode_log_object(&*self.cipher, name, stored, self.bytes_max)
+    pub(crate) fn decode(
+        &self,
+        name: &str,
+        stored_bytes: &[u8],
+    ) -> Result<LogObject, ArchiveError> {
+        decode_log_object(&*self.cipher, name, stored_bytes, self.object_bytes_max)
     }
 
-    /// Writes the stored form of the base whose snapshot file `fill` writes.
+    /// Writes a base by labeling, compressing and encrypting the output of `write_snapshot`.
     pub(crate) fn encode_base(
         &self,
-        (timeline_id, name): (u64, &str),
-        to: &mut dyn Write,
-        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+        timeline_id: u64,
+        name: &str,
+        writer: &mut dyn Write,
+        write_snapshot: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.cipher.encrypt(to, &mut |to| {
-            to.write_all(&label(timeline_id, name))?;
-            let mut compressor = zstd::Encoder::new(to, LEVEL)?;
+        self.cipher.encrypt(writer, &mut |writer| {
+            writer.write_all(&encode_label_frame(timeline_id, name))?;
+            let mut compressor = zstd::Encoder::new(writer, COMPRESSION_LEVEL)?;
             compressor.include_checksum(true)?;
-            fill(&mut compressor)?;
+            write_snapshot(&mut compressor)?;
             compressor.finish().map(drop)
         })
     }
 
-    /// Downloads a base, and passes the chunks of its snapshot file to `consume`. `progress`
+    /// Downloads a base, and passes the chunks of its snapshot file to `consume`. `on_progress`
     /// receives the number of stored bytes read so far.
     pub(crate) fn read_base(
         &self,
         timeline_id: u64,
         name: &str,
-        progress: &dyn Fn(u64),
+        on_progress: &dyn Fn(u64),
         consume: &mut dyn FnMut(&[u8]) -> Result<(), ArchiveError>,
     ) -> Result<(), ArchiveError> {
-        let stored = self.store.open(name).map_err(ArchiveError::store(name))?;
-        let mut counted = Counted { from: stored, bytes: 0, progress, failure: None };
+        let inner = self.store.open(name).map_err(ArchiveError::store(name))?;
+        let mut reader = ProgressReader { inner, bytes_read: 0, on_progress, store_error: None };
+
         let result =
-            self.decode_base((timeline_id, name), Box::new(&mut counted)).and_then(|mut from| {
+            self.decode_base(timeline_id, name, Box::new(&mut reader)).and_then(|mut snapshot| {
                 let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
-                let damaged = |error| ArchiveError::damaged(name, error);
-                while let count @ 1.. = from.read(&mut buffer).map_err(damaged)? {
-                    consume(&buffer[..count])?;
+                let to_damage_error = |error| ArchiveError::damaged(name, error);
+                while let chunk_len @ 1.. = snapshot.read(&mut buffer).map_err(to_damage_error)? {
+                    consume(&buffer[..chunk_len])?;
                 }
                 Ok(())
             });
-        // A store that fails says nothing about the object.
-        counted.failure.map_or(result, |error| Err(ArchiveError::store(name)(error.into())))
+
+        // A failed download also makes decoding fail, but does not mean that the base is damaged.
+        match reader.store_error {
+            Some(error) => Err(ArchiveError::store(name)(error.into())),
+            None => result,
+        }
     }
 
-    /// Downloads a base only to check its checksum.
+    /// Downloads a base to verify its checksum, and discards the contents.
     pub(crate) fn check_base(
         &self,
         timeline_id: u64,
         name: &str,
-        progress: &dyn Fn(u64),
+        on_progress: &dyn Fn(u64),
     ) -> Result<(), ArchiveError> {
-        self.read_base(timeline_id, name, progress, &mut |_| Ok(()))
+        self.read_base(timeline_id, name, on_progress, &mut |_| Ok(()))
     }
 
-    /// Returns a reader of the snapshot file in a base. `from` has the stored bytes.
+    /// Wraps a reader of a stored base in a reader of the snapshot file that it contains.
     pub(crate) fn decode_base<'a>(
         &self,
-        (timeline_id, name): (u64, &str),
-        from: Box<dyn Read + 'a>,
+        timeline_id: u64,
+        name: &str,
+        reader: Box<dyn Read + 'a>,
     ) -> Result<impl Read + use<'a>, ArchiveError> {
-        let damaged = |error| ArchiveError::damaged(name, error);
-        let mut plain = decrypt(&*self.cipher, name, from)?;
-        let expected = label(timeline_id, name);
-        let mut found = vec![0; expected.len()];
-        plain.read_exact(&mut found).map_err(|error| {
+        let mut plaintext = decrypt(&*self.cipher, name, reader)?;
+
+        let expected_label = encode_label_frame(timeline_id, name);
+        let mut actual_label = vec![0; expected_label.len()];
+        plaintext.read_exact(&mut actual_label).map_err(|error| {
             ArchiveError::damaged(name, format!("its header is unreadable: {error}"))
         })?;
-        if found != expected {
+        if actual_label != expected_label {
             return Err(ArchiveError::damaged(
                 name,
                 "it has another name or timeline in its header",
             ));
         }
-        decompress(plain).map_err(damaged)
+
+        decompress(plaintext).map_err(|error| ArchiveError::damaged(name, error))
     }
 }
 
-/// Counts the bytes of a download, and keeps its error.
-struct Counted<'a> {
-    from: Box<dyn Read>,
-    bytes: u64,
-    progress: &'a dyn Fn(u64),
-    failure: Option<io::Error>,
+/// Reports the progress of a download, and records whether the store itself failed.
+struct ProgressReader<'a> {
+    inner: Box<dyn Read>,
+    bytes_read: u64,
+    on_progress: &'a dyn Fn(u64),
+    store_error: Option<io::Error>,
 }
 
-impl Read for Counted<'_> {
+impl Read for ProgressReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.from.read(buffer).map_err(|error| self.failure.insert(error).kind())?;
-        self.bytes += count as u64;
-        (self.progress)(self.bytes);
-        Ok(count)
+        match self.inner.read(buffer) {
+            Ok(len) => {
+                self.bytes_read += len as u64;
+                (self.on_progress)(self.bytes_read);
+                Ok(len)
+            }
+            Err(error) => {
+                let kind = error.kind();
+                self.store_error = Some(error);
+                Err(kind.into())
+            }
+        }
     }
 }
 
 /// Decodes the stored bytes of the log object `name`.
 ///
 /// # Errors
-/// The bytes are damaged, are those of another object, or no key opens them.
+/// Returns `Damaged` if the bytes are corrupt, belong to another object, or decompress to
+/// `object_bytes_max` or more. Returns `Locked` or `Keys` if they cannot be decrypted.
 pub fn decode_log_object(
     cipher: &dyn Cipher,
     name: &str,
-    stored: &[u8],
-    bytes_max: u64,
+    stored_bytes: &[u8],
+    object_bytes_max: u64,
 ) -> Result<LogObject, ArchiveError> {
-    let damaged = |why: &dyn ToString| ArchiveError::damaged(name, why.to_string());
-    let compressed = decrypt(cipher, name, Box::new(stored))?;
-    let plain = decompress(compressed)
-        .and_then(|it| read_bounded(it, bytes_max))
-        .map_err(|e| damaged(&e))?;
-    let plain = plain.ok_or_else(|| damaged(&"it unpacks to too many bytes"))?;
-    check_counts(plain.clone()).ok_or_else(|| damaged(&"it is not a log object"))?;
-    let object = LogObject::decode(plain).map_err(|error| damaged(&error))?;
-    if object.format != FORMAT {
-        return Err(damaged(&format!("it has format {}: upgrade this binary", object.format)));
+    let damage_error = |reason: &dyn ToString| ArchiveError::damaged(name, reason.to_string());
+
+    let plaintext = decrypt(cipher, name, Box::new(stored_bytes))?;
+    let message = decompress(plaintext)
+        .and_then(|decoder| read_bounded(decoder, object_bytes_max))
+        .map_err(|error| damage_error(&error))?
+        .ok_or_else(|| damage_error(&"it unpacks to too many bytes"))?;
+    check_field_count(message.clone()).ok_or_else(|| damage_error(&"it is not a log object"))?;
+    let object = LogObject::decode(message).map_err(|error| damage_error(&error))?;
+
+    if object.format != FORMAT_VERSION {
+        return Err(damage_error(&format!("it has format {}: upgrade this binary", object.format)));
     }
     if object.name != name {
-        return Err(damaged(&format!("it was written as {:?}", object.name)));
+        return Err(damage_error(&format!("it was written as {:?}", object.name)));
     }
     if !object.is_consistent() {
-        return Err(damaged(&"its entries are not consecutive"));
+        return Err(damage_error(&"its entries are not consecutive"));
     }
+
     Ok(object)
 }
 
 fn decrypt<'a>(
     cipher: &dyn Cipher,
     name: &str,
-    from: Box<dyn Read + 'a>,
+    reader: Box<dyn Read + 'a>,
 ) -> Result<Box<dyn Read + 'a>, ArchiveError> {
-    cipher.decrypt(from).map_err(|error| match error.kind() {
+    cipher.decrypt(reader).map_err(|error| match error.kind() {
         ErrorKind::InvalidData => ArchiveError::damaged(name, error),
         ErrorKind::PermissionDenied => {
-            ArchiveError::Locked { name: name.to_owned(), why: error, is_withheld: false }
+            ArchiveError::Locked { name: name.to_owned(), reason: error, is_access_denied: false }
         }
         _ => ArchiveError::Keys(error),
     })
 }
 
 /// Returns the first frame of a base, which ties it to its name and its timeline.
-fn label(timeline_id: u64, name: &str) -> Vec<u8> {
+fn encode_label_frame(timeline_id: u64, name: &str) -> Vec<u8> {
     let text = format!("{timeline_id:016x} {name}");
-    [&SKIPPABLE.to_le_bytes(), &(text.len() as u32).to_le_bytes(), text.as_bytes()].concat()
+    [&SKIPPABLE_FRAME_MAGIC.to_le_bytes(), &(text.len() as u32).to_le_bytes(), text.as_bytes()]
+        .concat()
 }
 
-fn decompress<R: Read>(from: R) -> io::Result<zstd::Decoder<'static, BufReader<R>>> {
-    let mut decoder = zstd::Decoder::new(from)?;
+fn decompress<R: Read>(reader: R) -> io::Result<zstd::Decoder<'static, BufReader<R>>> {
+    let mut decoder = zstd::Decoder::new(reader)?;
     decoder.window_log_max(WINDOW_LOG_MAX)?;
     Ok(decoder)
 }
 
-/// Returns all bytes, or `None` if there are too many.
-fn read_bounded(from: impl Read, bytes_max: u64) -> io::Result<Option<Bytes>> {
+/// Reads to the end, or returns `None` if the input reaches the size limit.
+fn read_bounded(reader: impl Read, object_bytes_max: u64) -> io::Result<Option<Bytes>> {
     let mut bytes = Vec::new();
-    from.take(bytes_max).read_to_end(&mut bytes)?;
-    Ok(((bytes.len() as u64) < bytes_max).then(|| bytes.into()))
+    reader.take(object_bytes_max).read_to_end(&mut bytes)?;
+    Ok(((bytes.len() as u64) < object_bytes_max).then(|| bytes.into()))
 }
 
-/// Returns `None` for a message with more fields than an archiver writes. Two bytes of an empty
-/// entry would take forty times as many in memory.
-fn check_counts(mut message: Bytes) -> Option<()> {
+/// Returns `None` if a message is malformed or has more fields than an archiver would write. This
+/// bounds memory use, because an empty two-byte entry grows fortyfold when it is decoded.
+fn check_field_count(mut message: Bytes) -> Option<()> {
     use prost::encoding::{DecodeContext, decode_key, skip_field};
+
     for _ in 0..ARCHIVE_NAMES_MAX {
         if message.is_empty() {
             return Some(());
         }
-        let (tag, kind) = decode_key(&mut message).ok()?;
-        skip_field(kind, tag, &mut message, DecodeContext::default()).ok()?;
+        let (tag, wire_type) = decode_key(&mut message).ok()?;
+        skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?;
     }
     None
 }
 
-/// Returns a merged object: the stored bytes of each log object, behind their length.
-pub(crate) fn join(parts: &[Bytes]) -> Bytes {
-    let mut merged = Vec::new();
+/// Builds a merged object by concatenating stored log objects, each prefixed with its length.
+pub(crate) fn merge_objects(parts: &[Bytes]) -> Bytes {
+    let mut merged_bytes = Vec::new();
     for part in parts {
-        merged.put_u32(part.len() as u32);
-        merged.put_slice(part);
+        merged_bytes.put_u32(part.len() as u32);
+        merged_bytes.put_slice(part);
     }
-    merged.into()
+    merged_bytes.into()
 }
 
-/// Returns the part at a position of a merged object, or `None` if it has no such part.
-pub(crate) fn part(mut merged: Bytes, position: u64) -> Option<Bytes> {
-    let mut next = || {
-        let len = merged.try_get_u32().ok()? as usize;
-        (len <= merged.len()).then(|| merged.split_to(len))
+/// Returns the log object at `position` in a merged object, or `None` if that is too short.
+pub(crate) fn extract_merged_part(mut merged_bytes: Bytes, position: u64) -> Option<Bytes> {
+    let mut take_part = || {
+        let len = merged_bytes.try_get_u32().ok()? as usize;
+        if len <= merged_bytes.len() { Some(merged_bytes.split_to(len)) } else { None }
     };
+
     for _ in 0..position {
-        next()?;
+        take_part()?;
     }
-    next()
+    take_part()
 }

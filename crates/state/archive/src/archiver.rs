@@ -1,8 +1,9 @@
-//! Writes the log objects of one member.
+//! Writes a member's committed entries to the archive as log objects.
 //!
-//! Every member has an archiver, and the one that wrote the last object is active. Any other looks
-//! at the store only when its own entries are late, and writes if they are really missing there.
-//! The store creates each serial number once, so two writers never fork a timeline.
+//! Every member runs an archiver, and the one that wrote the last object is *active*. The others
+//! are *passive*: they contact the store only when their entries are overdue, and take over only if
+//! those entries are indeed missing. The store creates each serial number at most once, so two
+//! writers can never fork a timeline.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,122 +18,141 @@ use mainstay_wal::convert::entry_to_pb;
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::listing::{End, Listing, LogReader, single_after};
+use crate::listing::{Listing, LogEnd, LogReader, list_unmerged_after};
 use crate::member::{Checkpoint, Member, MemberError, Settings};
 use crate::names;
-use crate::object::{Cause, FORMAT, LogObject, Mark};
+use crate::object::{Cause, FORMAT_VERSION, HistoryMark, LogObject};
 
-/// Time between two empty log objects of an idle cluster. Only the time up to one can be restored.
+/// Interval at which an idle cluster writes an empty log object to advance its restorable time.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time beyond `--archive-interval` in which a running cluster writes a log object, even if it is
-/// idle and another member has to take over.
+/// Maximum time, on top of `--archive-interval`, that a running cluster goes without writing a log
+/// object, even if it is idle and another member has to take over.
+// RENAME SILENCE=ARCHIVE_SILENCE_MAX
 pub const SILENCE: Duration = Duration::from_secs(20);
-/// Time between two looks at all timelines.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
-/// Time for which a timeline that the own keys do not open has to stand still. Until then, another
-/// member may have got a new key first.
-const LOCKED_DELAY: Duration = Duration::from_secs(120);
-/// Time beyond `--archive-interval` after which the member with the lowest id takes over.
+/// Interval between scans of all timelines.
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a timeline that this member cannot decrypt must stop growing before a new one is
+/// started. Another member may simply have received a new key first.
+const MISSING_KEY_DELAY: Duration = Duration::from_secs(120);
+/// Delay, on top of `--archive-interval`, after which the member with the lowest ID takes over.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
-/// Further time for each member with a lower id.
+/// Additional takeover delay for each member with a lower ID.
 const TAKEOVER_DELAY_PER_RANK: Duration = Duration::from_secs(2);
-/// Time between two searches while another member may continue a timeline.
+/// Interval between searches for a timeline, while another member may still be writing one.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
-/// Longest time after which a log object that another member may have overwritten is read again.
+/// Delay before rereading a log object that another member may have overwritten.
 const REREAD_DELAY: Duration = Duration::from_secs(1);
-/// Milliseconds by which a clock may go back. One that goes back further was wrong before.
-const CLOCK_STEP_MAX: u64 = 24 * 3_600_000;
-/// Entries before the start of a timeline in which one with a request ID is looked for.
+/// Largest backward clock step that is compensated. A larger step means the old time was wrong.
+const CLOCK_STEP_MS_MAX: u64 = 24 * 3_600_000;
+/// Number of entries before the start of a timeline that are searched for a request ID.
 const WITNESS_LOOKBACK: u64 = 64;
-/// The newest timelines that an archiver looks at.
+/// Maximum number of timelines that an archiver examines, starting with the newest.
 const TIMELINES_MAX: usize = 16;
 
-/// The end of the timeline that has this member's history.
+/// The end of the timeline that contains this member's history.
 #[derive(Clone, Debug, PartialEq)]
+// RENAME Position=TimelinePosition
 pub struct Position {
-    /// Number of the timeline.
+    /// The timeline's number, which is also the name of its directory.
     pub timeline: u32,
     /// Whether this member wrote the last object.
     pub is_active: bool,
-    /// Random number that the objects of the timeline share.
+    /// Random ID shared by all objects of the timeline.
     pub timeline_id: u64,
     /// Serial number of the last object.
     pub(crate) serial: u64,
-    pub(crate) mark: Mark,
+    pub(crate) mark: HistoryMark,
     cause: i32,
     /// Whether the last object has entries.
     has_entries: bool,
-    /// False until a last object that other members may have written at once is read again.
+    /// False while the last object must be reread, because a concurrent write may have replaced it.
     pub(crate) is_settled: bool,
-    /// No archived entry has a later time, even if the clock has gone back since.
+    /// Upper bound on the times of all archived entries, even if the clock has since stepped back.
     pub(crate) time: u64,
-    /// The timeline has every write that was acknowledged before this time.
+    /// The timeline contains every write acknowledged before this time, in Unix milliseconds.
     pub complete_until: u64,
 }
 
 impl Position {
-    /// Returns the first index that the log has to keep, for a writer that continues from here.
+    /// Returns the first index that the WAL must retain to continue the timeline from here.
+    // RENAME needed=first_required_index
     pub fn needed(&self) -> Index {
         Index(if self.mark.witness > 0 { self.mark.witness } else { self.mark.index })
     }
 }
 
-/// Result of comparing the end of a timeline with the own log.
+/// The result of comparing the end of a timeline with the local WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum History {
+enum HistoryMatch {
     Same,
-    Other,
-    /// The own log does not reach back to its end, which has this index.
+    Different,
+    /// The WAL no longer reaches back to the end of the timeline, which has this index.
     Unknown(u64),
-    /// The own log on the disk has not got that far yet.
-    Later,
-    /// No own key opens it, or the store does not hand it out.
+    /// The timeline ends at an entry that has not been written to the local WAL yet.
+    AheadOfWal,
+    /// No local key decrypts the last object, or the store denies access to it.
     Locked,
 }
 
-/// The state machine that writes log objects. [`Archiver::step`] runs it.
+/// A checkpoint whose entries have not been archived yet.
+#[derive(Clone, Copy)]
+struct PendingCheckpoint {
+    checkpoint: Checkpoint,
+    /// Monotonic time at which the archiver collected the checkpoint.
+    collected_at: Duration,
+}
+
+/// The end of a timeline that this member cannot decrypt.
+struct LockedEnd {
+    timeline: u32,
+    serial: u64,
+    /// Monotonic time at which the timeline was first seen to end here.
+    first_seen_at: Duration,
+}
+
+/// The state machine that writes log objects, driven by calls to [`Archiver::step`].
 pub struct Archiver {
     archive: Archive,
     member: Arc<dyn Member>,
     clock: Arc<dyn Clock>,
     settings: Settings,
-    /// Random. It names this process in objects, and the timelines that it begins.
-    writer: u64,
+    /// Random ID of this process. The IDs of the timelines that it starts are derived from it.
+    writer_id: u64,
     position: Option<Position>,
-    /// An object that may or may not have been created, with the position behind it.
-    unconfirmed: Option<(Bytes, Position)>,
-    /// Checkpoints beyond the position, each with the monotonic time at which it was seen.
-    unarchived: VecDeque<(Checkpoint, Duration)>,
-    /// Monotonic time of the last write, or of the last look at the own timeline.
+    /// An object whose creation the store has not confirmed, and the position after it.
+    pending_object: Option<(Bytes, Position)>,
+    /// The checkpoints after `position`, oldest first.
+    pending_checkpoints: VecDeque<PendingCheckpoint>,
+    /// Monotonic time at which the archiver last tried to write or list its timeline.
     last_request: Duration,
     /// Monotonic time at which the position last moved.
     last_progress: Duration,
-    /// Whether the next object is due at once.
-    is_behind: bool,
-    /// Monotonic time and time of day of the last look at all timelines.
-    surveyed: Option<(Duration, Duration)>,
-    /// The last checkpoint that is archived.
-    archived: Checkpoint,
+    /// Whether to write the next object without waiting for `--archive-interval`.
+    is_due_immediately: bool,
+    /// Monotonic and wall-clock time of the last scan of all timelines.
+    last_scan: Option<(Duration, Duration)>,
+    /// The newest checkpoint that has been archived.
+    archived_checkpoint: Checkpoint,
     /// Monotonic time before which no request is made.
     paused_until: Duration,
-    /// The progress of the timelines that may have this member's history, and its monotonic time.
-    undecided: Option<(Vec<u64>, Duration)>,
-    /// An index that the own log will never have. Only a timeline that has it can be continued.
-    gone: u64,
-    /// The last serial number of each other timeline, at the last survey.
-    others: BTreeMap<u32, u64>,
+    /// How far the timelines that may contain this member's history have advanced, and the
+    /// monotonic time at which that last changed.
+    watched_progress: Option<(Vec<u64>, Duration)>,
+    /// An index permanently missing from the WAL. Timelines that end before it cannot be continued.
+    lost_index: u64,
+    /// The last serial number of every other timeline, as of the last scan.
+    other_timeline_ends: BTreeMap<u32, u64>,
     has_conflict: bool,
-    /// Timeline and serial number of an end that no key opens, and the time at which it was found.
-    locked: Option<((u32, u64), Duration)>,
-    /// The timeline of the last position, or 0.
-    former: u32,
+    locked_end: Option<LockedEnd>,
+    /// The timeline of the most recent position, or 0 if there has been none.
+    last_timeline: u32,
     is_stopping: bool,
-    /// Whether no client has been served from the member's data, which came from the archive.
+    /// Whether the member was restored from the archive and has not served any client yet.
     pub is_unserved: bool,
 }
 
 impl Archiver {
-    /// Makes an archiver for a member that has published itself since its start.
+    /// Creates an archiver. The member must have published its attributes since startup.
     pub fn new(
         archive: Archive,
         member: Arc<dyn Member>,
@@ -146,116 +166,142 @@ impl Archiver {
             member,
             clock,
             settings,
-            writer: rng.next_u64(),
+            writer_id: rng.next_u64(),
             position: None,
-            unconfirmed: None,
-            unarchived: VecDeque::new(),
+            pending_object: None,
+            pending_checkpoints: VecDeque::new(),
             last_request: now,
             last_progress: now,
-            is_behind: true,
-            surveyed: None,
-            archived: Checkpoint::default(),
+            is_due_immediately: true,
+            last_scan: None,
+            archived_checkpoint: Checkpoint::default(),
             paused_until: Duration::ZERO,
-            undecided: None,
-            gone: 0,
-            others: BTreeMap::new(),
+            watched_progress: None,
+            lost_index: 0,
+            other_timeline_ends: BTreeMap::new(),
             has_conflict: false,
-            locked: None,
-            former: 0,
+            locked_end: None,
+            last_timeline: 0,
             is_stopping: false,
             is_unserved: false,
         }
     }
 
-    /// Returns the end of the own timeline, once it is known.
+    /// Returns the end of this member's timeline, once it is known.
     pub fn position(&self) -> Option<&Position> {
         self.position.as_ref()
     }
 
-    /// Returns whether this member wrote the last object, and lately. A member that is cut off from
-    /// the store does not learn that another one has taken over.
+    /// Returns whether this member is active and has written recently. Recency matters because a
+    /// member that cannot reach the store does not learn that another one has taken over.
     pub fn is_writing(&self) -> bool {
         let is_recent =
             self.clock.now() - self.last_progress < self.settings.interval + 2 * IDLE_INTERVAL;
         is_recent && self.position.as_ref().is_some_and(|position| position.is_active)
     }
 
-    /// Returns whether another timeline of the archive grows.
+    /// Returns whether another timeline is growing, which means that two clusters share the store.
     pub fn has_conflict(&self) -> bool {
         self.has_conflict
     }
 
-    /// Does what is due, and returns whether more is due at once.
+    /// Performs the work that is due, and returns whether to call this again immediately.
     ///
     /// # Errors
-    /// The store, the keys or the member have failed. A later step tries again.
+    /// Fails if the store, the encryption keys or the member are unavailable. A later step retries.
     pub fn step(&mut self) -> Result<bool, ArchiveError> {
         self.collect_checkpoints();
         if self.clock.now() < self.paused_until && !self.is_stopping {
             return Ok(false);
         }
+
         let Some(position) = &self.position else {
-            self.search()?;
+            self.find_or_start_timeline()?;
             return Ok(self.position.is_some());
         };
         if !position.is_settled {
-            self.follow()?;
+            self.refresh_position()?;
             return Ok(self.position.as_ref().is_some_and(|position| position.is_settled));
         }
         if !self.is_due() {
             return Ok(false);
         }
+
         let now = self.clock.now();
-        let wall = self.clock.wall();
-        // The monotonic clock stands still while a machine sleeps. A writer that has slept for an
-        // hour could create a name again that was merged and deleted.
-        let is_fresh = |(then, then_wall): (Duration, Duration)| {
-            now - then < SURVEY_INTERVAL && wall.abs_diff(then_wall) < SURVEY_INTERVAL
+        let wall_time = self.clock.wall();
+        // The monotonic clock stops while a machine is suspended. Without a new scan, a writer
+        // that was suspended for an hour could recreate an object that was merged and deleted.
+        let is_fresh = |(scan_time, scan_wall_time): (Duration, Duration)| {
+            now - scan_time < SCAN_INTERVAL && wall_time.abs_diff(scan_wall_time) < SCAN_INTERVAL
         };
-        if !self.surveyed.is_some_and(is_fresh) {
-            self.survey()?;
+        if !self.last_scan.is_some_and(is_fresh) {
+            self.scan_timelines()?;
         }
-        let was_behind = std::mem::take(&mut self.is_behind);
-        if self.position.as_ref().is_some_and(|position| !position.is_active) && !was_behind {
-            self.follow()?;
-            if !self.is_late(self.member.rank().0) {
+
+        let was_due_immediately = std::mem::take(&mut self.is_due_immediately);
+        if self.position.as_ref().is_some_and(|position| !position.is_active)
+            && !was_due_immediately
+        {
+            self.refresh_position()?;
+            if !self.is_takeover_due(self.takeover_rank()) {
                 return Ok(false);
             }
         }
-        self.write()?;
-        Ok(self.is_behind)
+
+        self.write_next_object()?;
+        Ok(self.is_due_immediately)
     }
 
-    /// Writes everything that is applied, and returns whether that is done. A member that stops
-    /// calls this instead of [`Archiver::step`].
+    /// Archives all applied entries, and returns whether none remain. A member that is shutting
+    /// down calls this instead of [`Archiver::step`].
     ///
     /// # Errors
-    /// Those of [`Archiver::step`].
+    /// Fails for the same reasons as [`Archiver::step`].
     pub fn finish(&mut self) -> Result<bool, ArchiveError> {
         self.is_stopping = true;
         self.collect_checkpoints();
-        // The empty object of a lone member shows that nothing has happened up to its end.
-        if !self.unarchived.is_empty() || self.member.rank().1 == 1 {
-            self.is_behind = true;
+
+        // A single member writes even an empty object, to prove that it was idle until shutdown.
+        if !self.pending_checkpoints.is_empty() || self.member_count() == 1 {
+            self.is_due_immediately = true;
             while self.step()? {}
         }
-        Ok(self.unarchived.is_empty())
+
+        Ok(self.pending_checkpoints.is_empty())
+    }
+
+    /// Returns the number of members with a lower ID, which are the first to take over.
+    fn takeover_rank(&self) -> u32 {
+        let (rank, _) = self.member.rank();
+        rank
+    }
+
+    fn member_count(&self) -> u32 {
+        let (_, member_count) = self.member.rank();
+        member_count
     }
 
     fn collect_checkpoints(&mut self) {
         let now = self.clock.now();
-        let archived = self.position.as_ref().map_or(0, |it| it.mark.index);
-        for checkpoint in self.member.take_checkpoints().into_iter().chain([self.member.applied()])
-        {
-            match self.unarchived.back_mut() {
-                _ if checkpoint.index <= archived => self.archived = checkpoint,
-                Some((newest, _)) if checkpoint.index == newest.index => *newest = checkpoint,
-                Some((newest, _)) if checkpoint.index < newest.index => {}
-                _ => self.unarchived.push_back((checkpoint, now)),
+        let archived_index = self.position.as_ref().map_or(0, |position| position.mark.index);
+        let checkpoints = self.member.take_checkpoints().into_iter().chain([self.member.applied()]);
+
+        for checkpoint in checkpoints {
+            if checkpoint.index <= archived_index {
+                self.archived_checkpoint = checkpoint;
+                continue;
+            }
+            match self.pending_checkpoints.back_mut().map(|pending| &mut pending.checkpoint) {
+                Some(newest) if checkpoint.index == newest.index => *newest = checkpoint,
+                Some(newest) if checkpoint.index < newest.index => {}
+                _ => self
+                    .pending_checkpoints
+                    .push_back(PendingCheckpoint { checkpoint, collected_at: now }),
             }
         }
-        if self.unarchived.len() > ARCHIVE_CHECKPOINTS_MAX {
-            thin_out(&mut self.unarchived);
+
+        if self.pending_checkpoints.len() > ARCHIVE_CHECKPOINTS_MAX {
+            downsample_checkpoints(&mut self.pending_checkpoints);
         }
     }
 
@@ -263,85 +309,105 @@ impl Archiver {
         let Some(position) = &self.position else { return false };
         let now = self.clock.now();
         let interval = self.settings.interval;
-        let is_rested = now - self.last_request >= interval;
+        let has_interval_elapsed = now - self.last_request >= interval;
         if !position.is_active {
-            return self.is_behind || is_rested && self.is_late(self.member.rank().0);
+            return self.is_due_immediately
+                || (has_interval_elapsed && self.is_takeover_due(self.takeover_rank()));
         }
-        // One empty object soon after the last write shows that no other has followed.
-        let quiet = if position.has_entries { interval } else { IDLE_INTERVAL };
-        let has_work = !self.unarchived.is_empty() || now - self.last_progress >= quiet;
-        self.is_behind || is_rested && has_work
+
+        // An empty object shortly after the last write proves that no other write followed.
+        let idle_interval = if position.has_entries { interval } else { IDLE_INTERVAL };
+        let has_work =
+            !self.pending_checkpoints.is_empty() || now - self.last_progress >= idle_interval;
+        self.is_due_immediately || (has_interval_elapsed && has_work)
     }
 
-    /// Returns whether the member with this rank takes over by now.
-    fn is_late(&self, rank: u32) -> bool {
+    /// Returns whether the next object is so late that a member with this rank should take over.
+    fn is_takeover_due(&self, rank: u32) -> bool {
         let delay = self.settings.interval + TAKEOVER_DELAY + TAKEOVER_DELAY_PER_RANK * rank;
-        let due = self.unarchived.front().map_or(self.last_progress + IDLE_INTERVAL, |it| it.1);
-        self.clock.now() >= due + delay
+        let due_at = self
+            .pending_checkpoints
+            .front()
+            .map_or(self.last_progress + IDLE_INTERVAL, |pending| pending.collected_at);
+        self.clock.now() >= due_at + delay
     }
 
-    /// Finds the timeline with this member's history, or begins one.
-    fn search(&mut self) -> Result<(), ArchiveError> {
-        self.archive.check_store()?;
-        let mut numbers = self.archive.timelines()?;
-        // A directory is there before its first object. Both members have to try the same name.
-        if let Some(last) = numbers.last()
-            && self.archive.is_empty(*last)?
+    /// Finds the timeline that contains this member's history, or starts a new one.
+    fn find_or_start_timeline(&mut self) -> Result<(), ArchiveError> {
+        self.archive.check_conditional_writes()?;
+        let mut timelines = self.archive.timelines()?;
+        // A directory may exist before its first object does. Ignore it, so that members which
+        // start a timeline concurrently compete for the same name.
+        if let Some(last_number) = timelines.last()
+            && self.archive.is_empty(*last_number)?
         {
-            numbers.pop();
+            timelines.pop();
         }
-        let mut cause = if numbers.is_empty() { Cause::First } else { Cause::OtherHistory };
+
+        let mut cause = if timelines.is_empty() { Cause::First } else { Cause::OtherHistory };
         let mut progress = Vec::new();
-        let mut locked = None;
-        let mut newer_began = None;
-        for number in numbers.iter().rev().take(TIMELINES_MAX) {
-            let mut listing = Listing::of_log(&self.archive, *number)?;
-            let is_newest = Some(number) == numbers.last();
-            let has_ended = *number != self.former && Some(listing.last_written()) < newer_began;
-            newer_began = newer_began.max(listing.first_written());
-            match self.try_timeline(&mut listing) {
-                Ok(History::Same | History::Later) => return Ok(()),
-                Ok(History::Unknown(index)) => {
-                    // An old timeline is out of reach anyway, and says nothing about this history.
-                    cause = if is_newest { Cause::Gap } else { cause };
-                    // Objects without entries only count if nothing is missing behind them.
+        let mut locked_listing = None;
+        let mut newer_timeline_start = None;
+        for number in timelines.iter().rev().take(TIMELINES_MAX) {
+            let mut listing = Listing::read_log(&self.archive, *number)?;
+            let is_newest = Some(number) == timelines.last();
+            let is_superseded = *number != self.last_timeline
+                && Some(listing.last_written()) < newer_timeline_start;
+            newer_timeline_start = newer_timeline_start.max(listing.first_written());
+
+            match self.try_adopt_timeline(&mut listing) {
+                Ok(HistoryMatch::Same | HistoryMatch::AheadOfWal) => return Ok(()),
+                Ok(HistoryMatch::Unknown(index)) => {
+                    // The WAL is not expected to reach back to older timelines.
+                    if is_newest {
+                        cause = Cause::Gap;
+                    }
+                    // Empty objects count as progress only if the timeline lacks no entries.
                     let is_current = index >= self.member.applied().index;
-                    progress
-                        .extend([index, listing.last_serial().filter(|_| is_current).unwrap_or(0)]);
+                    let serial = listing.last_serial().filter(|_| is_current).unwrap_or(0);
+                    progress.extend([index, serial]);
                 }
-                Ok(History::Locked) if is_newest || *number == self.former => {
-                    locked = Some(listing)
+                Ok(HistoryMatch::Locked) if is_newest || *number == self.last_timeline => {
+                    locked_listing = Some(listing)
                 }
-                Ok(History::Other | History::Locked) => {}
-                Err(ArchiveError::Store { .. } | ArchiveError::Keys(_)) if has_ended => {}
+                Ok(HistoryMatch::Different | HistoryMatch::Locked) => {}
+                Err(ArchiveError::Store { .. } | ArchiveError::Keys(_)) if is_superseded => {}
                 Err(error) => return Err(error),
             }
         }
-        locked.map_or(Ok(()), |listing| self.wait_for_key(listing))?;
-        // The own log will reach the end of a timeline that another member keeps writing.
+
+        if let Some(listing) = locked_listing {
+            self.wait_for_key(listing)?;
+        }
+
+        // If another member keeps writing a timeline, its end will eventually be in the local WAL.
         let now = self.clock.now();
-        let silence = self.settings.interval + SILENCE;
-        if !progress.is_empty() && self.member.rank().1 > 1 {
-            self.undecided.take_if(|(before, _)| *before != progress);
-            if now - self.undecided.get_or_insert((progress, now)).1 < silence {
+        let silence_max = self.settings.interval + SILENCE;
+        if !progress.is_empty() && self.member_count() > 1 {
+            self.watched_progress.take_if(|(previous_progress, _)| *previous_progress != progress);
+            let (_, unchanged_since) = self.watched_progress.get_or_insert((progress, now));
+            if now - *unchanged_since < silence_max {
                 self.paused_until = now + SEARCH_INTERVAL;
                 return Ok(());
             }
         }
-        let Some(number) = numbers.last().map_or(Some(1), |last| last.checked_add(1)) else {
+
+        let Some(number) =
+            timelines.last().map_or(Some(1), |last_number| last_number.checked_add(1))
+        else {
             return Err(ArchiveError::damaged("the archive", "it has the highest timeline number"));
         };
-        self.begin(number, cause)
+        self.start_timeline(number, cause)
     }
 
-    /// Takes the end of a timeline as the position, if it has this member's history.
-    fn try_timeline(&mut self, listing: &mut Listing) -> Result<History, ArchiveError> {
-        let end = listing.find_end(&self.archive).and_then(|end| match end {
-            Some(End { damage: Some(error), .. }) => Err(error),
+    /// Moves the position to the end of a timeline, if it contains this member's history.
+    fn try_adopt_timeline(&mut self, listing: &mut Listing) -> Result<HistoryMatch, ArchiveError> {
+        let result = listing.find_end(&self.archive).and_then(|end| match end {
+            Some(LogEnd { damage: Some(error), .. }) => Err(error),
             end => Ok(end),
         });
-        let end = match end {
-            Err(ArchiveError::Locked { .. }) => return Ok(History::Locked),
+        let end = match result {
+            Err(ArchiveError::Locked { .. }) => return Ok(HistoryMatch::Locked),
             Err(error) if error.is_lasting() => {
                 mainstay_events::emit!(
                     self.archive.events,
@@ -350,274 +416,346 @@ impl Archiver {
                     error = %error,
                     "this member cannot continue a timeline of the archive"
                 );
-                return Ok(History::Other);
+                return Ok(HistoryMatch::Different);
             }
-            end => end?,
+            result => result?,
         };
-        let Some(End { serial, object, .. }) = end else { return Ok(History::Other) };
-        let history = self.compare(&object)?;
-        if history == History::Same {
-            self.move_to(self.position_behind(&object, listing.number, serial));
+
+        let Some(LogEnd { serial, object, .. }) = end else { return Ok(HistoryMatch::Different) };
+        let history = self.compare_with_wal(&object)?;
+        if history == HistoryMatch::Same {
+            self.set_position(self.position_after(&object, listing.number, serial));
         }
         Ok(history)
     }
 
-    /// Fails while another member may still write this timeline, with a key that this one lacks.
+    /// Fails while another member may still be writing this timeline with an unknown key.
     fn wait_for_key(&mut self, listing: Listing) -> Result<(), ArchiveError> {
         let now = self.clock.now();
-        let end = (listing.number, listing.last_serial().unwrap_or(0));
-        self.locked.take_if(|(before, _)| *before != end);
-        if self.member.rank().1 > 1 && now - self.locked.get_or_insert((end, now)).1 < LOCKED_DELAY
-        {
-            LogReader::new(&self.archive, &listing).read(end.1)?;
+        let timeline = listing.number;
+        let serial = listing.last_serial().unwrap_or(0);
+        self.locked_end.take_if(|end| end.timeline != timeline || end.serial != serial);
+
+        if self.member_count() > 1 {
+            let end =
+                self.locked_end.get_or_insert(LockedEnd { timeline, serial, first_seen_at: now });
+            if now - end.first_seen_at < MISSING_KEY_DELAY {
+                // Unless the key has arrived, this read fails with an error that names it.
+                LogReader::new(&self.archive, &listing).read(serial)?;
+            }
         }
         Ok(())
     }
 
-    /// Compares the end of a log object with the own log.
-    fn compare(&self, object: &LogObject) -> Result<History, ArchiveError> {
+    /// Checks whether the local WAL yields the same mark as the end of a log object.
+    fn compare_with_wal(&self, object: &LogObject) -> Result<HistoryMatch, ArchiveError> {
         let end = &object.end;
         if object.cluster != self.settings.cluster.0 {
-            return Ok(History::Other);
+            return Ok(HistoryMatch::Different);
         }
-        if end.index < self.gone {
-            return Ok(History::Unknown(end.index));
+        if end.index < self.lost_index {
+            return Ok(HistoryMatch::Unknown(end.index));
         }
         if end.index > self.member.applied().index {
             self.member.catch_up()?;
             if end.index > self.member.applied().index {
-                return Ok(History::Other);
+                return Ok(HistoryMatch::Different);
             }
         }
-        let known = self.position.as_ref().map(|position| &position.mark);
-        let mut mark = match known.filter(|it| it.digest == end.digest && it.index <= end.index) {
-            Some(known) => known.clone(),
-            None if end.witness == 0 => return Ok(History::Unknown(end.index)),
-            None => Mark { index: end.witness.min(end.index).saturating_sub(1), ..Mark::default() },
+
+        // Recompute the mark from the witness, unless the current position already covers it.
+        let known_mark = self
+            .position
+            .as_ref()
+            .map(|position| &position.mark)
+            .filter(|mark| mark.digest == end.digest && mark.index <= end.index);
+        let mut mark = match known_mark {
+            Some(mark) => mark.clone(),
+            None if end.witness == 0 => return Ok(HistoryMatch::Unknown(end.index)),
+            None => HistoryMark {
+                index: end.witness.min(end.index).saturating_sub(1),
+                ..HistoryMark::default()
+            },
         };
+
         while mark.index < end.index {
             match self.member.entries(Index(mark.index + 1), Index(end.index), ARCHIVE_OBJECT_BYTES)
             {
-                Ok(entries) if entries.is_empty() => return Ok(History::Later),
+                Ok(entries) if entries.is_empty() => return Ok(HistoryMatch::AheadOfWal),
                 Ok(entries) => mark.advance(&entries),
-                Err(error) if is_gone(&error) => return Ok(History::Unknown(end.index)),
+                Err(error) if are_entries_lost(&error) => {
+                    return Ok(HistoryMatch::Unknown(end.index));
+                }
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(if mark == *end { History::Same } else { History::Other })
+
+        Ok(if mark == *end { HistoryMatch::Same } else { HistoryMatch::Different })
     }
 
     /// Creates the first object of a timeline, which has no entries.
-    fn begin(&mut self, timeline: u32, cause: Cause) -> Result<(), ArchiveError> {
-        // A member that is cut off must not present its old state as the newest timeline.
-        let time = self.clock.wall().as_millis() as u64;
+    fn start_timeline(&mut self, timeline: u32, cause: Cause) -> Result<(), ArchiveError> {
+        let now_ms = self.clock.wall().as_millis() as u64;
+        // A partitioned member must not present its stale state as the newest timeline.
         self.member.catch_up()?;
-        let applied = self.member.applied();
-        let Some(mark) = self.mark_at(applied.index)? else { return Ok(()) };
-        let timeline_id = self.writer ^ u64::from(timeline);
-        let name = names::object(timeline, names::LOG, &[0]);
-        let mut object = self.new_object(name, (timeline_id, cause.into()), mark, applied);
-        object.start_complete_until = time;
+        let checkpoint = self.member.applied();
+        let Some(mark) = self.compute_mark(checkpoint.index)? else { return Ok(()) };
+
+        let timeline_id = self.writer_id ^ u64::from(timeline);
+        let name = names::object_name(timeline, names::LOG_DIR, &[0]);
+        let mut object = self.new_empty_object(name, timeline_id, cause.into(), mark, checkpoint);
+        object.start_complete_until = now_ms;
         match self.archive.create(&object.name, self.archive.encode(&object)?) {
-            Err(error) if error.is_taken() => return Ok(()),
-            created => created?,
+            Err(error) if error.is_name_taken() => return Ok(()),
+            result => result?,
         }
+
         mainstay_events::emit!(
             self.archive.events,
             Archive,
             info,
             timeline = timeline,
-            index = applied.index,
+            index = checkpoint.index,
             cause = ?cause,
             "started a new timeline in the archive"
         );
-        self.move_to(self.position_behind(&object, timeline, 0));
-        self.is_behind = false;
-        self.reread_later();
+
+        self.set_position(self.position_after(&object, timeline, 0));
+        self.is_due_immediately = false;
+        self.schedule_reread();
         Ok(())
     }
 
-    /// Makes the archiver read its last object again, before anything builds on it. Some stores
-    /// accept two creations of one name that arrive together, and keep the later one.
-    fn reread_later(&mut self) {
-        if self.member.rank().1 > 1 && !self.is_stopping {
-            self.position.iter_mut().for_each(|own| own.is_settled = false);
+    /// Makes the archiver reread its last object before building on it. Some stores accept two
+    /// concurrent creations of the same name, and keep the later one.
+    fn schedule_reread(&mut self) {
+        if self.member_count() > 1 && !self.is_stopping {
+            if let Some(position) = &mut self.position {
+                position.is_settled = false;
+            }
             self.paused_until = self.clock.now() + REREAD_DELAY;
         }
     }
 
-    /// Returns the mark behind an applied entry, or `None` while the log on the disk lags.
-    fn mark_at(&self, index: u64) -> Result<Option<Mark>, ArchiveError> {
+    /// Returns the mark after an applied entry, or `None` if that entry is not in the WAL yet.
+    fn compute_mark(&self, index: u64) -> Result<Option<HistoryMark>, ArchiveError> {
         // Without a witness, only this process can recognize the mark.
-        let digest = Bytes::copy_from_slice(&self.writer.to_be_bytes());
-        let mut mark = Mark { index, digest, ..Mark::default() };
-        let mut first = index.saturating_sub(WITNESS_LOOKBACK).max(1);
-        while first <= index {
-            match self.member.entries(Index(first), Index(index), ARCHIVE_OBJECT_BYTES) {
+        let digest = Bytes::copy_from_slice(&self.writer_id.to_be_bytes());
+        let mut mark = HistoryMark { index, digest, ..HistoryMark::default() };
+
+        let mut next_index = index.saturating_sub(WITNESS_LOOKBACK).max(1);
+        while next_index <= index {
+            match self.member.entries(Index(next_index), Index(index), ARCHIVE_OBJECT_BYTES) {
                 Ok(entries) if entries.is_empty() => return Ok(None),
                 Ok(entries) => {
                     mark.advance(&entries);
-                    first = mark.index + 1;
+                    next_index = mark.index + 1;
                 }
-                // The log begins with a snapshot. Halving the distance needs few reads.
-                Err(error) if is_gone(&error) => {
-                    first += (index - first) / 2 + 1;
-                    mark = Mark { index, digest: mark.digest, ..Mark::default() };
+                // The WAL starts at a later snapshot. Halve the lookback to reach it in few reads.
+                Err(error) if are_entries_lost(&error) => {
+                    next_index += (index - next_index) / 2 + 1;
+                    mark = HistoryMark { index, digest: mark.digest, ..HistoryMark::default() };
                 }
                 Err(error) => return Err(error.into()),
             }
         }
+
         Ok(Some(mark))
     }
 
-    /// Looks at all timelines: for the true end of the own one, and for others that grow.
-    fn survey(&mut self) -> Result<(), ArchiveError> {
-        let Some(own) = self.position.clone() else { return Ok(()) };
-        let begun = (self.clock.now(), self.clock.wall());
-        let listing = Listing::of_log(&self.archive, own.timeline)?;
-        if listing.last_serial() != Some(own.serial) {
-            self.continue_from(listing)?;
+    /// Lists all timelines, to find the actual end of this member's and to detect others that grow.
+    fn scan_timelines(&mut self) -> Result<(), ArchiveError> {
+        let Some(position) = self.position.clone() else { return Ok(()) };
+        let scan_start = (self.clock.now(), self.clock.wall());
+        let listing = Listing::read_log(&self.archive, position.timeline)?;
+        if listing.last_serial() != Some(position.serial) {
+            self.continue_timeline(listing)?;
         }
-        let mut others = BTreeMap::new();
+
+        let mut other_timeline_ends = BTreeMap::new();
         self.has_conflict = false;
         for number in self.archive.timelines()?.into_iter().rev().take(TIMELINES_MAX) {
-            // A member that stands by leaves old timelines to the active one.
-            if number == own.timeline || number < own.timeline && !own.is_active {
+            // Only the active member watches older timelines.
+            if number == position.timeline || (number < position.timeline && !position.is_active) {
                 continue;
             }
-            let mut listing = Listing::of_log(&self.archive, number)?;
+
+            let mut listing = Listing::read_log(&self.archive, number)?;
             let Some(serial) = listing.last_serial() else { continue };
-            let before = self.others.get(&number).copied();
-            // Of two timelines with the same history, the newer one goes on.
-            let is_candidate = number > own.timeline && before != Some(serial);
-            match is_candidate.then(|| self.try_timeline(&mut listing)) {
-                Some(Ok(History::Same)) => break,
-                // The own timeline goes on, and the next survey tries again.
-                Some(Err(_)) => continue,
-                _ => {}
+            let previous_serial = self.other_timeline_ends.get(&number).copied();
+
+            // If two timelines contain the same history, the newer one is continued.
+            if number > position.timeline && previous_serial != Some(serial) {
+                match self.try_adopt_timeline(&mut listing) {
+                    Ok(HistoryMatch::Same) => break,
+                    Ok(_) => {}
+                    // Stay on the current timeline. The next scan retries.
+                    Err(_) => continue,
+                }
             }
-            self.has_conflict |= before.is_some_and(|before| before < serial);
-            others.insert(number, serial);
+
+            self.has_conflict |=
+                previous_serial.is_some_and(|previous_serial| previous_serial < serial);
+            other_timeline_ends.insert(number, serial);
         }
-        (self.others, self.surveyed) = (others, Some(begun));
+
+        self.other_timeline_ends = other_timeline_ends;
+        self.last_scan = Some(scan_start);
         Ok(())
     }
 
-    /// Moves the position to the end of the own timeline, where another member may have written.
-    fn follow(&mut self) -> Result<(), ArchiveError> {
-        let Some(own) = &self.position else { return Ok(()) };
+    /// Moves the position to the end of the timeline, which another member may have extended.
+    fn refresh_position(&mut self) -> Result<(), ArchiveError> {
+        let Some(position) = &self.position else { return Ok(()) };
         self.last_request = self.clock.now();
-        let single = single_after(&self.archive, own.timeline, own.serial.checked_sub(1))?;
-        if own.is_settled && single.iter().all(|run| run.first == own.serial) {
+        let runs =
+            list_unmerged_after(&self.archive, position.timeline, position.serial.checked_sub(1))?;
+        if position.is_settled && runs.iter().all(|run| run.first == position.serial) {
             return Ok(());
         }
-        self.continue_from(Listing { number: own.timeline, single, ..Listing::default() })
+
+        self.continue_timeline(Listing {
+            number: position.timeline,
+            unmerged: runs,
+            ..Listing::default()
+        })
     }
 
-    fn continue_from(&mut self, mut listing: Listing) -> Result<(), ArchiveError> {
-        match self.try_timeline(&mut listing)? {
-            History::Same => {}
-            History::Later => self.position.iter_mut().for_each(|own| own.is_active = false),
-            History::Other | History::Unknown(_) | History::Locked => self.lose_position(),
+    fn continue_timeline(&mut self, mut listing: Listing) -> Result<(), ArchiveError> {
+        match self.try_adopt_timeline(&mut listing)? {
+            HistoryMatch::Same => {}
+            HistoryMatch::AheadOfWal => {
+                if let Some(position) = &mut self.position {
+                    position.is_active = false;
+                }
+            }
+            HistoryMatch::Different | HistoryMatch::Unknown(_) | HistoryMatch::Locked => {
+                self.reset_position()
+            }
         }
         Ok(())
     }
 
-    fn lose_position(&mut self) {
-        (self.position, self.unconfirmed, self.is_behind) = (None, None, true);
+    fn reset_position(&mut self) {
+        self.position = None;
+        self.pending_object = None;
+        self.is_due_immediately = true;
     }
 
-    /// Creates the next log object. A failed attempt is repeated with the same bytes.
-    fn write(&mut self) -> Result<(), ArchiveError> {
+    /// Creates the next log object. A failed attempt is retried with the same bytes.
+    fn write_next_object(&mut self) -> Result<(), ArchiveError> {
         self.last_request = self.clock.now();
-        if self.unconfirmed.is_none() {
-            self.unconfirmed = self.next_object()?;
+        if self.pending_object.is_none() {
+            self.pending_object = self.build_next_object()?;
         }
-        let Some((stored, behind)) = self.unconfirmed.clone() else { return Ok(()) };
-        let name = names::object(behind.timeline, names::LOG, &[behind.serial]);
-        match self.archive.create(&name, stored) {
-            Err(error) if error.is_taken() => return self.follow(),
-            created => created?,
+        let Some((stored_bytes, next_position)) = self.pending_object.clone() else {
+            return Ok(());
+        };
+
+        let name =
+            names::object_name(next_position.timeline, names::LOG_DIR, &[next_position.serial]);
+        match self.archive.create(&name, stored_bytes) {
+            Err(error) if error.is_name_taken() => return self.refresh_position(),
+            result => result?,
         }
-        let has_stalled = self.is_late(0)
+
+        // After a stall or a takeover, another member may have written the same object.
+        let has_stalled = self.is_takeover_due(0)
             && self.clock.now() - self.last_progress >= self.settings.interval + TAKEOVER_DELAY;
-        let is_contested = has_stalled || self.position.as_ref().is_some_and(|own| !own.is_active);
-        self.move_to(behind);
+        let is_contested =
+            has_stalled || self.position.as_ref().is_some_and(|position| !position.is_active);
+        self.set_position(next_position);
         if is_contested {
-            self.reread_later();
+            self.schedule_reread();
         }
-        // The object was full, or waited for the store.
-        let oldest = self.unarchived.front();
-        self.is_behind = oldest.is_some_and(|(_, seen)| *seen <= self.last_request);
+
+        // Older entries remain if the object was full, or was built before a store outage.
+        self.is_due_immediately = self
+            .pending_checkpoints
+            .front()
+            .is_some_and(|pending| pending.collected_at <= self.last_request);
         Ok(())
     }
 
-    /// Returns the stored bytes of the next object, and the position behind it.
-    fn next_object(&mut self) -> Result<Option<(Bytes, Position)>, ArchiveError> {
-        let Some(own) = self.position.clone() else { return Ok(None) };
-        let time = self.clock.wall().as_millis() as u64;
-        if self.unarchived.is_empty() {
-            // An empty object says that nothing was committed up to now, which needs a quorum.
+    /// Returns the encoded next object and the position after it, or `None` if none can be built.
+    fn build_next_object(&mut self) -> Result<Option<(Bytes, Position)>, ArchiveError> {
+        let Some(position) = self.position.clone() else { return Ok(None) };
+        let now_ms = self.clock.wall().as_millis() as u64;
+        if self.pending_checkpoints.is_empty() {
+            // An empty object asserts that nothing new was committed, which a quorum must confirm.
             self.member.catch_up()?;
             self.collect_checkpoints();
         }
-        let name = names::object(own.timeline, names::LOG, &[own.serial + 1]);
-        let bound = Checkpoint { time, ..self.member.applied() };
-        let mut object = self.new_object(name, (own.timeline_id, own.cause), own.mark, bound);
-        let Checkpoint { index, complete_until, .. } = self.archived;
-        object.start_complete_until = match index <= object.start.index && complete_until > 0 {
-            _ if self.unarchived.is_empty() => time,
-            true => complete_until,
-            false => own.complete_until,
+
+        let name = names::object_name(position.timeline, names::LOG_DIR, &[position.serial + 1]);
+        let bound = Checkpoint { time: now_ms, ..self.member.applied() };
+        let mut object =
+            self.new_empty_object(name, position.timeline_id, position.cause, position.mark, bound);
+        let Checkpoint { index: archived_index, complete_until, .. } = self.archived_checkpoint;
+        object.start_complete_until = if self.pending_checkpoints.is_empty() {
+            now_ms
+        } else if archived_index <= object.start.index && complete_until > 0 {
+            complete_until
+        } else {
+            position.complete_until
         };
-        if let Some((newest, _)) = self.unarchived.back() {
-            let from = Index(object.start.index + 1);
-            let to = Index(newest.index);
-            let entries = match self.member.entries(from, to, ARCHIVE_OBJECT_BYTES) {
+
+        if let Some(PendingCheckpoint { checkpoint: newest, .. }) = self.pending_checkpoints.back()
+        {
+            let first_index = Index(object.start.index + 1);
+            let last_index = Index(newest.index);
+            let entries = match self.member.entries(first_index, last_index, ARCHIVE_OBJECT_BYTES) {
                 Ok(entries) if entries.is_empty() => return Ok(None),
-                Err(error) if is_gone(&error) => {
+                Err(error) if are_entries_lost(&error) => {
                     mainstay_events::emit!(
                         self.archive.events,
                         Archive,
                         warn,
-                        index = from.0,
+                        index = first_index.0,
                         "the log no longer has the next entry for the archive"
                     );
-                    self.gone = from.0;
-                    self.lose_position();
+                    self.lost_index = first_index.0;
+                    self.reset_position();
                     return Ok(None);
                 }
-                read => read?,
+                result => result?,
             };
+
             object.end.advance(&entries);
-            let entries = entries.into_iter().map(without_credentials);
-            object.entries = entries.map(|entry| entry_to_pb(&entry)).collect();
-            let end = object.end.index;
-            let known = self.unarchived.iter().map(|(it, _)| *it);
-            object.checkpoints = known.clone().take_while(|it| it.index <= end).collect();
-            object.bound = known.clone().find(|it| it.index >= end).unwrap_or(*newest);
+            object.entries =
+                entries.into_iter().map(|entry| entry_to_pb(&without_credentials(entry))).collect();
+
+            let end_index = object.end.index;
+            let mut checkpoints = self.pending_checkpoints.iter().map(|pending| pending.checkpoint);
+            object.checkpoints = checkpoints
+                .clone()
+                .take_while(|checkpoint| checkpoint.index <= end_index)
+                .collect();
+            object.bound =
+                checkpoints.find(|checkpoint| checkpoint.index >= end_index).unwrap_or(*newest);
         } else if bound.index != object.end.index {
             return Ok(None);
         }
-        let behind = self.position_behind(&object, own.timeline, own.serial + 1);
-        Ok(Some((self.archive.encode(&object)?, behind)))
+
+        let next_position = self.position_after(&object, position.timeline, position.serial + 1);
+        Ok(Some((self.archive.encode(&object)?, next_position)))
     }
 
-    /// Returns an object without entries.
-    fn new_object(
+    fn new_empty_object(
         &self,
         name: String,
-        (timeline_id, cause): (u64, i32),
-        mark: Mark,
+        timeline_id: u64,
+        cause: i32,
+        mark: HistoryMark,
         bound: Checkpoint,
     ) -> LogObject {
         LogObject {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             name,
             timeline_id,
             cause,
             cluster: self.settings.cluster.0,
-            writer: self.writer,
+            writer: self.writer_id,
             is_stopping: self.is_stopping,
             is_unserved: self.is_unserved,
             options: self.settings.machine.into(),
@@ -628,59 +766,69 @@ impl Archiver {
         }
     }
 
-    fn position_behind(&self, object: &LogObject, timeline: u32, serial: u64) -> Position {
-        // A member that stops only writes its rest, and takes nobody's place.
-        let stays = object.is_stopping && self.position.as_ref().is_some_and(|own| own.is_active);
-        let before = self.position.as_ref().map_or(0, |own| own.time);
-        let has_gone_back = (1..CLOCK_STEP_MAX).contains(&before.saturating_sub(object.bound.time));
+    fn position_after(&self, object: &LogObject, timeline: u32, serial: u64) -> Position {
+        // A stopping member only flushes its remaining entries, and does not take over.
+        let remains_active =
+            object.is_stopping && self.position.as_ref().is_some_and(|position| position.is_active);
+        let previous_time = self.position.as_ref().map_or(0, |position| position.time);
+        let has_clock_stepped_back =
+            (1..CLOCK_STEP_MS_MAX).contains(&previous_time.saturating_sub(object.bound.time));
+
         Position {
             timeline,
-            is_active: object.writer == self.writer || stays,
+            is_active: object.writer == self.writer_id || remains_active,
             timeline_id: object.timeline_id,
             serial,
             mark: object.end.clone(),
             cause: object.cause,
             has_entries: !object.entries.is_empty(),
             is_settled: true,
-            time: if has_gone_back { before } else { object.bound.time },
+            time: if has_clock_stepped_back { previous_time } else { object.bound.time },
             complete_until: object.complete_until(),
         }
     }
 
-    fn move_to(&mut self, position: Position) {
-        self.former = position.timeline;
-        let is_archived = |(it, _): &mut (Checkpoint, _)| it.index <= position.mark.index;
-        while let Some((checkpoint, _)) = self.unarchived.pop_front_if(is_archived) {
-            self.archived = checkpoint;
+    fn set_position(&mut self, position: Position) {
+        self.last_timeline = position.timeline;
+        let is_archived =
+            |pending: &mut PendingCheckpoint| pending.checkpoint.index <= position.mark.index;
+        while let Some(pending) = self.pending_checkpoints.pop_front_if(is_archived) {
+            self.archived_checkpoint = pending.checkpoint;
         }
-        // A stray object makes a member read the same end again.
+
+        // A stray object makes a member reread the same last object, which is not progress.
         if self.position.as_ref() != Some(&position) {
             self.last_progress = self.clock.now();
         }
-        (self.position, self.unconfirmed, self.undecided) = (Some(position), None, None);
+
+        self.position = Some(position);
+        self.pending_object = None;
+        self.watched_progress = None;
     }
 }
 
-/// Keeps the last checkpoint of each span of time. The spans are as short as the limit allows, so
-/// the start of an outage keeps as many checkpoints as its end.
-fn thin_out(checkpoints: &mut VecDeque<(Checkpoint, Duration)>) {
+/// Keeps only the last checkpoint in each time slot, doubling the slot length until enough space
+/// is free. This gives the start of an outage the same resolution as its end.
+fn downsample_checkpoints(checkpoints: &mut VecDeque<PendingCheckpoint>) {
     for shift in 1..u64::BITS {
-        let mut all = checkpoints.iter().peekable();
-        let mut kept = VecDeque::new();
-        while let Some(this) = all.next() {
-            if all.peek().is_none_or(|next| next.0.time >> shift != this.0.time >> shift) {
-                kept.push_back(*this);
+        let time_slot = |pending: &PendingCheckpoint| pending.checkpoint.time >> shift;
+        let mut candidates = checkpoints.iter().peekable();
+        let mut samples = VecDeque::new();
+        while let Some(candidate) = candidates.next() {
+            if candidates.peek().is_none_or(|next| time_slot(next) != time_slot(candidate)) {
+                samples.push_back(*candidate);
             }
         }
-        *checkpoints = kept;
+
+        *checkpoints = samples;
         if checkpoints.len() <= ARCHIVE_CHECKPOINTS_MAX * 3 / 4 {
             return;
         }
     }
 }
 
-/// Returns whether the log will never have the entries.
-fn is_gone(error: &MemberError) -> bool {
+/// Returns whether the error means that the WAL will never provide the requested entries.
+fn are_entries_lost(error: &MemberError) -> bool {
     use mainstay_wal::WalError::{BeginsLate, Corrupt, Missing};
     matches!(error, MemberError::Log(BeginsLate { .. } | Missing { .. } | Corrupt { .. }))
 }
@@ -690,18 +838,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_of_two_hours_keeps_a_checkpoint_in_each_second() {
-        let mut all = VecDeque::new();
+    fn downsampling_keeps_one_checkpoint_per_second_of_two_hour_outage() {
+        let mut checkpoints = VecDeque::new();
         for index in 0..720_000 {
-            all.push_back((
-                Checkpoint { index, time: index * 10, ..Checkpoint::default() },
-                Duration::ZERO,
-            ));
-            if all.len() > ARCHIVE_CHECKPOINTS_MAX {
-                thin_out(&mut all);
+            let checkpoint = Checkpoint { index, time: index * 10, ..Checkpoint::default() };
+            checkpoints.push_back(PendingCheckpoint { checkpoint, collected_at: Duration::ZERO });
+            if checkpoints.len() > ARCHIVE_CHECKPOINTS_MAX {
+                downsample_checkpoints(&mut checkpoints);
             }
         }
-        let times: Vec<u64> = [0].into_iter().chain(all.iter().map(|(it, _)| it.time)).collect();
+
+        let mut times = vec![0];
+        times.extend(checkpoints.iter().map(|pending| pending.checkpoint.time));
         assert!(times.windows(2).all(|pair| pair[1] - pair[0] < 1000));
         assert_eq!(times.last(), Some(&7_199_990));
     }

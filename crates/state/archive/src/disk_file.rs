@@ -1,54 +1,54 @@
-//! A file of a [`mainstay_env::Disk`] as a stream.
+//! Adapts a file on a [`mainstay_env::Disk`] to `Read` and `Write`.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
 
 use mainstay_env::{Disk, File, OpenMode};
 
-/// Reads or writes a file from its start.
+/// Reads or writes a file sequentially from the beginning.
 pub(crate) struct DiskFile {
     pub(crate) file: Box<dyn File>,
-    at: u64,
+    offset: u64,
 }
 
 impl DiskFile {
     pub(crate) fn open(disk: &dyn Disk, path: &Path) -> io::Result<DiskFile> {
-        Ok(DiskFile { file: disk.open(path, OpenMode::Read)?, at: 0 })
+        Ok(DiskFile { file: disk.open(path, OpenMode::Read)?, offset: 0 })
     }
 
-    /// Creates a file in place of an older one.
+    /// Creates a new file, first removing any existing one.
     pub(crate) fn replace(disk: &dyn Disk, path: &Path) -> io::Result<DiskFile> {
-        remove(disk, path)?;
-        Ok(DiskFile { file: disk.open(path, OpenMode::CreateNew)?, at: 0 })
+        remove_if_exists(disk, path)?;
+        Ok(DiskFile { file: disk.open(path, OpenMode::CreateNew)?, offset: 0 })
     }
 
-    /// Empties a file, which may have no name, or creates it.
+    /// Creates a file, or truncates it in place, which also works for an unnamed temporary file.
     pub(crate) fn overwrite(disk: &dyn Disk, path: &Path) -> io::Result<DiskFile> {
         if disk.metadata(path)?.is_none() {
             return DiskFile::replace(disk, path);
         }
         let file = disk.open(path, OpenMode::ReadWrite)?;
-        file.set_len(0).map(|()| DiskFile { file, at: 0 })
+        file.set_len(0)?;
+        Ok(DiskFile { file, offset: 0 })
     }
 }
 
-/// Removes a file if it exists.
-pub(crate) fn remove(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if disk.metadata(path)?.is_some() { disk.remove_in_background(path) } else { Ok(()) }
 }
 
 impl Read for DiskFile {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read_at(self.at, buffer)?;
-        self.at += count as u64;
-        Ok(count)
+        let bytes_read = self.file.read_at(self.offset, buffer)?;
+        self.offset += bytes_read as u64;
+        Ok(bytes_read)
     }
 }
 
 impl Write for DiskFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write_at(self.at, bytes)?;
-        self.at += bytes.len() as u64;
+        self.file.write_at(self.offset, bytes)?;
+        self.offset += bytes.len() as u64;
         Ok(bytes.len())
     }
 

@@ -1,4 +1,4 @@
-//! Reasons why an archive cannot be read or written.
+//! The error type for archive operations.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,45 +6,45 @@ use std::path::PathBuf;
 use crate::member::MemberError;
 use crate::store::StoreError;
 
-/// Reason why an archive cannot be read or written.
+/// An error while reading or writing an archive.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// The store has failed a request.
+    /// A request to the store failed.
     #[error("{name}: {error}")]
     Store {
-        /// The object or directory.
+        /// The name of the object or directory.
         name: String,
-        /// The store's reason.
+        /// The error that the store returned.
         error: StoreError,
     },
-    /// An object is not what its name and its neighbours say.
-    #[error("{name} cannot be used: {why}")]
+    /// An object is corrupt, or is inconsistent with its name or with adjacent objects.
+    #[error("{name} cannot be used: {reason}")]
     Damaged {
-        /// The object.
+        /// The name of the object.
         name: String,
-        /// What is wrong with it.
-        why: String,
+        /// A description of the damage.
+        reason: String,
     },
-    /// The key file does not fit an object, or the store does not hand it out.
-    #[error("{name} cannot be used: {why}")]
+    /// No configured key decrypts an object, or the store denies access to it.
+    #[error("{name} cannot be used: {reason}")]
     Locked {
-        /// The object.
+        /// The name of the object.
         name: String,
-        /// The keys that it needs, or the store's reason.
-        why: io::Error,
-        /// Whether the store refused the read, rather than the key file.
-        is_withheld: bool,
+        /// The keys that the object requires, or the error that the store returned.
+        reason: io::Error,
+        /// True if the store denied access, and false if a key is missing.
+        is_access_denied: bool,
     },
     /// A verification has failed, and none has succeeded since.
     #[error("the last verification of the archive has failed: run etcdctl archive verify")]
     Unverified,
-    /// The store would not outlast the member.
+    /// The store is in a location that would not survive the loss of the member.
     #[error(transparent)]
-    Place(io::Error),
-    /// Key file or KMS plugin give no key at the moment.
+    UnsafeLocation(io::Error),
+    /// The key file or KMS plugin currently provides no key.
     #[error("no key is available: {0}")]
     Keys(io::Error),
-    /// The store overwrites an object where it has to refuse.
+    /// The store overwrites existing objects instead of rejecting the write.
     #[error(
         "the store ignores conditional writes (If-None-Match), so two members could overwrite each \
          other's objects: update it, or use a directory"
@@ -53,35 +53,38 @@ pub enum ArchiveError {
     /// A local file cannot be read or written.
     #[error("{}: {error}", path.display())]
     Disk {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The system's reason.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// The member cannot give what the archive needs.
+    /// The member cannot provide its entries or its database.
     #[error(transparent)]
     Member(#[from] MemberError),
 }
 
 impl ArchiveError {
+    /// Returns a `map_err` adapter that attaches an object name to a store error.
     pub(crate) fn store(name: &str) -> impl FnOnce(StoreError) -> ArchiveError {
         move |error| match error {
-            StoreError::Withheld(why) => {
-                ArchiveError::Locked { name: name.to_owned(), why, is_withheld: true }
+            StoreError::Withheld(reason) => {
+                ArchiveError::Locked { name: name.to_owned(), reason, is_access_denied: true }
             }
             error => ArchiveError::Store { name: name.to_owned(), error },
         }
     }
 
+    /// Returns a `map_err` adapter that attaches a path to an I/O error.
     pub(crate) fn disk(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> ArchiveError {
         move |error| ArchiveError::Disk { path: path.into(), error }
     }
 
-    pub(crate) fn damaged(name: &str, why: impl ToString) -> ArchiveError {
-        ArchiveError::Damaged { name: name.to_owned(), why: why.to_string() }
+    pub(crate) fn damaged(name: &str, reason: impl ToString) -> ArchiveError {
+        ArchiveError::Damaged { name: name.to_owned(), reason: reason.to_string() }
     }
 
-    /// Returns whether an object is damaged, locked or missing, so that no retry helps.
+    /// Returns whether an object is damaged, locked or missing, so that retrying cannot help.
+    // RENAME is_lasting=is_permanent
     pub fn is_lasting(&self) -> bool {
         matches!(
             self,
@@ -91,12 +94,12 @@ impl ArchiveError {
         )
     }
 
-    /// Returns whether an object is damaged or missing. A locked one may be sound.
+    /// Returns whether an object is damaged or missing. A locked object may well be intact.
     pub fn is_damage(&self) -> bool {
         self.is_lasting() && !matches!(self, Self::Locked { .. })
     }
 
-    pub(crate) fn is_taken(&self) -> bool {
+    pub(crate) fn is_name_taken(&self) -> bool {
         matches!(self, Self::Store { error: StoreError::Exists, .. })
     }
 }

@@ -1,21 +1,22 @@
 //! The definition of a healthy backup, shared by `archive status` and `doctor`.
 //!
-//! `deploy/archive-alerts.yaml` has one alert for each [`Problem`], and a test compares the two.
+//! `deploy/archive-alerts.yaml` has one alert for each [`Problem`]. A test compares the two.
 
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
-const DAY: u64 = 24 * 3_600_000;
+const DAY_MS: u64 = 24 * 3_600_000;
 /// A base is due every day, so at this age uploads have been failing for a day.
-const BASE_AGE_MAX: u64 = 2 * DAY;
+const BASE_AGE_MS_MAX: u64 = 2 * DAY_MS;
 /// Maximum age of the last verification.
-const VERIFICATION_AGE_MAX: u64 = 3 * DAY;
+const VERIFICATION_AGE_MS_MAX: u64 = 3 * DAY_MS;
 /// Maximum age of the oldest base of a timeline that has never been verified.
-const FIRST_VERIFICATION_AGE_MAX: u64 = DAY;
+const FIRST_VERIFICATION_AGE_MS_MAX: u64 = DAY_MS;
 
 /// The facts about a timeline that decide whether it is a healthy backup.
 ///
-/// Times are milliseconds since 1970, and 0 if there is none.
+/// Times are Unix milliseconds, or 0 if the event has not occurred.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Health=ArchiveHealth
 pub struct Health {
     /// The time up to which all acknowledged writes are known to be restorable.
     pub restorable_until: u64,
@@ -23,7 +24,8 @@ pub struct Health {
     pub oldest_base: u64,
     /// When the newest base was stored.
     pub newest_base: u64,
-    /// The last successful verification, unless one has failed since.
+    /// When the last verification succeeded, unless one has failed since.
+    // RENAME verified=verified_at
     pub verified: u64,
     /// Whether another cluster writes to the same archive.
     pub has_conflict: bool,
@@ -31,6 +33,7 @@ pub struct Health {
 
 /// A reason why a backup is not healthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME Problem=ArchiveProblem
 pub enum Problem {
     /// The restorable time is old or unknown.
     #[error("recent writes are not known to be restorable from the archive")]
@@ -60,7 +63,7 @@ impl Problem {
         }
     }
 
-    /// Returns the next step.
+    /// Returns the command to run or the action to take next.
     pub fn remedy(self) -> &'static str {
         match self {
             Problem::Behind | Problem::BaseOld => "etcdctl events",
@@ -71,23 +74,23 @@ impl Problem {
 }
 
 impl Health {
-    /// Judges the backup at the time `now`.
+    /// Checks whether the backup is healthy at `now_ms`, in Unix milliseconds.
     ///
     /// # Errors
-    /// The most serious problem.
-    pub fn check(&self, now: u64) -> Result<(), Problem> {
-        let age = |time| now.saturating_sub(time);
+    /// Returns the most serious problem, if there is one.
+    pub fn check(&self, now_ms: u64) -> Result<(), Problem> {
+        let age_ms = |time_ms| now_ms.saturating_sub(time_ms);
         let is_verification_overdue = match self.verified {
             // Members of release 0.1.0 do not report their oldest base.
-            0 => self.oldest_base > 0 && age(self.oldest_base) > FIRST_VERIFICATION_AGE_MAX,
-            verified => age(verified) > VERIFICATION_AGE_MAX,
+            0 => self.oldest_base > 0 && age_ms(self.oldest_base) > FIRST_VERIFICATION_AGE_MS_MAX,
+            verified_at => age_ms(verified_at) > VERIFICATION_AGE_MS_MAX,
         };
 
-        if age(self.restorable_until) > ARCHIVE_LAG_SECONDS_MAX * 1000 {
+        if age_ms(self.restorable_until) > ARCHIVE_LAG_SECONDS_MAX * 1000 {
             Err(Problem::Behind)
         } else if self.has_conflict {
             Err(Problem::Conflict)
-        } else if age(self.newest_base) > BASE_AGE_MAX {
+        } else if age_ms(self.newest_base) > BASE_AGE_MS_MAX {
             Err(Problem::BaseOld)
         } else if is_verification_overdue {
             Err(Problem::NotVerified)

@@ -1,11 +1,17 @@
-//! Continuous backup: every committed entry in a store, and the state of any moment from there.
+//! Continuous backup: copies every committed entry to a store, and restores any point in time.
 //!
-//! An archive has timelines. A timeline is one history without a gap: numbered log objects, and
-//! bases, which are snapshot files. [`Archiver`] writes the log objects, and [`Keeper`] writes
-//! bases, merges and deletes. [`Replay`] applies the entries to a base.
+//! An archive consists of timelines. A timeline is one continuous history, made up of numbered log
+//! objects and of snapshot files called bases. Members coordinate only through the store, which
+//! creates each name at most once.
 //!
-//! Members coordinate only through the store, which creates each name at most once.
-//! `docs/design/archive.md` has the reasons, and `docs/formats/archive.md` the bytes.
+//! This crate starts no threads, and knows nothing about the runtime, the network or key files. It
+//! reaches the outside through the traits [`Store`], [`Cipher`] and [`Member`], and
+//! through `mainstay_env`, so that all of it can run in a simulation.
+//!
+//! Start reading at [`Archiver`], which writes the log objects. [`Keeper`] uploads bases,
+//! merges log objects and enforces the retention period. [`Replay`] applies archived entries
+//! to a base. See `docs/design/archive.md` for the rationale and `docs/formats/archive.md` for the
+//! format.
 
 mod archive;
 mod archiver;
@@ -39,8 +45,10 @@ pub use store::{Cipher, Listed, Plain, Store, StoreError};
 pub use timeline::{Timeline, choose, choose_newest, is_superseded};
 pub use verify::{Scope, Verified, verify};
 
-/// Formats milliseconds since 1970 as in RFC 3339.
-pub fn format_time(millis: u64) -> String {
-    let time = i64::try_from(millis).ok().and_then(|it| jiff::Timestamp::from_millisecond(it).ok());
+/// Formats Unix milliseconds as an RFC 3339 timestamp, saturating at the latest supported date.
+pub fn format_time(unix_ms: u64) -> String {
+    let time = i64::try_from(unix_ms)
+        .ok()
+        .and_then(|unix_ms| jiff::Timestamp::from_millisecond(unix_ms).ok());
     format!("{:.3}", time.unwrap_or(jiff::Timestamp::MAX))
 }

@@ -1,166 +1,192 @@
-//! The names in one timeline, and a reader of its log objects.
+//! Lists the objects of a timeline, and reads its log objects.
 
 use bytes::Bytes;
 
-use crate::archive::{Archive, part};
+use crate::archive::{Archive, extract_merged_part};
 use crate::error::ArchiveError;
 use crate::health::Health;
 use crate::names::{self, BaseName, Failure, Verification};
 use crate::object::LogObject;
 use crate::store::Listed;
 
-/// Consecutive log objects in one stored object.
+/// A stored object that holds the log objects with serial numbers `first..=last`.
 #[derive(Clone, Debug)]
-pub(crate) struct Run {
+pub(crate) struct LogRun {
     pub(crate) first: u64,
     pub(crate) last: u64,
-    pub(crate) stored: Listed,
+    pub(crate) metadata: Listed,
 }
 
-impl Run {
-    pub(crate) fn has(&self, serial: u64) -> bool {
+impl LogRun {
+    pub(crate) fn contains(&self, serial: u64) -> bool {
         (self.first..=self.last).contains(&serial)
     }
 }
 
 /// The last log object of a timeline that can be read.
-pub(crate) struct End {
+pub(crate) struct LogEnd {
     pub(crate) serial: u64,
     pub(crate) object: LogObject,
-    /// The fault of the log objects that follow it.
+    /// The error for the unreadable log objects that directly follow this one.
     pub(crate) damage: Option<ArchiveError>,
-    /// The fault of objects that lie behind a gap, and are taken for no part of the timeline.
+    /// The error for unreadable objects after a gap, which are not considered part of the timeline.
     pub(crate) stray: Option<ArchiveError>,
 }
 
-/// The names in a timeline.
+/// The objects of a timeline, as far as their names, sizes and creation times describe them.
 #[derive(Clone, Debug, Default)]
+// RENAME Listing=TimelineListing
 pub struct Listing {
-    /// Number of the timeline.
+    /// The timeline's number, which is also the name of its directory.
     pub number: u32,
-    /// Oldest first.
+    /// The bases, oldest first.
     pub bases: Vec<(BaseName, Listed)>,
-    /// The newest verification that has succeeded.
+    /// The most recent successful verification.
+    // RENAME verified=last_success
     pub verified: Option<Verification>,
-    /// The newest verification, if it has failed.
+    /// The most recent verification, if it failed.
     pub failure: Option<Failure>,
-    pub(crate) merged: Vec<Run>,
-    /// The log objects behind the last merged one.
-    pub(crate) single: Vec<Run>,
+    pub(crate) merged: Vec<LogRun>,
+    /// The log objects that have not been merged yet.
+    pub(crate) unmerged: Vec<LogRun>,
 }
 
 impl Listing {
     /// Lists the bases and the log of a timeline.
     pub(crate) fn read(archive: &Archive, number: u32) -> Result<Listing, ArchiveError> {
-        // Bases first: each one is uploaded after the log objects that lead to it.
-        let bases = archive.list(number, names::BASE, "")?.into_iter();
-        let bases = bases.filter_map(|it| Some((BaseName::parse(&it.name)?, it))).collect();
-        Ok(Listing { bases, ..Listing::of_log(archive, number)? })
+        // List the bases first, because each is uploaded after the log objects that lead up to it.
+        let bases = archive
+            .list(number, names::BASE_DIR, "")?
+            .into_iter()
+            .filter_map(|object| Some((BaseName::parse(&object.name)?, object)))
+            .collect();
+        Ok(Listing { bases, ..Listing::read_log(archive, number)? })
     }
 
-    /// Lists the results of verifications.
-    pub(crate) fn read_results(&mut self, archive: &Archive) -> Result<(), ArchiveError> {
-        let mut results = archive.list(self.number, names::VERIFIED, "")?;
+    /// Adds the recorded verification results to the listing.
+    pub(crate) fn read_verifications(&mut self, archive: &Archive) -> Result<(), ArchiveError> {
+        let mut results = archive.list(self.number, names::VERIFIED_DIR, "")?;
         results.sort_by_key(|result| result.created);
+
         for result in results {
-            if let Some(verified) = Verification::parse(&result.name) {
-                (self.verified, self.failure) = (Some(verified), None);
+            if let Some(verification) = Verification::parse(&result.name) {
+                self.verified = Some(verification);
+                self.failure = None;
             } else if let Some(failure) = Failure::parse(&result) {
-                let trusted = self.trusted().or(failure.trusted);
-                self.failure = Some(Failure { trusted, ..failure });
+                let trusted_serial = self.trusted().or(failure.trusted_serial);
+                self.failure = Some(Failure { trusted_serial, ..failure });
             }
         }
         Ok(())
     }
 
     /// Lists only the log of a timeline.
-    pub(crate) fn of_log(archive: &Archive, number: u32) -> Result<Listing, ArchiveError> {
-        let run = |stored: Listed| {
-            let [first, last] = names::parse(&stored.name)?;
-            (first <= last).then_some(Run { first, last, stored })
+    pub(crate) fn read_log(archive: &Archive, number: u32) -> Result<Listing, ArchiveError> {
+        let parse_run = |metadata: Listed| {
+            let [first, last] = names::parse_numbers(&metadata.name)?;
+            (first <= last).then_some(LogRun { first, last, metadata })
         };
-        let merged: Vec<Run> =
-            archive.list(number, names::MERGED, "")?.into_iter().filter_map(run).collect();
-        // A stray merged object behind a gap must not hide the log objects before it.
-        let follows = |pair: &&[Run]| pair[1].first <= pair[0].last + 1;
-        let whole = merged.windows(2).rfind(follows).map(|pair| pair[1].last);
-        let mut single = single_after(archive, number, whole)?;
-        let later: Vec<&Run> = merged.iter().filter(|run| Some(run.last) > whole).collect();
-        single.retain(|single| !later.iter().any(|run| run.has(single.first)));
-        Ok(Listing { number, merged, single, ..Listing::default() })
+        let merged_runs: Vec<LogRun> = archive
+            .list(number, names::MERGED_DIR, "")?
+            .into_iter()
+            .filter_map(parse_run)
+            .collect();
+
+        // A stray merged object after a gap must not hide the log objects before it.
+        let is_contiguous = |pair: &&[LogRun]| pair[1].first <= pair[0].last + 1;
+        let last_merged_serial =
+            merged_runs.windows(2).rfind(is_contiguous).map(|pair| pair[1].last);
+        let mut unmerged_runs = list_unmerged_after(archive, number, last_merged_serial)?;
+        let detached_runs: Vec<&LogRun> =
+            merged_runs.iter().filter(|run| Some(run.last) > last_merged_serial).collect();
+        unmerged_runs
+            .retain(|run| !detached_runs.iter().any(|merged_run| merged_run.contains(run.first)));
+
+        Ok(Listing { number, merged: merged_runs, unmerged: unmerged_runs, ..Listing::default() })
     }
 
-    /// Returns the stored log objects, ascending.
-    pub(crate) fn runs(&self) -> std::vec::IntoIter<&Run> {
-        let mut all: Vec<&Run> = self.merged.iter().chain(&self.single).collect();
-        all.sort_by_key(|run| run.first);
-        all.into_iter()
+    /// Returns the merged and unmerged log objects in order of serial number.
+    pub(crate) fn runs(&self) -> std::vec::IntoIter<&LogRun> {
+        let mut runs: Vec<&LogRun> = self.merged.iter().chain(&self.unmerged).collect();
+        runs.sort_by_key(|run| run.first);
+        runs.into_iter()
     }
 
-    /// Forgets the log objects behind a serial number.
+    /// Removes the log objects after `serial` from the listing.
     pub(crate) fn truncate(&mut self, serial: u64) {
         self.merged.retain(|run| run.first <= serial);
-        self.single.retain(|run| run.first <= serial);
+        self.unmerged.retain(|run| run.first <= serial);
     }
 
-    /// Finds the last log object that can be read, and forgets stray objects behind it. Returns
-    /// `None` without any log object, and fails if none of those that were tried can be read.
-    pub(crate) fn find_end(&mut self, archive: &Archive) -> Result<Option<End>, ArchiveError> {
+    /// Finds the last readable log object, and removes stray objects after it from the listing.
+    /// Returns `None` if there are no log objects, and fails if no readable one is found.
+    pub(crate) fn find_end(&mut self, archive: &Archive) -> Result<Option<LogEnd>, ArchiveError> {
         let mut serials: Vec<u64> = self.runs().flat_map(|run| [run.first, run.last]).collect();
         serials.sort_unstable_by(|a, b| b.cmp(a));
         serials.dedup();
-        let (mut reader, Some(&serial)) = (LogReader::new(archive, self), serials.first()) else {
-            return Ok(None);
-        };
+        let Some(&serial) = serials.first() else { return Ok(None) };
+
+        let mut reader = LogReader::new(archive, self);
         let error = match reader.read(serial) {
             Err(error) if error.is_lasting() => error,
-            read => return Ok(Some(End { serial, object: read?, damage: None, stray: None })),
+            result => {
+                return Ok(Some(LogEnd { serial, object: result?, damage: None, stray: None }));
+            }
         };
-        // An exponential search, because a wrong key file opens none of a week's objects.
-        let mut bad = 0;
-        let mut good = None;
+
+        // Search backward exponentially, then bisect. With the wrong key file, a linear search
+        // would download a whole week of objects.
+        let mut unreadable_index = 0;
+        let mut readable_object = None;
         loop {
-            let further = (2 * bad + 1).min(serials.len() - 1);
-            let at = good.as_ref().map_or(further, |(good, _)| usize::midpoint(bad, *good));
-            if at == bad {
+            let index = match &readable_object {
+                Some((readable_index, _)) => usize::midpoint(unreadable_index, *readable_index),
+                None => (2 * unreadable_index + 1).min(serials.len() - 1),
+            };
+            if index == unreadable_index {
                 break;
             }
-            match reader.read(serials[at]) {
-                Err(error) if error.is_lasting() => bad = at,
-                read => good = Some((at, read?)),
+            match reader.read(serials[index]) {
+                Err(error) if error.is_lasting() => unreadable_index = index,
+                result => readable_object = Some((index, result?)),
             }
         }
-        let Some((at, object)) = good else { return Err(error) };
-        let serial = serials[at];
-        if self.runs().any(|run| run.has(serial + 1)) {
-            return Ok(Some(End { serial, object, damage: Some(error), stray: None }));
+
+        let Some((index, object)) = readable_object else { return Err(error) };
+        let serial = serials[index];
+        if self.runs().any(|run| run.contains(serial + 1)) {
+            return Ok(Some(LogEnd { serial, object, damage: Some(error), stray: None }));
         }
+
         self.truncate(serial);
-        Ok(Some(End { serial, object, damage: None, stray: Some(error) }))
+        Ok(Some(LogEnd { serial, object, damage: None, stray: Some(error) }))
     }
 
-    /// Returns the serial number of the last trusted base, while later ones differ from the log.
+    /// Returns the serial number of the last trusted base, if later bases diverge from the log.
+    // RENAME trusted=trusted_serial
     pub fn trusted(&self) -> Option<u64> {
-        self.failure?.trusted
+        self.failure?.trusted_serial
     }
 
-    /// Returns the time beyond which no restore is known to work, however far the log reaches.
+    /// Returns the upper limit of the restorable time, which is `u64::MAX` if nothing is missing.
     pub(crate) fn restorable_max(&self) -> u64 {
         match self.bases.last() {
             None => 0,
-            Some(_) if self.failure.is_some() => self.verified.map_or(0, |it| it.time),
-            Some((base, _)) if base.serial < self.complete_from() => base.time,
+            Some(_) if self.failure.is_some() => {
+                self.verified.map_or(0, |verification| verification.time)
+            }
+            Some((base, _)) if base.serial < self.contiguous_from() => base.time,
             Some(_) => u64::MAX,
         }
     }
 
-    /// Returns the times of the bases and of the last verification, which the names alone show.
+    /// Returns the health facts that a listing provides: the times of bases and verifications.
     pub fn health(&self) -> Health {
-        let verified = self.verified.filter(|_| self.failure.is_none());
+        let verification = self.verified.filter(|_| self.failure.is_none());
         Health {
-            oldest_base: self.bases.first().map_or(0, |(_, stored)| stored.created),
-            newest_base: self.bases.last().map_or(0, |(_, stored)| stored.created),
-            verified: verified.map_or(0, |verification| verification.time),
+            oldest_base: self.bases.first().map_or(0, |(_, metadata)| metadata.created),
+            newest_base: self.bases.last().map_or(0, |(_, metadata)| metadata.created),
+            verified: verification.map_or(0, |verification| verification.time),
             ..Health::default()
         }
     }
@@ -170,122 +196,154 @@ impl Listing {
         self.runs().map(|run| run.last).max()
     }
 
-    /// Returns the serial number from which on no log object is missing.
-    pub(crate) fn complete_from(&self) -> u64 {
-        let mut from = 0;
-        let mut next = 0;
+    /// Returns the first serial number after the last gap in the log, or 0 if there is no gap.
+    pub(crate) fn contiguous_from(&self) -> u64 {
+        let mut start_serial = 0;
+        let mut expected_serial = 0;
         for run in self.runs() {
-            if run.first > next {
-                from = run.first;
+            if run.first > expected_serial {
+                start_serial = run.first;
             }
-            next = next.max(run.last + 1);
+            expected_serial = expected_serial.max(run.last + 1);
         }
-        from
+        start_serial
     }
 
-    /// Returns the oldest base that has its log. The retention keeps the verified one without it.
+    /// Returns the oldest base whose subsequent log still exists, or else the newest base. A
+    /// verified base may be older, because it is retained after its log has expired.
     pub fn first_base(&self) -> Option<BaseName> {
-        let oldest = self.runs().next()?.first;
+        let oldest_serial = self.runs().next()?.first;
         let mut bases = self.bases.iter().map(|(base, _)| *base);
-        bases.clone().find(|base| base.serial >= oldest).or_else(|| bases.next_back())
+        bases.clone().find(|base| base.serial >= oldest_serial).or_else(|| bases.next_back())
     }
 
-    /// Returns the name of the last log object behind the first base that is missing.
+    /// Returns the name of the last missing log object after the first base, if there is one.
+    // RENAME missing=missing_log_object
     pub fn missing(&self) -> Option<String> {
-        let serial = self.complete_from().checked_sub(1)?;
+        let serial = self.contiguous_from().checked_sub(1)?;
         (serial >= self.first_base()?.serial)
-            .then(|| names::object(self.number, names::LOG, &[serial]))
+            .then(|| names::object_name(self.number, names::LOG_DIR, &[serial]))
     }
 
     /// Returns the time of the oldest log object, on the store's clock.
     pub(crate) fn first_written(&self) -> Option<u64> {
-        self.runs().next().map(|run| run.stored.created)
+        self.runs().next().map(|run| run.metadata.created)
     }
 
-    /// Returns the time of the newest log object, on the store's clock.
+    /// Returns when the newest log object was stored, in Unix milliseconds on the store's clock, or
+    /// 0 if there is none.
     pub fn last_written(&self) -> u64 {
-        self.runs().next_back().map_or(0, |run| run.stored.created)
+        self.runs().next_back().map_or(0, |run| run.metadata.created)
     }
 
-    /// Returns the stored bytes of the log objects from a serial number on.
+    /// Returns the total stored size of the log objects starting at `serial`.
     pub(crate) fn bytes_from(&self, serial: u64) -> u64 {
         let runs = self.runs().filter(|run| run.last >= serial);
-        runs.fold(0, |sum, run| sum.saturating_add(run.stored.bytes))
+        runs.fold(0, |sum, run| sum.saturating_add(run.metadata.bytes))
     }
 }
 
-/// Lists the log objects behind a serial number that have names of their own.
-pub(crate) fn single_after(
+/// Lists the individually stored log objects after `serial`, or all of them for `None`.
+pub(crate) fn list_unmerged_after(
     archive: &Archive,
     timeline: u32,
     serial: Option<u64>,
-) -> Result<Vec<Run>, ArchiveError> {
-    let after = serial.map(|serial| names::file(&[serial])).unwrap_or_default();
-    let run =
-        |stored: Listed| names::parse(&stored.name).map(|[n]| Run { first: n, last: n, stored });
-    Ok(archive.list(timeline, names::LOG, &after)?.into_iter().filter_map(run).collect())
+) -> Result<Vec<LogRun>, ArchiveError> {
+    let start_after = serial.map(|serial| names::file_name(&[serial])).unwrap_or_default();
+    let parse_run = |metadata: Listed| {
+        names::parse_numbers(&metadata.name).map(|[serial]| LogRun {
+            first: serial,
+            last: serial,
+            metadata,
+        })
+    };
+    Ok(archive
+        .list(timeline, names::LOG_DIR, &start_after)?
+        .into_iter()
+        .filter_map(parse_run)
+        .collect())
 }
 
-/// Reads log objects by their serial numbers, and keeps the last merged object.
+/// Reads log objects by serial number, whether or not they have been merged.
 pub(crate) struct LogReader {
     archive: Archive,
     timeline: u32,
-    merged: Vec<Run>,
-    kept: Option<(String, Bytes)>,
-    /// Stored bytes of the log objects that were read.
-    pub(crate) bytes: u64,
+    merged: Vec<LogRun>,
+    /// The name and contents of the most recently downloaded merged object.
+    cached_object: Option<(String, Bytes)>,
+    /// Total stored size of the log objects read so far.
+    pub(crate) bytes_read: u64,
 }
 
 impl LogReader {
     pub(crate) fn new(archive: &Archive, listing: &Listing) -> LogReader {
-        let archive = archive.clone();
-        let merged = listing.merged.clone();
-        LogReader { archive, timeline: listing.number, merged, kept: None, bytes: 0 }
-    }
-
-    /// Reads a log object from a merged object, or else by its own name.
-    pub(crate) fn read(&mut self, serial: u64) -> Result<LogObject, ArchiveError> {
-        let name = names::object(self.timeline, names::LOG, &[serial]);
-        let run = self.merged.iter().find(|run| run.has(serial)).cloned();
-        match run.map(|run| self.read_merged(&run, serial)) {
-            None => self.read_single(&name),
-            Some(Err(error)) if error.is_lasting() => self.read_single(&name).map_err(|_| error),
-            Some(read) => read,
+        LogReader {
+            archive: archive.clone(),
+            timeline: listing.number,
+            merged: listing.merged.clone(),
+            cached_object: None,
+            bytes_read: 0,
         }
     }
 
-    fn read_single(&mut self, name: &str) -> Result<LogObject, ArchiveError> {
-        let stored = self.archive.download(name)?;
-        self.bytes += stored.len() as u64;
-        self.archive.decode(name, &stored)
-    }
-
-    /// Returns the stored bytes of a log object in a merged one, and the name of that.
-    fn part(&mut self, run: &Run, serial: u64) -> Result<(Bytes, String), ArchiveError> {
-        let name = names::object(self.timeline, names::MERGED, &[run.first, run.last]);
-        let merged = match &self.kept {
-            Some((kept, bytes)) if *kept == name => bytes.clone(),
-            _ => self.kept.insert((name.clone(), self.archive.download(&name)?)).1.clone(),
+    /// Reads a log object from its merged object, falling back to the original.
+    pub(crate) fn read(&mut self, serial: u64) -> Result<LogObject, ArchiveError> {
+        let name = names::object_name(self.timeline, names::LOG_DIR, &[serial]);
+        let Some(run) = self.merged.iter().find(|run| run.contains(serial)).cloned() else {
+            return self.read_original(&name);
         };
-        let stored = part(merged, serial - run.first);
-        Ok((stored.ok_or_else(|| ArchiveError::damaged(&name, "it is truncated"))?, name))
+        match self.read_merged(&run, serial) {
+            Err(error) if error.is_lasting() => self.read_original(&name).map_err(|_| error),
+            result => result,
+        }
     }
 
-    /// Returns whether a merged object has the same bytes as the log object itself.
-    pub(crate) fn has_copy(&mut self, run: &Run, serial: u64) -> Result<bool, ArchiveError> {
-        let single = names::object(self.timeline, names::LOG, &[serial]);
-        Ok(self.part(run, serial)?.0 == self.archive.download(&single)?)
+    fn read_original(&mut self, name: &str) -> Result<LogObject, ArchiveError> {
+        let stored_bytes = self.archive.download(name)?;
+        self.bytes_read += stored_bytes.len() as u64;
+        self.archive.decode(name, &stored_bytes)
+    }
+
+    /// Returns the stored bytes of a log object, and the name of the merged object containing it.
+    fn download_part(
+        &mut self,
+        run: &LogRun,
+        serial: u64,
+    ) -> Result<(Bytes, String), ArchiveError> {
+        let name = names::object_name(self.timeline, names::MERGED_DIR, &[run.first, run.last]);
+        let merged_bytes = match &self.cached_object {
+            Some((cached_name, bytes)) if *cached_name == name => bytes.clone(),
+            _ => {
+                let bytes = self.archive.download(&name)?;
+                self.cached_object = Some((name.clone(), bytes.clone()));
+                bytes
+            }
+        };
+
+        let stored_bytes = extract_merged_part(merged_bytes, serial - run.first)
+            .ok_or_else(|| ArchiveError::damaged(&name, "it is truncated"))?;
+        Ok((stored_bytes, name))
+    }
+
+    /// Returns whether a merged object contains an exact copy of the original log object.
+    pub(crate) fn has_copy(&mut self, run: &LogRun, serial: u64) -> Result<bool, ArchiveError> {
+        let original_name = names::object_name(self.timeline, names::LOG_DIR, &[serial]);
+        let (merged_copy, _) = self.download_part(run, serial)?;
+        Ok(merged_copy == self.archive.download(&original_name)?)
     }
 
     pub(crate) fn read_merged(
         &mut self,
-        run: &Run,
+        run: &LogRun,
         serial: u64,
     ) -> Result<LogObject, ArchiveError> {
-        let (stored, name) = self.part(run, serial)?;
-        self.bytes += stored.len() as u64;
-        let object =
-            self.archive.decode(&names::object(self.timeline, names::LOG, &[serial]), &stored);
-        object.map_err(|it| if it.is_damage() { ArchiveError::damaged(&name, it) } else { it })
+        let (stored_bytes, merged_name) = self.download_part(run, serial)?;
+        self.bytes_read += stored_bytes.len() as u64;
+
+        let original_name = names::object_name(self.timeline, names::LOG_DIR, &[serial]);
+        match self.archive.decode(&original_name, &stored_bytes) {
+            Err(error) if error.is_damage() => Err(ArchiveError::damaged(&merged_name, error)),
+            result => result,
+        }
     }
 }

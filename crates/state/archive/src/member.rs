@@ -1,4 +1,4 @@
-//! What archiver and keeper need of their member.
+//! The interface through which the archiver and the keeper access their member.
 
 use std::io;
 use std::time::Duration;
@@ -7,50 +7,55 @@ use mainstay_raft::Entry;
 use mainstay_types::{ClusterId, Index};
 use mainstay_wal::WalError;
 
-/// The state of a member after an entry.
+/// Relates an applied entry to the resulting revision and to the time at which it was applied.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+// RENAME Checkpoint=ArchiveCheckpoint
 pub struct Checkpoint {
-    /// Index of the entry.
+    /// The Raft index of the entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Revision of the key space.
+    /// The revision of the key space after the entry.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// Milliseconds since 1970 at which the entry had been applied.
+    /// A time by which the entry had been applied, in Unix milliseconds.
     #[prost(uint64, tag = "3")]
     pub time: u64,
-    /// The state has every write that the cluster acknowledged before this time; 0 if unknown.
+    /// The state includes every write acknowledged before this time, or 0 if that is unknown.
     #[prost(uint64, tag = "4")]
     pub complete_until: u64,
 }
 
-/// The flags of a member that concern its archive.
+/// The parts of a member's configuration that affect its archive.
 #[derive(Clone, Copy, Debug)]
+// RENAME Settings=ArchiveSettings
 pub struct Settings {
-    /// The member's cluster.
+    /// The ID of the member's cluster.
     pub cluster: ClusterId,
-    /// Options of the state machine, which a replay needs too.
+    /// The state machine's options, which are archived because a replay must use the same ones.
     pub machine: mainstay_apply::Options,
-    /// `--archive-interval`.
+    /// How often new entries are archived (`--archive-interval`).
     pub interval: Duration,
-    /// `--archive-retention`. Zero keeps everything.
+    /// How long history is kept (`--archive-retention`). Zero keeps everything.
     pub retention: Duration,
 }
 
-/// A db as one read transaction sees it.
+/// The contents of the database file as seen by one read transaction.
+// RENAME Database=DatabaseImage
 pub struct Database {
-    /// The last entry that is in it.
+    /// The index of the last entry applied to the database.
     pub index: Index,
     /// Length in bytes.
     pub len: u64,
-    /// Its bytes.
+    /// A reader that yields the `len` bytes of the file.
+    // RENAME bytes=reader
     pub bytes: Box<dyn io::Read>,
 }
 
-/// Reason why a member cannot serve its archive at the moment.
+/// The reason why a member currently cannot provide data to its archive.
 #[derive(Debug, thiserror::Error)]
+// RENAME MemberError=ArchiveSourceError
 pub enum MemberError {
-    /// The log cannot be read, or no longer has the entries.
+    /// The WAL cannot be read, or no longer contains the entries.
     #[error(transparent)]
     Log(#[from] WalError),
     /// The member has no leader, is stopping, or has a CORRUPT alarm.
@@ -58,25 +63,32 @@ pub enum MemberError {
     Unavailable(Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// A running member. Calls may block.
-#[expect(clippy::missing_errors_doc, reason = "`MemberError` has the errors of all calls")]
+/// The running member whose data is archived. Calls may block.
+#[expect(clippy::missing_errors_doc, reason = "the error type documents the errors of all methods")]
+// RENAME Member=ArchiveSource
 pub trait Member: Send + Sync {
-    /// Returns the newest checkpoint.
+    /// Returns the checkpoint of the last applied entry.
+    // RENAME applied=latest_checkpoint
     fn applied(&self) -> Checkpoint;
 
-    /// Returns checkpoints before the newest one that no call has returned yet, oldest first.
+    /// Drains the checkpoints that precede the latest one, oldest first.
     fn take_checkpoints(&self) -> Vec<Checkpoint>;
 
-    /// Returns applied entries from `from` to at most `to`, and stops after about `bytes`. Returns
-    /// fewer, or none, while the log on the disk lags.
-    fn entries(&self, from: Index, to: Index, bytes: usize) -> Result<Vec<Entry>, MemberError>;
+    /// Reads the applied entries in `first..=last`, stopping after about `max_bytes`. Returns fewer
+    /// entries, or none, if they have not been written to the WAL yet.
+    fn entries(
+        &self,
+        first: Index,
+        last: Index,
+        max_bytes: usize,
+    ) -> Result<Vec<Entry>, MemberError>;
 
-    /// Waits until everything that is committed now has been applied.
+    /// Waits until all currently committed entries have been applied.
     fn catch_up(&self) -> Result<(), MemberError>;
 
-    /// Returns the db, with everything that is applied now.
+    /// Returns an image of the database that includes all entries applied so far.
     fn database(&self) -> Result<Database, MemberError>;
 
-    /// Returns the number of members with a lower id, and the number of all members.
+    /// Returns the number of members with a lower ID, and the total number of members.
     fn rank(&self) -> (u32, u32);
 }

@@ -1,107 +1,125 @@
-//! Names of objects. Numbers are decimal and padded, so that names sort as their numbers do.
+//! Object names. Numbers are zero-padded decimals, so that names sort in numeric order.
 
 use crate::store::Listed;
 
 /// Directory of the log objects of a timeline.
-pub(crate) const LOG: &str = "log";
+pub(crate) const LOG_DIR: &str = "log";
 /// Directory of the merged log objects.
-pub(crate) const MERGED: &str = "merged";
+pub(crate) const MERGED_DIR: &str = "merged";
 /// Directory of the bases.
-pub(crate) const BASE: &str = "base";
-/// Directory of the results of verifications.
-pub(crate) const VERIFIED: &str = "verified";
+pub(crate) const BASE_DIR: &str = "base";
+/// Directory of the verification results.
+pub(crate) const VERIFIED_DIR: &str = "verified";
 
-pub(crate) fn directory(timeline: u32, kind: &str) -> String {
+pub(crate) fn directory_name(timeline: u32, kind: &str) -> String {
     format!("{timeline:08}/{kind}")
 }
 
 /// Returns the number of a timeline from the name of its directory.
-pub(crate) fn timeline(name: &str) -> Option<u32> {
+pub(crate) fn parse_timeline(name: &str) -> Option<u32> {
     name.parse().ok().filter(|number| format!("{number:08}") == name)
 }
 
 /// Returns the name of an object within its directory.
-pub(crate) fn file(numbers: &[u64]) -> String {
+pub(crate) fn file_name(numbers: &[u64]) -> String {
     numbers.iter().map(|number| format!("{number:020}")).collect::<Vec<_>>().join("-")
 }
 
-pub(crate) fn object(timeline: u32, kind: &str, numbers: &[u64]) -> String {
-    format!("{}/{}", directory(timeline, kind), file(numbers))
+pub(crate) fn object_name(timeline: u32, kind: &str, numbers: &[u64]) -> String {
+    format!("{}/{}", directory_name(timeline, kind), file_name(numbers))
 }
 
-/// Reverses [`file`]. Returns `None` for any other name, and for numbers that could overflow.
-pub(crate) fn parse<const N: usize>(name: &str) -> Option<[u64; N]> {
-    let number = |part: &str| part.parse().ok().filter(|number| *number < i64::MAX as u64);
-    let numbers: Vec<u64> = name.split('-').map(number).collect::<Option<_>>()?;
-    (file(&numbers) == name).then(|| numbers.try_into().ok())?
+/// The inverse of [`file_name`]. Returns `None` for other names and numbers that could overflow.
+pub(crate) fn parse_numbers<const N: usize>(name: &str) -> Option<[u64; N]> {
+    let parse_number = |part: &str| part.parse().ok().filter(|number| *number < i64::MAX as u64);
+    let numbers: Vec<u64> = name.split('-').map(parse_number).collect::<Option<_>>()?;
+    if file_name(&numbers) != name {
+        return None;
+    }
+    numbers.try_into().ok()
 }
 
-/// The parts of the name of a base.
+/// The fields encoded in the name of a base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BaseName {
     /// Index of the last entry in the base.
     pub index: u64,
-    /// A log object that begins at or before the next entry.
+    /// Serial number of the log object at which a replay from this base starts.
     pub serial: u64,
-    /// The revision of the base is at most this one.
+    /// Upper bound on the revision of the base.
     pub revision: i64,
-    /// The base has no change after this time, in milliseconds since 1970.
+    /// Upper bound on the time of the last change in the base, in Unix milliseconds.
     pub time: u64,
 }
 
 impl BaseName {
     pub(crate) fn parse(name: &str) -> Option<BaseName> {
-        let [index, serial, revision, time] = parse(name)?;
+        let [index, serial, revision, time] = parse_numbers(name)?;
         Some(BaseName { index, serial, revision: revision.cast_signed(), time })
     }
 
-    /// Returns the whole name.
+    /// Returns the full name of this base in the given timeline.
+    // RENAME in_timeline=object_name
     pub fn in_timeline(self, timeline: u32) -> String {
         let BaseName { index, serial, revision, time } = self;
-        object(timeline, BASE, &[index, serial, revision.cast_unsigned(), time])
+        object_name(timeline, BASE_DIR, &[index, serial, revision.cast_unsigned(), time])
     }
 }
 
-/// A verification that has succeeded. Its object is empty, and has all this in its name.
+/// A successful verification. It is stored as an empty object whose name encodes these fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Verification=PassedVerification
 pub struct Verification {
-    /// Milliseconds since 1970.
+    /// When the verification finished, in Unix milliseconds.
     pub time: u64,
     /// Index of the base that was restored.
+    // RENAME base=base_index
     pub base: u64,
-    /// Milliseconds that the restore took.
+    /// How long the restore took.
+    // RENAME took=duration_ms
     pub took: u64,
 }
 
 impl Verification {
     pub(crate) fn parse(name: &str) -> Option<Verification> {
-        parse(name).map(|[time, base, took]| Verification { time, base, took })
+        parse_numbers(name).map(|[time, base_index, duration_ms]| Verification {
+            time,
+            base: base_index,
+            took: duration_ms,
+        })
     }
 
+    // RENAME in_timeline=object_name
     pub(crate) fn in_timeline(self, timeline: u32) -> String {
-        object(timeline, VERIFIED, &[self.time, self.base, self.took])
+        object_name(timeline, VERIFIED_DIR, &[self.time, self.base, self.took])
     }
 }
 
-/// A verification that has failed. Its object is empty.
+/// A failed verification, which is stored as an empty object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Failure=FailedVerification
 pub struct Failure {
-    /// Milliseconds since 1970, on the store's clock.
+    /// When the failure was recorded, in Unix milliseconds on the store's clock.
     pub time: u64,
-    /// If a base differs from the log before it: the serial number in the name of the last base that
-    /// is trusted. `None`: an object is damaged or missing.
-    pub trusted: Option<u64>,
+    /// The serial number of the last trusted base, if a later base diverged from the log. `None`
+    /// means that an object was damaged or missing.
+    pub trusted_serial: Option<u64>,
 }
 
 impl Failure {
-    pub(crate) fn parse(stored: &Listed) -> Option<Failure> {
-        let differs = parse(&stored.name).map(|[_, serial]| Some(serial));
-        let trusted = differs.or_else(|| parse(&stored.name).map(|[_]| None))?;
-        Some(Failure { time: stored.created, trusted })
+    pub(crate) fn parse(object: &Listed) -> Option<Failure> {
+        let trusted_serial = if let Some([_time, serial]) = parse_numbers(&object.name) {
+            Some(serial)
+        } else {
+            let [_time] = parse_numbers(&object.name)?;
+            None
+        };
+        Some(Failure { time: object.created, trusted_serial })
     }
 
+    // RENAME in_timeline=object_name
     pub(crate) fn in_timeline(self, timeline: u32) -> String {
-        let numbers: Vec<u64> = [self.time].into_iter().chain(self.trusted).collect();
-        object(timeline, VERIFIED, &numbers)
+        let numbers: Vec<u64> = [self.time].into_iter().chain(self.trusted_serial).collect();
+        object_name(timeline, VERIFIED_DIR, &numbers)
     }
 }

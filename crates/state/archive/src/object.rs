@@ -1,4 +1,4 @@
-//! The content of a log object (docs/formats/archive.md).
+//! The contents of a log object (docs/formats/archive.md).
 
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
@@ -9,37 +9,41 @@ use mainstay_raft::Entry;
 
 use crate::member::Checkpoint;
 
-/// Version of the format.
-pub(crate) const FORMAT: u32 = 1;
+/// The only version of the log object format that this release reads and writes.
+pub(crate) const FORMAT_VERSION: u32 = 1;
 
-/// A place in one history.
+/// Identifies a position in one particular history.
 ///
-/// Cluster id, index and term are not enough: a restored cluster or a copied directory has other
-/// entries with the same ones. A request ID comes from a clock, so no other history has that entry.
+/// The cluster ID, index and term are not enough, because a restored cluster or a copied data
+/// directory reuses them for different entries. A mark therefore includes the hash of a *witness*:
+/// an entry with a request ID. Such IDs derive from a clock, so no other history has that entry.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct Mark {
+pub(crate) struct HistoryMark {
     /// Index of the last entry.
     #[prost(uint64, tag = "1")]
     pub(crate) index: u64,
-    /// Term of that entry.
+    /// Term of the last entry.
     #[prost(uint64, tag = "2")]
     pub(crate) term: u64,
     /// Index of the last entry with a request ID, or 0 if none is known.
     #[prost(uint64, tag = "3")]
     pub(crate) witness: u64,
-    /// SHA-256 of the data of that entry, without its credentials.
+    /// SHA-256 of the witness entry's data, with credentials removed.
     #[prost(bytes = "bytes", tag = "4")]
     pub(crate) digest: Bytes,
 }
 
-impl Mark {
-    /// Moves the mark behind the next entries.
+impl HistoryMark {
+    /// Moves the mark past `entries`.
     pub(crate) fn advance(&mut self, entries: &[Entry]) {
-        if let Some(last) = entries.last() {
-            (self.index, self.term) = (last.index.0, last.term.0);
+        if let Some(last_entry) = entries.last() {
+            self.index = last_entry.index.0;
+            self.term = last_entry.term.0;
         }
-        let has_id = |entry: &&Entry| decode(entry).is_ok_and(|it| it.request_id != 0);
-        if let Some(witness) = entries.iter().rfind(has_id) {
+
+        let has_request_id =
+            |entry: &&Entry| decode(entry).is_ok_and(|request| request.request_id != 0);
+        if let Some(witness) = entries.iter().rfind(has_request_id) {
             self.witness = witness.index.0;
             let data = without_credentials(witness.clone()).data;
             self.digest = Bytes::copy_from_slice(digest(&SHA256, &data).as_ref());
@@ -47,50 +51,51 @@ impl Mark {
     }
 }
 
-/// Reason why a timeline has begun.
+/// The reason why a timeline was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
+// RENAME Cause=TimelineCause
 pub enum Cause {
     /// The archive was empty.
     First = 0,
-    /// The other timelines have other histories, as after a restore.
+    /// The existing timelines contained different histories, for example after a restore.
     OtherHistory = 1,
-    /// The log of the member no longer reached back to the end of a timeline.
+    /// The member's WAL no longer reached back to the end of the previous timeline.
     Gap = 2,
 }
 
-/// Consecutive entries, and what a replay has to know about them.
+/// A batch of consecutive entries, with the metadata needed to replay them.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LogObject {
     #[prost(uint32, tag = "1")]
     pub(crate) format: u32,
-    /// The object's own name, so that a renamed one is noticed.
+    /// The object's own name, which makes it possible to detect a renamed object.
     #[prost(string, tag = "2")]
     pub(crate) name: String,
-    /// Random number that all objects of the timeline share.
+    /// Random ID shared by all objects of the timeline.
     #[prost(uint64, tag = "3")]
     pub(crate) timeline_id: u64,
-    /// Why the timeline has begun.
+    /// Why the timeline was started.
     #[prost(enumeration = "Cause", tag = "4")]
     pub cause: i32,
-    /// Id of the cluster.
+    /// The ID of the cluster that committed the entries.
     #[prost(uint64, tag = "5")]
     pub cluster: u64,
-    /// Random number of the process that wrote the object.
+    /// Random ID of the process that wrote the object.
     #[prost(uint64, tag = "6")]
     pub(crate) writer: u64,
     #[prost(message, required, tag = "7")]
     pub(crate) options: MachineOptions,
     /// The end of the previous object.
     #[prost(message, required, tag = "8")]
-    pub(crate) start: Mark,
+    pub(crate) start: HistoryMark,
     #[prost(message, required, tag = "9")]
-    pub(crate) end: Mark,
-    /// No entry up to `end` is later than this time, or has a higher revision. The index is beyond
-    /// `end` if the object ends between two checkpoints.
+    pub(crate) end: HistoryMark,
+    /// Upper bounds on the time and revision of all entries up to `end`. The index is greater than
+    /// `end.index` if the object ends between two checkpoints.
     #[prost(message, required, tag = "10")]
     pub bound: Checkpoint,
-    /// Ascending. Each has the index of an entry of this object.
+    /// Checkpoints for some of the entries in this object, in ascending order.
     #[prost(message, repeated, tag = "11")]
     pub(crate) checkpoints: Vec<Checkpoint>,
     #[prost(message, repeated, tag = "12")]
@@ -98,7 +103,7 @@ pub struct LogObject {
     /// Whether the writer is about to stop.
     #[prost(bool, tag = "13")]
     pub(crate) is_stopping: bool,
-    /// Whether the timeline has only what its member took from the archive, and no client saw it.
+    /// Whether the timeline contains only restored data that no client has seen yet.
     #[prost(bool, tag = "14")]
     pub(crate) is_unserved: bool,
     /// [`Checkpoint::complete_until`] of the state at `start`.
@@ -107,7 +112,8 @@ pub struct LogObject {
 }
 
 impl LogObject {
-    /// Returns the time up to which the timeline has every acknowledged write with this object.
+    /// Returns the time, in Unix milliseconds, before which every acknowledged write is in this
+    /// object or an earlier one.
     pub fn complete_until(&self) -> u64 {
         let times = self.checkpoints.iter().map(|checkpoint| checkpoint.complete_until);
         times.rev().find(|time| *time > 0).unwrap_or(self.start_complete_until)
@@ -122,7 +128,7 @@ impl LogObject {
     }
 }
 
-/// The options of the state machine that change what an entry does.
+/// The state machine options that affect the result of applying an entry.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(crate) struct MachineOptions {
     #[prost(int64, tag = "1")]
@@ -147,7 +153,7 @@ impl From<MachineOptions> for mainstay_apply::Options {
             lease_ttl_min: options.lease_ttl_min,
             learners_max: usize::try_from(options.learners_max).unwrap_or(usize::MAX),
             persist_checkpoints: options.persist_checkpoints,
-            // The quota only changes responses. Its alarm is an entry.
+            // The quota only affects responses. A NOSPACE alarm is replayed from its own entry.
             quota: Quota::from_flag(-1),
             allow_auth: true,
         }

@@ -1,4 +1,4 @@
-//! Rebuilds the state of a moment: a base, and the entries behind it.
+//! Rebuilds the state at a point in time from a base and the entries after it.
 
 use std::fmt;
 use std::io::Write as _;
@@ -12,6 +12,7 @@ use mainstay_env::Disk;
 use mainstay_mvcc::Event;
 use mainstay_proto::raftpb;
 use mainstay_snapshot_file::BackupError;
+use mainstay_types::Index;
 use mainstay_types::limits::REVISION_MAX;
 use mainstay_wal::convert::entry_from_pb;
 
@@ -19,38 +20,39 @@ use crate::archive::Archive;
 use crate::disk_file::DiskFile;
 use crate::error::ArchiveError;
 use crate::format_time;
-use crate::listing::{Listing, LogReader, single_after};
+use crate::listing::{Listing, LogReader, list_unmerged_after};
 use crate::member::Checkpoint;
 use crate::names::BaseName;
 use crate::object::{LogObject, MachineOptions};
 use crate::store::Listed;
 use crate::timeline::Timeline;
 
-/// Bytes of rows in memory at which a replay commits them.
+/// A replay commits once this many bytes of rows are pending in memory.
 const PENDING_BYTES_MAX: u64 = 32 << 20;
-/// Rows that one slice of a compaction deletes.
-const COMPACTION_SLICE: usize = 10_000;
-/// Revisions by which the clock has to be ahead of the archive, to be above its lost end too.
+/// Number of rows deleted per compaction slice.
+const COMPACTION_SLICE_ROWS: usize = 10_000;
+/// How far a clock-based revision must exceed the archive's, to also exceed unarchived writes.
 const CLOCK_LEAD_MIN: i64 = 1_000_000;
-/// Revisions that are added otherwise.
+/// Added to the highest archived revision if the clock-based revision is too low.
 const REVISION_MARGIN: i64 = 1_000_000_000;
 
-/// The moment at which a replay stops.
+/// The point at which a replay stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Target=ReplayTarget
 pub enum Target {
-    /// Before the first change after this time, in milliseconds since 1970.
+    /// Stop before the first change after this time, in Unix milliseconds.
     Time(u64),
-    /// Behind the entry that made this revision.
+    /// Stop after the entry that created this revision.
     Revision(i64),
-    /// Behind this entry.
+    /// Stop after the entry with this index.
     Index(u64),
-    /// At the end of the timeline.
+    /// Stop at the end of the timeline.
     Latest,
 }
 
 impl Target {
-    /// Returns whether a replay from this base reaches the target.
-    pub(crate) fn is_behind(self, base: &BaseName) -> bool {
+    /// Returns whether the target is at or after the state of `base`.
+    pub(crate) fn is_reachable_from(self, base: &BaseName) -> bool {
         match self {
             Target::Time(time) => base.time <= time,
             Target::Revision(revision) => base.revision <= revision,
@@ -71,42 +73,55 @@ impl fmt::Display for Target {
     }
 }
 
-/// Reason why a state cannot be rebuilt.
+/// The reason why a state cannot be rebuilt from the archive.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplayError {
-    /// No timeline has the target. The texts describe all timelines.
-    #[error("the archive does not contain {0}: {what}{hint}", what = join(.1), hint = hint(*.0))]
+    /// No timeline contains the target. Includes a description of each timeline.
+    #[error(
+        "the archive does not contain {0}: {timelines}{hint}",
+        timelines = join_descriptions(.1),
+        hint = not_covered_hint(*.0)
+    )]
     NotCovered(Target, Vec<String>),
-    /// Several timelines have the target. The texts describe them.
-    #[error("several timelines contain {0}; choose one with --timeline: {what}", what = join(.1))]
+    /// Several timelines contain the target. Includes their descriptions.
+    #[error(
+        "several timelines contain {0}; choose one with --timeline: {timelines}",
+        timelines = join_descriptions(.1)
+    )]
     Ambiguous(Target, Vec<String>),
-    /// The newest timeline is not the one that was written last. The texts describe both.
-    #[error("two histories were written at the same time: {}", join(.0))]
+    /// An older timeline was written more recently than the newest. Includes both descriptions.
+    #[error("two histories were written at the same time: {}", join_descriptions(.0))]
     Forked(Vec<String>),
     /// A log object is missing or damaged.
     #[error(
         "{error}; this timeline can be restored up to {} (revision {}){}",
         format_time(reached.time),
         reached.revision,
-        resumes.map(|it| format!(", and again {}", from(it))).unwrap_or_default()
+        next_base.map(|base| format!(", and again {}", format_start(base))).unwrap_or_default()
     )]
     Broken {
-        /// The object and its fault.
+        /// The error for the unusable object.
         error: Box<ArchiveError>,
-        /// The last state before it.
+        /// The last state that could be rebuilt.
         reached: Checkpoint,
-        /// The first base behind it.
-        resumes: Option<BaseName>,
+        /// The first base after the unusable object, from which restores work again.
+        next_base: Option<BaseName>,
     },
     /// No base before the target can be used.
-    #[error("{error}; no earlier base is usable{}", resumes.map(|it| format!(", but this timeline can be restored {}", from(it))).unwrap_or_default())]
+    #[error(
+        "{error}; no earlier base is usable{}",
+        next_base
+            .map(|base| format!(", but this timeline can be restored {}", format_start(base)))
+            .unwrap_or_default()
+    )]
     NoBase {
-        /// The newest such base, and its fault.
+        /// The error for the newest base before the target.
         error: Box<ArchiveError>,
-        /// The first base behind the target.
-        resumes: Option<BaseName>,
+        /// The first base after the target.
+        next_base: Option<BaseName>,
     },
-    /// The replay of a base does not give the next base.
+    /// A base differs from the replay of the preceding entries. Includes the name of the base and
+    /// the part of the state that differs.
     #[error(
         "{0} differs in its {1} from the replay of the entries before it: a member has diverged, \
          or another version applies entries differently. Restores skip this base and later ones. \
@@ -114,17 +129,17 @@ pub enum ReplayError {
          from a healthy majority, and keep its data directory. If all are correct, save the \
          replayed state with archive export, then run archive verify --accept"
     )]
-    Differs(String, &'static str),
-    /// The store or a local file fails, or no base can be used.
+    Diverged(String, &'static str),
+    /// The store or a local file is inaccessible, or a base is unusable.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
-    /// The db cannot be checked or finished.
+    /// The database cannot be verified or converted to a snapshot file.
     #[error(transparent)]
-    Backup(#[from] BackupError),
-    /// The db cannot be loaded.
+    SnapshotFile(#[from] BackupError),
+    /// The database cannot be loaded.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// The db cannot be written.
+    /// The database cannot be written.
     #[error(transparent)]
     Backend(#[from] BackendError),
     /// The keys cannot be read.
@@ -136,7 +151,7 @@ pub enum ReplayError {
 }
 
 impl ReplayError {
-    /// Returns the fault of the archive's object, if one is the reason.
+    /// Returns the underlying error if the replay failed on a damaged, locked or missing object.
     pub(crate) fn object_error(&self) -> Option<&ArchiveError> {
         match self {
             ReplayError::Archive(error) => Some(error).filter(|error| error.is_lasting()),
@@ -146,11 +161,11 @@ impl ReplayError {
     }
 }
 
-fn join(timelines: &[String]) -> String {
+fn join_descriptions(timelines: &[String]) -> String {
     if timelines.is_empty() { "it is empty".to_owned() } else { timelines.join("; ") }
 }
 
-fn hint(target: Target) -> &'static str {
+fn not_covered_hint(target: Target) -> &'static str {
     match target {
         Target::Time(_) => {
             ". The end of an idle cluster lags by up to 10 s; --latest gives that end"
@@ -159,35 +174,41 @@ fn hint(target: Target) -> &'static str {
     }
 }
 
-fn from(base: BaseName) -> String {
+fn format_start(base: BaseName) -> String {
     format!("from {} (revision {})", format_time(base.time), base.revision)
 }
 
-/// Receives the stored bytes that a replay has read, and about how many it will read.
+/// A callback that receives the number of bytes downloaded so far, and the estimated total.
+// RENAME Progress=ReplayProgress
 pub type Progress = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
-/// Returns a revision above all that clients may have seen: those of the archive, of its lost end,
-/// and of an earlier restore, which went by the clock too.
+/// Returns a revision higher than any that clients may have seen, including revisions that were
+/// never archived and those of an earlier restore, which were also derived from the clock.
 ///
-/// The clock counts 10,000 revisions per second since 1970. That stays below 10^14, from which on
-/// the JSON of Lua's clients rounds.
-pub fn free_revision(highest_archived: i64, wall: Duration) -> i64 {
-    let by_clock = i64::try_from(wall.as_micros() / 100).unwrap_or(i64::MAX);
-    let is_ahead = by_clock > highest_archived.saturating_add(CLOCK_LEAD_MIN);
-    let free = if is_ahead { by_clock } else { highest_archived.saturating_add(REVISION_MARGIN) };
-    free.min(REVISION_MAX)
+/// The clock advances by 10,000 revisions per second since 1970. The result therefore stays below
+/// 10^14, where the JSON libraries of Lua clients start to round.
+// RENAME free_revision=choose_unused_revision
+pub fn free_revision(highest_revision: i64, wall_time: Duration) -> i64 {
+    let clock_revision = i64::try_from(wall_time.as_micros() / 100).unwrap_or(i64::MAX);
+    let is_clock_ahead = clock_revision > highest_revision.saturating_add(CLOCK_LEAD_MIN);
+    let revision = if is_clock_ahead {
+        clock_revision
+    } else {
+        highest_revision.saturating_add(REVISION_MARGIN)
+    };
+    revision.min(REVISION_MAX)
 }
 
-/// What a replay needs to go on, besides its db.
+/// The state that is needed, in addition to the database, to resume a replay.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct Place {
+pub(crate) struct ReplayCursor {
     #[prost(uint32, tag = "1")]
     pub(crate) timeline: u32,
     #[prost(uint64, tag = "2")]
     pub(crate) timeline_id: u64,
     #[prost(uint64, tag = "3")]
     pub(crate) cluster: u64,
-    /// Serial number of the log object that has the next entry, or lies before it.
+    /// Serial number of the log object that contains the next entry, or of an earlier one.
     #[prost(uint64, tag = "4")]
     pub(crate) serial: u64,
     #[prost(uint64, tag = "5")]
@@ -198,28 +219,30 @@ pub(crate) struct Place {
     complete_until: u64,
 }
 
-/// A state machine on a scratch db, which moves forward through a timeline.
+/// Applies the entries of a timeline to a state machine backed by a scratch database.
+// RENAME Replay=ArchiveReplay
 pub struct Replay {
     machine: Machine,
     disk: Arc<dyn Disk>,
     path: PathBuf,
     listing: Listing,
     reader: LogReader,
-    place: Place,
-    /// The object of that place, once it is read.
+    cursor: ReplayCursor,
+    /// The log object at the cursor, if it has already been read.
     object: Option<LogObject>,
-    /// The state. Its time is an upper bound.
+    /// The current state of the replay. Its time is an upper bound.
     reached: Checkpoint,
-    /// Faults of newer bases, which were passed over.
+    /// The errors for newer bases that had to be skipped.
     pub warnings: Vec<ArchiveError>,
     progress: Box<dyn Fn(u64)>,
 }
 
 impl Replay {
-    /// Loads the newest sound base before `target` into the file `path`, which it replaces.
+    /// Loads the newest intact base before `target` into the file at `path`, overwriting it.
     ///
     /// # Errors
-    /// No base before the target can be used, or the store or the disk fails.
+    /// Fails if no base before the target is usable, or on a store or disk error.
+    // RENAME begin=start
     pub fn begin(
         archive: &Archive,
         timeline: &Timeline,
@@ -229,39 +252,50 @@ impl Replay {
     ) -> Result<Replay, ReplayError> {
         let listing = &timeline.listing;
         let mut warnings = Vec::new();
-        let is_trusted = |base: &BaseName| listing.trusted().is_none_or(|it| base.serial <= it);
-        for base in listing.bases.iter().rev() {
-            if !target.is_behind(&base.0) || !is_trusted(&base.0) {
+        let is_trusted =
+            |base: &BaseName| listing.trusted().is_none_or(|serial| base.serial <= serial);
+        for listed_base in listing.bases.iter().rev() {
+            let (base, _) = listed_base;
+            if !target.is_reachable_from(base) || !is_trusted(base) {
                 continue;
             }
-            match Replay::from_base(archive, timeline, base, (disk, path), progress) {
+            match Replay::from_base(archive, timeline, listed_base, disk, path, progress) {
                 Err(ReplayError::Archive(error)) if error.is_lasting() => warnings.push(error),
-                replay => return Ok(Replay { warnings, ..replay? }),
+                result => return Ok(Replay { warnings, ..result? }),
             }
         }
-        let none = || ReplayError::NotCovered(target, vec![timeline.describe()]);
-        let resumes = listing.bases.iter().map(|(base, _)| *base).find(|it| !target.is_behind(it));
-        let no_base = |error| ReplayError::NoBase { error: Box::new(error), resumes };
-        Err(warnings.into_iter().next().map_or_else(none, no_base))
+
+        let Some(error) = warnings.into_iter().next() else {
+            return Err(ReplayError::NotCovered(target, vec![timeline.describe()]));
+        };
+        let next_base = listing
+            .bases
+            .iter()
+            .map(|(base, _)| *base)
+            .find(|base| !target.is_reachable_from(base));
+        Err(ReplayError::NoBase { error: Box::new(error), next_base })
     }
 
-    /// Loads this base into the file `path`.
+    /// Loads a specific base into the file at `path`.
     pub(crate) fn from_base(
         archive: &Archive,
         timeline: &Timeline,
-        (base, stored): &(BaseName, Listed),
-        (disk, path): (&Arc<dyn Disk>, &Path),
+        (base, metadata): &(BaseName, Listed),
+        disk: &Arc<dyn Disk>,
+        path: &Path,
         progress: &Progress,
     ) -> Result<Replay, ReplayError> {
         let listing = &timeline.listing;
-        let last = &timeline.last;
+        let last_object = &timeline.last;
         let name = base.in_timeline(listing.number);
-        let before = stored.bytes;
+
+        let base_bytes = metadata.bytes;
         let progress = Arc::clone(progress);
-        let total = before.saturating_add(listing.bytes_from(base.serial));
-        let counted = |bytes| progress(bytes, total);
-        download(archive, (last.timeline_id, &name), (&**disk, path), &counted)?;
-        let machine = load(&name, *base, (disk, path), last.options)?;
+        let total_bytes = base_bytes.saturating_add(listing.bytes_from(base.serial));
+        let report_progress = |bytes| progress(bytes, total_bytes);
+        download_base(archive, last_object.timeline_id, &name, &**disk, path, &report_progress)?;
+
+        let machine = open_base(&name, *base, disk, path, last_object.options)?;
         let revision = machine.view().revision();
         let mut replay = Replay {
             machine,
@@ -269,121 +303,138 @@ impl Replay {
             path: path.to_owned(),
             listing: listing.clone(),
             reader: LogReader::new(archive, listing),
-            place: Place {
+            cursor: ReplayCursor {
                 timeline: listing.number,
-                timeline_id: last.timeline_id,
-                cluster: last.cluster,
+                timeline_id: last_object.timeline_id,
+                cluster: last_object.cluster,
                 serial: base.serial,
                 time: base.time,
-                options: last.options,
+                options: last_object.options,
                 complete_until: 0,
             },
             object: None,
             reached: Checkpoint { index: base.index, revision, time: base.time, complete_until: 0 },
             warnings: Vec::new(),
-            progress: Box::new(move |bytes| progress(before.saturating_add(bytes), total)),
+            progress: Box::new(move |bytes| {
+                progress(base_bytes.saturating_add(bytes), total_bytes)
+            }),
         };
-        replay.finish_compaction().map(|()| replay)
+        replay.finish_compaction()?;
+        Ok(replay)
     }
 
-    /// Goes on with the db of an earlier replay. Its commits are synced from here on.
+    /// Reopens the database of an earlier replay. Unlike a new replay, this one syncs its commits.
     pub(crate) fn resume(
         archive: &Archive,
-        place: Place,
-        (disk, path): (&Arc<dyn Disk>, &Path),
+        cursor: ReplayCursor,
+        disk: &Arc<dyn Disk>,
+        path: &Path,
     ) -> Result<Replay, ReplayError> {
-        // Opening would create an empty db.
+        // Check that the file exists, because the state machine would create an empty database.
         DiskFile::open(&**disk, path).map_err(ArchiveError::disk(path))?;
-        let file = OpenOptions { no_sync: false, checksums: None };
-        let machine = Machine::open(Arc::clone(disk), path, file, place.options.into())?;
-        let index = machine.applied().0.0;
+        let open_options = OpenOptions { no_sync: false, checksums: None };
+        let machine = Machine::open(Arc::clone(disk), path, open_options, cursor.options.into())?;
+
+        let (Index(index), _) = machine.applied();
         let revision = machine.view().revision();
-        let listing = Listing { number: place.timeline, ..Listing::default() };
+        let listing = Listing { number: cursor.timeline, ..Listing::default() };
         Ok(Replay {
             machine,
             disk: Arc::clone(disk),
             path: path.to_owned(),
             reader: LogReader::new(archive, &listing),
             listing,
-            place,
+            cursor,
             object: None,
             reached: Checkpoint {
                 index,
                 revision,
-                time: place.time,
-                complete_until: place.complete_until,
+                time: cursor.time,
+                complete_until: cursor.complete_until,
             },
             warnings: Vec::new(),
             progress: Box::new(|_| {}),
         })
     }
 
-    pub(crate) fn place(&self) -> Place {
-        Place { time: self.reached.time, complete_until: self.reached.complete_until, ..self.place }
+    pub(crate) fn cursor(&self) -> ReplayCursor {
+        ReplayCursor {
+            time: self.reached.time,
+            complete_until: self.reached.complete_until,
+            ..self.cursor
+        }
     }
 
-    /// Returns the number of the timeline.
+    /// Returns the number of the timeline being replayed.
     pub fn timeline(&self) -> u32 {
-        self.place.timeline
+        self.cursor.timeline
     }
 
-    /// Takes a newer listing of the timeline.
-    pub(crate) fn relist(&mut self, archive: &Archive, listing: &Listing) {
-        (self.reader, self.listing) = (LogReader::new(archive, listing), listing.clone());
+    /// Switches to a more recent listing of the same timeline.
+    pub(crate) fn set_listing(&mut self, archive: &Archive, listing: &Listing) {
+        self.reader = LogReader::new(archive, listing);
+        self.listing = listing.clone();
     }
 
-    /// Applies everything that the timeline has now.
-    pub(crate) fn follow(&mut self, archive: &Archive) -> Result<(), ReplayError> {
-        let applied = self.place.serial.checked_sub(1);
-        self.listing.single = single_after(archive, self.place.timeline, applied)?;
+    /// Lists and applies the log objects that were added since the last call.
+    pub(crate) fn catch_up(&mut self, archive: &Archive) -> Result<(), ReplayError> {
+        let last_applied_serial = self.cursor.serial.checked_sub(1);
+        self.listing.unmerged =
+            list_unmerged_after(archive, self.cursor.timeline, last_applied_serial)?;
         self.run(Target::Latest, &mut |_, _| {})
     }
 
-    /// Drops the receiver of the progress.
+    /// Stops reporting progress, and drops the callback.
     pub fn end_progress(&mut self) {
         self.progress = Box::new(|_| {});
     }
 
-    /// Returns the state.
+    /// Returns the state machine that holds the replayed state.
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
-    /// Returns index and revision of the state, and a time at which the cluster had it.
+    /// Returns the current index and revision, and a time at which the cluster was in this state.
+    // RENAME reached=checkpoint
     pub fn reached(&self) -> Checkpoint {
         self.reached
     }
 
-    /// Applies the entries up to `target`. `visit` gets each change of a key, with its time.
+    /// Applies the entries up to `target`, calling `visit` with each key change and its time in
+    /// Unix milliseconds.
     ///
     /// # Errors
-    /// An object before the target is missing or damaged, or the timeline ends before the target.
+    /// Returns `Broken` if an object before the target is missing or damaged, and `NotCovered` if
+    /// the timeline ends before the target. Also fails on a store or disk error.
     pub fn run(
         &mut self,
         target: Target,
         visit: &mut dyn FnMut(u64, &Event),
     ) -> Result<(), ReplayError> {
-        while !self.is_at(target) {
-            let Some(object) =
-                self.object.take().map_or_else(|| self.read(None), |it| Ok(Some(it)))?
-            else {
-                return self.check_end(target);
+        while !self.has_reached(target) {
+            if self.object.is_none() {
+                self.object = self.read_object(None)?;
+            }
+            let Some(object) = self.object.take() else {
+                return self.check_target_covered(target);
             };
-            let is_done = self.apply_object(&object, target, visit)?;
-            if is_done {
+
+            let has_reached_target = self.apply_object(&object, target, visit)?;
+            if has_reached_target {
                 self.object = Some(object);
                 return Ok(());
             }
-            self.place.serial += 1;
-            self.object = self.read(Some(&object))?;
+
+            self.cursor.serial += 1;
+            self.object = self.read_object(Some(&object))?;
             if self.object.is_none() {
-                return self.check_end(target);
+                return self.check_target_covered(target);
             }
         }
         Ok(())
     }
 
-    fn is_at(&self, target: Target) -> bool {
+    fn has_reached(&self, target: Target) -> bool {
         match target {
             Target::Revision(revision) => self.reached.revision >= revision,
             Target::Index(index) => self.reached.index >= index,
@@ -391,44 +442,56 @@ impl Replay {
         }
     }
 
-    fn check_end(&self, target: Target) -> Result<(), ReplayError> {
-        if target == Target::Latest || matches!(target, Target::Time(it) if it <= self.reached.time)
+    /// Checks that the target is not later than the end of the timeline, which has been reached.
+    fn check_target_covered(&self, target: Target) -> Result<(), ReplayError> {
+        if target == Target::Latest
+            || matches!(target, Target::Time(target_time) if target_time <= self.reached.time)
         {
             return Ok(());
         }
+
         let time = format_time(self.reached.time);
         let revision = self.reached.revision;
-        let end = format!("timeline {} ends at {time}, revision {revision}", self.listing.number);
-        Err(ReplayError::NotCovered(target, vec![end]))
+        let description =
+            format!("timeline {} ends at {time}, revision {revision}", self.listing.number);
+        Err(ReplayError::NotCovered(target, vec![description]))
     }
 
-    /// Reads the object at the serial number, or returns `None` behind the last one.
-    fn read(&mut self, previous: Option<&LogObject>) -> Result<Option<LogObject>, ReplayError> {
-        if self.listing.last_serial().is_none_or(|last| self.place.serial > last) {
+    /// Reads the log object at the cursor, or returns `None` at the end of the timeline.
+    fn read_object(
+        &mut self,
+        previous: Option<&LogObject>,
+    ) -> Result<Option<LogObject>, ReplayError> {
+        if self.listing.last_serial().is_none_or(|last_serial| self.cursor.serial > last_serial) {
             return Ok(None);
         }
-        let object = self.reader.read(self.place.serial).map_err(|error| self.broken(error))?;
-        (self.progress)(self.reader.bytes);
-        let continues = previous.map_or(object.start.index <= self.reached.index, |previous| {
+
+        let object =
+            self.reader.read(self.cursor.serial).map_err(|error| self.to_replay_error(error))?;
+        (self.progress)(self.reader.bytes_read);
+
+        let is_contiguous = previous.map_or(object.start.index <= self.reached.index, |previous| {
             previous.end == object.start
         });
-        if object.timeline_id != self.place.timeline_id || !continues {
-            let why = "it does not continue the objects before it";
-            return Err(self.broken(ArchiveError::damaged(&object.name, why)));
+        if object.timeline_id != self.cursor.timeline_id || !is_contiguous {
+            let reason = "it does not continue the objects before it";
+            return Err(self.to_replay_error(ArchiveError::damaged(&object.name, reason)));
         }
         Ok(Some(object))
     }
 
-    fn broken(&self, error: ArchiveError) -> ReplayError {
+    /// Extends a permanent error with the parts of the timeline that can still be restored.
+    fn to_replay_error(&self, error: ArchiveError) -> ReplayError {
         if !error.is_lasting() {
             return error.into();
         }
+
         let mut bases = self.listing.bases.iter().map(|(base, _)| *base);
-        let resumes = bases.find(|base| base.serial > self.place.serial);
-        ReplayError::Broken { error: Box::new(error), reached: self.reached, resumes }
+        let next_base = bases.find(|base| base.serial > self.cursor.serial);
+        ReplayError::Broken { error: Box::new(error), reached: self.reached, next_base }
     }
 
-    /// Applies the entries of an object up to the target. Returns whether that is reached.
+    /// Applies an object's entries up to the target, and returns whether the target was reached.
     fn apply_object(
         &mut self,
         object: &LogObject,
@@ -436,113 +499,128 @@ impl Replay {
         visit: &mut dyn FnMut(u64, &Event),
     ) -> Result<bool, ReplayError> {
         self.machine.set_options(object.options.into());
-        let is_later = |time: u64| matches!(target, Target::Time(wanted) if time > wanted);
+        let is_after_target =
+            |time: u64| matches!(target, Target::Time(target_time) if time > target_time);
         if object.start.index == self.reached.index {
-            self.note_complete(object.start_complete_until);
+            self.set_complete_until(object.start_complete_until);
         }
+
         let mut checkpoints = object.checkpoints.iter().chain([&object.bound]).peekable();
         for entry in &object.entries {
             let index = entry.index.unwrap_or(0);
             if index <= self.reached.index {
                 continue;
             }
-            while let Some(passed) = checkpoints.next_if(|it| it.index < index) {
-                self.note_complete(passed.complete_until);
+
+            while let Some(checkpoint) = checkpoints.next_if(|checkpoint| checkpoint.index < index)
+            {
+                self.set_complete_until(checkpoint.complete_until);
             }
-            let next = **checkpoints.peek().unwrap_or(&&object.bound);
-            if self.is_at(target) || is_later(next.time) {
+            let next_checkpoint = **checkpoints.peek().unwrap_or(&&object.bound);
+            if self.has_reached(target) || is_after_target(next_checkpoint.time) {
                 return Ok(true);
             }
-            let damaged = |why: String| ArchiveError::damaged(&object.name, why);
-            let events = self.apply(entry).map_err(|error| match error {
-                ReplayError::Entry(error) => self.broken(damaged(error.to_string())),
+
+            let damage_error = |reason: String| ArchiveError::damaged(&object.name, reason);
+            let events = self.apply_entry(entry).map_err(|error| match error {
+                ReplayError::Entry(error) => self.to_replay_error(damage_error(error.to_string())),
                 other => other,
             })?;
-            events.iter().for_each(|event| visit(next.time, event));
-            let revision = events.first().map_or(self.reached.revision, |it| it.revision.main);
-            if next.index == index && next.revision != revision {
-                let why = format!(
+            for event in &events {
+                visit(next_checkpoint.time, event);
+            }
+
+            let revision =
+                events.first().map_or(self.reached.revision, |event| event.revision.main);
+            if next_checkpoint.index == index && next_checkpoint.revision != revision {
+                let reason = format!(
                     "entry {index} originally produced revision {}, but now produces \
                          {revision}",
-                    next.revision
+                    next_checkpoint.revision
                 );
-                return Err(self.broken(damaged(why)));
+                return Err(self.to_replay_error(damage_error(reason)));
             }
-            self.reached = Checkpoint { index, revision, time: next.time, ..self.reached };
+            self.reached =
+                Checkpoint { index, revision, time: next_checkpoint.time, ..self.reached };
         }
-        self.note_complete(object.complete_until());
+
+        self.set_complete_until(object.complete_until());
         if object.end.index < self.reached.index {
             return Ok(false);
         }
-        // An object without entries says that the state has lasted until its time.
+
+        // An empty object proves that the state remained unchanged until the object's time.
         if object.entries.is_empty() && object.bound.time > self.reached.time {
             match target {
-                Target::Time(wanted) if wanted <= object.bound.time => return Ok(true),
+                Target::Time(target_time) if target_time <= object.bound.time => return Ok(true),
                 Target::Time(_) | Target::Latest => self.reached.time = object.bound.time,
                 Target::Revision(_) | Target::Index(_) => {}
             }
         }
-        Ok(self.is_at(target))
+        Ok(self.has_reached(target))
     }
 
-    fn note_complete(&mut self, until: u64) {
-        if until > 0 {
-            self.reached.complete_until = until;
+    fn set_complete_until(&mut self, time_ms: u64) {
+        if time_ms > 0 {
+            self.reached.complete_until = time_ms;
         }
     }
 
-    fn apply(&mut self, entry: &raftpb::Entry) -> Result<Vec<Event>, ReplayError> {
-        let name = || format!("entry {}", entry.index.unwrap_or(0));
-        let entry =
-            entry_from_pb(entry.clone()).map_err(|it| ArchiveError::damaged(&name(), it))?;
-        let applied = self.machine.apply(&entry, |_| false)?;
-        applied.batch.into_iter().for_each(|batch| self.machine.backend().append(batch));
+    fn apply_entry(&mut self, entry: &raftpb::Entry) -> Result<Vec<Event>, ReplayError> {
+        let describe_entry = || format!("entry {}", entry.index.unwrap_or(0));
+        let entry = entry_from_pb(entry.clone())
+            .map_err(|error| ArchiveError::damaged(&describe_entry(), error))?;
+
+        let outcome = self.machine.apply(&entry, |_| false)?;
+        if let Some(batch) = outcome.batch {
+            self.machine.backend().append(batch);
+        }
         self.finish_compaction()?;
-        Ok(applied.events)
+        Ok(outcome.events)
     }
 
-    /// Deletes the rows of a compaction, and commits whenever many rows wait in memory.
+    /// Runs any pending compaction to completion, committing whenever too many rows are in memory.
     fn finish_compaction(&mut self) -> Result<(), ReplayError> {
         loop {
             if self.machine.backend().pending_bytes() >= PENDING_BYTES_MAX {
                 self.machine.backend().commit()?;
             }
-            let Some((batch, _)) = self.machine.compaction_slice(COMPACTION_SLICE) else {
+            let Some((batch, _)) = self.machine.compaction_slice(COMPACTION_SLICE_ROWS) else {
                 return Ok(());
             };
             self.machine.backend().append(batch);
         }
     }
 
-    /// Commits and closes the db, and returns its path.
+    /// Commits and closes the database, and returns its path.
     ///
     /// # Errors
-    /// The disk fails.
+    /// Fails if the database cannot be written.
     pub fn close(self) -> Result<PathBuf, ReplayError> {
         self.machine.backend().commit()?;
         Ok(self.path)
     }
 
-    /// Turns the scratch db into a snapshot file without alarms, and syncs it. With `raise_to`
-    /// above the revision, that becomes the revision, and all earlier ones count as compacted.
+    /// Converts the scratch database to a synced snapshot file without alarms. If the revision is
+    /// below `revision_min`, it is raised to that value and all earlier revisions are compacted.
     ///
     /// # Errors
-    /// The disk fails.
-    pub fn into_snapshot(self, raise_to: i64) -> Result<(), ReplayError> {
+    /// Fails if the database is damaged or cannot be written.
+    pub fn into_snapshot(self, revision_min: i64) -> Result<(), ReplayError> {
         let disk = Arc::clone(&self.disk);
-        Ok(mainstay_snapshot_file::into_snapshot(
-            &*disk,
-            &self.close()?,
-            raise_to.min(REVISION_MAX),
-        )?)
+        let path = self.close()?;
+        mainstay_snapshot_file::into_snapshot(&*disk, &path, revision_min.min(REVISION_MAX))?;
+        Ok(())
     }
 }
 
 /// Writes the snapshot file of a base to `path`.
-fn download(
+fn download_base(
     archive: &Archive,
-    (timeline_id, name): (u64, &str),
-    (disk, path): (&dyn Disk, &Path),
+    timeline_id: u64,
+    name: &str,
+    disk: &dyn Disk,
+    path: &Path,
     progress: &dyn Fn(u64),
 ) -> Result<(), ArchiveError> {
     let mut file = DiskFile::overwrite(disk, path).map_err(ArchiveError::disk(path))?;
@@ -551,19 +629,23 @@ fn download(
     })
 }
 
-/// Checks the snapshot file of a base, and opens it as a db.
-fn load(
+/// Verifies the downloaded snapshot file of a base, and opens it as a database.
+fn open_base(
     name: &str,
     base: BaseName,
-    (disk, path): (&Arc<dyn Disk>, &Path),
+    disk: &Arc<dyn Disk>,
+    path: &Path,
     options: MachineOptions,
 ) -> Result<Machine, ArchiveError> {
     mainstay_snapshot_file::into_db(&**disk, path)
         .map_err(|error| ArchiveError::damaged(name, error))?;
-    let file = OpenOptions { no_sync: true, checksums: None };
-    let machine = Machine::open(Arc::clone(disk), path, file, options.into());
-    let machine = machine.map_err(|error| ArchiveError::damaged(name, error))?;
-    if machine.applied().0.0 != base.index || machine.view().revision() > base.revision {
+
+    let open_options = OpenOptions { no_sync: true, checksums: None };
+    let machine = Machine::open(Arc::clone(disk), path, open_options, options.into())
+        .map_err(|error| ArchiveError::damaged(name, error))?;
+
+    let (Index(applied_index), _) = machine.applied();
+    if applied_index != base.index || machine.view().revision() > base.revision {
         return Err(ArchiveError::damaged(name, "its database has a different index or revision"));
     }
     Ok(machine)

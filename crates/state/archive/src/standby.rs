@@ -1,4 +1,4 @@
-//! Keeps a db on the local disk up to date with an archive (`--archive-follow`).
+//! Keeps a local database up to date with an archive (`--archive-follow`).
 
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,39 +13,39 @@ use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
 use crate::listing::Listing;
 use crate::object::Cause;
-use crate::replay::{Place, Progress, Replay, ReplayError, Target};
+use crate::replay::{Progress, Replay, ReplayCursor, ReplayError, Target};
 use crate::timeline::{Timeline, choose_newest};
 
-/// Time between two looks at all timelines.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
-/// Milliseconds by which the followed timeline has to outlast a newer one, such as that of a drill.
-const OVERLAP: u64 = 120_000;
-/// The db.
-const DB: &str = "db";
-/// The db while a base is loaded.
-const NEW_DB: &str = "db.new";
-/// The [`Place`] of the db, which may be ahead of it.
-const PLACE: &str = "place";
+/// Interval between scans of all timelines.
+const SCAN_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the followed timeline must keep growing after a newer one has stopped, for example
+/// after a recovery drill, before the newer one no longer counts as a conflict.
+const CONFLICT_MARGIN_MS: u64 = 120_000;
+const DB_FILE: &str = "db";
+/// Temporary name of the database while a base is being loaded.
+const NEW_DB_FILE: &str = "db.new";
+/// Stores the [`ReplayCursor`]. It is written after the database, so it may lag after a crash.
+const CURSOR_FILE: &str = "place";
 
-/// The state machine of a standby. [`Standby::step`] runs it.
+/// The state machine that follows an archive, driven by calls to [`Standby::step`].
 pub struct Standby {
     archive: Archive,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     directory: PathBuf,
     replay: Option<Replay>,
-    /// The last fault of a log object. Only a newer base leads past it.
+    /// The name of a damaged log object, and the reason. Only a newer base can get past it.
     damage: Option<(String, String)>,
-    /// Whether the next log object could not be used, for that or another reason.
+    /// Whether the next log object is damaged, locked or missing.
     is_stuck: bool,
-    surveyed: Option<Duration>,
+    last_scan: Option<Duration>,
     last_arrival: Duration,
     highest_revision: i64,
     has_conflict: bool,
 }
 
 impl Standby {
-    /// Opens the db that an earlier process has left in `directory`. Makes no request.
+    /// Creates a standby that resumes from any database in `directory`. Does not contact the store.
     pub fn new(
         archive: Archive,
         (disk, clock): (Arc<dyn Disk>, Arc<dyn Clock>),
@@ -60,182 +60,223 @@ impl Standby {
             replay: None,
             damage: None,
             is_stuck: false,
-            surveyed: None,
+            last_scan: None,
             highest_revision: 0,
             has_conflict: false,
         };
+
         if let Err(error) = standby.resume() {
             tracing::warn!(%error, "the standby is reloading a base");
         }
         standby
     }
 
-    /// Returns the state, once a base is loaded.
+    /// Returns the replayed state, or `None` until a base has been loaded.
     pub fn replay(&self) -> Option<&Replay> {
         self.replay.as_ref()
     }
 
-    /// Gives up the state, with the highest revision that any timeline is known to have.
+    /// Consumes the standby, and returns its state and the highest revision seen in any timeline.
     pub fn into_replay(self) -> Option<(Replay, i64)> {
         let replay = self.replay?;
-        let highest = self.highest_revision.max(replay.reached().revision);
-        Some((replay, highest))
+        let highest_revision = self.highest_revision.max(replay.reached().revision);
+        Some((replay, highest_revision))
     }
 
-    /// Returns the monotonic time at which the last log object has arrived.
+    /// Returns the monotonic time at which the last log object arrived.
     pub fn last_arrival(&self) -> Duration {
         self.last_arrival
     }
 
-    /// Returns whether another timeline may have later writes, which the standby does not follow.
+    /// Returns whether a timeline that the standby does not follow may contain later writes.
     pub fn has_conflict(&self) -> bool {
         self.has_conflict
     }
 
-    /// Makes the next step look at all timelines.
+    /// Makes the next step scan all timelines.
+    // RENAME survey_soon=request_scan
     pub fn survey_soon(&mut self) {
-        self.surveyed = None;
+        self.last_scan = None;
     }
 
-    /// Applies what has arrived, and makes it durable.
+    /// Applies newly archived entries, and makes them durable.
     ///
     /// # Errors
-    /// The store or the disk has failed, or an object is damaged. A later step tries again.
+    /// Fails on a store or disk error, or if an object is damaged. A later step retries.
     pub fn step(&mut self) -> Result<(), ReplayError> {
         if self.replay.is_none()
-            || self.surveyed.is_none_or(|at| self.clock.now() >= at + SURVEY_INTERVAL)
+            || self.last_scan.is_none_or(|scan_time| self.clock.now() >= scan_time + SCAN_INTERVAL)
         {
-            self.survey()?;
+            self.scan_timelines()?;
         }
-        if let Some((name, why)) = &self.damage {
-            return Err(ArchiveError::damaged(name, why).into());
+        if let Some((name, reason)) = &self.damage {
+            return Err(ArchiveError::damaged(name, reason).into());
         }
+
         let Some(replay) = &mut self.replay else { return Ok(()) };
-        let before = replay.place();
-        let followed = replay.follow(&self.archive);
-        self.is_stuck = matches!(followed, Err(ReplayError::Broken { .. }));
-        if let Err(ReplayError::Broken { error, .. }) = &followed
-            && let ArchiveError::Damaged { name, why } = &**error
+        let previous_cursor = replay.cursor();
+        let result = replay.catch_up(&self.archive);
+        self.is_stuck = matches!(result, Err(ReplayError::Broken { .. }));
+
+        if let Err(ReplayError::Broken { error, .. }) = &result
+            && let ArchiveError::Damaged { name, reason } = &**error
         {
-            self.damage = Some((name.clone(), why.clone()));
-        } else if let place = replay.place()
-            && place != before
+            self.damage = Some((name.clone(), reason.clone()));
+        } else if let cursor = replay.cursor()
+            && cursor != previous_cursor
         {
             replay.machine().backend().commit()?;
             self.last_arrival = self.clock.now();
-            self.save(place)?;
+            self.save_cursor(cursor)?;
         }
-        followed
+        result
     }
 
-    /// Chooses the timeline to follow, and loads its newest base where the log does not lead on.
-    fn survey(&mut self) -> Result<(), ReplayError> {
-        let place = self.replay.as_ref().map(Replay::place);
-        let timeline = match place {
-            Some(place) => self.continuation(place)?,
-            None => choose_newest(&self.archive)?.map(|(timeline, highest)| {
-                self.highest_revision = highest;
-                timeline
-            }),
+    /// Chooses the timeline to follow, and loads its newest base if the log cannot be followed.
+    fn scan_timelines(&mut self) -> Result<(), ReplayError> {
+        let cursor = self.replay.as_ref().map(Replay::cursor);
+        let timeline = match cursor {
+            Some(cursor) => self.find_continuation(cursor)?,
+            None => match choose_newest(&self.archive)? {
+                Some((timeline, highest_revision)) => {
+                    self.highest_revision = highest_revision;
+                    Some(timeline)
+                }
+                None => None,
+            },
         };
-        let with_base = timeline.as_ref().and_then(|it| Some((it, it.newest_base()?)));
-        let (timeline, base) =
-            with_base.ok_or(ReplayError::NotCovered(Target::Latest, Vec::new()))?;
-        let leads_on = |place: Place| {
-            let is_passable = !self.is_stuck && place.serial >= timeline.listing.complete_from();
-            place.timeline_id == timeline.last.timeline_id
-                && (is_passable || base.serial <= place.serial)
+        let no_base_error = || ReplayError::NotCovered(Target::Latest, Vec::new());
+        let timeline = timeline.as_ref().ok_or_else(no_base_error)?;
+        let base = timeline.newest_base().ok_or_else(no_base_error)?;
+
+        let can_keep_database = |cursor: ReplayCursor| {
+            let is_log_usable =
+                !self.is_stuck && cursor.serial >= timeline.listing.contiguous_from();
+            cursor.timeline_id == timeline.last.timeline_id
+                && (is_log_usable || base.serial <= cursor.serial)
         };
-        if !place.is_some_and(leads_on) {
-            self.load(timeline)?;
+        if !cursor.is_some_and(can_keep_database) {
+            self.load_base(timeline)?;
         }
-        self.replay.iter_mut().for_each(|replay| replay.relist(&self.archive, &timeline.listing));
-        self.has_conflict = self.is_overtaken(&timeline.listing)?;
-        self.surveyed = Some(self.clock.now());
+
+        if let Some(replay) = &mut self.replay {
+            replay.set_listing(&self.archive, &timeline.listing);
+        }
+        self.has_conflict = self.detect_conflict(&timeline.listing)?;
+        self.last_scan = Some(self.clock.now());
         Ok(())
     }
 
-    /// Returns the timeline of a place, or the last one that continues it after gaps.
-    fn continuation(&mut self, place: Place) -> Result<Option<Timeline>, ArchiveError> {
-        let mut last = None;
-        let mut is_same = true;
-        for number in self.archive.timelines()?.into_iter().filter(|it| *it >= place.timeline) {
+    /// Returns the cursor's timeline, or the newest one that continues its history after a gap.
+    fn find_continuation(
+        &mut self,
+        cursor: ReplayCursor,
+    ) -> Result<Option<Timeline>, ArchiveError> {
+        let mut newest_timeline = None;
+        let mut is_same_history = true;
+        for number in
+            self.archive.timelines()?.into_iter().filter(|number| *number >= cursor.timeline)
+        {
             let timeline = match Timeline::read(&self.archive, number) {
-                Err(error) if error.is_lasting() && number > place.timeline => None,
-                read => read?,
+                Err(error) if error.is_lasting() && number > cursor.timeline => None,
+                result => result?,
             };
             let Some(timeline) = timeline else { continue };
-            let end = &timeline.last;
-            self.highest_revision = self.highest_revision.max(end.bound.revision);
-            is_same &= end.timeline_id == place.timeline_id
-                || end.cause() == Cause::Gap && end.cluster == place.cluster;
-            if is_same && timeline.newest_base().is_some() {
-                last = Some(timeline);
+
+            let last_object = &timeline.last;
+            self.highest_revision = self.highest_revision.max(last_object.bound.revision);
+            is_same_history &= last_object.timeline_id == cursor.timeline_id
+                || (last_object.cause() == Cause::Gap && last_object.cluster == cursor.cluster);
+            if is_same_history && timeline.newest_base().is_some() {
+                newest_timeline = Some(timeline);
             }
         }
-        Ok(last)
+        Ok(newest_timeline)
     }
 
-    /// Returns whether another timeline may have later writes than the one that is followed.
-    fn is_overtaken(&self, own: &Listing) -> Result<bool, ArchiveError> {
-        let mut last = 0;
-        for number in self.archive.timelines()?.into_iter().filter(|it| *it != own.number) {
-            let slack = if number > own.number { OVERLAP } else { 0 };
-            let written = Listing::of_log(&self.archive, number)?.last_written();
-            last = last.max(if written > 0 { written.saturating_add(slack) } else { 0 });
+    /// Returns whether another timeline may contain later writes than the followed one.
+    fn detect_conflict(&self, listing: &Listing) -> Result<bool, ArchiveError> {
+        let mut last_other_write = 0;
+        for number in
+            self.archive.timelines()?.into_iter().filter(|number| *number != listing.number)
+        {
+            let margin_ms = if number > listing.number { CONFLICT_MARGIN_MS } else { 0 };
+            let written_at = Listing::read_log(&self.archive, number)?.last_written();
+            if written_at > 0 {
+                last_other_write = last_other_write.max(written_at.saturating_add(margin_ms));
+            }
         }
-        // Listed last, so that a timeline that grows is not overtaken by the time of these requests.
-        Ok(last > 0 && last > Listing::of_log(&self.archive, own.number)?.last_written())
+
+        // List the followed timeline last, so that slow requests cannot make it look stale.
+        Ok(last_other_write > 0
+            && last_other_write > Listing::read_log(&self.archive, listing.number)?.last_written())
     }
 
-    /// Replaces the db by the newest base of a timeline.
-    fn load(&mut self, timeline: &Timeline) -> Result<(), ReplayError> {
-        let [db, new, saved] = [DB, NEW_DB, PLACE].map(|name| self.directory.join(name));
-        let (disk, silent): (_, Progress) = (Arc::clone(&self.disk), Arc::new(|_, _| {}));
-        let mut replay =
-            Replay::begin(&self.archive, timeline, Target::Latest, (&disk, &new), &silent)?;
-        // An older base would take the standby back in time.
+    /// Replaces the database with the newest base of a timeline.
+    fn load_base(&mut self, timeline: &Timeline) -> Result<(), ReplayError> {
+        let db_path = self.directory.join(DB_FILE);
+        let new_db_path = self.directory.join(NEW_DB_FILE);
+        let cursor_path = self.directory.join(CURSOR_FILE);
+        let disk = Arc::clone(&self.disk);
+
+        let ignore_progress: Progress = Arc::new(|_, _| {});
+        let mut replay = Replay::begin(
+            &self.archive,
+            timeline,
+            Target::Latest,
+            (&disk, &new_db_path),
+            &ignore_progress,
+        )?;
+        // Falling back to an older base would take the standby back in time.
         if let Some(damage) = replay.warnings.pop().filter(|_| self.replay.is_some()) {
             return Err(damage.into());
         }
-        let place = replay.place();
+        let cursor = replay.cursor();
         replay.close()?;
-        let replace = || {
-            disk.open(&new, OpenMode::ReadWrite)?.sync()?;
-            disk_file::remove(&*disk, &saved)?;
+
+        // Remove the old cursor first, so that a crash cannot pair it with the new database.
+        let replace_database = || {
+            disk.open(&new_db_path, OpenMode::ReadWrite)?.sync()?;
+            disk_file::remove_if_exists(&*disk, &cursor_path)?;
             disk.sync_dir(&self.directory)?;
-            disk.rename(&new, &db)?;
+            disk.rename(&new_db_path, &db_path)?;
             disk.sync_dir(&self.directory)
         };
-        (self.replay, self.damage, self.is_stuck) = (None, None, false);
-        replace().map_err(ArchiveError::disk(&db))?;
-        self.save(place)?;
-        tracing::info!(timeline = place.timeline, "the standby has loaded a base");
+        self.replay = None;
+        self.damage = None;
+        self.is_stuck = false;
+        replace_database().map_err(ArchiveError::disk(&db_path))?;
+
+        self.save_cursor(cursor)?;
+        tracing::info!(timeline = cursor.timeline, "the standby has loaded a base");
         self.resume()
     }
 
-    fn save(&self, place: Place) -> Result<(), ArchiveError> {
-        let path = self.directory.join(PLACE);
-        let save = || {
-            let mut file = DiskFile::replace(&*self.disk, &path.with_extension("new"))?;
-            file.write_all(&place.encode_to_vec())?;
+    fn save_cursor(&self, cursor: ReplayCursor) -> Result<(), ArchiveError> {
+        let path = self.directory.join(CURSOR_FILE);
+        let temp_path = path.with_extension("new");
+        let write_atomically = || {
+            let mut file = DiskFile::replace(&*self.disk, &temp_path)?;
+            file.write_all(&cursor.encode_to_vec())?;
             file.file.sync()?;
-            self.disk.rename(&path.with_extension("new"), &path)?;
+            self.disk.rename(&temp_path, &path)?;
             self.disk.sync_dir(&self.directory)
         };
-        save().map_err(ArchiveError::disk(&path))
+        write_atomically().map_err(ArchiveError::disk(&path))
     }
 
     fn resume(&mut self) -> Result<(), ReplayError> {
-        let path = self.directory.join(PLACE);
+        let path = self.directory.join(CURSOR_FILE);
         let mut bytes = Vec::new();
         match DiskFile::open(&*self.disk, &path).and_then(|mut file| file.read_to_end(&mut bytes)) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            read => read.map_err(ArchiveError::disk(&path))?,
+            result => result.map_err(ArchiveError::disk(&path))?,
         };
-        let place = Place::decode(&bytes[..]).map_err(|it| ArchiveError::disk(&path)(it.into()))?;
-        self.replay =
-            Some(Replay::resume(&self.archive, place, (&self.disk, &self.directory.join(DB)))?);
+
+        let cursor = ReplayCursor::decode(&bytes[..])
+            .map_err(|error| ArchiveError::disk(&path)(error.into()))?;
+        let db_path = self.directory.join(DB_FILE);
+        self.replay = Some(Replay::resume(&self.archive, cursor, &self.disk, &db_path)?);
         Ok(())
     }
 }

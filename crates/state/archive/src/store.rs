@@ -1,113 +1,127 @@
-//! The place of an archive, and its encryption.
+//! The traits for storing and encrypting the objects of an archive.
 
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 
-/// An object in a listing.
+/// The metadata that a store's listing reports for an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Listed=ListedObject
 pub struct Listed {
-    /// Name within its directory.
+    /// The object's name, relative to its directory.
     pub name: String,
-    /// Stored size.
+    /// The size in bytes, after compression and encryption.
     pub bytes: u64,
-    /// Time of its creation on the store's clock, in milliseconds since 1970.
+    /// The creation time on the store's clock, in Unix milliseconds.
+    // RENAME created=created_at
     pub created: u64,
 }
 
-/// Reason why a request to a store has failed.
+/// The reason why a request to a store failed.
 #[derive(Debug, thiserror::Error)]
+// RENAME StoreError=ArchiveStoreError
 pub enum StoreError {
-    /// An object with this name exists.
+    /// An object with this name already exists.
     #[error("the object already exists")]
     Exists,
     /// No object has this name.
     #[error("the object is missing")]
     Missing,
-    /// The store refuses to hand out this object, as it does in cold storage.
+    /// The store denies access to this object, for example because it is in cold storage.
     #[error(transparent)]
+    // RENAME Withheld=AccessDenied
     Withheld(io::Error),
-    /// The store is away, full, or refuses the request. The request may still take effect.
+    /// The store is unreachable or full, or rejected the request. It may still take effect.
     #[error(transparent)]
     Failed(#[from] io::Error),
 }
 
-/// Objects by name. Names have slashes between their parts. All calls block.
+/// Storage for named objects, such as a directory or a bucket. All calls block.
 ///
-/// An object is visible whole or not at all, also to listings, as soon as its creation returns.
-#[expect(clippy::missing_errors_doc, reason = "`StoreError` has the errors of all calls")]
+/// Names are slash-separated paths. Objects are created atomically, and are visible to reads and
+/// listings as soon as their creation returns.
+#[expect(clippy::missing_errors_doc, reason = "the error type documents the errors of all methods")]
+// RENAME Store=ArchiveStore
 pub trait Store: Send + Sync {
-    /// Creates an object, unless its name exists. Of two concurrent calls at most one succeeds.
+    /// Creates an object unless it already exists. At most one of two concurrent calls succeeds.
     fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError>;
 
-    /// Creates a large object, whose name nobody else uses for other content.
-    fn upload(&self, name: &str, from: &mut dyn Read) -> Result<(), StoreError>;
+    /// Streams a large object to the store. No other writer may use its name for different content.
+    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError>;
 
     /// Opens an object for reading.
     fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError>;
 
-    /// Returns the first `limit` objects of a directory whose names sort behind `after`, sorted.
-    fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Vec<Listed>, StoreError>;
+    /// Lists up to `limit` objects of a directory whose names sort after `start_after`, in order.
+    fn list(
+        &self,
+        directory: &str,
+        start_after: &str,
+        limit: usize,
+    ) -> Result<Vec<Listed>, StoreError>;
 
-    /// Returns the names of the directories at the top.
+    /// Returns the names of the top-level directories.
     fn directories(&self) -> Result<Vec<String>, StoreError>;
 
-    /// Deletes an object. A missing one is no error.
+    /// Deletes an object. Succeeds if the object does not exist.
     fn delete(&self, name: &str) -> Result<(), StoreError>;
 
-    /// Fails if the objects would be lost together with the member, or earlier.
+    /// Fails if the objects would not survive the loss of the member.
+    // RENAME check_place=check_location
     fn check_place(&self) -> io::Result<()> {
         Ok(())
     }
 }
 
 /// Encrypts and authenticates whole objects.
+// RENAME Cipher=ArchiveCipher
 pub trait Cipher: Send + Sync {
-    /// Writes to `to` the encrypted form of what `fill` writes.
+    /// Encrypts the output of `write_plaintext` into `writer`.
     ///
     /// # Errors
-    /// No key is available, or a write fails.
+    /// Fails if no key is available or a write fails.
     fn encrypt(
         &self,
-        to: &mut dyn Write,
-        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+        writer: &mut dyn Write,
+        write_plaintext: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()>;
 
-    /// Returns a reader of the plain bytes, which fails where they were changed.
+    /// Returns a reader of the plaintext. Reading fails if the ciphertext was modified.
     ///
     /// # Errors
-    /// `InvalidData` for an object that is damaged, and `PermissionDenied` for one that no key
-    /// opens. Other kinds may pass.
-    fn decrypt<'a>(&self, from: Box<dyn Read + 'a>) -> io::Result<Box<dyn Read + 'a>>;
+    /// Returns `InvalidData` if the object is damaged, and `PermissionDenied` if no key decrypts
+    /// it. Errors of other kinds may be temporary.
+    fn decrypt<'a>(&self, reader: Box<dyn Read + 'a>) -> io::Result<Box<dyn Read + 'a>>;
 
-    /// Returns the names of the keys for new objects; none if they are plain.
+    /// Returns the names of the keys that encrypt new objects, or none if encryption is disabled.
     ///
     /// # Errors
-    /// No key is available.
+    /// Fails if no key is available.
     fn key_names(&self) -> io::Result<Vec<String>> {
         Ok(Vec::new())
     }
 
-    /// Returns the names of the keys, any of which opens the object that begins with these bytes.
-    fn key_names_in(&self, _start: &[u8]) -> Vec<String> {
+    /// Returns the names of the keys that can each decrypt the object starting with these bytes.
+    fn key_names_in(&self, _header: &[u8]) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// No encryption.
+/// A cipher that leaves objects unencrypted.
 #[derive(Clone, Copy, Debug)]
+// RENAME Plain=NoEncryption
 pub struct Plain;
 
 impl Cipher for Plain {
     fn encrypt(
         &self,
-        to: &mut dyn Write,
-        fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
+        writer: &mut dyn Write,
+        write_plaintext: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        fill(to)
+        write_plaintext(writer)
     }
 
-    fn decrypt<'a>(&self, from: Box<dyn Read + 'a>) -> io::Result<Box<dyn Read + 'a>> {
-        Ok(from)
+    fn decrypt<'a>(&self, reader: Box<dyn Read + 'a>) -> io::Result<Box<dyn Read + 'a>> {
+        Ok(reader)
     }
 }

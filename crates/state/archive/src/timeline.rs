@@ -1,4 +1,4 @@
-//! A timeline as a reader sees it, and the choice between timelines.
+//! Reads timelines, and chooses the one to restore from.
 
 use std::sync::Arc;
 
@@ -7,21 +7,22 @@ use crate::error::ArchiveError;
 use crate::listing::{Listing, LogReader};
 use crate::names::{self, BaseName};
 use crate::object::LogObject;
-use crate::read_back::ReadBack;
+use crate::read_back::ReadBackChecker;
 use crate::replay::{ReplayError, Target};
 use crate::store::StoreError;
 
-/// Milliseconds without a log object after which a timeline counts as ended.
-const SILENCE: u64 = 60_000;
+/// A timeline is considered inactive after this long without a new log object.
+const INACTIVE_AFTER_MS: u64 = 60_000;
 
-/// A timeline, with the end of its log.
+/// One continuous history in an archive, described by its listing and its last log object.
 #[derive(Clone, Debug)]
 pub struct Timeline {
-    /// Its objects.
+    /// The bases, log objects and verification results.
     pub listing: Listing,
     /// The last log object that can be read, without its entries.
+    // RENAME last=last_object
     pub last: LogObject,
-    /// Faults of objects that were passed over.
+    /// The errors for objects that had to be skipped.
     pub warnings: Vec<Arc<ArchiveError>>,
 }
 
@@ -29,27 +30,31 @@ impl Timeline {
     /// Reads the end of a timeline. Returns `None` if it has no log object.
     ///
     /// # Errors
-    /// The store fails, or no log object can be read.
+    /// Fails if the store is unavailable, or if no log object is readable.
     pub fn read(archive: &Archive, number: u32) -> Result<Option<Timeline>, ArchiveError> {
         let mut listing = Listing::read(archive, number)?;
         let Some(end) = listing.find_end(archive)? else { return Ok(None) };
-        let warnings = [end.damage, end.stray, listing.read_results(archive).err()];
-        let warnings = warnings.into_iter().flatten().map(Arc::new).collect();
-        let last = LogObject { entries: Vec::new(), ..end.object };
-        Ok(Some(Timeline { listing, last, warnings }))
+        let verifications_error = listing.read_verifications(archive).err();
+        let warnings = [end.damage, end.stray, verifications_error]
+            .into_iter()
+            .flatten()
+            .map(Arc::new)
+            .collect();
+        let last_object = LogObject { entries: Vec::new(), ..end.object };
+        Ok(Some(Timeline { listing, last: last_object, warnings }))
     }
 
-    /// Returns the time up to which all acknowledged writes are known to be restorable; 0 if there
-    /// is none. Members report the same time in their metrics.
+    /// Returns the time up to which all acknowledged writes are known to be restorable, in Unix
+    /// milliseconds, or 0 if there is none. Members report the same time in their metrics.
     pub fn restorable_until(&self) -> u64 {
         self.last.complete_until().min(self.listing.restorable_max())
     }
 
-    /// Reads every object that a restore of the latest state needs, and checks its checksum.
+    /// Reads every object needed to restore the latest state, and verifies its checksum.
     /// `progress` receives the bytes read and the expected total.
     ///
     /// # Errors
-    /// An object is missing, damaged or unreadable, or the last verification has failed.
+    /// Fails if an object is missing, damaged or unreadable, or if the last verification failed.
     pub fn read_back(
         &self,
         archive: &Archive,
@@ -57,7 +62,7 @@ impl Timeline {
     ) -> Result<(), ArchiveError> {
         let mut listing = self.listing.clone();
         // `Timeline::read` only warns if the results cannot be listed.
-        listing.read_results(archive)?;
+        listing.read_verifications(archive)?;
         if listing.failure.is_some() {
             return Err(ArchiveError::Unverified);
         }
@@ -65,109 +70,134 @@ impl Timeline {
         // A base beyond the end of the log is a stray object.
         listing.bases.retain(|(base, _)| base.index <= self.last.end.index);
         if listing.restorable_max() < u64::MAX {
-            let name =
-                listing.missing().unwrap_or_else(|| names::directory(listing.number, names::BASE));
+            let name = listing
+                .missing()
+                .unwrap_or_else(|| names::directory_name(listing.number, names::BASE_DIR));
             return Err(ArchiveError::store(&name)(StoreError::Missing));
         }
-        ReadBack::default().check(archive, &listing, self.last.timeline_id, progress)
+
+        ReadBackChecker::default().check(archive, &listing, self.last.timeline_id, progress)
     }
 
-    /// Returns whether a lone member has stopped cleanly at the end of this timeline.
+    /// Returns whether the last log object was written by a member during a clean shutdown.
     pub fn has_stopped(&self) -> bool {
         self.last.is_stopping
     }
 
-    /// Returns whether this timeline had ended when a newer one began, or long before its end.
+    /// Returns whether this timeline stopped before `newer` started, or well before its last write.
     fn precedes(&self, newer: &Timeline) -> bool {
-        let long_before = newer.last.bound.time.saturating_sub(SILENCE);
+        let cutoff_ms = newer.last.bound.time.saturating_sub(INACTIVE_AFTER_MS);
         newer
             .listing
             .first_base()
-            .is_some_and(|base| self.last.bound.time <= base.time.max(long_before))
+            .is_some_and(|base| self.last.bound.time <= base.time.max(cutoff_ms))
     }
 
     pub(crate) fn newest_base(&self) -> Option<BaseName> {
         self.listing.bases.last().map(|(base, _)| *base)
     }
 
-    /// Returns whether the target lies between the first base and the end.
+    /// Returns whether the target is between the first base and the end of the log.
     fn covers(&self, target: Target) -> bool {
         let end = self.last.bound;
-        let is_within = match target {
+        let is_before_end = match target {
             Target::Time(time) => time <= end.time,
             Target::Revision(revision) => revision <= end.revision,
             Target::Index(index) => index <= end.index,
             Target::Latest => true,
         };
-        // Without this, an older timeline would pass for the latest state.
+
+        // Count the timeline even without a base, or an older one would pass for the latest state.
         let has_later_writes = target == Target::Latest && !self.last.is_unserved;
         has_later_writes
-            || is_within && self.listing.bases.iter().any(|(base, _)| target.is_behind(base))
+            || (is_before_end
+                && self.listing.bases.iter().any(|(base, _)| target.is_reachable_from(base)))
     }
 
-    /// Says what can be restored from this timeline.
+    /// Describes the range of times and revisions that can be restored from this timeline.
     pub fn describe(&self) -> String {
         let number = self.listing.number;
         let end = self.last.bound;
         let Some(base) = self.listing.first_base() else {
             return format!("timeline {number} has no base yet");
         };
-        let [from, to] = [base.time, end.time].map(crate::format_time);
-        let first = base.revision;
-        let last = end.revision;
-        format!("timeline {number} covers {from} to {to}, revisions {first} to {last}")
+
+        let start_time = crate::format_time(base.time);
+        let end_time = crate::format_time(end.time);
+        let first_revision = base.revision;
+        let last_revision = end.revision;
+        format!(
+            "timeline {number} covers {start_time} to {end_time}, \
+             revisions {first_revision} to {last_revision}"
+        )
     }
 }
 
-/// Returns the timeline that has the target. `wanted` is `--timeline`.
+/// Returns the timeline that contains the target. `requested_number` is the `--timeline` flag.
+///
+/// The latest state is in the newest timeline, unless an older one was written concurrently.
 ///
 /// # Errors
-/// No timeline has the target, or several do. The latest state is that of the newest timeline,
-/// unless an older one was written beside it.
+/// Returns `NotCovered` if no timeline contains the target, and `Ambiguous` if several do.
+// RENAME choose=choose_timeline
 pub fn choose(
-    all: &[Timeline],
+    timelines: &[Timeline],
     target: Target,
-    wanted: Option<u32>,
+    requested_number: Option<u32>,
 ) -> Result<&Timeline, ReplayError> {
-    let allowed = all.iter().filter(|it| wanted.is_none_or(|number| it.listing.number == number));
-    let covering: Vec<&Timeline> = allowed.filter(|it| it.covers(target)).collect();
-    let describe = |some: &[&Timeline]| some.iter().map(|it| it.describe()).collect();
-    match covering[..] {
-        [one] => Ok(one),
-        [ref older @ .., newest]
-            if target == Target::Latest && older.iter().all(|it| it.precedes(newest)) =>
+    let candidates: Vec<&Timeline> = timelines
+        .iter()
+        .filter(|timeline| requested_number.is_none_or(|number| timeline.listing.number == number))
+        .filter(|timeline| timeline.covers(target))
+        .collect();
+    let describe_all =
+        |timelines: &[&Timeline]| timelines.iter().map(|timeline| timeline.describe()).collect();
+
+    match candidates[..] {
+        [timeline] => Ok(timeline),
+        [ref older_timelines @ .., newest]
+            if target == Target::Latest
+                && older_timelines.iter().all(|timeline| timeline.precedes(newest)) =>
         {
             Ok(newest)
         }
-        [] => Err(ReplayError::NotCovered(target, describe(&all.iter().collect::<Vec<_>>()))),
-        _ => Err(ReplayError::Ambiguous(target, describe(&covering))),
+        [] => Err(ReplayError::NotCovered(
+            target,
+            describe_all(&timelines.iter().collect::<Vec<_>>()),
+        )),
+        _ => Err(ReplayError::Ambiguous(target, describe_all(&candidates))),
     }
 }
 
-/// Returns the timeline with the newest state, for a start without a human, and the highest revision
-/// of all that can be read. `None`: the archive is empty.
+/// Chooses the timeline with the newest state for an unattended restore. Also returns the highest
+/// revision of all readable timelines. Returns `None` if the archive is empty.
 ///
 /// # Errors
-/// The store fails, the newest writes cannot be restored, or two histories have them.
+/// Fails if the store is unavailable, if the newest writes cannot be restored, or if two histories
+/// were written concurrently.
+// RENAME choose_newest=choose_newest_timeline
 pub fn choose_newest(archive: &Archive) -> Result<Option<(Timeline, i64)>, ReplayError> {
-    let mut newest = None::<Timeline>;
-    let mut highest = 0;
+    let mut newest_timeline = None::<Timeline>;
+    let mut highest_revision = 0;
+
     for number in archive.timelines()?.into_iter().rev() {
-        let read = Timeline::read(archive, number);
-        let Some(newest) = &newest else {
-            // Bases without a log object are damage, and no empty archive.
-            let directory = names::directory(number, names::LOG);
-            let mut timeline = match read? {
+        let read_result = Timeline::read(archive, number);
+        let Some(newest_timeline) = &newest_timeline else {
+            let mut timeline = match read_result? {
+                Some(timeline) => timeline,
                 None if archive.is_empty(number)? => continue,
-                timeline => {
-                    timeline.ok_or_else(|| ArchiveError::store(&directory)(StoreError::Missing))?
+                // A timeline with bases but no log objects is damaged rather than empty.
+                None => {
+                    let directory = names::directory_name(number, names::LOG_DIR);
+                    return Err(ArchiveError::store(&directory)(StoreError::Missing).into());
                 }
             };
-            // Without the results of verifications, a diverged base would be trusted.
-            timeline.listing.read_results(archive)?;
-            highest = highest.max(timeline.last.bound.revision);
+
+            // Without the verification results, a diverged base would be trusted.
+            timeline.listing.read_verifications(archive)?;
+            highest_revision = highest_revision.max(timeline.last.bound.revision);
             match timeline.newest_base() {
-                Some(_) => newest = Some(timeline),
+                Some(_) => newest_timeline = Some(timeline),
                 None if timeline.last.is_unserved => {}
                 None => {
                     return Err(ReplayError::NotCovered(Target::Latest, vec![timeline.describe()]));
@@ -175,36 +205,53 @@ pub fn choose_newest(archive: &Archive) -> Result<Option<(Timeline, i64)>, Repla
             }
             continue;
         };
-        let written = newest.listing.last_written();
-        match read {
-            // An old timeline may lie in cold storage, or its key may be gone.
-            Err(_) if Listing::of_log(archive, number)?.last_written() <= written => {}
+
+        let newest_write_time = newest_timeline.listing.last_written();
+        match read_result {
+            // An old timeline may be in cold storage, or its key may have been retired.
+            Err(_) if Listing::read_log(archive, number)?.last_written() <= newest_write_time => {}
             Err(error) => return Err(error.into()),
             Ok(None) => {}
-            // A copy of the archive has other times in its store, and members have other clocks.
-            Ok(Some(older))
-                if older.listing.last_written() > written
-                    && older.last.bound.time > newest.last.bound.time =>
+            // Both clocks must agree: copying an archive changes the store's timestamps, and the
+            // clocks of members may be skewed.
+            Ok(Some(timeline))
+                if timeline.listing.last_written() > newest_write_time
+                    && timeline.last.bound.time > newest_timeline.last.bound.time =>
             {
-                return Err(ReplayError::Forked(vec![older.describe(), newest.describe()]));
+                return Err(ReplayError::Forked(vec![
+                    timeline.describe(),
+                    newest_timeline.describe(),
+                ]));
             }
-            Ok(Some(older)) => highest = highest.max(older.last.bound.revision),
+            Ok(Some(timeline)) => {
+                highest_revision = highest_revision.max(timeline.last.bound.revision)
+            }
         }
     }
-    Ok(newest.map(|timeline| (timeline, highest)))
+
+    Ok(newest_timeline.map(|timeline| (timeline, highest_revision)))
 }
 
-/// Returns whether a timeline has ended, and another one was written after it.
+/// Returns whether a timeline is inactive, and another one has been written since.
 ///
 /// # Errors
-/// The store fails.
+/// Fails if the store cannot be listed.
 pub fn is_superseded(archive: &Archive, number: u32) -> Result<bool, ArchiveError> {
-    let mut others = 0;
-    for other in archive.timelines()?.into_iter().filter(|other| *other != number) {
-        others = others.max(Listing::of_log(archive, other)?.last_written());
+    let mut last_other_write = 0;
+    for other_number in
+        archive.timelines()?.into_iter().filter(|other_number| *other_number != number)
+    {
+        last_other_write =
+            last_other_write.max(Listing::read_log(archive, other_number)?.last_written());
     }
-    let listing = Listing::of_log(archive, number)?;
-    let last = listing.last_serial().map(|serial| LogReader::new(archive, &listing).read(serial));
-    let has_stopped = matches!(last, Some(Ok(last)) if last.is_stopping);
-    Ok(others > listing.last_written().saturating_add(if has_stopped { 0 } else { SILENCE }))
+
+    let listing = Listing::read_log(archive, number)?;
+    let has_stopped = match listing.last_serial() {
+        Some(serial) => {
+            LogReader::new(archive, &listing).read(serial).is_ok_and(|object| object.is_stopping)
+        }
+        None => false,
+    };
+    let margin_ms = if has_stopped { 0 } else { INACTIVE_AFTER_MS };
+    Ok(last_other_write > listing.last_written().saturating_add(margin_ms))
 }

@@ -1,4 +1,4 @@
-//! Proves that an archive can be restored, by restoring it.
+//! Verifies an archive by performing a test restore.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,205 +18,260 @@ use crate::timeline::Timeline;
 
 /// The bases that a verification compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Scope=VerificationScope
 pub enum Scope {
-    /// Those since the last verification.
+    /// Compare the bases added since the last verification.
     New,
-    /// Those of the whole retention.
+    /// Compare all retained bases.
     All,
-    /// None. The newest base is taken for right.
+    /// Compare nothing, and accept the newest base as correct.
     Accept,
 }
 
-/// Result of a verification that has found no fault.
+/// The result of a successful verification.
 #[derive(Debug)]
+// RENAME Verified=VerificationReport
 pub struct Verified {
     /// The end of the timeline.
     pub end: Checkpoint,
-    /// Bases that equal the replay from the base before them.
+    /// Number of bases that matched the replay from the preceding base.
     pub bases_compared: usize,
-    /// The restore from the newest base.
+    /// The time and duration of the test restore from the newest base.
     pub verification: Verification,
-    /// Why earlier bases were not compared: their key is missing, or they lie in cold storage.
+    /// The errors for bases that were skipped because their key is missing or access is denied.
+    // RENAME locked=locked_errors
     pub locked: Vec<ReplayError>,
-    /// Why the result is not noted in the archive, such as credentials that only read.
+    /// Why the result could not be recorded in the archive, for example read-only credentials.
+    // RENAME not_recorded=record_error
     pub not_recorded: Option<ArchiveError>,
 }
 
-/// Replays from base to base and compares the states, and then restores the end of a timeline. The
-/// file `scratch` gets the db. A failure is noted in the archive until a verification succeeds.
+/// Checks that replaying each base yields the next one, and then restores the latest state.
+///
+/// The database is built at `scratch_path`. A failure stays recorded in the archive until a later
+/// verification succeeds.
 ///
 /// # Errors
-/// An object is missing or damaged, or two states differ.
+/// Fails if an object is missing or damaged, or if a base differs from the replayed state.
 pub fn verify(
     archive: &Archive,
     timeline: &Timeline,
     scope: Scope,
-    (scratch, clock): ((&Arc<dyn Disk>, &Path), &dyn Clock),
+    ((disk, scratch_path), clock): ((&Arc<dyn Disk>, &Path), &dyn Clock),
     progress: &Progress,
 ) -> Result<Verified, ReplayError> {
     let listing = &timeline.listing;
-    let bases = bases_of(timeline, scope);
-    let mut run = Run { archive, timeline, scratch, clock, progress, trusted: None };
-    let verified = run.compare_and_restore(&bases);
-    let note = |name: String| archive.create(&name, Bytes::new()).map(|()| name);
-    let mut verified = verified.inspect_err(|error| {
-        let differs = matches!(error, ReplayError::Differs(..));
-        if differs || error.object_error().is_some_and(ArchiveError::is_damage) {
-            let time = clock.wall().as_millis() as u64;
-            let trusted = run.trusted.filter(|_| differs);
-            // The error says enough if these credentials only read.
-            let _ = note(Failure { time, trusted }.in_timeline(listing.number));
+    let bases = select_bases(timeline, scope);
+    let mut verifier =
+        Verifier { archive, timeline, disk, scratch_path, clock, progress, trusted_serial: None };
+
+    let result = verifier.compare_and_restore(&bases);
+    if let Err(error) = &result {
+        let has_diverged = matches!(error, ReplayError::Diverged(..));
+        if has_diverged || error.object_error().is_some_and(ArchiveError::is_damage) {
+            let failure = Failure {
+                time: clock.wall().as_millis() as u64,
+                trusted_serial: verifier.trusted_serial.filter(|_| has_diverged),
+            };
+            // This fails with read-only credentials, but the caller still gets the original error.
+            let _ = archive.create(&failure.in_timeline(listing.number), Bytes::new());
         }
-    })?;
-    match note(verified.verification.in_timeline(listing.number)) {
-        Err(error) => verified.not_recorded = Some(error),
-        // What stays does no harm: only the newest result counts.
-        Ok(name) => drop(clean_up(archive, timeline, &bases, &name)),
     }
-    Ok(verified)
+    let mut report = result?;
+
+    let result_name = report.verification.in_timeline(listing.number);
+    match archive.create(&result_name, Bytes::new()) {
+        Err(error) => report.not_recorded = Some(error),
+        Ok(()) => {
+            // Leftover results are harmless, because only the newest one counts.
+            let _ = delete_obsolete_objects(archive, timeline, &bases, &result_name);
+        }
+    }
+    Ok(report)
 }
 
 /// Returns the bases that a verification loads, oldest first.
-fn bases_of(timeline: &Timeline, scope: Scope) -> Vec<&(BaseName, Listed)> {
+fn select_bases(timeline: &Timeline, scope: Scope) -> Vec<&(BaseName, Listed)> {
     let listing = &timeline.listing;
-    let first = timeline.listing.first_base();
-    let all = listing.bases.iter().skip_while(|(base, _)| Some(*base) != first);
-    // A name beyond the end of the log is that of a stray object.
-    let mut all: Vec<_> = all.filter(|(base, _)| base.index <= timeline.last.end.index).collect();
-    let newest = all.len().saturating_sub(1);
-    let trusted = all.iter().position(|(base, _)| Some(base.serial) == listing.trusted());
-    let renewed = listing
+    let first_base = listing.first_base();
+    let mut bases: Vec<_> = listing
+        .bases
+        .iter()
+        .skip_while(|(base, _)| Some(*base) != first_base)
+        // A base past the end of the log is a stray object.
+        .filter(|(base, _)| base.index <= timeline.last.end.index)
+        .collect();
+
+    let newest_index = bases.len().saturating_sub(1);
+    let trusted_index = bases.iter().position(|(base, _)| Some(base.serial) == listing.trusted());
+    let replacement_index = listing
         .failure
-        .and_then(|failure| all.iter().position(|(_, stored)| stored.created > failure.time));
-    let verified = listing
-        .verified
-        .and_then(|verified| all.iter().position(|(base, _)| base.index == verified.base));
-    let left_out = match (scope, trusted) {
-        (Scope::Accept, _) => 0..newest,
+        .and_then(|failure| bases.iter().position(|(_, metadata)| metadata.created > failure.time));
+    let verified_index = listing.verified.and_then(|verification| {
+        bases.iter().position(|(base, _)| base.index == verification.base)
+    });
+
+    let skipped_range = match (scope, trusted_index) {
+        (Scope::Accept, _) => 0..newest_index,
         (Scope::All, _) => 0..0,
-        // Only the newest base has to agree with the trusted one again.
-        (Scope::New, Some(trusted)) => {
-            all.drain(trusted + 1..newest.max(trusted + 1));
-            0..trusted
+        // After a divergence, only the newest base has to match the replay from the trusted one.
+        (Scope::New, Some(trusted_index)) => {
+            bases.drain(trusted_index + 1..newest_index.max(trusted_index + 1));
+            0..trusted_index
         }
-        (Scope::New, None) => 0..renewed.or(verified).unwrap_or(0),
+        (Scope::New, None) => 0..replacement_index.or(verified_index).unwrap_or(0),
     };
-    all.drain(left_out);
-    all
+    bases.drain(skipped_range);
+    bases
 }
 
-/// Deletes the results before `result`, and the bases that a replay between `loaded` has passed over.
-fn clean_up(
+/// Deletes all verification results except `result_name`, and any diverged bases between the
+/// trusted base and the newest one.
+fn delete_obsolete_objects(
     archive: &Archive,
     timeline: &Timeline,
-    loaded: &[&(BaseName, Listed)],
-    result: &str,
+    verified_bases: &[&(BaseName, Listed)],
+    result_name: &str,
 ) -> Result<(), ArchiveError> {
     let number = timeline.listing.number;
     let listing = &timeline.listing;
-    if let [(trusted, _), (newest, _)] = loaded
-        && Some(trusted.serial) == listing.trusted()
+    if let [(trusted_base, _), (newest_base, _)] = verified_bases
+        && Some(trusted_base.serial) == listing.trusted()
     {
         for (base, _) in &listing.bases {
-            if (trusted.serial + 1..newest.serial).contains(&base.serial) {
+            if (trusted_base.serial + 1..newest_base.serial).contains(&base.serial) {
                 archive.delete(&base.in_timeline(number))?;
             }
         }
     }
-    let directory = names::directory(number, names::VERIFIED);
-    let results = archive.list(number, names::VERIFIED, "")?.into_iter();
-    let mut older = results.map(|it| format!("{directory}/{}", it.name)).filter(|it| it != result);
-    older.try_for_each(|name| archive.delete(&name))
+
+    let directory = names::directory_name(number, names::VERIFIED_DIR);
+    for object in archive.list(number, names::VERIFIED_DIR, "")? {
+        let name = format!("{directory}/{}", object.name);
+        if name != result_name {
+            archive.delete(&name)?;
+        }
+    }
+    Ok(())
 }
 
-/// One verification.
-struct Run<'a> {
+/// The state of a verification in progress.
+struct Verifier<'a> {
     archive: &'a Archive,
     timeline: &'a Timeline,
-    scratch: (&'a Arc<dyn Disk>, &'a Path),
+    disk: &'a Arc<dyn Disk>,
+    scratch_path: &'a Path,
     clock: &'a dyn Clock,
     progress: &'a Progress,
-    /// Serial number of the base from which the last replay began.
-    trusted: Option<u64>,
+    /// Serial number of the base from which the last replay started.
+    trusted_serial: Option<u64>,
 }
 
-impl Run<'_> {
+impl Verifier<'_> {
     fn compare_and_restore(
         &mut self,
         bases: &[&(BaseName, Listed)],
     ) -> Result<Verified, ReplayError> {
-        let none = || ReplayError::NotCovered(Target::Latest, vec![self.timeline.describe()]);
-        let newest = bases.last().ok_or_else(none)?;
-        let mut replayed = None;
+        let Some(newest_base) = bases.last() else {
+            return Err(ReplayError::NotCovered(Target::Latest, vec![self.timeline.describe()]));
+        };
+
+        let mut replayed_state = None;
         let mut bases_compared = 0;
-        let mut locked = Vec::new();
+        let mut locked_errors = Vec::new();
         for pair in bases.windows(2) {
-            let next = self.load(pair[0], replayed.take()).and_then(|mut replay| {
-                replay.run(Target::Index(pair[1].0.index), &mut |_, _| {})?;
-                summary(replay.machine())
-            });
-            match next {
-                // A retired key is no fault, but must not settle a difference between two bases.
+            let (next_base, _) = pair[1];
+            let result =
+                self.load_and_compare(pair[0], replayed_state.take()).and_then(|mut replay| {
+                    replay.run(Target::Index(next_base.index), &mut |_, _| {})?;
+                    summarize_state(replay.machine())
+                });
+            match result {
+                // A retired key is tolerated, unless skipping the base would hide a divergence.
                 Err(error)
-                    if error.object_error().is_some_and(|it| !it.is_damage())
+                    if error.object_error().is_some_and(|error| !error.is_damage())
                         && self.timeline.listing.trusted().is_none() =>
                 {
-                    locked.push(error)
+                    locked_errors.push(error)
                 }
-                next => (replayed, bases_compared) = (Some(next?), bases_compared + 1),
+                result => {
+                    replayed_state = Some(result?);
+                    bases_compared += 1;
+                }
             }
         }
-        let begun = self.clock.now();
-        let mut replay = self.load(newest, replayed)?;
+
+        let restore_start = self.clock.now();
+        let mut replay = self.load_and_compare(newest_base, replayed_state)?;
         replay.run(Target::Latest, &mut |_, _| {})?;
         let end = replay.reached();
         replay.into_snapshot(0)?;
-        let time = self.clock.wall();
-        let took = self.clock.now() - begun;
-        let [time, took] = [time, took].map(|it| it.as_millis() as u64);
-        let verification = Verification { time, base: newest.0.index, took };
-        Ok(Verified { end, bases_compared, verification, locked, not_recorded: None })
+
+        let (base_name, _) = newest_base;
+        let verification = Verification {
+            time: self.clock.wall().as_millis() as u64,
+            base: base_name.index,
+            took: (self.clock.now() - restore_start).as_millis() as u64,
+        };
+        Ok(Verified {
+            end,
+            bases_compared,
+            verification,
+            locked: locked_errors,
+            not_recorded: None,
+        })
     }
 
-    /// Loads a base, and compares it with the replay from the base before.
-    fn load(
+    /// Loads a base, and compares it with the state replayed from the preceding base, if any.
+    fn load_and_compare(
         &mut self,
         base: &(BaseName, Listed),
-        replayed: Option<Summary>,
+        replayed_state: Option<StateSummary>,
     ) -> Result<Replay, ReplayError> {
-        let Run { archive, timeline, scratch, progress, .. } = *self;
-        let replay = Replay::from_base(archive, timeline, base, scratch, progress)?;
-        if let Some(replayed) = replayed {
-            let name = base.0.in_timeline(timeline.listing.number);
-            compare(&replayed, &summary(replay.machine())?, name)?;
+        let Verifier { archive, timeline, disk, scratch_path, progress, .. } = *self;
+        let (base_name, _) = base;
+
+        let replay = Replay::from_base(archive, timeline, base, disk, scratch_path, progress)?;
+        if let Some(replayed_state) = replayed_state {
+            let name = base_name.in_timeline(timeline.listing.number);
+            compare_states(&replayed_state, &summarize_state(replay.machine())?, name)?;
         }
-        self.trusted = Some(base.0.serial);
+
+        self.trusted_serial = Some(base_name.serial);
         Ok(replay)
     }
 }
 
-/// Parts of a state that all members agree on, each with its name.
-type Summary = Vec<(&'static str, Vec<(Bytes, Bytes)>)>;
+/// The parts of the state that must be identical on all members, as rows labeled by part.
+type StateSummary = Vec<(&'static str, Vec<(Bytes, Bytes)>)>;
 
-fn summary(machine: &Machine) -> Result<Summary, ReplayError> {
+fn summarize_state(machine: &Machine) -> Result<StateSummary, ReplayError> {
     let backend = machine.backend();
     backend.commit()?;
+
     let view = machine.view();
     let hash = machine.view().hash_kv(0)?.hash;
-    let keys = (view.revision().to_string().into(), hash.to_string().into());
-    // The rows of leases have options of the member that wrote them.
+    let revision_and_hash = (view.revision().to_string().into(), hash.to_string().into());
+    // Compare only the lease IDs, because the values depend on the options of each member.
     let leases = backend.rows_of(Bucket::Lease)?.into_iter().map(|(id, _)| (id, Bytes::new()));
     Ok(vec![
-        ("keys", vec![keys]),
+        ("keys", vec![revision_and_hash]),
         ("leases", leases.collect()),
         ("users", backend.rows_of(Bucket::AuthUsers)?),
         ("roles", backend.rows_of(Bucket::AuthRoles)?),
     ])
 }
 
-fn compare(replayed: &Summary, stored: &Summary, base: String) -> Result<(), ReplayError> {
-    match replayed.iter().zip(stored).find(|(replayed, stored)| replayed != stored) {
-        Some(((what, _), _)) => Err(ReplayError::Differs(base, what)),
-        None => Ok(()),
+fn compare_states(
+    replayed_state: &StateSummary,
+    base_state: &StateSummary,
+    base_name: String,
+) -> Result<(), ReplayError> {
+    for (replayed_part, base_part) in replayed_state.iter().zip(base_state) {
+        if replayed_part != base_part {
+            let (part_name, _) = replayed_part;
+            return Err(ReplayError::Diverged(base_name, part_name));
+        }
     }
+    Ok(())
 }

@@ -1,278 +1,312 @@
-//! The restorable time, and restores beside objects that cannot be used.
+//! Tests of the restorable time, and of restores from an archive with unusable objects.
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use mainstay_archive::{ReplayError, Scope, Target, choose, choose_newest, free_revision};
 use mainstay_env::Clock as _;
 
-use crate::world::{World, fingerprint};
-use crate::{HOUR, SECOND, verify_with};
+use crate::simulation::{ArchiveSimulation, fingerprint};
+use crate::{HOUR, SECOND, verify_first_timeline};
 
 /// Returns the age of the first member's restorable time in seconds.
-fn lag(world: &World) -> u64 {
-    (world.clock.wall().as_millis() as u64 - world.restorable_until(0, 0)) / 1000
+fn restorable_lag_secs(sim: &ArchiveSimulation) -> u64 {
+    (sim.clock.wall().as_millis() as u64 - sim.restorable_until(0, 0)) / 1000
 }
 
-/// Commits an entry in each of these seconds.
-fn write_for(world: &mut World, seconds: u32) {
+/// Runs the simulation while every cluster commits one entry per second.
+fn write_for_seconds(sim: &mut ArchiveSimulation, seconds: u32) {
     for _ in 0..seconds {
-        (0..world.clusters.len()).for_each(|cluster| world.commit(cluster));
-        world.run(1, SECOND);
+        sim.commit_in_all_clusters();
+        sim.run(1, SECOND);
     }
 }
 
-fn has_latest(world: &World) -> bool {
-    let timelines = world.timelines();
-    let replay =
-        choose(&timelines, Target::Latest, None).and_then(|it| world.replay(it, Target::Latest));
-    let wanted = world.states()[0].values().last().copied();
-    replay.is_ok_and(|replay| Some(fingerprint(replay.machine())) == wanted)
+fn can_restore_latest(sim: &ArchiveSimulation) -> bool {
+    let timelines = sim.timelines();
+    let replay = choose(&timelines, Target::Latest, None)
+        .and_then(|timeline| sim.replay(timeline, Target::Latest));
+    let expected_state = sim.expected_states()[0].values().last().copied();
+    replay.is_ok_and(|replay| Some(fingerprint(replay.machine())) == expected_state)
 }
 
-/// Replaces the cluster by one with another history, as a restore does.
-fn replace_cluster(world: &mut World) {
-    world.clusters.clear();
-    world.clock.advance(SECOND);
-    world.add_cluster(Vec::new(), Vec::new(), 1);
+/// Replaces the cluster with one that has a different history, as a restore does.
+fn replace_cluster(sim: &mut ArchiveSimulation) {
+    sim.clusters.clear();
+    sim.clock.advance(SECOND);
+    sim.add_cluster(Vec::new(), Vec::new(), 1);
 }
 
 #[test]
-fn the_restorable_time_stands_still_while_the_member_is_cut_off_or_the_store_is_away() {
-    let mut world = World::new(1, 1, HOUR);
-    world.run(100, SECOND);
-    assert!(lag(&world) <= 10);
-    assert_eq!(world.timelines()[0].restorable_until(), world.restorable_until(0, 0));
-    world.clusters[0].nodes[0].member.state.lock().is_cut_off = true;
+fn restorable_time_stalls_during_partition_or_store_outage() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    sim.run(100, SECOND);
+    assert!(restorable_lag_secs(&sim) <= 10);
+    assert_eq!(sim.timelines()[0].restorable_until(), sim.restorable_until(0, 0));
+
+    // The member is partitioned from its cluster.
+    sim.clusters[0].nodes[0].member.state.lock().is_partitioned = true;
     for _ in 0..100 {
-        world.commit(0);
-        world.clock.advance(SECOND);
-        world.step(0, 0);
+        sim.commit(0);
+        sim.clock.advance(SECOND);
+        sim.step(0, 0);
     }
-    let during = world.clock.wall().as_millis() as u64 - 10_000;
-    assert!(lag(&world) >= 100);
-    world.run(3, SECOND);
-    assert!(lag(&world) <= 3);
-    let reached = world.replay(&world.timelines()[0], Target::Time(during)).unwrap().reached();
-    assert!(during - reached.complete_until >= 90_000);
-    world.store.0.lock().is_away = true;
-    world.run(100, SECOND);
-    assert!(lag(&world) >= 100);
-    world.store.0.lock().is_away = false;
-    world.run(15, SECOND);
-    assert!(lag(&world) <= 10);
+    let partition_time_ms = sim.clock.wall().as_millis() as u64 - 10_000;
+    assert!(restorable_lag_secs(&sim) >= 100);
+
+    // Running the simulation heals the partition.
+    sim.run(3, SECOND);
+    assert!(restorable_lag_secs(&sim) <= 3);
+    let checkpoint =
+        sim.replay(&sim.timelines()[0], Target::Time(partition_time_ms)).unwrap().reached();
+    assert!(partition_time_ms - checkpoint.complete_until >= 90_000);
+
+    sim.store.lock().is_unreachable = true;
+    sim.run(100, SECOND);
+    assert!(restorable_lag_secs(&sim) >= 100);
+
+    sim.store.lock().is_unreachable = false;
+    sim.run(15, SECOND);
+    assert!(restorable_lag_secs(&sim) <= 10);
 }
 
 #[test]
-fn stray_objects_block_neither_a_restore_nor_the_member() {
-    let mut world = World::new(1, 1, HOUR);
-    write_for(&mut world, 5);
-    let log = |serial: u64| format!("00000001/log/{serial:020}");
-    for name in [log(1000), log(1001), format!("00000001/merged/{:020}-{:020}", 5000, 6000)] {
-        world.store.0.lock().objects.insert(name, Default::default());
+fn stray_objects_block_neither_restore_nor_archiving() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    write_for_seconds(&mut sim, 5);
+
+    let log_object_name = |serial: u64| format!("00000001/log/{serial:020}");
+    for name in [
+        log_object_name(1000),
+        log_object_name(1001),
+        format!("00000001/merged/{:020}-{:020}", 5000, 6000),
+    ] {
+        sim.store.lock().objects.insert(name, Default::default());
     }
-    assert!(has_latest(&world) && !world.timelines()[0].warnings.is_empty());
-    world.restart(0, 0);
-    write_for(&mut world, 130);
-    assert!(has_latest(&world) && lag(&world) <= 2);
-    assert_eq!((world.timelines().len(), world.names("/base/").len()), (1, 1));
+    assert!(can_restore_latest(&sim) && !sim.timelines()[0].warnings.is_empty());
+
+    sim.restart(0, 0);
+    write_for_seconds(&mut sim, 130);
+    assert!(can_restore_latest(&sim) && restorable_lag_secs(&sim) <= 2);
+    assert_eq!((sim.timelines().len(), sim.object_names("/base/").len()), (1, 1));
 }
 
 #[test]
-fn everything_before_a_damaged_end_is_restored() {
-    let mut world = World::new(1, 1, HOUR);
-    write_for(&mut world, 40);
-    for name in &world.names("/log/")[10..] {
-        world.store.0.lock().objects.get_mut(name).unwrap().0.clear();
+fn replay_restores_everything_before_damaged_log_tail() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    write_for_seconds(&mut sim, 40);
+    for name in &sim.object_names("/log/")[10..] {
+        sim.store.truncate(name, 0);
     }
-    let timeline = &world.timelines()[0];
-    let error = world.replay(timeline, Target::Latest).err();
+
+    let timeline = &sim.timelines()[0];
+    let error = sim.replay(timeline, Target::Latest).err();
     let Some(ReplayError::Broken { reached, .. }) = error else { panic!("{error:?}") };
     assert!(reached.revision == timeline.last.bound.revision && reached.revision > 9);
-    world.replay(timeline, Target::Revision(reached.revision)).unwrap();
+    sim.replay(timeline, Target::Revision(reached.revision)).unwrap();
 }
 
-/// Changes the bytes of an object, but not its time.
-fn damage(world: &World, name: &str, change: fn(&mut Vec<u8>)) {
-    let mut store = world.store.0.lock();
-    let (stored, _) = store.objects.get_mut(name).expect("the object exists");
-    let mut bytes = stored.to_vec();
-    change(&mut bytes);
-    *stored = bytes.into();
+/// Modifies the contents of an object without changing its creation time.
+fn damage_object(sim: &ArchiveSimulation, name: &str, corrupt: fn(&mut Vec<u8>)) {
+    let mut store = sim.store.lock();
+    let object = store.objects.get_mut(name).expect("the object exists");
+    let mut bytes = object.bytes.to_vec();
+    corrupt(&mut bytes);
+    object.bytes = bytes.into();
 }
 
-fn reads_back(world: &World) -> bool {
-    world.timelines()[0].read_back(&world.archive, &|_, _| {}).is_ok()
+fn can_read_back(sim: &ArchiveSimulation) -> bool {
+    sim.timelines()[0].read_back(&sim.archive, &|_, _| {}).is_ok()
 }
 
 #[test]
-fn damage_brings_one_new_base_and_shows_on_all_members_until_verified() {
-    let changes: [fn(&mut Vec<u8>); 3] = [
+fn damaged_object_triggers_new_base_and_clears_restorable_time_until_verified() {
+    let corruptions: [fn(&mut Vec<u8>); 3] = [
         Vec::clear,
         |bytes| bytes.truncate(bytes.len() - 9),
         |bytes| *bytes.last_mut().unwrap() ^= 1,
     ];
     for (kind, position) in [("/base/", 0), ("/log/", 5)] {
-        for change in changes {
-            let mut world = World::new(1, 3, HOUR);
-            write_for(&mut world, 20);
-            world.run(70, SECOND);
-            assert!(reads_back(&world));
+        for corrupt in corruptions {
+            let mut sim = ArchiveSimulation::new(1, 3, HOUR);
+            write_for_seconds(&mut sim, 20);
+            sim.run(70, SECOND);
+            assert!(can_read_back(&sim));
 
-            damage(&world, &world.names(kind)[position], change);
-            assert!(!reads_back(&world) && !has_latest(&world));
-            world.run(60, SECOND);
-            assert_eq!(world.restorable_until(0, world.active()), 0, "{kind}");
+            damage_object(&sim, &sim.object_names(kind)[position], corrupt);
+            assert!(!can_read_back(&sim) && !can_restore_latest(&sim));
+            sim.run(60, SECOND);
+            assert_eq!(sim.restorable_until(0, sim.active_member()), 0, "{kind}");
 
-            world.run(400, SECOND);
-            assert!(has_latest(&world));
-            assert_eq!(world.names("/base/").len(), 2);
-            assert!((0..3).all(|member| world.restorable_until(0, member) == 0));
+            sim.run(400, SECOND);
+            assert!(can_restore_latest(&sim));
+            assert_eq!(sim.object_names("/base/").len(), 2);
+            assert!((0..3).all(|member| sim.restorable_until(0, member) == 0));
 
-            verify_with(&world, Scope::New).unwrap();
-            world.run(70, SECOND);
-            assert!(reads_back(&world) && lag(&world) <= 30);
+            verify_first_timeline(&sim, Scope::New).unwrap();
+            sim.run(70, SECOND);
+            assert!(can_read_back(&sim) && restorable_lag_secs(&sim) <= 30);
         }
     }
 }
 
 #[test]
-fn denied_reads_stop_restorable_time_and_upload_no_base() {
-    for denied in ["/base/", "/log/"] {
-        let mut world = World::new(1, 1, HOUR);
-        write_for(&mut world, 5);
+fn denied_reads_clear_restorable_time_without_triggering_new_base() {
+    for directory in ["/base/", "/log/"] {
+        let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+        write_for_seconds(&mut sim, 5);
 
-        world.store.0.lock().denied = Some(denied);
-        world.run(200, SECOND);
-        assert_eq!(world.restorable_until(0, 0), 0);
-        assert_eq!(world.names("/base/").len(), 1);
+        sim.store.lock().denied_pattern = Some(directory);
+        sim.run(200, SECOND);
+        assert_eq!(sim.restorable_until(0, 0), 0);
+        assert_eq!(sim.object_names("/base/").len(), 1);
 
-        world.store.0.lock().denied = None;
-        world.run(70, SECOND);
-        assert!(lag(&world) <= 10);
+        sim.store.lock().denied_pattern = None;
+        sim.run(70, SECOND);
+        assert!(restorable_lag_secs(&sim) <= 10);
     }
 }
 
 #[test]
-fn store_that_damages_new_bases_keeps_last_good_one_and_is_not_flooded() {
-    let mut world = World::new(1, 1, HOUR);
-    write_for(&mut world, 5);
+fn keeper_retains_intact_base_and_backs_off_if_store_corrupts_uploads() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    write_for_seconds(&mut sim, 5);
 
-    world.store.0.lock().truncates_bases = true;
-    world.run(24, HOUR);
-    world.run(240, 60 * SECOND);
+    sim.store.lock().truncates_bases = true;
+    sim.run(24, HOUR);
+    sim.run(240, 60 * SECOND);
 
-    assert!(has_latest(&world));
-    assert!((3..12).contains(&world.names("/base/").len()));
-    assert_eq!(world.restorable_until(0, 0), 0);
+    assert!(can_restore_latest(&sim));
+    assert!((3..12).contains(&sim.object_names("/base/").len()));
+    assert_eq!(sim.restorable_until(0, 0), 0);
 }
 
 #[test]
 fn retention_keeps_predecessor_of_damaged_base() {
-    let mut world = World::new(1, 1, 40 * HOUR);
-    write_for(&mut world, 5);
-    world.run(55, HOUR);
-    let bases = world.names("/base/");
+    let mut sim = ArchiveSimulation::new(1, 1, 40 * HOUR);
+    write_for_seconds(&mut sim, 5);
+    sim.run(55, HOUR);
+    let bases = sim.object_names("/base/");
 
-    damage(&world, &bases[1], |bytes| bytes.truncate(bytes.len() - 9));
-    world.run(20, HOUR);
-    let start = (world.clock.wall() - 40 * HOUR).as_millis() as u64;
-    world.replay(&world.timelines()[0], Target::Time(start)).unwrap();
+    damage_object(&sim, &bases[1], |bytes| bytes.truncate(bytes.len() - 9));
+    sim.run(20, HOUR);
+    let retention_start = (sim.clock.wall() - 40 * HOUR).as_millis() as u64;
+    sim.replay(&sim.timelines()[0], Target::Time(retention_start)).unwrap();
 
-    world.run(24, HOUR);
-    assert_eq!(world.names("/base/")[0], bases[2]);
+    sim.run(24, HOUR);
+    assert_eq!(sim.object_names("/base/")[0], bases[2]);
 }
 
 #[test]
-fn a_base_that_differs_fails_each_verification_and_is_not_restored() {
+fn diverged_base_fails_verification_and_is_skipped_by_restore() {
     for is_accepted in [false, true] {
-        let mut world = World::new(1, 1, HOUR);
-        write_for(&mut world, 3);
-        verify_with(&world, Scope::New).unwrap();
-        world.diverge();
+        let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+        write_for_seconds(&mut sim, 3);
+        verify_first_timeline(&sim, Scope::New).unwrap();
+        sim.diverge();
+
         for _ in 0..3 {
-            world.run(25, HOUR);
-            let verified = verify_with(&world, Scope::New);
-            assert!(matches!(verified, Err(ReplayError::Differs(..))), "{verified:?}");
-            assert!(has_latest(&world));
+            sim.run(25, HOUR);
+            let result = verify_first_timeline(&sim, Scope::New);
+            assert!(matches!(result, Err(ReplayError::Diverged(..))), "{result:?}");
+            assert!(can_restore_latest(&sim));
         }
-        world.run(70, SECOND);
-        assert!(lag(&world) > 3600);
+
+        sim.run(70, SECOND);
+        assert!(restorable_lag_secs(&sim) > 3600);
+
         if !is_accepted {
-            world.replace_member();
-            world.run(25, HOUR);
+            sim.replace_member();
+            sim.run(25, HOUR);
         }
-        verify_with(&world, if is_accepted { Scope::Accept } else { Scope::New }).unwrap();
-        assert!(is_accepted || verify_with(&world, Scope::All).is_ok());
-        world.run(70, SECOND);
-        assert!(lag(&world) <= 10);
+        verify_first_timeline(&sim, if is_accepted { Scope::Accept } else { Scope::New }).unwrap();
+        if !is_accepted {
+            assert!(verify_first_timeline(&sim, Scope::All).is_ok());
+        }
+
+        sim.run(70, SECOND);
+        assert!(restorable_lag_secs(&sim) <= 10);
     }
 }
 
 #[test]
-fn an_old_timeline_blocks_nothing_and_expires_once_the_new_one_is_as_old_as_the_retention() {
-    let mut world = World::new(1, 1, 6 * HOUR);
+fn old_timelines_expire_only_after_new_timeline_covers_retention_period() {
+    let mut sim = ArchiveSimulation::new(1, 1, 6 * HOUR);
     for _ in 0..2 {
-        write_for(&mut world, 3);
-        replace_cluster(&mut world);
+        write_for_seconds(&mut sim, 3);
+        replace_cluster(&mut sim);
     }
-    world.clock.advance(100 * HOUR);
-    world.store.0.lock().cold = Some("00000001/");
-    write_for(&mut world, 3);
-    assert_eq!(choose_newest(&world.archive).unwrap().unwrap().0.listing.number, 3);
-    world.store.0.lock().cold = None;
-    world.run(5, HOUR);
-    assert!(has_latest(&world) && world.timelines().len() == 3);
-    world.run(3, HOUR);
-    assert!(has_latest(&world) && world.timelines().len() == 1);
+
+    // An unreadable old timeline blocks neither archiving nor choosing the newest timeline.
+    sim.clock.advance(100 * HOUR);
+    sim.store.lock().cold_prefix = Some("00000001/");
+    write_for_seconds(&mut sim, 3);
+    let (newest_timeline, _) = choose_newest(&sim.archive).unwrap().unwrap();
+    assert_eq!(newest_timeline.listing.number, 3);
+
+    sim.store.lock().cold_prefix = None;
+    sim.run(5, HOUR);
+    assert!(can_restore_latest(&sim) && sim.timelines().len() == 3);
+
+    sim.run(3, HOUR);
+    assert!(can_restore_latest(&sim) && sim.timelines().len() == 1);
 }
 
 #[test]
-fn a_member_that_begins_with_a_snapshot_waits_while_its_timeline_is_written() {
-    let mut world = World::new(1, 3, HOUR);
-    write_for(&mut world, 5);
-    (0..5).for_each(|_| world.commit(0));
-    world.clusters[0].nodes[2].member.install_snapshot();
-    world.run(200, SECOND);
-    assert_eq!(world.timelines().len(), 1);
-    write_for(&mut world, 10);
-    assert!(world.clusters[0].nodes[2].archiver.position().is_some());
+fn archiver_rejoins_active_timeline_after_snapshot_install() {
+    let mut sim = ArchiveSimulation::new(1, 3, HOUR);
+    write_for_seconds(&mut sim, 5);
+
+    for _ in 0..5 {
+        sim.commit(0);
+    }
+    sim.clusters[0].nodes[2].member.install_snapshot();
+    sim.run(200, SECOND);
+    assert_eq!(sim.timelines().len(), 1);
+
+    write_for_seconds(&mut sim, 10);
+    assert!(sim.clusters[0].nodes[2].archiver.position().is_some());
 }
 
 #[test]
-fn a_member_that_takes_over_continues_the_object_that_the_store_has_kept() {
-    let mut world = World::new(1, 2, HOUR);
-    write_for(&mut world, 20);
-    let first = world.active();
-    let second = 1 - world.active();
-    let commit = |world: &mut World, n: usize| {
-        world.commit(0);
-        world.clusters[0].nodes[n].member.write(&[]);
-        world.clusters[0].nodes[n].member.apply();
+fn takeover_continues_from_object_overwritten_by_delayed_write() {
+    let mut sim = ArchiveSimulation::new(1, 2, HOUR);
+    write_for_seconds(&mut sim, 20);
+    let old_writer = sim.active_member();
+    let new_writer = 1 - sim.active_member();
+    let commit_and_apply = |sim: &mut ArchiveSimulation, node_index: usize| {
+        sim.commit(0);
+        sim.clusters[0].nodes[node_index].member.write_wal(&[]);
+        sim.clusters[0].nodes[node_index].member.apply_committed();
     };
-    // The request of the first member hangs, and the second one takes over with more entries.
-    commit(&mut world, first);
-    world.clock.advance(SECOND);
-    world.step(0, first);
-    let name = world.names("/log/").pop().unwrap();
-    let late: (Bytes, u64) = world.store.0.lock().objects.remove(&name).unwrap();
-    commit(&mut world, second);
-    let has_written = (0..10).any(|_| {
-        world.clock.advance(SECOND);
-        world.step(0, second);
-        world.names("/log/").contains(&name)
-    });
-    assert!(has_written);
-    world.store.0.lock().objects.insert(name, late);
-    world.clusters[0].nodes.remove(first);
-    write_for(&mut world, 20);
-    assert!(has_latest(&world));
+
+    // The old writer's request is delayed, and the new writer takes over with more entries.
+    commit_and_apply(&mut sim, old_writer);
+    sim.clock.advance(SECOND);
+    sim.step(0, old_writer);
+    let name = sim.object_names("/log/").pop().unwrap();
+    let delayed_object = sim.store.lock().objects.remove(&name).unwrap();
+
+    commit_and_apply(&mut sim, new_writer);
+    for _ in 0..10 {
+        sim.clock.advance(SECOND);
+        sim.step(0, new_writer);
+        if sim.object_names("/log/").contains(&name) {
+            break;
+        }
+    }
+    assert!(sim.object_names("/log/").contains(&name));
+
+    // The delayed request arrives, and overwrites the new writer's object.
+    sim.store.lock().objects.insert(name, delayed_object);
+    sim.clusters[0].nodes.remove(old_writer);
+    write_for_seconds(&mut sim, 20);
+    assert!(can_restore_latest(&sim));
 }
 
 #[test]
-fn a_raised_revision_has_at_most_14_digits_and_is_above_the_archive() {
+fn unused_revision_exceeds_archived_revisions_and_fits_in_14_digits() {
     let year_2200 = Duration::from_secs(230 * 365 * 86_400);
-    let first = free_revision(7, year_2200);
-    assert!((1 << 40..100_000_000_000_000).contains(&first));
-    assert!(free_revision(first + 5, year_2200) > first + 1_000_000);
+    let revision = free_revision(7, year_2200);
+    assert!((1 << 40..100_000_000_000_000).contains(&revision));
+    assert!(free_revision(revision + 5, year_2200) > revision + 1_000_000);
 }

@@ -1,9 +1,10 @@
-//! The real archiver, keeper, log reader and replay, with a store and members that fail.
+//! Runs the production archiver, keeper, WAL reader and replay against an unreliable simulated
+//! store and simulated members.
 
 mod health;
 mod member;
+mod simulation;
 mod store;
-mod world;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,84 +18,100 @@ use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_sim::SimDisk;
 use mainstay_testing::gate_or_soak;
 
-use world::{World, fingerprint};
+use simulation::{ArchiveSimulation, fingerprint};
+use store::StoredObject;
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Runs random events. Only with `loses_logs` or `forks` a second timeline may be needed.
-fn disturb(world: &mut World, loses_logs: bool, forks: bool) {
-    world.store.0.lock().faults = [0, 3, 20][world.rng.below(3) as usize];
+/// Runs random events and faults. Only WAL loss or a fork can make a second timeline necessary.
+fn run_random_events(sim: &mut ArchiveSimulation, may_lose_wal: bool, may_fork: bool) {
+    sim.store.lock().fault_one_in = [0, 3, 20][sim.rng.below(3) as usize];
     for _ in 0..600 {
-        let cluster = world.rng.below(world.clusters.len() as u64) as usize;
-        let n = world.rng.below(world.clusters[cluster].nodes.len() as u64) as usize;
-        let member = Arc::clone(&world.clusters[cluster].nodes[n].member);
-        let is_connected = !member.state.lock().is_cut_off;
-        match world.rng.below(200) {
-            0..35 => world.commit(cluster),
-            35..60 if is_connected => member.write(&[]),
-            60..85 if is_connected => member.apply(),
-            85..140 => world.step(cluster, n),
-            140..180 => world.clock.advance(Duration::from_millis(world.rng.below(1500))),
-            180..183 => world.clock.advance(SECOND * world.rng.below(200) as u32),
-            183..187 => world.lose_entries(cluster, n),
-            187..190 => world.restart(cluster, n),
-            190..193 => member.state.lock().is_cut_off = is_connected,
-            193..195 => world.store.0.lock().is_away = world.rng.one_in(2),
-            195 if loses_logs => member.install_snapshot(),
-            196 if loses_logs => drop(member.state.lock().wal.purge(1)),
-            197 if loses_logs => member
+        let cluster = sim.rng.below(sim.clusters.len() as u64) as usize;
+        let node_index = sim.rng.below(sim.clusters[cluster].nodes.len() as u64) as usize;
+        let member = Arc::clone(&sim.clusters[cluster].nodes[node_index].member);
+        let is_connected = !member.state.lock().is_partitioned;
+
+        match sim.rng.below(200) {
+            0..35 => sim.commit(cluster),
+            35..60 if is_connected => member.write_wal(&[]),
+            60..85 if is_connected => member.apply_committed(),
+            85..140 => sim.step(cluster, node_index),
+            140..180 => sim.clock.advance(Duration::from_millis(sim.rng.below(1500))),
+            180..183 => sim.clock.advance(SECOND * sim.rng.below(200) as u32),
+            183..187 => sim.lose_entries(cluster, node_index),
+            187..190 => sim.restart(cluster, node_index),
+            190..193 => member.state.lock().is_partitioned = is_connected,
+            193..195 => sim.store.lock().is_unreachable = sim.rng.one_in(2),
+            195 if may_lose_wal => member.install_snapshot(),
+            196 if may_lose_wal => {
+                let _ = member.state.lock().wal.purge(1);
+            }
+            197 if may_lose_wal => member
                 .state
                 .lock()
                 .wal
                 .release_to(mainstay_types::Index(u64::MAX))
-                .expect("a sound disk"),
-            198 if forks && world.clusters.len() < 3 => {
-                let from = &world.clusters[cluster];
-                let len = from.times.len().saturating_sub(world.rng.below(4) as usize * 5);
-                let (entries, times) =
-                    (from.log.lock()[..len].to_vec(), from.times[..len].to_vec());
-                world.add_cluster(entries, times, 1);
+                .expect("the simulated disk does not fail"),
+            198 if may_fork && sim.clusters.len() < 3 => {
+                let source_cluster = &sim.clusters[cluster];
+                let len =
+                    source_cluster.commit_times.len().saturating_sub(sim.rng.below(4) as usize * 5);
+                let entries = source_cluster.log.lock()[..len].to_vec();
+                let commit_times = source_cluster.commit_times[..len].to_vec();
+                sim.add_cluster(entries, commit_times, 1);
             }
             _ => {}
         }
     }
-    let store = &mut *world.store.0.lock();
-    (store.faults, store.is_away) = (0, false);
+
+    let store = &mut *sim.store.lock();
+    store.fault_one_in = 0;
+    store.is_unreachable = false;
 }
 
-/// Checks that each timeline has states of one history only, and none from after its target.
-fn check_exports(world: &mut World) {
-    let states = world.states();
-    for timeline in world.timelines() {
-        let Some(first) = timeline.listing.first_base() else { continue };
+/// Checks that all states replayed from a timeline belong to one history and respect their target.
+fn check_exports(sim: &mut ArchiveSimulation) {
+    let states = sim.expected_states();
+    for timeline in sim.timelines() {
+        let Some(first_base) = timeline.listing.first_base() else { continue };
         let end = timeline.last.bound;
-        let mut owners = (0..states.len()).collect::<Vec<_>>();
-        let time = first.time + world.rng.below(end.time.saturating_sub(first.time) + 1);
-        let revision = first.revision
-            + world.rng.below((end.revision - first.revision).max(0) as u64 + 1) as i64;
+        let mut matching_clusters = (0..states.len()).collect::<Vec<_>>();
+        let time = first_base.time + sim.rng.below(end.time.saturating_sub(first_base.time) + 1);
+        let revision = first_base.revision
+            + sim.rng.below((end.revision - first_base.revision).max(0) as u64 + 1) as i64;
+
         for target in [
-            Target::Index(first.index),
+            Target::Index(first_base.index),
             Target::Time(time),
             Target::Revision(revision),
             Target::Latest,
         ] {
-            let replay = match world.replay(&timeline, target) {
+            let replay = match sim.replay(&timeline, target) {
                 // The last object of an abandoned timeline may end before its bound.
                 Err(ReplayError::NotCovered(..)) if target != Target::Latest => continue,
-                replay => replay.expect("a sound archive"),
+                result => result.expect("the archive is intact"),
             };
+
             let index = replay.reached().index;
             let state = fingerprint(replay.machine());
-            owners.retain(|owner| states[*owner].get(&index) == Some(&state));
-            let owner = &world.clusters[*owners.first().expect("one history has all its states")];
-            // The state has every entry from before the time that the archive vouches for.
-            let until = replay.reached().complete_until;
-            let next = |owner: &usize| world.clusters[*owner].times.get(index as usize).copied();
-            assert!(owners.iter().any(|owner| next(owner).is_none_or(|time| time >= until)));
+            matching_clusters.retain(|cluster| states[*cluster].get(&index) == Some(&state));
+            let cluster_index =
+                *matching_clusters.first().expect("one history contains all replayed states");
+            let cluster = &sim.clusters[cluster_index];
+
+            // The state must include every entry committed before `complete_until`.
+            let complete_until = replay.reached().complete_until;
+            let next_commit_time =
+                |cluster: &usize| sim.clusters[*cluster].commit_times.get(index as usize).copied();
+            assert!(matching_clusters.iter().any(|cluster| {
+                next_commit_time(cluster).is_none_or(|time| time >= complete_until)
+            }));
+
             match target {
-                Target::Time(time) => assert!(owner.times[index as usize - 1] <= time),
-                Target::Revision(revision) => assert_eq!(state.0, revision),
+                Target::Time(time) => assert!(cluster.commit_times[index as usize - 1] <= time),
+                Target::Revision(revision) => assert_eq!(state.revision, revision),
                 Target::Index(_) | Target::Latest => {}
             }
         }
@@ -102,326 +119,386 @@ fn check_exports(world: &mut World) {
 }
 
 #[test]
-fn every_export_is_a_prefix_of_one_history_and_everything_gets_archived() {
+fn archive_stays_complete_and_never_mixes_histories_under_random_faults() {
     for seed in 0..gate_or_soak(60, 3000) {
         println!("seed {seed}");
-        let loses_logs = seed % 4 >= 2;
-        let forks = seed % 2 == 1;
-        let mut world = World::new(seed, [1, 3, 3][seed as usize % 3], 168 * HOUR);
-        world.store.0.lock().faults = seed % 5;
-        world.run(2, SECOND);
-        disturb(&mut world, loses_logs, forks);
-        (0..world.clusters.len()).for_each(|cluster| world.commit(cluster));
-        world.run(100, 2 * SECOND);
-        check_exports(&mut world);
-        let timelines = world.timelines();
-        // Until they differ, a copy and its original may both continue either timeline.
-        let most = 2 * world.clusters.len() - 1;
-        assert!(loses_logs || timelines.len() <= most, "{} timelines", timelines.len());
-        for (cluster, states) in world.clusters.iter().zip(world.states()) {
-            let active = cluster.nodes.iter().filter_map(|node| node.archiver.position());
-            let active: Vec<_> = active.filter(|position| position.is_active).collect();
-            assert_eq!(active.len(), 1, "{active:?}");
-            let own = timelines.iter().find(|it| it.listing.number == active[0].timeline).unwrap();
-            let latest = world.replay(own, Target::Latest).unwrap();
-            assert_eq!(Some(&fingerprint(latest.machine())), states.values().last());
+        let may_lose_wal = seed % 4 >= 2;
+        let may_fork = seed % 2 == 1;
+        let mut sim = ArchiveSimulation::new(seed, [1, 3, 3][seed as usize % 3], 168 * HOUR);
+        sim.store.lock().fault_one_in = seed % 5;
+        sim.run(2, SECOND);
+
+        run_random_events(&mut sim, may_lose_wal, may_fork);
+        sim.commit_in_all_clusters();
+        sim.run(100, 2 * SECOND);
+
+        check_exports(&mut sim);
+        let timelines = sim.timelines();
+        // Until they diverge, a fork and its original may both continue either timeline.
+        let timelines_max = 2 * sim.clusters.len() - 1;
+        assert!(may_lose_wal || timelines.len() <= timelines_max, "{} timelines", timelines.len());
+
+        for (cluster, states) in sim.clusters.iter().zip(sim.expected_states()) {
+            let active_positions: Vec<_> = cluster
+                .nodes
+                .iter()
+                .filter_map(|node| node.archiver.position())
+                .filter(|position| position.is_active)
+                .collect();
+            assert_eq!(active_positions.len(), 1, "{active_positions:?}");
+            let timeline = timelines
+                .iter()
+                .find(|timeline| timeline.listing.number == active_positions[0].timeline)
+                .unwrap();
+            let replay = sim.replay(timeline, Target::Latest).unwrap();
+            assert_eq!(Some(&fingerprint(replay.machine())), states.values().last());
         }
     }
 }
 
 #[test]
-fn a_time_gives_the_last_state_before_it() {
-    let mut world = World::new(1, 1, HOUR);
-    let mut moments = Vec::new();
+fn replay_to_time_stops_at_last_earlier_entry() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    let mut index_by_time = Vec::new();
     for _ in 0..10 {
-        world.run(3, SECOND / 7);
-        moments.push((world.clock.wall().as_millis() as u64, world.clusters[0].times.len() as u64));
-        world.clock.advance(SECOND / 100);
-        world.commit(0);
+        sim.run(3, SECOND / 7);
+        index_by_time
+            .push((sim.clock.wall().as_millis() as u64, sim.clusters[0].commit_times.len() as u64));
+        sim.clock.advance(SECOND / 100);
+        sim.commit(0);
     }
-    world.run(3, SECOND);
-    let timeline = &world.timelines()[0];
-    for (time, index) in moments {
-        assert_eq!(world.replay(timeline, Target::Time(time)).unwrap().reached().index, index);
+    sim.run(3, SECOND);
+
+    let timeline = &sim.timelines()[0];
+    for (time, index) in index_by_time {
+        assert_eq!(sim.replay(timeline, Target::Time(time)).unwrap().reached().index, index);
     }
-    let beyond = Target::Time(timeline.last.bound.time + 1);
-    assert!(matches!(world.replay(timeline, beyond), Err(ReplayError::NotCovered(..))));
+
+    let target_past_end = Target::Time(timeline.last.bound.time + 1);
+    assert!(matches!(sim.replay(timeline, target_past_end), Err(ReplayError::NotCovered(..))));
 }
 
 #[test]
-fn two_histories_are_a_conflict() {
-    let mut world = World::new(1, 1, HOUR);
-    world.run(3, SECOND);
-    world.add_cluster(Vec::new(), Vec::new(), 1);
-    world.run(100, 2 * SECOND);
-    assert!(world.clusters.iter().all(|cluster| cluster.nodes[0].archiver.has_conflict()));
-    world.clusters.remove(0);
-    world.run(100, 2 * SECOND);
-    assert!(!world.clusters[0].nodes[0].archiver.has_conflict());
+fn archiver_reports_conflict_while_two_clusters_write() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    sim.run(3, SECOND);
+
+    sim.add_cluster(Vec::new(), Vec::new(), 1);
+    sim.run(100, 2 * SECOND);
+    assert!(sim.clusters.iter().all(|cluster| cluster.nodes[0].archiver.has_conflict()));
+
+    sim.clusters.remove(0);
+    sim.run(100, 2 * SECOND);
+    assert!(!sim.clusters[0].nodes[0].archiver.has_conflict());
 }
 
 #[test]
-fn a_store_that_overwrites_is_not_used() {
-    let mut world = World::new(1, 1, HOUR);
-    world.store.0.lock().overwrites = true;
-    assert!(matches!(world.clusters[0].nodes[0].archiver.step(), Err(ArchiveError::Overwrites)));
-    assert!(world.timelines().is_empty());
+fn archiver_rejects_store_without_conditional_writes() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    sim.store.lock().allows_overwrites = true;
+    assert!(matches!(sim.clusters[0].nodes[0].archiver.step(), Err(ArchiveError::Overwrites)));
+    assert!(sim.timelines().is_empty());
 }
 
-/// Runs a lone member for some days, with a write every few minutes.
-fn aged(days: u32, retention: Duration) -> World {
-    let mut world = World::new(1, 1, retention);
+/// Runs a single member for several days, with one write every 20 minutes.
+fn simulate_days(days: u32, retention: Duration) -> ArchiveSimulation {
+    let mut sim = ArchiveSimulation::new(1, 1, retention);
     for _ in 0..days * 24 * 3 {
-        world.commit(0);
-        world.run(5, 240 * SECOND);
+        sim.commit(0);
+        sim.run(5, 240 * SECOND);
     }
-    world
+    sim
 }
 
-fn verify_with(world: &World, scope: Scope) -> Result<usize, ReplayError> {
-    let (disk, progress): (Arc<dyn Disk>, Progress) =
-        (Arc::new(SimDisk::new(1)), Arc::new(|_, _| {}));
-    let place = ((&disk, Path::new("/db")), &*world.clock as _);
-    verify(&world.archive, &world.timelines()[0], scope, place, &progress)
-        .map(|it| it.bases_compared)
+/// Verifies the first timeline, and returns the number of bases that were compared.
+fn verify_first_timeline(sim: &ArchiveSimulation, scope: Scope) -> Result<usize, ReplayError> {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let progress: Progress = Arc::new(|_, _| {});
+    let scratch_file = (&disk, Path::new("/db"));
+    let timeline = &sim.timelines()[0];
+
+    let report = verify(&sim.archive, timeline, scope, (scratch_file, &*sim.clock), &progress)?;
+    Ok(report.bases_compared)
 }
 
-fn verify_all(world: &World) -> Result<usize, ReplayError> {
-    verify_with(world, Scope::All)
-}
-
-#[test]
-fn the_retention_keeps_its_time_and_deletes_the_rest() {
-    let world = aged(4, 30 * HOUR);
-    let timeline = &world.timelines()[0];
-    let now = world.clock.wall();
-    let ago = |hours| Target::Time((now - HOUR * hours).as_millis() as u64);
-    world.replay(timeline, ago(30)).unwrap();
-    assert!(matches!(world.replay(timeline, ago(55)), Err(ReplayError::NotCovered(..))));
-    assert_eq!((timeline.listing.missing(), verify_all(&world).unwrap()), (None, 1));
-    let count =
-        |kind| world.store.0.lock().objects.keys().filter(|name| name.contains(kind)).count();
-    assert!(
-        count("/log/") < 25 && count("/merged/") < 55 * 8,
-        "{} {}",
-        count("/log/"),
-        count("/merged/")
-    );
+fn verify_all(sim: &ArchiveSimulation) -> Result<usize, ReplayError> {
+    verify_first_timeline(sim, Scope::All)
 }
 
 #[test]
-fn a_damaged_missing_or_swapped_object_is_named() {
-    let mut world = aged(2, Duration::ZERO);
-    let sound = world.store.0.lock().objects.clone();
-    let names = |kind| sound.keys().filter(|name| name.contains(kind)).cloned().collect::<Vec<_>>();
-    let merged = names("/merged/");
-    let bases = names("/base/");
-    for (name, other) in [(&merged[40], &merged[41]), (&bases[0], &bases[1])] {
-        let bytes = &sound[name].0;
-        let mut flipped = bytes.to_vec();
-        flipped[bytes.len() / 4 + world.rng.below(20) as usize] ^= 1;
-        for wrong in [flipped.into(), bytes.slice(..bytes.len() - 1), sound[other].0.clone()] {
-            world.store.0.lock().objects.insert(name.clone(), (wrong, sound[name].1));
-            let error = verify_all(&world).unwrap_err().to_string();
+fn keeper_deletes_only_objects_outside_retention_period() {
+    let sim = simulate_days(4, 30 * HOUR);
+    let timeline = &sim.timelines()[0];
+    let now = sim.clock.wall();
+    let hours_ago = |hours| Target::Time((now - HOUR * hours).as_millis() as u64);
+
+    sim.replay(timeline, hours_ago(30)).unwrap();
+    assert!(matches!(sim.replay(timeline, hours_ago(55)), Err(ReplayError::NotCovered(..))));
+    assert_eq!(timeline.listing.missing(), None);
+    assert_eq!(verify_all(&sim).unwrap(), 1);
+
+    let log_count = sim.object_names("/log/").len();
+    let merged_count = sim.object_names("/merged/").len();
+    assert!(log_count < 25, "{log_count} log objects");
+    assert!(merged_count < 55 * 8, "{merged_count} merged objects");
+}
+
+#[test]
+fn verify_reports_damaged_swapped_or_missing_object() {
+    let mut sim = simulate_days(2, Duration::ZERO);
+    let intact_objects = sim.store.lock().objects.clone();
+    let merged_names = sim.object_names("/merged/");
+    let base_names = sim.object_names("/base/");
+
+    for (name, other_name) in
+        [(&merged_names[40], &merged_names[41]), (&base_names[0], &base_names[1])]
+    {
+        let StoredObject { bytes, created_at } = &intact_objects[name];
+        let mut flipped_bytes = bytes.to_vec();
+        flipped_bytes[bytes.len() / 4 + sim.rng.below(20) as usize] ^= 1;
+        let truncated_bytes = bytes.slice(..bytes.len() - 1);
+        let swapped_bytes = intact_objects[other_name].bytes.clone();
+
+        for damaged_bytes in [flipped_bytes.into(), truncated_bytes, swapped_bytes] {
+            let object = StoredObject { bytes: damaged_bytes, created_at: *created_at };
+            sim.store.lock().objects.insert(name.clone(), object);
+            let error = verify_all(&sim).unwrap_err().to_string();
             assert!(error.contains(name), "{error}");
         }
-        world.store.0.lock().objects = sound.clone();
+        sim.store.lock().objects = intact_objects.clone();
     }
-    world.store.0.lock().objects.remove(&merged[40]);
-    let error = verify_all(&world).unwrap_err().to_string();
+
+    sim.store.lock().objects.remove(&merged_names[40]);
+    let error = verify_all(&sim).unwrap_err().to_string();
     assert!(
         error.contains("missing; this timeline can be restored up to")
             && error.contains("again from"),
         "{error}"
     );
-    // The newest base is behind the hole, and an older one replaces it when it is damaged.
-    world.replay(&world.timelines()[0], Target::Latest).unwrap();
-    world.store.0.lock().objects = sound;
-    world.store.0.lock().objects.get_mut(&bases[1]).unwrap().0.truncate(99);
-    assert_eq!(world.replay(&world.timelines()[0], Target::Latest).unwrap().warnings.len(), 1);
+
+    // The newest base comes after the gap, so the latest state is still restorable.
+    sim.replay(&sim.timelines()[0], Target::Latest).unwrap();
+    // If the newest base is damaged, the replay falls back to an older one.
+    sim.store.lock().objects = intact_objects;
+    sim.store.truncate(&base_names[1], 99);
+    assert_eq!(sim.replay(&sim.timelines()[0], Target::Latest).unwrap().warnings.len(), 1);
 }
 
 #[test]
-fn a_standby_that_loses_power_has_a_state_of_the_history_and_ends_with_the_last() {
+fn standby_keeps_valid_state_across_power_loss_and_catches_up() {
     for seed in 0..gate_or_soak(16, 500) {
         println!("seed {seed}");
-        let mut world = World::new(seed, 1, HOUR);
+        let mut sim = ArchiveSimulation::new(seed, 1, HOUR);
         let mut disk = Arc::new(SimDisk::new(seed));
-        let start = |world: &World, disk: &Arc<SimDisk>| {
-            Standby::new(world.archive.clone(), (disk.clone(), world.clock.clone()), Path::new("/"))
+        let start_standby = |sim: &ArchiveSimulation, disk: &Arc<SimDisk>| {
+            Standby::new(sim.archive.clone(), (disk.clone(), sim.clock.clone()), Path::new("/"))
         };
-        let state = |standby: &Standby| standby.replay().map(|it| fingerprint(it.machine()));
-        world.run(2, SECOND);
-        let mut standby = start(&world, &disk);
+        let read_state =
+            |standby: &Standby| standby.replay().map(|replay| fingerprint(replay.machine()));
+
+        sim.run(2, SECOND);
+        let mut standby = start_standby(&sim, &disk);
         for _ in 0..3 {
-            disturb(&mut world, seed % 2 == 1, false);
-            world.store.0.lock().faults = 5;
+            run_random_events(&mut sim, seed % 2 == 1, false);
+            sim.store.lock().fault_one_in = 5;
             let is_durable = standby.step().is_ok();
-            let before = state(&standby);
-            assert!(before.is_none_or(|it| world.states()[0].values().any(|state| *state == it)));
+            let state_before_crash = read_state(&standby);
+            let is_in_history =
+                |state| sim.expected_states()[0].values().any(|expected| *expected == state);
+            assert!(state_before_crash.is_none_or(is_in_history));
+
             drop(standby);
             disk = Arc::new(disk.crash());
-            standby = start(&world, &disk);
-            assert!(!is_durable || state(&standby) == before);
+            standby = start_standby(&sim, &disk);
+            assert!(!is_durable || read_state(&standby) == state_before_crash);
         }
-        world.store.0.lock().faults = 0;
-        world.commit(0);
-        world.run(100, 2 * SECOND);
+
+        sim.store.lock().fault_one_in = 0;
+        sim.commit(0);
+        sim.run(100, 2 * SECOND);
         standby.step().unwrap();
-        assert_eq!(state(&standby).as_ref(), world.states()[0].values().last());
+        assert_eq!(read_state(&standby).as_ref(), sim.expected_states()[0].values().last());
     }
 }
 
 #[test]
-fn a_standby_passes_a_damaged_object_by_the_next_base_and_follows_no_other_history() {
-    let mut world = World::new(1, 1, Duration::ZERO);
-    let place = (Arc::new(SimDisk::new(1)) as _, world.clock.clone() as _);
-    let mut standby = Standby::new(world.archive.clone(), place, Path::new("/"));
-    world.run(3, SECOND);
+fn standby_recovers_from_damage_via_next_base_and_ignores_other_history() {
+    let mut sim = ArchiveSimulation::new(1, 1, Duration::ZERO);
+    let disk_and_clock = (Arc::new(SimDisk::new(1)) as _, sim.clock.clone() as _);
+    let mut standby = Standby::new(sim.archive.clone(), disk_and_clock, Path::new("/"));
+    sim.run(3, SECOND);
     standby.step().unwrap();
-    world.commit(0);
-    world.run(3, SECOND);
-    let newest =
-        world.store.0.lock().objects.keys().rfind(|name| name.contains("/log/")).cloned().unwrap();
-    world.store.0.lock().objects.get_mut(&newest).unwrap().0.truncate(9);
+
+    sim.commit(0);
+    sim.run(3, SECOND);
+    let last_object_name = sim.object_names("/log/").pop().unwrap();
+    sim.store.truncate(&last_object_name, 9);
     for _ in 0..2 {
-        assert!(standby.step().unwrap_err().to_string().contains(&newest));
+        assert!(standby.step().unwrap_err().to_string().contains(&last_object_name));
     }
-    world.run(30, HOUR);
-    world.commit(0);
-    world.run(3, SECOND);
+
+    // The next daily base gets the standby past the damaged object.
+    sim.run(30, HOUR);
+    sim.commit(0);
+    sim.run(3, SECOND);
     standby.step().unwrap();
     assert!(!standby.has_conflict());
-    world.add_cluster(Vec::new(), Vec::new(), 1);
-    world.run(100, SECOND);
+
+    // A second cluster is reported as a conflict, but is not followed.
+    sim.add_cluster(Vec::new(), Vec::new(), 1);
+    sim.run(100, SECOND);
     standby.step().unwrap();
     let state = fingerprint(standby.replay().unwrap().machine());
-    assert!(standby.has_conflict() && Some(&state) == world.states()[0].values().last());
+    assert!(standby.has_conflict() && Some(&state) == sim.expected_states()[0].values().last());
 }
 
 #[test]
-fn a_start_without_a_human_takes_only_an_archive_that_leaves_no_doubt() {
-    let mut world = World::new(1, 1, HOUR);
-    let newest =
-        |world: &World| choose_newest(&world.archive).map(|it| it.map(|it| it.0.listing.number));
-    assert_eq!(newest(&world).unwrap(), None);
-    world.run(3, SECOND);
-    world.store.0.lock().is_away = true;
-    assert!(matches!(newest(&world), Err(ReplayError::Archive(error)) if !error.is_lasting()));
-    world.store.0.lock().is_away = false;
-    assert_eq!(newest(&world).unwrap(), Some(1));
-    let sound = world.store.0.lock().objects.clone();
+fn unattended_restore_rejects_unavailable_incomplete_or_forked_archive() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    let choose_timeline_number = |sim: &ArchiveSimulation| {
+        choose_newest(&sim.archive)
+            .map(|choice| choice.map(|(timeline, _)| timeline.listing.number))
+    };
+    assert_eq!(choose_timeline_number(&sim).unwrap(), None);
+
+    sim.run(3, SECOND);
+    sim.store.lock().is_unreachable = true;
+    let result = choose_timeline_number(&sim);
+    assert!(matches!(result, Err(ReplayError::Archive(error)) if !error.is_lasting()));
+    sim.store.lock().is_unreachable = false;
+    assert_eq!(choose_timeline_number(&sim).unwrap(), Some(1));
+
+    // An archive that has lost its log or its bases is not mistaken for an empty one.
+    let intact_objects = sim.store.lock().objects.clone();
     for kind in ["/log/", "/base/"] {
-        world.store.0.lock().objects.retain(|name, _| !name.contains(kind));
-        assert!(newest(&world).is_err(), "{kind}");
-        world.store.0.lock().objects = sound.clone();
+        sim.store.lock().objects.retain(|name, _| !name.contains(kind));
+        assert!(choose_timeline_number(&sim).is_err(), "{kind}");
+        sim.store.lock().objects = intact_objects.clone();
     }
-    world.add_cluster(Vec::new(), Vec::new(), 1);
-    world.run(5, SECOND);
-    assert_eq!(newest(&world).unwrap(), Some(2));
-    // Neither an old timeline that cannot be read is in the way, nor is it taken for a newer one.
-    let sound = world.store.0.lock().objects.clone();
-    world
-        .store
-        .0
-        .lock()
-        .objects
-        .range_mut(.."00000002".to_owned())
-        .for_each(|(_, it)| it.0.clear());
-    assert_eq!(newest(&world).unwrap(), Some(2));
-    world.store.0.lock().objects = sound.clone();
-    world.store.0.lock().objects.retain(|name, _| !name.starts_with("00000002/base/"));
-    assert!(matches!(newest(&world), Err(ReplayError::NotCovered(..))));
-    assert!(choose(&world.timelines(), Target::Latest, None).is_err());
-    world.store.0.lock().objects = sound;
-    world.commit(0);
-    world.run(2, SECOND);
-    assert!(matches!(newest(&world), Err(ReplayError::Forked(_))));
+
+    sim.add_cluster(Vec::new(), Vec::new(), 1);
+    sim.run(5, SECOND);
+    assert_eq!(choose_timeline_number(&sim).unwrap(), Some(2));
+
+    // An unreadable older timeline is ignored.
+    let intact_objects = sim.store.lock().objects.clone();
+    for (_, object) in sim.store.lock().objects.range_mut(.."00000002".to_owned()) {
+        object.bytes.clear();
+    }
+    assert_eq!(choose_timeline_number(&sim).unwrap(), Some(2));
+
+    // If the newest timeline has no base, the older timeline is not used instead.
+    sim.store.lock().objects = intact_objects.clone();
+    sim.store.lock().objects.retain(|name, _| !name.starts_with("00000002/base/"));
+    assert!(matches!(choose_timeline_number(&sim), Err(ReplayError::NotCovered(..))));
+    assert!(choose(&sim.timelines(), Target::Latest, None).is_err());
+
+    // A later write to the older timeline reveals a fork.
+    sim.store.lock().objects = intact_objects;
+    sim.commit(0);
+    sim.run(2, SECOND);
+    assert!(matches!(choose_timeline_number(&sim), Err(ReplayError::Forked(_))));
 }
 
 #[test]
-fn a_failed_verification_brings_a_new_base_and_a_stray_name_brings_none() {
-    let mut world = World::new(1, 1, HOUR);
-    world.run(3, SECOND);
-    let bases = |world: &World| world.timelines()[0].listing.bases.clone();
-    let first = bases(&world)[0].0;
-    let stray = BaseName { index: 1 << 40, ..first }.in_timeline(1);
-    world.store.0.lock().objects.insert(stray.clone(), Default::default());
-    world.run(100, 2 * SECOND);
-    assert_eq!(bases(&world).len(), 2);
-    world.store.0.lock().objects.remove(&stray);
-    world.store.0.lock().objects.get_mut(&first.in_timeline(1)).unwrap().0.truncate(9);
-    assert!(matches!(verify_all(&world), Err(ReplayError::Archive(_))));
-    world.run(100, 2 * SECOND);
-    assert_eq!(bases(&world).len(), 2);
-    world.replay(&world.timelines()[0], Target::Latest).unwrap();
+fn failed_verification_triggers_new_base_but_stray_object_does_not() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    sim.run(3, SECOND);
+    let list_bases = |sim: &ArchiveSimulation| sim.timelines()[0].listing.bases.clone();
+    let (first_base, _) = list_bases(&sim)[0];
+
+    let stray_name = BaseName { index: 1 << 40, ..first_base }.in_timeline(1);
+    sim.store.lock().objects.insert(stray_name.clone(), Default::default());
+    sim.run(100, 2 * SECOND);
+    assert_eq!(list_bases(&sim).len(), 2);
+
+    sim.store.lock().objects.remove(&stray_name);
+    sim.store.truncate(&first_base.in_timeline(1), 9);
+    assert!(matches!(verify_all(&sim), Err(ReplayError::Archive(_))));
+
+    sim.run(100, 2 * SECOND);
+    assert_eq!(list_bases(&sim).len(), 2);
+    sim.replay(&sim.timelines()[0], Target::Latest).unwrap();
 }
 
 #[test]
-fn a_base_that_no_longer_opens_is_replaced_without_a_verification() {
-    let mut world = World::new(1, 1, HOUR);
-    world.run(100, 2 * SECOND);
-    let first = world.timelines()[0].listing.bases[0].0;
-    world.store.0.lock().objects.get_mut(&first.in_timeline(1)).unwrap().0.truncate(9);
-    world.run(100, 2 * SECOND);
-    assert_eq!(world.timelines()[0].listing.bases.len(), 2);
+fn keeper_replaces_unreadable_base_without_verification() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    sim.run(100, 2 * SECOND);
+
+    let (first_base, _) = sim.timelines()[0].listing.bases[0];
+    sim.store.truncate(&first_base.in_timeline(1), 9);
+    sim.run(100, 2 * SECOND);
+
+    assert_eq!(sim.timelines()[0].listing.bases.len(), 2);
 }
 
 #[test]
-fn a_member_that_stops_writes_its_rest_and_the_active_one_goes_on() {
-    let mut world = World::new(1, 3, HOUR);
-    world.run(30, SECOND);
-    world.commit(0);
-    let passive = (world.active() + 1) % 3;
-    let mut last = world.clusters[0].nodes.remove(passive);
-    last.member.write(&[]);
-    last.member.apply();
-    assert!(last.archiver.finish().unwrap());
-    assert_eq!(world.timelines()[0].last.bound.revision, 3);
-    world.run(1, SECOND);
-    assert!(world.active() < 2);
+fn stopping_member_flushes_entries_without_displacing_active_archiver() {
+    let mut sim = ArchiveSimulation::new(1, 3, HOUR);
+    sim.run(30, SECOND);
+    sim.commit(0);
+
+    let passive_index = (sim.active_member() + 1) % 3;
+    let mut stopping_node = sim.clusters[0].nodes.remove(passive_index);
+    stopping_node.member.write_wal(&[]);
+    stopping_node.member.apply_committed();
+
+    assert!(stopping_node.archiver.finish().unwrap());
+    assert_eq!(sim.timelines()[0].last.bound.revision, 3);
+
+    sim.run(1, SECOND);
+    assert!(sim.active_member() < 2);
 }
 
 #[test]
-fn a_standby_does_not_take_the_timeline_of_a_drill_for_that_of_the_cluster() {
-    let mut world = World::new(1, 1, HOUR);
-    let start = |world: &World| {
+fn standby_reports_conflict_if_it_follows_abandoned_drill_timeline() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    let start_standby = |sim: &ArchiveSimulation| {
         Standby::new(
-            world.archive.clone(),
-            (Arc::new(SimDisk::new(1)), world.clock.clone()),
+            sim.archive.clone(),
+            (Arc::new(SimDisk::new(1)), sim.clock.clone()),
             Path::new("/"),
         )
     };
-    world.run(3, SECOND);
-    let mut early = start(&world);
-    early.step().unwrap();
-    world.add_cluster(Vec::new(), Vec::new(), 1);
-    world.run(3, SECOND);
-    let mut during = start(&world);
-    during.step().unwrap();
-    world.clusters.pop();
-    world.run(100, 2 * SECOND);
-    assert!(matches!(start(&world).step(), Err(ReplayError::Forked(_))));
-    [&mut early, &mut during].into_iter().for_each(|standby| standby.step().unwrap());
-    assert!(!early.has_conflict() && during.has_conflict());
+
+    sim.run(3, SECOND);
+    let mut cluster_standby = start_standby(&sim);
+    cluster_standby.step().unwrap();
+
+    // A recovery drill briefly writes a second timeline, which a new standby starts to follow.
+    sim.add_cluster(Vec::new(), Vec::new(), 1);
+    sim.run(3, SECOND);
+    let mut drill_standby = start_standby(&sim);
+    drill_standby.step().unwrap();
+
+    sim.clusters.pop();
+    sim.run(100, 2 * SECOND);
+    assert!(matches!(start_standby(&sim).step(), Err(ReplayError::Forked(_))));
+
+    cluster_standby.step().unwrap();
+    drill_standby.step().unwrap();
+    assert!(!cluster_standby.has_conflict());
+    assert!(drill_standby.has_conflict());
 }
 
 #[test]
-fn the_retention_goes_on_while_the_store_has_no_room_for_a_base() {
-    let mut world = aged(3, 60 * HOUR);
-    let first = |world: &World| world.timelines()[0].listing.bases[0].0;
-    let before = first(&world);
-    world.store.0.lock().is_full = true;
-    world.run(30, HOUR);
-    assert_ne!(first(&world), before);
+fn keeper_deletes_expired_bases_while_store_is_full() {
+    let mut sim = simulate_days(3, 60 * HOUR);
+    let find_oldest_base = |sim: &ArchiveSimulation| sim.timelines()[0].listing.bases[0].0;
+    let initial_base = find_oldest_base(&sim);
+
+    sim.store.lock().is_full = true;
+    sim.run(30, HOUR);
+    assert_ne!(find_oldest_base(&sim), initial_base);
 }
 
 #[test]
-fn a_member_that_is_cut_off_from_the_store_does_not_call_itself_active() {
-    let mut world = World::new(1, 1, HOUR);
-    for is_away in [false, true, false] {
-        world.store.0.lock().is_away = is_away;
-        world.run(30, SECOND);
-        assert_eq!(world.clusters[0].nodes[0].archiver.is_writing(), !is_away);
+fn is_writing_is_false_while_store_is_unreachable() {
+    let mut sim = ArchiveSimulation::new(1, 1, HOUR);
+    for is_unreachable in [false, true, false] {
+        sim.store.lock().is_unreachable = is_unreachable;
+        sim.run(30, SECOND);
+        assert_eq!(sim.clusters[0].nodes[0].archiver.is_writing(), !is_unreachable);
     }
 }

@@ -1,4 +1,4 @@
-//! A member with the real log and the real state machine. The simulation plays raft.
+//! A member with the production WAL and state machine. The simulation stands in for Raft.
 
 use std::io::Cursor;
 use std::path::Path;
@@ -15,10 +15,10 @@ use mainstay_types::{ClusterId, Index, MemberId};
 use mainstay_wal::{Metadata, SnapshotMark, TailReader, Wal, WalOptions};
 use parking_lot::Mutex;
 
-pub(crate) const CLUSTER: ClusterId = ClusterId(7);
-const WAL: &str = "/wal";
+pub(crate) const CLUSTER_ID: ClusterId = ClusterId(7);
+const WAL_DIR: &str = "/wal";
 
-pub(crate) fn options() -> Options {
+pub(crate) fn machine_options() -> Options {
     let quota = Quota::from_flag(-1);
     Options {
         lease_ttl_min: 2,
@@ -30,60 +30,63 @@ pub(crate) fn options() -> Options {
 }
 
 pub(crate) fn new_machine(disk: Arc<dyn Disk>) -> Machine {
-    let file = OpenOptions { no_sync: true, checksums: None };
-    Machine::open(disk, Path::new("/db"), file, options()).expect("a sound disk")
+    let open_options = OpenOptions { no_sync: true, checksums: None };
+    Machine::open(disk, Path::new("/db"), open_options, machine_options())
+        .expect("the simulated disk does not fail")
 }
 
-pub(crate) fn apply(machine: &mut Machine, entry: &Entry) {
-    let batch = machine.apply(entry, |_| false).expect("a valid entry").batch.expect("rows");
+pub(crate) fn apply_entry(machine: &mut Machine, entry: &Entry) {
+    let outcome = machine.apply(entry, |_| false).expect("the entry is valid");
+    let batch = outcome.batch.expect("every entry produces a batch");
     machine.backend().append(batch);
 }
 
 /// The committed entries of one cluster.
-pub(crate) type Log = Arc<Mutex<Vec<Entry>>>;
+pub(crate) type CommittedLog = Arc<Mutex<Vec<Entry>>>;
 
-pub(crate) struct State {
+pub(crate) struct MemberState {
     pub(crate) wal: Wal,
     machine: Machine,
     reader: TailReader,
-    /// Number of committed entries that the log on the disk has, or that a snapshot has replaced.
-    written: usize,
+    /// Number of committed entries that are in the WAL or were replaced by a snapshot.
+    written_count: usize,
     checkpoints: Vec<Checkpoint>,
     applied: Checkpoint,
-    pub(crate) is_cut_off: bool,
+    pub(crate) is_partitioned: bool,
 }
 
 pub(crate) struct SimMember {
     pub(crate) disk: Arc<SimDisk>,
-    pub(crate) state: Mutex<State>,
-    log: Log,
+    pub(crate) state: Mutex<MemberState>,
+    log: CommittedLog,
     clock: Arc<SimClock>,
     rank: (u32, u32),
 }
 
 impl SimMember {
-    pub(crate) fn new(log: &Log, clock: &Arc<SimClock>, rank: (u32, u32)) -> SimMember {
+    pub(crate) fn new(log: &CommittedLog, clock: &Arc<SimClock>, rank: (u32, u32)) -> SimMember {
         let disk = Arc::new(SimDisk::new(1));
-        let owner = Metadata { member: MemberId(1), cluster: CLUSTER };
-        let small = WalOptions { segment_bytes: 4096, ..WalOptions::default() };
-        let state = Mutex::new(State {
-            wal: Wal::create_with(disk.clone(), Path::new(WAL), owner, small)
-                .expect("a sound disk"),
+        let metadata = Metadata { member: MemberId(1), cluster: CLUSTER_ID };
+        let wal_options = WalOptions { segment_bytes: 4096, ..WalOptions::default() };
+
+        let state = Mutex::new(MemberState {
+            wal: Wal::create_with(disk.clone(), Path::new(WAL_DIR), metadata, wal_options)
+                .expect("the simulated disk does not fail"),
             machine: new_machine(disk.clone()),
-            reader: TailReader::new(Path::new(WAL)),
-            written: 0,
+            reader: TailReader::new(Path::new(WAL_DIR)),
+            written_count: 0,
             checkpoints: Vec::new(),
             applied: Checkpoint::default(),
-            is_cut_off: false,
+            is_partitioned: false,
         });
         SimMember { disk, state, log: Arc::clone(log), clock: Arc::clone(clock), rank }
     }
 
-    /// Applies all committed entries. The log on the disk may lag behind that, as on a leader.
-    pub(crate) fn apply(&self) {
+    /// Applies all committed entries, even if they are not in the WAL yet, as a leader may.
+    pub(crate) fn apply_committed(&self) {
         let state = &mut *self.state.lock();
         for entry in &self.log.lock()[state.applied.index as usize..] {
-            apply(&mut state.machine, entry);
+            apply_entry(&mut state.machine, entry);
             let revision = state.machine.view().revision();
             let time = self.clock.wall().as_millis() as u64;
             state.checkpoints.push(state.applied);
@@ -92,42 +95,57 @@ impl SimMember {
         state.applied.complete_until = self.clock.wall().as_millis() as u64;
     }
 
-    /// Writes the committed entries, and behind them those of a leader that is about to lose.
-    /// The hard state only commits the entries of earlier writes.
-    pub(crate) fn write(&self, uncommitted: &[Entry]) {
-        let (state, log) = (&mut *self.state.lock(), self.log.lock());
-        let entries = [&log[state.written..], uncommitted].concat();
-        let Some(last) = entries.last() else { return };
-        let hard = HardState {
-            term: last.term,
+    /// Writes the committed entries to the WAL, followed by entries that will never commit. The
+    /// stored commit index only covers the entries of earlier calls.
+    pub(crate) fn write_wal(&self, uncommitted: &[Entry]) {
+        let state = &mut *self.state.lock();
+        let log = self.log.lock();
+        let entries = [&log[state.written_count..], uncommitted].concat();
+        let Some(last_entry) = entries.last() else { return };
+
+        let hard_state = HardState {
+            term: last_entry.term,
             vote: MemberId::NONE,
-            commit: Index(state.written as u64),
+            commit: Index(state.written_count as u64),
         };
-        state.wal.save(Some(&hard), &entries, true).expect("a sound disk");
-        state.written = log.len();
+        state
+            .wal
+            .save(Some(&hard_state), &entries, true)
+            .expect("the simulated disk does not fail");
+        state.written_count = log.len();
     }
 
-    /// Takes a leader's snapshot in place of the entries that the log lacks.
+    /// Installs a snapshot from the leader in place of the entries missing from the WAL.
     pub(crate) fn install_snapshot(&self) {
-        self.apply();
-        let (state, log) = (&mut *self.state.lock(), self.log.lock());
-        let Some(last) = log.last().filter(|_| state.written < log.len()) else { return };
+        self.apply_committed();
+        let state = &mut *self.state.lock();
+        let log = self.log.lock();
+        let Some(last_entry) = log.last().filter(|_| state.written_count < log.len()) else {
+            return;
+        };
+
         let conf_state = Some(ConfState::default());
         state
             .wal
-            .save_snapshot(&SnapshotMark { index: last.index, term: last.term, conf_state })
-            .expect("a sound disk");
-        let hard = HardState { term: last.term, vote: MemberId::NONE, commit: last.index };
-        state.wal.save(Some(&hard), &[], true).expect("a sound disk");
-        state.written = log.len();
+            .save_snapshot(&SnapshotMark {
+                index: last_entry.index,
+                term: last_entry.term,
+                conf_state,
+            })
+            .expect("the simulated disk does not fail");
+
+        let hard_state =
+            HardState { term: last_entry.term, vote: MemberId::NONE, commit: last_entry.index };
+        state.wal.save(Some(&hard_state), &[], true).expect("the simulated disk does not fail");
+        state.written_count = log.len();
     }
 
-    /// Forgets what a process has in memory.
+    /// Discards the in-memory state that a process restart would lose.
     pub(crate) fn restart(&self) {
         let state = &mut *self.state.lock();
         state.checkpoints.clear();
         state.applied.time = self.clock.wall().as_millis() as u64;
-        state.reader = TailReader::new(Path::new(WAL));
+        state.reader = TailReader::new(Path::new(WAL_DIR));
     }
 }
 
@@ -140,30 +158,41 @@ impl Member for SimMember {
         std::mem::take(&mut self.state.lock().checkpoints)
     }
 
-    fn entries(&self, from: Index, to: Index, bytes: usize) -> Result<Vec<Entry>, MemberError> {
+    fn entries(
+        &self,
+        first: Index,
+        last: Index,
+        max_bytes: usize,
+    ) -> Result<Vec<Entry>, MemberError> {
         let state = &mut *self.state.lock();
-        // Small objects end between checkpoints.
-        let entries =
-            state.reader.read(&*self.disk, (from, to), state.machine.applied(), bytes.min(2000))?;
-        let committed = &self.log.lock()[from.0 as usize - 1..][..entries.len()];
-        assert_eq!(entries, committed, "the reader returns only committed entries");
+        // A small size limit makes some log objects end between checkpoints.
+        let entries = state.reader.read(
+            &*self.disk,
+            (first, last),
+            state.machine.applied(),
+            max_bytes.min(2000),
+        )?;
+
+        let committed_entries = &self.log.lock()[first.0 as usize - 1..][..entries.len()];
+        assert_eq!(entries, committed_entries, "the reader returns only committed entries");
         Ok(entries)
     }
 
     fn catch_up(&self) -> Result<(), MemberError> {
-        if self.state.lock().is_cut_off {
+        if self.state.lock().is_partitioned {
             return Err(MemberError::Unavailable("no leader".into()));
         }
-        self.apply();
+        self.apply_committed();
         Ok(())
     }
 
     fn database(&self) -> Result<Database, MemberError> {
         let state = self.state.lock();
-        state.machine.backend().commit().expect("a sound disk");
+        state.machine.backend().commit().expect("the simulated disk does not fail");
+
         let image = state.machine.backend().snapshot().reader().file_image();
         let mut bytes = vec![0; image.len() as usize];
-        image.read_at(0, &mut bytes).expect("a sound disk");
+        image.read_at(0, &mut bytes).expect("the simulated disk does not fail");
         Ok(Database {
             index: state.machine.applied().0,
             len: image.len(),

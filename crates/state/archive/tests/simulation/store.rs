@@ -1,4 +1,4 @@
-//! A store in memory that loses, delays and repeats requests.
+//! An in-memory store that drops, delays and duplicates requests.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
@@ -8,139 +8,174 @@ use bytes::Bytes;
 use mainstay_archive::{Listed, Store, StoreError};
 use mainstay_env::{Clock as _, Rng as _};
 use mainstay_env_sim::{SimClock, SimRng};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
-pub(crate) struct State {
-    /// Bytes and time of creation.
-    pub(crate) objects: BTreeMap<String, (Bytes, u64)>,
-    /// One of so many requests has a fault; 0 is none.
-    pub(crate) faults: u64,
-    pub(crate) is_away: bool,
-    /// Whether bases are refused, as by a store without room for them.
+#[derive(Clone, Default)]
+pub(crate) struct StoredObject {
+    pub(crate) bytes: Bytes,
+    /// The creation time in Unix milliseconds.
+    pub(crate) created_at: u64,
+}
+
+pub(crate) struct StoreState {
+    pub(crate) objects: BTreeMap<String, StoredObject>,
+    /// On average, one in this many requests fails. Zero disables faults.
+    pub(crate) fault_one_in: u64,
+    pub(crate) is_unreachable: bool,
+    /// Whether uploads of bases fail for lack of space.
     pub(crate) is_full: bool,
-    /// Whether a creation replaces an object, as in a store without conditional writes.
-    pub(crate) overwrites: bool,
-    /// Start of the names of objects that cannot be read, as in cold storage.
-    pub(crate) cold: Option<&'static str>,
-    /// Part of the names of objects whose reads are denied.
-    pub(crate) denied: Option<&'static str>,
+    /// Whether `create` replaces existing objects, as in a store without conditional writes.
+    pub(crate) allows_overwrites: bool,
+    /// Reads time out for objects whose names start with this prefix, as in cold storage.
+    pub(crate) cold_prefix: Option<&'static str>,
+    /// Reads are denied for objects whose names contain this string.
+    pub(crate) denied_pattern: Option<&'static str>,
     /// Whether uploaded bases silently lose their last byte.
     pub(crate) truncates_bases: bool,
-    /// Creations whose callers have given up.
-    delayed: Vec<(String, Bytes)>,
+    /// Writes that have timed out for their callers, but may still take effect.
+    delayed_writes: Vec<(String, Bytes)>,
     clock: Arc<SimClock>,
     rng: SimRng,
 }
 
-pub(crate) struct SimStore(pub(crate) Mutex<State>);
+pub(crate) struct SimStore(Mutex<StoreState>);
 
-fn lost() -> StoreError {
+fn timeout_error() -> StoreError {
     io::Error::from(io::ErrorKind::TimedOut).into()
 }
 
 impl SimStore {
     pub(crate) fn new(clock: Arc<SimClock>, rng: SimRng) -> SimStore {
-        let (objects, faults, is_away, is_full, overwrites, cold, delayed) = Default::default();
-        SimStore(Mutex::new(State {
-            objects,
-            faults,
-            is_away,
-            is_full,
-            overwrites,
-            cold,
-            denied: None,
+        SimStore(Mutex::new(StoreState {
+            objects: BTreeMap::new(),
+            fault_one_in: 0,
+            is_unreachable: false,
+            is_full: false,
+            allows_overwrites: false,
+            cold_prefix: None,
+            denied_pattern: None,
             truncates_bases: false,
-            delayed,
+            delayed_writes: Vec::new(),
             clock,
             rng,
         }))
     }
 
-    /// Runs a request, unless it is lost. A delayed creation may arrive before it.
-    fn request<T>(
+    pub(crate) fn lock(&self) -> MutexGuard<'_, StoreState> {
+        self.0.lock()
+    }
+
+    /// Truncates an object without changing its creation time.
+    pub(crate) fn truncate(&self, name: &str, len: usize) {
+        self.lock().objects.get_mut(name).expect("the object exists").bytes.truncate(len);
+    }
+
+    /// Runs a request unless a fault drops it. A delayed write may take effect first.
+    fn run_request<T>(
         &self,
-        run: impl FnOnce(&mut State) -> Result<T, StoreError>,
+        run: impl FnOnce(&mut StoreState) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let state = &mut *self.0.lock();
-        if state.is_away || state.has_fault() {
-            return Err(lost());
+        let state = &mut *self.lock();
+        if state.is_unreachable || state.should_inject_fault() {
+            return Err(timeout_error());
         }
-        if let Some((name, bytes)) = state.rng.one_in(4).then(|| state.delayed.pop()).flatten() {
+
+        if state.rng.one_in(4)
+            && let Some((name, bytes)) = state.delayed_writes.pop()
+        {
             let _ = state.create(&name, bytes);
         }
         run(state)
     }
 }
 
-impl State {
-    fn has_fault(&mut self) -> bool {
-        self.faults > 0 && self.rng.one_in(self.faults)
+impl StoreState {
+    fn should_inject_fault(&mut self) -> bool {
+        self.fault_one_in > 0 && self.rng.one_in(self.fault_one_in)
     }
 
     fn create(&mut self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
-        if self.objects.contains_key(name) && !self.overwrites {
+        if self.objects.contains_key(name) && !self.allows_overwrites {
             return Err(StoreError::Exists);
         }
-        self.objects.insert(name.to_owned(), (bytes, self.clock.wall().as_millis() as u64));
+        let created_at = self.clock.wall().as_millis() as u64;
+        self.objects.insert(name.to_owned(), StoredObject { bytes, created_at });
         Ok(())
     }
 }
 
 impl Store for SimStore {
     fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
-        self.request(|state| match state.has_fault().then(|| state.rng.below(3)) {
-            None => state.create(name, bytes),
-            Some(0) => state.create(name, bytes).and(Err(lost())),
-            Some(1) => state.create(name, bytes.clone()).and(state.create(name, bytes)),
-            Some(_) => {
-                state.delayed.push((name.to_owned(), bytes));
-                Err(lost())
+        self.run_request(|state| {
+            if !state.should_inject_fault() {
+                return state.create(name, bytes);
+            }
+
+            match state.rng.below(3) {
+                // The response is lost.
+                0 => state.create(name, bytes).and(Err(timeout_error())),
+                // The request is duplicated.
+                1 => state.create(name, bytes.clone()).and(state.create(name, bytes)),
+                // The request is delayed.
+                _ => {
+                    state.delayed_writes.push((name.to_owned(), bytes));
+                    Err(timeout_error())
+                }
             }
         })
     }
 
-    fn upload(&self, name: &str, from: &mut dyn Read) -> Result<(), StoreError> {
-        if self.0.lock().is_full {
+    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError> {
+        if self.lock().is_full {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
+
         let mut bytes = Vec::new();
-        from.read_to_end(&mut bytes)?;
-        if self.0.lock().truncates_bases {
+        reader.read_to_end(&mut bytes)?;
+        if self.lock().truncates_bases {
             bytes.pop();
         }
         self.create(name, bytes.into())
     }
 
     fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
-        if self.0.lock().cold.is_some_and(|start| name.starts_with(start)) {
-            return Err(lost());
+        if self.lock().cold_prefix.is_some_and(|prefix| name.starts_with(prefix)) {
+            return Err(timeout_error());
         }
-        if self.0.lock().denied.is_some_and(|part| name.contains(part)) {
+        if self.lock().denied_pattern.is_some_and(|pattern| name.contains(pattern)) {
             return Err(StoreError::Withheld(io::ErrorKind::PermissionDenied.into()));
         }
+
         let object =
-            self.request(|state| state.objects.get(name).cloned().ok_or(StoreError::Missing))?;
-        Ok(Box::new(Cursor::new(object.0)))
+            self.run_request(|state| state.objects.get(name).cloned().ok_or(StoreError::Missing))?;
+        Ok(Box::new(Cursor::new(object.bytes)))
     }
 
-    fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Vec<Listed>, StoreError> {
+    fn list(
+        &self,
+        directory: &str,
+        start_after: &str,
+        limit: usize,
+    ) -> Result<Vec<Listed>, StoreError> {
         let prefix = format!("{directory}/");
-        self.request(|state| {
-            let objects = state.objects.range(format!("{prefix}{after}\0")..);
-            let listed = objects.map_while(|(name, (bytes, created))| {
+        self.run_request(|state| {
+            let objects = state.objects.range(format!("{prefix}{start_after}\0")..);
+            let listing = objects.map_while(|(name, object)| {
                 let name = name.strip_prefix(&prefix)?.to_owned();
-                Some(Listed { name, bytes: bytes.len() as u64, created: *created })
+                Some(Listed { name, bytes: object.bytes.len() as u64, created: object.created_at })
             });
-            Ok(listed.take(limit).collect())
+            Ok(listing.take(limit).collect())
         })
     }
 
     fn directories(&self) -> Result<Vec<String>, StoreError> {
-        self.request(|state| {
-            // In a file system, a directory is there before its first object.
-            let all = state.objects.keys().chain(state.delayed.iter().map(|(name, _)| name));
-            let first = all.filter_map(|name| name.split_once('/'));
-            let mut names: Vec<String> = first.map(|(directory, _)| directory.to_owned()).collect();
+        self.run_request(|state| {
+            // In a file system, a directory exists before its first object does.
+            let object_names =
+                state.objects.keys().chain(state.delayed_writes.iter().map(|(name, _)| name));
+            let split_names = object_names.filter_map(|name| name.split_once('/'));
+            let mut names: Vec<String> =
+                split_names.map(|(directory, _)| directory.to_owned()).collect();
             names.sort();
             names.dedup();
             Ok(names)
@@ -148,6 +183,9 @@ impl Store for SimStore {
     }
 
     fn delete(&self, name: &str) -> Result<(), StoreError> {
-        self.request(|state| Ok(state.objects.remove(name))).map(drop)
+        self.run_request(|state| {
+            state.objects.remove(name);
+            Ok(())
+        })
     }
 }

@@ -1,0 +1,278 @@
+//! Simulates clusters that share one archive, and records what each of them has committed.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mainstay_apply::Machine;
+use mainstay_archive::{
+    Archive, Archiver, Keeper, Plain, Progress, Replay, ReplayError, Settings, Target, Timeline,
+};
+use mainstay_env::{Clock as _, Disk, Rng as _};
+use mainstay_env_sim::{SimClock, SimDisk, SimRng};
+use mainstay_proto::{Message as _, etcdserverpb as pb};
+use mainstay_raft::{Entry, EntryKind};
+use mainstay_types::{Index, Term};
+
+use crate::member::{
+    CLUSTER_ID, CommittedLog, SimMember, apply_entry, machine_options, new_machine,
+};
+use crate::store::SimStore;
+
+pub(crate) struct SimNode {
+    pub(crate) member: Arc<SimMember>,
+    pub(crate) archiver: Archiver,
+    pub(crate) keeper: Keeper,
+}
+
+pub(crate) struct SimCluster {
+    pub(crate) log: CommittedLog,
+    pub(crate) nodes: Vec<SimNode>,
+    /// The commit time of each entry, in Unix milliseconds.
+    pub(crate) commit_times: Vec<u64>,
+    term: u64,
+}
+
+pub(crate) struct ArchiveSimulation {
+    pub(crate) rng: SimRng,
+    pub(crate) clock: Arc<SimClock>,
+    pub(crate) store: Arc<SimStore>,
+    pub(crate) archive: Archive,
+    pub(crate) clusters: Vec<SimCluster>,
+    settings: Settings,
+}
+
+/// Identifies the contents of a key space, so that states can be compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StateFingerprint {
+    pub(crate) revision: i64,
+    hash: u32,
+}
+
+pub(crate) fn fingerprint(machine: &Machine) -> StateFingerprint {
+    StateFingerprint {
+        revision: machine.view().revision(),
+        hash: machine.view().hash_kv(0).expect("the simulated disk does not fail").hash,
+    }
+}
+
+impl ArchiveSimulation {
+    /// Creates a simulation with an empty store and one running cluster.
+    pub(crate) fn new(seed: u64, member_count: u32, retention: Duration) -> ArchiveSimulation {
+        let mut rng = SimRng::new(seed);
+        let clock = Arc::new(SimClock::new(Duration::from_secs(1 << 30)));
+        let store = Arc::new(SimStore::new(Arc::clone(&clock), rng.fork()));
+        let archive = Archive::new(store.clone(), Arc::new(Plain));
+        let interval = Duration::from_secs(1);
+        let settings =
+            Settings { cluster: CLUSTER_ID, machine: machine_options(), interval, retention };
+
+        let mut sim =
+            ArchiveSimulation { rng, clock, store, archive, clusters: Vec::new(), settings };
+        sim.add_cluster(Vec::new(), Vec::new(), member_count);
+        sim
+    }
+
+    /// Starts a cluster with the same ID from a prefix of a history, like a copied data directory.
+    pub(crate) fn add_cluster(
+        &mut self,
+        entries: Vec<Entry>,
+        commit_times: Vec<u64>,
+        member_count: u32,
+    ) {
+        let term = entries.last().map_or(1, |entry| entry.term.0);
+        let log = CommittedLog::new(entries.into());
+        let cluster_index = self.clusters.len();
+        let new_member = |rank| Arc::new(SimMember::new(&log, &self.clock, (rank, member_count)));
+        let members: Vec<_> = (0..member_count).map(new_member).collect();
+        self.clusters.push(SimCluster { log, nodes: Vec::new(), commit_times, term });
+
+        // A member commits an entry to publish its attributes before its archiver starts.
+        self.commit(cluster_index);
+        for member in members {
+            member.write_wal(&[]);
+            member.apply_committed();
+            let node = self.start_node(member);
+            self.clusters[cluster_index].nodes.push(node);
+        }
+    }
+
+    fn start_node(&mut self, member: Arc<SimMember>) -> SimNode {
+        let archive = self.archive.clone();
+        let clock = self.clock.clone();
+        let disk_and_clock = (member.disk.clone() as _, clock.clone() as _);
+        let keeper = Keeper::new(
+            archive.clone(),
+            member.clone(),
+            disk_and_clock,
+            self.settings,
+            "/base".into(),
+        );
+        let archiver = Archiver::new(archive, member.clone(), clock, self.settings, &mut self.rng);
+        SimNode { member, archiver, keeper }
+    }
+
+    pub(crate) fn restart(&mut self, cluster: usize, node_index: usize) {
+        let member = Arc::clone(&self.clusters[cluster].nodes[node_index].member);
+        self.commit(cluster);
+        member.restart();
+        member.apply_committed();
+        self.clusters[cluster].nodes[node_index] = self.start_node(member);
+    }
+
+    /// Makes the first member apply an entry that differs from the one in its WAL.
+    pub(crate) fn diverge(&mut self) {
+        self.commit(0);
+        let cluster = &self.clusters[0];
+        let member = Arc::clone(&cluster.nodes[0].member);
+        let last_position = cluster.commit_times.len() - 1;
+        member.write_wal(&[]);
+
+        let diverged_entry = self.random_put_entry(last_position + 1, 1);
+        let committed_entry =
+            std::mem::replace(&mut self.clusters[0].log.lock()[last_position], diverged_entry);
+        member.apply_committed();
+        self.clusters[0].log.lock()[last_position] = committed_entry;
+    }
+
+    /// Replaces the first member with a new one that has applied the whole log.
+    pub(crate) fn replace_member(&mut self) {
+        let member = Arc::new(SimMember::new(&self.clusters[0].log, &self.clock, (0, 1)));
+        member.write_wal(&[]);
+        member.apply_committed();
+        self.clusters[0].nodes[0] = self.start_node(member);
+    }
+
+    fn random_put_entry(&mut self, index: usize, term: u64) -> Entry {
+        let id = self.rng.next_u64() | 1;
+        let key = format!("k{}", self.rng.below(8));
+        let put = Some(pb::PutRequest {
+            key: key.into(),
+            value: id.to_string().into(),
+            ..Default::default()
+        });
+        let data = pb::InternalRaftRequest { id, put, ..Default::default() }.encode_to_vec().into();
+        Entry { term: Term(term), index: Index(index as u64), kind: EntryKind::Normal, data }
+    }
+
+    pub(crate) fn commit(&mut self, cluster: usize) {
+        let entry = self.random_put_entry(
+            self.clusters[cluster].commit_times.len() + 1,
+            self.clusters[cluster].term,
+        );
+        self.clusters[cluster].log.lock().push(entry);
+        self.clusters[cluster].commit_times.push(self.clock.wall().as_millis() as u64);
+    }
+
+    pub(crate) fn commit_in_all_clusters(&mut self) {
+        for cluster in 0..self.clusters.len() {
+            self.commit(cluster);
+        }
+    }
+
+    /// Makes a member write entries that never commit, and then elects a new leader.
+    pub(crate) fn lose_entries(&mut self, cluster: usize, node_index: usize) {
+        let next_index = self.clusters[cluster].commit_times.len() + 1;
+        let term = self.clusters[cluster].term;
+        let lost_entries: Vec<Entry> =
+            (next_index..next_index + 3).map(|index| self.random_put_entry(index, term)).collect();
+        let cluster = &mut self.clusters[cluster];
+        cluster.nodes[node_index].member.write_wal(&lost_entries);
+
+        cluster.term += 1;
+        let election_entry =
+            Entry { term: Term(cluster.term), index: Index(next_index as u64), ..Entry::default() };
+        cluster.log.lock().push(election_entry);
+        cluster.commit_times.push(self.clock.wall().as_millis() as u64);
+    }
+
+    /// Runs a member's archiver until it is idle, and then its keeper. Later steps retry failures.
+    pub(crate) fn step(&mut self, cluster: usize, node_index: usize) {
+        let node = &mut self.clusters[cluster].nodes[node_index];
+        let mut busy_steps = 0;
+        while matches!(node.archiver.step(), Ok(true)) {
+            busy_steps += 1;
+            assert!(busy_steps < 1000, "the archiver spins at {:?}", node.archiver.position());
+        }
+
+        if let Some(position) = node.archiver.position() {
+            let _ = node.keeper.step(position);
+        }
+    }
+
+    /// Heals all partitions, and runs every member for a number of steps.
+    pub(crate) fn run(&mut self, steps: u32, step_duration: Duration) {
+        for _ in 0..steps {
+            self.clock.advance(step_duration);
+            for cluster in 0..self.clusters.len() {
+                for node_index in 0..self.clusters[cluster].nodes.len() {
+                    let member = &self.clusters[cluster].nodes[node_index].member;
+                    member.state.lock().is_partitioned = false;
+                    member.write_wal(&[]);
+                    member.apply_committed();
+                    self.step(cluster, node_index);
+                }
+            }
+        }
+    }
+
+    /// Returns the restorable time that a member would report in its metrics.
+    pub(crate) fn restorable_until(&self, cluster: usize, node_index: usize) -> u64 {
+        let SimNode { archiver, keeper, .. } = &self.clusters[cluster].nodes[node_index];
+        let (timeline_id, restorable_max) = keeper.restorable_max();
+        archiver
+            .position()
+            .filter(|position| position.timeline_id == timeline_id)
+            .map_or(0, |position| position.complete_until.min(restorable_max))
+    }
+
+    /// Returns the index of the member of the first cluster that writes the archive.
+    pub(crate) fn active_member(&self) -> usize {
+        let is_active =
+            |node: &SimNode| node.archiver.position().is_some_and(|position| position.is_active);
+        self.clusters[0].nodes.iter().position(is_active).expect("an active member")
+    }
+
+    /// Returns the names of the stored objects that contain `pattern`.
+    pub(crate) fn object_names(&self, pattern: &str) -> Vec<String> {
+        self.store.lock().objects.keys().filter(|name| name.contains(pattern)).cloned().collect()
+    }
+
+    pub(crate) fn timelines(&self) -> Vec<Timeline> {
+        let numbers = self.archive.timelines().expect("the store is readable").into_iter();
+        numbers
+            .filter_map(|number| {
+                Timeline::read(&self.archive, number).expect("the store is readable")
+            })
+            .collect()
+    }
+
+    pub(crate) fn replay(
+        &self,
+        timeline: &Timeline,
+        target: Target,
+    ) -> Result<Replay, ReplayError> {
+        let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+        let progress: Progress = Arc::new(|_, _| {});
+
+        let mut replay =
+            Replay::begin(&self.archive, timeline, target, (&disk, Path::new("/db")), &progress)?;
+        replay.run(target, &mut |_, _| {})?;
+        Ok(replay)
+    }
+
+    /// Returns, for each cluster, a map from each index to the expected state after that entry.
+    pub(crate) fn expected_states(&self) -> Vec<BTreeMap<u64, StateFingerprint>> {
+        let replay_log = |cluster: &SimCluster| {
+            let mut machine = new_machine(Arc::new(SimDisk::new(1)));
+            let mut states = BTreeMap::new();
+            for entry in cluster.log.lock().iter() {
+                apply_entry(&mut machine, entry);
+                states.insert(entry.index.0, fingerprint(&machine));
+            }
+            states
+        };
+        self.clusters.iter().map(replay_log).collect()
+    }
+}
