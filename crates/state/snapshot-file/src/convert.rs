@@ -1,50 +1,54 @@
-//! Turns a snapshot file into a db and back, in place.
+//! Converts a snapshot file to a database and back, in place.
 
 use std::path::Path;
 
 use mainstay_bolt::{Bolt, Options, WriteBatch};
 use mainstay_env::{Disk, OpenMode};
 
-use crate::copy::{CHECKSUM_BYTES, checksum};
-use crate::db::{bump_revision, distance, drop_alarms, verify};
+use crate::copy::{CHECKSUM_BYTES, compute_checksum};
+use crate::db::{bump_revision, drop_alarms, required_bump, verify};
 use crate::error::{BackupError, IoContext};
 
-/// Compares the checksum behind a db, if there is one, and cuts it off. Then verifies the db.
+/// Verifies and removes the trailing checksum, if there is one, and then verifies the database.
 ///
 /// # Errors
-/// When the file is damaged or not etcd's, or when the disk fails.
+/// Fails if the file is damaged or is not an etcd database, or on a disk error.
 pub fn into_db(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
     let file = disk.open(path, OpenMode::ReadWrite).context("open", path)?;
     let len = file.len().context("stat", path)?;
+
     if len % 512 == CHECKSUM_BYTES {
-        let mut expected = [0; CHECKSUM_BYTES as usize];
-        let mut found = [0; CHECKSUM_BYTES as usize];
-        file.read_exact_at(len - CHECKSUM_BYTES, &mut expected).context("read", path)?;
-        found.copy_from_slice(&checksum(disk, path)?);
-        if expected != found {
-            return Err(BackupError::HashWrong { expected, found });
+        let mut expected_hash = [0; CHECKSUM_BYTES as usize];
+        let mut actual_hash = [0; CHECKSUM_BYTES as usize];
+        file.read_exact_at(len - CHECKSUM_BYTES, &mut expected_hash).context("read", path)?;
+        actual_hash.copy_from_slice(&compute_checksum(disk, path)?);
+        if expected_hash != actual_hash {
+            return Err(BackupError::HashMismatch { expected: expected_hash, actual: actual_hash });
         }
         file.set_len(len - CHECKSUM_BYTES).context("truncate", path)?;
     }
+
     verify(disk, path).map(drop)
 }
 
-/// Verifies a db, removes its alarms, appends its checksum and syncs it. With `raise_to` above the
-/// newest revision, that becomes the revision, and all earlier ones count as compacted.
+/// Verifies a database, removes its alarms, appends its checksum and syncs it. If the revision is
+/// below `revision_min`, it is raised to that value and all earlier revisions are compacted.
 ///
 /// # Errors
-/// When the db is damaged, or the disk fails.
-pub fn into_snapshot(disk: &dyn Disk, path: &Path, raise_to: i64) -> Result<(), BackupError> {
-    let latest = verify(disk, path)?.latest;
+/// Fails if the database is damaged or `revision_min` is too large, or on a disk error.
+pub fn into_snapshot(disk: &dyn Disk, path: &Path, revision_min: i64) -> Result<(), BackupError> {
+    let latest_revision = verify(disk, path)?.latest;
+
     let mut bolt = Bolt::open(disk, path, Options::default())?;
     let mut batch = WriteBatch::new();
     drop_alarms(&bolt.reader(), &mut batch)?;
-    bump_revision(latest, distance(latest, raise_to), &mut batch)?;
+    bump_revision(latest_revision, required_bump(latest_revision, revision_min), &mut batch)?;
     bolt.commit(batch)?;
-    let len = bolt.reader().size();
+    let db_len = bolt.reader().size();
     drop(bolt);
+
     let file = disk.open(path, OpenMode::ReadWrite).context("open", path)?;
-    file.set_len(len).context("truncate", path)?;
-    file.write_at(len, &checksum(disk, path)?).context("write", path)?;
+    file.set_len(db_len).context("truncate", path)?;
+    file.write_at(db_len, &compute_checksum(disk, path)?).context("write", path)?;
     file.sync().context("sync", path)
 }

@@ -1,4 +1,4 @@
-//! Copies the bytes of a snapshot file in pieces, and verifies their checksum.
+//! Copies a snapshot file in chunks, and verifies its checksum.
 
 use std::path::Path;
 
@@ -8,80 +8,85 @@ use mainstay_types::limits::RESTORE_CHUNK_BYTES;
 
 use crate::error::{BackupError, IoContext};
 
-/// Bytes of the checksum behind the db.
+/// Length of the SHA-256 checksum that follows the database.
 pub(crate) const CHECKSUM_BYTES: u64 = 32;
-/// The length of a db is a multiple of this, whatever its page size (etcd, `hasChecksum`).
-const SECTOR: u64 = 512;
+/// The length of a database is a multiple of this for any page size (etcd, `hasChecksum`).
+const SECTOR_BYTES: u64 = 512;
 
-/// Copies the db of the snapshot file `from` to the new file `to`, and syncs it. The checksum
-/// behind the db is verified unless `skip_hash_check`, and never copied. Returns the db's length.
+/// Copies the database in a snapshot file to a new file, syncs it, and returns its length. The
+/// trailing checksum is not copied, but is verified unless `skip_hash_check` is set.
 pub(crate) fn copy_db(
     disk: &dyn Disk,
-    from: &Path,
-    to: &Path,
+    source_path: &Path,
+    target_path: &Path,
     skip_hash_check: bool,
 ) -> Result<u64, BackupError> {
-    let source = SnapshotFile::open(disk, from)?;
+    let source = SnapshotFile::open(disk, source_path)?;
     if !source.has_hash && !skip_hash_check {
         return Err(BackupError::HashMissing);
     }
-    let target = disk.open(to, OpenMode::CreateNew).context("open", to)?;
-    let mut sum = (source.has_hash && !skip_hash_check).then(|| Context::new(&SHA256));
-    source.each_piece(&mut |at, bytes| {
-        if let Some(sum) = &mut sum {
-            sum.update(bytes);
+
+    let target = disk.open(target_path, OpenMode::CreateNew).context("open", target_path)?;
+    let mut hasher = (source.has_hash && !skip_hash_check).then(|| Context::new(&SHA256));
+    source.for_each_chunk(&mut |offset, bytes| {
+        if let Some(hasher) = &mut hasher {
+            hasher.update(bytes);
         }
-        target.write_at(at, bytes).context("write", to)?;
-        target.start_writeback(at, bytes.len() as u64);
+        target.write_at(offset, bytes).context("write", target_path)?;
+        target.start_writeback(offset, bytes.len() as u64);
         Ok(())
     })?;
-    if let Some(sum) = sum {
-        source.check_hash(sum)?;
+
+    if let Some(hasher) = hasher {
+        source.check_hash(hasher)?;
     }
-    target.sync().context("sync", to)?;
+    target.sync().context("sync", target_path)?;
     Ok(source.db_bytes)
 }
 
-/// Returns whether the checksum of a snapshot file fits its bytes, or `None` without a checksum.
+/// Returns whether a snapshot file's checksum matches its contents, or `None` if it has none.
 ///
 /// # Errors
-/// When the disk fails.
+/// Fails if the file cannot be read.
+// RENAME checksum_fits=checksum_matches
 pub fn checksum_fits(disk: &dyn Disk, path: &Path) -> Result<Option<bool>, BackupError> {
     let source = SnapshotFile::open(disk, path)?;
     if !source.has_hash {
         return Ok(None);
     }
-    let mut sum = Context::new(&SHA256);
-    source.each_piece(&mut |_, bytes| {
-        sum.update(bytes);
+
+    let mut hasher = Context::new(&SHA256);
+    source.for_each_chunk(&mut |_, bytes| {
+        hasher.update(bytes);
         Ok(())
     })?;
-    match source.check_hash(sum) {
+
+    match source.check_hash(hasher) {
         Ok(()) => Ok(Some(true)),
-        Err(BackupError::HashWrong { .. }) => Ok(Some(false)),
+        Err(BackupError::HashMismatch { .. }) => Ok(Some(false)),
         Err(error) => Err(error),
     }
 }
 
-/// Returns the SHA-256 of the db in a file.
-pub(crate) fn checksum(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, BackupError> {
-    let mut sum = Context::new(&SHA256);
-    SnapshotFile::open(disk, path)?.each_piece(&mut |_, bytes| {
-        sum.update(bytes);
+/// Returns the SHA-256 of the database in a file, excluding any trailing checksum.
+pub(crate) fn compute_checksum(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, BackupError> {
+    let mut hasher = Context::new(&SHA256);
+    SnapshotFile::open(disk, path)?.for_each_chunk(&mut |_, bytes| {
+        hasher.update(bytes);
         Ok(())
     })?;
-    Ok(sum.finish().as_ref().to_vec())
+    Ok(hasher.finish().as_ref().to_vec())
 }
 
-/// Receives bytes, with their offset.
-type PieceSink<'t> = dyn FnMut(u64, &[u8]) -> Result<(), BackupError> + 't;
+/// A callback that receives the offset and contents of a chunk.
+type ChunkVisitor<'t> = dyn FnMut(u64, &[u8]) -> Result<(), BackupError> + 't;
 
-/// A snapshot file, or a copy of a db.
+/// An open snapshot file, or a plain copy of a database.
 struct SnapshotFile<'a> {
     path: &'a Path,
     file: Box<dyn File>,
     has_hash: bool,
-    /// Length of the db in bytes.
+    /// Length of the database, excluding the checksum.
     db_bytes: u64,
 }
 
@@ -89,31 +94,35 @@ impl SnapshotFile<'_> {
     fn open<'a>(disk: &dyn Disk, path: &'a Path) -> Result<SnapshotFile<'a>, BackupError> {
         let file = disk.open(path, OpenMode::Read).context("open", path)?;
         let len = file.len().context("stat", path)?;
-        let has_hash = len % SECTOR == CHECKSUM_BYTES;
-        let body = if has_hash { len - CHECKSUM_BYTES } else { len };
-        Ok(SnapshotFile { path, file, has_hash, db_bytes: body })
+        let has_hash = len % SECTOR_BYTES == CHECKSUM_BYTES;
+        let db_bytes = if has_hash { len - CHECKSUM_BYTES } else { len };
+        Ok(SnapshotFile { path, file, has_hash, db_bytes })
     }
 
-    /// Passes the db's bytes to `take` in order, each piece with its offset.
-    fn each_piece(&self, take: &mut PieceSink<'_>) -> Result<(), BackupError> {
-        let mut piece = vec![0; RESTORE_CHUNK_BYTES];
-        let mut at = 0;
-        while at < self.db_bytes {
-            let rest = usize::try_from(self.db_bytes - at).unwrap_or(usize::MAX);
-            let want = rest.min(piece.len());
-            self.file.read_exact_at(at, &mut piece[..want]).context("read", self.path)?;
-            take(at, &piece[..want])?;
-            at += want as u64;
+    /// Passes each chunk of the database to `visit`, in order.
+    fn for_each_chunk(&self, visit: &mut ChunkVisitor<'_>) -> Result<(), BackupError> {
+        let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
+        let mut offset = 0;
+        while offset < self.db_bytes {
+            let remaining_bytes = usize::try_from(self.db_bytes - offset).unwrap_or(usize::MAX);
+            let chunk_len = remaining_bytes.min(buffer.len());
+            self.file.read_exact_at(offset, &mut buffer[..chunk_len]).context("read", self.path)?;
+            visit(offset, &buffer[..chunk_len])?;
+            offset += chunk_len as u64;
         }
         Ok(())
     }
 
-    /// Compares the checksum behind the db with the one of its bytes.
-    fn check_hash(&self, sum: Context) -> Result<(), BackupError> {
-        let mut found = [0; CHECKSUM_BYTES as usize];
-        let mut expected = [0; CHECKSUM_BYTES as usize];
-        found.copy_from_slice(sum.finish().as_ref());
-        self.file.read_exact_at(self.db_bytes, &mut expected).context("read", self.path)?;
-        if expected == found { Ok(()) } else { Err(BackupError::HashWrong { expected, found }) }
+    /// Compares the stored checksum with the one that `hasher` has computed.
+    fn check_hash(&self, hasher: Context) -> Result<(), BackupError> {
+        let mut actual_hash = [0; CHECKSUM_BYTES as usize];
+        let mut expected_hash = [0; CHECKSUM_BYTES as usize];
+        actual_hash.copy_from_slice(hasher.finish().as_ref());
+        self.file.read_exact_at(self.db_bytes, &mut expected_hash).context("read", self.path)?;
+
+        if expected_hash != actual_hash {
+            return Err(BackupError::HashMismatch { expected: expected_hash, actual: actual_hash });
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The db of a restored member: a copy in which the rows of the old cluster are replaced.
+//! Verifies the copied database of a restored member, and replaces the rows of the old cluster.
 
 use std::path::Path;
 
@@ -11,107 +11,117 @@ use mainstay_types::limits::REVISION_MAX;
 use mainstay_types::{Revision, Version};
 
 use crate::error::BackupError;
-use crate::migrate::{OLDEST_SCHEMA, VersionRow, plan};
+use crate::migrate::{OLDEST_SCHEMA, VersionRowChange, plan_migration};
 use crate::restore::Restored;
 use crate::validate_rows::{
-    KeyRowValidator, OtherRows, check_buckets, check_other_buckets, rows_of,
+    BucketSummary, KeyRowValidator, check_buckets, check_other_buckets, read_rows,
 };
 
-/// The changes that a restore makes in the copied db.
-pub(crate) struct Rewrite<'a> {
-    /// The new members.
+/// The changes that a restore makes to the copied database.
+pub(crate) struct RewriteOptions<'a> {
+    /// The members of the new cluster.
     pub(crate) members: &'a [Member],
-    /// By how much the revision rises; 0 for not at all. Everything below the new revision is
-    /// compacted.
+    /// The amount to add to the revision. If nonzero, all earlier revisions are compacted.
     pub(crate) bump_revision: u64,
-    /// The revision rises at least to this one.
+    /// The minimum revision after the restore.
     pub(crate) revision_min: i64,
     pub(crate) drop_alarms: bool,
-    /// The version of the wanted schema; `None` keeps the current one.
+    /// The schema version to migrate to, or `None` to keep the current one.
     pub(crate) target: Option<Version>,
 }
 
-/// Verifies the db at `path`, replaces its rows in one commit, and verifies its pages again. The db
-/// is durable when this function returns.
-pub(crate) fn rewrite(
+/// Verifies the database at `path`, applies the changes in one commit, and verifies the pages
+/// again. The database is durable when this function returns.
+pub(crate) fn rewrite_db(
     disk: &dyn Disk,
     path: &Path,
-    wanted: &Rewrite<'_>,
+    options: &RewriteOptions<'_>,
 ) -> Result<Restored, BackupError> {
-    let (mut bolt, Verified { latest, rows }) = open_verified(disk, path)?;
+    let (mut bolt, Verified { latest: latest_revision, rows: row_count }) =
+        open_verified(disk, path)?;
     let reader = bolt.reader();
     check_buckets(&reader)?;
-    let others = check_other_buckets(&reader)?;
+    let summary = check_other_buckets(&reader)?;
+
     let mut batch = WriteBatch::new();
-    replace_members(&reader, wanted.members, &mut batch)?;
-    let by = wanted.bump_revision.max(distance(latest, wanted.revision_min));
-    let bumped = bump_revision(latest, by, &mut batch)?;
-    if wanted.drop_alarms {
+    replace_members(&reader, options.members, &mut batch)?;
+    let increment = options.bump_revision.max(required_bump(latest_revision, options.revision_min));
+    let bumped_revision = bump_revision(latest_revision, increment, &mut batch)?;
+    if options.drop_alarms {
         drop_alarms(&reader, &mut batch)?;
     }
-    let (schema_before, schema) = set_versions(&others, wanted.target, &mut batch)?;
+    let (schema_before, schema) = set_versions(&summary, options.target, &mut batch)?;
+
     drop(reader);
     bolt.commit(batch)?;
     drop(bolt);
     check_pages(disk, path)?;
+
     Ok(Restored {
-        latest,
-        rows,
-        bumped,
+        latest: latest_revision,
+        rows: row_count,
+        bumped: bumped_revision,
         schema_before,
         schema,
-        alarm: others.alarm.filter(|_| !wanted.drop_alarms),
+        alarm: summary.alarm.filter(|_| !options.drop_alarms),
     })
 }
 
-/// Returns by how much a revision has to rise to reach `to`.
-pub(crate) fn distance(from: Revision, to: i64) -> u64 {
-    to.saturating_sub(from.main).max(0).cast_unsigned()
+/// Returns the amount to add to `revision` to reach `revision_min`, or 0 if it is high enough.
+pub(crate) fn required_bump(revision: Revision, revision_min: i64) -> u64 {
+    revision_min.saturating_sub(revision.main).max(0).cast_unsigned()
 }
 
-/// Removes the alarms, which would keep a new cluster from writing.
+/// Removes the alarms, which would make the new cluster reject writes.
 pub(crate) fn drop_alarms(reader: &Reader, batch: &mut WriteBatch) -> Result<(), BackupError> {
-    for (key, _) in rows_of(reader, Bucket::Alarm)? {
+    for (key, _) in read_rows(reader, Bucket::Alarm)? {
         batch.delete(Bucket::Alarm.name(), key);
     }
     Ok(())
 }
 
-/// Summary of a verified db.
+/// A summary of a database that passed verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Verified=VerifiedDatabase
 pub struct Verified {
-    /// The newest revision.
+    /// The revision of the last row in the `key` bucket.
+    // RENAME latest=latest_revision
     pub latest: Revision,
-    /// Rows of bucket `key`.
+    /// Number of rows in the `key` bucket.
     pub rows: u64,
 }
 
-/// Checks every page and every row of the db at `path`, as a restore does before it gives a
-/// directory its name. The file is not changed.
+/// Checks every page and row of the database at `path`, as a restore does, without modifying it.
 ///
 /// # Errors
-/// When the file is damaged or not etcd's, or when the disk fails.
+/// Fails if the file is damaged or is not an etcd database, or on a disk error.
 pub fn verify(disk: &dyn Disk, path: &Path) -> Result<Verified, BackupError> {
-    let (bolt, verified) = open_verified(disk, path)?;
+    let (bolt, summary) = open_verified(disk, path)?;
     let reader = bolt.reader();
     check_buckets(&reader)?;
     check_other_buckets(&reader)?;
-    Ok(verified)
+    Ok(summary)
 }
 
-/// Opens a db, and checks every page and the rows of bucket `key` in one pass.
+/// Opens a database, checking every page and the rows of the `key` bucket in a single pass.
 fn open_verified(disk: &dyn Disk, path: &Path) -> Result<(Bolt, Verified), BackupError> {
-    // Opening ignores what a stored free list says.
+    // Opening ignores a stored free list, so it has to be checked separately.
     if Reader::open(disk, path)?.has_stored_freelist() {
         check_pages(disk, path)?;
     }
-    let mut keys = KeyRowValidator::default();
-    let visit = &mut |key: &[u8], value: &[u8]| keys.row(key, value);
-    let opened = Bolt::open_visiting(disk, path, Options::default(), Bucket::Key.name(), visit);
-    // The check reports all damaged pages in bbolt's words. Opening reports only the first.
-    let bolt = opened.or_else(|error| check_pages(disk, path).and(Err(error.into())))?;
-    let (latest, rows) = keys.finish()?;
-    Ok((bolt, Verified { latest, rows }))
+
+    let mut validator = KeyRowValidator::default();
+    let visit = &mut |key: &[u8], value: &[u8]| validator.add_row(key, value);
+    let open_result =
+        Bolt::open_visiting(disk, path, Options::default(), Bucket::Key.name(), visit);
+    if open_result.is_err() {
+        // Opening reports only the first damaged page. This reports all, with bbolt's messages.
+        check_pages(disk, path)?;
+    }
+    let bolt = open_result?;
+
+    let (latest_revision, row_count) = validator.finish()?;
+    Ok((bolt, Verified { latest: latest_revision, rows: row_count }))
 }
 
 fn check_pages(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
@@ -119,12 +129,13 @@ fn check_pages(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
     if problems.is_empty() {
         return Ok(());
     }
-    let shown = problems.into_iter().map(|p| format!("page {}: {}", p.page, p.what));
-    Err(BackupError::Check(shown.collect()))
+    let messages =
+        problems.into_iter().map(|problem| format!("page {}: {}", problem.page, problem.what));
+    Err(BackupError::Check(messages.collect()))
 }
 
-/// Replaces the old members by the new ones. Sets index and term to those of the new log, which has
-/// one entry of term 1 for each member.
+/// Replaces the old members with the new ones. Also sets the consistent index and term to match the
+/// new WAL, which has one entry of term 1 for each member.
 fn replace_members(
     reader: &Reader,
     members: &[Member],
@@ -132,80 +143,89 @@ fn replace_members(
 ) -> Result<(), BackupError> {
     for bucket in [Bucket::Members, Bucket::MembersRemoved] {
         batch.create_bucket(bucket.name());
-        for (key, _) in rows_of(reader, bucket)? {
+        for (key, _) in read_rows(reader, bucket)? {
             batch.delete(bucket.name(), key);
         }
     }
+
     for member in members {
         let key = Bytes::from(member.id.to_string());
         batch.put(Bucket::Members.name(), key, member.to_json().into());
     }
-    let number = |n: u64| Bytes::copy_from_slice(&n.to_be_bytes());
-    let mut put = |key, value| batch.put(Bucket::Meta.name(), Bytes::from_static(key), value);
-    put(meta::CONSISTENT_INDEX, number(members.len() as u64));
-    put(meta::TERM, number(1));
+
+    let encode_u64 = |value: u64| Bytes::copy_from_slice(&value.to_be_bytes());
+    let mut put_meta = |key, value| batch.put(Bucket::Meta.name(), Bytes::from_static(key), value);
+    put_meta(meta::CONSISTENT_INDEX, encode_u64(members.len() as u64));
+    put_meta(meta::TERM, encode_u64(1));
     Ok(())
 }
 
-/// Adds a row without a key at the raised revision, and records that a compaction up to there has
-/// begun. The first start finishes the compaction, and watchers of older revisions learn of it
-/// (etcd, `modifyLatestRevision`).
+/// Adds an empty row at the bumped revision, and schedules a compaction up to it. The member
+/// completes the compaction at its first startup, so watchers of older revisions get a compaction
+/// error (etcd, `modifyLatestRevision`). Returns the new revision, unless `increment` is 0.
 pub(crate) fn bump_revision(
-    latest: Revision,
-    by: u64,
+    latest_revision: Revision,
+    increment: u64,
     batch: &mut WriteBatch,
 ) -> Result<Option<i64>, BackupError> {
-    if by == 0 {
+    if increment == 0 {
         return Ok(None);
     }
-    let main = i64::try_from(by).ok().and_then(|by| latest.main.checked_add(by));
-    let Some(main) = main.filter(|main| *main <= REVISION_MAX) else {
-        return Err(BackupError::Bump { latest: latest.main, by });
-    };
-    let key = encode_revision(Revision::new(main, 0), false);
+
+    let new_revision = i64::try_from(increment)
+        .ok()
+        .and_then(|increment| latest_revision.main.checked_add(increment))
+        .filter(|revision| *revision <= REVISION_MAX)
+        .ok_or(BackupError::Bump { latest: latest_revision.main, increment })?;
+
+    let key = encode_revision(Revision::new(new_revision, 0), false);
     batch.put(Bucket::Key.name(), key.clone(), Bytes::new());
     let name = Bytes::from_static(meta::SCHEDULED_COMPACT_REV);
     batch.put(Bucket::Meta.name(), name, key);
-    Ok(Some(main))
+    Ok(Some(new_revision))
 }
 
-/// Sets the schema and the cluster version to the target. etcd changes only the schema, but then an
-/// older etcd would refuse the restored cluster as too new.
+/// Sets the schema and cluster versions to `target`, and returns the old and new schema versions.
+///
+/// Upstream changes only the schema, but an older etcd then rejects the cluster as too new.
 fn set_versions(
-    others: &OtherRows,
+    summary: &BucketSummary,
     target: Option<Version>,
     batch: &mut WriteBatch,
 ) -> Result<(Version, Version), BackupError> {
-    // The new row `term` turns a schema of 3.4 into one of 3.5.
-    let current = others.storage_version.unwrap_or(OLDEST_SCHEMA);
-    let mut set_cluster = |version: Version| {
+    // A restore always writes the `term` row, which upgrades a 3.4 schema to 3.5.
+    let current_schema = summary.storage_version.unwrap_or(OLDEST_SCHEMA);
+    let mut set_cluster_version = |version: Version| {
         let name = Bytes::from_static(b"clusterVersion");
         batch.put(Bucket::Cluster.name(), name, version.to_string().into());
     };
+
     let Some(target) = target else {
-        // Members below 3.5 cannot start from a restored directory, and a cluster keeps its
-        // version.
-        if others.cluster_version.is_some_and(|version| version < OLDEST_SCHEMA) {
-            set_cluster(OLDEST_SCHEMA);
+        // Keep the cluster version unless it is below 3.5, since such old members cannot start
+        // from a restored directory.
+        if summary.cluster_version.is_some_and(|version| version < OLDEST_SCHEMA) {
+            set_cluster_version(OLDEST_SCHEMA);
         }
-        return Ok((current, current));
+        return Ok((current_schema, current_schema));
     };
-    let row = plan(current, target)?;
-    if others.cluster_version.is_some() {
-        set_cluster(target);
+
+    let row_change = plan_migration(current_schema, target)?;
+    if summary.cluster_version.is_some() {
+        set_cluster_version(target);
     }
-    if others.downgrading {
+    if summary.is_downgrading {
         // The downgrade is complete, or has to be started again after the restore.
         let name = Bytes::from_static(b"downgrade");
         batch.put(Bucket::Cluster.name(), name, Downgrade::default().to_json().into());
     }
+
     let name = Bytes::from_static(meta::STORAGE_VERSION);
-    match row {
-        VersionRow::Keep => {}
-        VersionRow::Set(version) => {
+    match row_change {
+        VersionRowChange::Keep => {}
+        VersionRowChange::Set(version) => {
             batch.put(Bucket::Meta.name(), name, version.to_string().into());
         }
-        VersionRow::Remove => batch.delete(Bucket::Meta.name(), name),
+        VersionRowChange::Remove => batch.delete(Bucket::Meta.name(), name),
     }
-    Ok((current, target))
+    Ok((current_schema, target))
 }

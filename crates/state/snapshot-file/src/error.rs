@@ -1,4 +1,4 @@
-//! Errors of snapshot files and of restores, with etcd's texts where they exist.
+//! Errors from snapshot files and restores. They use upstream's messages where those exist.
 
 use std::fmt;
 use std::io;
@@ -9,42 +9,42 @@ use mainstay_wal::WalError;
 
 use crate::migrate::TargetError;
 
-/// Why a snapshot file cannot be used, or a directory cannot be made. Everything that was built is
-/// removed then, unless the disk fails to do so.
+/// The reason why a snapshot file cannot be read or restored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+// RENAME BackupError=SnapshotFileError
 pub enum BackupError {
-    /// An error of the disk, with Go's text.
-    #[error("{context} {}: {}", path.display(), go_text(source))]
+    /// An I/O error, formatted as Go formats it.
+    #[error("{context} {}: {}", path.display(), format_go_error(source))]
     Disk {
-        /// The call, as a verb.
+        /// The operation that failed, such as `open`.
         context: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file has no checksum, and the check was not switched off.
+    /// The file has no checksum, and `--skip-hash-check` is not set.
     #[error("snapshot missing hash but --skip-hash-check=false")]
     HashMissing,
-    /// The checksum does not fit the bytes.
-    #[error("expected sha256 {}, got {}", GoBytes(expected), GoBytes(found))]
-    HashWrong {
-        /// The checksum behind the bytes.
+    /// The checksum does not match the contents.
+    #[error("expected sha256 {}, got {}", GoBytes(expected), GoBytes(actual))]
+    HashMismatch {
+        /// The checksum stored at the end of the file.
         expected: [u8; 32],
-        /// The checksum of the bytes.
-        found: [u8; 32],
+        /// The checksum computed from the contents.
+        actual: [u8; 32],
     },
-    /// The data directory holds a member already, or is no directory.
+    /// The data directory already contains a member, or is not a directory.
     #[error("data-dir {:?} not empty or could not be read", .0.display().to_string())]
     DataDirNotEmpty(PathBuf),
-    /// The directory for the log holds a log already, or is no directory.
+    /// The WAL directory already contains a WAL, or is not a directory.
     #[error("wal-dir {:?} exists", .0.display().to_string())]
     WalDirExists(PathBuf),
-    /// The data directory would lie inside the directory of the log.
+    /// The data directory would be inside the WAL directory.
     #[error("wal-dir {:?} must not contain the data-dir", .0.display().to_string())]
-    WalDirHolds(PathBuf),
-    /// Another restore into the same directory is under way.
+    WalDirContainsDataDir(PathBuf),
+    /// Another restore into the same directory is in progress.
     #[error("another restore is in progress in {}; wait for it, or stop it", .0.display())]
     Busy(PathBuf),
     /// The file is not a bolt file.
@@ -53,34 +53,34 @@ pub enum BackupError {
     /// The bolt file cannot be read.
     #[error(transparent)]
     Bolt(bolt::Error),
-    /// The problems that bbolt's check finds.
+    /// The page integrity check found these problems.
     #[error("snapshot file integrity check failed. {} errors found.\n{}", .0.len(), .0.join("\n"))]
     Check(Vec<String>),
     /// A row that etcd would not have written.
-    #[error("row {} of bucket {bucket:?}: {why}", KeyText(key))]
+    #[error("row {} of bucket {bucket:?}: {reason}", DisplayKey(key))]
     Row {
-        /// The bucket.
+        /// The name of the bucket that contains the row.
         bucket: String,
         /// The row's key.
         key: Vec<u8>,
-        /// The problem.
-        why: String,
+        /// What is wrong with the row.
+        reason: String,
     },
-    /// The file is a bolt file, but not etcd's.
+    /// The file is a valid bolt file, but lacks this etcd bucket.
     #[error("the file has no bucket {0:?}, so the file is not a snapshot from etcd")]
     NotEtcd(String),
-    /// The revision cannot be raised so far.
-    #[error("revision {latest} cannot be raised by {by}: the result would be too large")]
+    /// Bumping the revision would exceed the maximum revision.
+    #[error("revision {latest} cannot be raised by {increment}: the result would be too large")]
     Bump {
         /// The newest revision of the snapshot.
         latest: i64,
-        /// By how much the revision should rise.
-        by: u64,
+        /// The requested increase of the revision.
+        increment: u64,
     },
-    /// The schema cannot be made that of the target version.
+    /// The schema cannot be migrated to the target version.
     #[error(transparent)]
     Target(#[from] TargetError),
-    /// An error of the log or of the `.snap` file.
+    /// The WAL or the `.snap` file cannot be accessed.
     #[error(transparent)]
     Wal(#[from] WalError),
 }
@@ -94,7 +94,7 @@ impl From<bolt::Error> for BackupError {
     }
 }
 
-/// Adds the attempted action to an error of the disk.
+/// Attaches the failed operation and its path to an I/O error.
 pub(crate) trait IoContext<T> {
     fn context(self, context: &'static str, path: &Path) -> Result<T, BackupError>;
 }
@@ -105,15 +105,16 @@ impl<T> IoContext<T> for io::Result<T> {
     }
 }
 
-/// Formats an error of the system as Go does: `no such file or directory`.
-fn go_text(error: &io::Error) -> String {
+/// Formats an OS error as Go does, for example `no such file or directory`.
+fn format_go_error(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::NotFound {
         return "no such file or directory".to_owned();
     }
-    let text = error.to_string();
-    let Some((text, _)) = text.split_once(" (os error") else { return text };
-    let mut letters = text.chars();
-    letters.next().map(|first| first.to_lowercase().chain(letters).collect()).unwrap_or_default()
+
+    let message = error.to_string();
+    let Some((message, _)) = message.split_once(" (os error") else { return message };
+    let mut chars = message.chars();
+    chars.next().map(|first| first.to_lowercase().chain(chars).collect()).unwrap_or_default()
 }
 
 /// Formats bytes like Go's `%v`: `[1 2 3]`.
@@ -126,17 +127,18 @@ impl fmt::Display for GoBytes<'_> {
     }
 }
 
-/// Formats a key for an error message: text in quotes, else hex.
-struct KeyText<'a>(&'a [u8]);
+/// Formats a key for an error message: quoted if it is printable, and in hex otherwise.
+struct DisplayKey<'a>(&'a [u8]);
 
-impl fmt::Display for KeyText<'_> {
+impl fmt::Display for DisplayKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Most bytes of a key that are shown.
-        const SHOWN: usize = 64;
-        let shown = &self.0[..self.0.len().min(SHOWN)];
-        match std::str::from_utf8(shown) {
+        /// Longer keys are truncated to this length.
+        const DISPLAY_BYTES_MAX: usize = 64;
+
+        let prefix = &self.0[..self.0.len().min(DISPLAY_BYTES_MAX)];
+        match std::str::from_utf8(prefix) {
             Ok(text) if !text.chars().any(char::is_control) => write!(f, "{text:?}"),
-            _ => write!(f, "{shown:02x?}"),
+            _ => write!(f, "{prefix:02x?}"),
         }
     }
 }
@@ -146,16 +148,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_have_gos_words() {
+    fn snapshot_error_messages_match_upstream() {
         let source = io::Error::from_raw_os_error(2);
         let error = BackupError::Disk { context: "open", path: "a/b".into(), source };
         assert_eq!(error.to_string(), "open a/b: no such file or directory");
+
         let error = BackupError::DataDirNotEmpty("m.etcd".into());
         assert_eq!(error.to_string(), "data-dir \"m.etcd\" not empty or could not be read");
-        let error = BackupError::HashWrong { expected: [1; 32], found: [2; 32] };
+
+        let error = BackupError::HashMismatch { expected: [1; 32], actual: [2; 32] };
         assert!(error.to_string().starts_with("expected sha256 [1 1 1"), "{error}");
+
         let error = BackupError::Check(vec!["page 3: a".into(), "page 4: b".into()]);
-        let text = "snapshot file integrity check failed. 2 errors found.\npage 3: a\npage 4: b";
-        assert_eq!(error.to_string(), text);
+        let expected_message =
+            "snapshot file integrity check failed. 2 errors found.\npage 3: a\npage 4: b";
+        assert_eq!(error.to_string(), expected_message);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mainstay_membership::{Member, cluster_id, member_id};
 use mainstay_types::{ClusterId, MemberId};
 
-/// Why these members cannot form a cluster; etcd's texts.
+/// The reason why a list of members cannot form a cluster. The messages match upstream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InitialMembersError {
     /// The member to restore is not listed.
@@ -14,81 +14,91 @@ pub enum InitialMembersError {
     /// A URL is listed twice.
     #[error("initial cluster {0} has duplicate url")]
     DuplicateUrl(String),
-    /// Two members would share an id.
+    /// Two members would have the same ID.
     #[error("member exists with identical ID {0} ({1})")]
-    SameId(MemberId, String),
-    /// A member would get the id 0, which stands for no member.
+    DuplicateId(MemberId, String),
+    /// A member would get ID 0, which is reserved to mean "no member".
     #[error("cannot use 0 as member id")]
-    NoId,
+    ZeroId,
 }
 
-/// The initial members of a cluster, and the one that is restored.
+/// The initial members of a cluster, including the local member that is being restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMembers {
-    /// Sorted by id.
+    /// The members, sorted by ID.
     members: Vec<Member>,
-    me: MemberId,
+    local_id: MemberId,
 }
 
 impl InitialMembers {
-    /// Creates the list from the members' names and peer URLs, the token that is mixed into ids,
-    /// and the name of the restored member. The URLs must have been checked.
+    /// Derives the member IDs from the peer URLs and the cluster token. `local_name` selects the
+    /// member being restored. The caller must have validated the URLs.
     ///
     /// # Errors
-    /// When the name is not listed, a URL is listed twice, or ids clash.
+    /// Fails if `local_name` is not listed, a URL is listed twice, or an ID is zero or not unique.
     pub fn new(
-        by_name: &BTreeMap<String, Vec<String>>,
+        urls_by_name: &BTreeMap<String, Vec<String>>,
         token: &str,
-        name: &str,
+        local_name: &str,
     ) -> Result<InitialMembers, InitialMembersError> {
-        if !by_name.contains_key(name) {
-            return Err(InitialMembersError::NotListed(name.to_owned()));
+        if !urls_by_name.contains_key(local_name) {
+            return Err(InitialMembersError::NotListed(local_name.to_owned()));
         }
-        let mut seen = BTreeSet::new();
-        if !by_name.values().flatten().all(|url| seen.insert(url)) {
-            return Err(InitialMembersError::DuplicateUrl(shown(by_name)));
+
+        let mut unique_urls = BTreeSet::new();
+        for url in urls_by_name.values().flatten() {
+            if !unique_urls.insert(url) {
+                return Err(InitialMembersError::DuplicateUrl(format_initial_cluster(
+                    urls_by_name,
+                )));
+            }
         }
+
         let mut members = BTreeMap::new();
-        let mut me = MemberId::NONE;
-        for (of, urls) in by_name {
+        let mut local_id = MemberId::NONE;
+        for (member_name, urls) in urls_by_name {
             let mut peer_urls = urls.clone();
             peer_urls.sort_unstable();
             let id = member_id(&peer_urls, token, None);
             if id == MemberId::NONE {
-                return Err(InitialMembersError::NoId);
+                return Err(InitialMembersError::ZeroId);
             }
-            if of == name {
-                me = id;
+            if member_name == local_name {
+                local_id = id;
             }
-            let member = Member { id, peer_urls, name: of.clone(), ..Member::default() };
+
+            let member = Member { id, peer_urls, name: member_name.clone(), ..Member::default() };
             if members.insert(id, member).is_some() {
-                return Err(InitialMembersError::SameId(id, of.clone()));
+                return Err(InitialMembersError::DuplicateId(id, member_name.clone()));
             }
         }
-        Ok(InitialMembers { members: members.into_values().collect(), me })
+
+        Ok(InitialMembers { members: members.into_values().collect(), local_id })
     }
 
-    /// Returns the members, sorted by id. No member has client URLs yet.
+    /// Returns the members, sorted by ID. No member has client URLs yet.
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// Returns the id of the restored member.
+    /// Returns the ID of the member being restored.
+    // RENAME me=local_id
     pub fn me(&self) -> MemberId {
-        self.me
+        self.local_id
     }
 
-    /// Returns the id of the new cluster.
+    /// Returns the ID of the new cluster, which is derived from the member IDs.
     pub fn cluster(&self) -> ClusterId {
         cluster_id(self.members.iter().map(|member| member.id))
     }
 }
 
-/// Formats `name=url,...`, sorted, as etcd shows it.
-fn shown(by_name: &BTreeMap<String, Vec<String>>) -> String {
-    let pairs =
-        by_name.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
-    let mut pairs: Vec<String> = pairs.collect();
+/// Formats the members as sorted `name=url` pairs, as upstream does.
+fn format_initial_cluster(urls_by_name: &BTreeMap<String, Vec<String>>) -> String {
+    let mut pairs: Vec<String> = urls_by_name
+        .iter()
+        .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
+        .collect();
     pairs.sort_unstable();
     pairs.join(",")
 }
@@ -97,36 +107,50 @@ fn shown(by_name: &BTreeMap<String, Vec<String>>) -> String {
 mod tests {
     use super::*;
 
-    fn by_name(pairs: &[(&str, &str)]) -> BTreeMap<String, Vec<String>> {
-        let mut out = BTreeMap::<String, Vec<String>>::new();
+    fn group_urls_by_name(pairs: &[(&str, &str)]) -> BTreeMap<String, Vec<String>> {
+        let mut urls_by_name = BTreeMap::<String, Vec<String>>::new();
         for (name, url) in pairs {
-            out.entry((*name).to_owned()).or_default().push((*url).to_owned());
+            urls_by_name.entry((*name).to_owned()).or_default().push((*url).to_owned());
         }
-        out
+        urls_by_name
     }
 
     #[test]
-    fn identities_are_etcds() {
-        // etcd 3.5.16 --name n1 --initial-cluster n1=http://127.0.0.1:23800.
-        let one = by_name(&[("n1", "http://127.0.0.1:23800")]);
-        let initial_members = InitialMembers::new(&one, "etcd-cluster", "n1").expect("one member");
+    fn member_and_cluster_ids_match_upstream() {
+        // IDs from etcd 3.5.16 with `--name n1 --initial-cluster n1=http://127.0.0.1:23800`.
+        let urls_by_name = group_urls_by_name(&[("n1", "http://127.0.0.1:23800")]);
+        let initial_members = InitialMembers::new(&urls_by_name, "etcd-cluster", "n1")
+            .expect("the members are valid");
         assert_eq!(initial_members.me().to_string(), "2e1259d415f2a040");
         assert_eq!(initial_members.cluster(), ClusterId(324_952_591_200_643_719));
     }
 
     #[test]
-    fn invalid_initial_members_are_refused() {
-        let two = by_name(&[("b", "http://b:1"), ("a", "http://a:1")]);
-        let initial_members = InitialMembers::new(&two, "t", "b").expect("two members");
+    fn initial_members_are_sorted_by_id_and_include_local_member() {
+        let urls_by_name = group_urls_by_name(&[("b", "http://b:1"), ("a", "http://a:1")]);
+        let initial_members =
+            InitialMembers::new(&urls_by_name, "t", "b").expect("the members are valid");
         assert!(initial_members.members().is_sorted_by_key(|member| member.id));
-        let me = initial_members.members().iter().find(|m| m.id == initial_members.me());
-        assert_eq!(me.expect("it is one of them").name, "b");
-        let error = InitialMembers::new(&two, "t", "c").expect_err("nobody");
-        let text = "couldn't find local name \"c\" in the initial cluster configuration";
-        assert_eq!(error.to_string(), text);
-        let twins = by_name(&[("b", "http://a:1"), ("a", "http://a:1")]);
-        let error = InitialMembers::new(&twins, "t", "a").expect_err("twins");
-        let text = "initial cluster a=http://a:1,b=http://a:1 has duplicate url";
-        assert_eq!(error.to_string(), text);
+        let local_member =
+            initial_members.members().iter().find(|member| member.id == initial_members.me());
+        assert_eq!(local_member.expect("the local member is listed").name, "b");
+    }
+
+    #[test]
+    fn initial_members_reject_unlisted_local_name() {
+        let urls_by_name = group_urls_by_name(&[("b", "http://b:1"), ("a", "http://a:1")]);
+        let error = InitialMembers::new(&urls_by_name, "t", "c").expect_err("c is not listed");
+        let expected_message =
+            "couldn't find local name \"c\" in the initial cluster configuration";
+        assert_eq!(error.to_string(), expected_message);
+    }
+
+    #[test]
+    fn initial_members_reject_duplicate_peer_url() {
+        let urls_by_name = group_urls_by_name(&[("b", "http://a:1"), ("a", "http://a:1")]);
+        let error =
+            InitialMembers::new(&urls_by_name, "t", "a").expect_err("the URL is listed twice");
+        let expected_message = "initial cluster a=http://a:1,b=http://a:1 has duplicate url";
+        assert_eq!(error.to_string(), expected_message);
     }
 }

@@ -1,16 +1,18 @@
-//! Snapshot files: summarizes one ([`status`]), and makes a member's directory from one
-//! ([`restore`]).
+//! Inspects and verifies snapshot files, and restores data directories from them.
 //!
-//! A snapshot file is a bolt file with a SHA-256 behind it (disk.md 8). A bare copy of
-//! `member/snap/db` has no checksum. No file is held in memory as a whole.
+//! A snapshot file is a bbolt file followed by its SHA-256 (disk.md 8). A plain copy of
+//! `member/snap/db` has no checksum. Files are never loaded into memory as a whole.
 //!
 //! **Restore verifies everything.** The checksum, every page, every revision and every row of the
-//! other buckets are checked before the directory gets its name. The pages are checked again after
-//! the rows of the old cluster were replaced.
+//! other buckets are checked before the directory is renamed into place. The pages are checked
+//! again after the rows of the old cluster have been replaced.
 //!
-//! **Restore is atomic.** The directory is built in a temporary directory beside the data
-//! directory, or inside of an existing one. All files are synced, and one rename gives the directory
-//! its name. The next run removes the directories of an interrupted one, see `staging.rs`.
+//! **Restore is atomic.** The data directory is built in a staging directory next to its final
+//! location, or inside it if it already exists. All files are synced, and a single rename makes
+//! them visible. The next restore cleans up after an interrupted one; see `staging.rs`.
+//!
+//! This crate works offline, and accesses files only through `mainstay_env::Disk`. It knows nothing
+//! about running members, the network or command-line parsing. Start reading at `restore.rs`.
 
 mod convert;
 mod copy;

@@ -1,4 +1,4 @@
-//! The log and the `.snap` file of a restored member (disk.md 8.1).
+//! Creates the WAL and the `.snap` file of a restored member (disk.md 8.1).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,13 +12,12 @@ use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
 use crate::error::BackupError;
 use crate::initial_members::InitialMembers;
 
-/// The term of all entries in a restored log.
-const TERM: Term = Term(1);
+/// The term of all entries in a restored WAL.
+const INITIAL_TERM: Term = Term(1);
 
-/// Creates the log in `wal_dir`, and the `.snap` file in `snap_dir`. The log has a committed entry
-/// for each member, and the snapshot contains them all. Both are durable when this function
-/// returns.
-pub(crate) fn write(
+/// Creates the WAL in `wal_dir` and the `.snap` file in `snap_dir`. The WAL has one committed entry
+/// per member, and the snapshot covers all of them. Both are durable when this function returns.
+pub(crate) fn create_wal_and_snap(
     disk: &Arc<dyn Disk>,
     wal_dir: &Path,
     snap_dir: &Path,
@@ -27,6 +26,7 @@ pub(crate) fn write(
 ) -> Result<(), BackupError> {
     let metadata = Metadata { member: initial_members.me(), cluster: initial_members.cluster() };
     let mut wal = Wal::create_with(Arc::clone(disk), wal_dir, metadata, options)?;
+
     let members = initial_members.members();
     let entries: Vec<Entry> = members
         .iter()
@@ -39,24 +39,36 @@ pub(crate) fn write(
                 context: member.to_json().into(),
             };
             let data = change.encode();
-            Entry { term: TERM, index: Index(index), kind: EntryKind::ConfChange, data }
+            Entry { term: INITIAL_TERM, index: Index(index), kind: EntryKind::ConfChange, data }
         })
         .collect();
-    let commit = Index(entries.len() as u64);
-    let first = members.first().expect("the member that is restored is one").id;
-    wal.save(Some(&HardState { term: TERM, vote: first, commit }), &entries, true)?;
+
+    let commit_index = Index(entries.len() as u64);
+    let first_member_id = members.first().expect("the local member is always listed").id;
+    wal.save(
+        Some(&HardState { term: INITIAL_TERM, vote: first_member_id, commit: commit_index }),
+        &entries,
+        true,
+    )?;
+
     let voters = members.iter().map(|member| member.id).collect();
     let conf_state = ConfState { voters, ..ConfState::default() };
     let data = Membership::new(members.to_vec()).to_v2_json().into();
-    let snapshot = Snapshot { data, index: commit, term: TERM, conf_state: conf_state.clone() };
+    let snapshot =
+        Snapshot { data, index: commit_index, term: INITIAL_TERM, conf_state: conf_state.clone() };
     snap::save(&**disk, snap_dir, &snapshot)?;
-    wal.save_snapshot(&SnapshotMark { index: commit, term: TERM, conf_state: Some(conf_state) })?;
+    wal.save_snapshot(&SnapshotMark {
+        index: commit_index,
+        term: INITIAL_TERM,
+        conf_state: Some(conf_state),
+    })?;
+
     wal.close()?;
     Ok(())
 }
 
-/// Returns whether the log in `wal_dir` was made by [`write`], and nothing was added to it.
-pub(crate) fn is_untouched(
+/// Returns whether the WAL in `wal_dir` is still as [`create_wal_and_snap`] left it.
+pub(crate) fn is_freshly_restored(
     disk: &dyn Disk,
     wal_dir: &Path,
     metadata: Metadata,
@@ -64,8 +76,11 @@ pub(crate) fn is_untouched(
     let Ok(replay) = mainstay_wal::read(disk, wal_dir, &SnapshotMark::default()) else {
         return Ok(false);
     };
-    let added = replay.entries.iter().all(|entry| entry.kind == EntryKind::ConfChange);
-    let state = replay.hard_state;
-    let whole = state.term == TERM && state.commit == Index(replay.entries.len() as u64);
-    Ok(replay.metadata == metadata && added && whole)
+
+    let has_only_conf_changes =
+        replay.entries.iter().all(|entry| entry.kind == EntryKind::ConfChange);
+    let hard_state = replay.hard_state;
+    let has_initial_hard_state =
+        hard_state.term == INITIAL_TERM && hard_state.commit == Index(replay.entries.len() as u64);
+    Ok(replay.metadata == metadata && has_only_conf_changes && has_initial_hard_state)
 }

@@ -1,4 +1,4 @@
-//! Makes a member's directory from a snapshot file.
+//! Creates a member's data directory from a snapshot file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,89 +9,101 @@ use mainstay_types::{DataDir, Revision, Version};
 use mainstay_wal::{Metadata, WalOptions};
 
 use crate::copy::copy_db;
-use crate::db::{Rewrite, rewrite};
+use crate::db::{RewriteOptions, rewrite_db};
 use crate::error::BackupError;
 use crate::initial_members::InitialMembers;
 use crate::log;
 use crate::staging::StagingDir;
 
-/// Source, target and settings of a restore.
+/// The source, destination and settings of a restore.
 #[derive(Clone, Copy, Debug)]
+// RENAME Restore=RestoreOptions
 pub struct Restore<'a> {
-    /// The snapshot file, or a copy of a db.
+    /// The snapshot file, or a plain copy of a database.
     pub snapshot: &'a Path,
-    /// The directory to make. An existing one must not hold a member; its other files stay.
+    /// The data directory to create. If it exists, it must not contain a member. Other files are
+    /// kept.
     pub data_dir: &'a Path,
-    /// The directory for the log, or `None` for the usual one in the data directory. An existing
-    /// one must not hold a log; its other files stay.
+    /// The WAL directory, or `None` for the default inside the data directory. If it exists, it
+    /// must not contain a WAL. Other files are kept.
     pub wal_dir: Option<&'a Path>,
     /// The members of the new cluster, and which of them is restored.
     pub initial_members: &'a InitialMembers,
     /// Accept a file without a checksum, and do not verify an existing one.
     pub skip_hash_check: bool,
-    /// By how much the revision rises; 0 for not at all. Everything below the new revision is
-    /// compacted.
+    /// The amount to add to the revision. If nonzero, all earlier revisions are compacted.
     pub bump_revision: u64,
-    /// The revision rises at least to this one, in the same way; 0 for not at all.
+    /// Bump the revision to at least this value. Zero has no effect.
     pub revision_min: i64,
-    /// Remove the alarms, which are about members of the old cluster.
+    /// Remove the alarms, which refer to members of the old cluster.
     pub drop_alarms: bool,
-    /// The version of schema and cluster after the restore; `None` keeps both.
+    /// The schema and cluster version after the restore, or `None` to keep both.
     pub target_version: Option<Version>,
-    /// How the log is written.
+    /// The options for creating the WAL.
     pub wal: WalOptions,
 }
 
-/// Progress of a restore.
+/// A progress notification from a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Event=RestoreEvent
 pub enum Event {
-    /// The target can be restored to, and the db is being copied.
+    /// The destination is usable, and the database is being copied.
+    // RENAME Begun=Started
     Begun,
-    /// The db was copied. Next, every page and row is verified, and the rows of the old cluster are
-    /// replaced.
+    /// The database has been copied. Next, every page and row is verified, and the rows of the old
+    /// cluster are replaced.
     Rewriting,
-    /// The db is verified, and its rows are replaced.
+    /// The database has been verified, and the rows of the old cluster have been replaced.
     Rewritten(Restored),
-    /// The log and the `.snap` file are written.
+    /// The WAL and the `.snap` file have been written.
+    // RENAME Logged=WalWritten
     Logged,
 }
 
-/// Summary of a restore.
+/// What a restore found in the snapshot, and what it changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Restored=RestoreSummary
 pub struct Restored {
     /// The newest revision of the snapshot.
+    // RENAME latest=latest_revision
     pub latest: Revision,
-    /// Rows of bucket `key` in the snapshot.
+    /// Number of rows in the snapshot's `key` bucket.
     pub rows: u64,
-    /// The raised revision, if the restore raises it.
+    /// The new revision, if the restore bumped it.
+    // RENAME bumped=bumped_revision
     pub bumped: Option<i64>,
-    /// The version of the schema before.
+    /// The schema version of the snapshot.
     pub schema_before: Version,
-    /// The version of the schema now.
+    /// The schema version of the restored database.
     pub schema: Version,
-    /// The type of the gravest alarm of the snapshot, which the restored member has too.
+    /// The most severe alarm that the restored member inherits from the snapshot.
     pub alarm: Option<AlarmType>,
 }
 
-/// Makes a member's directory from a snapshot file. When this function returns, everything was
-/// verified, is durable, and has its name. An interruption at any point leaves nothing that could
-/// be taken for a member's directory.
+/// Creates a member's data directory from a snapshot file.
+///
+/// On success, the directory is verified, durable and in its final location. An interrupted restore
+/// leaves nothing incomplete that could be mistaken for a data directory.
 ///
 /// # Errors
-/// When the file is damaged, incomplete or not etcd's, a directory is in the way, or the disk
-/// fails. Everything that was built is removed then.
+/// Fails if the file is damaged, truncated or not an etcd snapshot, if the destination is in use,
+/// or on a disk error. Partial results are then removed, as far as the disk allows.
 pub fn restore(
     disk: &Arc<dyn Disk>,
-    wanted: &Restore<'_>,
+    options: &Restore<'_>,
     on_event: &mut dyn FnMut(Event),
 ) -> Result<Restored, BackupError> {
-    let metadata =
-        Metadata { member: wanted.initial_members.me(), cluster: wanted.initial_members.cluster() };
-    let mut staging_dir = StagingDir::prepare(&**disk, wanted.data_dir, wanted.wal_dir, metadata)?;
-    match build(disk, wanted, &mut staging_dir, on_event) {
-        Ok(restored) => {
+    let metadata = Metadata {
+        member: options.initial_members.me(),
+        cluster: options.initial_members.cluster(),
+    };
+    let mut staging_dir =
+        StagingDir::prepare(&**disk, options.data_dir, options.wal_dir, metadata)?;
+
+    match build_data_dir(disk, options, &mut staging_dir, on_event) {
+        Ok(summary) => {
             staging_dir.remove_staging();
-            Ok(restored)
+            Ok(summary)
         }
         Err(error) => {
             staging_dir.roll_back();
@@ -100,28 +112,38 @@ pub fn restore(
     }
 }
 
-fn build(
+fn build_data_dir(
     disk: &Arc<dyn Disk>,
-    wanted: &Restore<'_>,
+    options: &Restore<'_>,
     staging_dir: &mut StagingDir<'_>,
     on_event: &mut dyn FnMut(Event),
 ) -> Result<Restored, BackupError> {
     let snap_dir = staging_dir.snap_dir();
-    let db = DataDir::from_snap_dir(&snap_dir).db;
+    let db_path = DataDir::from_snap_dir(&snap_dir).db;
+
     on_event(Event::Begun);
-    copy_db(&**disk, wanted.snapshot, &db, wanted.skip_hash_check)?;
+    copy_db(&**disk, options.snapshot, &db_path, options.skip_hash_check)?;
+
     on_event(Event::Rewriting);
-    let changes = Rewrite {
-        members: wanted.initial_members.members(),
-        bump_revision: wanted.bump_revision,
-        revision_min: wanted.revision_min,
-        drop_alarms: wanted.drop_alarms,
-        target: wanted.target_version,
+    let changes = RewriteOptions {
+        members: options.initial_members.members(),
+        bump_revision: options.bump_revision,
+        revision_min: options.revision_min,
+        drop_alarms: options.drop_alarms,
+        target: options.target_version,
     };
-    let restored = rewrite(&**disk, &db, &changes)?;
-    on_event(Event::Rewritten(restored));
-    log::write(disk, &staging_dir.wal_dir()?, &snap_dir, wanted.initial_members, wanted.wal)?;
+    let summary = rewrite_db(&**disk, &db_path, &changes)?;
+    on_event(Event::Rewritten(summary));
+
+    log::create_wal_and_snap(
+        disk,
+        &staging_dir.prepare_wal_dir()?,
+        &snap_dir,
+        options.initial_members,
+        options.wal,
+    )?;
     on_event(Event::Logged);
+
     staging_dir.rename_into_place()?;
-    Ok(restored)
+    Ok(summary)
 }

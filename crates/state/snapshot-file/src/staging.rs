@@ -1,21 +1,22 @@
-//! Staging directory in which a restored directory is built, and the rename that gives it its name.
+//! Builds a restored data directory in a staging directory, and renames it into place.
 //!
-//! | data directory | is built in | and gets its name by |
+//! | Data directory | Built in | Final rename |
 //! | --- | --- | --- |
-//! | missing | `DATA-DIR.restore.tmp/data` | renaming that to `DATA-DIR` |
-//! | exists, without a member | `DATA-DIR/restore.tmp/data` | renaming `member` in it |
+//! | does not exist | `DATA-DIR.restore.tmp/data` | `data` to `DATA-DIR` |
+//! | exists without a member | `DATA-DIR/restore.tmp/data` | `data/member` to `DATA-DIR/member` |
 //!
-//! An existing directory may be a mount point and hold other files, such as `lost+found`. Only data
-//! of a member prevents a restore.
+//! An existing directory may be a mount point and contain other files, such as `lost+found`. Only
+//! existing member data prevents a restore.
 //!
-//! A log directory outside of the data directory gets its name first. A member whose db is missing
-//! does not start, while one whose log is missing would create a new cluster with old rows. Such a
-//! log is built in `WAL-DIR.restore.tmp/wal`. If its directory exists, the log is built in
-//! `WAL-DIR/restore.tmp/wal`, and its only segment is renamed.
+//! A WAL outside the data directory needs its own rename, which comes first: a member without its
+//! database refuses to start, whereas one without its WAL would bootstrap a new cluster with old
+//! rows. Such a WAL is built in `WAL-DIR.restore.tmp/wal`. If its directory already exists, it is
+//! built in `WAL-DIR/restore.tmp/wal`, and its single segment is renamed instead.
 //!
-//! A note in the staging directory, synced before that rename, says that the log belongs to this
-//! restore. So a run that finds a log without a data directory knows whether it may remove the log.
-//! A log to which anything was added is never removed. The note is locked while a restore runs.
+//! An owner file in the staging directory, synced before that rename, records that the WAL belongs
+//! to this restore. A later restore that finds a WAL without a data directory therefore knows
+//! whether it may remove it. A WAL that has been appended to is never removed. The owner file is
+//! also locked, which excludes concurrent restores.
 
 use std::path::{Path, PathBuf};
 
@@ -26,79 +27,80 @@ use mainstay_wal::Metadata;
 use crate::error::{BackupError, IoContext};
 use crate::log;
 
-/// Suffix of a directory that is being built.
+/// Suffix of a staging directory that is created next to its destination.
 pub const STAGING_SUFFIX: &str = ".restore.tmp";
-/// Name of the directory that is being built inside of an existing directory.
+/// Name of a staging directory that is created inside an existing destination.
 pub const STAGING_DIR: &str = "restore.tmp";
 
-/// File in the staging directory that names the restore.
+/// The file in the staging directory that identifies the restore, and serves as its lock.
 const OWNER_FILE: &str = "note";
 /// The future data directory, in the staging directory.
 const DATA_DIR: &str = "data";
 
-/// Staging directory of one restore, which is locked until it is dropped.
+/// The staging directory of a restore. It stays locked until this value is dropped.
 pub(crate) struct StagingDir<'a> {
     disk: &'a dyn Disk,
     data_dir: PathBuf,
-    /// Whether the data directory exists, without a member.
+    /// Whether the data directory existed before the restore.
     data_dir_exists: bool,
-    staging: PathBuf,
-    /// Path of the log below the data directory.
-    wal: PathBuf,
+    staging_path: PathBuf,
+    /// Path of the WAL relative to the data directory. Unused if the WAL is external.
+    relative_wal_dir: PathBuf,
     external_wal: Option<ExternalWal>,
-    /// Whether the log outside of the data directory has got its name.
+    /// Whether the external WAL has been renamed into place.
     is_wal_renamed: bool,
     owner_file: Box<dyn File>,
 }
 
-/// A log outside of the data directory.
+/// A WAL that is not covered by the data directory's rename, and so is staged separately.
 struct ExternalWal {
     wal_dir: PathBuf,
-    /// Whether the directory exists, without a log.
+    /// Whether `wal_dir` existed before the restore.
     exists: bool,
-    /// The staging directory of the log.
-    staging: PathBuf,
+    staging_path: PathBuf,
 }
 
 impl ExternalWal {
     fn find(disk: &dyn Disk, wal_dir: PathBuf) -> Result<ExternalWal, BackupError> {
-        let found = disk.metadata(&wal_dir).context("stat", &wal_dir)?;
-        if found.is_some_and(|found| !found.is_dir) {
+        let file_info = disk.metadata(&wal_dir).context("stat", &wal_dir)?;
+        if file_info.is_some_and(|file_info| !file_info.is_dir) {
             return Err(BackupError::WalDirExists(wal_dir));
         }
-        let is_there = found.is_some();
-        let staging =
-            if is_there { wal_dir.join(STAGING_DIR) } else { with_staging_suffix(&wal_dir)? };
-        Ok(ExternalWal { wal_dir, exists: is_there, staging })
+
+        let dir_exists = file_info.is_some();
+        let staging_path =
+            if dir_exists { wal_dir.join(STAGING_DIR) } else { with_staging_suffix(&wal_dir)? };
+        Ok(ExternalWal { wal_dir, exists: dir_exists, staging_path })
     }
 
-    fn staging_wal(&self) -> PathBuf {
-        self.staging.join("wal")
+    fn staged_wal_dir(&self) -> PathBuf {
+        self.staging_path.join("wal")
     }
 
-    /// Returns both staging directories that an earlier run may have used.
+    /// Returns both staging directories that an earlier restore may have used.
     fn staging_dirs(&self) -> impl Iterator<Item = PathBuf> + use<> {
         with_staging_suffix(&self.wal_dir).ok().into_iter().chain([self.wal_dir.join(STAGING_DIR)])
     }
 
-    /// Gives the log its name, which is not durable yet.
+    /// Moves the WAL to its final location. The caller must make the rename durable.
     fn rename_into_place(&self, disk: &dyn Disk) -> Result<(), BackupError> {
-        let building = self.staging_wal();
+        let staged_wal = self.staged_wal_dir();
         if !self.exists {
-            return disk.rename(&building, &self.wal_dir).context("rename", &building);
+            return disk.rename(&staged_wal, &self.wal_dir).context("rename", &staged_wal);
         }
-        let segments = disk.list(&building).context("list", &building)?;
+
+        let segments = disk.list(&staged_wal).context("list", &staged_wal)?;
         assert_eq!(segments.len(), 1, "the first entries of a cluster fit into one segment");
-        let segment = building.join(&segments[0]);
-        let name = self.wal_dir.join(&segments[0]);
-        disk.rename(&segment, &name).context("rename", &segment)
+        let source = staged_wal.join(&segments[0]);
+        let destination = self.wal_dir.join(&segments[0]);
+        disk.rename(&source, &destination).context("rename", &source)
     }
 }
 
-/// Name of the only segment that a restore makes.
+/// Name of the only WAL segment that a restore creates.
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
-/// Removes the log, and no other file in its directory.
+/// Removes a restored WAL, leaving any other files in its directory.
 fn remove_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<(), BackupError> {
     let path = wal_dir.join(FIRST_SEGMENT);
     if disk.metadata(&path).context("stat", &path)?.is_some() {
@@ -108,71 +110,76 @@ fn remove_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<(), BackupError> {
 }
 
 impl<'a> StagingDir<'a> {
-    /// Checks whether `data_dir` and `wal_dir` can be restored to, removes the files of an
-    /// interrupted run, and creates the staging directory. `metadata` names the member that the log
-    /// will belong to.
+    /// Checks that `data_dir` and `wal_dir` are valid destinations, cleans up after any interrupted
+    /// restore, and creates the staging directory. `metadata` identifies the owner of the new WAL.
     pub(crate) fn prepare(
         disk: &'a dyn Disk,
         data_dir: &Path,
         wal_dir: Option<&Path>,
         metadata: Metadata,
     ) -> Result<StagingDir<'a>, BackupError> {
-        let found = disk.metadata(data_dir).context("stat", data_dir)?;
-        if found.is_some_and(|found| !found.is_dir) {
+        let file_info = disk.metadata(data_dir).context("stat", data_dir)?;
+        if file_info.is_some_and(|file_info| !file_info.is_dir) {
             return Err(BackupError::DataDirNotEmpty(data_dir.to_owned()));
         }
-        let is_inside = found.is_some();
+        let data_dir_exists = file_info.is_some();
+
         let wal_dir = wal_dir.map_or_else(|| DataDir::new(data_dir).wal, Path::to_owned);
         if data_dir.starts_with(&wal_dir) {
-            return Err(BackupError::WalDirHolds(wal_dir));
+            return Err(BackupError::WalDirContainsDataDir(wal_dir));
         }
-        let below = wal_dir.strip_prefix(data_dir).ok().map(Path::to_owned);
-        let below = below.filter(|wal| !is_inside || wal.starts_with(DataDir::MEMBER));
-        let elsewhere = match &below {
+        // If the data directory exists, the final rename only moves its `member` subdirectory.
+        let relative_wal_dir = wal_dir
+            .strip_prefix(data_dir)
+            .ok()
+            .filter(|path| !data_dir_exists || path.starts_with(DataDir::MEMBER))
+            .map(Path::to_owned);
+        let external_wal = match &relative_wal_dir {
             Some(_) => None,
             None => Some(ExternalWal::find(disk, wal_dir)?),
         };
-        // An existing directory such as `.` or `/` has no name beside which a directory could be
-        // built.
-        let outside = if is_inside {
+
+        // An existing directory such as `.` or `/` has no file name to append the suffix to.
+        let sibling_staging = if data_dir_exists {
             with_staging_suffix(data_dir).ok()
         } else {
             Some(with_staging_suffix(data_dir)?)
         };
-        let inside = data_dir.join(STAGING_DIR);
-        let stagings = outside.iter().chain([&inside]);
-        let left = Leftovers::find(disk, stagings, elsewhere.as_ref(), metadata)?;
-        if found.is_some() {
+        let nested_staging = data_dir.join(STAGING_DIR);
+
+        let staging_paths = sibling_staging.iter().chain([&nested_staging]);
+        let leftovers =
+            RestoreLeftovers::find(disk, staging_paths, external_wal.as_ref(), metadata)?;
+        if data_dir_exists {
             check_no_member(disk, data_dir)?;
         }
-        if let Some(ExternalWal { wal_dir, .. }) = &elsewhere
-            && left.log.is_none()
+        if let Some(ExternalWal { wal_dir, .. }) = &external_wal
+            && leftovers.wal_dir.is_none()
             && mainstay_wal::exists(disk, wal_dir)?
         {
             return Err(BackupError::WalDirExists(wal_dir.clone()));
         }
-        left.remove(disk)?;
-        let staging = outside.filter(|_| !is_inside).unwrap_or(inside);
-        make_dir(disk, &staging)?;
-        let path = staging.join(OWNER_FILE);
+        leftovers.remove(disk)?;
+
+        let staging_path = sibling_staging.filter(|_| !data_dir_exists).unwrap_or(nested_staging);
+        create_dir_durably(disk, &staging_path)?;
+        let path = staging_path.join(OWNER_FILE);
         let owner_file = disk.open(&path, OpenMode::CreateNew).context("create", &path)?;
         if !owner_file.try_lock(LockKind::Flock).context("lock", &path)? {
-            return Err(BackupError::Busy(staging));
+            return Err(BackupError::Busy(staging_path));
         }
-        let wal = below.unwrap_or_default();
-        let data_dir = data_dir.to_owned();
-        let has_log_named = false;
+
         let staging_dir = StagingDir {
             disk,
-            data_dir,
-            data_dir_exists: is_inside,
-            staging,
-            wal,
-            external_wal: elsewhere,
-            is_wal_renamed: has_log_named,
+            data_dir: data_dir.to_owned(),
+            data_dir_exists,
+            staging_path,
+            relative_wal_dir: relative_wal_dir.unwrap_or_default(),
+            external_wal,
+            is_wal_renamed: false,
             owner_file,
         };
-        match staging_dir.write_owner(metadata) {
+        match staging_dir.initialize(metadata) {
             Ok(()) => Ok(staging_dir),
             Err(error) => {
                 staging_dir.roll_back();
@@ -181,151 +188,168 @@ impl<'a> StagingDir<'a> {
         }
     }
 
-    /// Writes the note and creates the directories.
-    fn write_owner(&self, metadata: Metadata) -> Result<(), BackupError> {
-        let path = self.staging.join(OWNER_FILE);
-        let wal_dir = self.external_wal.as_ref().map(|elsewhere| elsewhere.wal_dir.as_path());
+    /// Writes the owner file and creates the `snap` directory.
+    fn initialize(&self, metadata: Metadata) -> Result<(), BackupError> {
+        let path = self.staging_path.join(OWNER_FILE);
+        let wal_dir = self.external_wal.as_ref().map(|external_wal| external_wal.wal_dir.as_path());
         self.owner_file
-            .write_at(0, owner_text(metadata, wal_dir).as_bytes())
+            .write_at(0, format_owner_file(metadata, wal_dir).as_bytes())
             .context("write", &path)?;
-        let snap = self.snap_dir();
-        self.disk.create_dir_all(&snap).context("mkdir", &snap)
+
+        let snap_dir = self.snap_dir();
+        self.disk.create_dir_all(&snap_dir).context("mkdir", &snap_dir)
     }
 
-    fn data(&self) -> PathBuf {
-        self.staging.join(DATA_DIR)
+    fn staged_data_dir(&self) -> PathBuf {
+        self.staging_path.join(DATA_DIR)
     }
 
-    /// Returns the directory for the db and the `.snap` file, which exists.
+    /// Returns the staged directory for the database and the `.snap` file. It already exists.
     pub(crate) fn snap_dir(&self) -> PathBuf {
-        DataDir::new(&self.data()).snap
+        DataDir::new(&self.staged_data_dir()).snap
     }
 
-    /// Returns the directory for the log, which does not exist yet. The parent directory exists.
-    pub(crate) fn wal_dir(&self) -> Result<PathBuf, BackupError> {
+    /// Returns the path at which to stage the WAL, after creating its parent directory.
+    pub(crate) fn prepare_wal_dir(&self) -> Result<PathBuf, BackupError> {
         let path = match &self.external_wal {
-            Some(elsewhere) => elsewhere.staging_wal(),
-            None => self.data().join(&self.wal),
+            Some(external_wal) => external_wal.staged_wal_dir(),
+            None => self.staged_data_dir().join(&self.relative_wal_dir),
         };
-        if let Some(above) = path.parent() {
-            make_dir(self.disk, above)?;
+
+        if let Some(parent) = path.parent() {
+            create_dir_durably(self.disk, parent)?;
         }
         Ok(path)
     }
 
-    /// Makes everything durable and gives it its name, which is durable, too, when this function
-    /// returns.
+    /// Syncs the staged files, moves them to their final location, and makes the renames durable.
     pub(crate) fn rename_into_place(&mut self) -> Result<(), BackupError> {
-        sync_tree(self.disk, &self.data())?;
-        if let Some(elsewhere) = &self.external_wal {
-            let wal_dir = &elsewhere.wal_dir;
-            let building = &elsewhere.staging_wal();
-            sync_tree(self.disk, building)?;
-            let owner_file = self.staging.join(OWNER_FILE);
-            self.owner_file.sync().context("sync", &owner_file)?;
-            self.disk.sync_dir(&self.staging).context("sync", &self.staging)?;
-            sync_parent(self.disk, &self.staging)?;
-            elsewhere.rename_into_place(self.disk)?;
+        sync_tree(self.disk, &self.staged_data_dir())?;
+
+        if let Some(external_wal) = &self.external_wal {
+            let wal_dir = &external_wal.wal_dir;
+            let staged_wal = &external_wal.staged_wal_dir();
+            sync_tree(self.disk, staged_wal)?;
+
+            let owner_path = self.staging_path.join(OWNER_FILE);
+            self.owner_file.sync().context("sync", &owner_path)?;
+            self.disk.sync_dir(&self.staging_path).context("sync", &self.staging_path)?;
+            sync_parent(self.disk, &self.staging_path)?;
+
+            external_wal.rename_into_place(self.disk)?;
             self.is_wal_renamed = true;
-            match elsewhere.exists {
-                true => self.disk.sync_dir(wal_dir).context("sync", wal_dir)?,
-                false => sync_parent(self.disk, wal_dir)?,
+            if external_wal.exists {
+                self.disk.sync_dir(wal_dir).context("sync", wal_dir)?;
+            } else {
+                sync_parent(self.disk, wal_dir)?;
             }
         }
-        let (from, to) = match self.data_dir_exists {
-            true => (self.data().join(DataDir::MEMBER), self.data_dir.join(DataDir::MEMBER)),
-            false => (self.data(), self.data_dir.clone()),
-        };
-        self.disk.rename(&from, &to).context("rename", &from)?;
-        sync_parent(self.disk, &to)
+
+        let mut source = self.staged_data_dir();
+        let mut destination = self.data_dir.clone();
+        if self.data_dir_exists {
+            source.push(DataDir::MEMBER);
+            destination.push(DataDir::MEMBER);
+        }
+        self.disk.rename(&source, &destination).context("rename", &source)?;
+        sync_parent(self.disk, &destination)
     }
 
-    /// Removes the staging directory, in which only the note is left after the rename. If that
-    /// fails, the next run removes it.
+    /// Removes the staging directories after a successful restore. Errors are ignored, because only
+    /// the owner file remains in them.
     pub(crate) fn remove_staging(self) {
-        let elsewhere = self.external_wal.iter().map(|elsewhere| &elsewhere.staging);
-        for staging in elsewhere.chain([&self.staging]) {
-            if self.disk.remove_dir_all(staging).is_ok() {
-                // The removal need not be durable, either.
-                let _ = sync_parent(self.disk, staging);
+        let wal_staging_path = self.external_wal.iter().map(|wal| &wal.staging_path);
+        for staging_path in wal_staging_path.chain([&self.staging_path]) {
+            if self.disk.remove_dir_all(staging_path).is_ok() {
+                // It is harmless if a crash undoes the removal.
+                let _ = sync_parent(self.disk, staging_path);
             }
         }
     }
 
-    /// Removes everything after a failed restore, as far as the disk allows. The next run removes
-    /// the rest.
+    /// Cleans up after a failed restore, ignoring errors. The next restore removes the rest.
     pub(crate) fn roll_back(self) {
         let StagingDir {
             disk,
-            staging,
+            staging_path,
             data_dir,
-            external_wal: elsewhere,
-            data_dir_exists: is_inside,
-            is_wal_renamed: has_log_named,
+            external_wal,
+            data_dir_exists,
+            is_wal_renamed,
             ..
         } = &self;
-        // After a failed sync, the directory may or may not have got its name.
-        let named = if *is_inside { data_dir.join(DataDir::MEMBER) } else { data_dir.clone() };
-        if !matches!(disk.metadata(&named), Ok(None)) {
+
+        // If only the last sync failed, the data directory is already in place and needs its WAL.
+        let final_path =
+            if *data_dir_exists { data_dir.join(DataDir::MEMBER) } else { data_dir.clone() };
+        if !matches!(disk.metadata(&final_path), Ok(None)) {
             return;
         }
-        if let Some(ExternalWal { wal_dir, exists: is_there, staging }) = elsewhere {
-            if *has_log_named {
-                let _ = match is_there {
-                    true => remove_wal(*disk, wal_dir),
-                    false => disk.remove_dir_all(wal_dir).context("remove", wal_dir),
-                };
+
+        if let Some(ExternalWal {
+            wal_dir,
+            exists: wal_dir_exists,
+            staging_path: wal_staging_path,
+        }) = external_wal
+        {
+            if *is_wal_renamed {
+                if *wal_dir_exists {
+                    let _ = remove_wal(*disk, wal_dir);
+                } else {
+                    let _ = disk.remove_dir_all(wal_dir);
+                }
             }
-            let _ = disk.remove_dir_all(staging);
+            let _ = disk.remove_dir_all(wal_staging_path);
         }
-        let _ = disk.remove_dir_all(staging);
+        let _ = disk.remove_dir_all(staging_path);
     }
 }
 
-/// Files that an interrupted run has left.
-struct Leftovers {
-    /// Staging directories.
-    directories: Vec<PathBuf>,
-    /// A log that got its name, and to which nothing was added.
-    log: Option<PathBuf>,
+/// The files left by an interrupted restore.
+struct RestoreLeftovers {
+    staging_dirs: Vec<PathBuf>,
+    /// An external WAL that was renamed into place, and has not been appended to since.
+    wal_dir: Option<PathBuf>,
 }
 
-impl Leftovers {
+impl RestoreLeftovers {
     fn find<'p>(
         disk: &dyn Disk,
-        stagings: impl Iterator<Item = &'p PathBuf>,
-        elsewhere: Option<&ExternalWal>,
+        staging_paths: impl Iterator<Item = &'p PathBuf>,
+        external_wal: Option<&ExternalWal>,
         metadata: Metadata,
-    ) -> Result<Leftovers, BackupError> {
-        let mut left = Leftovers { directories: Vec::new(), log: None };
-        for staging in stagings {
-            if disk.metadata(staging).context("stat", staging)?.is_none() {
+    ) -> Result<RestoreLeftovers, BackupError> {
+        let mut leftovers = RestoreLeftovers { staging_dirs: Vec::new(), wal_dir: None };
+        for staging_path in staging_paths {
+            if disk.metadata(staging_path).context("stat", staging_path)?.is_none() {
                 continue;
             }
-            let owner = read_owner(disk, staging)?;
-            if let Some(ExternalWal { wal_dir, .. }) = elsewhere
-                && owner == owner_text(metadata, Some(wal_dir))
-                && log::is_untouched(disk, wal_dir, metadata)?
+
+            let owner = read_owner_file(disk, staging_path)?;
+            if let Some(ExternalWal { wal_dir, .. }) = external_wal
+                && owner == format_owner_file(metadata, Some(wal_dir))
+                && log::is_freshly_restored(disk, wal_dir, metadata)?
             {
-                left.log = Some(wal_dir.clone());
+                leftovers.wal_dir = Some(wal_dir.clone());
             }
-            left.directories.push(staging.clone());
+            leftovers.staging_dirs.push(staging_path.clone());
         }
-        for staging in elsewhere.into_iter().flat_map(ExternalWal::staging_dirs) {
-            if disk.metadata(&staging).context("stat", &staging)?.is_some() {
-                left.directories.push(staging);
+
+        for staging_path in external_wal.into_iter().flat_map(ExternalWal::staging_dirs) {
+            if disk.metadata(&staging_path).context("stat", &staging_path)?.is_some() {
+                leftovers.staging_dirs.push(staging_path);
             }
         }
-        Ok(left)
+        Ok(leftovers)
     }
 
-    /// Removes the files. The log goes first, because the note that names its owner must exist
-    /// until then.
+    /// Removes the leftovers, starting with the WAL, which only the owner file proves to be
+    /// removable.
     fn remove(&self, disk: &dyn Disk) -> Result<(), BackupError> {
-        if let Some(wal_dir) = &self.log {
+        if let Some(wal_dir) = &self.wal_dir {
             remove_wal(disk, wal_dir)?;
         }
-        for path in self.directories.iter().rev() {
+        for path in self.staging_dirs.iter().rev() {
             disk.remove_dir_all(path).context("remove", path)?;
             sync_parent(disk, path)?;
         }
@@ -333,46 +357,53 @@ impl Leftovers {
     }
 }
 
-/// Refuses a data directory with data of a member, or of a v2 proxy, beside which no member starts.
+/// Rejects a data directory that contains member data, or v2 proxy data, which prevents startup.
 fn check_no_member(disk: &dyn Disk, data_dir: &Path) -> Result<(), BackupError> {
-    let taken = || BackupError::DataDirNotEmpty(data_dir.to_owned());
-    let member = data_dir.join(DataDir::MEMBER);
-    let proxy = data_dir.join(DataDir::PROXY);
-    let is_there = |path: &Path| disk.metadata(path).map_err(|_| taken());
-    let is_free = match is_there(&member)? {
+    let not_empty_error = || BackupError::DataDirNotEmpty(data_dir.to_owned());
+    let member_dir = data_dir.join(DataDir::MEMBER);
+    let proxy_dir = data_dir.join(DataDir::PROXY);
+    let stat = |path: &Path| disk.metadata(path).map_err(|_| not_empty_error());
+
+    let is_member_dir_empty = match stat(&member_dir)? {
         None => true,
-        Some(found) => found.is_dir && disk.list(&member).map_err(|_| taken())?.is_empty(),
+        Some(file_info) => {
+            file_info.is_dir && disk.list(&member_dir).map_err(|_| not_empty_error())?.is_empty()
+        }
     };
-    if is_free && is_there(&proxy)?.is_none() { Ok(()) } else { Err(taken()) }
+    if is_member_dir_empty && stat(&proxy_dir)?.is_none() { Ok(()) } else { Err(not_empty_error()) }
 }
 
-/// Returns the text of the note in a staging directory, or an empty text without a note.
-fn read_owner(disk: &dyn Disk, staging: &Path) -> Result<String, BackupError> {
-    let path = staging.join(OWNER_FILE);
+/// Reads the owner file of a staging directory, or returns an empty string if there is none.
+/// Fails with `Busy` if a running restore holds its lock.
+fn read_owner_file(disk: &dyn Disk, staging_path: &Path) -> Result<String, BackupError> {
+    /// Large enough for an owner file with the longest possible path.
+    const OWNER_BYTES_MAX: usize = 16 << 10;
+
+    let path = staging_path.join(OWNER_FILE);
     if disk.metadata(&path).context("stat", &path)?.is_none() {
         return Ok(String::new());
     }
+
     let owner_file = disk.open(&path, OpenMode::ReadWrite).context("open", &path)?;
     if !owner_file.try_lock(LockKind::Flock).context("lock", &path)? {
-        return Err(BackupError::Busy(staging.to_owned()));
+        return Err(BackupError::Busy(staging_path.to_owned()));
     }
-    /// Longer than any path.
-    const OWNER_BYTES_MAX: usize = 16 << 10;
     let mut bytes = vec![0; OWNER_BYTES_MAX];
     let len = owner_file.read_at(0, &mut bytes).context("read", &path)?;
     Ok(String::from_utf8_lossy(&bytes[..len]).into_owned())
 }
 
-fn owner_text(metadata: Metadata, wal_dir: Option<&Path>) -> String {
-    let wal_dir = wal_dir.map(|path| format!("wal-dir {}\n", path.display())).unwrap_or_default();
+fn format_owner_file(metadata: Metadata, wal_dir: Option<&Path>) -> String {
+    let wal_dir_line =
+        wal_dir.map(|path| format!("wal-dir {}\n", path.display())).unwrap_or_default();
     let Metadata { member, cluster } = metadata;
-    format!("a restore builds here\nmember {member}\ncluster {cluster}\n{wal_dir}end\n")
+    format!("a restore builds here\nmember {member}\ncluster {cluster}\n{wal_dir_line}end\n")
 }
 
-/// Appends [`STAGING_SUFFIX`] to the name of a path.
+/// Appends [`STAGING_SUFFIX`] to the last component of a path.
 fn with_staging_suffix(path: &Path) -> Result<PathBuf, BackupError> {
     let Some(name) = path.file_name() else {
-        // The root, or `..`: no directory can be built beside it, and it is not empty.
+        // The path is `/` or ends in `..`, so it has no sibling and cannot be empty.
         return Err(BackupError::DataDirNotEmpty(path.to_owned()));
     };
     let mut name = name.to_owned();
@@ -380,34 +411,35 @@ fn with_staging_suffix(path: &Path) -> Result<PathBuf, BackupError> {
     Ok(path.with_file_name(name))
 }
 
-/// Creates a directory and its missing parents, with durable names.
-fn make_dir(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
-    let mut missing = Vec::new();
+/// Creates a directory and any missing parents, and syncs their directory entries.
+fn create_dir_durably(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
+    let mut missing_dirs = Vec::new();
     for dir in path.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
         if disk.metadata(dir).context("stat", dir)?.is_some() {
             break;
         }
-        missing.push(dir);
+        missing_dirs.push(dir);
     }
+
     disk.create_dir_all(path).context("mkdir", path)?;
-    for dir in missing.iter().rev() {
+    for dir in missing_dirs.iter().rev() {
         sync_parent(disk, dir)?;
     }
     Ok(())
 }
 
-/// Makes the name of `path` durable, or its absence.
+/// Makes the creation, rename or removal of `path` durable.
 fn sync_parent(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
-    let above = path.parent().unwrap_or(Path::new("/"));
-    let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
-    disk.sync_dir(above).context("sync", above)
+    let parent = path.parent().unwrap_or(Path::new("/"));
+    let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+    disk.sync_dir(parent).context("sync", parent)
 }
 
-/// Makes all names in and below a directory durable.
+/// Syncs a directory and all its subdirectories, but not the files in them.
 fn sync_tree(disk: &dyn Disk, dir: &Path) -> Result<(), BackupError> {
     for name in disk.list(dir).context("list", dir)? {
         let path = dir.join(name);
-        if disk.metadata(&path).context("stat", &path)?.is_some_and(|found| found.is_dir) {
+        if disk.metadata(&path).context("stat", &path)?.is_some_and(|file_info| file_info.is_dir) {
             sync_tree(disk, &path)?;
         }
     }

@@ -1,5 +1,5 @@
-//! Checks that rows are such as etcd writes. A checksum of pages does not show that, and a file may
-//! have none.
+//! Checks that etcd could have written each row. A checksum cannot prove this, and some files have
+//! no checksum at all.
 
 use bytes::Bytes;
 use mainstay_auth::{Auth, Rows};
@@ -12,7 +12,7 @@ use mainstay_types::{Revision, Version};
 
 use crate::error::BackupError;
 
-/// Reason why etcd would not have written a row.
+/// The reason why a row is invalid.
 #[derive(Debug, thiserror::Error)]
 enum RowError {
     #[error("the revision does not follow {0:?}")]
@@ -49,90 +49,94 @@ enum RowError {
     Cluster(#[from] mainstay_membership::RowError),
 }
 
-/// Checks every row of bucket `key`, in order, and remembers the first invalid one.
+/// Checks the rows of the `key` bucket in order, and remembers the first invalid one.
 #[derive(Debug, Default)]
 pub(crate) struct KeyRowValidator {
-    newest: Revision,
+    latest_revision: Revision,
     rows: u64,
     first_error: Option<(Vec<u8>, RowError)>,
 }
 
 impl KeyRowValidator {
-    pub(crate) fn row(&mut self, key: &[u8], value: &[u8]) {
+    pub(crate) fn add_row(&mut self, key: &[u8], value: &[u8]) {
         self.rows += 1;
         if self.first_error.is_none()
-            && let Err(why) = self.check(key, value)
+            && let Err(reason) = self.check_row(key, value)
         {
-            self.first_error = Some((key.to_vec(), why));
+            self.first_error = Some((key.to_vec(), reason));
         }
     }
 
-    fn check(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
-        let (revision, tombstone) = decode_revision(key)?;
-        if revision <= self.newest {
-            return Err(RowError::OutOfOrder(self.newest));
+    fn check_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
+        let (revision, is_tombstone) = decode_revision(key)?;
+        if revision <= self.latest_revision {
+            return Err(RowError::OutOfOrder(self.latest_revision));
         }
-        self.newest = revision;
+        self.latest_revision = revision;
         if revision.main > REVISION_MAX || u32::try_from(revision.sub).is_err() {
             return Err(RowError::RevisionTooHigh);
         }
-        // A restore with a raised revision leaves such a row (disk.md 8.1).
-        if value.is_empty() && !tombstone && revision.sub == 0 {
+
+        // A restore with a bumped revision leaves such an empty row (disk.md 8.1).
+        if value.is_empty() && !is_tombstone && revision.sub == 0 {
             return Ok(());
         }
+
         let kv = KeyValueRef::decode(value).ok_or(RowError::NoKeyValue)?;
         if kv.key.is_empty() {
             return Err(RowError::NoKey);
         }
-        if tombstone {
+        if is_tombstone {
             return Ok(());
         }
+
         if kv.mod_revision != revision.main {
             return Err(RowError::ModRevision(kv.mod_revision));
         }
         if kv.create_revision < 1 || kv.create_revision > kv.mod_revision {
             return Err(RowError::CreateRevision(kv.create_revision));
         }
-        // A version of 0 counts as 1, as in a start.
+        // Version 0 is accepted, because a member treats it as 1 at startup.
         if kv.version < 0 || kv.version > KEY_VERSION_MAX {
             return Err(RowError::KeyVersion(kv.version));
         }
         Ok(())
     }
 
-    /// Returns the newest revision (0 without rows) and the number of rows.
+    /// Returns the latest revision, which is 0 for an empty bucket, and the number of rows.
     pub(crate) fn finish(self) -> Result<(Revision, u64), BackupError> {
         match self.first_error {
-            None => Ok((self.newest, self.rows)),
-            Some((key, why)) => {
-                Err(BackupError::Row { bucket: "key".into(), key, why: why.to_string() })
+            None => Ok((self.latest_revision, self.rows)),
+            Some((key, reason)) => {
+                Err(BackupError::Row { bucket: "key".into(), key, reason: reason.to_string() })
             }
         }
     }
 }
 
-/// Values of the other buckets that a restore needs.
+/// The values that a restore needs from buckets other than `key`.
 #[derive(Debug, Default)]
-pub(crate) struct OtherRows {
-    /// The version of the schema, if the db has one.
+pub(crate) struct BucketSummary {
+    /// The schema version, if the database stores one.
     pub(crate) storage_version: Option<Version>,
-    /// The version of the cluster, if the db has one.
+    /// The cluster version, if the database stores one.
     pub(crate) cluster_version: Option<Version>,
-    /// Whether a downgrade was under way.
-    pub(crate) downgrading: bool,
-    /// The type of the gravest alarm, if one is raised.
+    /// Whether a downgrade was in progress.
+    pub(crate) is_downgrading: bool,
+    /// The most severe active alarm.
     pub(crate) alarm: Option<pb::AlarmType>,
 }
 
-/// Checks that the buckets are etcd's. A newer version may have more buckets. But if a known bucket
-/// is missing and there is an unknown one, a name is damaged.
+/// Checks that the required etcd buckets exist. Unknown buckets may come from a newer version, but
+/// if a known bucket is missing as well, its name has probably been corrupted.
 pub(crate) fn check_buckets(reader: &Reader) -> Result<(), BackupError> {
-    let found = reader.buckets()?;
+    let bucket_names = reader.buckets()?;
     let is_known = |name: &Bytes| Bucket::ALL.iter().any(|bucket| bucket.name() == name);
-    let has_unknown = !found.iter().all(is_known);
+    let has_unknown = !bucket_names.iter().all(is_known);
+
     for bucket in Bucket::ALL {
-        let is_needed = has_unknown || matches!(bucket, Bucket::Key | Bucket::Meta);
-        if is_needed && !found.iter().any(|name| name == bucket.name()) {
+        let is_required = has_unknown || matches!(bucket, Bucket::Key | Bucket::Meta);
+        if is_required && !bucket_names.iter().any(|name| name == bucket.name()) {
             let name = String::from_utf8_lossy(bucket.name()).into_owned();
             return Err(BackupError::NotEtcd(name));
         }
@@ -140,10 +144,11 @@ pub(crate) fn check_buckets(reader: &Reader) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Checks every row of the other buckets, except those of members, which a restore replaces.
-pub(crate) fn check_other_buckets(reader: &Reader) -> Result<OtherRows, BackupError> {
-    let mut others = OtherRows::default();
-    for_each_row(reader, Bucket::Meta, |key, value| check_meta(key, &value, &mut others))?;
+/// Checks the rows of all buckets except `key` and the member buckets, which a restore replaces.
+pub(crate) fn check_other_buckets(reader: &Reader) -> Result<BucketSummary, BackupError> {
+    let mut summary = BucketSummary::default();
+    for_each_row(reader, Bucket::Meta, |key, value| check_meta(key, &value, &mut summary))?;
+
     for_each_row(reader, Bucket::Lease, |key, value| {
         let lease = leasepb::Lease::decode(value)?;
         if key != lease.id.to_be_bytes() {
@@ -151,27 +156,32 @@ pub(crate) fn check_other_buckets(reader: &Reader) -> Result<OtherRows, BackupEr
         }
         Ok(())
     })?;
+
     for_each_row(reader, Bucket::Alarm, |key, _| {
         let alarm = pb::AlarmMember::decode(key)?.alarm();
-        others.alarm = others.alarm.max(Some(alarm).filter(|kind| *kind != pb::AlarmType::None));
+        if alarm != pb::AlarmType::None {
+            summary.alarm = summary.alarm.max(Some(alarm));
+        }
         Ok(())
     })?;
-    let mut cluster = Membership::default();
+
+    let mut membership = Membership::default();
     for_each_row(reader, Bucket::Cluster, |key, value| {
-        let loaded = match key {
-            b"clusterVersion" => cluster.load_version(&value),
-            b"downgrade" => cluster.load_downgrade(&value),
+        let result = match key {
+            b"clusterVersion" => membership.load_version(&value),
+            b"downgrade" => membership.load_downgrade(&value),
             _ => Ok(()),
         };
-        loaded.map_err(RowError::from)
+        result.map_err(RowError::from)
     })?;
-    others.cluster_version = cluster.version();
-    others.downgrading = cluster.downgrade().enabled;
+    summary.cluster_version = membership.version();
+    summary.is_downgrading = membership.downgrade().enabled;
+
     check_auth(reader)?;
-    Ok(others)
+    Ok(summary)
 }
 
-fn check_meta(key: &[u8], value: &Bytes, others: &mut OtherRows) -> Result<(), RowError> {
+fn check_meta(key: &[u8], value: &Bytes, summary: &mut BucketSummary) -> Result<(), RowError> {
     match key {
         meta::CONSISTENT_INDEX | meta::TERM if value.len() != 8 => {
             Err(RowError::Length(value.len()))
@@ -184,13 +194,13 @@ fn check_meta(key: &[u8], value: &Bytes, others: &mut OtherRows) -> Result<(), R
             Ok(())
         }
         meta::CONF_STATE => {
-            let json = serde_json::from_slice::<serde_json::Value>(value);
-            json.map(drop).map_err(RowError::from)
+            serde_json::from_slice::<serde_json::Value>(value)?;
+            Ok(())
         }
         meta::STORAGE_VERSION => {
             let text = std::str::from_utf8(value)?;
             let version: Version = text.parse()?;
-            others.storage_version = Some(version.without_patch());
+            summary.storage_version = Some(version.without_patch());
             Ok(())
         }
         _ => Ok(()),
@@ -199,20 +209,23 @@ fn check_meta(key: &[u8], value: &Bytes, others: &mut OtherRows) -> Result<(), R
 
 fn check_auth(reader: &Reader) -> Result<(), BackupError> {
     let rows = Rows {
-        auth: rows_of(reader, Bucket::Auth)?,
-        users: rows_of(reader, Bucket::AuthUsers)?,
-        roles: rows_of(reader, Bucket::AuthRoles)?,
+        auth: read_rows(reader, Bucket::Auth)?,
+        users: read_rows(reader, Bucket::AuthUsers)?,
+        roles: read_rows(reader, Bucket::AuthRoles)?,
     };
-    let wrong = |error: mainstay_auth::RowError| BackupError::Row {
+    let to_row_error = |error: mainstay_auth::RowError| BackupError::Row {
         bucket: error.bucket.to_owned(),
         key: error.key.into_bytes(),
-        why: error.why,
+        reason: error.why,
     };
-    Auth::load(rows).map(drop).map_err(wrong)
+    Auth::load(rows).map(drop).map_err(to_row_error)
 }
 
 /// Returns all rows of a small bucket, or none when the bucket is missing.
-pub(crate) fn rows_of(reader: &Reader, bucket: Bucket) -> Result<Vec<(Bytes, Bytes)>, BackupError> {
+pub(crate) fn read_rows(
+    reader: &Reader,
+    bucket: Bucket,
+) -> Result<Vec<(Bytes, Bytes)>, BackupError> {
     let mut rows = Vec::new();
     for_each_row(reader, bucket, |key, value| {
         rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(&value)));
@@ -221,21 +234,21 @@ pub(crate) fn rows_of(reader: &Reader, bucket: Bucket) -> Result<Vec<(Bytes, Byt
     Ok(rows)
 }
 
-/// Passes every row of a bucket to `visit`, and converts its error into one of that row.
+/// Passes every row of a bucket to `visit`, and adds the bucket and key to any error.
 fn for_each_row(
     reader: &Reader,
     bucket: Bucket,
     mut visit: impl FnMut(&[u8], Bytes) -> Result<(), RowError>,
 ) -> Result<(), BackupError> {
     let mut cursor = reader.cursor(bucket.name())?;
-    let mut next = cursor.first()?;
-    while let Some((key, value)) = next {
-        visit(&key, value).map_err(|why| BackupError::Row {
+    let mut next_row = cursor.first()?;
+    while let Some((key, value)) = next_row {
+        visit(&key, value).map_err(|reason| BackupError::Row {
             bucket: String::from_utf8_lossy(bucket.name()).into_owned(),
             key: key.to_vec(),
-            why: why.to_string(),
+            reason: reason.to_string(),
         })?;
-        next = cursor.next()?;
+        next_row = cursor.next()?;
     }
     Ok(())
 }
@@ -246,7 +259,7 @@ mod tests {
 
     use super::*;
 
-    fn kv() -> KeyValueRef<'static> {
+    fn valid_kv() -> KeyValueRef<'static> {
         KeyValueRef {
             key: b"k",
             create_revision: 2,
@@ -257,45 +270,65 @@ mod tests {
         }
     }
 
-    fn validate(rows: &[(Revision, bool, &[u8])]) -> Result<(Revision, u64), BackupError> {
-        let mut all = KeyRowValidator::default();
-        for (revision, tombstone, value) in rows {
-            all.row(&encode_revision(*revision, *tombstone), value);
+    fn validate_key_rows(rows: &[(Revision, bool, &[u8])]) -> Result<(Revision, u64), BackupError> {
+        let mut validator = KeyRowValidator::default();
+        for (revision, is_tombstone, value) in rows {
+            validator.add_row(&encode_revision(*revision, *is_tombstone), value);
         }
-        all.finish()
+        validator.finish()
     }
 
     #[test]
-    fn rows_that_etcd_writes_are_accepted() {
-        let put = encode_key_value(&kv());
-        let gone = encode_key_value(&KeyValueRef { key: b"k", ..KeyValueRef::default() });
-        let at = Revision::new;
-        let rows: [(Revision, bool, &[u8]); 3] =
-            [(at(5, 1), false, &put), (at(6, 0), true, &gone), (at(1000, 0), false, b"")];
-        assert_eq!(validate(&rows).expect("right"), (at(1000, 0), 3));
-        assert_eq!(validate(&[]).expect("nothing"), (Revision::default(), 0));
-    }
-
-    #[test]
-    fn rows_that_etcd_does_not_write_are_found() {
-        let at = Revision::new;
-        let mut all = KeyRowValidator::default();
-        all.row(b"five", b"");
-        assert!(all.finish().is_err(), "no revision");
-        let put = encode_key_value(&kv());
-        assert!(validate(&[(at(5, 0), false, &put), (at(5, 0), true, &put)]).is_err(), "twice");
-        assert!(validate(&[(at(4, 0), false, &put)]).is_err(), "of another revision");
-        assert!(validate(&[(at(5, 1), false, b"")]).is_err(), "empty");
-        assert!(validate(&[(at(5, 0), false, b"\xff")]).is_err(), "not a key-value");
-        let wrong = [
-            KeyValueRef { key: b"", ..kv() },
-            KeyValueRef { create_revision: 6, ..kv() },
-            KeyValueRef { create_revision: 0, ..kv() },
-            KeyValueRef { version: -1, ..kv() },
+    fn key_row_validator_accepts_puts_tombstones_and_bump_rows() {
+        let put_value = encode_key_value(&valid_kv());
+        let tombstone_value =
+            encode_key_value(&KeyValueRef { key: b"k", ..KeyValueRef::default() });
+        let revision = Revision::new;
+        let rows: [(Revision, bool, &[u8]); 3] = [
+            (revision(5, 1), false, &put_value),
+            (revision(6, 0), true, &tombstone_value),
+            (revision(1000, 0), false, b""),
         ];
-        for kv in wrong {
+
+        assert_eq!(validate_key_rows(&rows).expect("the rows are valid"), (revision(1000, 0), 3));
+        assert_eq!(
+            validate_key_rows(&[]).expect("an empty bucket is valid"),
+            (Revision::default(), 0)
+        );
+    }
+
+    #[test]
+    fn key_row_validator_rejects_malformed_rows() {
+        let revision = Revision::new;
+        let mut validator = KeyRowValidator::default();
+        validator.add_row(b"five", b"");
+        assert!(validator.finish().is_err(), "key is not a revision");
+
+        let put_value = encode_key_value(&valid_kv());
+        assert!(
+            validate_key_rows(&[
+                (revision(5, 0), false, &put_value),
+                (revision(5, 0), true, &put_value)
+            ])
+            .is_err(),
+            "duplicate revision"
+        );
+        assert!(
+            validate_key_rows(&[(revision(4, 0), false, &put_value)]).is_err(),
+            "wrong mod revision"
+        );
+        assert!(validate_key_rows(&[(revision(5, 1), false, b"")]).is_err(), "empty");
+        assert!(validate_key_rows(&[(revision(5, 0), false, b"\xff")]).is_err(), "not a key-value");
+
+        let invalid_kvs = [
+            KeyValueRef { key: b"", ..valid_kv() },
+            KeyValueRef { create_revision: 6, ..valid_kv() },
+            KeyValueRef { create_revision: 0, ..valid_kv() },
+            KeyValueRef { version: -1, ..valid_kv() },
+        ];
+        for kv in invalid_kvs {
             let value = encode_key_value(&kv);
-            assert!(validate(&[(at(5, 0), false, &value)]).is_err(), "{kv:?}");
+            assert!(validate_key_rows(&[(revision(5, 0), false, &value)]).is_err(), "{kv:?}");
         }
     }
 }

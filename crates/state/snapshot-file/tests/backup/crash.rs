@@ -1,4 +1,4 @@
-//! Interrupted restores: the directory is complete or missing, and the next restore works.
+//! Tests that an interrupted restore leaves a complete directory or none, and can be retried.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,169 +10,200 @@ use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
 use mainstay_snapshot_file::{BackupError, Restore, STAGING_DIR, STAGING_SUFFIX};
 
 use crate::support::{
-    DATA, Sample, check_log, disk_with, files, initial_members, open, restore_options, run_restore,
+    DATA_DIR, SampleSnapshot, assert_restored_wal, disk_with_snapshot, initial_members,
+    open_restored_db, read_files, restore_options, run_restore,
 };
 
-type Files = BTreeMap<String, Vec<u8>>;
+type FileContents = BTreeMap<String, Vec<u8>>;
 
 /// The state of the directories before a restore.
 #[derive(Clone, Copy, Debug)]
-struct Layout {
+struct DirectoryLayout {
     /// Whether the data directory exists, like the root of a volume.
     data_dir_exists: bool,
     wal_dir: Option<&'static str>,
-    /// Whether the directory for the log exists.
+    /// Whether the WAL directory exists.
     wal_dir_exists: bool,
 }
 
-const USUAL: Layout = Layout { data_dir_exists: false, wal_dir: None, wal_dir_exists: false };
-const SHAPES: [Layout; 8] = [
-    USUAL,
-    Layout { data_dir_exists: true, ..USUAL },
-    Layout { wal_dir: Some("/log/deep/wal"), ..USUAL },
-    Layout { data_dir_exists: true, wal_dir: Some("/log/wal"), ..USUAL },
-    Layout { wal_dir: Some("/var/m/wal"), ..USUAL },
-    Layout { data_dir_exists: true, wal_dir: Some("/var/m/wal"), ..USUAL },
-    Layout { wal_dir: Some("/log"), wal_dir_exists: true, ..USUAL },
-    Layout { data_dir_exists: true, wal_dir: Some("/var/m/wal"), wal_dir_exists: true },
+const DEFAULT_LAYOUT: DirectoryLayout =
+    DirectoryLayout { data_dir_exists: false, wal_dir: None, wal_dir_exists: false };
+const LAYOUTS: [DirectoryLayout; 8] = [
+    DEFAULT_LAYOUT,
+    DirectoryLayout { data_dir_exists: true, ..DEFAULT_LAYOUT },
+    DirectoryLayout { wal_dir: Some("/log/deep/wal"), ..DEFAULT_LAYOUT },
+    DirectoryLayout { data_dir_exists: true, wal_dir: Some("/log/wal"), ..DEFAULT_LAYOUT },
+    DirectoryLayout { wal_dir: Some("/var/m/wal"), ..DEFAULT_LAYOUT },
+    DirectoryLayout { data_dir_exists: true, wal_dir: Some("/var/m/wal"), ..DEFAULT_LAYOUT },
+    DirectoryLayout { wal_dir: Some("/log"), wal_dir_exists: true, ..DEFAULT_LAYOUT },
+    DirectoryLayout { data_dir_exists: true, wal_dir: Some("/var/m/wal"), wal_dir_exists: true },
 ];
 
-impl Layout {
-    fn disk(self, file: &[u8]) -> SimDisk {
-        let disk = disk_with(file);
-        let data_dir = self.data_dir_exists.then_some(DATA);
+impl DirectoryLayout {
+    fn create_disk(self, file: &[u8]) -> SimDisk {
+        let disk = disk_with_snapshot(file);
+        let data_dir = self.data_dir_exists.then_some(DATA_DIR);
         for dir in data_dir.into_iter().chain(self.wal_dir.filter(|_| self.wal_dir_exists)) {
             let dir = Path::new(dir);
             disk.create_dir_all(&dir.join("lost+found")).unwrap();
-            for changed in dir.ancestors() {
-                disk.sync_dir(changed).unwrap();
+            for ancestor in dir.ancestors() {
+                disk.sync_dir(ancestor).unwrap();
             }
         }
         disk
     }
 
-    fn wal(self) -> String {
-        self.wal_dir.map_or_else(|| format!("{DATA}/member/wal"), str::to_owned)
+    fn wal_path(self) -> String {
+        self.wal_dir.map_or_else(|| format!("{DATA_DIR}/member/wal"), str::to_owned)
     }
 
-    fn wanted<'a>(self, usual: &Restore<'a>) -> Restore<'a> {
-        Restore { wal_dir: self.wal_dir.map(Path::new), ..*usual }
+    fn adapt_options<'a>(self, default_options: &Restore<'a>) -> Restore<'a> {
+        Restore { wal_dir: self.wal_dir.map(Path::new), ..*default_options }
     }
 
-    /// Checks that the restored directory is complete or missing, and that the next restore
-    /// completes it. Returns whether it was complete.
-    fn check(self, disk: &SimDisk, whole: &Files, usual: &Restore<'_>) -> anyhow::Result<bool> {
-        let wanted = self.wanted(usual);
-        let found: Files = without_staging(&files(disk));
-        let is_there = found.keys().any(|path| path.starts_with("/var/m/member/"));
-        if is_there {
-            let same = |path: &String| found.get(path) == whole.get(path);
-            if let Some(path) = whole.keys().chain(found.keys()).find(|path| !same(path)) {
-                bail!("there, but {path} is not as it should be");
+    /// Checks that the data directory is either complete, or absent and restorable by a retry.
+    /// Returns whether it was complete.
+    fn check_recovery(
+        self,
+        disk: &SimDisk,
+        expected_files: &FileContents,
+        default_options: &Restore<'_>,
+    ) -> anyhow::Result<bool> {
+        let options = self.adapt_options(default_options);
+        let actual_files: FileContents = without_staging(&read_files(disk));
+        let is_restored = actual_files.keys().any(|path| path.starts_with("/var/m/member/"));
+
+        if is_restored {
+            let is_identical = |path: &String| actual_files.get(path) == expected_files.get(path);
+            if let Some(path) =
+                expected_files.keys().chain(actual_files.keys()).find(|path| !is_identical(path))
+            {
+                bail!("the data directory exists, but {path} differs");
             }
-            check_log(disk, &self.wal(), 2);
-            return match run_restore(disk, &wanted) {
+            assert_restored_wal(disk, &self.wal_path(), 2);
+            return match run_restore(disk, &options) {
                 Err(BackupError::DataDirNotEmpty(_)) => Ok(true),
                 other => Err(anyhow!("a second restore must be refused: {other:?}")),
             };
         }
-        run_restore(disk, &wanted)
-            .map_err(|why| anyhow!("not there, but cannot be restored: {why}"))?;
-        if files(disk) == *whole { Ok(false) } else { Err(anyhow!("restored otherwise")) }
+
+        run_restore(disk, &options)
+            .map_err(|error| anyhow!("the data directory is absent, but a retry fails: {error}"))?;
+        if read_files(disk) != *expected_files {
+            bail!("the retry produced different files");
+        }
+        Ok(false)
     }
 }
 
 /// Returns the files outside of staging directories.
-fn without_staging(files: &Files) -> Files {
-    let built =
+fn without_staging(files: &FileContents) -> FileContents {
+    let is_staged =
         |path: &str| path.contains(STAGING_SUFFIX) || path.contains(&format!("/{STAGING_DIR}/"));
-    let named = files.iter().filter(|(path, _)| !built(path));
-    named.map(|(path, bytes)| (path.clone(), bytes.clone())).collect()
+    let final_files = files.iter().filter(|(path, _)| !is_staged(path));
+    final_files.map(|(path, bytes)| (path.clone(), bytes.clone())).collect()
 }
 
 #[test]
-fn a_power_cut_at_any_step_leaves_nothing_or_everything() {
-    let file = Sample::default().file();
-    let founders = initial_members();
-    for shape in SHAPES {
-        let usual = restore_options(&founders);
-        let disk = shape.disk(&file);
-        run_restore(&disk, &shape.wanted(&usual)).unwrap();
-        let whole = files(&disk);
-        assert_eq!(whole, without_staging(&whole), "nothing is left behind");
-        check_log(&disk, &shape.wal(), 2);
-        open(&disk);
+fn restore_is_atomic_under_power_loss_at_every_step() {
+    let file = SampleSnapshot::default().build_file();
+    let members = initial_members();
+    for layout in LAYOUTS {
+        let default_options = restore_options(&members);
+        let disk = layout.create_disk(&file);
+        run_restore(&disk, &layout.adapt_options(&default_options)).unwrap();
+        let expected_files = read_files(&disk);
+        assert_eq!(expected_files, without_staging(&expected_files), "no staging files remain");
+        assert_restored_wal(&disk, &layout.wal_path(), 2);
+        open_restored_db(&disk);
 
-        let disk = shape.disk(&file);
-        let cut = Arc::new(Mutex::new(Vec::new()));
-        let seen = Arc::clone(&cut);
+        let disk = layout.create_disk(&file);
+        let recorded_crashes = Arc::new(Mutex::new(Vec::new()));
+        let crash_sink = Arc::clone(&recorded_crashes);
         disk.observe(move |disk, step| {
-            for way in Unsynced::ALL {
-                let what = format!("before step {} ({:?}), {way:?}", step.number, step.kind);
-                seen.lock().unwrap().push((what, disk.crash_with(way, step.number)));
+            for crash_mode in Unsynced::ALL {
+                let context =
+                    format!("before step {} ({:?}), {crash_mode:?}", step.number, step.kind);
+                crash_sink
+                    .lock()
+                    .unwrap()
+                    .push((context, disk.crash_with(crash_mode, step.number)));
             }
         });
-        run_restore(&disk, &shape.wanted(&usual)).unwrap();
-        let mut there = 0;
-        let cuts = std::mem::take(&mut *cut.lock().unwrap());
-        assert!(cuts.len() > 100, "{} cuts", cuts.len());
-        for (what, disk) in &cuts {
-            let judged = shape.check(disk, &whole, &usual);
-            there += u64::from(judged.unwrap_or_else(|why| panic!("{shape:?}, cut {what}: {why}")));
+        run_restore(&disk, &layout.adapt_options(&default_options)).unwrap();
+
+        let mut restored_count = 0;
+        let crashes = std::mem::take(&mut *recorded_crashes.lock().unwrap());
+        assert!(crashes.len() > 100, "only {} crashes", crashes.len());
+        for (context, disk) in &crashes {
+            let is_restored = layout
+                .check_recovery(disk, &expected_files, &default_options)
+                .unwrap_or_else(|error| panic!("{layout:?}, crash {context}: {error}"));
+            restored_count += u64::from(is_restored);
         }
-        assert!(there > 0, "{shape:?}: a cut at the end must have found it there");
+        assert!(restored_count > 0, "{layout:?}: a late crash must leave a complete directory");
     }
 }
 
-/// A restore that has returned survives a power cut.
 #[test]
-fn a_finished_restore_is_durable() {
-    let file = Sample::default().file();
-    let founders = initial_members();
-    for shape in SHAPES {
-        let disk = shape.disk(&file);
-        run_restore(&disk, &shape.wanted(&restore_options(&founders))).unwrap();
-        let whole = files(&disk);
+fn completed_restore_survives_power_loss() {
+    let file = SampleSnapshot::default().build_file();
+    let members = initial_members();
+    for layout in LAYOUTS {
+        let disk = layout.create_disk(&file);
+        run_restore(&disk, &layout.adapt_options(&restore_options(&members))).unwrap();
+        let expected_files = read_files(&disk);
+
         assert_eq!(
-            without_staging(&files(&disk.crash_with(Unsynced::Lost, 1))),
-            whole,
-            "{shape:?}"
+            without_staging(&read_files(&disk.crash_with(Unsynced::Lost, 1))),
+            expected_files,
+            "{layout:?}"
         );
     }
 }
 
 #[test]
-fn a_disk_that_fails_leaves_nothing_or_everything() {
-    let file = Sample::default().file();
-    let founders = initial_members();
-    let usual = restore_options(&founders);
-    for shape in SHAPES {
-        let disk = shape.disk(&file);
-        run_restore(&disk, &shape.wanted(&usual)).unwrap();
-        let whole = files(&disk);
+fn restore_is_atomic_under_disk_errors() {
+    let file = SampleSnapshot::default().build_file();
+    let members = initial_members();
+    let default_options = restore_options(&members);
+    for layout in LAYOUTS {
+        let disk = layout.create_disk(&file);
+        run_restore(&disk, &layout.adapt_options(&default_options)).unwrap();
+        let expected_files = read_files(&disk);
+
         for call in [FailingCall::Read, FailingCall::Write, FailingCall::Sync, FailingCall::SyncDir]
         {
             let mut failures = 0;
-            let mut passed = 0;
-            for nth in 1.. {
-                let disk = shape.disk(&file);
-                disk.fail(call, nth);
-                if run_restore(&disk, &shape.wanted(&usual)).is_ok() {
-                    // The failing call came after the name was durable, or there are not so many
-                    // calls.
-                    passed += 1;
-                    if passed > 4 {
+            let mut successes = 0;
+            for call_number in 1.. {
+                let disk = layout.create_disk(&file);
+                disk.fail(call, call_number);
+                if run_restore(&disk, &layout.adapt_options(&default_options)).is_ok() {
+                    // Either the failure came after the rename was durable, or the restore makes
+                    // fewer calls than this.
+                    successes += 1;
+                    if successes > 4 {
                         break;
                     }
                     continue;
                 }
+
                 failures += 1;
-                let what = format!("{shape:?}, {call:?} {nth}");
-                let left = files(&disk);
-                let is_there = left.keys().any(|path| path.starts_with("/var/m/member/"));
-                assert!(is_there || left.is_empty(), "{what}: {:?}", left.keys());
-                let judged = shape.check(&disk, &whole, &usual);
-                assert_eq!(judged.unwrap_or_else(|why| panic!("{what}: {why}")), is_there);
+                let context = format!("{layout:?}, {call:?} {call_number}");
+                let remaining_files = read_files(&disk);
+                let is_restored =
+                    remaining_files.keys().any(|path| path.starts_with("/var/m/member/"));
+                assert!(
+                    is_restored || remaining_files.is_empty(),
+                    "{context}: {:?}",
+                    remaining_files.keys()
+                );
+                let result = layout.check_recovery(&disk, &expected_files, &default_options);
+                assert_eq!(
+                    result.unwrap_or_else(|error| panic!("{context}: {error}")),
+                    is_restored
+                );
             }
             assert!(failures > 2, "{call:?}: {failures} failures");
         }
@@ -180,80 +211,93 @@ fn a_disk_that_fails_leaves_nothing_or_everything() {
 }
 
 #[test]
-fn a_full_disk_leaves_nothing() {
-    let file = Sample::default().file();
-    let founders = initial_members();
-    let usual = restore_options(&founders);
-    let disk = SHAPES[0].disk(&file);
-    run_restore(&disk, &usual).unwrap();
-    let whole = files(&disk);
-    let needed: usize = whole.values().map(Vec::len).sum::<usize>() + file.len();
-    for room in (file.len()..needed).step_by(700) {
-        let disk = SHAPES[0].disk(&file);
-        disk.set_capacity(Some(room as u64));
-        run_restore(&disk, &usual).expect_err("no room");
-        assert_eq!(files(&disk), Files::new(), "room for {room} bytes");
+fn restore_on_full_disk_leaves_no_files() {
+    let file = SampleSnapshot::default().build_file();
+    let members = initial_members();
+    let default_options = restore_options(&members);
+    let disk = LAYOUTS[0].create_disk(&file);
+    run_restore(&disk, &default_options).unwrap();
+    let expected_files = read_files(&disk);
+
+    let required_bytes: usize = expected_files.values().map(Vec::len).sum::<usize>() + file.len();
+    for capacity in (file.len()..required_bytes).step_by(700) {
+        let disk = LAYOUTS[0].create_disk(&file);
+        disk.set_capacity(Some(capacity as u64));
+        run_restore(&disk, &default_options).expect_err("the disk is full");
+        assert_eq!(read_files(&disk), FileContents::new(), "capacity of {capacity} bytes");
+
         disk.set_capacity(None);
-        run_restore(&disk, &usual).unwrap();
-        assert_eq!(files(&disk), whole);
+        run_restore(&disk, &default_options).unwrap();
+        assert_eq!(read_files(&disk), expected_files);
     }
 }
 
-/// Of two restores at one time, the second is refused and disturbs nothing.
 #[test]
-fn two_restores_do_not_mix() {
-    let file = Sample::default().file();
-    let founders = initial_members();
-    let usual = restore_options(&founders);
-    let disk = SHAPES[0].disk(&file);
-    run_restore(&disk, &usual).unwrap();
-    let whole = files(&disk);
-    let disk = SHAPES[0].disk(&file);
-    let other = disk.clone();
-    let shared: Arc<dyn Disk> = Arc::new(disk.clone());
-    let mut refused = 0;
-    mainstay_snapshot_file::restore(&shared, &usual, &mut |_| {
-        let second = run_restore(&other, &usual);
-        assert!(matches!(second, Err(BackupError::Busy(_))), "{second:?}");
-        refused += 1;
+fn concurrent_restore_is_rejected_without_disturbing_first_restore() {
+    let file = SampleSnapshot::default().build_file();
+    let members = initial_members();
+    let default_options = restore_options(&members);
+    let disk = LAYOUTS[0].create_disk(&file);
+    run_restore(&disk, &default_options).unwrap();
+    let expected_files = read_files(&disk);
+
+    let disk = LAYOUTS[0].create_disk(&file);
+    let second_disk = disk.clone();
+    let first_disk: Arc<dyn Disk> = Arc::new(disk.clone());
+    let mut rejections = 0;
+    mainstay_snapshot_file::restore(&first_disk, &default_options, &mut |_| {
+        let second_result = run_restore(&second_disk, &default_options);
+        assert!(matches!(second_result, Err(BackupError::Busy(_))), "{second_result:?}");
+        rejections += 1;
     })
     .unwrap();
-    assert!(refused > 3);
-    assert_eq!(files(&disk), whole);
+
+    assert!(rejections > 3);
+    assert_eq!(read_files(&disk), expected_files);
 }
 
-/// A log to which entries were added does not belong to an interrupted restore.
+/// Only an unmodified WAL from the same restore may be cleaned up as a leftover.
 #[test]
-fn a_log_that_was_added_to_is_not_removed() {
-    let file = Sample::default().file();
-    let founders = initial_members();
-    let shape = SHAPES[2];
-    let usual = restore_options(&founders);
-    let disk = shape.disk(&file);
-    let left = Arc::new(Mutex::new(None));
-    let seen = Arc::clone(&left);
+fn restore_does_not_remove_modified_or_foreign_wal() {
+    let file = SampleSnapshot::default().build_file();
+    let members = initial_members();
+    let layout = LAYOUTS[2];
+    let default_options = restore_options(&members);
+
+    // Capture the disk between the renames of the WAL and of the data directory.
+    let disk = layout.create_disk(&file);
+    let captured_disk = Arc::new(Mutex::new(None));
+    let disk_sink = Arc::clone(&captured_disk);
     disk.observe(move |disk, _| {
-        let renamed = disk.paths().iter().any(|path| path.starts_with("/log/deep/wal/"));
-        if renamed && !disk.paths().iter().any(|path| path.starts_with("/var/m/")) {
-            seen.lock().unwrap().get_or_insert_with(|| disk.copy());
+        let is_wal_renamed = disk.paths().iter().any(|path| path.starts_with("/log/deep/wal/"));
+        if is_wal_renamed && !disk.paths().iter().any(|path| path.starts_with("/var/m/")) {
+            disk_sink.lock().unwrap().get_or_insert_with(|| disk.copy());
         }
     });
-    run_restore(&disk, &shape.wanted(&usual)).unwrap();
-    let left = left.lock().unwrap().take().expect("the log gets its name first");
+    run_restore(&disk, &layout.adapt_options(&default_options)).unwrap();
+    let interrupted_disk = captured_disk.lock().unwrap().take().expect("the WAL is renamed first");
     let segment = "/log/deep/wal/0000000000000000-0000000000000000.wal";
-    assert!(left.contents(segment).is_some());
-    // The file has the right name, but the note describes another log.
-    let used = left.copy();
-    let mut bytes = used.contents(segment).unwrap();
+    assert!(interrupted_disk.contents(segment).is_some());
+
+    // The owner file matches, but the WAL has been modified.
+    let modified_disk = interrupted_disk.copy();
+    let mut bytes = modified_disk.contents(segment).unwrap();
     bytes[200] ^= 1;
-    used.install(segment, &bytes);
-    let refused = run_restore(&used, &shape.wanted(&usual));
-    assert!(matches!(refused, Err(BackupError::WalDirExists(_))), "{refused:?}");
-    assert_eq!(used.contents(segment), Some(bytes));
-    // For a restore with other members, the log is not its own either.
-    let by_name = BTreeMap::from([("x".to_owned(), vec!["http://10.0.0.9:1".to_owned()])]);
-    let others = mainstay_snapshot_file::InitialMembers::new(&by_name, "token", "x").unwrap();
-    let refused = run_restore(&left.copy(), &shape.wanted(&restore_options(&others)));
-    assert!(matches!(refused, Err(BackupError::WalDirExists(_))), "{refused:?}");
-    run_restore(&left, &shape.wanted(&usual)).unwrap();
+    modified_disk.install(segment, &bytes);
+    let result = run_restore(&modified_disk, &layout.adapt_options(&default_options));
+    assert!(matches!(result, Err(BackupError::WalDirExists(_))), "{result:?}");
+    assert_eq!(modified_disk.contents(segment), Some(bytes));
+
+    // The WAL is unmodified, but belongs to a restore with different members.
+    let urls_by_name = BTreeMap::from([("x".to_owned(), vec!["http://10.0.0.9:1".to_owned()])]);
+    let other_members =
+        mainstay_snapshot_file::InitialMembers::new(&urls_by_name, "token", "x").unwrap();
+    let result = run_restore(
+        &interrupted_disk.copy(),
+        &layout.adapt_options(&restore_options(&other_members)),
+    );
+    assert!(matches!(result, Err(BackupError::WalDirExists(_))), "{result:?}");
+
+    // Retrying the original restore succeeds.
+    run_restore(&interrupted_disk, &layout.adapt_options(&default_options)).unwrap();
 }

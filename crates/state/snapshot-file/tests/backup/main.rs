@@ -1,8 +1,8 @@
-//! Snapshot files that are whole, damaged and old, restored on a simulated disk.
+//! Restores intact, damaged and old snapshot files on a simulated disk.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod bit_flips;
 mod crash;
-mod flips;
-mod refusals;
 mod support;
+mod validation;
 mod versions;

@@ -19,94 +19,100 @@ use mainstay_types::{Index, MemberId, Revision, Term};
 use mainstay_wal::{SnapshotMark, WalOptions, snap};
 use sha2::{Digest as _, Sha256};
 
-/// Path of the snapshot file.
-pub(crate) const FILE: &str = "/backup/s.db";
-/// Directory to restore to.
-pub(crate) const DATA: &str = "/var/m";
+pub(crate) const SNAPSHOT_PATH: &str = "/backup/s.db";
+/// The data directory that the tests restore into.
+pub(crate) const DATA_DIR: &str = "/var/m";
 
-/// Content of a snapshot file.
-pub(crate) struct Sample {
-    /// Puts and deletions, one revision each, from 2 on.
+/// Describes the contents of a generated snapshot file.
+pub(crate) struct SampleSnapshot {
+    /// Number of puts and deletes. Each gets its own revision, starting at 2.
     pub(crate) writes: i64,
-    /// Row `storageVersion`.
+    /// The value of the `storageVersion` row.
     pub(crate) storage_version: Option<&'static str>,
-    /// Row `clusterVersion`.
+    /// The value of the `clusterVersion` row.
     pub(crate) cluster_version: Option<&'static str>,
-    /// Whether row `term` exists, as in 3.5 and later.
-    pub(crate) term: bool,
+    /// Whether the `term` row exists, as in 3.5 and later.
+    pub(crate) has_term: bool,
 }
 
-impl Default for Sample {
-    fn default() -> Sample {
-        Sample {
+impl Default for SampleSnapshot {
+    fn default() -> SampleSnapshot {
+        SampleSnapshot {
             writes: 40,
             storage_version: Some("3.7.0"),
             cluster_version: Some("3.7.0"),
-            term: true,
+            has_term: true,
         }
     }
 }
 
-impl Sample {
-    /// Returns the bytes of the db, with pages of 1 KiB.
-    pub(crate) fn db(&self) -> Vec<u8> {
+impl SampleSnapshot {
+    /// Builds the database with 1 KiB pages, and returns its bytes.
+    pub(crate) fn build_db(&self) -> Vec<u8> {
         let disk = Arc::new(SimDisk::new(1));
         let path = Path::new("/db");
         let backend =
             Backend::open(disk.clone(), path, OpenOptions::default(), &mut |_, _, _| {}).unwrap();
-        backend.append(self.others());
-        for n in 0..self.writes {
-            let revision = Revision::new(n + 2, 0);
-            let mut batch = Batch::new(self.applied(n as u64 + 2));
-            let key = format!("key-{:03}", n / 4 * 4);
-            let tombstone = n % 4 == 3 && n % 8 == 3;
-            let kv = match tombstone {
-                true => KeyValueRef { key: key.as_bytes(), ..KeyValueRef::default() },
-                false => KeyValueRef {
+        backend.append(self.metadata_batch());
+
+        for i in 0..self.writes {
+            let revision = Revision::new(i + 2, 0);
+            let mut batch = Batch::new(self.applied_position(i as u64 + 2));
+            let key = format!("key-{:03}", i / 4 * 4);
+            let is_tombstone = i % 4 == 3 && i % 8 == 3;
+            let kv = if is_tombstone {
+                KeyValueRef { key: key.as_bytes(), ..KeyValueRef::default() }
+            } else {
+                KeyValueRef {
                     key: key.as_bytes(),
-                    create_revision: n / 4 * 4 + 2,
-                    mod_revision: n + 2,
-                    version: n % 4 + 1,
+                    create_revision: i / 4 * 4 + 2,
+                    mod_revision: i + 2,
+                    version: i % 4 + 1,
                     value: b"value of some length that is not compressed",
-                    lease: if n % 8 == 0 { 7 } else { 0 },
-                },
+                    lease: if i % 8 == 0 { 7 } else { 0 },
+                }
             };
             let value = encode_key_value(&kv);
-            batch.put_revision(KeyRow { revision, tombstone, value });
+            batch.put_revision(KeyRow { revision, tombstone: is_tombstone, value });
             backend.append(batch);
         }
         backend.commit().unwrap();
+
         let reader = Reader::open(&*disk, path).unwrap();
         let options = mainstay_bolt::Options { page_size: 1024, no_sync: true };
         write_compacted(&reader, &*disk, Path::new("/small"), options).unwrap();
-        let copy = Reader::open(&*disk, Path::new("/small")).unwrap().file_image();
-        let mut bytes = vec![0; copy.len() as usize];
-        copy.read_at(0, &mut bytes).unwrap();
+
+        let image = Reader::open(&*disk, Path::new("/small")).unwrap().file_image();
+        let mut bytes = vec![0; image.len() as usize];
+        image.read_at(0, &mut bytes).unwrap();
         bytes
     }
 
-    fn applied(&self, index: u64) -> (Index, Term) {
-        (Index(index), Term(u64::from(self.term) * 3))
+    fn applied_position(&self, index: u64) -> (Index, Term) {
+        (Index(index), Term(if self.has_term { 3 } else { 0 }))
     }
 
-    /// Returns the rows of all other buckets, like those of an old cluster of two members.
-    fn others(&self) -> Batch {
-        let mut batch = Batch::new(self.applied(1));
+    /// Returns typical rows of a two-member cluster for all buckets except `key`.
+    fn metadata_batch(&self) -> Batch {
+        let mut batch = Batch::new(self.applied_position(1));
         for id in [MemberId(0xa), MemberId(0xb)] {
             let member = Member { id, name: "old".into(), ..Member::default() };
             batch.put(Bucket::Members, id.to_string(), member.to_json());
         }
         batch.put(Bucket::MembersRemoved, "c", "removed");
+
         let lease = leasepb::Lease { id: 7, ttl: 100, remaining_ttl: 0 };
         batch.put(Bucket::Lease, 7i64.to_be_bytes().to_vec(), lease.encode_to_vec());
         let alarm = pb::AlarmMember { member_id: 0xa, alarm: 1 };
         batch.put(Bucket::Alarm, alarm.encode_to_vec(), Bytes::new());
+
         batch.put(Bucket::Auth, "authEnabled", vec![0]);
         batch.put(Bucket::Auth, "authRevision", 5u64.to_be_bytes().to_vec());
         let user = authpb::User { name: "u".into(), roles: vec!["r".into()], ..Default::default() };
         batch.put(Bucket::AuthUsers, "u", user.encode_to_vec());
         let role = authpb::Role { name: "r".into(), ..Default::default() };
         batch.put(Bucket::AuthRoles, "r", role.encode_to_vec());
+
         batch.put(Bucket::Meta, "confState", r#"{"voters":[10,11],"auto_leave":false}"#);
         if let Some(version) = self.storage_version {
             batch.put(Bucket::Meta, "storageVersion", version);
@@ -117,39 +123,39 @@ impl Sample {
         batch
     }
 
-    /// Returns the bytes of a snapshot file: the db and its checksum.
-    pub(crate) fn file(&self) -> Vec<u8> {
-        let mut bytes = self.db();
-        let sum = Sha256::digest(&bytes);
-        bytes.extend_from_slice(&sum);
+    /// Builds the snapshot file, which is the database followed by its checksum.
+    pub(crate) fn build_file(&self) -> Vec<u8> {
+        let mut bytes = self.build_db();
+        let checksum = Sha256::digest(&bytes);
+        bytes.extend_from_slice(&checksum);
         bytes
     }
 }
 
-/// Returns a disk with a file to restore.
-pub(crate) fn disk_with(file: &[u8]) -> SimDisk {
+/// Returns a disk that contains `file` at [`SNAPSHOT_PATH`].
+pub(crate) fn disk_with_snapshot(file: &[u8]) -> SimDisk {
     let disk = SimDisk::new(1);
-    disk.install(FILE, file);
+    disk.install(SNAPSHOT_PATH, file);
     disk.create_dir_all(Path::new("/var")).unwrap();
     disk.sync_dir(Path::new("/")).unwrap();
     disk
 }
 
 pub(crate) fn initial_members() -> InitialMembers {
-    let by_name = BTreeMap::from([
+    let urls_by_name = BTreeMap::from([
         ("m1".to_owned(), vec!["http://10.0.0.1:2380".to_owned()]),
         ("m2".to_owned(), vec!["http://10.0.0.2:2380".to_owned()]),
     ]);
-    InitialMembers::new(&by_name, "token", "m1").unwrap()
+    InitialMembers::new(&urls_by_name, "token", "m1").unwrap()
 }
 
-/// Returns a restore with the usual settings.
-pub(crate) fn restore_options(founders: &InitialMembers) -> Restore<'_> {
+/// Returns the default restore options for these tests.
+pub(crate) fn restore_options(members: &InitialMembers) -> Restore<'_> {
     Restore {
-        snapshot: Path::new(FILE),
-        data_dir: Path::new(DATA),
+        snapshot: Path::new(SNAPSHOT_PATH),
+        data_dir: Path::new(DATA_DIR),
         wal_dir: None,
-        initial_members: founders,
+        initial_members: members,
         skip_hash_check: false,
         bump_revision: 0,
         revision_min: 0,
@@ -159,35 +165,35 @@ pub(crate) fn restore_options(founders: &InitialMembers) -> Restore<'_> {
     }
 }
 
-pub(crate) fn run_restore(disk: &SimDisk, wanted: &Restore<'_>) -> Result<Restored, BackupError> {
+pub(crate) fn run_restore(disk: &SimDisk, options: &Restore<'_>) -> Result<Restored, BackupError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    restore(&disk, wanted, &mut |_: Event| {})
+    restore(&disk, options, &mut |_: Event| {})
 }
 
-/// Returns every file but the snapshot, with its bytes.
-pub(crate) fn files(disk: &SimDisk) -> BTreeMap<String, Vec<u8>> {
-    let all = disk.paths().into_iter().filter(|path| path != FILE);
-    all.map(|path| (path.clone(), disk.contents(&path).unwrap())).collect()
+/// Returns the contents of every file except the snapshot, by path.
+pub(crate) fn read_files(disk: &SimDisk) -> BTreeMap<String, Vec<u8>> {
+    let paths = disk.paths().into_iter().filter(|path| path != SNAPSHOT_PATH);
+    paths.map(|path| (path.clone(), disk.contents(&path).unwrap())).collect()
 }
 
-/// Returns all rows of a db, by bucket.
-pub(crate) fn rows(disk: &SimDisk, path: &str) -> BTreeMap<(Bytes, Bytes), Bytes> {
+/// Returns all rows of a database, by bucket and key.
+pub(crate) fn read_rows(disk: &SimDisk, path: &str) -> BTreeMap<(Bytes, Bytes), Bytes> {
     let reader = Reader::open(disk, Path::new(path)).unwrap();
     let mut rows = BTreeMap::new();
     for bucket in reader.buckets().unwrap() {
         let mut cursor = reader.cursor(&bucket).unwrap();
-        let mut next = cursor.first().unwrap();
-        while let Some((key, value)) = next {
+        let mut next_row = cursor.first().unwrap();
+        while let Some((key, value)) = next_row {
             rows.insert((bucket.clone(), key), value);
-            next = cursor.next().unwrap();
+            next_row = cursor.next().unwrap();
         }
     }
     rows
 }
 
-/// Opens the restored db as a start does.
-pub(crate) fn open(disk: &SimDisk) -> Machine {
-    let path = Path::new(DATA).join("member/snap/db");
+/// Opens the restored database as a member does at startup.
+pub(crate) fn open_restored_db(disk: &SimDisk) -> Machine {
+    let path = Path::new(DATA_DIR).join("member/snap/db");
     let options = Options {
         lease_ttl_min: 2,
         learners_max: 1,
@@ -196,24 +202,27 @@ pub(crate) fn open(disk: &SimDisk) -> Machine {
         allow_auth: true,
     };
     Machine::open(Arc::new(disk.clone()), &path, OpenOptions::default(), options)
-        .unwrap_or_else(|why| panic!("what was restored must start: {why}"))
+        .unwrap_or_else(|error| panic!("cannot open the restored database: {error}"))
 }
 
-/// Checks that the log and the newest `.snap` file of the restored directory fit each other and the
-/// db.
-pub(crate) fn check_log(disk: &SimDisk, wal_dir: &str, members: u64) {
+/// Asserts that the restored WAL and the newest `.snap` file both cover one entry per member.
+pub(crate) fn assert_restored_wal(disk: &SimDisk, wal_dir: &str, member_count: u64) {
     let marks = mainstay_wal::valid_snapshots(disk, Path::new(wal_dir)).unwrap();
-    let [first, last] = marks.as_slice() else { panic!("two snapshots, not {marks:?}") };
-    assert_eq!(*first, SnapshotMark::default());
-    assert_eq!((last.index, last.term), (Index(members), Term(1)));
-    let voters = last.conf_state.as_ref().map(|conf| conf.voters.len() as u64);
-    assert_eq!(voters, Some(members));
-    let snap_dir = Path::new(DATA).join("member/snap");
-    let (snapshot, broken) = snap::load_newest(disk, &snap_dir, &marks).unwrap();
-    assert!(broken.is_empty(), "{broken:?}");
+    let [first_mark, last_mark] = marks.as_slice() else {
+        panic!("expected two snapshots, got {marks:?}")
+    };
+    assert_eq!(*first_mark, SnapshotMark::default());
+    assert_eq!((last_mark.index, last_mark.term), (Index(member_count), Term(1)));
+    let voter_count = last_mark.conf_state.as_ref().map(|conf| conf.voters.len() as u64);
+    assert_eq!(voter_count, Some(member_count));
+
+    let snap_dir = Path::new(DATA_DIR).join("member/snap");
+    let (snapshot, corrupt_files) = snap::load_newest(disk, &snap_dir, &marks).unwrap();
+    assert!(corrupt_files.is_empty(), "{corrupt_files:?}");
     let snapshot = snapshot.expect("a .snap file");
-    assert_eq!(snapshot.index, Index(members));
+    assert_eq!(snapshot.index, Index(member_count));
+
     let replay = mainstay_wal::read(disk, Path::new(wal_dir), &SnapshotMark::default()).unwrap();
-    assert_eq!(replay.entries.len() as u64, members);
-    assert_eq!(replay.hard_state.commit, Index(members));
+    assert_eq!(replay.entries.len() as u64, member_count);
+    assert_eq!(replay.hard_state.commit, Index(member_count));
 }
