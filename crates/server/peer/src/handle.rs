@@ -1,4 +1,4 @@
-//! Connects the transport to the real member, `driver::Handle`.
+//! Implements [`LocalRaft`] for the runtime's [`Handle`], connecting the transport to its member.
 
 use std::io;
 
@@ -73,8 +73,8 @@ impl LocalRaft for Handle {
         Handle::peer_exited(self, member);
     }
 
-    fn snapshot_sent(&self, member: MemberId, ok: bool) {
-        Handle::snapshot_sent(self, member, ok);
+    fn snapshot_sent(&self, member: MemberId, is_success: bool) {
+        Handle::snapshot_sent(self, member, is_success);
     }
 
     fn incoming_snapshot(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {

@@ -1,5 +1,5 @@
-//! HTTP handlers for raft's paths on the peer listener: messages from other members, and the
-//! streams that carry our messages to them (http.md 3.2, 3.3).
+//! HTTP handlers for the `/raft` paths of the peer listener. They receive messages from other
+//! members and serve the streams that carry messages to them (http.md 3.2, 3.3).
 
 mod checks;
 mod db;
@@ -20,27 +20,29 @@ use mainstay_connections::{RaftBody, RaftHttpHandler, RaftResponse};
 
 use crate::paths::{DB_PATH, FEATURES_PATH, TERM_PATH};
 use crate::requests::queries;
-use crate::shared::Shared;
+use crate::shared::TransportState;
 use checks::check_request;
 use responses::{error_response, ok_response, with_cluster_id};
 
-/// Handles the requests of other members.
+/// Serves the `/raft` requests of other members.
 #[derive(Clone)]
-pub struct PeerHttp(pub(crate) Arc<Shared>);
+// RENAME PeerHttp=PeerHttpHandler
+pub struct PeerHttp(pub(crate) Arc<TransportState>);
 
 impl RaftHttpHandler for PeerHttp {
-    fn handle(&self, request: Request<Incoming>, remote: &str) -> RaftResponse {
+    fn handle(&self, request: Request<Incoming>, remote_addr: &str) -> RaftResponse {
         let shared = Arc::clone(&self.0);
-        let remote = remote.to_owned();
-        Box::pin(async move { handle(&shared, request, &remote).await })
+        let remote_addr = remote_addr.to_owned();
+        Box::pin(async move { handle(&shared, request, &remote_addr).await })
     }
 }
 
-/// Handles a request from the address `remote`.
+/// Dispatches a request to the handler for its path.
+// RENAME handle=route_request
 pub(crate) async fn handle<B>(
-    shared: &Arc<Shared>,
+    shared: &Arc<TransportState>,
     request: Request<B>,
-    remote: &str,
+    remote_addr: &str,
 ) -> Response<RaftBody>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -49,24 +51,26 @@ where
     if shared.local.get().is_none() || shared.is_stopping() {
         return error_response(StatusCode::SERVICE_UNAVAILABLE, "etcdserver: server stopped");
     }
+
     match request.uri().path() {
-        "/raft" => message::receive(shared, request, remote).await,
+        "/raft" => message::handle_request(shared, request, remote_addr).await,
         FEATURES_PATH => features_response(shared, &request),
-        DB_PATH => db::handle(shared, &request, remote).await,
-        TERM_PATH => term::handle(shared, &request).await,
-        "/raft/snapshot" => snapshot::receive(shared, request, remote).await,
-        path if path.starts_with("/raft/stream/") => stream::open(shared, &request),
+        DB_PATH => db::handle_request(shared, &request, remote_addr).await,
+        TERM_PATH => term::handle_request(shared, &request).await,
+        "/raft/snapshot" => snapshot::handle_request(shared, request, remote_addr).await,
+        path if path.starts_with("/raft/stream/") => stream::handle_request(shared, &request),
         _ => error_response(StatusCode::NOT_FOUND, "404 page not found"),
     }
 }
 
-/// GET `/raft/mainstay`: features for which etcd has no query.
-fn features_response<B>(shared: &Shared, request: &Request<B>) -> Response<RaftBody> {
-    if let Some(refusal) = check_request(shared, request, &Method::GET) {
-        return refusal;
+/// Handles GET `/raft/mainstay`, which reports features that upstream has no way to query.
+fn features_response<B>(shared: &TransportState, request: &Request<B>) -> Response<RaftBody> {
+    if let Some(rejection) = check_request(shared, request, &Method::GET) {
+        return rejection;
     }
+
     let mut response = ok_response(queries::features_json(shared.local().features()));
-    let kind = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
+    let content_type = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     with_cluster_id(shared, response)
 }

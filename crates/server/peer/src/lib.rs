@@ -1,21 +1,25 @@
-//! etcd's peer protocol, both sides: raft's messages and snapshots over HTTP, so that members of
-//! Mainstay and of upstream etcd can form one cluster.
+//! The client and server sides of etcd's peer protocol, which carries Raft messages and snapshots
+//! over HTTP. It lets Mainstay members and upstream members form one cluster.
 //!
-//! Each member opens two streams to every other member, and receives that member's messages as the
-//! bodies of the responses. So our messages leave through our own listener ([`PeerHttp`]), and
-//! messages to us arrive on connections that we have opened ([`PeerTransport`]). Both run on the
-//! transport's thread. A message for which no stream is open is sent as a POST, and so is a
-//! snapshot.
+//! Each member requests two streams from every other member and receives that member's messages in
+//! the response bodies. Outgoing messages therefore leave through the local listener
+//! ([`PeerHttp`]), and incoming messages arrive on connections that this member has dialed
+//! ([`PeerTransport`]). Both run on the transport thread. Snapshots, and messages for which no
+//! stream is open, are sent as POST requests.
 //!
-//! The crate uses its member through [`LocalRaft`]. The driver uses the crate through
+//! The crate must not know how the member runs Raft or stores its data: it reaches the member only
+//! through [`LocalRaft`]. In the other direction, the runtime calls this crate through
 //! [`Transport`](mainstay_member_runtime::Transport).
+//!
+//! Start reading at [`PeerTransport`], then see [`PeerHttp`] for the server side and [`codec`] for
+//! the wire format.
 
 pub mod codec;
 mod handle;
 mod handlers;
 mod headers;
 #[cfg(test)]
-mod hostile;
+mod limit_tests;
 mod local_raft;
 mod options;
 mod paths;

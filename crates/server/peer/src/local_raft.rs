@@ -1,4 +1,4 @@
-//! Interface through which the transport uses its own member.
+//! The interface through which the transport accesses the local member.
 
 use std::io;
 
@@ -6,58 +6,59 @@ use mainstay_member_runtime::{DbExport, PeerFeatures, RequestError, TermReport};
 use mainstay_raft::Message;
 use mainstay_types::{ClusterId, Index, MemberId, ServerVersion};
 
-/// Reason why a member does not give its db or its term to another member.
+/// The reason why a member cannot provide its database or term to another member.
 #[derive(Debug, thiserror::Error)]
+// RENAME Unavailable=DonorError
 pub enum Unavailable {
-    /// The member has no db.
+    /// The member has no database to export.
     #[error("the member has no database to give")]
     NoDb,
-    /// The member has no term.
+    /// The member has no term to report.
     #[error("the member knows no term")]
     NoTerm,
-    /// The member failed or refused.
+    /// The runtime failed or rejected the request.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
-/// Future of a db for another member, or of the reason why there is none.
+/// The future returned by [`LocalRaft::export_db`].
 pub type DbExportFuture = std::pin::Pin<Box<dyn Future<Output = Result<DbExport, Unavailable>>>>;
 
-/// Future of the member's term and the list of members, or of the reason why they are unknown.
+/// The future returned by [`LocalRaft::term_report`].
 pub type TermReportFuture =
     std::pin::Pin<Box<dyn Future<Output = Result<TermReport, Unavailable>>>>;
 
-/// The member that the transport works for. Only [`LocalRaft::incoming_snapshot`] and
-/// [`IncomingSnapshot`] block.
+/// The local member, as seen by the transport.
+///
+/// Only [`LocalRaft::incoming_snapshot`] and the methods of [`IncomingSnapshot`] may block.
 pub trait LocalRaft: Send + Sync + 'static {
-    /// Returns the member's id.
+    /// Returns the member's ID.
     fn member(&self) -> MemberId;
 
-    /// Returns the cluster's id.
+    /// Returns the cluster's ID.
     fn cluster(&self) -> ClusterId;
 
-    /// Returns the features that other Mainstay members may ask for.
+    /// Returns the features that this member reports to other Mainstay members.
     fn features(&self) -> PeerFeatures {
         PeerFeatures::default()
     }
 
-    /// Returns the leader, as far as the member knows, and the last applied entry.
+    /// Returns the last known leader and the applied index.
     fn leader_and_applied(&self) -> (MemberId, Index) {
         (MemberId::NONE, Index(0))
     }
 
-    /// Returns the member's db, for another member that has lost its own.
+    /// Exports a copy of the database for another member that has lost its own.
     fn export_db(&self) -> DbExportFuture {
         Box::pin(std::future::ready(Err(Unavailable::NoDb)))
     }
 
-    /// Returns the member's term and all members of the cluster, once everything is applied that is
-    /// committed now.
+    /// Returns the current term and member list, after applying all entries committed so far.
     fn term_report(&self) -> TermReportFuture {
         Box::pin(std::future::ready(Err(Unavailable::NoTerm)))
     }
 
-    /// Returns why this member must not talk to a member of this version, or `None` if it may.
+    /// Returns the reason for refusing a peer that runs `version`, or `None` if it is accepted.
     fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
         let _ = member;
         let _ = version;
@@ -68,66 +69,71 @@ pub trait LocalRaft: Send + Sync + 'static {
     /// member, and that its sender was not removed.
     ///
     /// # Errors
-    /// When the message is dropped, because too many wait or the member stops.
+    /// Fails and drops the message if the receive queue is full or the member is stopping.
     fn receive(&self, message: Message) -> Result<(), ReceiveError>;
 
-    /// Processes the messages of the preceding calls of [`LocalRaft::receive`], on the transport's
-    /// thread.
+    /// Processes the messages queued by [`LocalRaft::receive`]. Runs on the transport thread.
     fn process_enqueued(&self) {}
 
     /// Returns whether `member` was removed from the cluster.
     fn is_removed(&self, member: MemberId) -> bool;
 
-    /// Returns proposals that were meant for another member. No part of them was sent, so the
-    /// member may propose them again.
+    /// Hands back a proposal that could not be forwarded. No part of it was sent, so the member can
+    /// safely propose it again.
     fn return_unsent(&self, message: Message) {
         let _ = message;
     }
 
     /// Reports that a message to `member` was lost.
+    // RENAME unreachable=report_unreachable
     fn unreachable(&self, member: MemberId);
 
-    /// Reports that the process of `member` has ended: its streams have closed, and its host
-    /// refuses new ones.
+    /// Reports that the process of `member` has exited: its streams have closed, and its host
+    /// refuses new connections.
+    // RENAME peer_exited=report_peer_exited
     fn peer_exited(&self, member: MemberId);
 
     /// Reports whether a snapshot has reached `member`.
-    fn snapshot_sent(&self, member: MemberId, ok: bool);
+    // RENAME snapshot_sent=report_snapshot_sent
+    fn snapshot_sent(&self, member: MemberId, is_success: bool);
 
-    /// Creates the file for the db that follows `message` (a `Snap`). Called on a thread that may
-    /// block.
+    /// Creates the file for the database that follows the `Snap` message `message`. Called on a
+    /// blocking thread.
     ///
     /// # Errors
-    /// The error of the disk, or the member does not want the snapshot.
+    /// Fails on a disk error, or if the member rejects the snapshot.
+    // RENAME incoming_snapshot=create_snapshot_file
     fn incoming_snapshot(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>>;
 
-    /// Stops the member, because a peer has reported that it was removed for ever.
+    /// Stops the member because a peer has reported its permanent removal from the cluster.
     fn report_removed(&self);
 }
 
-/// A db file that is being received. If dropped unfinished, the file is removed. Used on a thread
-/// that may block.
+/// A database file that is being received on a blocking thread.
+///
+/// Dropping it without calling [`IncomingSnapshot::finish`] removes the file.
 pub trait IncomingSnapshot: Send {
-    /// Appends bytes.
+    /// Appends `bytes` to the file.
     ///
     /// # Errors
-    /// The error of the disk.
+    /// Fails if the file cannot be written.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
     /// Makes the file durable and gives it its final name.
     ///
     /// # Errors
-    /// The error of the disk.
+    /// Fails if the file cannot be synced or renamed.
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-/// Why a message was refused.
+/// The reason why the local member dropped a message from a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+// RENAME ReceiveError=PeerReceiveError
 pub enum ReceiveError {
-    /// Too many messages wait.
+    /// The receive queue is full.
     #[error("receiving buffer is full")]
     Full,
-    /// The member stops.
+    /// The member is stopping or has stopped.
     #[error("etcdserver: server stopped")]
     Stopped,
 }

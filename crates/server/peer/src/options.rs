@@ -1,4 +1,4 @@
-//! Options of the transport.
+//! Configuration of the peer transport.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,38 +7,39 @@ use std::time::Duration;
 use mainstay_events::Events;
 use mainstay_limits::memory::Budget;
 
-/// Options of the transport.
+/// Addresses, timeouts and limits for the peer transport.
 #[derive(Clone, Debug)]
+// RENAME Options=PeerTransportOptions
 pub struct Options {
-    /// Where other members reach this one (`--initial-advertise-peer-urls`). Sent to members that
+    /// The local peer URLs (`--initial-advertise-peer-urls`). They are sent to members that
     /// do not know this one yet.
     pub peer_urls: Vec<String>,
-    /// How long connecting to a peer may take (etcd: 1 s and the election timeout).
+    /// Timeout for connecting to a peer (upstream uses 1 s plus the election timeout).
     pub dial_timeout: Duration,
     /// `--raft-read-timeout`: how long a stream may be silent.
     pub read_timeout: Duration,
     /// `--raft-write-timeout`: how long written data may stay unacknowledged.
     pub write_timeout: Duration,
-    /// Gate `SetMemberLocalAddr`: the local address of connections to peers.
+    /// Source address for connections to peers (feature gate `SetMemberLocalAddr`).
     pub local_addr: Option<IpAddr>,
-    /// Most connections for queries to one peer, such as forwarded renewals.
+    /// Maximum number of connections per peer for queries, such as forwarded lease renewals.
     pub query_connections: usize,
-    /// The memory for incomplete messages.
+    /// The memory budget that partially received messages are charged to.
     pub budget: Arc<Budget>,
-    /// Receives the member's events.
+    /// Records events about peers, such as lost connections.
     pub events: Events,
 }
 
 impl Options {
-    /// Returns options with etcd's timeouts.
+    /// Creates options with etcd's default timeouts.
     pub fn new(peer_urls: Vec<String>) -> Options {
-        let five = Duration::from_secs(5);
+        let io_timeout = Duration::from_secs(5);
         let dial_timeout = Duration::from_secs(2);
         Options {
             peer_urls,
             dial_timeout,
-            read_timeout: five,
-            write_timeout: five,
+            read_timeout: io_timeout,
+            write_timeout: io_timeout,
             local_addr: None,
             query_connections: 8,
             budget: Arc::default(),

@@ -1,4 +1,4 @@
-//! Another member, with its queues and its state.
+//! The send queues and connection state that the transport keeps for each peer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,90 +14,92 @@ use mainstay_types::url::Origin;
 use mainstay_types::{MemberId, ServerVersion};
 use parking_lot::Mutex;
 
-use crate::headers::identify_sender;
+use crate::headers::insert_sender_headers;
 use crate::post_queue::PostQueue;
 use crate::requests::client::{ConnectionPool, RequestBody};
-use crate::shared::Shared;
-use crate::status::{ConnectionStatus, Direction};
+use crate::shared::TransportState;
+use crate::status::{ConnectionStatus, StreamDirection};
 use crate::streams::StreamKind;
-use crate::streams::queue::{Pushed, StreamQueue};
-use crate::thread::Task;
-use crate::url::Picker;
+use crate::streams::queue::{PushOutcome, StreamQueue};
+use crate::thread::TaskHandle;
+use crate::url::UrlPicker;
 
-/// Another member.
+/// Another member that this member exchanges messages with.
 pub(crate) struct Peer {
     pub(crate) id: MemberId,
-    pub(crate) picker: Picker,
+    pub(crate) url_picker: UrlPicker,
     pub(crate) status: ConnectionStatus,
     pub(crate) stats: Arc<PeerStats>,
+    /// Connections for posted messages and probes.
     pub(crate) pool: ConnectionPool,
-    /// Connections for queries, which run on a thread of their own.
+    /// Separate connections for queries, so that they do not delay posted messages.
     pub(crate) query_pool: ConnectionPool,
-    apps: StreamQueue,
-    plain: StreamQueue,
+    append_queue: StreamQueue,
+    message_queue: StreamQueue,
     /// Messages to send as POST requests.
-    posts: PostQueue,
-    tasks: Mutex<Vec<Task>>,
-    /// When a dropped message was last logged.
-    last_warned: Mutex<Option<Instant>>,
-    /// Version that the peer has reported last.
+    post_queue: PostQueue,
+    tasks: Mutex<Vec<TaskHandle>>,
+    /// When a rate-limited warning about this peer was last logged.
+    last_warning_time: Mutex<Option<Instant>>,
+    /// The version that the peer most recently reported.
     version: Mutex<Option<ServerVersion>>,
-    /// Whether this member refuses to talk to the peer.
-    refused: AtomicBool,
+    /// Whether this member refuses to communicate with the peer because of its version.
+    is_refused: AtomicBool,
 }
 
 /// Result of sending a message to a peer.
-pub(crate) enum Sent {
-    /// The message is queued, and the caller must wake the returned connection.
+pub(crate) enum SendOutcome {
+    /// The message is queued. The caller must wake the returned waker, if any.
     Queued(Option<Waker>),
-    /// The queue is full, and the message is lost.
+    /// The message is lost, because the queue is full or the peer is refused.
     Dropped,
 }
 
 impl Peer {
-    /// Creates a peer without tasks. `posts` takes its messages for which no stream is open.
+    /// Creates a peer without starting its tasks. `post_queue` is used while no stream is open.
     pub(crate) fn new(
         id: MemberId,
         urls: &[String],
         stats: Arc<PeerStats>,
-        posts: PostQueue,
+        post_queue: PostQueue,
         query_connections: usize,
         events: Events,
     ) -> Peer {
         Peer {
             id,
-            picker: Picker::new(urls),
+            url_picker: UrlPicker::new(urls),
             status: ConnectionStatus::new(id, Arc::clone(&stats), events),
             stats,
-            // One more for the prober.
+            // The extra connection is for the prober.
             pool: ConnectionPool::new(PEER_PIPELINE_POSTS + 1),
             query_pool: ConnectionPool::new(query_connections),
-            apps: StreamQueue::default(),
-            plain: StreamQueue::default(),
-            posts,
+            append_queue: StreamQueue::default(),
+            message_queue: StreamQueue::default(),
+            post_queue,
             tasks: Mutex::default(),
-            last_warned: Mutex::default(),
+            last_warning_time: Mutex::default(),
             version: Mutex::default(),
-            refused: AtomicBool::new(false),
+            is_refused: AtomicBool::new(false),
         }
     }
 
-    /// Ties `task` to the peer, so that it ends when the peer is stopped.
-    pub(crate) fn attach_task(&self, task: Task) {
+    /// Ties `task` to the peer, so that stopping the peer cancels it.
+    pub(crate) fn attach_task(&self, task: TaskHandle) {
         let mut tasks = self.tasks.lock();
         tasks.retain(|task| !task.is_finished());
         tasks.push(task);
     }
 
-    /// Ends all tasks of the peer. Messages queued for a stream are still sent, and messages queued
-    /// for a POST are lost.
+    /// Cancels all tasks for this peer. Messages queued for a stream are still sent, but those
+    /// queued for a POST are lost.
     pub(crate) fn stop(&self) {
-        for queue in [&self.apps, &self.plain] {
+        for queue in [&self.append_queue, &self.message_queue] {
             if queue.is_attached() {
-                self.status.stream_closed(Direction::Out);
+                self.status.record_stream_closed(StreamDirection::Outgoing);
             }
             queue.close();
         }
+
         self.tasks.lock().clear();
         self.status.clear_active();
         tracing::info!("remote-peer-id" = %self.id, "stopped remote peer");
@@ -106,74 +108,86 @@ impl Peer {
     /// Returns the queue of one of the peer's streams.
     pub(crate) fn stream_queue(&self, kind: StreamKind) -> &StreamQueue {
         match kind {
-            StreamKind::App => &self.apps,
-            StreamKind::Plain => &self.plain,
+            StreamKind::Append => &self.append_queue,
+            StreamKind::Message => &self.message_queue,
         }
     }
 
-    /// Records the version that the peer has reported. Returns why this member must not talk to the
-    /// peer, or `None` if it may.
-    pub(crate) fn record_version(&self, shared: &Shared, version: ServerVersion) -> Option<String> {
-        // The lock keeps an older verdict of another thread from overwriting this one.
-        let mut recorded = self.version.lock();
-        *recorded = Some(version);
-        let why = shared.local().version_refusal(self.id, version);
-        let before = self.refused.swap(why.is_some(), Ordering::AcqRel);
-        drop(recorded);
-        let why = why?;
-        if !before || self.may_warn() {
-            tracing::error!("remote-peer-id" = %self.id, "{why}");
+    /// Records the version that the peer has reported. Returns the reason for refusing the peer, or
+    /// `None` if the version is accepted.
+    pub(crate) fn record_version(
+        &self,
+        shared: &TransportState,
+        version: ServerVersion,
+    ) -> Option<String> {
+        // Holding the lock prevents another thread from overwriting this result with a stale one.
+        let mut recorded_version = self.version.lock();
+        *recorded_version = Some(version);
+        let reason = shared.local().version_refusal(self.id, version);
+        let was_refused = self.is_refused.swap(reason.is_some(), Ordering::AcqRel);
+        drop(recorded_version);
+
+        let reason = reason?;
+        if !was_refused || self.may_warn() {
+            tracing::error!("remote-peer-id" = %self.id, "{reason}");
         }
-        Some(why)
+        Some(reason)
     }
 
-    /// Checks the peer's version again. If this member must not talk to the peer any more, ends its
-    /// streams.
-    pub(crate) fn recheck_version(&self, shared: &Shared) {
+    /// Checks the peer's version again, and closes the outgoing streams if it is now refused.
+    pub(crate) fn recheck_version(&self, shared: &TransportState) {
         let version = *self.version.lock();
         if let Some(version) = version
             && self.record_version(shared, version).is_some()
         {
-            for queue in [&self.apps, &self.plain] {
+            for queue in [&self.append_queue, &self.message_queue] {
                 if queue.disconnect() {
-                    self.status.stream_closed(Direction::Out);
+                    self.status.record_stream_closed(StreamDirection::Outgoing);
                 }
             }
         }
     }
 
-    /// Returns whether nothing is sent to the peer, and nothing accepted from it.
+    /// Returns whether all traffic to and from the peer is blocked because of its version.
     pub(crate) fn is_refused(&self) -> bool {
-        self.refused.load(Ordering::Acquire)
+        self.is_refused.load(Ordering::Acquire)
     }
 
-    /// Adds a message to the first queue that is open for it (http.md 3.4).
-    pub(crate) fn send(&self, message: Message) -> Sent {
+    /// Queues a message on the first suitable open stream, or else as a POST (http.md 3.4).
+    pub(crate) fn send(&self, mut message: Message) -> SendOutcome {
         if self.is_refused() {
-            return Sent::Dropped;
+            return SendOutcome::Dropped;
         }
-        let mut message = message;
+
         let kind = message.kind;
-        // A snapshot may be large and would block a stream for long.
+        // Snapshots bypass the streams, because a large one would delay all other messages.
         if kind != MessageKind::Snap {
-            let queues = [(kind == MessageKind::App).then_some(&self.apps), Some(&self.plain)];
+            let queues = [
+                (kind == MessageKind::App).then_some(&self.append_queue),
+                Some(&self.message_queue),
+            ];
             for queue in queues.into_iter().flatten() {
                 match queue.push(message) {
-                    Pushed::Queued(waker) => return Sent::Queued(waker),
-                    Pushed::Full => return self.dropped(kind),
-                    Pushed::Detached(back) => message = back,
+                    PushOutcome::Queued(waker) => return SendOutcome::Queued(waker),
+                    PushOutcome::Full => return self.record_dropped_message(kind),
+                    PushOutcome::Detached(returned_message) => message = returned_message,
                 }
             }
         }
-        if self.posts.push(message) { Sent::Queued(None) } else { self.dropped(kind) }
+
+        if self.post_queue.push(message) {
+            SendOutcome::Queued(None)
+        } else {
+            self.record_dropped_message(kind)
+        }
     }
 
-    /// Returns whether the streams of both kinds to the peer are attached.
+    /// Returns whether both outgoing streams to the peer are attached.
     pub(crate) fn has_both_streams(&self) -> bool {
-        self.apps.is_attached() && self.plain.is_attached()
+        self.append_queue.is_attached() && self.message_queue.is_attached()
     }
 
-    fn dropped(&self, kind: MessageKind) -> Sent {
+    fn record_dropped_message(&self, kind: MessageKind) -> SendOutcome {
         self.stats.sent_failures.inc();
         if self.may_warn() {
             tracing::warn!(
@@ -183,22 +197,22 @@ impl Peer {
                 "dropped internal Raft message since sending buffer is full"
             );
         }
-        Sent::Dropped
+        SendOutcome::Dropped
     }
 
-    /// Returns whether to log another dropped message: at most one line per second.
+    /// Returns whether a warning may be logged now. Allows at most one per second.
     pub(crate) fn may_warn(&self) -> bool {
-        let mut complained = self.last_warned.lock();
-        let may = complained.is_none_or(|last| last.elapsed() >= Duration::from_secs(1));
-        if may {
-            *complained = Some(Instant::now());
+        let mut last_warning_time = self.last_warning_time.lock();
+        let is_due = last_warning_time.is_none_or(|time| time.elapsed() >= Duration::from_secs(1));
+        if is_due {
+            *last_warning_time = Some(Instant::now());
         }
-        may
+        is_due
     }
 
     /// Creates a request with the headers that identify this member.
-    pub(crate) fn request(
-        shared: &Shared,
+    pub(crate) fn build_request(
+        shared: &TransportState,
         origin: &Origin,
         method: http::Method,
         path: &str,
@@ -206,9 +220,9 @@ impl Peer {
     ) -> Request<RequestBody> {
         let mut request = Request::new(body);
         *request.method_mut() = method;
-        *request.uri_mut() = path.parse().expect("paths are made of plain words and numbers");
+        *request.uri_mut() = path.parse().expect("peer paths are valid URIs");
         let urls = &shared.options.peer_urls;
-        identify_sender(request.headers_mut(), origin.host(), shared.me(), urls);
+        insert_sender_headers(request.headers_mut(), origin.host(), shared.identity(), urls);
         request
     }
 }

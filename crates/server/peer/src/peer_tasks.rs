@@ -1,4 +1,4 @@
-//! Starts and stops the tasks of each peer, as the membership changes.
+//! Starts and stops the tasks for each peer as the membership changes.
 
 use std::sync::Arc;
 
@@ -9,24 +9,25 @@ use mainstay_types::limits::{PEER_PIPELINE_POSTS, PEER_REMOTES_MAX};
 use crate::peer::Peer;
 use crate::post_queue::PostQueue;
 use crate::requests::{pipeline, prober};
-use crate::shared::{PeerTable, Shared};
+use crate::shared::{PeerTable, TransportState};
 use crate::streams::{StreamKind, reader};
 
-/// Makes the other members of `membership` the peers of this one. Unknown senders are kept,
+/// Updates the peer table to match `membership`. Senders that are not known as members are kept,
 /// unless they were removed from the cluster.
-pub(crate) fn update_members(shared: &Arc<Shared>, membership: &Membership) {
-    let me = shared.me().1;
-    let _changing = shared.table_lock.lock();
-    let before = shared.table.load();
+pub(crate) fn update_members(shared: &Arc<TransportState>, membership: &Membership) {
+    let local_id = shared.member_id();
+    let _table_guard = shared.table_lock.lock();
+    let old_table = shared.table.load();
     let mut table = PeerTable::default();
-    for member in membership.members().filter(|member| member.id != me) {
+
+    for member in membership.members().filter(|member| member.id != local_id) {
         let id = member.id;
         let urls = &member.peer_urls;
-        let peer = match before.peers.get(&id) {
+        let peer = match old_table.peers.get(&id) {
             Some(peer) => {
-                if peer.picker.update(urls) {
+                if peer.url_picker.update(urls) {
                     tracing::info!(
-                        "local-member-id" = %me,
+                        "local-member-id" = %local_id,
                         "updated-remote-peer-id" = %id,
                         "updated-remote-peer-urls" = urls.join(","),
                         "updated remote peer"
@@ -36,9 +37,9 @@ pub(crate) fn update_members(shared: &Arc<Shared>, membership: &Membership) {
                 Arc::clone(peer)
             }
             None => {
-                let peer = start(shared, id, urls);
+                let peer = start_peer(shared, id, urls);
                 tracing::info!(
-                    "local-member-id" = %me,
+                    "local-member-id" = %local_id,
                     "remote-peer-id" = %id,
                     "remote-peer-urls" = urls.join(","),
                     "added remote peer"
@@ -48,18 +49,22 @@ pub(crate) fn update_members(shared: &Arc<Shared>, membership: &Membership) {
         };
         table.peers.insert(id, peer);
     }
-    let stays = |id: &MemberId| !table.peers.contains_key(id) && !membership.is_removed(*id);
-    for (id, remote) in before.remotes.iter().filter(|(id, _)| stays(id)) {
+
+    let is_still_remote =
+        |id: &MemberId| !table.peers.contains_key(id) && !membership.is_removed(*id);
+    for (id, remote) in old_table.remotes.iter().filter(|(id, _)| is_still_remote(id)) {
         table.remotes.insert(*id, Arc::clone(remote));
     }
+
     let table = Arc::new(table);
     shared.table.store(Arc::clone(&table));
-    for (id, peer) in before.peers.iter().chain(&before.remotes) {
-        let kept = table.find(*id).is_some_and(|kept| Arc::ptr_eq(kept, peer));
-        if !kept {
+
+    for (id, peer) in old_table.peers.iter().chain(&old_table.remotes) {
+        let is_retained = table.find(*id).is_some_and(|new_peer| Arc::ptr_eq(new_peer, peer));
+        if !is_retained {
             peer.stop();
             tracing::info!(
-                "local-member-id" = %me,
+                "local-member-id" = %local_id,
                 "removed-remote-peer-id" = %id,
                 "removed remote peer"
             );
@@ -68,12 +73,13 @@ pub(crate) fn update_members(shared: &Arc<Shared>, membership: &Membership) {
 }
 
 /// Adds a sender that is not known as a member, so that replies can reach it by POST.
-pub(crate) fn add_remote(shared: &Arc<Shared>, member: MemberId, urls: &[String]) {
-    let known = shared.table.load().find(member).is_some();
-    if known || member == shared.me().1 || shared.local().is_removed(member) {
+pub(crate) fn add_remote(shared: &Arc<TransportState>, member: MemberId, urls: &[String]) {
+    let is_known = shared.table.load().find(member).is_some();
+    if is_known || member == shared.member_id() || shared.local().is_removed(member) {
         return;
     }
-    let _changing = shared.table_lock.lock();
+
+    let _table_guard = shared.table_lock.lock();
     let mut table = PeerTable::clone(&shared.table.load());
     if shared.is_stopping()
         || table.find(member).is_some()
@@ -81,10 +87,11 @@ pub(crate) fn add_remote(shared: &Arc<Shared>, member: MemberId, urls: &[String]
     {
         return;
     }
+
     table.remotes.insert(member, start_pipeline(shared, member, urls));
     shared.table.store(Arc::new(table));
     tracing::info!(
-        "local-member-id" = %shared.me().1,
+        "local-member-id" = %shared.member_id(),
         "remote-peer-id" = %member,
         "remote-peer-urls" = urls.join(","),
         "added new remote peer"
@@ -92,34 +99,44 @@ pub(crate) fn add_remote(shared: &Arc<Shared>, member: MemberId, urls: &[String]
 }
 
 /// Starts all tasks for a member of the cluster.
-fn start(shared: &Arc<Shared>, id: MemberId, urls: &[String]) -> Arc<Peer> {
+fn start_peer(shared: &Arc<TransportState>, id: MemberId, urls: &[String]) -> Arc<Peer> {
     let peer = start_pipeline(shared, id, urls);
-    for kind in [StreamKind::App, StreamKind::Plain] {
-        let reading = reader::run(Arc::clone(shared), Arc::clone(&peer), kind);
-        peer.attach_task(shared.thread.spawn(reading));
+    for kind in [StreamKind::Append, StreamKind::Message] {
+        let reader_task = reader::run_stream_reader(Arc::clone(shared), Arc::clone(&peer), kind);
+        peer.attach_task(shared.thread.spawn(reader_task));
     }
-    let probing = prober::run(Arc::clone(shared), Arc::clone(&peer));
-    peer.attach_task(shared.thread.spawn(probing));
+
+    let prober_task = prober::run_prober(Arc::clone(shared), Arc::clone(&peer));
+    peer.attach_task(shared.thread.spawn(prober_task));
     tracing::info!("remote-peer-id" = %id, "started remote peer");
     peer
 }
 
-/// Starts only the POST tasks, for a sender that is not known as a member yet.
-pub(crate) fn start_pipeline(shared: &Arc<Shared>, id: MemberId, urls: &[String]) -> Arc<Peer> {
+/// Creates a peer with only its POST tasks, which is enough to reply to an unknown sender.
+pub(crate) fn start_pipeline(
+    shared: &Arc<TransportState>,
+    id: MemberId,
+    urls: &[String],
+) -> Arc<Peer> {
     let stats = shared.stats.of(id);
-    let (posts, waiting) = PostQueue::new();
+    let (post_queue, post_receiver) = PostQueue::new();
     let peer = Arc::new(Peer::new(
         id,
         urls,
         stats,
-        posts,
+        post_queue,
         shared.options.query_connections,
         shared.options.events.clone(),
     ));
-    let waiting = Arc::new(tokio::sync::Mutex::new(waiting));
+
+    let post_receiver = Arc::new(tokio::sync::Mutex::new(post_receiver));
     for _ in 0..PEER_PIPELINE_POSTS {
-        let post = pipeline::run(Arc::clone(shared), Arc::clone(&peer), Arc::clone(&waiting));
-        peer.attach_task(shared.thread.spawn(post));
+        let pipeline_task = pipeline::run_post_worker(
+            Arc::clone(shared),
+            Arc::clone(&peer),
+            Arc::clone(&post_receiver),
+        );
+        peer.attach_task(shared.thread.spawn(pipeline_task));
     }
     peer
 }

@@ -1,4 +1,4 @@
-//! Requests to other members, each answered once.
+//! Requests to other members that expect a single response, as opposed to streams.
 
 pub(crate) mod client;
 pub(crate) mod db_fetch;

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use mainstay_limits::memory::{Account, Client, Reservation};
+use mainstay_member_runtime::Identity;
 use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::{ClusterId, MemberId};
@@ -17,7 +18,7 @@ use crate::peer::Peer;
 use crate::requests::client::Dialer;
 use crate::thread::TransportThread;
 
-/// The peers that this member talks to.
+/// The peers that this member communicates with.
 #[derive(Clone, Default)]
 pub(crate) struct PeerTable {
     /// The other members of the cluster.
@@ -32,7 +33,8 @@ impl PeerTable {
     }
 }
 
-pub(crate) struct Shared {
+/// State shared by the transport's tasks and HTTP handlers.
+pub(crate) struct TransportState {
     pub(crate) options: Options,
     pub(crate) dialer: Dialer,
     pub(crate) stats: Arc<NetworkStats>,
@@ -40,43 +42,50 @@ pub(crate) struct Shared {
     /// Held while the table is replaced.
     pub(crate) table_lock: Mutex<()>,
     pub(crate) thread: TransportThread,
+    /// The local member, once it has been attached.
     pub(crate) local: OnceLock<Arc<dyn LocalRaft>>,
-    pub(crate) stopping: AtomicBool,
+    pub(crate) is_stopping: AtomicBool,
     /// Number of snapshots that are being received.
     pub(crate) incoming_snapshots: AtomicUsize,
-    /// Number of dbs that are being sent.
+    /// Number of database copies that are being sent.
     pub(crate) db_exports: AtomicUsize,
-    /// Holds the incomplete messages of all peers.
+    /// Accounts for the partially received messages of all peers.
     pub(crate) memory: Client,
 }
 
-impl Shared {
-    /// Returns an empty reservation for the incomplete message of one connection.
-    pub(crate) fn unfinished(&self) -> Reservation {
+impl TransportState {
+    /// Returns an empty reservation for one connection's partially received message.
+    pub(crate) fn new_reservation(&self) -> Reservation {
         self.memory.count(Account::Replication, 0)
     }
 
-    /// Returns the member. Tasks, peers and responses start only after it was attached.
+    /// Returns the local member. Peer tasks and handlers only run once it has been attached.
     pub(crate) fn local(&self) -> &Arc<dyn LocalRaft> {
-        self.local.get().expect("nothing begins before `attach`")
+        self.local.get().expect("the member has been attached")
     }
 
-    /// Returns the ids of the cluster and of this member.
-    pub(crate) fn me(&self) -> (ClusterId, MemberId) {
-        let local = self.local();
-        (local.cluster(), local.member())
+    pub(crate) fn member_id(&self) -> MemberId {
+        self.local().member()
+    }
+
+    pub(crate) fn cluster_id(&self) -> ClusterId {
+        self.local().cluster()
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        Identity { cluster: self.cluster_id(), member: self.member_id() }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Acquire)
+        self.is_stopping.load(Ordering::Acquire)
     }
 
     pub(crate) fn peer(&self, member: MemberId) -> Option<Arc<Peer>> {
         self.table.load().peers.get(&member).cloned()
     }
 
-    /// Reports to raft that a message to `member` was lost.
-    pub(crate) fn unreachable(&self, member: MemberId) {
+    /// Reports to Raft that a message to `member` was lost.
+    pub(crate) fn report_unreachable(&self, member: MemberId) {
         if let Some(local) = self.local.get()
             && !self.is_stopping()
         {
@@ -88,48 +97,52 @@ impl Shared {
     pub(crate) fn return_unsent(&self, messages: impl IntoIterator<Item = Message>) {
         let Some(local) = self.local.get() else { return };
         let proposals = messages.into_iter().filter(|message| message.kind == MessageKind::Prop);
-        proposals.for_each(|message| local.return_unsent(message));
+        for proposal in proposals {
+            local.return_unsent(proposal);
+        }
     }
 
-    /// Passes a message to the member, if it is meant for this member.
-    pub(crate) fn receive(&self, message: Message) -> Result<(), Rejected> {
+    /// Validates a message's sender and recipient, then delivers it to the local member.
+    pub(crate) fn receive(&self, message: Message) -> Result<(), DeliveryError> {
         self.check_message(&message)?;
-        self.local().receive(message).map_err(Rejected::Refused)
+        self.local().receive(message).map_err(DeliveryError::Refused)
     }
 
     /// Checks that a message is for this member, and that its sender was not removed.
-    pub(crate) fn check_message(&self, message: &Message) -> Result<(), Rejected> {
+    pub(crate) fn check_message(&self, message: &Message) -> Result<(), DeliveryError> {
         let local = self.local();
-        let me = local.member();
-        let from = message.from;
-        let to = message.to;
-        if local.is_removed(from) {
+        let local_id = local.member();
+        let sender_id = message.from;
+        let recipient_id = message.to;
+
+        if local.is_removed(sender_id) {
             tracing::warn!(
-                "local-member-id" = %me,
-                "removed-member-id" = %from,
+                "local-member-id" = %local_id,
+                "removed-member-id" = %sender_id,
                 "rejected Raft message from removed member"
             );
-            return Err(Rejected::Removed);
+            return Err(DeliveryError::SenderRemoved);
         }
-        if to != me {
+
+        if recipient_id != local_id {
             tracing::warn!(
-                "local-member-id" = %me,
-                "mismatch-member-id" = %to,
+                "local-member-id" = %local_id,
+                "mismatch-member-id" = %recipient_id,
                 "rejected Raft message to mismatch member"
             );
-            return Err(Rejected::Mismatch);
+            return Err(DeliveryError::WrongRecipient);
         }
         Ok(())
     }
 }
 
-/// Why a message did not reach raft. The texts are etcd's.
+/// The reason why a message did not reach Raft. The error messages match upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Rejected {
+pub(crate) enum DeliveryError {
     #[error("cannot process message from removed member")]
-    Removed,
+    SenderRemoved,
     #[error("cannot process message to mismatch member")]
-    Mismatch,
+    WrongRecipient,
     #[error(transparent)]
     Refused(ReceiveError),
 }

@@ -8,7 +8,7 @@ use mainstay_member_runtime::peer_stats::PeerStats;
 use mainstay_types::MemberId;
 use parking_lot::Mutex;
 
-use crate::streams::REDIAL;
+use crate::streams::REDIAL_INTERVAL;
 
 /// State of the streams and requests between this member and one peer.
 #[derive(Debug)]
@@ -16,52 +16,54 @@ pub(crate) struct ConnectionStatus {
     peer: MemberId,
     stats: Arc<PeerStats>,
     events: Events,
-    links: Mutex<Links>,
+    state: Mutex<LinkState>,
 }
 
 #[derive(Debug, Default)]
-struct Links {
-    /// Whether the last attempt worked, which etcd logs and counts.
-    active: bool,
-    /// Number of streams that bring messages from the peer.
-    incoming: u32,
+struct LinkState {
+    /// Whether the last request or stream succeeded. Changes are logged and counted, as in etcd.
+    is_active: bool,
+    /// Number of streams that carry messages from the peer.
+    incoming_streams: u32,
     /// Number of streams that carry messages to the peer.
-    outgoing: u32,
-    /// Since when there has been a stream in either direction.
-    stream_since: Option<Instant>,
-    /// Since when the peer counts as connected, with streams in both directions.
+    outgoing_streams: u32,
+    /// Start of the current period with a stream in at least one direction.
+    first_stream_time: Option<Instant>,
+    /// Start of the current period in which the peer counts as connected in both directions.
     connected_since: Option<Instant>,
 }
 
-/// Direction of a stream.
+/// The direction in which a stream carries messages, as seen from this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Direction {
-    In,
-    Out,
+pub(crate) enum StreamDirection {
+    Incoming,
+    Outgoing,
 }
 
 impl ConnectionStatus {
     pub(crate) fn new(peer: MemberId, stats: Arc<PeerStats>, events: Events) -> ConnectionStatus {
-        ConnectionStatus { peer, stats, events, links: Mutex::default() }
+        ConnectionStatus { peer, stats, events, state: Mutex::default() }
     }
 
-    /// Records that a request or a stream worked.
+    /// Marks the peer as active after a successful request or stream.
     pub(crate) fn activate(&self) {
-        let mut links = self.links.lock();
-        if !links.active {
-            links.active = true;
+        let mut state = self.state.lock();
+        if !state.is_active {
+            state.is_active = true;
             self.stats.active.set(1);
             tracing::info!("peer-id" = %self.peer, "peer became active");
         }
     }
 
-    /// Records a failure of `action` ("dial") on `source` ("stream Message") for `reason`.
+    /// Marks the peer as inactive because `action` (such as "dial") failed on `source` (such as
+    /// "stream Message").
     pub(crate) fn deactivate(&self, action: &str, source: &str, reason: &str) {
-        let mut links = self.links.lock();
+        let mut state = self.state.lock();
         let peer = self.peer;
         let error = format!("failed to {action} {peer} on {source} ({reason})");
-        if links.active {
-            links.active = false;
+
+        if state.is_active {
+            state.is_active = false;
             self.stats.active.set(0);
             self.stats.disconnected.inc();
             mainstay_events::emit!(
@@ -77,64 +79,69 @@ impl ConnectionStatus {
         }
     }
 
-    /// Returns whether the last attempt worked.
+    /// Returns whether the last request or stream succeeded.
     pub(crate) fn is_active(&self) -> bool {
-        self.links.lock().active
+        self.state.lock().is_active
     }
 
-    /// Counts a stream that has opened.
-    pub(crate) fn stream_opened(&self, direction: Direction) {
-        self.links.lock().count(direction, |count| count + 1);
+    pub(crate) fn record_stream_opened(&self, direction: StreamDirection) {
+        self.state.lock().update_count(direction, |count| count + 1);
     }
 
-    /// Counts a stream that has ended.
-    pub(crate) fn stream_closed(&self, direction: Direction) {
-        self.links.lock().count(direction, |count| count.saturating_sub(1));
+    pub(crate) fn record_stream_closed(&self, direction: StreamDirection) {
+        self.state.lock().update_count(direction, |count| count.saturating_sub(1));
     }
 
-    /// Returns whether there is a stream in either direction. Then the peer's process lives, even
-    /// if its address refuses connections.
+    /// Returns whether a stream is open in either direction. If so, the peer's process is alive,
+    /// even if its address refuses connections.
     pub(crate) fn has_stream(&self) -> bool {
-        let links = self.links.lock();
-        links.incoming > 0 || links.outgoing > 0
+        let state = self.state.lock();
+        state.incoming_streams > 0 || state.outgoing_streams > 0
     }
 
-    /// Returns for how long messages could go both ways, or `None` while they cannot.
+    /// Returns how long the peer has been connected in both directions, or `None` if it is not.
     ///
-    /// The time counts from the first stream, as in etcd, because the second one follows with the
-    /// next dial. If a direction was missing for longer, the time counts from one dial interval
-    /// earlier.
+    /// As in upstream, the time is measured from the first stream, because the other direction
+    /// follows with the next dial. If that direction took longer to connect, the start is backdated
+    /// by only one dial interval.
     pub(crate) fn connected_for(&self) -> Option<Duration> {
-        self.links.lock().connected_since.map(|since| since.elapsed())
+        self.state.lock().connected_since.map(|since| since.elapsed())
     }
 
-    /// Stops counting the peer as active, because it has left.
+    /// Resets the `active` metric for a peer that has been stopped.
     pub(crate) fn clear_active(&self) {
         self.stats.active.set(0);
     }
 }
 
-impl Links {
-    fn count(&mut self, direction: Direction, change: impl FnOnce(u32) -> u32) {
-        self.count_at(Instant::now(), direction, change);
+impl LinkState {
+    fn update_count(&mut self, direction: StreamDirection, change: impl FnOnce(u32) -> u32) {
+        self.update_count_at(Instant::now(), direction, change);
     }
 
-    fn count_at(&mut self, now: Instant, direction: Direction, change: impl FnOnce(u32) -> u32) {
+    fn update_count_at(
+        &mut self,
+        now: Instant,
+        direction: StreamDirection,
+        change: impl FnOnce(u32) -> u32,
+    ) {
         let count = match direction {
-            Direction::In => &mut self.incoming,
-            Direction::Out => &mut self.outgoing,
+            StreamDirection::Incoming => &mut self.incoming_streams,
+            StreamDirection::Outgoing => &mut self.outgoing_streams,
         };
         *count = change(*count);
-        if self.incoming == 0 && self.outgoing == 0 {
-            self.stream_since = None;
+
+        if self.incoming_streams == 0 && self.outgoing_streams == 0 {
+            self.first_stream_time = None;
         } else {
-            self.stream_since.get_or_insert(now);
+            self.first_stream_time.get_or_insert(now);
         }
-        if self.incoming == 0 || self.outgoing == 0 {
+
+        if self.incoming_streams == 0 || self.outgoing_streams == 0 {
             self.connected_since = None;
         } else if self.connected_since.is_none() {
-            let one_dial_before = now.checked_sub(REDIAL);
-            self.connected_since = self.stream_since.max(one_dial_before);
+            let previous_dial_time = now.checked_sub(REDIAL_INTERVAL);
+            self.connected_since = self.first_stream_time.max(previous_dial_time);
         }
     }
 }
@@ -143,43 +150,49 @@ impl Links {
 mod tests {
     use super::*;
 
-    /// Scripts wait for exactly etcd's five seconds after a member has started. The peer's dial
-    /// succeeds up to [`REDIAL`] before ours.
+    /// Scripts wait exactly the five seconds that etcd requires after a member starts, and the
+    /// peer's dial can succeed up to [`REDIAL_INTERVAL`] before this member's.
     #[test]
-    fn the_time_counts_from_the_first_stream() {
-        let begun = Instant::now();
-        let at = |millis| begun + Duration::from_millis(millis);
-        let mut links = Links::default();
-        links.count_at(begun, Direction::Out, |count| count + 1);
-        assert_eq!(links.connected_since, None, "messages go one way only");
-        links.count_at(at(99), Direction::In, |count| count + 1);
-        assert_eq!(links.connected_since, Some(begun));
-        // One direction was away for an hour, which the other one must not hide.
-        let hour = 3_600_000;
-        links.count_at(at(1000), Direction::In, |count| count - 1);
-        assert_eq!(links.connected_since, None);
-        links.count_at(at(hour), Direction::In, |count| count + 1);
-        assert_eq!(links.connected_since, Some(at(hour) - REDIAL));
-        links.count_at(at(hour), Direction::In, |count| count - 1);
-        links.count_at(at(hour), Direction::Out, |count| count - 1);
-        links.count_at(at(hour + 50), Direction::In, |count| count + 1);
-        links.count_at(at(hour + 60), Direction::Out, |count| count + 1);
-        assert_eq!(links.connected_since, Some(at(hour + 50)));
+    fn connected_time_is_measured_from_first_stream() {
+        let start_time = Instant::now();
+        let after_ms = |millis| start_time + Duration::from_millis(millis);
+        let mut state = LinkState::default();
+
+        state.update_count_at(start_time, StreamDirection::Outgoing, |count| count + 1);
+        assert_eq!(state.connected_since, None, "messages go one way only");
+        state.update_count_at(after_ms(99), StreamDirection::Incoming, |count| count + 1);
+        assert_eq!(state.connected_since, Some(start_time));
+
+        // An hour-long outage in one direction must not be hidden by the other direction.
+        let hour_ms = 3_600_000;
+        state.update_count_at(after_ms(1000), StreamDirection::Incoming, |count| count - 1);
+        assert_eq!(state.connected_since, None);
+        state.update_count_at(after_ms(hour_ms), StreamDirection::Incoming, |count| count + 1);
+        assert_eq!(state.connected_since, Some(after_ms(hour_ms) - REDIAL_INTERVAL));
+        // Once all streams have closed, the time is again measured from the first new one.
+        state.update_count_at(after_ms(hour_ms), StreamDirection::Incoming, |count| count - 1);
+        state.update_count_at(after_ms(hour_ms), StreamDirection::Outgoing, |count| count - 1);
+        state.update_count_at(after_ms(hour_ms + 50), StreamDirection::Incoming, |count| count + 1);
+        state.update_count_at(after_ms(hour_ms + 60), StreamDirection::Outgoing, |count| count + 1);
+        assert_eq!(state.connected_since, Some(after_ms(hour_ms + 50)));
     }
 
     #[test]
-    fn connected_means_both_ways() {
+    fn peer_is_connected_only_with_streams_in_both_directions() {
         let stats = Arc::new(PeerStats::default());
         let status = ConnectionStatus::new(MemberId(2), Arc::clone(&stats), Events::default());
-        status.stream_opened(Direction::In);
-        status.stream_opened(Direction::In);
+
+        status.record_stream_opened(StreamDirection::Incoming);
+        status.record_stream_opened(StreamDirection::Incoming);
         assert_eq!(status.connected_for(), None);
-        status.stream_opened(Direction::Out);
+        status.record_stream_opened(StreamDirection::Outgoing);
         assert!(status.connected_for().is_some());
-        status.stream_closed(Direction::In);
-        assert!(status.connected_for().is_some(), "one of two is left");
-        status.stream_closed(Direction::In);
+
+        status.record_stream_closed(StreamDirection::Incoming);
+        assert!(status.connected_for().is_some(), "one incoming stream is still open");
+        status.record_stream_closed(StreamDirection::Incoming);
         assert_eq!(status.connected_for(), None);
+
         status.activate();
         status.deactivate("dial", "stream Message", "refused");
         status.deactivate("dial", "stream Message", "refused");

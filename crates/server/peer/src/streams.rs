@@ -1,4 +1,4 @@
-//! Streams of messages between members: two to each peer, and two from it.
+//! Long-lived message streams between members. Each peer has two in each direction.
 
 pub(crate) mod queue;
 pub(crate) mod reader;
@@ -6,32 +6,32 @@ pub(crate) mod writer;
 
 use std::time::Duration;
 
-/// Time between two attempts to open a stream (etcd, `DialRetryFrequency`).
-pub(crate) const REDIAL: Duration = Duration::from_millis(100);
+/// Interval between attempts to open a stream (`DialRetryFrequency` in etcd).
+pub(crate) const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The two kinds of streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamKind {
-    /// Appends ("msgappv2").
-    App,
-    /// Everything else.
-    Plain,
+    /// Carries only appends, in the compact "msgappv2" encoding.
+    Append,
+    /// Carries length-prefixed messages of any kind.
+    Message,
 }
 
 impl StreamKind {
     /// Returns the name of this kind in etcd's logs.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            StreamKind::App => "stream MsgApp v2",
-            StreamKind::Plain => "stream Message",
+            StreamKind::Append => "stream MsgApp v2",
+            StreamKind::Message => "stream Message",
         }
     }
 
-    /// Returns the path of requests for this kind, without the id of the requesting member.
+    /// Returns the request path for this stream kind, without the trailing member ID.
     pub(crate) fn path(self) -> &'static str {
         match self {
-            StreamKind::App => "/raft/stream/msgapp",
-            StreamKind::Plain => "/raft/stream/message",
+            StreamKind::Append => "/raft/stream/msgapp",
+            StreamKind::Message => "/raft/stream/message",
         }
     }
 }

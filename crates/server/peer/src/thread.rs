@@ -1,5 +1,5 @@
-//! The transport's thread. All communication between members runs on it, and so does this member's
-//! processing of their messages. So none of that waits for another thread to wake up.
+//! The transport thread. It runs all communication with other members and also processes their
+//! messages, so that neither has to wait for another thread to wake up.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -10,77 +10,82 @@ use mainstay_connections::LocalTask;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
 
-/// Sends tasks to the thread. The callers bound how many tasks wait.
+/// Spawns tasks on the transport thread. Callers must bound the number of pending tasks.
 #[derive(Clone)]
 pub(crate) struct TransportThread(mpsc::UnboundedSender<LocalTask>);
 
-/// A task of the thread, which ends when this handle is dropped.
-pub(crate) struct Task(oneshot::Sender<Infallible>);
+/// A handle to a task on the transport thread. Dropping it cancels the task.
+pub(crate) struct TaskHandle(oneshot::Sender<Infallible>);
 
-impl Task {
+impl TaskHandle {
     pub(crate) fn is_finished(&self) -> bool {
         self.0.is_closed()
     }
 }
 
-/// Handle that ends the thread when it is stopped or dropped.
+/// A handle that shuts down the transport thread when stopped or dropped.
 pub(crate) struct ThreadHandle {
-    stop: oneshot::Sender<()>,
-    join: JoinHandle<()>,
+    stop_sender: oneshot::Sender<()>,
+    join_handle: JoinHandle<()>,
 }
 
 impl TransportThread {
     pub(crate) fn start(name: &str) -> io::Result<(TransportThread, ThreadHandle)> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (local_tasks, mut waiting) = mpsc::unbounded_channel::<LocalTask>();
-        let (stop, mut stopped) = oneshot::channel();
-        let join = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-            let local = LocalSet::new();
-            local.block_on(&runtime, async {
+        let (task_sender, mut task_receiver) = mpsc::unbounded_channel::<LocalTask>();
+        let (stop_sender, mut stop_receiver) = oneshot::channel();
+
+        let join_handle = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let local_set = LocalSet::new();
+            local_set.block_on(&runtime, async {
                 loop {
                     tokio::select! {
                         biased;
-                        // A dropped sender is a stop as well.
-                        _ = &mut stopped => return,
-                        Some(task) = waiting.recv() => drop(tokio::task::spawn_local(task())),
+                        // Dropping the sender also stops the thread.
+                        _ = &mut stop_receiver => return,
+                        Some(task) = task_receiver.recv() => {
+                            tokio::task::spawn_local(task());
+                        }
                     }
                 }
             });
-            drop(local);
-            // Running reads of a file may take a moment, and nothing waits for them.
+
+            drop(local_set);
+            // Do not wait for blocking file reads that are still in progress.
             runtime.shutdown_background();
         })?;
-        Ok((TransportThread(local_tasks), ThreadHandle { stop, join }))
+
+        Ok((TransportThread(task_sender), ThreadHandle { stop_sender, join_handle }))
     }
 
-    /// Runs a task on the thread, until the task or the thread ends.
+    /// Runs a task on the transport thread until it completes or the thread exits.
     pub(crate) fn spawn_local(&self, task: LocalTask) {
-        // An error means that the thread has ended, with all of its tasks.
+        // Sending fails only if the thread has exited, which cancels all tasks anyway.
         let _ = self.0.send(task);
     }
 
-    /// Runs `future` on the thread, for as long as the returned task is kept.
-    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) -> Task {
-        let (task, dropped) = oneshot::channel();
+    /// Runs `future` on the transport thread until it completes or the handle is dropped.
+    pub(crate) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) -> TaskHandle {
+        let (cancel_sender, cancel_receiver) = oneshot::channel();
         self.spawn_local(Box::new(move || {
             Box::pin(async move {
                 tokio::select! {
                     biased;
-                    _ = dropped => {}
+                    _ = cancel_receiver => {}
                     () = future => {}
                 }
             })
         }));
-        Task(task)
+        TaskHandle(cancel_sender)
     }
 }
 
 impl ThreadHandle {
-    /// Ends the thread and all its tasks.
+    /// Cancels all tasks and waits for the thread to exit.
     pub(crate) fn stop(self) {
-        // The thread may have ended already.
-        let _ = self.stop.send(());
-        if self.join.join().is_err() {
+        // The thread may already have exited.
+        let _ = self.stop_sender.send(());
+        if self.join_handle.join().is_err() {
             tracing::error!("the thread of the peer transport has panicked");
         }
     }

@@ -8,11 +8,11 @@ use mainstay_types::url::Origin;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::client::TlsStream;
 
-/// Does the TLS handshake with `origin`. The peer's certificate must be for the host of its URL,
+/// Performs the TLS handshake with `origin`. The peer's certificate must match the host in its URL,
 /// unless another name is configured. Run the connection with [`mainstay_tls::run_until_revoked`].
 ///
 /// # Errors
-/// The error of the socket, or one side does not trust the other.
+/// Fails on a socket error, or if either side does not trust the other.
 pub(crate) async fn handshake<IO>(
     tls: &ClientTls,
     origin: &Origin,
@@ -21,9 +21,11 @@ pub(crate) async fn handshake<IO>(
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    let name = tls.server_name(origin.name())?;
-    let connecting = tokio_rustls::TlsConnector::from(tls.current()).connect(name, io);
-    let stream = connecting.await.map_err(with_reason)?;
-    let let_in = tls.register_connection(stream.get_ref().1.peer_certificates())?;
-    Ok((stream, let_in))
+    let server_name = tls.server_name(origin.name())?;
+    let connector = tokio_rustls::TlsConnector::from(tls.current());
+    let stream = connector.connect(server_name, io).await.map_err(with_reason)?;
+
+    let (_, session) = stream.get_ref();
+    let revocation_guard = tls.register_connection(session.peer_certificates())?;
+    Ok((stream, revocation_guard))
 }

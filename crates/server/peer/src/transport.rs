@@ -1,4 +1,4 @@
-//! The transport that the driver uses.
+//! Implements the runtime's [`Transport`] trait on top of etcd's peer protocol.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -23,49 +23,50 @@ use tokio::sync::oneshot;
 use crate::handlers::PeerHttp;
 use crate::local_raft::LocalRaft;
 use crate::options::Options;
-use crate::peer::Sent;
+use crate::peer::SendOutcome;
 use crate::peer_tasks;
 use crate::requests::client::Dialer;
 use crate::requests::{db_fetch, queries, snapshot_sender, term_query};
-use crate::shared::{PeerTable, Shared};
+use crate::shared::{PeerTable, TransportState};
 use crate::thread::{ThreadHandle, TransportThread};
 use crate::url::parse_peer_url;
 
 /// Why the transport could not be started.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+// RENAME StartError=PeerTransportStartError
 pub enum StartError {
     /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The system refuses a thread or its runtime.
+    /// The thread or its async runtime could not be created.
     #[error("cannot start the thread of the peer transport: {0}")]
     Thread(#[from] io::Error),
 }
 
 /// Transport that speaks etcd's peer protocol.
 ///
-/// The transport is created before the member, which needs it to start. Until
-/// [`PeerTransport::attach`] is called, it sends no message.
+/// The transport is created first, because the member needs it during startup. It sends no messages
+/// until [`PeerTransport::attach`] is called.
 pub struct PeerTransport {
-    shared: Arc<Shared>,
-    /// The membership to follow once the member is attached.
+    shared: Arc<TransportState>,
+    /// The membership to apply once the member is attached.
     pending_membership: Mutex<Option<Arc<Membership>>>,
-    running: Mutex<Option<ThreadHandle>>,
+    thread_handle: Mutex<Option<ThreadHandle>>,
 }
 
 impl PeerTransport {
     /// Starts the transport's thread. `tls` holds the certificates for `https` URLs.
     ///
     /// # Errors
-    /// When the certificates cannot be used, or the system refuses a thread.
+    /// Fails if the thread or its async runtime cannot be created.
     pub fn start(
         mut options: Options,
         tls: Option<ClientTls>,
     ) -> Result<Arc<PeerTransport>, StartError> {
         options.peer_urls.retain(|url| parse_peer_url(url).is_some());
-        let (thread, running) = TransportThread::start("peer")?;
-        let shared = Arc::new(Shared {
+        let (thread, thread_handle) = TransportThread::start("peer")?;
+        let shared = Arc::new(TransportState {
             dialer: Dialer::new(tls, &options),
             memory: mainstay_limits::memory::Client::new(&options.budget, "peers"),
             options,
@@ -74,67 +75,70 @@ impl PeerTransport {
             table_lock: Mutex::default(),
             thread,
             local: OnceLock::new(),
-            stopping: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             incoming_snapshots: AtomicUsize::new(0),
             db_exports: AtomicUsize::new(0),
         });
-        let for_reload = Arc::clone(&shared);
+
+        let reloader_state = Arc::clone(&shared);
         shared.thread.spawn_local(Box::new(|| {
-            Box::pin(async move { for_reload.dialer.reload_certificates().await })
+            Box::pin(async move { reloader_state.dialer.reload_certificates().await })
         }));
+
         Ok(Arc::new(PeerTransport {
             shared,
             pending_membership: Mutex::default(),
-            running: Mutex::new(Some(running)),
+            thread_handle: Mutex::new(Some(thread_handle)),
         }))
     }
 
-    /// Connects the transport to its member. Only the first call counts.
+    /// Connects the transport to its member. Calls after the first have no effect.
     pub fn attach(&self, local: Arc<dyn LocalRaft>) {
-        let mut early = self.pending_membership.lock();
-        if self.shared.local.set(local).is_ok()
-            && let Some(membership) = early.take()
-        {
+        let mut pending_membership = self.pending_membership.lock();
+        if self.shared.local.set(local).is_err() {
+            return;
+        }
+        if let Some(membership) = pending_membership.take() {
             peer_tasks::update_members(&self.shared, &membership);
         }
     }
 
-    /// Returns the handler for raft's paths on the peer listeners, see
-    /// `Server::with_raft`.
+    /// Returns the handler for `/raft` paths on the peer listeners. See `Server::with_raft`.
     pub fn handler(&self) -> Arc<PeerHttp> {
         Arc::new(PeerHttp(Arc::clone(&self.shared)))
     }
 
-    /// Returns the metrics about peers, for `/metrics`; see
-    /// `Server::with_network`.
+    /// Returns the peer metrics that are exported at `/metrics`. See `Server::with_network`.
     pub fn stats(&self) -> Arc<NetworkStats> {
         Arc::clone(&self.shared.stats)
     }
 
-    /// Runs a task on the transport's thread until the transport ends. The server of the peer
-    /// listeners is such a task, see `Server::serve_on`.
+    /// Runs a task on the transport thread until the transport stops. The peer listeners are served
+    /// this way; see `Server::serve_on`.
     pub fn spawn_local(&self, task: LocalTask) {
         self.shared.thread.spawn_local(task);
     }
 
     /// Returns whether both streams to a member are attached. Until then, messages may be reordered
-    /// or overflow the short queue of single requests.
+    /// or overflow the short POST queue.
     pub fn has_both_streams(&self, member: MemberId) -> bool {
         self.shared.table.load().peers.get(&member).is_some_and(|peer| peer.has_both_streams())
     }
 
-    /// Ends every connection and the thread. Queued messages are lost.
+    /// Closes all connections and stops the thread. Queued messages are lost.
     pub fn stop(&self) {
-        let Some(running) = self.running.lock().take() else { return };
-        self.shared.stopping.store(true, Ordering::Release);
-        let changing = self.shared.table_lock.lock();
+        let Some(thread_handle) = self.thread_handle.lock().take() else { return };
+        self.shared.is_stopping.store(true, Ordering::Release);
+
+        let table_guard = self.shared.table_lock.lock();
         let table = self.shared.table.swap(Arc::default());
-        // Released first, because the transport's thread may need the lock before it ends.
-        drop(changing);
+        // Unlock before joining the transport thread, which may need the lock to finish.
+        drop(table_guard);
+
         for peer in table.peers.values().chain(table.remotes.values()) {
             peer.stop();
         }
-        running.stop();
+        thread_handle.stop();
     }
 }
 
@@ -149,40 +153,50 @@ impl Transport for PeerTransport {
         let table = self.shared.table.load();
         // Each sleeping stream is woken once, after all its messages are queued.
         let mut wakers: Vec<Waker> = Vec::new();
-        let mut lost: Vec<MemberId> = Vec::new();
+        let mut unreachable_members: Vec<MemberId> = Vec::new();
+
         for message in messages {
-            let to = message.to;
-            if to == MemberId::NONE {
+            let recipient = message.to;
+            if recipient == MemberId::NONE {
                 continue;
             }
-            match table.find(to).map(|peer| peer.send(message)) {
-                Some(Sent::Queued(waker)) => wakers.extend(waker),
-                Some(Sent::Dropped) | None if !lost.contains(&to) => lost.push(to),
-                Some(Sent::Dropped) | None => {}
+            match table.find(recipient).map(|peer| peer.send(message)) {
+                Some(SendOutcome::Queued(waker)) => wakers.extend(waker),
+                Some(SendOutcome::Dropped) | None if !unreachable_members.contains(&recipient) => {
+                    unreachable_members.push(recipient)
+                }
+                Some(SendOutcome::Dropped) | None => {}
             }
         }
-        wakers.into_iter().for_each(Waker::wake);
-        lost.into_iter().for_each(|member| self.shared.unreachable(member));
+
+        for waker in wakers {
+            waker.wake();
+        }
+        for member in unreachable_members {
+            self.shared.report_unreachable(member);
+        }
     }
 
     fn send_snapshot(&self, message: Message, db: Arc<dyn DbCopy>) {
         let report = snapshot_sender::SnapshotReportGuard::new(&self.shared, message.to);
         if let Some(peer) = self.shared.peer(message.to).filter(|peer| !peer.is_refused()) {
             let shared = Arc::clone(&self.shared);
-            let sending = snapshot_sender::send(shared, Arc::clone(&peer), message, db, report);
-            peer.attach_task(self.shared.thread.spawn(sending));
+            let send_task =
+                snapshot_sender::send_snapshot(shared, Arc::clone(&peer), message, db, report);
+            peer.attach_task(self.shared.thread.spawn(send_task));
         }
     }
 
     fn update_members(&self, membership: &Arc<Membership>) {
-        let mut early = self.pending_membership.lock();
+        let mut pending_membership = self.pending_membership.lock();
         if self.shared.is_stopping() {
             return;
         }
+
         if self.shared.local.get().is_some() {
             peer_tasks::update_members(&self.shared, membership);
         } else {
-            *early = Some(Arc::clone(membership));
+            *pending_membership = Some(Arc::clone(membership));
         }
     }
 
@@ -190,60 +204,67 @@ impl Transport for PeerTransport {
         self.shared.table.load().peers.get(&member)?.status.connected_for()
     }
 
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
-        let (mut slot, answer) = oneshot::channel();
-        let Some(peer) = self.shared.peer(to) else {
-            // A cancelled caller has dropped its receiver.
-            let _ = slot.send(Err(CallError::Unknown(to)));
-            return answer;
+    fn call(&self, member: MemberId, call: PeerCall) -> PendingAnswer {
+        let (mut result_sender, result_receiver) = oneshot::channel();
+        let Some(peer) = self.shared.peer(member) else {
+            // This cannot fail, because the receiver is still held here.
+            let _ = result_sender.send(Err(CallError::Unknown(member)));
+            return result_receiver;
         };
+
         let shared = Arc::clone(&self.shared);
-        let asking = async move {
+        let query_task = async move {
             let result = tokio::select! {
-                result = queries::query(&shared, &peer, &call) => result,
-                () = slot.closed() => return,
+                result = queries::send_query(&shared, &peer, &call) => result,
+                () = result_sender.closed() => return,
             };
-            let _ = slot.send(result);
+            let _ = result_sender.send(result);
         };
-        self.shared.thread.spawn_local(Box::new(|| Box::pin(asking)));
-        answer
+        self.shared.thread.spawn_local(Box::new(|| Box::pin(query_task)));
+        result_receiver
     }
 
     fn fetch_db(
         &self,
-        ask: &DbRequest,
+        request: &DbRequest,
         sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<FetchedDb, FetchError> {
-        let (sender, pieces) = db_fetch::pieces();
+        let (event_sender, event_receiver) = db_fetch::download_channel();
         let shared = Arc::clone(&self.shared);
-        let ask = ask.clone();
-        let fetching = async move {
-            let caller = query_client(&shared, ask.identity);
-            db_fetch::DbFetcher { client: caller, request: &ask }.run(&sender).await;
+        let request = request.clone();
+        let fetch_task = async move {
+            let client = query_client(&shared, request.identity);
+            db_fetch::DbFetcher { client, request: &request }.run(&event_sender).await;
         };
-        self.shared.thread.spawn_local(Box::new(|| Box::pin(fetching)));
-        db_fetch::write(pieces, sink)
+        self.shared.thread.spawn_local(Box::new(|| Box::pin(fetch_task)));
+
+        db_fetch::write_to_sink(event_receiver, sink)
     }
 
-    fn query_terms(&self, ask: &TermQuery) -> term_query::TermReports {
-        let (sender, answers) = oneshot::channel();
+    fn query_terms(&self, query: &TermQuery) -> term_query::TermReports {
+        let (sender, receiver) = oneshot::channel();
         let shared = Arc::clone(&self.shared);
-        let asked = ask.clone();
-        let asking = async move {
-            let answers =
-                term_query::query_all(&query_client(&shared, asked.identity), &asked).await;
-            // The receiver waits below.
-            let _ = sender.send(answers);
+        let owned_query = query.clone();
+        let query_task = async move {
+            let client = query_client(&shared, owned_query.identity);
+            let reports = term_query::query_all_members(&client, &owned_query).await;
+            // This cannot fail, because the caller blocks on the receiver.
+            let _ = sender.send(reports);
         };
-        self.shared.thread.spawn_local(Box::new(|| Box::pin(asking)));
-        let ended = |id| (id, Err(FetchError::NotYet("the transport has stopped".to_owned())));
-        answers
-            .blocking_recv()
-            .unwrap_or_else(|_| ask.others.iter().map(|(id, _)| ended(*id)).collect())
+        self.shared.thread.spawn_local(Box::new(|| Box::pin(query_task)));
+
+        let stopped_error = || FetchError::NotYet("the transport has stopped".to_owned());
+        receiver.blocking_recv().unwrap_or_else(|_| {
+            query.others.iter().map(|(id, _)| (*id, Err(stopped_error()))).collect()
+        })
     }
 }
 
-/// Returns the client for queries before this member runs.
-fn query_client(shared: &Shared, identity: Identity) -> db_fetch::QueryClient<'_> {
-    db_fetch::QueryClient { dialer: &shared.dialer, own_urls: &shared.options.peer_urls, identity }
+/// Returns a client for queries that are sent before this member has started.
+fn query_client(shared: &TransportState, identity: Identity) -> db_fetch::QueryClient<'_> {
+    db_fetch::QueryClient {
+        dialer: &shared.dialer,
+        local_urls: &shared.options.peer_urls,
+        identity,
+    }
 }

@@ -1,77 +1,79 @@
-//! Peer URLs, and the choice between the URLs of one peer.
+//! Parsing of peer URLs, and failover between the URLs of one peer.
 
 use mainstay_types::url::{Origin, Scheme};
 use parking_lot::Mutex;
 
 /// Parses a URL that can be dialed: `http://host:port`, `https://`, `unix://` or `unixs://`.
 pub(crate) fn parse_peer_url(url: &str) -> Option<Origin> {
-    let (scheme, rest) = Scheme::split(url)?;
-    let clean = rest.bytes().all(|byte| byte.is_ascii_graphic() && byte != b',');
-    if rest.is_empty() || !clean {
+    let (scheme, location) = Scheme::split(url)?;
+    let has_valid_chars = location.bytes().all(|byte| byte.is_ascii_graphic() && byte != b',');
+    if location.is_empty() || !has_valid_chars {
         return None;
     }
+
     if scheme.is_socket() {
-        return Some(Origin::new(scheme, rest));
+        return Some(Origin::new(scheme, location));
     }
-    let address = rest.strip_suffix('/').unwrap_or(rest);
+
+    let address = location.strip_suffix('/').unwrap_or(location);
     let (host, port) = address.rsplit_once(':')?;
     port.parse::<u16>().ok()?;
     (!host.is_empty()).then(|| Origin::new(scheme, address))
 }
 
-/// The URLs of one peer, of which one is in use. When that one fails, the next is used.
+/// Selects one of a peer's URLs, and moves on to the next when it fails.
 #[derive(Debug, Default)]
-pub(crate) struct Picker(Mutex<PickerState>);
+pub(crate) struct UrlPicker(Mutex<UrlPickerState>);
 
 #[derive(Debug, Default)]
-struct PickerState {
+struct UrlPickerState {
     origins: Vec<Origin>,
-    current: usize,
+    current_index: usize,
 }
 
-impl Picker {
-    /// Creates a picker of the URLs that can be parsed.
-    pub(crate) fn new(urls: &[String]) -> Picker {
-        let picker = Picker::default();
-        picker.update(urls);
-        picker
+impl UrlPicker {
+    /// Creates a picker for `urls`, ignoring any that cannot be parsed.
+    pub(crate) fn new(urls: &[String]) -> UrlPicker {
+        let url_picker = UrlPicker::default();
+        url_picker.update(urls);
+        url_picker
     }
 
     /// Replaces the URLs. Returns whether they have changed.
     pub(crate) fn update(&self, urls: &[String]) -> bool {
         let origins: Vec<Origin> = urls.iter().filter_map(|url| parse_peer_url(url)).collect();
-        let mut picked = self.0.lock();
-        let changed = picked.origins != origins;
-        if changed {
-            *picked = PickerState { origins, current: 0 };
+        let mut state = self.0.lock();
+        let has_changed = state.origins != origins;
+        if has_changed {
+            *state = UrlPickerState { origins, current_index: 0 };
         }
-        changed
+        has_changed
     }
 
-    /// Returns the URL in use, or `None` without any.
+    /// Returns the current URL, or `None` if the peer has no valid URL.
     pub(crate) fn pick(&self) -> Option<Origin> {
-        let picked = self.0.lock();
-        picked.origins.get(picked.current).cloned()
+        let state = self.0.lock();
+        state.origins.get(state.current_index).cloned()
     }
 
-    /// Returns the number of URLs.
-    pub(crate) fn count(&self) -> usize {
+    /// Returns the number of valid URLs.
+    pub(crate) fn url_count(&self) -> usize {
         self.0.lock().origins.len()
     }
 
-    /// Returns all URLs, the one in use first.
-    pub(crate) fn all(&self) -> Vec<Origin> {
-        let picked = self.0.lock();
-        let mut origins = picked.origins.clone();
-        origins.rotate_left(picked.current);
+    /// Returns all URLs, starting with the current one.
+    pub(crate) fn origins(&self) -> Vec<Origin> {
+        let state = self.0.lock();
+        let mut origins = state.origins.clone();
+        origins.rotate_left(state.current_index);
         origins
     }
 
     /// Switches to the next URL, if `origin` is still in use.
-    pub(crate) fn unreachable(&self, origin: &Origin) {
-        let mut picked = self.0.lock();
-        if picked.origins.get(picked.current) == Some(origin) {
-            picked.current = (picked.current + 1) % picked.origins.len();
+    pub(crate) fn mark_unreachable(&self, origin: &Origin) {
+        let mut state = self.0.lock();
+        if state.origins.get(state.current_index) == Some(origin) {
+            state.current_index = (state.current_index + 1) % state.origins.len();
         }
     }
 }
@@ -83,36 +85,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_come_apart() {
-        let tcp =
+    fn parse_peer_url_accepts_only_valid_tcp_and_unix_urls() {
+        let tcp_origin =
             |tls, host_port: &str| Some(Origin { tls, addr: Address::Tcp(host_port.to_owned()) });
-        assert_eq!(parse_peer_url("http://10.0.0.1:2380"), tcp(false, "10.0.0.1:2380"));
-        assert_eq!(parse_peer_url("https://m1.example:2380/"), tcp(true, "m1.example:2380"));
-        assert_eq!(parse_peer_url("https://[::1]:2380").expect("a URL").name(), "::1");
-        let socket = parse_peer_url("unixs://run/m1.sock").expect("a URL");
+        assert_eq!(parse_peer_url("http://10.0.0.1:2380"), tcp_origin(false, "10.0.0.1:2380"));
+        assert_eq!(parse_peer_url("https://m1.example:2380/"), tcp_origin(true, "m1.example:2380"));
+        assert_eq!(parse_peer_url("https://[::1]:2380").expect("a valid URL").name(), "::1");
+
+        let socket = parse_peer_url("unixs://run/m1.sock").expect("a valid URL");
         assert_eq!(socket.addr, Address::Unix("run/m1.sock".to_owned()));
         assert_eq!(socket.to_string(), "unixs://run/m1.sock");
-        for wrong in ["", "m1:2380", "ftp://m1:2380", "http://m1", "http://:1", "http://a b:1"] {
-            assert_eq!(parse_peer_url(wrong), None, "{wrong}");
+
+        for invalid_url in
+            ["", "m1:2380", "ftp://m1:2380", "http://m1", "http://:1", "http://a b:1"]
+        {
+            assert_eq!(parse_peer_url(invalid_url), None, "{invalid_url}");
         }
     }
 
     #[test]
-    fn the_next_url_is_tried_after_a_failure() {
+    fn url_picker_advances_to_next_url_after_failure() {
         let urls = ["http://a:1".to_owned(), "http://b:1".to_owned()];
-        let picker = Picker::new(&urls);
-        let first = picker.pick().expect("a URL");
-        picker.unreachable(&first);
-        let second = picker.pick().expect("a URL");
-        assert_eq!(second.to_string(), "http://b:1");
-        // A late report by another task: the next URL is in use already.
-        picker.unreachable(&first);
-        assert_eq!(picker.pick(), Some(second.clone()));
-        assert_eq!(picker.all()[1], first);
-        assert!(!picker.update(&urls), "the same again");
-        assert_eq!(picker.pick(), Some(second.clone()));
-        picker.unreachable(&second);
-        assert_eq!(picker.pick(), Some(first));
-        assert_eq!(Picker::new(&[]).pick(), None);
+        let url_picker = UrlPicker::new(&urls);
+        let first_origin = url_picker.pick().expect("a valid URL");
+        url_picker.mark_unreachable(&first_origin);
+        let second_origin = url_picker.pick().expect("a valid URL");
+        assert_eq!(second_origin.to_string(), "http://b:1");
+
+        // A stale failure report from another task must not advance the picker again.
+        url_picker.mark_unreachable(&first_origin);
+        assert_eq!(url_picker.pick(), Some(second_origin.clone()));
+        assert_eq!(url_picker.origins()[1], first_origin);
+
+        assert!(!url_picker.update(&urls), "the URLs are unchanged");
+        assert_eq!(url_picker.pick(), Some(second_origin.clone()));
+
+        url_picker.mark_unreachable(&second_origin);
+        assert_eq!(url_picker.pick(), Some(first_origin));
+
+        assert_eq!(UrlPicker::new(&[]).pick(), None);
     }
 }

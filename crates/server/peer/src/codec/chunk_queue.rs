@@ -1,24 +1,25 @@
-//! Buffer of received bytes that were not decoded yet.
+//! A buffer for bytes that have been received but not yet decoded.
 
 use std::collections::VecDeque;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 
-/// Queue of chunks that is read like one buffer. Bytes of one chunk are sliced. Bytes of several
-/// chunks are copied once, and so are small chunks behind others. So a message that arrives byte by
-/// byte takes no more memory than any other.
+/// A queue of chunks that is read like a single buffer.
+///
+/// A read within one chunk returns a slice, and a read that spans chunks returns a copy. Small
+/// chunks are coalesced, so a message that arrives byte by byte needs no extra memory.
 #[derive(Debug, Default)]
 pub struct ChunkQueue {
     chunks: VecDeque<Bytes>,
-    /// Small chunks, joined; after all of `chunks`.
+    /// Coalesced small chunks, which logically follow the last element of `chunks`.
     tail: BytesMut,
     length: usize,
 }
 
-/// A smaller chunk is joined with others.
-const SMALL_BYTES: usize = 4 << 10;
-/// Joined chunks of this size become one large chunk.
-const JOINED_BYTES: usize = 64 << 10;
+/// Chunks smaller than this are coalesced, unless the queue is empty.
+const SMALL_CHUNK_BYTES: usize = 4 << 10;
+/// Size at which the coalesced tail becomes a regular chunk.
+const TAIL_FLUSH_BYTES: usize = 64 << 10;
 
 impl ChunkQueue {
     /// Adds a received chunk.
@@ -26,23 +27,24 @@ impl ChunkQueue {
         if chunk.is_empty() {
             return;
         }
-        let small = chunk.len() < SMALL_BYTES && self.length > 0;
+
+        let should_coalesce = chunk.len() < SMALL_CHUNK_BYTES && self.length > 0;
         self.length += chunk.len();
-        if small {
+        if should_coalesce {
             self.tail.extend_from_slice(&chunk);
-            if self.tail.len() >= JOINED_BYTES {
-                self.close_tail();
+            if self.tail.len() >= TAIL_FLUSH_BYTES {
+                self.flush_tail();
             }
         } else {
-            self.close_tail();
+            self.flush_tail();
             self.chunks.push_back(chunk);
         }
     }
 
-    /// Adds a copy of a chunk of a connection's read buffer.
+    /// Adds a copy of `chunk`. Use this for slices of a connection's read buffer.
     ///
-    /// Raft's log keeps entries as slices of their chunks. A slice of the read buffer would hold
-    /// all of its 8 KiB or more, however short the entry is.
+    /// The Raft log stores entries as slices of their chunks. Without the copy, even a short entry
+    /// would keep the entire read buffer (8 KiB or more) allocated.
     pub fn push_copy(&mut self, chunk: &[u8]) {
         self.push(Bytes::copy_from_slice(chunk));
     }
@@ -57,50 +59,53 @@ impl ChunkQueue {
         self.length == 0
     }
 
-    /// Takes the next byte, if there is one.
-    pub fn byte(&mut self) -> Option<u8> {
+    /// Removes and returns the next byte, or returns `None` if the queue is empty.
+    pub fn take_u8(&mut self) -> Option<u8> {
         self.take(1).map(|byte| byte[0])
     }
 
-    /// Takes the next eight bytes as a number, the highest first, if there are as many.
-    pub fn number(&mut self) -> Option<u64> {
+    /// Removes and returns a big-endian `u64`, or returns `None` if too few bytes are buffered.
+    pub fn take_u64(&mut self) -> Option<u64> {
         Some(self.take(8)?.get_u64())
     }
 
-    /// Takes the next `count` bytes, if there are as many.
+    /// Removes and returns the next `count` bytes, or returns `None` if fewer are buffered.
     pub fn take(&mut self, count: usize) -> Option<Bytes> {
         if self.length < count {
             return None;
         }
-        self.close_tail();
+
+        self.flush_tail();
         self.length -= count;
-        let Some(first) = self.chunks.front_mut() else { return Some(Bytes::new()) };
-        if first.len() > count {
-            return Some(first.split_to(count));
+
+        let Some(first_chunk) = self.chunks.front_mut() else { return Some(Bytes::new()) };
+        if first_chunk.len() > count {
+            return Some(first_chunk.split_to(count));
         }
-        if first.len() == count {
+        if first_chunk.len() == count {
             return self.chunks.pop_front();
         }
-        let mut joined = BytesMut::with_capacity(count);
-        while joined.len() < count {
-            let first = self.chunks.front_mut().expect("`length` counts what the chunks hold");
-            let wanted = first.len().min(count - joined.len());
-            joined.extend_from_slice(&first.split_to(wanted));
-            if first.is_empty() {
+
+        let mut buffer = BytesMut::with_capacity(count);
+        while buffer.len() < count {
+            let first_chunk = self.chunks.front_mut().expect("the chunks hold `length` bytes");
+            let copy_len = first_chunk.len().min(count - buffer.len());
+            buffer.extend_from_slice(&first_chunk.split_to(copy_len));
+            if first_chunk.is_empty() {
                 self.chunks.pop_front();
             }
         }
-        Some(joined.freeze())
+        Some(buffer.freeze())
     }
 
-    /// Takes everything, chunk by chunk.
+    /// Removes all buffered chunks and returns them in order.
     pub fn drain(&mut self) -> impl Iterator<Item = Bytes> {
-        self.close_tail();
+        self.flush_tail();
         self.length = 0;
         self.chunks.drain(..)
     }
 
-    fn close_tail(&mut self) {
+    fn flush_tail(&mut self) {
         if !self.tail.is_empty() {
             self.chunks.push_back(self.tail.split().freeze());
         }

@@ -1,34 +1,36 @@
-//! Encoding and decoding of raft's messages between members.
+//! Encoding and decoding of the Raft messages that members exchange.
 //!
-//! The code is pure: chunks of bytes go in as they arrive, and messages come out. Memory is taken
-//! only for bytes that have arrived, and no input can cause a panic.
+//! This module performs no I/O: the caller feeds in chunks as they arrive and gets messages back.
+//! Memory is allocated only for bytes that have arrived, and no input can cause a panic.
 
-mod app;
+mod append_stream;
 mod chunk_queue;
 mod message;
-mod plain;
+mod message_stream;
 mod wire;
 
 use mainstay_raft::Message;
 
-pub use app::{AppDecoder, AppEncoder};
+pub use append_stream::{AppDecoder, AppEncoder};
 pub use chunk_queue::ChunkQueue;
 pub use message::{
     decode_entry, decode_message, encode_entry, encode_message, entry_len, message_len,
 };
-pub use plain::{PlainDecoder, encode_plain, encode_plain_heartbeat};
+pub use message_stream::{PlainDecoder, encode_plain, encode_plain_heartbeat};
 
 /// Describes how a peer has violated the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
+// RENAME Malformed=PeerProtocolError
 pub struct Malformed(pub(crate) &'static str);
 
 /// An element of a message stream.
 #[derive(Clone, Debug, PartialEq)]
+// RENAME StreamItem=PeerStreamItem
 pub enum StreamItem {
-    /// A heartbeat of the stream, which raft does not see.
+    /// A heartbeat that keeps the stream alive. It is not delivered to Raft.
     Heartbeat,
-    /// A message for raft.
+    /// A message to deliver to Raft.
     Message(Message),
 }
 

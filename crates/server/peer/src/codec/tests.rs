@@ -1,4 +1,4 @@
-//! Tests with bytes of upstream members, round trips, and malformed input.
+//! Codec tests that cover upstream encodings, round trips and malformed input.
 
 mod golden;
 mod random;
@@ -10,8 +10,14 @@ use mainstay_types::{Index, MemberId, Term};
 
 use super::{AppDecoder, AppEncoder, ChunkQueue, Malformed, PlainDecoder, StreamItem};
 
-/// An append as a leader of term `term` sends it after `index`.
-fn append(term: u64, log_term: u64, index: u64, entries: Vec<Entry>, commit: u64) -> Message {
+/// Builds an append from the leader of `term`, with entries that follow `index`.
+fn append_message(
+    term: u64,
+    log_term: u64,
+    index: u64,
+    entries: Vec<Entry>,
+    commit: u64,
+) -> Message {
     Message {
         kind: MessageKind::App,
         from: MemberId(1),
@@ -29,37 +35,39 @@ fn entry(term: u64, index: u64, data: &'static str) -> Entry {
     Entry { term: Term(term), index: Index(index), data: data.into(), ..Entry::default() }
 }
 
-/// Decodes a stream of appends, fed in pieces of `step` bytes.
-fn read_apps(bytes: &[u8], step: usize) -> Result<Vec<StreamItem>, Malformed> {
+/// Decodes an append stream, feeding it to the decoder in chunks of `chunk_len` bytes.
+fn decode_append_stream(bytes: &[u8], chunk_len: usize) -> Result<Vec<StreamItem>, Malformed> {
     let mut decoder = AppDecoder::new(MemberId(2), MemberId(1));
-    read(bytes, step, |intake| decoder.decode(intake))
+    decode_in_chunks(bytes, chunk_len, |input| decoder.decode(input))
 }
 
-/// Decodes a stream of messages, fed in pieces of `step` bytes.
-fn read_plain(bytes: &[u8], step: usize) -> Result<Vec<StreamItem>, Malformed> {
+/// Decodes a general message stream, feeding it to the decoder in chunks of `chunk_len` bytes.
+fn decode_message_stream(bytes: &[u8], chunk_len: usize) -> Result<Vec<StreamItem>, Malformed> {
     let mut decoder = PlainDecoder::new(1 << 20);
-    read(bytes, step, |intake| decoder.decode(intake))
+    decode_in_chunks(bytes, chunk_len, |input| decoder.decode(input))
 }
 
-fn read(
+fn decode_in_chunks(
     bytes: &[u8],
-    step: usize,
+    chunk_len: usize,
     mut decode: impl FnMut(&mut ChunkQueue) -> Result<Option<StreamItem>, Malformed>,
 ) -> Result<Vec<StreamItem>, Malformed> {
-    let mut intake = ChunkQueue::default();
-    let mut arrivals = Vec::new();
-    for chunk in bytes.chunks(step.max(1)) {
-        intake.push(Bytes::copy_from_slice(chunk));
-        while let Some(arrival) = decode(&mut intake)? {
-            arrivals.push(arrival);
+    let mut input = ChunkQueue::default();
+    let mut items = Vec::new();
+    for chunk in bytes.chunks(chunk_len.max(1)) {
+        input.push(Bytes::copy_from_slice(chunk));
+        while let Some(item) = decode(&mut input)? {
+            items.push(item);
         }
     }
-    Ok(arrivals)
+    Ok(items)
 }
 
-fn write_apps(messages: &[Message]) -> BytesMut {
+fn encode_append_stream(messages: &[Message]) -> BytesMut {
     let mut encoder = AppEncoder::default();
     let mut out = BytesMut::new();
-    messages.iter().for_each(|message| encoder.encode(message, &mut out));
+    for message in messages {
+        encoder.encode(message, &mut out);
+    }
     out
 }

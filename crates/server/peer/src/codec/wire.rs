@@ -1,4 +1,4 @@
-//! Protobuf's wire format, as far as raft's messages need it.
+//! The subset of the protobuf wire format that Raft messages need.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
@@ -6,99 +6,112 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use super::Malformed;
 
 /// Value of a field on the wire.
-pub(super) enum Value {
+pub(super) enum FieldValue {
     /// A varint.
-    Number(u64),
-    /// Bytes with a length in front: a slice of the message, not a copy.
+    Varint(u64),
+    /// Length-delimited bytes, sliced from the message without copying.
     Bytes(Bytes),
-    /// A value of a width that no known field has, which is skipped.
-    Other,
+    /// A skipped value, whose wire type no known field uses.
+    Skipped,
 }
 
-/// Most groups of unknown fields that may be nested.
-const GROUPS_MAX: usize = 64;
+/// Maximum nesting depth of groups in unknown fields.
+const GROUP_DEPTH_MAX: usize = 64;
 
-/// Takes the next field off `data`. Returns `None` at the end.
-pub(super) fn field(data: &mut Bytes) -> Result<Option<(u64, Value)>, Malformed> {
+/// Consumes the next field and returns its number and value, or `None` at the end of `data`.
+pub(super) fn read_field(data: &mut Bytes) -> Result<Option<(u64, FieldValue)>, Malformed> {
     if data.is_empty() {
         return Ok(None);
     }
-    let tag = varint(data)?;
-    let number = tag >> 3;
-    let kind = tag & 7;
-    if number == 0 || number > u64::from(u32::MAX >> 3) {
+
+    let tag = read_varint(data)?;
+    let field_number = tag >> 3;
+    let wire_type = tag & 7;
+    if field_number == 0 || field_number > u64::from(u32::MAX >> 3) {
         return Err(Malformed("a field has an illegal number"));
     }
-    let value = match kind {
-        0 => Value::Number(varint(data)?),
-        1 => skip(data, 8)?,
+
+    let value = match wire_type {
+        0 => FieldValue::Varint(read_varint(data)?),
+        1 => skip_bytes(data, 8)?,
         2 => {
-            let length = varint(data)?;
-            Value::Bytes(take(data, length)?)
+            let length = read_varint(data)?;
+            FieldValue::Bytes(take_bytes(data, length)?)
         }
         3 => {
-            skip_group(data, number)?;
-            Value::Other
+            skip_group(data, field_number)?;
+            FieldValue::Skipped
         }
-        5 => skip(data, 4)?,
+        5 => skip_bytes(data, 4)?,
         _ => return Err(Malformed("a field has an unknown wire type")),
     };
-    Ok(Some((number, value)))
+    Ok(Some((field_number, value)))
 }
 
-fn skip(data: &mut Bytes, count: u64) -> Result<Value, Malformed> {
-    take(data, count).map(|_| Value::Other)
+fn skip_bytes(data: &mut Bytes, count: u64) -> Result<FieldValue, Malformed> {
+    take_bytes(data, count).map(|_| FieldValue::Skipped)
 }
 
-/// Skips to the end of a group. No etcd sends groups, but every reader of protobuf must skip them.
-fn skip_group(data: &mut Bytes, number: u64) -> Result<(), Malformed> {
-    let mut open = vec![number];
-    while let Some(&innermost) = open.last() {
-        let tag = varint(data)?;
+/// Skips to the end of a group. etcd never sends groups, but protobuf decoders must accept them.
+fn skip_group(data: &mut Bytes, field_number: u64) -> Result<(), Malformed> {
+    let mut open_groups = vec![field_number];
+    while let Some(&innermost_group) = open_groups.last() {
+        let tag = read_varint(data)?;
         match tag & 7 {
-            0 => drop(varint(data)?),
-            1 => drop(take(data, 8)?),
-            2 => {
-                let length = varint(data)?;
-                drop(take(data, length)?);
+            0 => {
+                read_varint(data)?;
             }
-            3 if open.len() < GROUPS_MAX => open.push(tag >> 3),
-            4 if tag >> 3 == innermost => drop(open.pop()),
-            5 => drop(take(data, 4)?),
+            1 => {
+                skip_bytes(data, 8)?;
+            }
+            2 => {
+                let length = read_varint(data)?;
+                skip_bytes(data, length)?;
+            }
+            3 if open_groups.len() < GROUP_DEPTH_MAX => open_groups.push(tag >> 3),
+            4 if tag >> 3 == innermost_group => {
+                open_groups.pop();
+            }
+            5 => {
+                skip_bytes(data, 4)?;
+            }
             _ => return Err(Malformed("a group is not terminated")),
         }
     }
     Ok(())
 }
 
-fn take(data: &mut Bytes, count: u64) -> Result<Bytes, Malformed> {
-    let count = usize::try_from(count).ok().filter(|count| *count <= data.len());
-    Ok(data.split_to(count.ok_or(Malformed("a field is longer than its message"))?))
+fn take_bytes(data: &mut Bytes, count: u64) -> Result<Bytes, Malformed> {
+    let count = usize::try_from(count)
+        .ok()
+        .filter(|count| *count <= data.len())
+        .ok_or(Malformed("a field is longer than its message"))?;
+    Ok(data.split_to(count))
 }
 
-/// Takes a varint off `data`.
-pub(super) fn varint(data: &mut Bytes) -> Result<u64, Malformed> {
+/// Consumes a varint from the front of `data`.
+pub(super) fn read_varint(data: &mut Bytes) -> Result<u64, Malformed> {
     decode_varint(data).map_err(|_| Malformed("a number is not terminated"))
 }
 
-/// Appends a field that holds a number. `field` is below 16.
-pub(super) fn put_number(out: &mut BytesMut, field: u8, value: u64) {
+/// Appends a varint field. `field` must be below 16, so that the tag fits in one byte.
+pub(super) fn put_varint_field(out: &mut BytesMut, field: u8, value: u64) {
     out.put_u8(field << 3);
     encode_varint(value, out);
 }
 
-/// Appends the head of a field that holds `length` bytes. `field` is below 16.
-pub(super) fn put_head(out: &mut BytesMut, field: u8, length: usize) {
+/// Appends the tag and length prefix of a length-delimited field. `field` must be below 16.
+pub(super) fn put_bytes_header(out: &mut BytesMut, field: u8, length: usize) {
     out.put_u8(field << 3 | 2);
     encode_varint(length as u64, out);
 }
 
-/// Returns the number of bytes of a field with `length` bytes of content, including its head.
-pub(super) fn bytes_len(length: usize) -> usize {
+/// Returns the encoded size of a field with `length` payload bytes, including its header.
+pub(super) fn bytes_field_len(length: usize) -> usize {
     1 + encoded_len_varint(length as u64) + length
 }
 
-/// Returns the number of bytes of a field that holds a number.
-pub(super) fn number_len(value: u64) -> usize {
+/// Returns the encoded size of a varint field, including its tag.
+pub(super) fn varint_field_len(value: u64) -> usize {
     1 + encoded_len_varint(value)
 }

@@ -1,4 +1,4 @@
-//! Checks that every request of another member has to pass.
+//! Checks that every request from another member must pass.
 
 use std::sync::Arc;
 
@@ -9,11 +9,11 @@ use mainstay_connections::RaftBody;
 use crate::handlers::responses::{error_response, with_cluster_id};
 use crate::headers::{self, SERVER_FROM, SERVER_VERSION, text, value};
 use crate::peer_tasks;
-use crate::shared::Shared;
+use crate::shared::TransportState;
 
-/// Checks method, versions and cluster of a request. Returns the refusal if a check fails.
+/// Checks a request's method, versions and cluster ID. Returns an error response if one is wrong.
 pub(super) fn check_request<B>(
-    shared: &Shared,
+    shared: &TransportState,
     request: &Request<B>,
     method: &Method,
 ) -> Option<Response<RaftBody>> {
@@ -22,26 +22,27 @@ pub(super) fn check_request<B>(
         response.headers_mut().insert(ALLOW, value(method));
         return Some(response);
     }
-    let text = match headers::check(request.headers(), shared.me()) {
-        Err(text) => text.to_owned(),
-        Ok(()) => version_refusal(shared, request.headers())?,
+
+    let reason = match headers::check_compatibility(request.headers(), shared.identity()) {
+        Err(reason) => reason.to_owned(),
+        Ok(()) => check_sender_version(shared, request.headers())?,
     };
-    Some(with_cluster_id(shared, error_response(StatusCode::PRECONDITION_FAILED, &text)))
+    Some(with_cluster_id(shared, error_response(StatusCode::PRECONDITION_FAILED, &reason)))
 }
 
-/// Returns why this member refuses every request of the sender, if it does.
-fn version_refusal(shared: &Shared, headers: &HeaderMap) -> Option<String> {
-    let from = headers::member_id(text(headers, &SERVER_FROM))?;
+/// Returns the reason for refusing the sender's version, or `None` if it is not refused.
+fn check_sender_version(shared: &TransportState, headers: &HeaderMap) -> Option<String> {
+    let sender_id = headers::member_id(text(headers, &SERVER_FROM))?;
     let version = text(headers, &SERVER_VERSION).parse().ok()?;
-    match shared.table.load().find(from) {
+    match shared.table.load().find(sender_id) {
         Some(peer) => peer.record_version(shared, version),
-        None => shared.local().version_refusal(from, version),
+        None => shared.local().version_refusal(sender_id, version),
     }
 }
 
-/// Adds the sender of a request to the known peers, if it is not a member yet.
-pub(super) fn add_sender<B>(shared: &Arc<Shared>, request: &Request<B>) {
-    if let Some((from, urls)) = headers::sender(request.headers()) {
-        peer_tasks::add_remote(shared, from, &urls);
+/// Adds the sender of a request to the peer table, unless it is already known.
+pub(super) fn register_sender<B>(shared: &Arc<TransportState>, request: &Request<B>) {
+    if let Some((sender_id, urls)) = headers::parse_sender(request.headers()) {
+        peer_tasks::add_remote(shared, sender_id, &urls);
     }
 }

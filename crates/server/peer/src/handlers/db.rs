@@ -1,14 +1,14 @@
-//! GET `/raft/mainstay/db`: sends this member's db to another Mainstay member that has lost its
-//! own. The response has the bytes of the file at one moment, followed by their SHA-256.
+//! GET `/raft/mainstay/db`: sends this member's database to a Mainstay member that has lost its
+//! own. The response body is a consistent copy of the file, followed by its SHA-256.
 //!
-//! The query `?look` requests only the head of the response. The requesting member is identified by
-//! its header, as on all of raft's paths. The listener's certificates authenticate it.
+//! With the query `?look`, only the status headers are returned. As on all `/raft` paths, the
+//! requester is identified by a header and authenticated by the listener's certificate check.
 
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{self, SHA256};
@@ -27,91 +27,100 @@ use crate::handlers::checks::check_request;
 use crate::handlers::responses::{error_response, ok_response, with_cluster_id};
 use crate::headers::{self, DB_BYTES, DB_INDEX, DB_LEADER, DB_TERM, SERVER_FROM, text, value};
 use crate::paths::{CHECKSUM_BYTES, STATUS_QUERY};
-use crate::shared::Shared;
+use crate::shared::TransportState;
 
 /// How long a transfer may stall.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Handles the request.
-pub(super) async fn handle<B>(
-    shared: &Arc<Shared>,
+/// Responds with the database, or only with this member's status if the query requests that.
+pub(super) async fn handle_request<B>(
+    shared: &Arc<TransportState>,
     request: &Request<B>,
-    remote: &str,
+    remote_addr: &str,
 ) -> Response<RaftBody> {
-    if let Some(refusal) = check_request(shared, request, &Method::GET) {
-        return refusal;
+    if let Some(rejection) = check_request(shared, request, &Method::GET) {
+        return rejection;
     }
+
     let response = match requesting_member(shared, request) {
-        Err(refusal) => *refusal,
+        Err(rejection) => *rejection,
         Ok(_) if request.uri().query() == Some(STATUS_QUERY) => status_response(shared),
-        Ok(requester) => send_db(shared, requester, remote).await,
+        Ok(requester) => send_db(shared, requester, remote_addr).await,
     };
     with_cluster_id(shared, response)
 }
 
 /// Returns the requesting member, which must be another member of the cluster.
 pub(super) fn requesting_member<B>(
-    shared: &Shared,
+    shared: &TransportState,
     request: &Request<B>,
 ) -> Result<MemberId, Box<Response<RaftBody>>> {
-    let from = headers::member_id(text(request.headers(), &SERVER_FROM));
-    let from = from.unwrap_or(MemberId::NONE);
-    if shared.local().is_removed(from) {
+    let sender_id =
+        headers::member_id(text(request.headers(), &SERVER_FROM)).unwrap_or(MemberId::NONE);
+    if shared.local().is_removed(sender_id) {
         return Err(Box::new(error_response(StatusCode::GONE, "removed member")));
     }
-    match shared.peer(from) {
-        Some(_) => Ok(from),
-        None => {
-            Err(Box::new(error_response(StatusCode::FORBIDDEN, "not a member of this cluster")))
-        }
+    if shared.peer(sender_id).is_none() {
+        return Err(Box::new(error_response(
+            StatusCode::FORBIDDEN,
+            "not a member of this cluster",
+        )));
     }
+    Ok(sender_id)
 }
 
-fn status_response(shared: &Shared) -> Response<RaftBody> {
-    let (leader, applied) = shared.local().leader_and_applied();
+fn status_response(shared: &TransportState) -> Response<RaftBody> {
+    let (leader, applied_index) = shared.local().leader_and_applied();
     let mut response = ok_response(Bytes::new());
-    let head = response.headers_mut();
-    head.insert(DB_LEADER, value(leader));
-    head.insert(DB_INDEX, value(applied));
+    let headers = response.headers_mut();
+    headers.insert(DB_LEADER, value(leader));
+    headers.insert(DB_INDEX, value(applied_index));
     response
 }
 
-async fn send_db(shared: &Arc<Shared>, requester: MemberId, remote: &str) -> Response<RaftBody> {
+async fn send_db(
+    shared: &Arc<TransportState>,
+    requester: MemberId,
+    remote_addr: &str,
+) -> Response<RaftBody> {
     let Some(permit) = TransferPermit::acquire(shared) else {
-        let text = "too many members fetch this db; try again";
-        return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
+        let reason = "too many members fetch this db; try again";
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, reason);
     };
-    let offer = match shared.local().export_db().await {
-        Ok(offer) => offer,
-        Err(why) => return error_response(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()),
+    let export = match shared.local().export_db().await {
+        Ok(export) => export,
+        Err(error) => return error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     };
-    let index = offer.index;
-    let term = offer.term;
-    let bytes = offer.copy.len();
+
+    let index = export.index;
+    let term = export.term;
+    let db_len = export.copy.len();
     tracing::info!(
         "remote-peer-id" = %requester,
-        "remote-addr" = remote,
+        "remote-addr" = remote_addr,
         "applied-index" = index.0,
-        bytes,
-        size = format_bytes(bytes),
+        bytes = db_len,
+        size = format_bytes(db_len),
         "sending the database to a member that has lost its own"
     );
-    let mut response = Response::new(body(offer.copy, permit));
-    let head = response.headers_mut();
-    head.insert(DB_INDEX, value(index));
-    head.insert(DB_TERM, value(term));
-    head.insert(DB_BYTES, value(bytes));
+
+    let mut response = Response::new(stream_db_body(export.copy, permit));
+    let headers = response.headers_mut();
+    headers.insert(DB_INDEX, value(index));
+    headers.insert(DB_TERM, value(term));
+    headers.insert(DB_BYTES, value(db_len));
     response
 }
 
-/// One of the limited number of concurrent transfers.
-struct TransferPermit(Arc<Shared>);
+/// A permit for one of at most [`PEER_DB_TRANSFERS_MAX`] concurrent transfers.
+struct TransferPermit(Arc<TransportState>);
 
 impl TransferPermit {
-    fn acquire(shared: &Arc<Shared>) -> Option<TransferPermit> {
+    fn acquire(shared: &Arc<TransportState>) -> Option<TransferPermit> {
+        // If the limit is exceeded, dropping the permit undoes the increment.
         let permit = TransferPermit(Arc::clone(shared));
-        let before = shared.db_exports.fetch_add(1, Ordering::AcqRel);
-        (before < PEER_DB_TRANSFERS_MAX).then_some(permit)
+        let active_transfers = shared.db_exports.fetch_add(1, Ordering::AcqRel);
+        (active_transfers < PEER_DB_TRANSFERS_MAX).then_some(permit)
     }
 }
 
@@ -121,54 +130,60 @@ impl Drop for TransferPermit {
     }
 }
 
-/// Returns the file as a body. A thread that may block reads it as fast as the receiver takes it.
-/// After a read error or a stall the body breaks off, because the transfer pins the file.
-fn body(copy: Arc<dyn DbCopy>, permit: TransferPermit) -> RaftBody {
-    let left = copy.len() + CHECKSUM_BYTES;
-    let (read, mut chunks) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
-    let (parts, taken) = mpsc::channel(1);
+/// Returns a body that streams the file, which a blocking thread reads at the receiver's pace.
+///
+/// The body is cut short after a read error or a stall, because an open transfer pins the file.
+fn stream_db_body(copy: Arc<dyn DbCopy>, permit: TransferPermit) -> RaftBody {
+    let remaining_bytes = copy.len() + CHECKSUM_BYTES;
+    let (chunk_sender, mut chunk_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
+    let (body_sender, body_receiver) = mpsc::channel(1);
+
     tokio::task::spawn_blocking(move || {
-        if let Err(why) = read_all(&*copy, &read) {
-            tracing::warn!(error = %why, "failed to send the database to a member");
+        if let Err(error) = read_db_chunks(&*copy, &chunk_sender) {
+            tracing::warn!(error = %error, "failed to send the database to a member");
         }
     });
+
     tokio::task::spawn_local(async move {
         let _permit = permit;
-        while let Some(chunk) = chunks.recv().await {
-            let taking = tokio::time::timeout(STALL_TIMEOUT, parts.send(chunk)).await;
-            if !matches!(taking, Ok(Ok(()))) {
+        while let Some(chunk) = chunk_receiver.recv().await {
+            let send_result = tokio::time::timeout(STALL_TIMEOUT, body_sender.send(chunk)).await;
+            if !matches!(send_result, Ok(Ok(()))) {
                 return;
             }
         }
     });
-    Box::pin(DbBody { parts: taken, left })
+
+    Box::pin(DbBody { chunks: body_receiver, remaining_bytes })
 }
 
-/// Reads the file and computes its checksum. Stops when the receiver is gone.
-fn read_all(copy: &dyn DbCopy, chunks: &mpsc::Sender<Bytes>) -> io::Result<()> {
-    let mut sum = digest::Context::new(&SHA256);
-    let mut at = 0;
-    let length = copy.len();
-    while at < length {
-        let wanted = (length - at).min(PEER_SNAPSHOT_CHUNK_BYTES as u64);
-        let bytes = usize::try_from(wanted).unwrap_or(PEER_SNAPSHOT_CHUNK_BYTES);
-        let mut chunk = BytesMut::zeroed(bytes);
-        copy.read_at(at, &mut chunk)?;
-        sum.update(&chunk);
+/// Sends the file to `chunks`, followed by its checksum. Stops if the receiver is dropped.
+fn read_db_chunks(copy: &dyn DbCopy, chunks: &mpsc::Sender<Bytes>) -> io::Result<()> {
+    let mut hasher = digest::Context::new(&SHA256);
+    let mut offset = 0;
+    let db_len = copy.len();
+
+    while offset < db_len {
+        let chunk_len = (db_len - offset).min(PEER_SNAPSHOT_CHUNK_BYTES as u64);
+        let buffer_len = usize::try_from(chunk_len).unwrap_or(PEER_SNAPSHOT_CHUNK_BYTES);
+        let mut chunk = BytesMut::zeroed(buffer_len);
+        copy.read_at(offset, &mut chunk)?;
+        hasher.update(&chunk);
         if chunks.blocking_send(chunk.freeze()).is_err() {
             return Ok(());
         }
-        at += wanted;
+        offset += chunk_len;
     }
-    // The receiver may be gone.
-    let _ = chunks.blocking_send(Bytes::copy_from_slice(sum.finish().as_ref()));
+
+    // Sending fails only if the transfer has been aborted.
+    let _ = chunks.blocking_send(Bytes::copy_from_slice(hasher.finish().as_ref()));
     Ok(())
 }
 
-/// The body of the response.
+/// A response body of known length that carries the database and its checksum.
 struct DbBody {
-    parts: mpsc::Receiver<Bytes>,
-    left: u64,
+    chunks: mpsc::Receiver<Bytes>,
+    remaining_bytes: u64,
 }
 
 impl http_body::Body for DbBody {
@@ -179,19 +194,16 @@ impl http_body::Body for DbBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        self.parts.poll_recv(cx).map(|part| {
-            part.map(|part| {
-                self.left = self.left.saturating_sub(part.len() as u64);
-                Ok(Frame::data(part))
-            })
-        })
+        let Some(chunk) = ready!(self.chunks.poll_recv(cx)) else { return Poll::Ready(None) };
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(chunk.len() as u64);
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0
+        self.remaining_bytes == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining_bytes)
     }
 }

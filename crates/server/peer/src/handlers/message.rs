@@ -1,4 +1,4 @@
-//! POST `/raft`: receives one message of another member.
+//! POST `/raft`: receives a single Raft message from another member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,40 +11,40 @@ use mainstay_connections::RaftBody;
 use mainstay_types::limits::PEER_MESSAGE_BYTES_MAX;
 
 use crate::codec::{ChunkQueue, decode_message};
-use crate::handlers::checks::{add_sender, check_request};
+use crate::handlers::checks::{check_request, register_sender};
 use crate::handlers::responses::{
-    error_response, forbidden, no_content, with_cluster_id, with_connection_close,
+    error_response, forbidden_response, no_content_response, with_cluster_id, with_connection_close,
 };
 use crate::headers::{SERVER_FROM, text};
-use crate::shared::{Rejected, Shared};
+use crate::shared::{DeliveryError, TransportState};
 
 /// How long a sender may be silent in the middle of a message (etcd: 5 s on most connections).
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// POST `/raft`: one message.
-pub(super) async fn receive<B>(
-    shared: &Arc<Shared>,
+/// Decodes the message in the request body and delivers it to Raft.
+pub(super) async fn handle_request<B>(
+    shared: &Arc<TransportState>,
     request: Request<B>,
-    remote: &str,
+    remote_addr: &str,
 ) -> Response<RaftBody>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    if let Some(refusal) = check_request(shared, &request, &Method::POST) {
-        return refusal;
+    if let Some(rejection) = check_request(shared, &request, &Method::POST) {
+        return rejection;
     }
-    add_sender(shared, &request);
-    let me = shared.me().1;
-    let from = text(request.headers(), &SERVER_FROM).to_owned();
-    let read = read_whole(shared, request.into_body()).await;
-    let bytes = match read {
+    register_sender(shared, &request);
+
+    let local_id = shared.member_id();
+    let sender_id = text(request.headers(), &SERVER_FROM).to_owned();
+    let bytes = match read_message_body(shared, request.into_body()).await {
         Ok(bytes) => bytes,
-        Err(problem) => {
+        Err(error) => {
             tracing::warn!(
-                "local-member-id" = %me,
-                "remote-addr" = remote,
-                error = %problem,
+                "local-member-id" = %local_id,
+                "remote-addr" = remote_addr,
+                error = %error,
                 "failed to read Raft message"
             );
             return with_cluster_id(
@@ -53,78 +53,84 @@ where
             );
         }
     };
-    let length = bytes.len() as u64;
+
+    let body_len = bytes.len() as u64;
     let message = match decode_message(bytes) {
         Ok(message) if !message.kind.is_local() => message,
-        bad => {
-            let problem = bad.err().map_or("of a local kind".to_owned(), |error| error.to_string());
+        result => {
+            let error =
+                result.err().map_or("of a local kind".to_owned(), |error| error.to_string());
             tracing::warn!(
-                "local-member-id" = %me,
-                "remote-peer-id" = from,
-                "remote-addr" = remote,
-                error = problem,
+                "local-member-id" = %local_id,
+                "remote-peer-id" = sender_id,
+                "remote-addr" = remote_addr,
+                error = error,
                 "failed to unmarshal Raft message"
             );
-            let text = "error unmarshalling raft message";
+            let reason = "error unmarshalling raft message";
             return with_cluster_id(
                 shared,
-                with_connection_close(error_response(StatusCode::BAD_REQUEST, text)),
+                with_connection_close(error_response(StatusCode::BAD_REQUEST, reason)),
             );
         }
     };
     if let Some(peer) = shared.table.load().find(message.from) {
-        peer.stats.received_bytes.inc_by(length);
+        peer.stats.received_bytes.inc_by(body_len);
     }
+
     let result = shared.receive(message);
     shared.local().process_enqueued();
     let response = match result {
-        Ok(()) => no_content(),
-        Err(why @ (Rejected::Removed | Rejected::Mismatch)) => forbidden(why),
-        Err(Rejected::Refused(why)) => {
+        Ok(()) => no_content_response(),
+        Err(error @ (DeliveryError::SenderRemoved | DeliveryError::WrongRecipient)) => {
+            forbidden_response(error)
+        }
+        Err(DeliveryError::Refused(error)) => {
             tracing::warn!(
-                "local-member-id" = %me,
-                error = %why,
+                "local-member-id" = %local_id,
+                error = %error,
                 "failed to process Raft message"
             );
-            let text = "error processing raft message";
-            with_connection_close(error_response(StatusCode::INTERNAL_SERVER_ERROR, text))
+            let reason = "error processing raft message";
+            with_connection_close(error_response(StatusCode::INTERNAL_SERVER_ERROR, reason))
         }
     };
     with_cluster_id(shared, response)
 }
 
-/// Reason why the body of a request was not read.
+/// The reason why a request body could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BodyError {
     #[error("rafthttp: error limit exceeded")]
     TooLong,
     #[error("i/o timeout")]
     Timeout,
-    /// The HTTP library failed. Only the text is kept, because the type depends on the listener.
-    #[error("{text}")]
-    Http { text: String },
+    /// An HTTP error. Only its message is kept, because its type depends on the listener.
+    #[error("{message}")]
+    Http { message: String },
 }
 
 /// Reads a body that holds one message, up to [`PEER_MESSAGE_BYTES_MAX`].
-async fn read_whole<B>(shared: &Shared, mut body: B) -> Result<Bytes, BodyError>
+async fn read_message_body<B>(shared: &TransportState, mut body: B) -> Result<Bytes, BodyError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
     let mut input = ChunkQueue::default();
-    let mut unfinished = shared.unfinished();
+    let mut reservation = shared.new_reservation();
     while let Some(chunk) = next_chunk(&mut body).await? {
         input.push_copy(&chunk);
-        let fits = unfinished.try_resize(input.len());
-        if !fits || input.len() > PEER_MESSAGE_BYTES_MAX {
+        let is_within_budget = reservation.try_resize(input.len());
+        if !is_within_budget || input.len() > PEER_MESSAGE_BYTES_MAX {
             return Err(BodyError::TooLong);
         }
     }
+
     let length = input.len();
     Ok(input.take(length).unwrap_or_default())
 }
 
-/// Returns the next piece of a body, or `None` at its end.
+/// Returns the next chunk of `body`, or `None` at its end.
 pub(super) async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, BodyError>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -133,7 +139,7 @@ where
     match tokio::time::timeout(READ_TIMEOUT, body.frame()).await {
         Err(_) => Err(BodyError::Timeout),
         Ok(None) => Ok(None),
-        Ok(Some(Err(error))) => Err(BodyError::Http { text: error.to_string() }),
+        Ok(Some(Err(error))) => Err(BodyError::Http { message: error.to_string() }),
         Ok(Some(Ok(frame))) => Ok(Some(frame.into_data().unwrap_or_default())),
     }
 }

@@ -1,4 +1,4 @@
-//! Responses in the form of Go's.
+//! Helpers that build HTTP responses in the same format as upstream.
 
 use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_TYPE};
@@ -7,27 +7,27 @@ use http_body_util::Full;
 use mainstay_connections::RaftBody;
 
 use crate::headers::{CLUSTER_ID, value};
-use crate::shared::{Rejected, Shared};
+use crate::shared::{DeliveryError, TransportState};
 
 pub(super) fn with_cluster_id(
-    shared: &Shared,
+    shared: &TransportState,
     mut response: Response<RaftBody>,
 ) -> Response<RaftBody> {
-    response.headers_mut().insert(CLUSTER_ID, value(shared.me().0));
+    response.headers_mut().insert(CLUSTER_ID, value(shared.cluster_id()));
     response
 }
 
-pub(super) fn no_content() -> Response<RaftBody> {
+pub(super) fn no_content_response() -> Response<RaftBody> {
     let mut response = ok_response(Bytes::new());
     *response.status_mut() = StatusCode::NO_CONTENT;
     response
 }
 
-pub(super) fn forbidden(why: Rejected) -> Response<RaftBody> {
-    let mut response = ok_response(format!(r#"{{"message":"{why}"}}"#));
+pub(super) fn forbidden_response(reason: DeliveryError) -> Response<RaftBody> {
+    let mut response = ok_response(format!(r#"{{"message":"{reason}"}}"#));
     *response.status_mut() = StatusCode::FORBIDDEN;
-    let kind = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
+    let content_type = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }
 
@@ -38,8 +38,8 @@ pub(super) fn with_connection_close(mut response: Response<RaftBody>) -> Respons
 }
 
 /// Builds the response that Go's `http.Error` sends.
-pub(super) fn error_response(status: StatusCode, text: &str) -> Response<RaftBody> {
-    let mut response = ok_response(format!("{text}\n"));
+pub(super) fn error_response(status: StatusCode, message: &str) -> Response<RaftBody> {
+    let mut response = ok_response(format!("{message}\n"));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));

@@ -1,4 +1,4 @@
-//! POST `/raft/snapshot`: receives a message, then a db file to the end of the body.
+//! POST `/raft/snapshot`: receives a Raft message, followed by a database file.
 
 use std::io;
 use std::sync::Arc;
@@ -20,50 +20,56 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::codec::{ChunkQueue, PlainDecoder, StreamItem};
-use crate::handlers::checks::{add_sender, check_request};
+use crate::handlers::checks::{check_request, register_sender};
 use crate::handlers::message::{BodyError, next_chunk};
-use crate::handlers::responses::{error_response, forbidden, no_content, with_cluster_id};
+use crate::handlers::responses::{
+    error_response, forbidden_response, no_content_response, with_cluster_id,
+};
 use crate::local_raft::LocalRaft;
-use crate::shared::{Rejected, Shared};
+use crate::shared::{DeliveryError, TransportState};
 
-/// Message to the thread that writes the file. Without [`Piece::End`] the file is discarded.
-enum Piece {
-    Bytes(Bytes),
-    End,
+/// A command for the thread that writes the database file.
+enum WriterCommand {
+    Append(Bytes),
+    Finish,
 }
 
-pub(super) async fn receive<B>(
-    shared: &Arc<Shared>,
+pub(super) async fn handle_request<B>(
+    shared: &Arc<TransportState>,
     request: Request<B>,
-    remote: &str,
+    remote_addr: &str,
 ) -> Response<RaftBody>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let unknown = || shared.stats.of(MemberId::NONE).snapshots_received.failed.inc();
-    if let Some(refusal) = check_request(shared, &request, &Method::POST) {
-        unknown();
-        return refusal;
+    let count_unknown_sender_failure =
+        || shared.stats.of(MemberId::NONE).snapshots_received.failed.inc();
+    if let Some(rejection) = check_request(shared, &request, &Method::POST) {
+        count_unknown_sender_failure();
+        return rejection;
     }
-    add_sender(shared, &request);
+    register_sender(shared, &request);
+
     let Some(_permit) = TransferPermit::acquire(shared) else {
-        unknown();
-        let text = "failed to save KV snapshot (too many snapshots arrive)";
-        return with_cluster_id(shared, error_response(StatusCode::INTERNAL_SERVER_ERROR, text));
+        count_unknown_sender_failure();
+        let reason = "failed to save KV snapshot (too many snapshots arrive)";
+        return with_cluster_id(shared, error_response(StatusCode::INTERNAL_SERVER_ERROR, reason));
     };
-    let response = receive_snapshot(shared, request.into_body(), remote).await;
+
+    let response = receive_snapshot(shared, request.into_body(), remote_addr).await;
     with_cluster_id(shared, response)
 }
 
-/// One of the limited number of concurrent transfers.
-struct TransferPermit<'a>(&'a Shared);
+/// A permit for one of at most [`PEER_SNAPSHOTS_RECEIVED_MAX`] concurrent transfers.
+struct TransferPermit<'a>(&'a TransportState);
 
 impl<'a> TransferPermit<'a> {
-    fn acquire(shared: &'a Shared) -> Option<TransferPermit<'a>> {
+    fn acquire(shared: &'a TransportState) -> Option<TransferPermit<'a>> {
+        // If the limit is exceeded, dropping the permit undoes the increment.
         let permit = TransferPermit(shared);
-        let before = shared.incoming_snapshots.fetch_add(1, Ordering::AcqRel);
-        (before < PEER_SNAPSHOTS_RECEIVED_MAX).then_some(permit)
+        let active_transfers = shared.incoming_snapshots.fetch_add(1, Ordering::AcqRel);
+        (active_transfers < PEER_SNAPSHOTS_RECEIVED_MAX).then_some(permit)
     }
 }
 
@@ -73,99 +79,114 @@ impl Drop for TransferPermit<'_> {
     }
 }
 
-/// Receives the message, then the file, then passes the message to raft.
-async fn receive_snapshot<B>(shared: &Arc<Shared>, mut body: B, remote: &str) -> Response<RaftBody>
+/// Reads the message, saves the database file, and then delivers the message to Raft.
+async fn receive_snapshot<B>(
+    shared: &Arc<TransportState>,
+    mut body: B,
+    remote_addr: &str,
+) -> Response<RaftBody>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let began = Instant::now();
-    let me = shared.me().1;
+    let start_time = Instant::now();
+    let local_id = shared.member_id();
     let mut input = ChunkQueue::default();
     let message = match read_message(shared, &mut body, &mut input).await {
         Ok(message) => message,
-        Err(problem) => {
+        Err(error) => {
             tracing::warn!(
-                "local-member-id" = %me,
-                "remote-addr" = remote,
-                error = %problem,
+                "local-member-id" = %local_id,
+                "remote-addr" = remote_addr,
+                error = %error,
                 "failed to decode Raft message"
             );
-            let text = format!("failed to decode raft message ({problem})");
-            return error_response(StatusCode::BAD_REQUEST, &text);
+            let reason = format!("failed to decode raft message ({error})");
+            return error_response(StatusCode::BAD_REQUEST, &reason);
         }
     };
-    let stats = stats_of(shared, message.from);
+
+    let stats = sender_stats(shared, message.from);
     let transfer = stats.snapshots_received.begin();
-    if let Err(refusal) = check_message(shared, &message) {
-        return *refusal;
+    if let Err(rejection) = check_message(shared, &message) {
+        return *rejection;
     }
-    let from = message.from;
-    let index = index_of(&message);
+
+    let sender_id = message.from;
+    let index = snapshot_index(&message);
     tracing::info!(
-        "local-member-id" = %me,
-        "remote-snapshot-sender-id" = %from,
+        "local-member-id" = %local_id,
+        "remote-snapshot-sender-id" = %sender_id,
         "incoming-snapshot-index" = index.0,
         "receiving database snapshot"
     );
-    let (bytes, saved) = match save(shared, message, body, input).await {
-        Ok(saved) => saved,
-        Err(problem) => {
+
+    let (db_len, saved_snapshot) = match save_db_file(shared, message, body, input).await {
+        Ok(saved_snapshot) => saved_snapshot,
+        Err(error) => {
             tracing::warn!(
-                "local-member-id" = %me,
-                "remote-snapshot-sender-id" = %from,
+                "local-member-id" = %local_id,
+                "remote-snapshot-sender-id" = %sender_id,
                 "incoming-snapshot-index" = index.0,
-                error = %problem,
+                error = %error,
                 "failed to save incoming database snapshot"
             );
-            let text = format!("failed to save KV snapshot ({problem})");
-            return error_response(StatusCode::INTERNAL_SERVER_ERROR, &text);
+            let reason = format!("failed to save KV snapshot ({error})");
+            return error_response(StatusCode::INTERNAL_SERVER_ERROR, &reason);
         }
     };
-    stats.received_bytes.inc_by(bytes);
+
+    stats.received_bytes.inc_by(db_len);
     tracing::info!(
-        "local-member-id" = %me,
-        "remote-snapshot-sender-id" = %from,
+        "local-member-id" = %local_id,
+        "remote-snapshot-sender-id" = %sender_id,
         "incoming-snapshot-index" = index.0,
-        "incoming-snapshot-size-bytes" = bytes,
-        "incoming-snapshot-size" = format_bytes(bytes),
-        "download-took" = ?began.elapsed(),
+        "incoming-snapshot-size-bytes" = db_len,
+        "incoming-snapshot-size" = format_bytes(db_len),
+        "download-took" = ?start_time.elapsed(),
         "received and saved database snapshot"
     );
-    match saved.deliver() {
+
+    match saved_snapshot.deliver() {
         Ok(()) => {
-            transfer.done(began.elapsed());
-            no_content()
+            transfer.done(start_time.elapsed());
+            no_content_response()
         }
-        Err(refusal) => *refusal,
+        Err(rejection) => *rejection,
     }
 }
 
-fn index_of(message: &Message) -> Index {
+fn snapshot_index(message: &Message) -> Index {
     message.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.index)
 }
 
-/// Checks the message before the db is received, which may have gigabytes.
-fn check_message(shared: &Shared, message: &Message) -> Result<(), Box<Response<RaftBody>>> {
-    if message.kind != MessageKind::Snap || index_of(message) == Index(0) {
+/// Validates the message before receiving the database, which may be gigabytes in size.
+fn check_message(
+    shared: &TransportState,
+    message: &Message,
+) -> Result<(), Box<Response<RaftBody>>> {
+    if message.kind != MessageKind::Snap || snapshot_index(message) == Index(0) {
         tracing::warn!(
-            "local-member-id" = %shared.me().1,
+            "local-member-id" = %shared.member_id(),
             "remote-snapshot-sender-id" = %message.from,
             "message-type" = ?message.kind,
             "unexpected Raft message type"
         );
         return Err(Box::new(error_response(StatusCode::BAD_REQUEST, "wrong raft message type")));
     }
-    shared.check_message(message).map_err(|why| Box::new(forbidden(why)))
+
+    shared.check_message(message).map_err(|error| Box::new(forbidden_response(error)))
 }
 
 /// Returns the metrics of a sender. All unknown senders share one set.
-fn stats_of(shared: &Shared, from: MemberId) -> Arc<PeerStats> {
+fn sender_stats(shared: &TransportState, sender_id: MemberId) -> Arc<PeerStats> {
     let table = shared.table.load();
-    table.find(from).map_or_else(|| shared.stats.of(MemberId::NONE), |peer| Arc::clone(&peer.stats))
+    table
+        .find(sender_id)
+        .map_or_else(|| shared.stats.of(MemberId::NONE), |peer| Arc::clone(&peer.stats))
 }
 
-/// Reason why a snapshot was not received.
+/// The reason why receiving a snapshot failed.
 #[derive(Debug, thiserror::Error)]
 enum SnapshotError {
     #[error("a heartbeat")]
@@ -175,12 +196,12 @@ enum SnapshotError {
     #[error("the snapshot arrives too slowly")]
     TooSlow,
     #[error("the writer has panicked")]
-    Panicked,
+    WriterPanicked,
     #[error("peers send too much at once")]
     OverBudget,
-    /// The writer has ended early. Its own error, if it has one, says why.
+    /// The writer thread exited early. Its own error, if any, gives the cause.
     #[error("the file was not taken whole")]
-    NotTaken,
+    WriterStopped,
     #[error(transparent)]
     Body(#[from] BodyError),
     #[error(transparent)]
@@ -190,7 +211,7 @@ enum SnapshotError {
 }
 
 async fn read_message<B>(
-    shared: &Shared,
+    shared: &TransportState,
     body: &mut B,
     input: &mut ChunkQueue,
 ) -> Result<Message, SnapshotError>
@@ -198,7 +219,7 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let mut unfinished = shared.unfinished();
+    let mut reservation = shared.new_reservation();
     let mut decoder = PlainDecoder::new(PEER_SNAPSHOT_MESSAGE_BYTES_MAX);
     loop {
         match decoder.decode(input)? {
@@ -206,34 +227,44 @@ where
             Some(StreamItem::Heartbeat) => return Err(SnapshotError::Heartbeat),
             None => {}
         }
+
         let chunk = next_chunk(body).await?.ok_or(SnapshotError::Eof)?;
         input.push(chunk);
-        unfinished.try_resize(input.len()).then_some(()).ok_or(SnapshotError::OverBudget)?;
+        if !reservation.try_resize(input.len()) {
+            return Err(SnapshotError::OverBudget);
+        }
     }
 }
 
-/// The message of a snapshot whose file is on the disk. Raft gets the message even if the sender has
-/// given up meanwhile, because nothing else would install or remove the file.
-struct SavedSnapshot(Arc<Shared>, Option<Message>);
+/// A snapshot whose database file has been saved to disk.
+///
+/// Dropping it still delivers the message. Raft needs it even if the sender has disconnected,
+/// because nothing else would install or remove the file.
+struct SavedSnapshot {
+    shared: Arc<TransportState>,
+    /// `None` once the message has been delivered.
+    message: Option<Message>,
+}
 
 impl SavedSnapshot {
     fn deliver(mut self) -> Result<(), Box<Response<RaftBody>>> {
-        self.1.take().map_or(Ok(()), |message| deliver(&self.0, message))
+        let Some(message) = self.message.take() else { return Ok(()) };
+        deliver_message(&self.shared, message)
     }
 }
 
 impl Drop for SavedSnapshot {
     fn drop(&mut self) {
-        if let Some(message) = self.1.take() {
-            // The connection that would carry a refusal is gone.
-            let _ = deliver(&self.0, message);
+        if let Some(message) = self.message.take() {
+            // The connection is closed, so a rejection cannot be reported to the sender.
+            let _ = deliver_message(&self.shared, message);
         }
     }
 }
 
-/// Passes the file from the network to a thread that may block. Returns its length.
-async fn save<B>(
-    shared: &Arc<Shared>,
+/// Streams the database file to a blocking writer thread. Returns its length and the snapshot.
+async fn save_db_file<B>(
+    shared: &Arc<TransportState>,
     message: Message,
     mut body: B,
     mut input: ChunkQueue,
@@ -242,81 +273,99 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let (pieces, waiting) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
+    let (command_sender, command_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
     let shared = Arc::clone(shared);
-    let writing = tokio::task::spawn_blocking(move || {
-        let written = write_all(&**shared.local(), &message, waiting);
-        written.map(|bytes| (bytes, SavedSnapshot(shared, Some(message))))
+    let writer_task = tokio::task::spawn_blocking(move || {
+        let write_result = write_db_file(&**shared.local(), &message, command_receiver);
+        write_result.map(|db_len| (db_len, SavedSnapshot { shared, message: Some(message) }))
     });
-    let carrying = async {
+
+    let forward_chunks = async {
         for chunk in input.drain() {
-            pieces.send(Piece::Bytes(chunk)).await.map_err(|_| SnapshotError::NotTaken)?;
+            command_sender
+                .send(WriterCommand::Append(chunk))
+                .await
+                .map_err(|_| SnapshotError::WriterStopped)?;
         }
-        let began = Instant::now();
-        let mut arrived = 0;
+
+        let start_time = Instant::now();
+        let mut received_bytes = 0;
         while let Some(chunk) = next_chunk(&mut body).await? {
-            arrived += chunk.len() as u64;
-            if is_too_slow(arrived, began.elapsed().as_secs()) {
+            received_bytes += chunk.len() as u64;
+            if is_too_slow(received_bytes, start_time.elapsed().as_secs()) {
                 Limit::SnapshotRate.refuse("");
                 return Err(SnapshotError::TooSlow);
             }
-            pieces.send(Piece::Bytes(chunk)).await.map_err(|_| SnapshotError::NotTaken)?;
+            command_sender
+                .send(WriterCommand::Append(chunk))
+                .await
+                .map_err(|_| SnapshotError::WriterStopped)?;
         }
-        pieces.send(Piece::End).await.map_err(|_| SnapshotError::NotTaken)
+        command_sender.send(WriterCommand::Finish).await.map_err(|_| SnapshotError::WriterStopped)
     };
-    let carried = carrying.await;
-    drop(pieces);
-    let written = writing.await.map_err(|_| SnapshotError::Panicked)?;
-    match (carried, written) {
-        (Ok(()), Ok(saved)) => Ok(saved),
-        // The error is the network's, unless the writer gave up first.
-        (Ok(()) | Err(SnapshotError::NotTaken), Err(problem)) => Err(problem.into()),
-        (Err(problem), _) => Err(problem),
+    let forward_result = forward_chunks.await;
+    drop(command_sender);
+
+    let write_result = writer_task.await.map_err(|_| SnapshotError::WriterPanicked)?;
+    match (forward_result, write_result) {
+        (Ok(()), Ok(saved_snapshot)) => Ok(saved_snapshot),
+        // Report the network error, unless the writer failed first.
+        (Ok(()) | Err(SnapshotError::WriterStopped), Err(error)) => Err(error.into()),
+        (Err(error), _) => Err(error),
     }
 }
 
-/// Returns whether a transfer with `bytes` in `seconds` is so slow that it only keeps others out.
-fn is_too_slow(bytes: u64, seconds: u64) -> bool {
-    seconds > PEER_SNAPSHOT_GRACE_SECONDS && bytes / seconds < Limit::SnapshotRate.get()
+/// Returns whether a transfer is so slow that it should be aborted to free its permit.
+fn is_too_slow(received_bytes: u64, elapsed_secs: u64) -> bool {
+    elapsed_secs > PEER_SNAPSHOT_GRACE_SECONDS
+        && received_bytes / elapsed_secs < Limit::SnapshotRate.get()
 }
 
-/// Writes the file. Without [`Piece::End`] the file is discarded.
-fn write_all(
+/// Writes the file and returns its length. Discards it unless [`WriterCommand::Finish`] arrives.
+fn write_db_file(
     local: &dyn LocalRaft,
     message: &Message,
-    mut waiting: mpsc::Receiver<Piece>,
+    mut command_receiver: mpsc::Receiver<WriterCommand>,
 ) -> io::Result<u64> {
     let mut file = local.incoming_snapshot(message)?;
-    let mut bytes = 0;
+    let mut written_bytes = 0;
     loop {
-        match waiting.blocking_recv() {
-            Some(Piece::Bytes(chunk)) => {
+        match command_receiver.blocking_recv() {
+            Some(WriterCommand::Append(chunk)) => {
                 file.write(&chunk)?;
-                bytes += chunk.len() as u64;
+                written_bytes += chunk.len() as u64;
             }
-            Some(Piece::End) => {
+            Some(WriterCommand::Finish) => {
                 file.finish()?;
-                return Ok(bytes);
+                return Ok(written_bytes);
             }
             None => return Err(io::ErrorKind::UnexpectedEof.into()),
         }
     }
 }
 
-fn deliver(shared: &Shared, message: Message) -> Result<(), Box<Response<RaftBody>>> {
+fn deliver_message(
+    shared: &TransportState,
+    message: Message,
+) -> Result<(), Box<Response<RaftBody>>> {
     let result = shared.receive(message);
     shared.local().process_enqueued();
-    result.map_err(|why| {
-        Box::new(match why {
-            Rejected::Removed | Rejected::Mismatch => forbidden(why),
-            Rejected::Refused(why) => {
-                let me = shared.me().1;
-                tracing::warn!("local-member-id" = %me, error = %why, "failed to process Raft message");
-                let text = format!("failed to process raft message ({why})");
-                error_response(StatusCode::INTERNAL_SERVER_ERROR, &text)
-            }
-        })
-    })
+    let response = match result {
+        Ok(()) => return Ok(()),
+        Err(error @ (DeliveryError::SenderRemoved | DeliveryError::WrongRecipient)) => {
+            forbidden_response(error)
+        }
+        Err(DeliveryError::Refused(error)) => {
+            tracing::warn!(
+                "local-member-id" = %shared.member_id(),
+                error = %error,
+                "failed to process Raft message"
+            );
+            let reason = format!("failed to process raft message ({error})");
+            error_response(StatusCode::INTERNAL_SERVER_ERROR, &reason)
+        }
+    };
+    Err(Box::new(response))
 }
 
 #[cfg(test)]
@@ -324,7 +373,7 @@ mod tests {
     use super::is_too_slow;
 
     #[test]
-    fn only_what_is_slow_for_long_is_too_slow() {
+    fn minimum_snapshot_rate_applies_only_after_grace_period() {
         assert!(!is_too_slow(0, 60));
         assert!(is_too_slow(60 << 10, 61));
         assert!(!is_too_slow(1 << 20, 61));

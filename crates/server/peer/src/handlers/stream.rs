@@ -1,4 +1,4 @@
-//! GET `/raft/stream/KIND/FROM`: opens a stream that carries our messages to another member.
+//! GET `/raft/stream/KIND/FROM`: opens a stream that carries this member's messages to a peer.
 
 use std::sync::Arc;
 
@@ -10,76 +10,90 @@ use crate::handlers::checks::check_request;
 use crate::handlers::responses::{error_response, with_cluster_id};
 use crate::headers::{self, RAFT_TO, SERVER_VERSION, text, value};
 use crate::peer_tasks;
-use crate::shared::Shared;
+use crate::shared::TransportState;
 use crate::streams::StreamKind;
 use crate::streams::writer::StreamWriter;
 
-/// GET `/raft/stream/KIND/FROM`: opens a stream, whose body never ends.
-pub(super) fn open<B>(shared: &Arc<Shared>, request: &Request<B>) -> Response<RaftBody> {
-    if let Some(refusal) = check_request(shared, request, &Method::GET) {
-        return with_version(refusal);
+/// Opens a stream by responding with a body that stays open indefinitely.
+pub(super) fn handle_request<B>(
+    shared: &Arc<TransportState>,
+    request: &Request<B>,
+) -> Response<RaftBody> {
+    if let Some(rejection) = check_request(shared, request, &Method::GET) {
+        return with_server_version(rejection);
     }
-    let response = attach_stream(shared, request).unwrap_or_else(|refusal| *refusal);
-    with_version(with_cluster_id(shared, response))
+
+    let response = attach_stream(shared, request).unwrap_or_else(|rejection| *rejection);
+    with_server_version(with_cluster_id(shared, response))
 }
 
 fn attach_stream<B>(
-    shared: &Arc<Shared>,
+    shared: &Arc<TransportState>,
     request: &Request<B>,
 ) -> Result<Response<RaftBody>, Box<Response<RaftBody>>> {
-    let refused = |status, text: &str| Box::new(error_response(status, text));
-    let me = shared.me().1;
-    let (kind, from) = parse_stream(request.uri().path())
-        .ok_or_else(|| refused(StatusCode::NOT_FOUND, "invalid path"))?;
-    let Some(from) = headers::member_id(from) else {
-        tracing::warn!("local-member-id" = %me, path = from, "failed to parse path into ID");
-        return Err(refused(StatusCode::NOT_FOUND, "invalid from"));
-    };
-    if shared.local().is_removed(from) {
+    let reject = |status, reason: &str| Box::new(error_response(status, reason));
+    let local_id = shared.member_id();
+
+    let (kind, sender_hex) = parse_stream_path(request.uri().path())
+        .ok_or_else(|| reject(StatusCode::NOT_FOUND, "invalid path"))?;
+    let Some(sender_id) = headers::member_id(sender_hex) else {
         tracing::warn!(
-            "local-member-id" = %me,
-            "remote-peer-id-from" = %from,
+            "local-member-id" = %local_id,
+            path = sender_hex,
+            "failed to parse path into ID"
+        );
+        return Err(reject(StatusCode::NOT_FOUND, "invalid from"));
+    };
+
+    if shared.local().is_removed(sender_id) {
+        tracing::warn!(
+            "local-member-id" = %local_id,
+            "remote-peer-id-from" = %sender_id,
             "rejected stream from remote peer because it was removed"
         );
-        return Err(refused(StatusCode::GONE, "removed member"));
+        return Err(reject(StatusCode::GONE, "removed member"));
     }
-    let unknown = || {
-        if let Some((_, urls)) = headers::sender(request.headers()) {
-            peer_tasks::add_remote(shared, from, &urls);
+
+    let reject_unknown_sender = || {
+        if let Some((_, urls)) = headers::parse_sender(request.headers()) {
+            peer_tasks::add_remote(shared, sender_id, &urls);
         }
         tracing::warn!(
-            "local-member-id" = %me,
-            "remote-peer-id-from" = %from,
-            "cluster-id" = %shared.me().0,
+            "local-member-id" = %local_id,
+            "remote-peer-id-from" = %sender_id,
+            "cluster-id" = %shared.cluster_id(),
             "failed to find remote peer in cluster"
         );
-        refused(StatusCode::NOT_FOUND, "error sender not found")
+        reject(StatusCode::NOT_FOUND, "error sender not found")
     };
-    let peer = shared.peer(from).ok_or_else(unknown)?;
-    let to = text(request.headers(), &RAFT_TO);
-    if to != me.to_string() {
+    let peer = shared.peer(sender_id).ok_or_else(reject_unknown_sender)?;
+
+    let recipient = text(request.headers(), &RAFT_TO);
+    if recipient != local_id.to_string() {
         tracing::warn!(
-            "local-member-id" = %me,
-            "remote-peer-id-header" = to,
-            "remote-peer-id-from" = %from,
-            "cluster-id" = %shared.me().0,
+            "local-member-id" = %local_id,
+            "remote-peer-id-header" = recipient,
+            "remote-peer-id-from" = %sender_id,
+            "cluster-id" = %shared.cluster_id(),
             "ignored streaming request; ID mismatch"
         );
-        return Err(refused(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
+        return Err(reject(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
     }
-    let body = StreamWriter::attach(Arc::clone(shared), peer, kind).ok_or_else(unknown)?;
+
+    let body =
+        StreamWriter::attach(Arc::clone(shared), peer, kind).ok_or_else(reject_unknown_sender)?;
     Ok(Response::new(Box::pin(body)))
 }
 
-/// Returns the kind of a stream, and the text of the requesting member's id.
-fn parse_stream(path: &str) -> Option<(StreamKind, &str)> {
-    [StreamKind::App, StreamKind::Plain].into_iter().find_map(|kind| {
-        let from = path.strip_prefix(kind.path())?.strip_prefix('/')?;
-        (!from.contains('/')).then_some((kind, from))
+/// Splits a stream path into the stream kind and the requester's unparsed member ID.
+fn parse_stream_path(path: &str) -> Option<(StreamKind, &str)> {
+    [StreamKind::Append, StreamKind::Message].into_iter().find_map(|kind| {
+        let sender_hex = path.strip_prefix(kind.path())?.strip_prefix('/')?;
+        (!sender_hex.contains('/')).then_some((kind, sender_hex))
     })
 }
 
-fn with_version(mut response: Response<RaftBody>) -> Response<RaftBody> {
+fn with_server_version(mut response: Response<RaftBody>) -> Response<RaftBody> {
     response.headers_mut().insert(SERVER_VERSION, value(ETCD_VERSION));
     response
 }

@@ -1,4 +1,4 @@
-//! Requests to other members: HTTP/1 over TCP or unix sockets, with TLS or without.
+//! The HTTP/1 client for peer requests, over TCP or Unix sockets and with optional TLS.
 
 use std::io;
 use std::net::IpAddr;
@@ -28,27 +28,28 @@ use tokio::task::JoinHandle;
 use crate::options::Options;
 use crate::tls;
 
-/// How long a TLS handshake may take (etcd).
+/// Timeout for a TLS handshake, the same as upstream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time between two checks of the certificates while no connection is opened.
+/// Interval between background checks for changed certificates.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the kernel probes an idle connection (etcd: 30 s).
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// Body of a request.
+/// The body of an outgoing request.
 pub(crate) enum RequestBody {
-    Whole(Option<Bytes>),
-    /// Pieces that another thread provides; an error cuts the request off.
-    Parts(mpsc::Receiver<io::Result<Bytes>>),
+    /// A body that is entirely in memory. `None` if it is empty or has been sent.
+    Full(Option<Bytes>),
+    /// Chunks that are produced while the request is being sent. An error aborts the request.
+    Streaming(mpsc::Receiver<io::Result<Bytes>>),
 }
 
 impl RequestBody {
     pub(crate) fn empty() -> RequestBody {
-        RequestBody::Whole(None)
+        RequestBody::Full(None)
     }
 
-    pub(crate) fn whole(bytes: Bytes) -> RequestBody {
-        RequestBody::Whole(Some(bytes).filter(|bytes| !bytes.is_empty()))
+    pub(crate) fn from_bytes(bytes: Bytes) -> RequestBody {
+        RequestBody::Full(Some(bytes).filter(|bytes| !bytes.is_empty()))
     }
 }
 
@@ -61,25 +62,23 @@ impl http_body::Body for RequestBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut *self {
-            RequestBody::Whole(bytes) => {
+            RequestBody::Full(bytes) => {
                 Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes))))
             }
-            RequestBody::Parts(parts) => {
-                parts.poll_recv(cx).map(|part| part.map(|part| part.map(Frame::data)))
-            }
+            RequestBody::Streaming(chunks) => chunks.poll_recv(cx).map_ok(Frame::data),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self, RequestBody::Whole(None))
+        matches!(self, RequestBody::Full(None))
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            RequestBody::Whole(bytes) => {
+            RequestBody::Full(bytes) => {
                 SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
             }
-            RequestBody::Parts(_) => SizeHint::default(),
+            RequestBody::Streaming(_) => SizeHint::default(),
         }
     }
 }
@@ -87,17 +86,17 @@ impl http_body::Body for RequestBody {
 /// Opens connections to peers.
 pub(crate) struct Dialer {
     tls: Option<Arc<ClientTls>>,
-    /// How long connecting may take.
+    /// Timeout for establishing a TCP connection.
     timeout: Duration,
-    /// How long written data may stay unacknowledged. Zero leaves that to the system.
+    /// How long written data may stay unacknowledged. Zero selects the system default.
     write_timeout: Duration,
-    /// Local address of connections, if the system does not choose it.
+    /// Source address for connections, or `None` to let the system choose.
     local_addr: Option<IpAddr>,
 }
 
-/// A socket with or without TLS around it.
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+/// A plain or TLS-wrapped socket.
+trait AsyncSocket: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncSocket for T {}
 
 impl Dialer {
     pub(crate) fn new(tls: Option<ClientTls>, options: &Options) -> Dialer {
@@ -105,27 +104,30 @@ impl Dialer {
         Dialer { tls: tls.map(Arc::new), timeout, write_timeout, local_addr }
     }
 
-    /// Returns a dialer for callers that limit the time of their writes themselves.
+    /// Returns a dialer for callers that enforce their own write timeout.
     pub(crate) fn without_write_timeout(&self) -> Dialer {
         Dialer { tls: self.tls.clone(), write_timeout: Duration::ZERO, ..*self }
     }
 
-    /// Opens a connection to `origin`, which ends when it is dropped.
+    /// Opens a connection to `origin`, which closes when dropped.
     ///
     /// # Errors
-    /// When the peer cannot be reached or is not trusted. The text names the address.
+    /// Fails if the peer is unreachable or untrusted. The error message includes the address.
     pub(crate) async fn connect(&self, origin: &Origin) -> io::Result<Connection> {
         let proxy = proxy_for(origin);
-        let (io, let_in) = self.open(origin, proxy.as_ref()).await?;
+        let (io, revocation_guard) = self.open_socket(origin, proxy.as_ref()).await?;
+
         let (sender, connection) =
             http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
         let task = tokio::task::spawn_local(async move {
-            if let Some(Err(error)) = run_until_revoked(let_in.as_ref(), connection).await {
+            if let Some(Err(error)) = run_until_revoked(revocation_guard.as_ref(), connection).await
+            {
                 tracing::debug!(error = %error, "connection to a peer closed");
             }
         });
-        let forwarder = proxy.filter(|_| !origin.tls).map(|proxy| (proxy, origin.clone()));
-        Ok(Connection { sender, forwarder, task: AbortOnDrop(task) })
+
+        let forwarding_proxy = proxy.filter(|_| !origin.tls).map(|proxy| (proxy, origin.clone()));
+        Ok(Connection { sender, forwarding_proxy, task: AbortOnDrop(task) })
     }
 
     async fn connect_tcp(&self, origin: &Origin, proxy: Option<&Proxy>) -> io::Result<TcpStream> {
@@ -136,44 +138,53 @@ impl Dialer {
             Some(proxy) => proxy.dial(dialer, origin.tls.then(|| origin.host()), deadline).await?,
             None => dialer.dial(host, port, deadline).await?,
         };
-        // Errors are ignored: a socket that is closed already fails when it is used.
-        let millis = u32::try_from(self.write_timeout.as_millis()).unwrap_or(u32::MAX);
-        let _ = sockopt::set_tcp_user_timeout(&socket, millis);
+
+        // Errors can be ignored, because a socket that is already closed fails on first use.
+        let timeout_ms = u32::try_from(self.write_timeout.as_millis()).unwrap_or(u32::MAX);
+        let _ = sockopt::set_tcp_user_timeout(&socket, timeout_ms);
         Ok(socket)
     }
 
-    /// Opens a connection. The second value is set if the connection must end when a certificate is
-    /// revoked.
-    async fn open(
+    /// Opens a socket and performs the TLS handshake if needed. Also returns a guard if the
+    /// connection must close when a certificate is revoked.
+    async fn open_socket(
         &self,
         origin: &Origin,
         proxy: Option<&Proxy>,
-    ) -> io::Result<(Box<dyn Io>, Option<RevocationGuard>)> {
-        let named = |error: io::Error| {
+    ) -> io::Result<(Box<dyn AsyncSocket>, Option<RevocationGuard>)> {
+        let add_dial_context = |error: io::Error| {
             let host = origin.host();
             io::Error::new(error.kind(), format!("dial {host}: {error}"))
         };
-        let socket: Box<dyn Io> = match &origin.addr {
+
+        let socket: Box<dyn AsyncSocket> = match &origin.addr {
             Address::Tcp(_) => Box::new(self.connect_tcp(origin, proxy).await?),
-            Address::Unix(path) => Box::new(UnixStream::connect(path).await.map_err(named)?),
+            Address::Unix(path) => {
+                Box::new(UnixStream::connect(path).await.map_err(add_dial_context)?)
+            }
         };
         if !origin.tls {
             return Ok((socket, None));
         }
-        let Some(own) = &self.tls else {
-            return Err(named(io::Error::other("no certificates for an https peer URL")));
+
+        let Some(client_tls) = &self.tls else {
+            return Err(add_dial_context(io::Error::other(
+                "no certificates for an https peer URL",
+            )));
         };
-        let handshake = tls::handshake(own, origin, socket);
-        let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
-        let (stream, let_in) = stream.map_err(|_| named(timed_out()))?.map_err(named)?;
-        Ok((Box::new(stream), let_in))
+        let handshake = tls::handshake(client_tls, origin, socket);
+        let (stream, revocation_guard) = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
+            .await
+            .map_err(|_| add_dial_context(timeout_error()))?
+            .map_err(add_dial_context)?;
+        Ok((Box::new(stream), revocation_guard))
     }
 
-    /// Reloads changed certificates every second, also while no connection is opened, so that
-    /// connections with revoked certificates end. Returns at once without TLS.
+    /// Reloads changed certificates every second, even if no new connection is opened, so that
+    /// connections with revoked certificates are closed. Returns immediately if TLS is off.
     pub(crate) async fn reload_certificates(&self) {
         while let Some(tls) = self.tls.clone() {
-            // On another thread, because a list of revoked certificates may be long.
+            // Use a blocking thread, because a certificate revocation list may be large.
             if tokio::task::spawn_blocking(move || tls.reload_if_changed()).await.is_err() {
                 return;
             }
@@ -182,23 +193,23 @@ impl Dialer {
     }
 }
 
-/// Returns the proxy that the environment names for a peer, as etcd's transport does.
+/// Returns the proxy that the environment configures for a peer, as upstream does.
 fn proxy_for(origin: &Origin) -> Option<Proxy> {
     let Address::Tcp(address) = &origin.addr else { return None };
     let (host, port) = host_and_port(address).ok()?;
     Proxy::from_environment(host, port, origin.tls)
 }
 
-fn timed_out() -> io::Error {
+fn timeout_error() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "i/o timeout")
 }
 
 /// An open connection to a peer.
 pub(crate) struct Connection {
     sender: SendRequest<RequestBody>,
-    /// The proxy that forwards each request, and the peer behind it. `None` in a tunnel.
-    forwarder: Option<(Proxy, Origin)>,
-    #[expect(dead_code, reason = "ends the connection with this")]
+    /// The proxy that forwards each request, and the target peer. `None` if direct or tunneled.
+    forwarding_proxy: Option<(Proxy, Origin)>,
+    #[expect(dead_code, reason = "dropping this field closes the connection")]
     task: AbortOnDrop,
 }
 
@@ -211,10 +222,11 @@ impl Drop for AbortOnDrop {
 }
 
 impl Connection {
-    /// Adds the peer's whole URL and the credentials, if a proxy forwards the request.
-    fn address(&self, mut request: Request<RequestBody>) -> Request<RequestBody> {
-        let Some((proxy, origin)) = &self.forwarder else { return request };
-        // The proxy refuses a request for which one of the two is invalid.
+    /// Adds the absolute URL and proxy credentials if the request goes through a forwarding proxy.
+    fn prepare_for_proxy(&self, mut request: Request<RequestBody>) -> Request<RequestBody> {
+        let Some((proxy, origin)) = &self.forwarding_proxy else { return request };
+
+        // An invalid URL or credential is left out, so the proxy will reject the request.
         if let Ok(url) = format!("{origin}{}", request.uri()).parse() {
             *request.uri_mut() = url;
         }
@@ -224,47 +236,47 @@ impl Connection {
         request
     }
 
-    /// Sends a request and waits for the head of its response. The body ends with the connection.
+    /// Sends a request and waits for the response headers. Keep `self` alive to read the body.
     ///
     /// # Errors
-    /// The error of hyper.
+    /// Fails if the connection breaks or the response is not valid HTTP.
     pub(crate) async fn send(
         &mut self,
         request: Request<RequestBody>,
     ) -> hyper::Result<Response<Incoming>> {
         self.sender.ready().await?;
-        self.sender.send_request(self.address(request)).await
+        self.sender.send_request(self.prepare_for_proxy(request)).await
     }
 
-    /// Sends a request like [`Connection::send`]. The error tells whether the request may have
-    /// arrived.
+    /// Like [`Connection::send`], but the error indicates whether the request may have arrived.
     async fn try_send(
         &mut self,
         request: Request<RequestBody>,
-    ) -> Result<Response<Incoming>, NoResponse> {
-        self.sender.ready().await.map_err(|error| NoResponse::Unsent(to_io_error(error)))?;
-        self.sender.try_send_request(self.address(request)).await.map_err(|error| {
+    ) -> Result<Response<Incoming>, RequestFailure> {
+        self.sender.ready().await.map_err(|error| RequestFailure::Unsent(to_io_error(error)))?;
+        self.sender.try_send_request(self.prepare_for_proxy(request)).await.map_err(|error| {
+            // hyper hands the request back only if none of it was written.
             match error.message() {
-                Some(_) => NoResponse::Unsent(to_io_error(error.into_error())),
-                None => NoResponse::MaybeSent(to_io_error(error.into_error())),
+                Some(_) => RequestFailure::Unsent(to_io_error(error.into_error())),
+                None => RequestFailure::MaybeSent(to_io_error(error.into_error())),
             }
         })
     }
 }
 
-/// Why a request has no response, and whether it may have arrived.
+/// A failed request, classified by whether it may have reached the peer.
 #[derive(Debug)]
-pub(crate) enum NoResponse {
+pub(crate) enum RequestFailure {
     /// No part of the request was written.
     Unsent(io::Error),
     /// The request may have arrived.
     MaybeSent(io::Error),
 }
 
-impl From<NoResponse> for io::Error {
-    fn from(unanswered: NoResponse) -> io::Error {
-        match unanswered {
-            NoResponse::Unsent(error) | NoResponse::MaybeSent(error) => error,
+impl From<RequestFailure> for io::Error {
+    fn from(failure: RequestFailure) -> io::Error {
+        match failure {
+            RequestFailure::Unsent(error) | RequestFailure::MaybeSent(error) => error,
         }
     }
 }
@@ -274,16 +286,16 @@ impl From<NoResponse> for io::Error {
 pub(crate) struct ConnectionPool {
     idle: Mutex<Vec<(Origin, Connection)>>,
     /// One permit for each connection. Further requests wait.
-    requests: Semaphore,
-    /// Permits to open a connection. Most of a burst of requests then finds an idle one.
-    dials: Semaphore,
+    request_permits: Semaphore,
+    /// Limits concurrent dials, so that most requests in a burst reuse an idle connection.
+    dial_permits: Semaphore,
 }
 
 impl ConnectionPool {
-    pub(crate) fn new(connections: usize) -> ConnectionPool {
-        let requests = Semaphore::new(connections);
-        let dials = Semaphore::new(PEER_DIALS_MAX);
-        ConnectionPool { idle: Mutex::default(), requests, dials }
+    pub(crate) fn new(max_connections: usize) -> ConnectionPool {
+        let request_permits = Semaphore::new(max_connections);
+        let dial_permits = Semaphore::new(PEER_DIALS_MAX);
+        ConnectionPool { idle: Mutex::default(), request_permits, dial_permits }
     }
 
     /// Closes the idle connections.
@@ -291,58 +303,68 @@ impl ConnectionPool {
         self.idle.lock().clear();
     }
 
-    fn take(&self, origin: &Origin) -> Option<Connection> {
-        let mut idle = self.idle.lock();
-        // Connections to another URL are closed, so that there are never more than permits.
-        std::iter::from_fn(|| idle.pop())
-            .find(|(known, connection)| known == origin && !connection.sender.is_closed())
-            .map(|(_, connection)| connection)
+    fn take_idle(&self, origin: &Origin) -> Option<Connection> {
+        let mut idle_connections = self.idle.lock();
+        // Connections to other URLs are dropped, so that connections never outnumber permits.
+        while let Some((idle_origin, connection)) = idle_connections.pop() {
+            if idle_origin == *origin && !connection.sender.is_closed() {
+                return Some(connection);
+            }
+        }
+        None
     }
 
-    /// Sends a request, and reads the whole response. If the peer has just closed an idle
-    /// connection, a new one is used. A request that may have arrived is repeated only if it is a
-    /// GET: a proposal that arrives twice becomes two entries of the log.
+    /// Sends a request and reads the entire response.
+    ///
+    /// If the peer has just closed the idle connection, the request is retried on a new one. A
+    /// request that may have arrived is retried only if it is a GET, because a proposal that
+    /// arrives twice would become two log entries.
     ///
     /// # Errors
-    /// When there is no response.
-    pub(crate) async fn request(
+    /// Fails if no complete response is received.
+    pub(crate) async fn send_request(
         &self,
         dialer: &Dialer,
         origin: &Origin,
-        request: impl Fn() -> Request<RequestBody>,
-    ) -> Result<FullResponse, NoResponse> {
+        build_request: impl Fn() -> Request<RequestBody>,
+    ) -> Result<FullResponse, RequestFailure> {
         // The semaphores are never closed.
-        let _permit = self.requests.acquire().await;
-        let mut dial = None;
+        let _permit = self.request_permits.acquire().await;
+        let mut dial_permit = None;
         if self.idle.lock().is_empty() {
-            dial = self.dials.acquire().await.ok();
+            dial_permit = self.dial_permits.acquire().await.ok();
         }
-        if let Some(mut idle) = self.take(origin) {
-            dial = None;
-            let request = request();
-            let only_asks = request.method() == Method::GET;
-            match idle.try_send(request).await {
-                Ok(response) => return self.finish(origin, idle, response).await,
-                Err(NoResponse::Unsent(_)) => {}
-                Err(NoResponse::MaybeSent(_)) if only_asks => {}
-                Err(maybe_sent) => return Err(maybe_sent),
+
+        if let Some(mut idle_connection) = self.take_idle(origin) {
+            dial_permit = None;
+            let request = build_request();
+            let is_idempotent = request.method() == Method::GET;
+            match idle_connection.try_send(request).await {
+                Ok(response) => {
+                    return self.read_response_and_release(origin, idle_connection, response).await;
+                }
+                Err(RequestFailure::Unsent(_)) => {}
+                Err(RequestFailure::MaybeSent(_)) if is_idempotent => {}
+                Err(error) => return Err(error),
             }
         }
-        let mut connection = dialer.connect(origin).await.map_err(NoResponse::Unsent)?;
-        drop(dial);
-        let response = connection.try_send(request()).await?;
-        self.finish(origin, connection, response).await
+
+        let mut connection = dialer.connect(origin).await.map_err(RequestFailure::Unsent)?;
+        drop(dial_permit);
+        let response = connection.try_send(build_request()).await?;
+        self.read_response_and_release(origin, connection, response).await
     }
 
-    async fn finish(
+    /// Reads the response body, then returns the connection to the pool.
+    async fn read_response_and_release(
         &self,
         origin: &Origin,
         connection: Connection,
         response: Response<Incoming>,
-    ) -> Result<FullResponse, NoResponse> {
-        let answer = read_response(response).await.map_err(NoResponse::MaybeSent)?;
+    ) -> Result<FullResponse, RequestFailure> {
+        let full_response = read_response(response).await.map_err(RequestFailure::MaybeSent)?;
         self.idle.lock().push((origin.clone(), connection));
-        Ok(answer)
+        Ok(full_response)
     }
 }
 
@@ -354,7 +376,7 @@ pub(crate) struct FullResponse {
 }
 
 impl FullResponse {
-    /// Returns the body as text, without its newline.
+    /// Returns the body as text, without trailing newlines.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).trim_end_matches('\n').to_owned()
     }
@@ -363,20 +385,21 @@ impl FullResponse {
 /// Reads the body of a response, up to [`PEER_RESPONSE_BYTES_MAX`].
 ///
 /// # Errors
-/// When the connection fails, or the body is longer.
+/// Fails if the connection breaks or the body exceeds the limit.
 pub(crate) async fn read_response<B>(response: Response<B>) -> io::Result<FullResponse>
 where
     B: http_body::Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     use http_body_util::BodyExt as _;
+
     let status = response.status().as_u16();
-    let limited = http_body_util::Limited::new(response.into_body(), PEER_RESPONSE_BYTES_MAX);
-    let body = limited.collect().await.map_err(io::Error::other)?.to_bytes();
+    let limited_body = http_body_util::Limited::new(response.into_body(), PEER_RESPONSE_BYTES_MAX);
+    let body = limited_body.collect().await.map_err(io::Error::other)?.to_bytes();
     Ok(FullResponse { status, body })
 }
 
-/// Converts hyper's error into an IO error that names the cause.
+/// Converts a hyper error into an I/O error whose message includes the cause.
 pub(crate) fn to_io_error(error: hyper::Error) -> io::Error {
     match std::error::Error::source(&error) {
         Some(cause) => io::Error::other(format!("{error}: {cause}")),

@@ -1,7 +1,7 @@
-//! Fetches the db of another member, for a member that does not start without it.
+//! Fetches another member's database for a member that needs a copy before it can start.
 //!
-//! All members are asked at once for their applied index. The db is taken from the leader, or else
-//! from the member that has applied most. The fetching member is not running yet.
+//! All members are queried concurrently for their applied index. The database is fetched from the
+//! leader if possible, and otherwise from the member with the highest applied index.
 
 use std::io;
 use std::time::Duration;
@@ -19,309 +19,340 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::headers::{
-    CLUSTER_ID, DB_BYTES, DB_INDEX, DB_LEADER, DB_TERM, identify_sender, member_id, text,
+    CLUSTER_ID, DB_BYTES, DB_INDEX, DB_LEADER, DB_TERM, insert_sender_headers, member_id, text,
 };
 use crate::paths::{CHECKSUM_BYTES, DB_PATH, STATUS_QUERY};
 use crate::requests::client::{Connection, Dialer, RequestBody, to_io_error};
 use crate::url::parse_peer_url;
 
-/// Timeout of the query for the applied index, at one URL.
+/// Timeout per URL for querying a member's applied index.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the head of the response. The other member commits its db before it responds.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the response headers. The donor commits its database before it responds.
+const RESPONSE_HEADERS_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a transfer may stall.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time between two log lines about the progress.
+/// Interval between progress log messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Message to the thread that writes the db.
-pub(crate) enum Piece {
-    Bytes(Bytes),
-    End(Result<FetchedDb, FetchError>),
+/// An event that the download task sends to the thread that writes the database.
+pub(crate) enum DownloadEvent {
+    Chunk(Bytes),
+    Finished(Result<FetchedDb, FetchError>),
 }
 
-/// Receiver for the pieces of a db.
-pub(crate) type Pieces = mpsc::Receiver<Piece>;
-
-/// Creates the channel for the pieces of a db.
-pub(crate) fn pieces() -> (mpsc::Sender<Piece>, Pieces) {
+/// Creates the bounded channel between the download task and the writing thread.
+pub(crate) fn download_channel() -> (mpsc::Sender<DownloadEvent>, mpsc::Receiver<DownloadEvent>) {
     mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX)
 }
 
-/// Sends queries to other members before this member runs.
+/// Sends queries to other members before this member has started.
 pub(crate) struct QueryClient<'a> {
     pub(crate) dialer: &'a Dialer,
-    pub(crate) own_urls: &'a [String],
+    pub(crate) local_urls: &'a [String],
     pub(crate) identity: Identity,
 }
 
-/// Fetches a db from one of several members.
+/// Fetches a database from one of several members.
 pub(crate) struct DbFetcher<'a> {
     pub(crate) client: QueryClient<'a>,
     pub(crate) request: &'a DbRequest,
 }
 
-/// A member that can give its db.
+/// A member from which the database can be copied.
 struct Donor {
     id: MemberId,
     origin: Origin,
-    applied: Index,
+    applied_index: Index,
     is_leader: bool,
 }
 
-/// Why a member does not answer a query.
-pub(crate) struct Refusal {
-    pub(crate) why: String,
-    /// Whether the response will never change.
+/// The reason why a query to a member failed.
+pub(crate) struct QueryFailure {
+    pub(crate) reason: String,
+    /// Whether retrying the query is pointless.
     pub(crate) is_permanent: bool,
 }
 
-impl Refusal {
-    pub(crate) fn temporary(why: impl ToString) -> Refusal {
-        Refusal { why: why.to_string(), is_permanent: false }
+impl QueryFailure {
+    pub(crate) fn temporary(reason: impl ToString) -> QueryFailure {
+        QueryFailure { reason: reason.to_string(), is_permanent: false }
     }
 
-    fn permanent(why: impl ToString) -> Refusal {
-        Refusal { why: why.to_string(), is_permanent: true }
+    fn permanent(reason: impl ToString) -> QueryFailure {
+        QueryFailure { reason: reason.to_string(), is_permanent: true }
     }
 }
 
 impl QueryClient<'_> {
-    pub(crate) async fn get(
+    /// Sends a GET request on a new connection, which must be kept alive to read the body.
+    pub(crate) async fn send_get(
         &self,
         origin: &Origin,
         path: &str,
-    ) -> Result<(Connection, Response<Incoming>), Refusal> {
-        let mut connection = self.dialer.connect(origin).await.map_err(Refusal::temporary)?;
+    ) -> Result<(Connection, Response<Incoming>), QueryFailure> {
+        let mut connection = self.dialer.connect(origin).await.map_err(QueryFailure::temporary)?;
+
         let mut request = Request::new(RequestBody::empty());
         *request.method_mut() = Method::GET;
-        *request.uri_mut() = path.parse().map_err(Refusal::permanent)?;
-        let Identity { cluster, member } = self.identity;
-        let head = request.headers_mut();
-        identify_sender(head, origin.host(), (cluster, member), self.own_urls);
+        *request.uri_mut() = path.parse().map_err(QueryFailure::permanent)?;
+        insert_sender_headers(request.headers_mut(), origin.host(), self.identity, self.local_urls);
+
         let response = connection
             .send(request)
             .await
-            .map_err(|error| Refusal::temporary(to_io_error(error)))?;
+            .map_err(|error| QueryFailure::temporary(to_io_error(error)))?;
         Ok((connection, response))
     }
 
-    /// Returns head and body of a response, if it is a successful one of a Mainstay member in this
-    /// cluster.
+    /// Returns the headers and body of a successful response from a member of this cluster.
     pub(crate) async fn check_response(
         &self,
         response: Response<Incoming>,
-    ) -> Result<(HeaderMap, Incoming), Refusal> {
-        let (head, body) = response.into_parts();
-        if head.status == StatusCode::OK {
-            let cluster = text(&head.headers, &CLUSTER_ID);
+    ) -> Result<(HeaderMap, Incoming), QueryFailure> {
+        let (parts, body) = response.into_parts();
+        if parts.status == StatusCode::OK {
+            let cluster = text(&parts.headers, &CLUSTER_ID);
             if cluster != self.identity.cluster.to_string() {
-                return Err(Refusal::permanent(format!("the peer belongs to cluster {cluster:?}")));
+                return Err(QueryFailure::permanent(format!(
+                    "the peer belongs to cluster {cluster:?}"
+                )));
             }
-            return Ok((head.headers, body));
+            return Ok((parts.headers, body));
         }
-        let limited = http_body_util::Limited::new(body, PEER_RESPONSE_BYTES_MAX);
-        let reason = limited.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-        let reason = String::from_utf8_lossy(&reason).trim_end().to_owned();
-        Err(match head.status {
-            StatusCode::NOT_FOUND => Refusal::permanent(
+
+        let limited_body = http_body_util::Limited::new(body, PEER_RESPONSE_BYTES_MAX);
+        let body_bytes =
+            limited_body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+        let reason = String::from_utf8_lossy(&body_bytes).trim_end().to_owned();
+        Err(match parts.status {
+            StatusCode::NOT_FOUND => QueryFailure::permanent(
                 "the peer does not support the request: the peer runs upstream etcd or an older \
                  Mainstay",
             ),
-            StatusCode::GONE => Refusal::permanent("this member was removed from the cluster"),
-            StatusCode::PRECONDITION_FAILED => Refusal::permanent(reason),
-            status => Refusal::temporary(format!("{status}: {reason}")),
+            StatusCode::GONE => QueryFailure::permanent("this member was removed from the cluster"),
+            StatusCode::PRECONDITION_FAILED => QueryFailure::permanent(reason),
+            status => QueryFailure::temporary(format!("{status}: {reason}")),
         })
     }
 }
 
 impl DbFetcher<'_> {
-    /// Fetches a db. The outcome is the last piece.
-    pub(crate) async fn run(&self, pieces: &mpsc::Sender<Piece>) {
-        let outcome = self.fetch(pieces).await;
-        // The thread that writes may have given up.
-        let _ = pieces.send(Piece::End(outcome)).await;
+    /// Fetches a database, sending its chunks and then the final result to `events`.
+    pub(crate) async fn run(&self, events: &mpsc::Sender<DownloadEvent>) {
+        let outcome = self.fetch(events).await;
+        // The writing thread may already have failed and dropped the receiver.
+        let _ = events.send(DownloadEvent::Finished(outcome)).await;
     }
 
-    async fn fetch(&self, pieces: &mpsc::Sender<Piece>) -> Result<FetchedDb, FetchError> {
-        let mut refusals = Vec::new();
+    async fn fetch(&self, events: &mpsc::Sender<DownloadEvent>) -> Result<FetchedDb, FetchError> {
+        let mut reasons = Vec::new();
         for donor in self.rank_donors().await? {
-            let Donor { id, origin, applied, is_leader: leads } = &donor;
+            let Donor { id, origin, applied_index, is_leader } = &donor;
             tracing::info!(
                 "remote-peer-id" = %id,
                 "remote-peer-url" = %origin,
-                "applied-index" = applied.0,
-                leads,
+                "applied-index" = applied_index.0,
+                leads = is_leader,
                 "fetching the database of another member"
             );
-            match self.download(&donor, pieces).await {
-                Ok(fetched) => return Ok(fetched),
-                // No part of the db was passed on yet.
-                Err(TransferError::NotStarted(no)) => {
-                    refusals.push(format!("member {id}: {}", no.why))
+
+            match self.download(&donor, events).await {
+                Ok(fetched_db) => return Ok(fetched_db),
+                // Nothing has been written yet, so it is safe to try the next donor.
+                Err(TransferError::NotStarted(failure)) => {
+                    reasons.push(format!("member {id}: {}", failure.reason))
                 }
-                Err(TransferError::Interrupted(no)) => {
-                    return Err(FetchError::Broken { from: *id, why: no.why });
+                Err(TransferError::Interrupted(failure)) => {
+                    return Err(FetchError::Broken { from: *id, why: failure.reason });
                 }
             }
         }
-        Err(FetchError::NotYet(refusals.join("; ")))
+
+        Err(FetchError::NotYet(reasons.join("; ")))
     }
 
-    /// Asks all members for their applied index. Returns those with a sufficient db, the best
-    /// first.
+    /// Queries all members for their applied index. Returns those that are recent enough, in order
+    /// of preference.
     async fn rank_donors(&self) -> Result<Vec<Donor>, FetchError> {
         let queries = self.request.others.iter().map(|(id, urls)| self.query_donor(*id, urls));
         let mut donors = Vec::new();
-        let mut reason = Vec::new();
+        let mut reasons = Vec::new();
         let mut is_permanent = true;
-        for (found, (id, _)) in join_all(queries).await.into_iter().zip(&self.request.others) {
-            match found {
-                Ok(donor) if donor.applied >= self.request.min_index => donors.push(donor),
+
+        for (result, (id, _)) in join_all(queries).await.into_iter().zip(&self.request.others) {
+            match result {
+                Ok(donor) if donor.applied_index >= self.request.min_index => donors.push(donor),
                 Ok(donor) => {
                     is_permanent = false;
-                    let has = donor.applied;
-                    let least = self.request.min_index;
-                    reason.push(format!("member {id} has applied {has}, and {least} is needed"));
+                    let applied_index = donor.applied_index;
+                    let min_index = self.request.min_index;
+                    reasons.push(format!(
+                        "member {id} has applied {applied_index}, and {min_index} is needed"
+                    ));
                 }
-                Err(no) => {
-                    is_permanent &= no.is_permanent;
-                    reason.push(format!("member {id}: {}", no.why));
+                Err(failure) => {
+                    is_permanent &= failure.is_permanent;
+                    reasons.push(format!("member {id}: {}", failure.reason));
                 }
             }
         }
+
         if donors.is_empty() {
-            let reason = reason.join("; ");
+            let reason = reasons.join("; ");
             return Err(if is_permanent {
                 FetchError::Never(reason)
             } else {
                 FetchError::NotYet(reason)
             });
         }
-        // Sorted by: not in `last`, leader, applied index.
-        let rank = |donor: &Donor| {
-            (!self.request.unusable.contains(&donor.id), donor.is_leader, donor.applied)
+
+        // Prefer members that are not marked unusable, then the leader, then the highest index.
+        let preference_key = |donor: &Donor| {
+            (!self.request.unusable.contains(&donor.id), donor.is_leader, donor.applied_index)
         };
-        donors.sort_by_key(|donor| std::cmp::Reverse(rank(donor)));
+        donors.sort_by_key(|donor| std::cmp::Reverse(preference_key(donor)));
         Ok(donors)
     }
 
-    async fn query_donor(&self, id: MemberId, urls: &[String]) -> Result<Donor, Refusal> {
-        let mut last = Refusal::temporary("the peer has no URL that can be dialed");
+    async fn query_donor(&self, id: MemberId, urls: &[String]) -> Result<Donor, QueryFailure> {
+        let mut last_failure = QueryFailure::temporary("the peer has no URL that can be dialed");
         for origin in urls.iter().filter_map(|url| parse_peer_url(url)) {
-            match timeout(STATUS_TIMEOUT, self.query_donor_at(id, &origin)).await {
+            match timeout(STATUS_TIMEOUT, self.query_donor_url(id, &origin)).await {
                 Ok(Ok(donor)) => return Ok(donor),
-                Ok(Err(no)) => last = no,
-                Err(_) => last = Refusal::temporary(format!("{origin}: no answer")),
+                Ok(Err(failure)) => last_failure = failure,
+                Err(_) => last_failure = QueryFailure::temporary(format!("{origin}: no answer")),
             }
         }
-        Err(last)
+        Err(last_failure)
     }
 
-    async fn query_donor_at(&self, id: MemberId, origin: &Origin) -> Result<Donor, Refusal> {
+    async fn query_donor_url(&self, id: MemberId, origin: &Origin) -> Result<Donor, QueryFailure> {
         let (_connection, response) =
-            self.client.get(origin, &format!("{DB_PATH}?{STATUS_QUERY}")).await?;
-        let head = self.client.check_response(response).await?.0;
-        let number = |name| text(&head, name).parse::<u64>().ok();
-        let applied =
-            number(&DB_INDEX).ok_or_else(|| Refusal::temporary("a response without an index"))?;
-        let leads = member_id(text(&head, &DB_LEADER)) == Some(id);
-        Ok(Donor { id, origin: origin.clone(), applied: Index(applied), is_leader: leads })
+            self.client.send_get(origin, &format!("{DB_PATH}?{STATUS_QUERY}")).await?;
+        let (headers, _) = self.client.check_response(response).await?;
+
+        let parse_number = |name| text(&headers, name).parse::<u64>().ok();
+        let applied_index = parse_number(&DB_INDEX)
+            .ok_or_else(|| QueryFailure::temporary("a response without an index"))?;
+        let is_leader = member_id(text(&headers, &DB_LEADER)) == Some(id);
+        Ok(Donor { id, origin: origin.clone(), applied_index: Index(applied_index), is_leader })
     }
 
     async fn download(
         &self,
         donor: &Donor,
-        pieces: &mpsc::Sender<Piece>,
+        events: &mpsc::Sender<DownloadEvent>,
     ) -> Result<FetchedDb, TransferError> {
-        let getting = async {
-            let (connection, response) = self.client.get(&donor.origin, DB_PATH).await?;
+        let start_download = async {
+            let (connection, response) = self.client.send_get(&donor.origin, DB_PATH).await?;
             Ok((connection, self.client.check_response(response).await?))
         };
-        let got = timeout(HEAD_TIMEOUT, getting)
+        let (_connection, (headers, body)) = timeout(RESPONSE_HEADERS_TIMEOUT, start_download)
             .await
-            .unwrap_or_else(|_| Err(Refusal::temporary("no answer")));
-        let (_connection, (head, body)) = got.map_err(TransferError::NotStarted)?;
-        let number = |name| text(&head, name).parse::<u64>().ok();
-        let numbers = (number(&DB_INDEX), number(&DB_TERM), number(&DB_BYTES));
-        let (Some(index), Some(term), Some(bytes)) = numbers else {
-            return Err(TransferError::NotStarted(Refusal::temporary(
+            .unwrap_or_else(|_| Err(QueryFailure::temporary("no answer")))
+            .map_err(TransferError::NotStarted)?;
+
+        let parse_number = |name| text(&headers, name).parse::<u64>().ok();
+        let (Some(index), Some(term), Some(db_len)) =
+            (parse_number(&DB_INDEX), parse_number(&DB_TERM), parse_number(&DB_BYTES))
+        else {
+            return Err(TransferError::NotStarted(QueryFailure::temporary(
                 "the response does not describe its database",
             )));
         };
-        forward_body(donor.id, body, bytes, pieces).await.map_err(TransferError::Interrupted)?;
-        Ok(FetchedDb { from: donor.id, index: Index(index), term: Term(term), bytes })
+
+        forward_body(donor.id, body, db_len, events).await.map_err(TransferError::Interrupted)?;
+        Ok(FetchedDb { from: donor.id, index: Index(index), term: Term(term), bytes: db_len })
     }
 }
 
-/// Why a db was not fetched: before any part of it was passed on, or in the middle.
+/// A failed download, classified by whether data may already have been written.
 enum TransferError {
-    NotStarted(Refusal),
-    Interrupted(Refusal),
+    NotStarted(QueryFailure),
+    Interrupted(QueryFailure),
 }
 
-/// Passes `bytes` of a db on to the thread that writes, and checks the checksum that follows.
+/// Forwards `db_len` bytes to the writing thread and verifies the checksum that follows them.
 async fn forward_body(
-    from: MemberId,
+    donor_id: MemberId,
     mut body: Incoming,
-    bytes: u64,
-    pieces: &mpsc::Sender<Piece>,
-) -> Result<(), Refusal> {
-    let mut arriving =
-        DbDownload { bytes, at: 0, sum: digest::Context::new(&SHA256), trailer: Vec::new() };
-    let mut reason = Instant::now();
+    db_len: u64,
+    events: &mpsc::Sender<DownloadEvent>,
+) -> Result<(), QueryFailure> {
+    let mut download = DbDownload::new(db_len);
+    let mut last_log_time = Instant::now();
+
     loop {
-        let frame = timeout(STALL_TIMEOUT, body.frame()).await;
-        let Some(frame) = frame.map_err(|_| Refusal::temporary("the transfer stalled"))? else {
-            break;
-        };
-        let chunk = frame.map_err(|error| Refusal::temporary(to_io_error(error)))?.into_data();
-        let chunk = arriving.take(chunk.unwrap_or_default())?;
-        if !chunk.is_empty() && pieces.send(Piece::Bytes(chunk)).await.is_err() {
-            return Err(Refusal::temporary("the database could not be written"));
+        let next_frame = timeout(STALL_TIMEOUT, body.frame())
+            .await
+            .map_err(|_| QueryFailure::temporary("the transfer stalled"))?;
+        let Some(frame) = next_frame else { break };
+        let frame = frame.map_err(|error| QueryFailure::temporary(to_io_error(error)))?;
+
+        let chunk = download.accept_chunk(frame.into_data().unwrap_or_default())?;
+        if !chunk.is_empty() && events.send(DownloadEvent::Chunk(chunk)).await.is_err() {
+            return Err(QueryFailure::temporary("the database could not be written"));
         }
-        if reason.elapsed() >= PROGRESS_INTERVAL {
-            reason = Instant::now();
-            let got = format_bytes(arriving.at);
-            let of = format_bytes(bytes);
-            tracing::info!("remote-peer-id" = %from, got, of, "still fetching the database");
+
+        if last_log_time.elapsed() >= PROGRESS_INTERVAL {
+            last_log_time = Instant::now();
+            tracing::info!(
+                "remote-peer-id" = %donor_id,
+                got = format_bytes(download.received_bytes),
+                of = format_bytes(db_len),
+                "still fetching the database"
+            );
         }
     }
-    arriving.finish()
+
+    download.finish()
 }
 
-/// Progress of a transfer.
+/// Tracks the length and checksum of a database as it is downloaded.
 struct DbDownload {
-    bytes: u64,
-    at: u64,
-    sum: digest::Context,
-    /// Bytes that followed the db: its checksum.
+    /// The length that the donor announced, without the checksum.
+    db_len: u64,
+    received_bytes: u64,
+    hasher: digest::Context,
+    /// The bytes received after the database, which should be its checksum.
     trailer: Vec<u8>,
 }
 
 impl DbDownload {
-    /// Returns the part of a chunk that belongs to the db.
-    fn take(&mut self, mut chunk: Bytes) -> Result<Bytes, Refusal> {
-        let of_db = usize::try_from(self.bytes - self.at).unwrap_or(usize::MAX).min(chunk.len());
-        let behind = chunk.split_off(of_db);
-        self.at += of_db as u64;
-        self.sum.update(&chunk);
-        self.trailer.extend_from_slice(&behind);
+    fn new(db_len: u64) -> DbDownload {
+        DbDownload {
+            db_len,
+            received_bytes: 0,
+            hasher: digest::Context::new(&SHA256),
+            trailer: Vec::new(),
+        }
+    }
+
+    /// Records a received chunk and returns the part of it that belongs to the database.
+    fn accept_chunk(&mut self, mut chunk: Bytes) -> Result<Bytes, QueryFailure> {
+        let db_part_len = usize::try_from(self.db_len - self.received_bytes)
+            .unwrap_or(usize::MAX)
+            .min(chunk.len());
+        let trailer_part = chunk.split_off(db_part_len);
+        self.received_bytes += db_part_len as u64;
+        self.hasher.update(&chunk);
+        self.trailer.extend_from_slice(&trailer_part);
+
         if self.trailer.len() as u64 > CHECKSUM_BYTES {
-            return Err(Refusal::temporary("received more data than was announced"));
+            return Err(QueryFailure::temporary("received more data than was announced"));
         }
         Ok(chunk)
     }
 
-    fn finish(self) -> Result<(), Refusal> {
-        if self.at < self.bytes || (self.trailer.len() as u64) < CHECKSUM_BYTES {
-            return Err(Refusal::temporary(format!(
+    fn finish(self) -> Result<(), QueryFailure> {
+        if self.received_bytes < self.db_len || (self.trailer.len() as u64) < CHECKSUM_BYTES {
+            return Err(QueryFailure::temporary(format!(
                 "the transfer was interrupted after {} of {} bytes",
-                self.at, self.bytes
+                self.received_bytes, self.db_len
             )));
         }
-        if self.sum.finish().as_ref() != self.trailer {
-            return Err(Refusal::temporary("the received database has the wrong SHA-256"));
+        if self.hasher.finish().as_ref() != self.trailer {
+            return Err(QueryFailure::temporary("the received database has the wrong SHA-256"));
         }
         Ok(())
     }
@@ -329,35 +360,36 @@ impl DbDownload {
 
 /// Runs all futures concurrently, and returns their outputs.
 pub(crate) async fn join_all<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
-    let mut waiting: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
+    let mut slots: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
     std::future::poll_fn(|cx| {
-        let mut left = false;
-        for (future, output) in &mut waiting {
+        let mut has_pending = false;
+        for (future, output) in &mut slots {
             if output.is_none() {
                 match future.as_mut().poll(cx) {
-                    std::task::Poll::Ready(done) => *output = Some(done),
-                    std::task::Poll::Pending => left = true,
+                    std::task::Poll::Ready(value) => *output = Some(value),
+                    std::task::Poll::Pending => has_pending = true,
                 }
             }
         }
-        if left { std::task::Poll::Pending } else { std::task::Poll::Ready(()) }
+        if has_pending { std::task::Poll::Pending } else { std::task::Poll::Ready(()) }
     })
     .await;
-    waiting.into_iter().filter_map(|(_, output)| output).collect()
+
+    slots.into_iter().filter_map(|(_, output)| output).collect()
 }
 
-/// Writes the received pieces to `sink`, and returns the outcome.
+/// Writes the downloaded chunks to `sink`, blocking until the download finishes.
 ///
 /// # Errors
-/// The errors of [`mainstay_member_runtime::Transport::fetch_db`].
-pub(crate) fn write(
-    mut pieces: Pieces,
+/// Fails as described for [`mainstay_member_runtime::Transport::fetch_db`].
+pub(crate) fn write_to_sink(
+    mut events: mpsc::Receiver<DownloadEvent>,
     sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
 ) -> Result<FetchedDb, FetchError> {
     loop {
-        match pieces.blocking_recv() {
-            Some(Piece::Bytes(bytes)) => sink(&bytes).map_err(FetchError::Sink)?,
-            Some(Piece::End(outcome)) => return outcome,
+        match events.blocking_recv() {
+            Some(DownloadEvent::Chunk(bytes)) => sink(&bytes).map_err(FetchError::Sink)?,
+            Some(DownloadEvent::Finished(outcome)) => return outcome,
             None => return Err(FetchError::NotYet("the transport has stopped".to_owned())),
         }
     }
@@ -367,29 +399,27 @@ pub(crate) fn write(
 mod tests {
     use super::*;
 
-    /// Receives `pieces` in place of a db of 100 bytes.
-    fn download(pieces: &[&[u8]]) -> Result<(), Refusal> {
-        let mut arriving = DbDownload {
-            bytes: 100,
-            at: 0,
-            sum: digest::Context::new(&SHA256),
-            trailer: Vec::new(),
-        };
-        for piece in pieces {
-            arriving.take(Bytes::copy_from_slice(piece))?;
+    /// Feeds `chunks` to a download that expects a 100-byte database.
+    fn verify_download(chunks: &[&[u8]]) -> Result<(), QueryFailure> {
+        let mut download = DbDownload::new(100);
+        for chunk in chunks {
+            download.accept_chunk(Bytes::copy_from_slice(chunk))?;
         }
-        arriving.finish()
+        download.finish()
     }
 
     #[test]
-    fn a_db_is_what_was_announced_and_summed() {
+    fn db_download_verifies_length_and_checksum() {
         let db = [7; 100];
-        let sum = digest::digest(&SHA256, &db);
-        let sum = sum.as_ref();
-        assert!(download(&[&db, sum]).is_ok());
-        assert!(download(&[&db[..60], &[&db[60..], &sum[..5]].concat(), &sum[5..]]).is_ok());
-        assert!(download(&[&[8; 100], sum]).is_err(), "another");
-        assert!(download(&[&db, &sum[..31]]).is_err(), "too little");
-        assert!(download(&[&db, sum, &[0]]).is_err(), "too much");
+        let digest = digest::digest(&SHA256, &db);
+        let checksum = digest.as_ref();
+        assert!(verify_download(&[&db, checksum]).is_ok());
+
+        let straddling_chunk = [&db[60..], &checksum[..5]].concat();
+        assert!(verify_download(&[&db[..60], &straddling_chunk, &checksum[5..]]).is_ok());
+
+        assert!(verify_download(&[&[8; 100], checksum]).is_err(), "wrong contents");
+        assert!(verify_download(&[&db, &checksum[..31]]).is_err(), "truncated checksum");
+        assert!(verify_download(&[&db, checksum, &[0]]).is_err(), "trailing byte");
     }
 }

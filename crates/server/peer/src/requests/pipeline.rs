@@ -1,4 +1,4 @@
-//! Sends messages for which no stream is open: each as a POST of its own, a few at a time.
+//! Sends messages for which no stream is open as individual POST requests, a few at a time.
 
 use std::io;
 use std::sync::Arc;
@@ -11,115 +11,127 @@ use mainstay_raft::{Message, MessageKind};
 use tokio::sync::{Mutex, mpsc};
 
 use crate::codec::{encode_message, message_len};
-use crate::headers::{INCOMPATIBLE, OTHER_CLUSTER, REMOVED};
+use crate::headers::{CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MEMBER_REMOVED};
 use crate::peer::Peer;
 use crate::post_queue::Post;
-use crate::requests::client::{FullResponse, NoResponse, RequestBody};
-use crate::shared::Shared;
+use crate::requests::client::{FullResponse, RequestBody, RequestFailure};
+use crate::shared::TransportState;
 
-/// Timeout for one message. etcd has none, so a peer that hangs blocks all four tasks there.
+/// Timeout for posting one message. Upstream has none, so a hung peer blocks its whole pipeline.
 const POST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sends queued messages, for as long as the task lives. Several tasks share one queue.
-pub(crate) async fn run(
-    shared: Arc<Shared>,
+/// Sends queued messages until the task is canceled. Several tasks share one queue.
+pub(crate) async fn run_post_worker(
+    shared: Arc<TransportState>,
     peer: Arc<Peer>,
-    waiting: Arc<Mutex<mpsc::Receiver<Post>>>,
+    post_receiver: Arc<Mutex<mpsc::Receiver<Post>>>,
 ) {
     loop {
-        // The other tasks wait for the lock meanwhile.
-        let Some(next) = waiting.lock().await.recv().await else { return };
-        let Post { message, reservation: _reservation } = next;
-        let posting = tokio::time::timeout(POST_TIMEOUT, post(&shared, &peer, &message));
-        let late = io::Error::new(io::ErrorKind::TimedOut, "no answer");
-        let result = posting.await.unwrap_or(Err(NoResponse::MaybeSent(late)));
+        // One task at a time waits for a message, while the others wait for the lock.
+        let Some(post) = post_receiver.lock().await.recv().await else { return };
+        let Post { message, reservation: _reservation } = post;
+
+        let timeout_error = io::Error::new(io::ErrorKind::TimedOut, "no answer");
+        let result = tokio::time::timeout(POST_TIMEOUT, post_message(&shared, &peer, &message))
+            .await
+            .unwrap_or(Err(RequestFailure::MaybeSent(timeout_error)));
+
         let is_snapshot = message.kind == MessageKind::Snap;
+        let is_success = result.is_ok();
         match result {
             Ok(()) => peer.status.activate(),
-            Err(unanswered) => {
-                if matches!(unanswered, NoResponse::Unsent(_)) {
+            Err(failure) => {
+                if matches!(failure, RequestFailure::Unsent(_)) {
                     shared.return_unsent([message]);
                 }
-                let error = io::Error::from(unanswered);
+                let error = io::Error::from(failure);
                 peer.status.deactivate("write", "pipeline", &error.to_string());
                 peer.stats.sent_failures.inc();
-                shared.unreachable(peer.id);
-                if is_snapshot {
-                    shared.local().snapshot_sent(peer.id, false);
-                }
-                continue;
+                shared.report_unreachable(peer.id);
             }
         }
+
         if is_snapshot {
-            shared.local().snapshot_sent(peer.id, true);
+            shared.local().snapshot_sent(peer.id, is_success);
         }
     }
 }
 
-async fn post(shared: &Shared, peer: &Peer, message: &Message) -> Result<(), NoResponse> {
-    let Some(origin) = peer.picker.pick() else {
-        return Err(NoResponse::Unsent(io::Error::other("the peer has no URL")));
+async fn post_message(
+    shared: &TransportState,
+    peer: &Peer,
+    message: &Message,
+) -> Result<(), RequestFailure> {
+    let Some(origin) = peer.url_picker.pick() else {
+        return Err(RequestFailure::Unsent(io::Error::other("the peer has no URL")));
     };
-    let mut encoded = BytesMut::with_capacity(message_len(message));
-    encode_message(message, &mut encoded);
-    let encoded = encoded.freeze();
-    let request = || {
-        let body = RequestBody::whole(encoded.clone());
-        let mut request = Peer::request(shared, &origin, Method::POST, "/raft", body);
-        let kind = HeaderValue::from_static("application/protobuf");
-        request.headers_mut().insert(CONTENT_TYPE, kind);
+
+    let mut encoded_message = BytesMut::with_capacity(message_len(message));
+    encode_message(message, &mut encoded_message);
+    let encoded_message = encoded_message.freeze();
+    let build_request = || {
+        let body = RequestBody::from_bytes(encoded_message.clone());
+        let mut request = Peer::build_request(shared, &origin, Method::POST, "/raft", body);
+        let content_type = HeaderValue::from_static("application/protobuf");
+        request.headers_mut().insert(CONTENT_TYPE, content_type);
         request
     };
-    let result = match peer.pool.request(&shared.dialer, &origin, request).await {
-        Ok(answer) => check_response(shared, peer, message, &answer).map_err(NoResponse::MaybeSent),
+
+    let result = match peer.pool.send_request(&shared.dialer, &origin, build_request).await {
+        Ok(response) => {
+            check_response(shared, peer, message, &response).map_err(RequestFailure::MaybeSent)
+        }
         Err(error) => Err(error),
     };
     match &result {
-        Ok(()) => _ = peer.stats.sent_bytes.inc_by(encoded.len() as u64),
-        Err(_) => peer.picker.unreachable(&origin),
+        Ok(()) => {
+            peer.stats.sent_bytes.inc_by(encoded_message.len() as u64);
+        }
+        Err(_) => peer.url_picker.mark_unreachable(&origin),
     }
     result
 }
 
-/// Text with which a member refuses a message for another one ([`Rejected::Mismatch`]).
+/// Identifies the error for a misaddressed message ([`DeliveryError::WrongRecipient`]).
 ///
-/// [`Rejected::Mismatch`]: crate::shared::Rejected::Mismatch
-const MISMATCH: &str = "mismatch member";
+/// [`DeliveryError::WrongRecipient`]: crate::shared::DeliveryError::WrongRecipient
+const RECIPIENT_MISMATCH: &str = "mismatch member";
 
 /// Checks the response to the POST of `message` (http.md 3.6).
 pub(crate) fn check_response(
-    shared: &Shared,
+    shared: &TransportState,
     peer: &Peer,
     message: &Message,
-    answer: &FullResponse,
+    response: &FullResponse,
 ) -> io::Result<()> {
-    let text = answer.text();
-    let me = shared.me();
-    let remote = peer.id;
-    Err(io::Error::other(match (answer.status, text.as_str()) {
+    let body = response.text();
+    let remote_id = peer.id;
+
+    let reason = match (response.status, body.as_str()) {
         (204, _) => return Ok(()),
-        // Another member has taken over the address of one that left, and a change of the
-        // membership will follow. Go's members take this response for their own removal, and stop.
-        (403, text) if text.contains(MISMATCH) => text.to_owned(),
-        // A forwarded message names its first sender, and the refusal is about that member.
-        (403, text) if message.from != me.1 => text.to_owned(),
+        // Another member has taken over a departed member's address, and a membership change will
+        // follow. Upstream members mistake this response for their own removal and shut down.
+        (403, body) if body.contains(RECIPIENT_MISMATCH) => body.to_owned(),
+        // A forwarded message keeps its original sender, so the rejection applies to that member.
+        (403, body) if message.from != shared.member_id() => body.to_owned(),
         (403, _) => {
             shared.local().report_removed();
-            REMOVED.to_owned()
+            MEMBER_REMOVED.to_owned()
         }
-        (412, INCOMPATIBLE) => {
-            tracing::warn!("remote-peer-id" = %remote, "request sent was ignored by peer");
-            text
+        (412, INCOMPATIBLE_VERSION) => {
+            tracing::warn!("remote-peer-id" = %remote_id, "request sent was ignored by peer");
+            body
         }
-        (412, OTHER_CLUSTER) => {
+        (412, CLUSTER_ID_MISMATCH) => {
             tracing::warn!(
-                "remote-peer-id" = %remote,
-                "local-member-cluster-id" = %me.0,
+                "remote-peer-id" = %remote_id,
+                "local-member-cluster-id" = %shared.cluster_id(),
                 "request sent was ignored due to cluster ID mismatch"
             );
-            text
+            body
         }
-        (412, _) => format!("unhandled error {text:?} when precondition failed"),
-        (status, _) => format!("unexpected http status {status} ({text})"),
-    }))
+        (412, _) => format!("unhandled error {body:?} when precondition failed"),
+        (status, _) => format!("unexpected http status {status} ({body})"),
+    };
+    Err(io::Error::other(reason))
 }

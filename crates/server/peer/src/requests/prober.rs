@@ -1,5 +1,4 @@
-//! Measures the round-trip time to a peer and the drift of its clock, with a request every few
-//! seconds.
+//! Probes a peer every few seconds to measure the round-trip time and clock drift.
 
 use std::io;
 use std::sync::Arc;
@@ -11,32 +10,33 @@ use tokio::time::Instant;
 
 use crate::peer::Peer;
 use crate::requests::client::{FullResponse, RequestBody};
-use crate::shared::Shared;
+use crate::shared::TransportState;
 
-/// Time between two requests (etcd: the read timeout of connections less a second, so that an idle
-/// connection stays open).
-const INTERVAL: Duration = Duration::from_secs(4);
-/// Timeout of a request.
+/// Interval between probes. As in upstream, it is one second less than the read timeout, which
+/// keeps an idle connection open.
+const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+/// How long to wait for the response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between two warnings of one kind about a peer.
+/// Minimum interval between warnings of the same kind about one peer.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
-/// Largest difference of clocks that is not logged (etcd).
+/// The largest clock drift that is tolerated without a warning, the same as upstream.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
 
-/// Probes a peer, for as long as the task lives.
-pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
-    let mut complained = None;
-    let mut drift_logged = None;
+/// Probes a peer until the task is canceled.
+pub(crate) async fn run_prober(shared: Arc<TransportState>, peer: Arc<Peer>) {
+    let mut last_health_warning = None;
+    let mut last_drift_warning = None;
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        let began = Instant::now();
-        let sent = Timestamp::now();
-        let problem = match tokio::time::timeout(PROBE_TIMEOUT, probe(&shared, &peer)).await {
-            Ok(Ok(answer)) if answer.status == 200 => {
-                let round_trip = began.elapsed();
+        tokio::time::sleep(PROBE_INTERVAL).await;
+
+        let start_time = Instant::now();
+        let send_time = Timestamp::now();
+        let error = match tokio::time::timeout(PROBE_TIMEOUT, send_probe(&shared, &peer)).await {
+            Ok(Ok(response)) if response.status == 200 => {
+                let round_trip = start_time.elapsed();
                 peer.stats.round_trip.observe(round_trip);
-                if let Some(drift) = clock_drift(&answer.body, sent, round_trip)
-                    && is_warning_due(&mut drift_logged)
+                if let Some(drift) = clock_drift(&response.body, send_time, round_trip)
+                    && is_warning_due(&mut last_drift_warning)
                 {
                     tracing::warn!(
                         "round-tripper-name" = "ROUND_TRIPPER_RAFT_MESSAGE",
@@ -47,50 +47,52 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
                         "prober found high clock drift"
                     );
                 }
-                complained = None;
+                last_health_warning = None;
                 continue;
             }
-            Ok(Ok(answer)) => format!("http status {}", answer.status),
+            Ok(Ok(response)) => format!("http status {}", response.status),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no answer".to_owned(),
         };
-        if is_warning_due(&mut complained) {
+
+        if is_warning_due(&mut last_health_warning) {
             tracing::warn!(
                 "round-tripper-name" = "ROUND_TRIPPER_RAFT_MESSAGE",
                 "remote-peer-id" = %peer.id,
-                error = problem,
+                error = error,
                 "prober detected unhealthy status"
             );
         }
     }
 }
 
-/// Returns whether [`WARN_INTERVAL`] has passed since `last`, and if so starts it again.
-fn is_warning_due(last: &mut Option<Instant>) -> bool {
-    let is_due = last.is_none_or(|last| last.elapsed() >= WARN_INTERVAL);
+/// Returns whether [`WARN_INTERVAL`] has passed since `last_warning`, and if so resets it to now.
+fn is_warning_due(last_warning: &mut Option<Instant>) -> bool {
+    let is_due = last_warning.is_none_or(|time| time.elapsed() >= WARN_INTERVAL);
     if is_due {
-        *last = Some(Instant::now());
+        *last_warning = Some(Instant::now());
     }
     is_due
 }
 
-/// Returns by how much the clock in a peer's answer is ahead, if the clocks differ by more than
-/// [`DRIFT_MAX`]. The peer read its clock at some time in the round trip, so a delay is no drift.
-fn clock_drift(answer: &[u8], sent: Timestamp, round_trip: Duration) -> Option<SignedDuration> {
-    let answer: serde_json::Value = serde_json::from_slice(answer).ok()?;
-    let theirs: Timestamp = answer["Now"].as_str()?.parse().ok()?;
-    let received = sent.checked_add(round_trip).ok()?;
-    let drift = theirs.duration_since(theirs.clamp(sent, received));
+/// Returns how far the peer's clock is ahead, if the drift in either direction exceeds
+/// [`DRIFT_MAX`]. The peer may have read its clock at any point during the round trip, so only the
+/// distance from that interval counts as drift.
+fn clock_drift(body: &[u8], send_time: Timestamp, round_trip: Duration) -> Option<SignedDuration> {
+    let json: serde_json::Value = serde_json::from_slice(body).ok()?;
+    let peer_time: Timestamp = json["Now"].as_str()?.parse().ok()?;
+    let receive_time = send_time.checked_add(round_trip).ok()?;
+    let drift = peer_time.duration_since(peer_time.clamp(send_time, receive_time));
     (drift.unsigned_abs() > DRIFT_MAX).then_some(drift)
 }
 
-async fn probe(shared: &Shared, peer: &Peer) -> io::Result<FullResponse> {
-    let Some(origin) = peer.picker.pick() else {
+async fn send_probe(shared: &TransportState, peer: &Peer) -> io::Result<FullResponse> {
+    let Some(origin) = peer.url_picker.pick() else {
         return Err(io::Error::other("the peer has no URL"));
     };
-    let body = RequestBody::empty;
-    let request = || Peer::request(shared, &origin, Method::GET, "/raft/probing", body());
-    Ok(peer.pool.request(&shared.dialer, &origin, request).await?)
+    let build_request =
+        || Peer::build_request(shared, &origin, Method::GET, "/raft/probing", RequestBody::empty());
+    Ok(peer.pool.send_request(&shared.dialer, &origin, build_request).await?)
 }
 
 #[cfg(test)]
@@ -98,9 +100,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drift_is_what_the_round_trip_cannot_explain() {
-        let sent = "2026-01-01T12:00:00Z".parse().expect("a time");
-        for (now, round_trip, drift) in [
+    fn clock_drift_excludes_round_trip_time() {
+        let send_time = "2026-01-01T12:00:00Z".parse().expect("a valid timestamp");
+        for (peer_time, round_trip_secs, expected_drift_secs) in [
             ("2026-01-01T11:59:00Z", 0, Some(-60)),
             ("2026-01-01T14:01:00.000000000+02:00", 4, Some(56)),
             ("2026-01-01T12:00:01Z", 0, None),
@@ -108,9 +110,10 @@ mod tests {
             ("2026-01-01T12:00:04Z", 4, None),
             ("noon", 0, None),
         ] {
-            let answer = format!(r#"{{"OK":true,"Now":"{now}"}}"#);
-            let found = clock_drift(answer.as_bytes(), sent, Duration::from_secs(round_trip));
-            assert_eq!(found, drift.map(SignedDuration::from_secs), "{now}");
+            let response = format!(r#"{{"OK":true,"Now":"{peer_time}"}}"#);
+            let drift =
+                clock_drift(response.as_bytes(), send_time, Duration::from_secs(round_trip_secs));
+            assert_eq!(drift, expected_drift_secs.map(SignedDuration::from_secs), "{peer_time}");
         }
     }
 }

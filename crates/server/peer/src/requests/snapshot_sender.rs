@@ -1,4 +1,4 @@
-//! Sends a snapshot to a peer: the message, then the db file, in one POST.
+//! Sends a snapshot to a peer as a single POST: the Raft message, followed by the database file.
 
 use std::io;
 use std::sync::Arc;
@@ -18,70 +18,71 @@ use crate::codec::encode_plain;
 use crate::peer::Peer;
 use crate::requests::client::{FullResponse, RequestBody, read_response, to_io_error};
 use crate::requests::pipeline::check_response;
-use crate::shared::Shared;
+use crate::shared::TransportState;
 
 /// How long a transfer may stall (etcd has no limit).
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a peer may take to make the complete file durable (etcd has no limit).
-const DURABLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for the rest of the response (etcd, `snapResponseReadTimeout`).
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between two log lines about the progress.
+const PEER_SYNC_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for reading the response body (`snapResponseReadTimeout` in etcd).
+const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between progress log messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Guard that reports the outcome of a snapshot to raft when it is dropped. The task that sends may
-/// be dropped at any point.
+/// Reports the outcome of a snapshot transfer to Raft when dropped. A guard is needed because the
+/// sending task may be canceled at any point.
 pub(crate) struct SnapshotReportGuard {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     peer: MemberId,
-    ok: bool,
+    is_success: bool,
 }
 
 impl SnapshotReportGuard {
-    pub(crate) fn new(shared: &Arc<Shared>, peer: MemberId) -> SnapshotReportGuard {
-        SnapshotReportGuard { shared: Arc::clone(shared), peer, ok: false }
+    pub(crate) fn new(shared: &Arc<TransportState>, peer: MemberId) -> SnapshotReportGuard {
+        SnapshotReportGuard { shared: Arc::clone(shared), peer, is_success: false }
     }
 }
 
 impl Drop for SnapshotReportGuard {
     fn drop(&mut self) {
         if let Some(local) = self.shared.local.get() {
-            local.snapshot_sent(self.peer, self.ok);
+            local.snapshot_sent(self.peer, self.is_success);
         }
     }
 }
 
 /// Sends a snapshot, and records the outcome in `report`.
-pub(crate) async fn send(
-    shared: Arc<Shared>,
+pub(crate) async fn send_snapshot(
+    shared: Arc<TransportState>,
     peer: Arc<Peer>,
     message: Message,
     db: Arc<dyn DbCopy>,
     mut report: SnapshotReportGuard,
 ) {
-    let began = Instant::now();
+    let start_time = Instant::now();
     let index = message.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.index);
-    let remote = peer.id;
-    let bytes = db.len();
+    let remote_id = peer.id;
+    let db_len = db.len();
     tracing::info!(
         "snapshot-index" = index.0,
-        "remote-peer-id" = %remote,
-        bytes,
-        size = format_bytes(bytes),
+        "remote-peer-id" = %remote_id,
+        bytes = db_len,
+        size = format_bytes(db_len),
         "sending database snapshot"
     );
+
     let transfer = peer.stats.snapshots_sent.begin();
-    let result = post(&shared, &peer, &message, db).await;
+    let result = post_snapshot(&shared, &peer, &message, db).await;
     match &result {
         Ok(()) => {
-            transfer.done(began.elapsed());
-            peer.stats.sent_bytes.inc_by(bytes);
+            transfer.done(start_time.elapsed());
+            peer.stats.sent_bytes.inc_by(db_len);
             peer.status.activate();
             tracing::info!(
                 "snapshot-index" = index.0,
-                "remote-peer-id" = %remote,
-                bytes,
-                size = format_bytes(bytes),
+                "remote-peer-id" = %remote_id,
+                bytes = db_len,
+                size = format_bytes(db_len),
                 "sent database snapshot"
             );
         }
@@ -90,123 +91,140 @@ pub(crate) async fn send(
             peer.stats.sent_failures.inc();
             tracing::warn!(
                 "snapshot-index" = index.0,
-                "remote-peer-id" = %remote,
-                bytes,
-                size = format_bytes(bytes),
+                "remote-peer-id" = %remote_id,
+                bytes = db_len,
+                size = format_bytes(db_len),
                 error = %error,
                 "failed to send database snapshot"
             );
             peer.status.deactivate("post", "sendMsgSnap", &error.to_string());
-            shared.unreachable(remote);
+            shared.report_unreachable(remote_id);
         }
     }
-    report.ok = result.is_ok();
+
+    report.is_success = result.is_ok();
 }
 
-async fn post(
-    shared: &Shared,
+async fn post_snapshot(
+    shared: &TransportState,
     peer: &Peer,
     message: &Message,
     db: Arc<dyn DbCopy>,
 ) -> io::Result<()> {
-    let Some(origin) = peer.picker.pick() else {
+    let Some(origin) = peer.url_picker.pick() else {
         return Err(io::Error::other("the peer has no URL"));
     };
-    let mut head = BytesMut::new();
-    encode_plain(message, &mut head);
-    let answer = async {
-        // The peer reads nothing while it syncs, and Linux counts that as a write that times out.
+    let mut encoded_message = BytesMut::new();
+    encode_plain(message, &mut encoded_message);
+
+    let exchange = async {
+        // The peer stops reading while it syncs, which Linux would treat as a write timeout.
         let mut connection = shared.dialer.without_write_timeout().connect(&origin).await?;
-        let (parts, body) = mpsc::channel(1);
-        let body = RequestBody::Parts(body);
-        let mut request = Peer::request(shared, &origin, Method::POST, "/raft/snapshot", body);
-        let kind = HeaderValue::from_static("application/octet-stream");
-        request.headers_mut().insert(CONTENT_TYPE, kind);
-        let feeding = feed(peer, head.freeze(), db, parts);
-        let sending = connection.send(request);
-        let response = send_while_feeding(feeding, sending).await?;
-        let reading = tokio::time::timeout(ANSWER_TIMEOUT, read_response(response)).await;
-        reading.map_err(|_| timed_out("the response is incomplete"))?
+        let (body_sender, body_receiver) = mpsc::channel(1);
+        let body = RequestBody::Streaming(body_receiver);
+        let mut request =
+            Peer::build_request(shared, &origin, Method::POST, "/raft/snapshot", body);
+        let content_type = HeaderValue::from_static("application/octet-stream");
+        request.headers_mut().insert(CONTENT_TYPE, content_type);
+
+        let feed_future = feed_body(peer, encoded_message.freeze(), db, body_sender);
+        let response_future = connection.send(request);
+        let response = send_while_feeding(feed_future, response_future).await?;
+        tokio::time::timeout(RESPONSE_BODY_TIMEOUT, read_response(response))
+            .await
+            .map_err(|_| timeout_error("the response is incomplete"))?
     };
-    let answer: io::Result<FullResponse> = answer.await;
-    let result = answer.and_then(|answer| check_response(shared, peer, message, &answer));
+
+    let response: io::Result<FullResponse> = exchange.await;
+    let result = response.and_then(|response| check_response(shared, peer, message, &response));
     if result.is_err() {
-        peer.picker.unreachable(&origin);
+        peer.url_picker.mark_unreachable(&origin);
     }
     result
 }
 
-fn timed_out(what: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, what)
+fn timeout_error(reason: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, reason)
 }
 
-/// Feeds the body while waiting for the response. A peer may respond before it has the whole body,
-/// to refuse the rest.
+/// Feeds the body while waiting for the response, because a peer may reject the snapshot before it
+/// has received the entire body.
 async fn send_while_feeding<T>(
-    feeding: impl Future<Output = io::Result<()>>,
-    sending: impl Future<Output = hyper::Result<T>>,
+    feed_future: impl Future<Output = io::Result<()>>,
+    response_future: impl Future<Output = hyper::Result<T>>,
 ) -> io::Result<T> {
-    let mut sending = std::pin::pin!(sending);
+    let mut response_future = std::pin::pin!(response_future);
     tokio::select! {
         biased;
-        response = &mut sending => return response.map_err(to_io_error),
-        fed = feeding => fed?,
+        response = &mut response_future => return response.map_err(to_io_error),
+        feed_result = feed_future => feed_result?,
     }
-    let response = tokio::time::timeout(DURABLE_TIMEOUT, sending).await;
-    response.map_err(|_| timed_out("no answer"))?.map_err(to_io_error)
+
+    tokio::time::timeout(PEER_SYNC_TIMEOUT, response_future)
+        .await
+        .map_err(|_| timeout_error("no answer"))?
+        .map_err(to_io_error)
 }
 
-/// Adds the pieces to the body, as fast as the peer takes them. A read error cuts the body off, so
-/// that the peer discards the file.
-async fn feed(
+/// Feeds the message and the database into the request body at the peer's pace. A read error aborts
+/// the body, so that the peer discards the file.
+async fn feed_body(
     peer: &Peer,
-    head: Bytes,
+    encoded_message: Bytes,
     db: Arc<dyn DbCopy>,
-    parts: mpsc::Sender<io::Result<Bytes>>,
+    body_sender: mpsc::Sender<io::Result<Bytes>>,
 ) -> io::Result<()> {
-    let remote = peer.id;
-    let bytes = db.len();
-    let (read, mut chunks) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
-    tokio::task::spawn_blocking(move || read_all(&*db, &read));
-    let mut fed = 0;
-    let mut logged_at = Instant::now();
-    let mut next: Option<io::Result<Bytes>> = Some(Ok(head));
-    while let Some(chunk) = next {
-        let problem = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
-        let failed = chunk.as_ref().err().map(problem);
-        let length = chunk.as_ref().map_or(0, Bytes::len);
-        match tokio::time::timeout(STALL_TIMEOUT, parts.send(chunk)).await {
-            Err(_) => return Err(timed_out("the peer stopped accepting data")),
-            // The response, or the error of the connection, gives the reason.
+    let remote_id = peer.id;
+    let db_len = db.len();
+    let (chunk_sender, mut chunk_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
+    tokio::task::spawn_blocking(move || read_db_chunks(&*db, &chunk_sender));
+
+    let mut sent_bytes = 0;
+    let mut last_log_time = Instant::now();
+    let mut next_chunk: Option<io::Result<Bytes>> = Some(Ok(encoded_message));
+    while let Some(chunk) = next_chunk {
+        let clone_error = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
+        let read_error = chunk.as_ref().err().map(clone_error);
+        let chunk_len = chunk.as_ref().map_or(0, Bytes::len);
+
+        match tokio::time::timeout(STALL_TIMEOUT, body_sender.send(chunk)).await {
+            Err(_) => return Err(timeout_error("the peer stopped accepting data")),
+            // The body was dropped. Let the response or connection error report the cause.
             Ok(Err(_)) => std::future::pending().await,
             Ok(Ok(())) => {}
         }
-        if let Some(error) = failed {
+        if let Some(error) = read_error {
             return Err(error);
         }
-        fed += length as u64;
-        if logged_at.elapsed() >= PROGRESS_INTERVAL {
-            logged_at = Instant::now();
-            tracing::info!("remote-peer-id" = %remote, sent = fed, bytes, "still sending database snapshot");
+
+        sent_bytes += chunk_len as u64;
+        if last_log_time.elapsed() >= PROGRESS_INTERVAL {
+            last_log_time = Instant::now();
+            tracing::info!(
+                "remote-peer-id" = %remote_id,
+                sent = sent_bytes,
+                bytes = db_len,
+                "still sending database snapshot"
+            );
         }
-        next = chunks.recv().await;
+        next_chunk = chunk_receiver.recv().await;
     }
     Ok(())
 }
 
-/// Reads the file, on a thread that may block. Stops when the receiver is gone.
-fn read_all(db: &dyn DbCopy, chunks: &mpsc::Sender<io::Result<Bytes>>) {
-    let mut at = 0;
-    let length = db.len();
-    while at < length {
-        let wanted = (length - at).min(PEER_SNAPSHOT_CHUNK_BYTES as u64);
+/// Sends the file to `chunks` from a blocking thread. Stops if the receiver is dropped.
+fn read_db_chunks(db: &dyn DbCopy, chunks: &mpsc::Sender<io::Result<Bytes>>) {
+    let mut offset = 0;
+    let db_len = db.len();
+    while offset < db_len {
+        let chunk_len = (db_len - offset).min(PEER_SNAPSHOT_CHUNK_BYTES as u64);
         let mut chunk =
-            BytesMut::zeroed(usize::try_from(wanted).unwrap_or(PEER_SNAPSHOT_CHUNK_BYTES));
-        let read = db.read_at(at, &mut chunk).map(|()| chunk.freeze());
-        let failed = read.is_err();
-        if chunks.blocking_send(read).is_err() || failed {
+            BytesMut::zeroed(usize::try_from(chunk_len).unwrap_or(PEER_SNAPSHOT_CHUNK_BYTES));
+        let read_result = db.read_at(offset, &mut chunk).map(|()| chunk.freeze());
+        let has_failed = read_result.is_err();
+        if chunks.blocking_send(read_result).is_err() || has_failed {
             return;
         }
-        at += wanted;
+        offset += chunk_len;
     }
 }

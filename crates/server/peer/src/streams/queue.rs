@@ -1,49 +1,58 @@
-//! Queue of messages for one stream of one peer.
+//! The queue of outgoing messages for one stream to one peer.
 //!
-//! The threads that work on raft add messages. The stream's connection takes all queued messages at
-//! once. Only the first message of a batch wakes the connection.
+//! The threads that run Raft add messages, and the stream's connection removes them in batches.
+//! Only the first message of a batch wakes the connection.
 
 use std::collections::VecDeque;
 use std::task::Waker;
 
 use mainstay_raft::Message;
 use mainstay_types::limits::{PEER_STREAM_QUEUE_BYTES_MAX, PEER_STREAM_QUEUE_MAX};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
-/// Message queue of a stream.
+/// A bounded message queue to which at most one stream is attached at a time.
 #[derive(Debug, Default)]
-pub(crate) struct StreamQueue(Mutex<State>);
+pub(crate) struct StreamQueue(Mutex<QueueState>);
 
 #[derive(Debug, Default)]
-struct State {
-    waiting: VecDeque<Message>,
-    /// Bytes of the entries in `waiting`.
+struct QueueState {
+    messages: VecDeque<Message>,
+    /// Total size of the entries in `messages`.
     bytes: usize,
-    /// Number of the attached stream.
-    stream: Option<u64>,
-    attached_before: u64,
+    /// ID of the attached stream, if any.
+    stream_id: Option<u64>,
+    last_stream_id: u64,
     /// Waker of the connection, while it waits for messages.
     waker: Option<Waker>,
-    /// Whether the queue is closed. No other stream can attach, and the attached one ends after the
-    /// queued messages.
-    closed: bool,
+    /// Once the queue is closed, no new stream can attach, and the attached stream finishes after
+    /// sending the queued messages.
+    is_closed: bool,
 }
 
-impl State {
-    fn take_waiting(&mut self) -> VecDeque<Message> {
+impl QueueState {
+    fn take_messages(&mut self) -> VecDeque<Message> {
         self.bytes = 0;
-        std::mem::take(&mut self.waiting)
+        std::mem::take(&mut self.messages)
     }
 }
 
-/// Returns the memory of a message's entries in bytes.
+/// Releases the lock, then wakes the connection if it is waiting for messages.
+fn unlock_and_wake(mut state: MutexGuard<'_, QueueState>) {
+    let waker = state.waker.take();
+    drop(state);
+    if let Some(waker) = waker {
+        waker.wake();
+    }
+}
+
+/// Returns the memory used by a message's entries, in bytes.
 pub(crate) fn entry_bytes(message: &Message) -> usize {
     message.entries.iter().map(|entry| size_of_val(entry) + entry.data.len()).sum()
 }
 
 /// Result of adding a message.
-pub(crate) enum Pushed {
-    /// The message is queued, and the caller must wake the returned connection.
+pub(crate) enum PushOutcome {
+    /// The message is queued. The caller must wake the returned waker, if any.
     Queued(Option<Waker>),
     /// The queue is full.
     Full,
@@ -51,124 +60,132 @@ pub(crate) enum Pushed {
     Detached(Message),
 }
 
-/// Result of taking messages.
+/// Result of polling the queue for messages.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Polled {
-    /// Messages were put into the stream's own queue.
+pub(crate) enum PollOutcome {
+    /// Messages were moved into the caller's batch.
     Messages,
     /// The queue is empty. The next message wakes the stream.
     Empty,
-    /// The stream must end.
+    /// The stream was replaced, disconnected or closed, and must finish.
     End,
 }
 
 impl StreamQueue {
-    /// Adds a message.
-    pub(crate) fn push(&self, message: Message) -> Pushed {
+    /// Queues a message. Messages without entries are exempt from the byte limit.
+    pub(crate) fn push(&self, message: Message) -> PushOutcome {
         let bytes = entry_bytes(&message);
         let mut state = self.0.lock();
-        if state.stream.is_none() || state.closed {
-            return Pushed::Detached(message);
+        if state.stream_id.is_none() || state.is_closed {
+            return PushOutcome::Detached(message);
         }
-        if state.waiting.len() >= PEER_STREAM_QUEUE_MAX
-            || bytes > 0 && state.bytes >= PEER_STREAM_QUEUE_BYTES_MAX
-        {
-            return Pushed::Full;
+
+        let exceeds_byte_limit = bytes > 0 && state.bytes >= PEER_STREAM_QUEUE_BYTES_MAX;
+        if state.messages.len() >= PEER_STREAM_QUEUE_MAX || exceeds_byte_limit {
+            return PushOutcome::Full;
         }
+
         state.bytes += bytes;
-        state.waiting.push_back(message);
-        Pushed::Queued(state.waker.take())
+        state.messages.push_back(message);
+        PushOutcome::Queued(state.waker.take())
     }
 
-    /// Whether a stream is attached.
     pub(crate) fn is_attached(&self) -> bool {
-        self.0.lock().stream.is_some()
+        self.0.lock().stream_id.is_some()
     }
 
-    /// Attaches a stream, in place of an earlier one. Returns `None` when the peer is gone.
-    pub(crate) fn attach(&self) -> Option<Attached> {
+    /// Attaches a new stream, replacing any previous one. Returns `None` if the queue is closed.
+    pub(crate) fn attach(&self) -> Option<StreamAttachment> {
         let mut state = self.0.lock();
-        if state.closed {
+        if state.is_closed {
             return None;
         }
-        let replaced = state.stream.is_some();
-        let lost = state.take_waiting();
-        state.attached_before += 1;
-        state.stream = Some(state.attached_before);
-        let attached = Attached { stream: state.attached_before, replaced, lost };
-        let waker = state.waker.take();
-        drop(state);
-        waker.into_iter().for_each(Waker::wake);
-        Some(attached)
+
+        let has_replaced_stream = state.stream_id.is_some();
+        let unsent_messages = state.take_messages();
+        state.last_stream_id += 1;
+        state.stream_id = Some(state.last_stream_id);
+        let attachment = StreamAttachment {
+            stream_id: state.last_stream_id,
+            has_replaced_stream,
+            unsent_messages,
+        };
+
+        unlock_and_wake(state);
+        Some(attachment)
     }
 
-    /// Moves the queued messages to `into`, which must be empty.
-    pub(crate) fn poll(&self, stream: u64, into: &mut VecDeque<Message>, waker: &Waker) -> Polled {
+    /// Moves the queued messages to `batch`, which must be empty.
+    pub(crate) fn poll(
+        &self,
+        stream_id: u64,
+        batch: &mut VecDeque<Message>,
+        waker: &Waker,
+    ) -> PollOutcome {
         let mut state = self.0.lock();
-        if state.stream != Some(stream) {
-            return Polled::End;
+        if state.stream_id != Some(stream_id) {
+            return PollOutcome::End;
         }
-        if state.waiting.is_empty() && state.closed {
-            state.stream = None;
-            return Polled::End;
+        if state.messages.is_empty() && state.is_closed {
+            state.stream_id = None;
+            return PollOutcome::End;
         }
-        if state.waiting.is_empty() {
+
+        if state.messages.is_empty() {
             match &mut state.waker {
-                Some(kept) => kept.clone_from(waker),
-                none => *none = Some(waker.clone()),
+                Some(stored_waker) => stored_waker.clone_from(waker),
+                empty_slot => *empty_slot = Some(waker.clone()),
             }
-            return Polled::Empty;
+            return PollOutcome::Empty;
         }
-        std::mem::swap(&mut state.waiting, into);
+
+        std::mem::swap(&mut state.messages, batch);
         state.bytes = 0;
-        Polled::Messages
+        PollOutcome::Messages
     }
 
-    /// Detaches a stream that has ended. Returns the messages that it has not sent, if it was the
-    /// attached one and the queue is open.
-    pub(crate) fn detach(&self, stream: u64) -> Option<VecDeque<Message>> {
+    /// Detaches a closed stream and returns its unsent messages. Returns `None` if the stream was
+    /// no longer attached or the queue is closed.
+    pub(crate) fn detach(&self, stream_id: u64) -> Option<VecDeque<Message>> {
         let mut state = self.0.lock();
-        if state.stream != Some(stream) {
+        if state.stream_id != Some(stream_id) {
             return None;
         }
-        state.stream = None;
+
+        state.stream_id = None;
         state.waker = None;
-        let waiting = state.take_waiting();
-        (!state.closed).then_some(waiting)
+        let messages = state.take_messages();
+        (!state.is_closed).then_some(messages)
     }
 
-    /// Ends the attached stream and drops the queued messages. Another stream may attach. Returns
-    /// whether there was a stream.
+    /// Closes the attached stream and drops the queued messages, but lets a new stream attach.
+    /// Returns whether a stream was attached.
     pub(crate) fn disconnect(&self) -> bool {
         let mut state = self.0.lock();
-        let was_there = state.stream.take().is_some();
-        state.take_waiting();
-        let waker = state.waker.take();
-        drop(state);
-        waker.into_iter().for_each(Waker::wake);
-        was_there
+        let was_attached = state.stream_id.take().is_some();
+        state.take_messages();
+        unlock_and_wake(state);
+        was_attached
     }
 
     /// Closes the queue. The attached stream ends once it has sent the queued messages, so that a
     /// removed member learns of its removal.
     pub(crate) fn close(&self) {
         let mut state = self.0.lock();
-        state.closed = true;
-        let waker = state.waker.take();
-        drop(state);
-        waker.into_iter().for_each(Waker::wake);
+        state.is_closed = true;
+        unlock_and_wake(state);
     }
 }
 
 /// Result of attaching a stream.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Attached {
-    /// Number of the attached stream.
-    pub(crate) stream: u64,
+pub(crate) struct StreamAttachment {
+    /// Identifies the new stream in calls to `poll` and `detach`.
+    pub(crate) stream_id: u64,
     /// Whether an earlier stream was still attached.
-    pub(crate) replaced: bool,
+    pub(crate) has_replaced_stream: bool,
     /// Messages that the earlier stream has not sent.
-    pub(crate) lost: VecDeque<Message>,
+    pub(crate) unsent_messages: VecDeque<Message>,
 }
 
 #[cfg(test)]
@@ -180,98 +197,117 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Woken(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for Woken {
-        fn wake(self: Arc<Woken>) {
+    impl Wake for WakeCounter {
+        fn wake(self: Arc<WakeCounter>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn push(queue: &StreamQueue) -> Option<Waker> {
+    fn push_empty_message(queue: &StreamQueue) -> Option<Waker> {
         match queue.push(Message::default()) {
-            Pushed::Queued(waker) => waker,
-            Pushed::Full | Pushed::Detached(_) => panic!("there is room"),
+            PushOutcome::Queued(waker) => waker,
+            PushOutcome::Full | PushOutcome::Detached(_) => panic!("the message was not queued"),
         }
     }
 
     #[test]
-    fn a_batch_wakes_once() {
+    fn stream_queue_wakes_connection_once_per_batch() {
         let queue = StreamQueue::default();
-        assert!(matches!(queue.push(Message::default()), Pushed::Detached(_)));
-        let stream = queue.attach().expect("open").stream;
-        let waker = Waker::from(Arc::new(Woken::default()));
-        let mut taken = VecDeque::new();
-        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::Empty);
-        assert!(push(&queue).is_some());
-        assert!(push(&queue).is_none());
-        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::Messages);
-        assert_eq!(taken.len(), 2);
-        taken.clear();
-        assert!(push(&queue).is_none(), "the connection is awake and looks again");
-        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::Messages);
+        assert!(matches!(queue.push(Message::default()), PushOutcome::Detached(_)));
+
+        let stream_id = queue.attach().expect("the queue is open").stream_id;
+        let waker = Waker::from(Arc::new(WakeCounter::default()));
+        let mut batch = VecDeque::new();
+        assert_eq!(queue.poll(stream_id, &mut batch, &waker), PollOutcome::Empty);
+
+        assert!(push_empty_message(&queue).is_some());
+        assert!(push_empty_message(&queue).is_none());
+        assert_eq!(queue.poll(stream_id, &mut batch, &waker), PollOutcome::Messages);
+        assert_eq!(batch.len(), 2);
+
+        batch.clear();
+        assert!(
+            push_empty_message(&queue).is_none(),
+            "the connection is awake and will poll again"
+        );
+        assert_eq!(queue.poll(stream_id, &mut batch, &waker), PollOutcome::Messages);
     }
 
     #[test]
-    fn a_full_lane_takes_no_more() {
+    fn stream_queue_rejects_push_at_message_limit() {
         let queue = StreamQueue::default();
         queue.attach();
         for _ in 0..PEER_STREAM_QUEUE_MAX {
-            push(&queue);
+            push_empty_message(&queue);
         }
-        assert!(matches!(queue.push(Message::default()), Pushed::Full));
+        assert!(matches!(queue.push(Message::default()), PushOutcome::Full));
     }
 
     #[test]
-    fn a_queue_full_of_bytes_takes_only_messages_without_entries() {
+    fn stream_queue_at_byte_limit_accepts_only_messages_without_entries() {
         let queue = StreamQueue::default();
-        let stream = queue.attach().expect("open").stream;
+        let stream_id = queue.attach().expect("the queue is open").stream_id;
         let entry = mainstay_raft::Entry { data: vec![0; 1 << 20].into(), ..Default::default() };
-        let large = Message { entries: vec![entry], ..Message::default() };
-        let is_queued = |_: &usize| matches!(queue.push(large.clone()), Pushed::Queued(_));
+        let large_message = Message { entries: vec![entry], ..Message::default() };
+        let try_push =
+            |_: &usize| matches!(queue.push(large_message.clone()), PushOutcome::Queued(_));
+
         for _ in 0..2 {
-            assert_eq!((0..1_000).filter(is_queued).count(), PEER_STREAM_QUEUE_BYTES_MAX >> 20);
-            push(&queue);
-            assert_eq!(queue.poll(stream, &mut VecDeque::new(), Waker::noop()), Polled::Messages);
+            assert_eq!((0..1_000).filter(try_push).count(), PEER_STREAM_QUEUE_BYTES_MAX >> 20);
+            push_empty_message(&queue);
+            assert_eq!(
+                queue.poll(stream_id, &mut VecDeque::new(), Waker::noop()),
+                PollOutcome::Messages
+            );
         }
     }
 
     #[test]
-    fn a_new_stream_ends_the_old_one() {
+    fn attaching_new_stream_closes_previous_stream() {
         let queue = StreamQueue::default();
-        let old = queue.attach().expect("open").stream;
-        let woken = Arc::new(Woken::default());
-        let waker = Waker::from(Arc::clone(&woken));
-        let mut taken = VecDeque::new();
-        assert_eq!(queue.poll(old, &mut taken, &waker), Polled::Empty);
-        push(&queue);
-        let new = queue.attach().expect("open");
-        assert_eq!((new.replaced, new.lost.len()), (true, 1));
-        assert_eq!(queue.poll(old, &mut taken, &waker), Polled::End);
-        assert_eq!(queue.detach(old), None, "it is not the attached one");
-        assert_eq!(queue.poll(new.stream, &mut taken, &waker), Polled::Empty);
+        let old_stream_id = queue.attach().expect("the queue is open").stream_id;
+        let wake_counter = Arc::new(WakeCounter::default());
+        let waker = Waker::from(Arc::clone(&wake_counter));
+        let mut batch = VecDeque::new();
+        assert_eq!(queue.poll(old_stream_id, &mut batch, &waker), PollOutcome::Empty);
+        push_empty_message(&queue);
+
+        let attachment = queue.attach().expect("the queue is open");
+        assert_eq!((attachment.has_replaced_stream, attachment.unsent_messages.len()), (true, 1));
+        assert_eq!(queue.poll(old_stream_id, &mut batch, &waker), PollOutcome::End);
+        assert_eq!(queue.detach(old_stream_id), None, "the old stream is no longer attached");
+        assert_eq!(queue.poll(attachment.stream_id, &mut batch, &waker), PollOutcome::Empty);
+
         queue.close();
-        assert_eq!(woken.0.load(Ordering::Relaxed), 1);
-        assert_eq!(queue.poll(new.stream, &mut taken, &waker), Polled::End);
+        assert_eq!(wake_counter.0.load(Ordering::Relaxed), 1);
+        assert_eq!(queue.poll(attachment.stream_id, &mut batch, &waker), PollOutcome::End);
         assert_eq!(queue.attach(), None);
     }
 
     /// A leader that has applied a member's removal must still tell that member that the entry is
     /// committed. Otherwise a client that requested the removal there gets no reply.
     #[test]
-    fn queued_messages_are_sent_before_the_stream_ends() {
+    fn closed_stream_queue_still_delivers_queued_messages() {
         let queue = StreamQueue::default();
-        let stream = queue.attach().expect("open").stream;
-        let waker = Waker::from(Arc::new(Woken::default()));
-        push(&queue);
+        let stream_id = queue.attach().expect("the queue is open").stream_id;
+        let waker = Waker::from(Arc::new(WakeCounter::default()));
+
+        push_empty_message(&queue);
         queue.close();
-        assert!(matches!(queue.push(Message::default()), Pushed::Detached(_)), "it takes no more");
+        assert!(
+            matches!(queue.push(Message::default()), PushOutcome::Detached(_)),
+            "the queue is closed"
+        );
         assert_eq!(queue.attach(), None);
-        let mut taken = VecDeque::new();
-        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::Messages);
-        assert_eq!(taken.len(), 1);
-        taken.clear();
-        assert_eq!(queue.poll(stream, &mut taken, &waker), Polled::End);
-        assert_eq!(queue.detach(stream), None, "it has ended as it should");
+
+        let mut batch = VecDeque::new();
+        assert_eq!(queue.poll(stream_id, &mut batch, &waker), PollOutcome::Messages);
+        assert_eq!(batch.len(), 1);
+
+        batch.clear();
+        assert_eq!(queue.poll(stream_id, &mut batch, &waker), PollOutcome::End);
+        assert_eq!(queue.detach(stream_id), None, "the stream finished cleanly");
     }
 }

@@ -1,4 +1,4 @@
-//! Reader of a message stream from a peer, which connects again whenever the stream ends.
+//! Reads a message stream from a peer and reconnects whenever the stream closes.
 
 #[cfg(test)]
 mod tests;
@@ -16,43 +16,52 @@ use tokio::time::Instant;
 
 use crate::codec::{AppDecoder, ChunkQueue, Malformed, PlainDecoder, StreamItem};
 use crate::headers::{
-    CLUSTER_ID, INCOMPATIBLE, OTHER_CLUSTER, RAFT_TO, REMOVED, SERVER_VERSION, text, value,
+    CLUSTER_ID, CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MEMBER_REMOVED, RAFT_TO, SERVER_VERSION,
+    text, value,
 };
 use crate::peer::Peer;
 use crate::requests::client::{Connection, RequestBody, read_response, to_io_error};
-use crate::shared::{Rejected, Shared};
-use crate::status::Direction;
-use crate::streams::{REDIAL, StreamKind};
+use crate::shared::{DeliveryError, TransportState};
+use crate::status::StreamDirection;
+use crate::streams::{REDIAL_INTERVAL, StreamKind};
 
-/// Checks within one read timeout whether a stream has brought anything.
+/// Number of times per read timeout that a stream is checked for silence.
 const SILENT_CHECKS_MAX: u32 = 5;
-/// Least duration of a stream that worked. When such a stream ends, the first attempt to reconnect
-/// follows at once.
-const STABLE_TIME: Duration = Duration::from_secs(1);
+/// A stream that stayed open at least this long is redialed immediately when it closes.
+const STABLE_STREAM_DURATION: Duration = Duration::from_secs(1);
 
-/// Keeps one stream from `peer` open, for as long as the task lives.
-pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) {
-    let local = shared.me().1;
-    let remote = peer.id;
-    // Number of refused connections in a row since the last stream was lost.
-    let mut refused: Option<usize> = None;
+/// Keeps one stream from `peer` open until the task is canceled.
+pub(crate) async fn run_stream_reader(
+    shared: Arc<TransportState>,
+    peer: Arc<Peer>,
+    kind: StreamKind,
+) {
+    let local_id = shared.member_id();
+    let remote_id = peer.id;
+    // Consecutive refused connections since the last stream was lost. `None` before the first
+    // stream, and after the peer's exit has been reported.
+    let mut refusal_count: Option<usize> = None;
+
     loop {
-        match dial(&shared, &peer, kind).await {
+        match open_stream(&shared, &peer, kind).await {
             Err(error) => {
                 peer.status.deactivate("dial", kind.name(), &error.to_string());
                 let is_refusal = error.kind() == io::ErrorKind::ConnectionRefused;
-                // A process that is ending may still accept a connection, and never answer.
-                refused = refused.map(|count| if is_refusal { count + 1 } else { 0 });
-                // The peer is reported as gone, once, when every one of its URLs has refused a
-                // connection.
-                let all = peer.picker.count().max(1);
-                if refused.is_some_and(|count| count >= all) && !peer.status.has_stream() {
-                    refused = None;
+                // An exiting process may still accept a connection and never respond, so other
+                // errors restart the count instead of disabling it.
+                refusal_count = refusal_count.map(|count| if is_refusal { count + 1 } else { 0 });
+
+                // Report the peer's exit once all of its URLs have refused a connection.
+                let url_count = peer.url_picker.url_count().max(1);
+                if refusal_count.is_some_and(|count| count >= url_count)
+                    && !peer.status.has_stream()
+                {
+                    refusal_count = None;
                     mainstay_events::emit!(
                         shared.options.events,
-                        Peer(remote),
+                        Peer(remote_id),
                         warn,
-                        "remote-peer-id" = %remote,
+                        "remote-peer-id" = %remote_id,
                         "the process of the remote peer is gone"
                     );
                     shared.local().peer_exited(peer.id);
@@ -60,48 +69,51 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) 
             }
             Ok((connection, body)) => {
                 peer.status.activate();
-                let up = ConnectedGuard::new(&peer);
+                let connected_guard = ConnectedGuard::new(&peer);
                 tracing::info!(
                     "stream-reader-type" = kind.name(),
-                    "local-member-id" = %local,
-                    "remote-peer-id" = %remote,
+                    "local-member-id" = %local_id,
+                    "remote-peer-id" = %remote_id,
                     "established TCP streaming connection with remote peer"
                 );
-                let since = Instant::now();
-                let end = StreamReader::new(&shared, &peer, kind).run(body).await;
-                drop((up, connection));
-                log_lost_stream(&shared, &peer, kind, end);
-                refused = Some(0);
-                if since.elapsed() >= STABLE_TIME {
-                    // The next attempt tells at once whether the peer still runs.
+
+                let start_time = Instant::now();
+                let close_reason = StreamReader::new(&shared, &peer, kind).run(body).await;
+                drop(connected_guard);
+                drop(connection);
+                log_lost_stream(&shared, &peer, kind, close_reason);
+
+                refusal_count = Some(0);
+                if start_time.elapsed() >= STABLE_STREAM_DURATION {
+                    // Redial immediately to find out quickly whether the peer is still running.
                     continue;
                 }
             }
         }
-        tokio::time::sleep(REDIAL).await;
+        tokio::time::sleep(REDIAL_INTERVAL).await;
     }
 }
 
-/// Guard that counts a stream as up. The task that holds it may be aborted at any point.
+/// Counts an incoming stream as open until dropped, even if its task is canceled.
 struct ConnectedGuard<'a>(&'a Peer);
 
 impl<'a> ConnectedGuard<'a> {
     fn new(peer: &'a Peer) -> ConnectedGuard<'a> {
-        peer.status.stream_opened(Direction::In);
+        peer.status.record_stream_opened(StreamDirection::Incoming);
         ConnectedGuard(peer)
     }
 }
 
 impl Drop for ConnectedGuard<'_> {
     fn drop(&mut self) {
-        self.0.status.stream_closed(Direction::In);
+        self.0.status.record_stream_closed(StreamDirection::Incoming);
     }
 }
 
-/// How a stream ended.
+/// The reason why an incoming stream closed.
 #[derive(Debug, thiserror::Error)]
-enum StreamEnd {
-    /// The peer has ended it.
+enum StreamCloseReason {
+    /// The peer closed the stream cleanly.
     #[error("EOF")]
     Eof,
     #[error("{0}")]
@@ -111,218 +123,244 @@ enum StreamEnd {
     Malformed(#[from] Malformed),
 }
 
-fn log_lost_stream(shared: &Shared, peer: &Peer, kind: StreamKind, end: StreamEnd) {
+fn log_lost_stream(
+    shared: &TransportState,
+    peer: &Peer,
+    kind: StreamKind,
+    close_reason: StreamCloseReason,
+) {
     if shared.is_stopping() {
         return;
     }
     tracing::warn!(
         "stream-reader-type" = kind.name(),
-        "local-member-id" = %shared.me().1,
+        "local-member-id" = %shared.member_id(),
         "remote-peer-id" = %peer.id,
-        error = %end,
+        error = %close_reason,
         "lost TCP streaming connection with remote peer"
     );
-    if !matches!(end, StreamEnd::Eof) {
-        peer.status.deactivate("read", kind.name(), &end.to_string());
+    if !matches!(close_reason, StreamCloseReason::Eof) {
+        peer.status.deactivate("read", kind.name(), &close_reason.to_string());
     }
 }
 
 /// Requests a stream from the peer.
-async fn dial(
-    shared: &Shared,
+async fn open_stream(
+    shared: &TransportState,
     peer: &Peer,
     kind: StreamKind,
 ) -> io::Result<(Connection, Incoming)> {
-    let Some(origin) = peer.picker.pick() else {
+    let Some(origin) = peer.url_picker.pick() else {
         return Err(io::Error::other("the peer has no URL"));
     };
-    let path = format!("{}/{}", kind.path(), shared.me().1);
-    let mut request = Peer::request(shared, &origin, Method::GET, &path, RequestBody::empty());
+
+    let path = format!("{}/{}", kind.path(), shared.member_id());
+    let mut request =
+        Peer::build_request(shared, &origin, Method::GET, &path, RequestBody::empty());
     request.headers_mut().insert(RAFT_TO, value(peer.id));
-    let asked = async {
+
+    let exchange = async {
         let mut connection = shared.dialer.connect(&origin).await?;
-        let answering = tokio::time::timeout(shared.options.read_timeout, connection.send(request));
-        let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer");
-        let response = answering.await.map_err(silent)?.map_err(to_io_error)?;
+        let response = tokio::time::timeout(shared.options.read_timeout, connection.send(request))
+            .await
+            .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer"))?
+            .map_err(to_io_error)?;
         check_response(shared, peer, response).await.map(|body| (connection, body))
     };
-    let asked = asked.await;
-    if asked.is_err() {
-        peer.picker.unreachable(&origin);
+
+    let result = exchange.await;
+    if result.is_err() {
+        peer.url_picker.mark_unreachable(&origin);
     }
-    asked
+    result
 }
 
 /// Checks the response to a request for a stream (http.md 3.6).
 async fn check_response(
-    shared: &Shared,
+    shared: &TransportState,
     peer: &Peer,
     response: Response<Incoming>,
 ) -> io::Result<Incoming> {
     let status = response.status().as_u16();
     if status == 200 {
         if let Ok(version) = text(response.headers(), &SERVER_VERSION).parse()
-            && let Some(why) = peer.record_version(shared, version)
+            && let Some(reason) = peer.record_version(shared, version)
         {
-            return Err(io::Error::other(why));
+            return Err(io::Error::other(reason));
         }
         return Ok(response.into_body());
     }
-    let me = shared.me();
-    let remote = peer.id;
-    let their_cluster = text(response.headers(), &CLUSTER_ID).to_owned();
-    let reading = tokio::time::timeout(shared.options.read_timeout, read_response(response)).await;
-    let body = reading.ok().and_then(Result::ok).map(|answer| answer.text()).unwrap_or_default();
-    Err(io::Error::other(match (status, body.as_str()) {
+
+    let local_id = shared.member_id();
+    let remote_id = peer.id;
+    let remote_cluster_id = text(response.headers(), &CLUSTER_ID).to_owned();
+    let body =
+        match tokio::time::timeout(shared.options.read_timeout, read_response(response)).await {
+            Ok(Ok(response)) => response.text(),
+            _ => String::new(),
+        };
+
+    let reason = match (status, body.as_str()) {
         (410, _) => {
             shared.local().report_removed();
-            REMOVED.to_owned()
+            MEMBER_REMOVED.to_owned()
         }
-        (404, _) => format!("peer {remote} failed to find local node {}", me.1),
-        (412, INCOMPATIBLE) => {
+        (404, _) => format!("peer {remote_id} failed to find local node {local_id}"),
+        (412, INCOMPATIBLE_VERSION) => {
             tracing::warn!(
-                "local-member-id" = %me.1,
-                "remote-peer-id" = %remote,
-                error = INCOMPATIBLE,
+                "local-member-id" = %local_id,
+                "remote-peer-id" = %remote_id,
+                error = INCOMPATIBLE_VERSION,
                 "request sent was ignored by remote peer due to server version incompatibility"
             );
             body
         }
-        (412, OTHER_CLUSTER) => {
+        (412, CLUSTER_ID_MISMATCH) => {
             tracing::warn!(
-                "remote-peer-id" = %remote,
-                "remote-peer-cluster-id" = their_cluster,
-                "local-member-id" = %me.1,
-                "local-member-cluster-id" = %me.0,
-                error = OTHER_CLUSTER,
+                "remote-peer-id" = %remote_id,
+                "remote-peer-cluster-id" = remote_cluster_id,
+                "local-member-id" = %local_id,
+                "local-member-cluster-id" = %shared.cluster_id(),
+                error = CLUSTER_ID_MISMATCH,
                 "request sent was ignored by remote peer due to cluster ID mismatch"
             );
             body
         }
         (412, _) => format!("unhandled error {body:?} when precondition failed"),
         (status, _) => format!("unhandled http status {status}"),
-    }))
+    };
+    Err(io::Error::other(reason))
 }
 
-enum Decoder {
-    App(AppDecoder),
-    Plain(PlainDecoder),
+enum StreamDecoder {
+    Append(AppDecoder),
+    Message(PlainDecoder),
 }
 
-impl Decoder {
-    /// Returns the bytes of an incomplete message that were decoded already.
+impl StreamDecoder {
+    /// Returns the memory, in bytes, used by the decoded part of an incomplete message.
     fn partial_bytes(&self) -> usize {
         match self {
-            Decoder::App(decoder) => decoder.partial_bytes(),
-            Decoder::Plain(_) => 0,
+            StreamDecoder::Append(decoder) => decoder.partial_bytes(),
+            StreamDecoder::Message(_) => 0,
         }
     }
 }
 
-/// Reads one stream to its end.
+/// Decodes and delivers the messages of one stream until it closes.
 struct StreamReader<'a> {
-    shared: &'a Shared,
+    shared: &'a TransportState,
     peer: &'a Peer,
-    decoder: Decoder,
+    decoder: StreamDecoder,
     input: ChunkQueue,
-    budget: mainstay_limits::memory::Reservation,
+    reservation: mainstay_limits::memory::Reservation,
 }
 
 impl<'a> StreamReader<'a> {
-    fn new(shared: &'a Shared, peer: &'a Peer, kind: StreamKind) -> StreamReader<'a> {
+    fn new(shared: &'a TransportState, peer: &'a Peer, kind: StreamKind) -> StreamReader<'a> {
         let decoder = match kind {
-            StreamKind::App => Decoder::App(AppDecoder::new(shared.me().1, peer.id)),
-            StreamKind::Plain => Decoder::Plain(PlainDecoder::new(PEER_MESSAGE_BYTES_MAX)),
+            StreamKind::Append => {
+                StreamDecoder::Append(AppDecoder::new(shared.member_id(), peer.id))
+            }
+            StreamKind::Message => {
+                StreamDecoder::Message(PlainDecoder::new(PEER_MESSAGE_BYTES_MAX))
+            }
         };
-        let unfinished = shared.unfinished();
-        StreamReader { shared, peer, decoder, input: ChunkQueue::default(), budget: unfinished }
+        let reservation = shared.new_reservation();
+        StreamReader { shared, peer, decoder, input: ChunkQueue::default(), reservation }
     }
 
-    async fn run(mut self, mut body: Incoming) -> StreamEnd {
-        // Silence is counted in checks. After a pause of this process, the timer expires before the
-        // messages are read that have arrived meanwhile.
+    async fn run(mut self, mut body: Incoming) -> StreamCloseReason {
+        // Count silent intervals instead of using one deadline. If this process is paused, a
+        // deadline would expire before the messages that arrived during the pause are read.
         let interval = self.shared.options.read_timeout / SILENT_CHECKS_MAX;
-        let mut check = std::pin::pin!(tokio::time::sleep(interval));
+        let mut check_timer = std::pin::pin!(tokio::time::sleep(interval));
         let mut silent_checks = 0;
+
         loop {
             let frame = tokio::select! {
                 biased;
                 frame = body.frame() => frame,
-                () = &mut check => {
+                () = &mut check_timer => {
                     silent_checks += 1;
                     if silent_checks > SILENT_CHECKS_MAX {
                         return io::Error::new(io::ErrorKind::TimedOut, "i/o timeout").into();
                     }
-                    check.as_mut().reset(Instant::now() + interval);
+                    check_timer.as_mut().reset(Instant::now() + interval);
                     continue;
                 }
             };
             silent_checks = 0;
+
             if self.peer.is_refused() {
                 return io::Error::other("this member no longer talks to the peer").into();
             }
+
             let chunk = match frame {
-                None => return StreamEnd::Eof,
+                None => return StreamCloseReason::Eof,
                 Some(Err(error)) => return to_io_error(error).into(),
                 Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
             };
-            if let Err(malformed) = self.decode_chunk(&chunk) {
+            if let Err(error) = self.decode_chunk(&chunk) {
                 self.peer.stats.received_failures.inc();
-                return malformed.into();
+                return error.into();
             }
         }
     }
 
-    /// Passes every complete message to the member.
+    /// Buffers `chunk` and delivers every message that is now complete.
     fn decode_chunk(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         self.peer.stats.received_bytes.inc_by(chunk.len() as u64);
         self.input.push_copy(chunk);
-        let mut handed = false;
-        let read = loop {
-            let arrival = match &mut self.decoder {
-                Decoder::App(decoder) => decoder.decode(&mut self.input),
-                Decoder::Plain(decoder) => decoder.decode(&mut self.input),
+
+        let mut has_delivered = false;
+        let decode_result = loop {
+            let item = match &mut self.decoder {
+                StreamDecoder::Append(decoder) => decoder.decode(&mut self.input),
+                StreamDecoder::Message(decoder) => decoder.decode(&mut self.input),
             };
-            match arrival {
+            match item {
                 Ok(None) => break Ok(()),
                 Ok(Some(StreamItem::Heartbeat)) => {}
                 Ok(Some(StreamItem::Message(message))) if message.kind.is_local() => {
                     break Err(Malformed("a message that members only send to themselves"));
                 }
                 Ok(Some(StreamItem::Message(message))) => {
-                    self.deliver(message);
-                    handed = true;
+                    self.deliver_message(message);
+                    has_delivered = true;
                 }
-                Err(malformed) => break Err(malformed),
+                Err(error) => break Err(error),
             }
         };
-        if handed {
+        // Messages that preceded a protocol error are still processed.
+        if has_delivered {
             self.shared.local().process_enqueued();
         }
-        read?;
-        let waiting = self.input.len() + self.decoder.partial_bytes();
-        self.budget
-            .try_resize(waiting)
-            .then_some(())
-            .ok_or(Malformed("peers send too much at once"))
+        decode_result?;
+
+        let buffered_bytes = self.input.len() + self.decoder.partial_bytes();
+        if !self.reservation.try_resize(buffered_bytes) {
+            return Err(Malformed("peers send too much at once"));
+        }
+        Ok(())
     }
 
-    fn deliver(&self, message: Message) {
+    fn deliver_message(&self, message: Message) {
         let kind = message.kind;
         match self.shared.receive(message) {
             Ok(()) => {}
-            Err(Rejected::Removed | Rejected::Mismatch) => {
+            Err(DeliveryError::SenderRemoved | DeliveryError::WrongRecipient) => {
                 self.peer.stats.received_failures.inc();
             }
-            Err(Rejected::Refused(why)) => {
+            Err(DeliveryError::Refused(reason)) => {
                 self.peer.stats.received_failures.inc();
                 if self.peer.may_warn() {
                     tracing::warn!(
                         "message-type" = ?kind,
-                        "local-member-id" = %self.shared.me().1,
+                        "local-member-id" = %self.shared.member_id(),
                         "remote-peer-id" = %self.peer.id,
                         "remote-peer-active" = self.peer.status.is_active(),
-                        error = %why,
+                        error = %reason,
                         "dropped internal Raft message since receiving buffer is full \
                          (overloaded network)"
                     );

@@ -1,7 +1,7 @@
-//! Writer of a message stream to a peer: the body of the response to the peer's request.
+//! Writes a message stream to a peer, as the body of the response to the peer's stream request.
 //!
-//! The body runs on the thread that serves the peer's connection. All queued messages leave in one
-//! write.
+//! The body is polled on the thread that serves the peer's connection. Queued messages are batched
+//! into as few writes as possible.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -19,105 +19,111 @@ use tokio::time::{Instant, Sleep};
 
 use crate::codec::{AppEncoder, encode_plain, encode_plain_heartbeat};
 use crate::peer::Peer;
-use crate::shared::Shared;
-use crate::status::Direction;
+use crate::shared::TransportState;
+use crate::status::StreamDirection;
 use crate::streams::StreamKind;
-use crate::streams::queue::Polled;
+use crate::streams::queue::PollOutcome;
 
-/// Time between two heartbeats of a stream (etcd, `ConnReadTimeout` / 3).
+/// Interval between stream heartbeats (`ConnReadTimeout / 3` in etcd).
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(5_000 / 3);
 
-/// The body of a stream's response.
+/// A response body that streams queued messages and periodic heartbeats.
 pub(crate) struct StreamWriter {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     peer: Arc<Peer>,
     kind: StreamKind,
-    /// Number of this stream in its queue.
-    stream: u64,
+    /// Identifies this stream to its queue.
+    stream_id: u64,
     encoder: AppEncoder,
-    /// Messages of which no byte has left.
-    taken: VecDeque<Message>,
-    encoded: BytesMut,
-    heartbeat: Pin<Box<Sleep>>,
+    /// Messages that have been removed from the queue but not yet encoded.
+    batch: VecDeque<Message>,
+    buffer: BytesMut,
+    heartbeat_timer: Pin<Box<Sleep>>,
 }
 
 impl StreamWriter {
-    /// Attaches a stream to `peer`, or returns `None` when the peer has just left. Call it on the
-    /// thread that serves the connection.
+    /// Attaches a stream to `peer`, or returns `None` if the peer has just been removed. Must be
+    /// called on the thread that serves the connection.
     pub(crate) fn attach(
-        shared: Arc<Shared>,
+        shared: Arc<TransportState>,
         peer: Arc<Peer>,
         kind: StreamKind,
     ) -> Option<StreamWriter> {
-        let attached = peer.stream_queue(kind).attach()?;
-        let local = shared.me().1;
-        let remote = peer.id;
-        if !attached.lost.is_empty() {
-            shared.unreachable(remote);
-            shared.return_unsent(attached.lost);
+        let attachment = peer.stream_queue(kind).attach()?;
+        let local_id = shared.member_id();
+        let remote_id = peer.id;
+
+        if !attachment.unsent_messages.is_empty() {
+            shared.report_unreachable(remote_id);
+            shared.return_unsent(attachment.unsent_messages);
         }
-        if attached.replaced {
-            peer.status.stream_closed(Direction::Out);
+        if attachment.has_replaced_stream {
+            peer.status.record_stream_closed(StreamDirection::Outgoing);
             tracing::warn!(
                 "stream-writer-type" = kind.name(),
-                "local-member-id" = %local,
-                "remote-peer-id" = %remote,
+                "local-member-id" = %local_id,
+                "remote-peer-id" = %remote_id,
                 "closed TCP streaming connection with remote peer"
             );
         }
+
         peer.status.activate();
-        peer.status.stream_opened(Direction::Out);
+        peer.status.record_stream_opened(StreamDirection::Outgoing);
         tracing::info!(
-            from = %local,
-            to = %remote,
+            from = %local_id,
+            to = %remote_id,
             "stream-type" = kind.name(),
             "set message encoder"
         );
         tracing::info!(
             "stream-writer-type" = kind.name(),
-            "local-member-id" = %local,
-            "remote-peer-id" = %remote,
+            "local-member-id" = %local_id,
+            "remote-peer-id" = %remote_id,
             "established TCP streaming connection with remote peer"
         );
+
         Some(StreamWriter {
             shared,
             peer,
             kind,
-            stream: attached.stream,
+            stream_id: attachment.stream_id,
             encoder: AppEncoder::default(),
-            taken: VecDeque::new(),
-            encoded: BytesMut::new(),
-            heartbeat: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
+            batch: VecDeque::new(),
+            buffer: BytesMut::new(),
+            heartbeat_timer: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
         })
     }
 
-    /// Encodes a due heartbeat and taken messages, up to [`PEER_STREAM_WRITE_BYTES`].
-    fn encode(&mut self, is_heartbeat_due: bool) -> Bytes {
+    /// Encodes a heartbeat if one is due, then messages up to about [`PEER_STREAM_WRITE_BYTES`].
+    fn encode_chunk(&mut self, is_heartbeat_due: bool) -> Bytes {
         if is_heartbeat_due {
             match self.kind {
-                StreamKind::App => self.encoder.heartbeat(&mut self.encoded),
-                StreamKind::Plain => encode_plain_heartbeat(&mut self.encoded),
+                StreamKind::Append => self.encoder.heartbeat(&mut self.buffer),
+                StreamKind::Message => encode_plain_heartbeat(&mut self.buffer),
             }
         }
-        while self.encoded.len() < PEER_STREAM_WRITE_BYTES {
-            let Some(message) = self.taken.pop_front() else { break };
+
+        while self.buffer.len() < PEER_STREAM_WRITE_BYTES {
+            let Some(message) = self.batch.pop_front() else { break };
             match self.kind {
-                StreamKind::App => self.encoder.encode(&message, &mut self.encoded),
-                StreamKind::Plain => encode_plain(&message, &mut self.encoded),
+                StreamKind::Append => self.encoder.encode(&message, &mut self.buffer),
+                StreamKind::Message => encode_plain(&message, &mut self.buffer),
             }
         }
-        self.peer.stats.sent_bytes.inc_by(self.encoded.len() as u64);
-        self.encoded.split().freeze()
+
+        self.peer.stats.sent_bytes.inc_by(self.buffer.len() as u64);
+        self.buffer.split().freeze()
     }
 
-    /// Returns whether a heartbeat of the stream is due.
-    fn is_heartbeat_due(&mut self, cx: &mut Context<'_>) -> bool {
-        if self.heartbeat.as_mut().poll(cx).is_pending() {
+    /// Returns whether a stream heartbeat is due, and restarts the timer if so.
+    fn poll_heartbeat_timer(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.heartbeat_timer.as_mut().poll(cx).is_pending() {
             return false;
         }
-        self.heartbeat.as_mut().reset(Instant::now() + HEARTBEAT_INTERVAL);
+
+        self.heartbeat_timer.as_mut().reset(Instant::now() + HEARTBEAT_INTERVAL);
         // The second poll registers the waker. The timer cannot have expired again.
-        self.heartbeat.as_mut().poll(cx).is_pending()
+        self.heartbeat_timer.as_mut().poll(cx).is_pending()
     }
 }
 
@@ -130,48 +136,53 @@ impl http_body::Body for StreamWriter {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = &mut *self;
-        let is_heartbeat_due = this.is_heartbeat_due(cx);
-        if this.taken.is_empty() {
-            match this.peer.stream_queue(this.kind).poll(this.stream, &mut this.taken, cx.waker()) {
-                Polled::End => return Poll::Ready(None),
-                Polled::Empty if !is_heartbeat_due => return Poll::Pending,
-                Polled::Empty | Polled::Messages => {}
+        let is_heartbeat_due = this.poll_heartbeat_timer(cx);
+        if this.batch.is_empty() {
+            let queue = this.peer.stream_queue(this.kind);
+            match queue.poll(this.stream_id, &mut this.batch, cx.waker()) {
+                PollOutcome::End => return Poll::Ready(None),
+                PollOutcome::Empty if !is_heartbeat_due => return Poll::Pending,
+                PollOutcome::Empty | PollOutcome::Messages => {}
             }
         }
-        Poll::Ready(Some(Ok(Frame::data(this.encode(is_heartbeat_due)))))
+
+        Poll::Ready(Some(Ok(Frame::data(this.encode_chunk(is_heartbeat_due)))))
     }
 }
 
 impl Drop for StreamWriter {
     fn drop(&mut self) {
-        let local = self.shared.me().1;
-        let remote = self.peer.id;
-        let Some(lost) = self.peer.stream_queue(self.kind).detach(self.stream) else {
+        let local_id = self.shared.member_id();
+        let remote_id = self.peer.id;
+        let Some(queued_messages) = self.peer.stream_queue(self.kind).detach(self.stream_id) else {
             // Another stream has replaced this one, or the peer has left.
             tracing::info!(
                 "stream-writer-type" = self.kind.name(),
-                "remote-peer-id" = %remote,
+                "remote-peer-id" = %remote_id,
                 "stopped TCP streaming connection with remote peer"
             );
             return;
         };
-        self.peer.status.stream_closed(Direction::Out);
+
+        self.peer.status.record_stream_closed(StreamDirection::Outgoing);
         if self.shared.is_stopping() {
             return;
         }
+
         tracing::warn!(
             "stream-writer-type" = self.kind.name(),
-            "local-member-id" = %local,
-            "remote-peer-id" = %remote,
+            "local-member-id" = %local_id,
+            "remote-peer-id" = %remote_id,
             "lost TCP streaming connection with remote peer"
         );
         self.peer.status.deactivate("write", self.kind.name(), "connection closed");
-        let unsent = std::mem::take(&mut self.taken);
-        if !lost.is_empty() || !unsent.is_empty() {
+
+        let batched_messages = std::mem::take(&mut self.batch);
+        if !queued_messages.is_empty() || !batched_messages.is_empty() {
             self.peer.stats.sent_failures.inc();
         }
-        self.shared.return_unsent(unsent.into_iter().chain(lost));
-        // The messages that were written last may not have arrived either.
-        self.shared.unreachable(remote);
+        self.shared.return_unsent(batched_messages.into_iter().chain(queued_messages));
+        // Even the most recently written messages may not have arrived.
+        self.shared.report_unreachable(remote_id);
     }
 }

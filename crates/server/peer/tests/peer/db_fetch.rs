@@ -1,4 +1,4 @@
-//! A member that has lost its db gets another's completely, or the reason why not.
+//! Tests of fetching the database or the term from other members during a repair.
 
 use std::sync::Arc;
 
@@ -10,195 +10,248 @@ use mainstay_peer::{Options, PeerTransport};
 use mainstay_types::limits::{PEER_DB_TRANSFERS_MAX, PEER_SNAPSHOT_CHUNK_BYTES};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 
-use crate::snapshots::Db;
-use crate::support::{CLUSTER, Node, cluster, wait};
+use crate::snapshots::MemoryDb;
+use crate::support::{CLUSTER, TestNode, start_cluster, wait_until};
 
-/// Fetches a db for member 3, which is not running yet.
-fn fetch(
-    nodes: &[Node],
+/// Fetches a database for a member that has not started. Returns the result and the bytes received.
+fn fetch_db_from(
+    nodes: &[TestNode],
     identity: Identity,
-    least: u64,
+    min_index: u64,
 ) -> (Result<FetchedDb, FetchError>, Vec<u8>) {
-    let others = nodes.iter().filter(|node| node.id() != identity.member);
-    let others = others.map(|node| (node.id(), vec![node.url.clone()])).collect();
-    let transport = PeerTransport::start(Options::new(Vec::new()), None).expect("a transport");
-    let mut got = Vec::new();
-    let ask = DbRequest { identity, others, min_index: Index(least), unusable: Vec::new() };
-    let fetched = transport.fetch_db(&ask, &mut |bytes| {
-        got.extend_from_slice(bytes);
+    let others = other_members(nodes, identity.member);
+    let transport =
+        PeerTransport::start(Options::new(Vec::new()), None).expect("start the transport");
+
+    let mut received_bytes = Vec::new();
+    let request = DbRequest { identity, others, min_index: Index(min_index), unusable: Vec::new() };
+    let result = transport.fetch_db(&request, &mut |bytes| {
+        received_bytes.extend_from_slice(bytes);
         Ok(())
     });
     transport.stop();
-    (fetched, got)
+    (result, received_bytes)
 }
 
-const ME: Identity = Identity { cluster: CLUSTER, member: MemberId(3) };
+const LOCAL_IDENTITY: Identity = Identity { cluster: CLUSTER, member: MemberId(3) };
 
-fn set_db(node: &Node, applied: u64, leader: u64, length: usize) {
-    *node.fake.standing.lock() = (MemberId(leader), Index(applied));
-    *node.fake.offer.lock() = Some((Db::whole(length), Term(6)));
+/// Returns the IDs and peer URLs of all `nodes` except `local_id`.
+fn other_members(nodes: &[TestNode], local_id: MemberId) -> Vec<(MemberId, Vec<String>)> {
+    nodes
+        .iter()
+        .filter(|node| node.id() != local_id)
+        .map(|node| (node.id(), vec![node.url.clone()]))
+        .collect()
+}
+
+fn set_db(node: &TestNode, applied_index: u64, leader: u64, length: usize) {
+    *node.fake.leader_and_applied.lock() = (MemberId(leader), Index(applied_index));
+    *node.fake.db_export.lock() = Some((MemoryDb::with_len(length), Term(6)));
 }
 
 #[test]
-fn the_leaders_db_of_any_size_arrives() {
-    let nodes = cluster(3);
+fn fetch_db_prefers_leader_and_transfers_any_size() {
+    let nodes = start_cluster(3);
     for length in [0, 1, PEER_SNAPSHOT_CHUNK_BYTES, 5 * PEER_SNAPSHOT_CHUNK_BYTES + 17] {
         set_db(&nodes[0], 40, 1, length);
         set_db(&nodes[1], 50, 1, 3);
-        let (fetched, got) = fetch(&nodes, ME, 40);
+
+        let (result, received_bytes) = fetch_db_from(&nodes, LOCAL_IDENTITY, 40);
         let bytes = length as u64;
-        let wanted = FetchedDb { from: MemberId(1), index: Index(40), term: Term(6), bytes };
-        assert_eq!(fetched.expect("it arrives"), wanted);
-        assert!(got == Db::of(length), "{length} bytes");
+        let expected = FetchedDb { from: MemberId(1), index: Index(40), term: Term(6), bytes };
+        assert_eq!(result.expect("the fetch succeeds"), expected);
+        assert!(received_bytes == MemoryDb::generate_bytes(length), "{length} bytes");
     }
-    // A leader without the required entries is passed over.
-    let (fetched, got) = fetch(&nodes, ME, 41);
-    assert_eq!(fetched.expect("it arrives").from, MemberId(2));
-    assert_eq!(got, Db::of(3));
+
+    // The leader is skipped if its applied index is too low.
+    let (result, received_bytes) = fetch_db_from(&nodes, LOCAL_IDENTITY, 41);
+    assert_eq!(result.expect("the fetch succeeds").from, MemberId(2));
+    assert_eq!(received_bytes, MemoryDb::generate_bytes(3));
 }
 
 #[test]
-fn a_member_with_too_few_entries_may_have_more_later() {
-    let nodes = cluster(3);
+fn fetch_db_fails_temporarily_when_donors_lag_or_are_unreachable() {
+    let nodes = start_cluster(3);
     set_db(&nodes[0], 40, 1, 9);
     set_db(&nodes[1], 39, 1, 9);
-    let (refused, _) = fetch(&nodes, ME, 41);
-    let Err(FetchError::NotYet(why)) = refused else { panic!("{refused:?}") };
-    assert!(why.contains("has applied 40, and 41 is needed"), "{why}");
+
+    let (result, _) = fetch_db_from(&nodes, LOCAL_IDENTITY, 41);
+    let Err(FetchError::NotYet(reason)) = result else { panic!("{result:?}") };
+    assert!(reason.contains("has applied 40, and 41 is needed"), "{reason}");
+
     // No member is reachable.
-    let stopped: Vec<Node> = nodes;
-    let urls: Vec<(MemberId, Vec<String>)> =
-        stopped[..2].iter().map(|node| (node.id(), vec![node.url.clone()])).collect();
-    for node in stopped {
+    let urls = other_members(&nodes, LOCAL_IDENTITY.member);
+    for node in nodes {
         node.stop();
     }
-    let transport = PeerTransport::start(Options::new(Vec::new()), None).expect("a transport");
-    let ask = DbRequest { identity: ME, others: urls, min_index: Index(1), unusable: Vec::new() };
-    let refused = transport.fetch_db(&ask, &mut |_| Ok(()));
-    assert!(matches!(refused, Err(FetchError::NotYet(_))), "{refused:?}");
+    let transport =
+        PeerTransport::start(Options::new(Vec::new()), None).expect("start the transport");
+    let request = DbRequest {
+        identity: LOCAL_IDENTITY,
+        others: urls,
+        min_index: Index(1),
+        unusable: Vec::new(),
+    };
+    let result = transport.fetch_db(&request, &mut |_| Ok(()));
+    assert!(matches!(result, Err(FetchError::NotYet(_))), "{result:?}");
 }
 
 #[test]
-fn strangers_and_removed_members_get_nothing() {
-    let nodes = cluster(3);
+fn fetch_db_rejects_other_clusters_and_unknown_or_removed_members() {
+    let nodes = start_cluster(3);
     set_db(&nodes[0], 40, 1, 9);
     set_db(&nodes[1], 40, 1, 9);
-    let refused = |identity: Identity| {
-        let (refused, got) = fetch(&nodes[..2], identity, 1);
-        assert!(got.is_empty());
-        refused.expect_err("nobody gives it anything")
+    let expect_fetch_error = |identity: Identity| {
+        let (result, received_bytes) = fetch_db_from(&nodes[..2], identity, 1);
+        assert!(received_bytes.is_empty());
+        result.expect_err("every donor rejects the request")
     };
-    let other = refused(Identity { cluster: ClusterId(9), ..ME });
+
+    let error = expect_fetch_error(Identity { cluster: ClusterId(9), ..LOCAL_IDENTITY });
     assert!(
-        matches!(&other, FetchError::Never(why) if why.contains("cluster ID mismatch")),
-        "{other}"
+        matches!(&error, FetchError::Never(reason) if reason.contains("cluster ID mismatch")),
+        "{error}"
     );
-    let stranger = refused(Identity { member: MemberId(9), ..ME });
-    assert!(stranger.to_string().contains("not a member"), "{stranger}");
+
+    let error = expect_fetch_error(Identity { member: MemberId(9), ..LOCAL_IDENTITY });
+    assert!(error.to_string().contains("not a member"), "{error}");
+
     for node in &nodes[..2] {
-        node.fake.removed.lock().insert(MemberId(3));
+        node.fake.removed_members.lock().insert(MemberId(3));
     }
-    let removed = refused(ME);
-    let words = "was removed from the cluster";
-    assert!(matches!(&removed, FetchError::Never(why) if why.contains(words)), "{removed}");
+    let error = expect_fetch_error(LOCAL_IDENTITY);
+    let expected_reason = "was removed from the cluster";
+    assert!(
+        matches!(&error, FetchError::Never(reason) if reason.contains(expected_reason)),
+        "{error}"
+    );
 }
 
-/// Each member answers for itself, and the caller needs every response.
+/// Failures are returned too, because the caller needs a result for every member.
 #[test]
-fn terms_come_from_members_that_are_sure_of_them() {
-    let nodes = cluster(4);
-    let others = nodes.iter().filter(|node| node.id() != ME.member);
-    let others = others.map(|node| (node.id(), vec![node.url.clone()])).collect();
-    let transport = PeerTransport::start(Options::new(Vec::new()), None).expect("a transport");
+fn query_terms_returns_report_or_error_for_each_member() {
+    let nodes = start_cluster(4);
+    let others = other_members(&nodes, LOCAL_IDENTITY.member);
+    let transport =
+        PeerTransport::start(Options::new(Vec::new()), None).expect("start the transport");
+
     let members = vec![Member { id: MemberId(3), name: "m3".into(), ..Member::default() }];
-    let said = TermReport { term: Term(8), members };
-    *nodes[0].fake.term.lock() = Some(said.clone());
-    nodes[3].fake.removed.lock().insert(ME.member);
-    let answers = transport.query_terms(&TermQuery { identity: ME, others });
+    let expected_report = TermReport { term: Term(8), members };
+    *nodes[0].fake.term.lock() = Some(expected_report.clone());
+    nodes[3].fake.removed_members.lock().insert(LOCAL_IDENTITY.member);
+
+    let reports = transport.query_terms(&TermQuery { identity: LOCAL_IDENTITY, others });
     transport.stop();
+
     let [
-        (one, Ok(answer)),
-        (two, Err(FetchError::NotYet(no))),
-        (four, Err(FetchError::Never(gone))),
-    ] = &answers[..]
+        (reporting_id, Ok(report)),
+        (unavailable_id, Err(FetchError::NotYet(temporary_reason))),
+        (rejecting_id, Err(FetchError::Never(permanent_reason))),
+    ] = &reports[..]
     else {
-        panic!("{answers:?}")
+        panic!("{reports:?}")
     };
-    assert_eq!((*one, *two, *four), (MemberId(1), MemberId(2), MemberId(4)));
-    assert_eq!(answer, &said);
-    assert!(no.contains("no quorum") && gone.contains("removed"), "{no}; {gone}");
+    assert_eq!(
+        (*reporting_id, *unavailable_id, *rejecting_id),
+        (MemberId(1), MemberId(2), MemberId(4))
+    );
+    assert_eq!(report, &expected_report);
+    assert!(
+        temporary_reason.contains("no quorum") && permanent_reason.contains("removed"),
+        "{temporary_reason}; {permanent_reason}"
+    );
 }
 
 #[test]
-fn a_db_that_breaks_off_or_cannot_be_read_is_not_taken() {
-    let nodes = cluster(3);
+fn fetch_db_fails_on_interrupted_transfer_and_skips_donor_without_db() {
+    let nodes = start_cluster(3);
     for node in &nodes[..2] {
-        let bytes = Db::of(3 * PEER_SNAPSHOT_CHUNK_BYTES);
-        let db = Db { bytes, readable: 2 * PEER_SNAPSHOT_CHUNK_BYTES as u64 };
-        *node.fake.standing.lock() = (MemberId(1), Index(40));
-        *node.fake.offer.lock() = Some((Arc::new(db), Term(6)));
+        let bytes = MemoryDb::generate_bytes(3 * PEER_SNAPSHOT_CHUNK_BYTES);
+        let db = MemoryDb { bytes, readable_len: 2 * PEER_SNAPSHOT_CHUNK_BYTES as u64 };
+        *node.fake.leader_and_applied.lock() = (MemberId(1), Index(40));
+        *node.fake.db_export.lock() = Some((Arc::new(db), Term(6)));
     }
-    let (broken, _) = fetch(&nodes, ME, 1);
-    let by_the_leader = Err(MemberId(1));
-    let by = broken.map(|_| ()).map_err(|error| match error {
-        FetchError::Broken { from, .. } => from,
-        other => panic!("{other}"),
-    });
-    assert_eq!(by, by_the_leader);
-    // A member without a db is passed over at once.
-    *nodes[0].fake.offer.lock() = None;
+
+    let (result, _) = fetch_db_from(&nodes, LOCAL_IDENTITY, 1);
+    let Err(FetchError::Broken { from: donor_id, .. }) = result else { panic!("{result:?}") };
+    assert_eq!(donor_id, MemberId(1));
+
+    // A member without a database is skipped immediately.
+    *nodes[0].fake.db_export.lock() = None;
     set_db(&nodes[1], 40, 1, 5);
-    let (second, got) = fetch(&nodes, ME, 1);
-    assert_eq!((second.expect("it arrives").from, got), (MemberId(2), Db::of(5)));
-    nodes[..2].iter().for_each(|node| *node.fake.offer.lock() = None);
-    let (none, _) = fetch(&nodes, ME, 1);
-    assert!(none.expect_err("it has none").to_string().contains("it is damaged, too"));
+    let (result, received_bytes) = fetch_db_from(&nodes, LOCAL_IDENTITY, 1);
+    assert_eq!(
+        (result.expect("the fetch succeeds").from, received_bytes),
+        (MemberId(2), MemoryDb::generate_bytes(5))
+    );
+
+    for node in &nodes[..2] {
+        *node.fake.db_export.lock() = None;
+    }
+    let (result, _) = fetch_db_from(&nodes, LOCAL_IDENTITY, 1);
+    assert!(
+        result.expect_err("no member has a database").to_string().contains("it is damaged, too")
+    );
 }
 
-/// A client that stops reading occupies one of a few transfers, until its connection ends.
+/// A client that stops reading holds a transfer permit until its connection closes.
 #[test]
-fn only_a_few_are_served_at_once() {
+fn concurrent_db_transfers_are_limited() {
     use std::io::{Read as _, Write as _};
-    let nodes = cluster(3);
+
+    let nodes = start_cluster(3);
     set_db(&nodes[0], 40, 1, 64 << 20);
-    let open = || {
-        let mut socket = std::net::TcpStream::connect(nodes[0].address).expect("connects");
-        let head = format!(
+    let start_transfer = || {
+        let mut socket =
+            std::net::TcpStream::connect(nodes[0].address).expect("connect to the node");
+        let request = format!(
             "GET /raft/mainstay/db HTTP/1.1\r\nHost: x\r\nX-Server-From: 3\r\n\
              X-Server-Version: 3.7.1\r\nX-Min-Cluster-Version: 3.0.0\r\nX-Etcd-Cluster-Id: {CLUSTER}\r\n\r\n"
         );
-        socket.write_all(head.as_bytes()).expect("writes");
-        let mut answer = [0; 12];
-        socket.read_exact(&mut answer).expect("an answer");
-        (socket, String::from_utf8_lossy(&answer).into_owned())
+        socket.write_all(request.as_bytes()).expect("send the request");
+
+        let mut status_line = [0; 12];
+        socket.read_exact(&mut status_line).expect("read the response");
+        (socket, String::from_utf8_lossy(&status_line).into_owned())
     };
-    let held: Vec<_> = (0..PEER_DB_TRANSFERS_MAX).map(|_| open()).collect();
-    assert!(held.iter().all(|(_, answer)| answer.ends_with("200")));
-    assert!(open().1.ends_with("503"));
-    drop(held);
-    wait(|| open().1.ends_with("200"));
+
+    let transfers: Vec<_> = (0..PEER_DB_TRANSFERS_MAX).map(|_| start_transfer()).collect();
+    assert!(transfers.iter().all(|(_, status_line)| status_line.ends_with("200")));
+    let request_status = || {
+        let (_socket, status_line) = start_transfer();
+        status_line
+    };
+    assert!(request_status().ends_with("503"));
+
+    drop(transfers);
+    wait_until(|| request_status().ends_with("200"));
 }
 
 #[test]
-fn a_member_of_another_cluster_gives_nothing() {
+fn fetch_db_rejects_donor_from_other_cluster() {
     use std::io::{BufRead as _, BufReader, Write as _};
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}", listener.local_addr().expect("an address"));
-    let answering = std::thread::spawn(move || {
-        let (socket, _) = listener.accept().expect("it dials");
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a free port");
+    let url = format!("http://{}", listener.local_addr().expect("a valid address"));
+    let server_thread = std::thread::spawn(move || {
+        let (socket, _) = listener.accept().expect("accept a connection");
         let mut socket = BufReader::new(socket);
         let mut line = String::new();
-        while socket.read_line(&mut line).is_ok_and(|read| read > 2) {
+        while socket.read_line(&mut line).is_ok_and(|line_len| line_len > 2) {
             line.clear();
         }
-        let answer = "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-Id: bad\r\nX-Mainstay-Index: 99\r\n\
+
+        let response = "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-Id: bad\r\nX-Mainstay-Index: 99\r\n\
                       Content-Length: 0\r\n\r\n";
-        socket.get_mut().write_all(answer.as_bytes()).expect("sent");
+        socket.get_mut().write_all(response.as_bytes()).expect("write to the socket");
     });
-    let transport = PeerTransport::start(Options::new(Vec::new()), None).expect("a transport");
+
+    let transport =
+        PeerTransport::start(Options::new(Vec::new()), None).expect("start the transport");
     let others = vec![(MemberId(1), vec![url])];
-    let ask = DbRequest { identity: ME, others, min_index: Index(1), unusable: Vec::new() };
-    let refused = transport.fetch_db(&ask, &mut |_| Ok(())).expect_err("it is another cluster's");
-    assert!(matches!(&refused, FetchError::Never(why) if why.contains("bad")), "{refused}");
-    answering.join().expect("it was asked");
+    let request =
+        DbRequest { identity: LOCAL_IDENTITY, others, min_index: Index(1), unusable: Vec::new() };
+    let error = transport.fetch_db(&request, &mut |_| Ok(())).expect_err("the cluster IDs differ");
+    assert!(matches!(&error, FetchError::Never(reason) if reason.contains("bad")), "{error}");
+    server_thread.join().expect("the server thread succeeds");
 }

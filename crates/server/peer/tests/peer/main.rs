@@ -1,8 +1,7 @@
-//! Transports of several fake members, over loopback.
+//! Integration tests that connect the transports of several fake members over loopback.
 
 mod bad_input;
 mod db_fetch;
-mod go_member;
 mod messages;
 mod pipeline;
 mod refused_versions;
@@ -10,3 +9,4 @@ mod snapshots;
 mod support;
 mod timeouts;
 mod tls;
+mod upstream_member;

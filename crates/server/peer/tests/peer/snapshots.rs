@@ -1,4 +1,4 @@
-//! Snapshots arrive completely or not at all.
+//! Tests that a snapshot either arrives completely or is discarded.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -13,104 +13,116 @@ use mainstay_testing::TIMEOUT;
 use mainstay_types::limits::PEER_SNAPSHOT_CHUNK_BYTES;
 use mainstay_types::{Index, MemberId, Term};
 
-use crate::support::{CLUSTER, Node, cluster, numbered, wait};
+use crate::support::{CLUSTER, TestNode, numbered_message, start_cluster, wait_until};
 
-/// A file in memory that cannot be read past a point.
-pub(crate) struct Db {
+/// An in-memory database file whose reads fail beyond `readable_len` bytes.
+pub(crate) struct MemoryDb {
     pub(crate) bytes: Vec<u8>,
-    pub(crate) readable: u64,
+    pub(crate) readable_len: u64,
 }
 
-impl Db {
-    pub(crate) fn of(length: usize) -> Vec<u8> {
+impl MemoryDb {
+    pub(crate) fn generate_bytes(length: usize) -> Vec<u8> {
         (0..length).map(|n| (n % 251) as u8).collect()
     }
 
-    pub(crate) fn whole(length: usize) -> Arc<Db> {
-        Arc::new(Db { bytes: Db::of(length), readable: u64::MAX })
+    pub(crate) fn with_len(length: usize) -> Arc<MemoryDb> {
+        Arc::new(MemoryDb { bytes: MemoryDb::generate_bytes(length), readable_len: u64::MAX })
     }
 }
 
-impl DbCopy for Db {
+impl DbCopy for MemoryDb {
     fn len(&self) -> u64 {
         self.bytes.len() as u64
     }
 
-    fn read_at(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
-        if at + out.len() as u64 > self.readable {
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if offset + out.len() as u64 > self.readable_len {
             return Err(io::Error::other("a bad sector"));
         }
-        let at = usize::try_from(at).expect("in memory");
-        out.copy_from_slice(&self.bytes[at..at + out.len()]);
+        let offset = usize::try_from(offset).expect("the offset fits in usize");
+        out.copy_from_slice(&self.bytes[offset..offset + out.len()]);
         Ok(())
     }
 }
 
-pub(crate) fn snapshot(from: &Node, to: &Node) -> Message {
+pub(crate) fn snapshot_message(sender: &TestNode, receiver: &TestNode) -> Message {
     let conf_state = ConfState { voters: vec![MemberId(1), MemberId(2)], ..ConfState::default() };
     let snapshot =
         Snapshot { data: "{\"v2\":true}".into(), index: Index(1_000), term: Term(6), conf_state };
-    Message { snapshot: Some(Box::new(snapshot)), ..numbered(MessageKind::Snap, from, to, 0) }
+    Message {
+        snapshot: Some(Box::new(snapshot)),
+        ..numbered_message(MessageKind::Snap, sender, receiver, 0)
+    }
 }
 
 #[test]
-fn a_snapshot_of_any_size_arrives() {
-    let nodes = cluster(2);
-    let a = &nodes[0];
-    let b = &nodes[1];
+fn send_snapshot_delivers_db_of_any_size() {
+    let nodes = start_cluster(2);
+    let sender = &nodes[0];
+    let receiver = &nodes[1];
+
     for length in [0, 1, PEER_SNAPSHOT_CHUNK_BYTES, 5 * PEER_SNAPSHOT_CHUNK_BYTES + 17] {
-        let message = snapshot(a, b);
-        a.transport.send_snapshot(message.clone(), Db::whole(length));
-        let sent = a.fake.wait_until(|seen| seen.snapshots_sent.pop());
-        assert_eq!(sent, (b.id(), true));
-        let file = b.fake.wait_until(|seen| seen.files.pop());
-        assert!(file == Db::of(length), "the same {length} bytes");
-        assert_eq!(b.fake.take(1), [message]);
+        let message = snapshot_message(sender, receiver);
+        sender.transport.send_snapshot(message.clone(), MemoryDb::with_len(length));
+        let report = sender.fake.wait_until(|calls| calls.snapshots_sent.pop());
+        assert_eq!(report, (receiver.id(), true));
+
+        let file = receiver.fake.wait_until(|calls| calls.files.pop());
+        assert!(file == MemoryDb::generate_bytes(length), "the {length}-byte file differs");
+        assert_eq!(receiver.fake.take_messages(1), [message]);
     }
-    assert_eq!(a.transport.stats().of(b.id()).snapshots_sent.done.get(), 4);
-    assert_eq!(b.transport.stats().of(a.id()).snapshots_received.done.get(), 4);
-    assert_eq!(b.fake.wait_until(|seen| Some(seen.discarded)), 0);
+
+    assert_eq!(sender.transport.stats().of(receiver.id()).snapshots_sent.done.get(), 4);
+    assert_eq!(receiver.transport.stats().of(sender.id()).snapshots_received.done.get(), 4);
+    assert_eq!(receiver.fake.with_calls(|calls| calls.discarded_files), 0);
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_not_taken_for_whole() {
-    let nodes = cluster(2);
-    let a = &nodes[0];
-    let b = &nodes[1];
-    let chunk = PEER_SNAPSHOT_CHUNK_BYTES as u64;
-    for readable in [0, chunk, 3 * chunk] {
-        let db = Db { bytes: Db::of(4 * PEER_SNAPSHOT_CHUNK_BYTES), readable };
-        a.transport.send_snapshot(snapshot(a, b), Arc::new(db));
-        let sent = a.fake.wait_until(|seen| seen.snapshots_sent.pop());
-        assert_eq!(sent, (b.id(), false));
+fn snapshot_is_discarded_after_sender_read_error() {
+    let nodes = start_cluster(2);
+    let sender = &nodes[0];
+    let receiver = &nodes[1];
+
+    let chunk_len = PEER_SNAPSHOT_CHUNK_BYTES as u64;
+    for readable_len in [0, chunk_len, 3 * chunk_len] {
+        let db = MemoryDb {
+            bytes: MemoryDb::generate_bytes(4 * PEER_SNAPSHOT_CHUNK_BYTES),
+            readable_len,
+        };
+        sender.transport.send_snapshot(snapshot_message(sender, receiver), Arc::new(db));
+        let report = sender.fake.wait_until(|calls| calls.snapshots_sent.pop());
+        assert_eq!(report, (receiver.id(), false));
     }
-    b.fake.wait_until(|seen| (seen.discarded == 3).then_some(()));
-    assert!(b.fake.wait_until(|seen| Some(seen.files.is_empty() && seen.messages.is_empty())));
+
+    receiver.fake.wait_until(|calls| (calls.discarded_files == 3).then_some(()));
+    assert!(receiver.fake.with_calls(|calls| calls.files.is_empty() && calls.messages.is_empty()));
 }
 
 #[test]
-fn a_disk_that_is_full_is_reported() {
-    let nodes = cluster(2);
-    let a = &nodes[0];
-    let b = &nodes[1];
-    b.fake.full.store(true, Ordering::Relaxed);
-    a.transport.send_snapshot(snapshot(a, b), Db::whole(1 << 20));
-    assert_eq!(a.fake.wait_until(|seen| seen.snapshots_sent.pop()), (b.id(), false));
-    wait(|| b.transport.stats().of(a.id()).snapshots_received.failed.get() == 1);
+fn send_snapshot_fails_when_receiver_disk_is_full() {
+    let nodes = start_cluster(2);
+    let sender = &nodes[0];
+    let receiver = &nodes[1];
+
+    receiver.fake.is_full.store(true, Ordering::Relaxed);
+    sender.transport.send_snapshot(snapshot_message(sender, receiver), MemoryDb::with_len(1 << 20));
+    assert_eq!(sender.fake.wait_until(|calls| calls.snapshots_sent.pop()), (receiver.id(), false));
+    wait_until(|| receiver.transport.stats().of(sender.id()).snapshots_received.failed.get() == 1);
 }
 
 #[test]
-fn a_snapshot_for_an_unknown_member_fails() {
-    let a = Node::start(1);
-    let message = Message { to: MemberId(9), ..snapshot(&a, &a) };
-    a.transport.send_snapshot(message, Db::whole(1));
-    assert_eq!(a.fake.wait_until(|seen| seen.snapshots_sent.pop()), (MemberId(9), false));
+fn send_snapshot_fails_for_unknown_member() {
+    let sender = TestNode::start(1);
+    let message = Message { to: MemberId(9), ..snapshot_message(&sender, &sender) };
+    sender.transport.send_snapshot(message, MemoryDb::with_len(1));
+    assert_eq!(sender.fake.wait_until(|calls| calls.snapshots_sent.pop()), (MemberId(9), false));
 }
 
-/// A file without an end.
-struct Endless;
+/// A database file so large that its transfer never finishes.
+struct EndlessDb;
 
-impl DbCopy for Endless {
+impl DbCopy for EndlessDb {
     fn len(&self) -> u64 {
         u64::MAX
     }
@@ -122,27 +134,30 @@ impl DbCopy for Endless {
 }
 
 #[test]
-fn a_member_that_leaves_gets_no_more_of_it() {
-    let nodes = cluster(2);
-    let a = &nodes[0];
-    let b = &nodes[1];
-    // The test keeps the received bytes in memory, so the transfer must end soon.
-    a.transport.send_snapshot(snapshot(a, b), Arc::new(Endless));
-    b.fake.wait_until(|seen| (seen.begun == 1).then_some(()));
-    a.update_members(&[a.as_member()]);
-    assert_eq!(a.fake.wait_until(|seen| seen.snapshots_sent.pop()), (b.id(), false));
-    b.fake.wait_until(|seen| (seen.discarded == 1).then_some(()));
+fn removing_peer_aborts_snapshot_transfer() {
+    let nodes = start_cluster(2);
+    let sender = &nodes[0];
+    let receiver = &nodes[1];
+
+    // The fake member buffers the file in memory, so the transfer must be aborted quickly.
+    sender.transport.send_snapshot(snapshot_message(sender, receiver), Arc::new(EndlessDb));
+    receiver.fake.wait_until(|calls| (calls.started_files == 1).then_some(()));
+
+    sender.update_members(&[sender.as_member()]);
+    assert_eq!(sender.fake.wait_until(|calls| calls.snapshots_sent.pop()), (receiver.id(), false));
+    receiver.fake.wait_until(|calls| (calls.discarded_files == 1).then_some(()));
 }
 
-/// Returns head and body of a POST as Go sends it, chunked.
-fn request(to: &Node, body: &[u8]) -> (Vec<u8>, Vec<u8>) {
+/// Returns the headers and chunk-encoded body of a snapshot POST, as upstream sends it.
+fn build_chunked_request(node: &TestNode, body: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let head = format!(
         "POST /raft/snapshot HTTP/1.1\r\nHost: {}\r\nTransfer-Encoding: chunked\r\n\
          Content-Type: application/octet-stream\r\nX-Etcd-Cluster-ID: {CLUSTER}\r\n\
          X-Min-Cluster-Version: 3.0.0\r\nX-Server-From: 1\r\nX-Server-Version: 3.5.16\r\n\
          Connection: close\r\n\r\n",
-        to.address
+        node.address
     );
+
     let mut chunks = Vec::new();
     for chunk in body.chunks(1_000) {
         chunks.extend_from_slice(format!("{:x}\r\n", chunk.len()).as_bytes());
@@ -153,74 +168,96 @@ fn request(to: &Node, body: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (head.into_bytes(), chunks)
 }
 
-fn connect(to: &Node) -> TcpStream {
-    let socket = TcpStream::connect(to.address).expect("it listens");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+fn connect(node: &TestNode) -> TcpStream {
+    let socket = TcpStream::connect(node.address).expect("connect to the node");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("set the read timeout");
     socket
 }
 
 /// POSTs `body` and returns the status.
-fn post(to: &Node, body: &[u8]) -> u16 {
-    let (head, chunks) = request(to, body);
-    let mut socket = connect(to);
-    socket.write_all(&[head, chunks].concat()).expect("sent");
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).expect("an answer");
-    answer.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
+fn post_snapshot(node: &TestNode, body: &[u8]) -> u16 {
+    let (head, chunks) = build_chunked_request(node, body);
+    let mut socket = connect(node);
+    socket.write_all(&[head, chunks].concat()).expect("write to the socket");
+
+    let mut response = String::new();
+    socket.read_to_string(&mut response).expect("read the response");
+    response.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a valid status line")
 }
 
 #[test]
-fn a_stream_that_is_cut_off_is_discarded() {
-    let nodes = cluster(2);
-    let a = &nodes[0];
-    let b = &nodes[1];
+fn truncated_snapshot_request_is_discarded() {
+    let nodes = start_cluster(2);
+    let sender = &nodes[0];
+    let receiver = &nodes[1];
+
     let mut body = BytesMut::new();
-    encode_plain(&snapshot(a, b), &mut body);
-    // The first chunk has 5 bytes in front of it.
-    let message = body.len() + 5;
-    body.extend_from_slice(&Db::of(10_000));
-    let (head, chunks) = request(b, &body);
-    let end = chunks.len();
-    // The cuts are in the message, in the file, and before the last, empty chunk. Fewer requests
-    // are cut in the message than may arrive at once, because their end is not observed.
-    let cuts = [0, 9, message - 1, message + 1, 1_200, 5_000, end - 600, end - 5, end - 3];
-    let mut begun = 0;
-    for cut in cuts {
-        let mut socket = connect(b);
-        socket.write_all(&head).expect("sent");
-        socket.write_all(&chunks[..cut]).expect("sent");
-        begun += usize::from(cut > message);
-        b.fake.wait_until(|seen| (seen.begun == begun).then_some(()));
-        socket.shutdown(Shutdown::Both).expect("cut");
-        b.fake.wait_until(|seen| (seen.discarded == begun).then_some(()));
+    encode_plain(&snapshot_message(sender, receiver), &mut body);
+    // The first chunk is preceded by a 5-byte size line.
+    let message_end = body.len() + 5;
+    body.extend_from_slice(&MemoryDb::generate_bytes(10_000));
+    let (head, chunks) = build_chunked_request(receiver, &body);
+    let total_len = chunks.len();
+
+    // Cut the request within the message, within the file, and around the final empty chunk. The
+    // test cannot observe when a request cut within the message finishes, so the number of those
+    // must stay below the limit on concurrent snapshots.
+    let cut_offsets = [
+        0,
+        9,
+        message_end - 1,
+        message_end + 1,
+        1_200,
+        5_000,
+        total_len - 600,
+        total_len - 5,
+        total_len - 3,
+    ];
+    let mut started_files = 0;
+    for cut_offset in cut_offsets {
+        let mut socket = connect(receiver);
+        socket.write_all(&head).expect("write to the socket");
+        socket.write_all(&chunks[..cut_offset]).expect("write to the socket");
+        started_files += usize::from(cut_offset > message_end);
+        receiver.fake.wait_until(|calls| (calls.started_files == started_files).then_some(()));
+
+        socket.shutdown(Shutdown::Both).expect("shut down the socket");
+        receiver.fake.wait_until(|calls| (calls.discarded_files == started_files).then_some(()));
     }
-    assert!(b.fake.wait_until(|seen| Some(seen.files.is_empty() && seen.messages.is_empty())));
-    let numbers = b.transport.stats().of(a.id());
-    wait(|| numbers.snapshots_received.in_flight.get() == 0);
-    assert_eq!(numbers.snapshots_received.failed.get(), begun as u64);
-    // The complete request.
-    assert_eq!(post(b, &body), 204);
-    assert!(b.fake.wait_until(|seen| seen.files.pop()) == Db::of(10_000));
-    assert_eq!(b.fake.take(1), [snapshot(a, b)]);
+
+    assert!(receiver.fake.with_calls(|calls| calls.files.is_empty() && calls.messages.is_empty()));
+    let stats = receiver.transport.stats().of(sender.id());
+    wait_until(|| stats.snapshots_received.in_flight.get() == 0);
+    assert_eq!(stats.snapshots_received.failed.get(), started_files as u64);
+
+    // The same request succeeds when it is sent in full.
+    assert_eq!(post_snapshot(receiver, &body), 204);
+    assert!(
+        receiver.fake.wait_until(|calls| calls.files.pop()) == MemoryDb::generate_bytes(10_000)
+    );
+    assert_eq!(receiver.fake.take_messages(1), [snapshot_message(sender, receiver)]);
 }
 
 #[test]
-fn invalid_snapshots_are_refused() {
-    let nodes = cluster(2);
-    let a = &nodes[0];
-    let b = &nodes[1];
-    let refused = |message: &Message, status| {
+fn invalid_snapshot_messages_are_rejected() {
+    let nodes = start_cluster(2);
+    let sender = &nodes[0];
+    let receiver = &nodes[1];
+    let assert_rejected = |message: &Message, status| {
         let mut body = BytesMut::new();
         encode_plain(message, &mut body);
-        assert_eq!(post(b, &body), status, "{message:?}");
+        assert_eq!(post_snapshot(receiver, &body), status, "{message:?}");
     };
-    refused(&numbered(MessageKind::App, a, b, 1), 400);
-    refused(&numbered(MessageKind::Snap, a, b, 1), 400);
-    refused(&Message { to: MemberId(9), ..snapshot(a, b) }, 403);
-    b.fake.removed.lock().insert(MemberId(3));
-    refused(&Message { from: MemberId(3), ..snapshot(a, b) }, 403);
-    assert_eq!(post(b, b"short"), 400);
-    // A length of 64 MiB and one.
-    assert_eq!(post(b, &[0, 0, 0, 0, 4, 0, 0, 1]), 400);
-    assert_eq!(b.fake.wait_until(|seen| Some((seen.files.len(), seen.messages.len()))), (0, 0));
+
+    assert_rejected(&numbered_message(MessageKind::App, sender, receiver, 1), 400);
+    assert_rejected(&numbered_message(MessageKind::Snap, sender, receiver, 1), 400);
+    assert_rejected(&Message { to: MemberId(9), ..snapshot_message(sender, receiver) }, 403);
+
+    receiver.fake.removed_members.lock().insert(MemberId(3));
+    assert_rejected(&Message { from: MemberId(3), ..snapshot_message(sender, receiver) }, 403);
+
+    assert_eq!(post_snapshot(receiver, b"short"), 400);
+    // The length prefix exceeds the 64 MiB limit by one byte.
+    assert_eq!(post_snapshot(receiver, &[0, 0, 0, 0, 4, 0, 0, 1]), 400);
+    assert_eq!(receiver.fake.with_calls(|calls| (calls.files.len(), calls.messages.len())), (0, 0));
 }

@@ -31,37 +31,52 @@ pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
 
 /// Calls that a fake member has recorded.
 #[derive(Default)]
-pub(crate) struct Recorded {
+pub(crate) struct RecordedCalls {
     pub(crate) messages: Vec<Message>,
     pub(crate) unsent: Vec<Message>,
     pub(crate) unreachable: Vec<MemberId>,
-    pub(crate) gone: Vec<MemberId>,
+    pub(crate) exited_peers: Vec<MemberId>,
     pub(crate) snapshots_sent: Vec<(MemberId, bool)>,
-    /// Number of files that began to arrive.
-    pub(crate) begun: usize,
-    /// Files that arrived completely.
+    /// Number of snapshot files whose transfer has started.
+    pub(crate) started_files: usize,
+    /// Contents of the snapshot files that were received completely.
     pub(crate) files: Vec<Vec<u8>>,
-    /// Number of files that were discarded.
-    pub(crate) discarded: usize,
-    pub(crate) reported_removed: bool,
+    /// Number of snapshot files that were dropped unfinished.
+    pub(crate) discarded_files: usize,
+    pub(crate) is_reported_removed: bool,
 }
 
-/// A fake member.
+/// Records calls and wakes the test threads that wait for them.
+#[derive(Default)]
+struct CallRecorder {
+    calls: Mutex<RecordedCalls>,
+    on_change: Condvar,
+}
+
+impl CallRecorder {
+    fn record(&self, update: impl FnOnce(&mut RecordedCalls)) {
+        update(&mut self.calls.lock());
+        self.on_change.notify_all();
+    }
+}
+
+/// A [`LocalRaft`] that records the transport's calls and returns configurable results.
 pub(crate) struct FakeMember {
     member: MemberId,
     cluster: ClusterId,
-    seen: Arc<(Mutex<Recorded>, Condvar)>,
-    pub(crate) removed: Mutex<BTreeSet<MemberId>>,
-    /// Whether the member refuses messages and files.
-    pub(crate) full: AtomicBool,
+    recorder: Arc<CallRecorder>,
+    pub(crate) removed_members: Mutex<BTreeSet<MemberId>>,
+    /// Whether the member rejects messages and snapshot files for lack of space.
+    pub(crate) is_full: AtomicBool,
+    /// Number of calls to `process_enqueued`.
     pub(crate) batches: AtomicUsize,
-    /// Whether the member refuses to talk to its peers.
+    /// Whether the member refuses every peer's version.
     pub(crate) refuses_peers: AtomicBool,
-    /// The leader, and the last applied entry.
-    pub(crate) standing: Mutex<(MemberId, Index)>,
-    /// The db that the member gives away, and the term of its last entry.
-    pub(crate) offer: Mutex<Option<(Arc<dyn DbCopy>, Term)>>,
-    /// The member's answer to a query for its term.
+    /// The leader and applied index that the member reports.
+    pub(crate) leader_and_applied: Mutex<(MemberId, Index)>,
+    /// The database that the member exports, and the term of its last entry.
+    pub(crate) db_export: Mutex<Option<(Arc<dyn DbCopy>, Term)>>,
+    /// The member's response to a term query.
     pub(crate) term: Mutex<Option<TermReport>>,
 }
 
@@ -70,48 +85,54 @@ impl FakeMember {
         Arc::new(FakeMember {
             member: MemberId(member),
             cluster,
-            seen: Arc::default(),
-            removed: Mutex::default(),
-            full: AtomicBool::new(false),
+            recorder: Arc::default(),
+            removed_members: Mutex::default(),
+            is_full: AtomicBool::new(false),
             batches: AtomicUsize::new(0),
             refuses_peers: AtomicBool::new(false),
-            standing: Mutex::default(),
-            offer: Mutex::default(),
+            leader_and_applied: Mutex::default(),
+            db_export: Mutex::default(),
             term: Mutex::default(),
         })
     }
 
-    fn record(&self, change: impl FnOnce(&mut Recorded)) {
-        change(&mut self.seen.0.lock());
-        self.seen.1.notify_all();
+    /// Runs `access` on the calls recorded so far, without waiting.
+    pub(crate) fn with_calls<T>(&self, access: impl FnOnce(&mut RecordedCalls) -> T) -> T {
+        access(&mut self.recorder.calls.lock())
     }
 
-    /// Waits until `holds` returns a value.
+    /// Waits until `condition` returns a value for the recorded calls. Panics on timeout.
     #[track_caller]
-    pub(crate) fn wait_until<T>(&self, mut holds: impl FnMut(&mut Recorded) -> Option<T>) -> T {
+    pub(crate) fn wait_until<T>(
+        &self,
+        mut condition: impl FnMut(&mut RecordedCalls) -> Option<T>,
+    ) -> T {
         let deadline = Instant::now() + TIMEOUT;
-        let mut seen = self.seen.0.lock();
+        let mut calls = self.recorder.calls.lock();
         loop {
-            if let Some(found) = holds(&mut seen) {
-                return found;
+            if let Some(value) = condition(&mut calls) {
+                return value;
             }
-            let late = self.seen.1.wait_until(&mut seen, deadline).timed_out();
-            assert!(!late, "what was waited for has not come");
+            let has_timed_out =
+                self.recorder.on_change.wait_until(&mut calls, deadline).timed_out();
+            assert!(!has_timed_out, "timed out waiting for the expected calls");
         }
     }
 
-    /// Takes the next `count` messages.
+    /// Waits for the next `count` messages, then removes and returns them.
     #[track_caller]
-    pub(crate) fn take(&self, count: usize) -> Vec<Message> {
-        self.wait_until(|seen| {
-            let whole = seen.messages.len() >= count;
-            whole.then(|| seen.messages.drain(..count).collect())
+    pub(crate) fn take_messages(&self, count: usize) -> Vec<Message> {
+        self.wait_until(|calls| {
+            if calls.messages.len() < count {
+                return None;
+            }
+            Some(calls.messages.drain(..count).collect())
         })
     }
 }
 
-fn failure(why: &str) -> Unavailable {
-    mainstay_member_runtime::RequestError::Storage(why.to_owned()).into()
+fn storage_error(reason: &str) -> Unavailable {
+    mainstay_member_runtime::RequestError::Storage(reason.to_owned()).into()
 }
 
 impl LocalRaft for FakeMember {
@@ -124,31 +145,31 @@ impl LocalRaft for FakeMember {
     }
 
     fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
-        let shuns = self.refuses_peers.load(Ordering::SeqCst);
-        shuns.then(|| format!("not with {member}, which runs {version}"))
+        let refuses_peers = self.refuses_peers.load(Ordering::SeqCst);
+        refuses_peers.then(|| format!("not with {member}, which runs {version}"))
     }
 
     fn leader_and_applied(&self) -> (MemberId, Index) {
-        *self.standing.lock()
+        *self.leader_and_applied.lock()
     }
 
     fn export_db(&self) -> DbExportFuture {
-        let index = self.standing.lock().1;
-        let offer = self.offer.lock().clone();
-        let offer = offer.map(|(copy, term)| DbExport { index, term, copy });
-        Box::pin(std::future::ready(offer.ok_or_else(|| failure("it is damaged, too"))))
+        let (_, index) = *self.leader_and_applied.lock();
+        let db_export =
+            self.db_export.lock().clone().map(|(copy, term)| DbExport { index, term, copy });
+        Box::pin(std::future::ready(db_export.ok_or_else(|| storage_error("it is damaged, too"))))
     }
 
     fn term_report(&self) -> TermReportFuture {
-        let answer = self.term.lock().clone();
-        Box::pin(std::future::ready(answer.ok_or_else(|| failure("no quorum"))))
+        let report = self.term.lock().clone();
+        Box::pin(std::future::ready(report.ok_or_else(|| storage_error("no quorum"))))
     }
 
     fn receive(&self, message: Message) -> Result<(), ReceiveError> {
-        if self.full.load(Ordering::Relaxed) {
+        if self.is_full.load(Ordering::Relaxed) {
             return Err(ReceiveError::Full);
         }
-        self.record(|seen| seen.messages.push(message));
+        self.recorder.record(|calls| calls.messages.push(message));
         Ok(())
     }
 
@@ -157,91 +178,94 @@ impl LocalRaft for FakeMember {
     }
 
     fn is_removed(&self, member: MemberId) -> bool {
-        self.removed.lock().contains(&member)
+        self.removed_members.lock().contains(&member)
     }
 
     fn return_unsent(&self, message: Message) {
-        self.record(|seen| seen.unsent.push(message));
+        self.recorder.record(|calls| calls.unsent.push(message));
     }
 
     fn unreachable(&self, member: MemberId) {
-        self.record(|seen| seen.unreachable.push(member));
+        self.recorder.record(|calls| calls.unreachable.push(member));
     }
 
     fn peer_exited(&self, member: MemberId) {
-        self.record(|seen| seen.gone.push(member));
+        self.recorder.record(|calls| calls.exited_peers.push(member));
     }
 
-    fn snapshot_sent(&self, member: MemberId, ok: bool) {
-        self.record(|seen| seen.snapshots_sent.push((member, ok)));
+    fn snapshot_sent(&self, member: MemberId, is_success: bool) {
+        self.recorder.record(|calls| calls.snapshots_sent.push((member, is_success)));
     }
 
     fn incoming_snapshot(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
         assert_eq!(message.kind, MessageKind::Snap);
-        if self.full.load(Ordering::Relaxed) {
+        if self.is_full.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        self.record(|seen| seen.begun += 1);
-        Ok(Box::new(File { bytes: Vec::new(), finished: false, seen: Arc::clone(&self.seen) }))
+
+        self.recorder.record(|calls| calls.started_files += 1);
+        Ok(Box::new(FakeSnapshotFile {
+            bytes: Vec::new(),
+            is_finished: false,
+            recorder: Arc::clone(&self.recorder),
+        }))
     }
 
     fn report_removed(&self) {
-        self.record(|seen| seen.reported_removed = true);
+        self.recorder.record(|calls| calls.is_reported_removed = true);
     }
 }
 
-struct File {
+struct FakeSnapshotFile {
     bytes: Vec<u8>,
-    finished: bool,
-    seen: Arc<(Mutex<Recorded>, Condvar)>,
+    is_finished: bool,
+    recorder: Arc<CallRecorder>,
 }
 
-impl IncomingSnapshot for File {
+impl IncomingSnapshot for FakeSnapshotFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.bytes.extend_from_slice(bytes);
         Ok(())
     }
 
     fn finish(mut self: Box<Self>) -> io::Result<()> {
-        self.finished = true;
+        self.is_finished = true;
         let bytes = std::mem::take(&mut self.bytes);
-        self.seen.0.lock().files.push(bytes);
-        self.seen.1.notify_all();
+        self.recorder.record(|calls| calls.files.push(bytes));
         Ok(())
     }
 }
 
-impl Drop for File {
+impl Drop for FakeSnapshotFile {
     fn drop(&mut self) {
-        if !self.finished {
-            self.seen.0.lock().discarded += 1;
-            self.seen.1.notify_all();
+        if !self.is_finished {
+            self.recorder.record(|calls| calls.discarded_files += 1);
         }
     }
 }
 
-/// A bound listener.
-pub(crate) struct Listener {
+/// A TCP listener that is bound but not yet being served.
+pub(crate) struct TestListener {
     listener: TcpListener,
     pub(crate) address: SocketAddr,
 }
 
-impl Listener {
-    /// Binds a reserved port. Members of a test go on dialling a peer that has stopped, and must
-    /// not meet a member of another test there.
-    pub(crate) fn open() -> Listener {
-        Listener::open_at(&format!("127.0.0.1:{}", free_ports().0))
+impl TestListener {
+    /// Binds a reserved port. Members keep dialing a peer after it has stopped, and must not reach
+    /// another test's member at that address.
+    pub(crate) fn bind() -> TestListener {
+        TestListener::bind_address(&format!("127.0.0.1:{}", free_ports().0))
     }
 
-    /// Binds a listener. Connections of an earlier one may still hold the port.
-    pub(crate) fn open_at(address: &str) -> Listener {
+    /// Binds `address`, retrying while connections to a previous listener still hold the port.
+    pub(crate) fn bind_address(address: &str) -> TestListener {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             match TcpListener::bind(address) {
                 Ok(listener) => {
-                    listener.set_nonblocking(true).expect("a listener");
-                    let address = listener.local_addr().expect("an address");
-                    return Listener { listener, address };
+                    listener.set_nonblocking(true).expect("configure the listener");
+                    let address = listener.local_addr().expect("a valid address");
+                    return TestListener { listener, address };
                 }
                 Err(error) => assert!(Instant::now() < deadline, "{address}: {error}"),
             }
@@ -254,61 +278,70 @@ impl Listener {
     }
 }
 
-/// Returns a URL that refuses connections. No other test gets its port.
+/// Returns a URL that refuses connections. Its port is reserved for this test.
 pub(crate) fn refusing_url() -> String {
     format!("http://127.0.0.1:{}", free_ports().0)
 }
 
-/// A thread that serves raft's paths, and stops when it is dropped.
+/// A thread that serves the `/raft` paths until dropped.
 pub(crate) struct ListenerThread {
-    stop: Option<oneshot::Sender<()>>,
+    stop_sender: Option<oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-/// A listener's TLS.
-pub(crate) type Tls = Option<Arc<rustls::ServerConfig>>;
+/// A listener's TLS configuration, or `None` for plain HTTP.
+pub(crate) type ListenerTls = Option<Arc<rustls::ServerConfig>>;
 
 impl ListenerThread {
-    pub(crate) fn start(listener: Listener, face: Arc<PeerHttp>, tls: Tls) -> ListenerThread {
-        let (stop, stopped) = oneshot::channel();
+    pub(crate) fn start(
+        listener: TestListener,
+        handler: Arc<PeerHttp>,
+        tls: ListenerTls,
+    ) -> ListenerThread {
+        let (stop_sender, stop_receiver) = oneshot::channel();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .expect("a runtime starts");
             LocalSet::new().block_on(&runtime, async move {
-                let listener =
-                    tokio::net::TcpListener::from_std(listener.listener).expect("a listener");
-                tokio::task::spawn_local(accept(listener, face, tls));
-                let _ = stopped.await;
+                let listener = tokio::net::TcpListener::from_std(listener.listener)
+                    .expect("configure the listener");
+                tokio::task::spawn_local(accept_connections(listener, handler, tls));
+                let _ = stop_receiver.await;
             });
             runtime.shutdown_background();
         });
-        ListenerThread { stop: Some(stop), thread: Some(thread) }
+        ListenerThread { stop_sender: Some(stop_sender), thread: Some(thread) }
     }
 }
 
 impl Drop for ListenerThread {
     fn drop(&mut self) {
-        drop(self.stop.take());
-        let joined = self.thread.take().map(std::thread::JoinHandle::join);
-        assert!(joined.is_some_and(|joined| joined.is_ok()), "the server has panicked");
+        drop(self.stop_sender.take());
+        let thread = self.thread.take().expect("the thread is joined only once");
+        assert!(thread.join().is_ok(), "the server has panicked");
     }
 }
 
-async fn accept(listener: tokio::net::TcpListener, face: Arc<PeerHttp>, tls: Tls) {
+async fn accept_connections(
+    listener: tokio::net::TcpListener,
+    handler: Arc<PeerHttp>,
+    tls: ListenerTls,
+) {
     loop {
-        let Ok((socket, remote)) = listener.accept().await else { return };
+        let Ok((socket, remote_addr)) = listener.accept().await else { return };
         let _ = socket.set_nodelay(true);
-        let face = Arc::clone(&face);
+
+        let handler = Arc::clone(&handler);
         let tls = tls.clone();
         tokio::task::spawn_local(async move {
             match tls {
-                None => serve(socket, face, remote).await,
+                None => serve_connection(socket, handler, remote_addr).await,
                 Some(tls) => {
                     let acceptor = tokio_rustls::TlsAcceptor::from(tls);
                     if let Ok(stream) = acceptor.accept(socket).await {
-                        serve(stream, face, remote).await;
+                        serve_connection(stream, handler, remote_addr).await;
                     }
                 }
             }
@@ -316,59 +349,68 @@ async fn accept(listener: tokio::net::TcpListener, face: Arc<PeerHttp>, tls: Tls
     }
 }
 
-async fn serve(
+async fn serve_connection(
     io: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
-    face: Arc<PeerHttp>,
-    remote: SocketAddr,
+    handler: Arc<PeerHttp>,
+    remote_addr: SocketAddr,
 ) {
-    let remote = remote.to_string();
+    let remote_addr = remote_addr.to_string();
     let service = service_fn(|request: hyper::Request<_>| {
-        let answer = face.handle(request, &remote);
-        async move { Ok::<_, std::convert::Infallible>(answer.await) }
+        let response = handler.handle(request, &remote_addr);
+        async move { Ok::<_, std::convert::Infallible>(response.await) }
     });
-    // The client decides how a connection ends, so an error does not matter.
+    // Clients may close the connection abruptly, so errors are expected.
     let _ = http1::Builder::new().serve_connection(TokioIo::new(io), service).await;
 }
 
 /// A fake member with a transport and a listener.
-pub(crate) struct Node {
+pub(crate) struct TestNode {
     pub(crate) fake: Arc<FakeMember>,
     pub(crate) transport: Arc<PeerTransport>,
     pub(crate) url: String,
     pub(crate) address: SocketAddr,
-    serving: Option<ListenerThread>,
+    listener_thread: Option<ListenerThread>,
 }
 
-impl Node {
-    pub(crate) fn start(id: u64) -> Node {
-        Node::start_at(Listener::open(), FakeMember::new(id, CLUSTER), None, None)
+impl TestNode {
+    pub(crate) fn start(id: u64) -> TestNode {
+        TestNode::start_with_listener(
+            TestListener::bind(),
+            FakeMember::new(id, CLUSTER),
+            None,
+            None,
+        )
     }
 
-    pub(crate) fn start_at(
-        listener: Listener,
+    pub(crate) fn start_with_listener(
+        listener: TestListener,
         fake: Arc<FakeMember>,
-        dial: Option<ClientTls>,
-        listen: Tls,
-    ) -> Node {
-        Node::start_with_options(listener, fake, dial, listen, |options| options)
+        client_tls: Option<ClientTls>,
+        server_tls: ListenerTls,
+    ) -> TestNode {
+        TestNode::start_with_options(listener, fake, client_tls, server_tls, |options| options)
     }
 
-    /// Starts a member with changed options.
+    /// Starts a member whose default options are modified by `adjust_options`.
     pub(crate) fn start_with_options(
-        listener: Listener,
+        listener: TestListener,
         fake: Arc<FakeMember>,
-        dial: Option<ClientTls>,
-        listen: Tls,
-        tune: impl FnOnce(Options) -> Options,
-    ) -> Node {
-        let scheme = if listen.is_some() { "https" } else { "http" };
+        client_tls: Option<ClientTls>,
+        server_tls: ListenerTls,
+        adjust_options: impl FnOnce(Options) -> Options,
+    ) -> TestNode {
+        let scheme = if server_tls.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://{}", listener.address);
         let address = listener.address;
-        let options = Options { dial_timeout: TIMEOUT, ..tune(Options::new(vec![url.clone()])) };
-        let transport = PeerTransport::start(options, dial).expect("a transport");
+
+        let options =
+            Options { dial_timeout: TIMEOUT, ..adjust_options(Options::new(vec![url.clone()])) };
+        let transport = PeerTransport::start(options, client_tls).expect("start the transport");
         transport.attach(Arc::clone(&fake) as Arc<dyn LocalRaft>);
-        let serving = Some(ListenerThread::start(listener, transport.handler(), listen));
-        Node { fake, transport, url, address, serving }
+
+        let listener_thread =
+            Some(ListenerThread::start(listener, transport.handler(), server_tls));
+        TestNode { fake, transport, url, address, listener_thread }
     }
 
     pub(crate) fn id(&self) -> MemberId {
@@ -380,29 +422,29 @@ impl Node {
     }
 
     pub(crate) fn update_members(&self, members: &[Member]) {
-        self.transport.update_members(&Arc::new(membership(members)));
+        self.transport.update_members(&Arc::new(build_membership(members)));
     }
 
-    /// Waits until messages go both ways.
+    /// Waits until streams to and from `peer` are open.
     #[track_caller]
-    pub(crate) fn wait_for(&self, peer: MemberId) {
-        wait(|| self.transport.connected_for(peer).is_some());
+    pub(crate) fn wait_for_connection(&self, peer: MemberId) {
+        wait_until(|| self.transport.connected_for(peer).is_some());
     }
 
-    /// Closes the listener, and every connection that it has accepted.
+    /// Closes the listener and every connection that it has accepted.
     pub(crate) fn close_listener(&mut self) {
-        self.serving = None;
+        self.listener_thread = None;
     }
 
-    /// Stops the member, and returns its address for the next one.
+    /// Stops the member and returns its address, so that a new member can reuse it.
     pub(crate) fn stop(mut self) -> SocketAddr {
-        self.serving = None;
+        self.listener_thread = None;
         self.transport.stop();
         self.address
     }
 }
 
-pub(crate) fn membership(members: &[Member]) -> Membership {
+pub(crate) fn build_membership(members: &[Member]) -> Membership {
     let mut membership = Membership::default();
     for member in members {
         membership.apply(mainstay_membership::Change::Add(member.clone()));
@@ -411,35 +453,43 @@ pub(crate) fn membership(members: &[Member]) -> Membership {
 }
 
 /// Starts members that know each other, and waits until they are connected.
-pub(crate) fn cluster(count: u64) -> Vec<Node> {
-    let nodes: Vec<Node> = (1..=count).map(Node::start).collect();
-    let members: Vec<Member> = nodes.iter().map(Node::as_member).collect();
-    nodes.iter().for_each(|node| node.update_members(&members));
+pub(crate) fn start_cluster(count: u64) -> Vec<TestNode> {
+    let nodes: Vec<TestNode> = (1..=count).map(TestNode::start).collect();
+    let members: Vec<Member> = nodes.iter().map(TestNode::as_member).collect();
     for node in &nodes {
-        for peer in nodes.iter().map(Node::id).filter(|peer| *peer != node.id()) {
-            node.wait_for(peer);
-            wait(|| node.transport.has_both_streams(peer));
+        node.update_members(&members);
+    }
+
+    for node in &nodes {
+        for peer in nodes.iter().map(TestNode::id).filter(|peer| *peer != node.id()) {
+            node.wait_for_connection(peer);
+            wait_until(|| node.transport.has_both_streams(peer));
         }
     }
     nodes
 }
 
-/// Waits until `holds` returns true.
+/// Polls until `condition` returns true. Panics on timeout.
 #[track_caller]
-pub(crate) fn wait(mut holds: impl FnMut() -> bool) {
+pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "what was waited for has not come");
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
         std::thread::park_timeout(Duration::from_millis(2));
     }
 }
 
-/// Returns a message between two members, with a number that distinguishes it.
-pub(crate) fn numbered(kind: MessageKind, from: &Node, to: &Node, number: u64) -> Message {
+/// Builds a message that carries `number` in its `commit` field, so that tests can identify it.
+pub(crate) fn numbered_message(
+    kind: MessageKind,
+    sender: &TestNode,
+    receiver: &TestNode,
+    number: u64,
+) -> Message {
     Message {
         kind,
-        from: from.id(),
-        to: to.id(),
+        from: sender.id(),
+        to: receiver.id(),
         term: Term(7),
         commit: Index(number),
         ..Message::default()
@@ -447,13 +497,13 @@ pub(crate) fn numbered(kind: MessageKind, from: &Node, to: &Node, number: u64) -
 }
 
 /// Returns an append of one entry after `index`.
-pub(crate) fn append(from: &Node, to: &Node, index: u64) -> Message {
+pub(crate) fn append_message(sender: &TestNode, receiver: &TestNode, index: u64) -> Message {
     let entry =
         Entry { term: Term(7), index: Index(index + 1), data: "data".into(), ..Entry::default() };
     Message {
         log_term: Term(7),
         index: Index(index),
         entries: vec![entry],
-        ..numbered(MessageKind::App, from, to, index)
+        ..numbered_message(MessageKind::App, sender, receiver, index)
     }
 }

@@ -1,5 +1,5 @@
-//! `--raft-read-timeout` and `--raft-write-timeout`, for peers that send or read nothing, and the
-//! local address of connections.
+//! Tests of `--raft-read-timeout` and `--raft-write-timeout` with unresponsive peers, and of the
+//! source address of peer connections.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpListener, TcpStream};
@@ -13,125 +13,158 @@ use mainstay_peer::Options;
 use mainstay_raft::{Entry, MessageKind};
 use mainstay_types::MemberId;
 
-use crate::snapshots::{Db, snapshot};
-use crate::support::{CLUSTER, FakeMember, Listener, Node, Recorded, numbered, wait};
+use crate::snapshots::{MemoryDb, snapshot_message};
+use crate::support::{
+    CLUSTER, FakeMember, RecordedCalls, TestListener, TestNode, numbered_message, wait_until,
+};
 
-const SHORT: Duration = Duration::from_millis(300);
-/// Longer than any test.
-const LONG: Duration = Duration::from_secs(3_600);
-/// Time after which a POST fails, whatever the write timeout is.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+/// A timeout that never expires during a test.
+const LONG_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Time after which a POST fails, regardless of the write timeout.
 const POST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which a snapshot may stall.
+/// How long a snapshot transfer may stall before it fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn with_timeouts(timeout: Duration) -> Node {
-    let tune = |options| Options { read_timeout: timeout, write_timeout: timeout, ..options };
-    Node::start_with_options(Listener::open(), FakeMember::new(1, CLUSTER), None, None, tune)
+fn start_node_with_timeouts(timeout: Duration) -> TestNode {
+    let adjust_options =
+        |options| Options { read_timeout: timeout, write_timeout: timeout, ..options };
+    TestNode::start_with_options(
+        TestListener::bind(),
+        FakeMember::new(1, CLUSTER),
+        None,
+        None,
+        adjust_options,
+    )
 }
 
-/// Makes `listener` member 2.
-fn set_peer(node: &Node, listener: &TcpListener) {
-    let url = format!("http://{}", listener.local_addr().expect("an address"));
+/// Adds member 2, with the address of `listener`, as the peer of `node`.
+fn set_peer(node: &TestNode, listener: &TcpListener) {
+    let url = format!("http://{}", listener.local_addr().expect("a valid address"));
     let peer = Member { id: MemberId(2), peer_urls: vec![url], ..Member::default() };
     node.update_members(&[node.as_member(), peer]);
 }
 
-/// Gate `SetMemberLocalAddr`.
+/// Covers the `SetMemberLocalAddr` feature gate.
 #[test]
-fn connections_leave_from_the_address_that_was_given() {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let from: IpAddr = "127.0.0.9".parse().expect("an address");
-    let tune = |options| Options { local_addr: Some(from), ..options };
-    let node =
-        Node::start_with_options(Listener::open(), FakeMember::new(1, CLUSTER), None, None, tune);
+fn peer_connections_use_configured_local_address() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind a free port");
+    let source_ip: IpAddr = "127.0.0.9".parse().expect("a valid address");
+    let adjust_options = |options| Options { local_addr: Some(source_ip), ..options };
+    let node = TestNode::start_with_options(
+        TestListener::bind(),
+        FakeMember::new(1, CLUSTER),
+        None,
+        None,
+        adjust_options,
+    );
     set_peer(&node, &listener);
-    let (_, remote) = listener.accept().expect("it dials");
-    assert_eq!(remote.ip(), from);
+
+    let (_, remote_addr) = listener.accept().expect("accept a connection");
+    assert_eq!(remote_addr.ip(), source_ip);
 }
 
-/// Accepts streams and says nothing on them; counts how many it was asked for.
-fn accept_streams(listener: TcpListener) -> Arc<AtomicUsize> {
-    let count = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&count);
+/// Accepts stream requests but never sends on them. Returns a live count of the accepted streams.
+fn accept_silent_streams(listener: TcpListener) -> Arc<AtomicUsize> {
+    let stream_count = Arc::new(AtomicUsize::new(0));
+    let thread_stream_count = Arc::clone(&stream_count);
+
     std::thread::spawn(move || {
-        let mut kept: Vec<TcpStream> = Vec::new();
+        let mut open_sockets: Vec<TcpStream> = Vec::new();
         while let Ok((mut socket, _)) = listener.accept() {
             let mut head = Vec::new();
             let mut byte = [0];
             while !head.ends_with(b"\r\n\r\n") && socket.read_exact(&mut byte).is_ok() {
                 head.push(byte[0]);
             }
+
             if head.starts_with(b"GET /raft/stream/") {
-                let answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
-                socket.write_all(answer).expect("sent");
-                kept.push(socket);
-                counted.fetch_add(1, Ordering::Relaxed);
+                let response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
+                socket.write_all(response).expect("write to the socket");
+                open_sockets.push(socket);
+                thread_stream_count.fetch_add(1, Ordering::Relaxed);
             }
         }
     });
-    count
+    stream_count
 }
 
-/// Two nodes run side by side, because the flags are tested and not the machine's speed.
+/// Compares nodes with a short and a long timeout, so that the machine's speed does not matter.
 #[test]
-fn silent_streams_are_closed_after_the_read_timeout() {
-    let [short, long] = [SHORT, LONG].map(|timeout| {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let node = with_timeouts(timeout);
+fn silent_streams_close_after_read_timeout() {
+    let start_node = |timeout| {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a free port");
+        let node = start_node_with_timeouts(timeout);
         set_peer(&node, &listener);
-        (node, accept_streams(listener))
-    });
-    // Both streams, and each of them three more times.
-    wait(|| short.1.load(Ordering::Relaxed) >= 8);
-    wait(|| long.1.load(Ordering::Relaxed) == 2);
-    let stats = |node: &Node| node.transport.stats().of(MemberId(2)).disconnected.get();
-    wait(|| stats(&short.0) >= 1);
-    assert_eq!(stats(&long.0), 0);
+        (node, accept_silent_streams(listener))
+    };
+    let (short_timeout_node, short_timeout_streams) = start_node(SHORT_TIMEOUT);
+    let (long_timeout_node, long_timeout_streams) = start_node(LONG_TIMEOUT);
+
+    // With the short timeout, both streams are opened and then reopened three times.
+    wait_until(|| short_timeout_streams.load(Ordering::Relaxed) >= 8);
+    wait_until(|| long_timeout_streams.load(Ordering::Relaxed) == 2);
+
+    let count_disconnects =
+        |node: &TestNode| node.transport.stats().of(MemberId(2)).disconnected.get();
+    wait_until(|| count_disconnects(&short_timeout_node) >= 1);
+    assert_eq!(count_disconnects(&long_timeout_node), 0);
 }
 
 #[test]
-fn connections_that_take_no_bytes_are_closed_after_the_write_timeout() {
-    let other = Node::start(2);
-    let [short, long] = [SHORT, LONG].map(|timeout| {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let node = with_timeouts(timeout);
+fn stalled_connections_close_after_write_timeout() {
+    let recipient = TestNode::start(2);
+    let start_node = |timeout| {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind a free port");
+        let node = start_node_with_timeouts(timeout);
         set_peer(&node, &listener);
         (node, listener)
-    });
-    let send = |node: &Node| {
-        let mut message = numbered(MessageKind::App, node, &other, 1);
-        // More than the kernel takes.
+    };
+    let (short_timeout_node, _short_timeout_listener) = start_node(SHORT_TIMEOUT);
+    let (long_timeout_node, _long_timeout_listener) = start_node(LONG_TIMEOUT);
+
+    let send_large_append = |node: &TestNode| {
+        let mut message = numbered_message(MessageKind::App, node, &recipient, 1);
+        // The entry is larger than the kernel's socket buffers.
         message.entries = vec![Entry { data: vec![7; 48 << 20].into(), ..Entry::default() }];
         node.transport.send(vec![message]);
     };
-    let failures =
-        |seen: &Recorded| seen.unreachable.iter().filter(|id| **id == other.id()).count();
-    let begun = Instant::now();
-    send(&long.0);
-    for times in 1..=3 {
-        send(&short.0);
-        short.0.fake.wait_until(|seen| (failures(seen) >= times).then_some(()));
+    let count_failures = |calls: &RecordedCalls| {
+        calls.unreachable.iter().filter(|id| **id == recipient.id()).count()
+    };
+
+    let start_time = Instant::now();
+    send_large_append(&long_timeout_node);
+    for attempt in 1..=3 {
+        send_large_append(&short_timeout_node);
+        short_timeout_node
+            .fake
+            .wait_until(|calls| (count_failures(calls) >= attempt).then_some(()));
     }
-    let failed = long.0.fake.wait_until(|seen| Some(failures(seen)));
-    assert!(failed == 0 || begun.elapsed() >= POST_TIMEOUT);
+
+    let failure_count = long_timeout_node.fake.with_calls(|calls| count_failures(calls));
+    assert!(failure_count == 0 || start_time.elapsed() >= POST_TIMEOUT);
 }
 
-/// A follower reads nothing while it syncs a part of the snapshot.
+/// A follower stops reading while it syncs part of the snapshot to disk.
 #[test]
-fn a_snapshot_outlasts_the_write_timeout() {
-    let node = with_timeouts(SHORT);
-    let other = Node::start(2);
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+fn snapshot_transfer_ignores_write_timeout() {
+    let node = start_node_with_timeouts(SHORT_TIMEOUT);
+    let recipient = TestNode::start(2);
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind a free port");
     set_peer(&node, &listener);
-    let begun = Instant::now();
-    node.transport.send_snapshot(snapshot(&node, &other), Db::whole(16 << 20));
-    // Messages that run into the write timeout tell that it has passed.
-    for times in 1..=3 {
-        let mut message = numbered(MessageKind::App, &node, &other, 1);
+
+    let start_time = Instant::now();
+    node.transport.send_snapshot(snapshot_message(&node, &recipient), MemoryDb::with_len(16 << 20));
+
+    // Once ordinary messages fail, the write timeout is known to have elapsed.
+    for attempt in 1..=3 {
+        let mut message = numbered_message(MessageKind::App, &node, &recipient, 1);
         message.entries = vec![Entry { data: vec![7; 16 << 20].into(), ..Entry::default() }];
         node.transport.send(vec![message]);
-        node.fake.wait_until(|seen| (seen.unreachable.len() >= times).then_some(()));
+        node.fake.wait_until(|calls| (calls.unreachable.len() >= attempt).then_some(()));
     }
-    let has_ended = node.fake.wait_until(|seen| Some(!seen.snapshots_sent.is_empty()));
-    assert!(!has_ended || begun.elapsed() >= STALL_TIMEOUT);
+
+    let has_finished = node.fake.with_calls(|calls| !calls.snapshots_sent.is_empty());
+    assert!(!has_finished || start_time.elapsed() >= STALL_TIMEOUT);
 }

@@ -1,4 +1,4 @@
-//! Members that use TLS: each presents its certificate and checks the other's.
+//! Tests of mutual TLS, in which each member presents its certificate and verifies its peer's.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,170 +13,190 @@ use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::support::{CLUSTER, FakeMember, Listener, Node, numbered, wait};
+use crate::support::{CLUSTER, FakeMember, TestListener, TestNode, numbered_message, wait_until};
 
-/// A CA, with a directory for the certificates that it signs; removed when dropped.
-pub(crate) struct Authority {
+/// A test CA with a temporary directory for the certificates that it signs.
+pub(crate) struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
     dir: PathBuf,
 }
 
-impl Drop for Authority {
+impl Drop for CertificateAuthority {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
-impl Authority {
-    pub(crate) fn new(name: &str) -> Authority {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
+impl CertificateAuthority {
+    pub(crate) fn new(name: &str) -> CertificateAuthority {
+        let key = KeyPair::generate().expect("generate a key pair");
+        let mut params = CertificateParams::new(Vec::new()).expect("valid parameters");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let pem = params.self_signed(&key).expect("a certificate").pem();
+        let pem = params.self_signed(&key).expect("sign the certificate").pem();
+
         let dir = mainstay_testing::temp_path(name);
-        std::fs::create_dir_all(&dir).expect("a directory");
-        std::fs::write(dir.join("ca.pem"), &pem).expect("written");
-        Authority { issuer: Issuer::new(params, key), pem, dir }
+        std::fs::create_dir_all(&dir).expect("create the directory");
+        std::fs::write(dir.join("ca.pem"), &pem).expect("write the file");
+        CertificateAuthority { issuer: Issuer::new(params, key), pem, dir }
     }
 
-    /// Signs a certificate for `host` with this common name, and writes it to files named `file`.
-    pub(crate) fn sign(&self, file: &str, common_name: &str, host: &str) -> TlsSettings {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(vec![host.to_owned()]).expect("parameters");
+    /// Signs a certificate for `host`, and writes it and its key to files named after `file_stem`.
+    pub(crate) fn sign(&self, file_stem: &str, common_name: &str, host: &str) -> TlsSettings {
+        let key = KeyPair::generate().expect("generate a key pair");
+        let mut params = CertificateParams::new(vec![host.to_owned()]).expect("valid parameters");
         params.distinguished_name.push(DnType::CommonName, common_name);
-        let cert = params.signed_by(&key, &self.issuer).expect("a certificate").pem();
-        let path = |end: &str| self.dir.join(format!("{file}{end}"));
-        std::fs::write(path(".pem"), cert).expect("written");
-        std::fs::write(path(".key"), key.serialize_pem()).expect("written");
+        let cert = params.signed_by(&key, &self.issuer).expect("sign the certificate").pem();
+
+        let path_with_extension =
+            |extension: &str| self.dir.join(format!("{file_stem}{extension}"));
+        std::fs::write(path_with_extension(".pem"), cert).expect("write the file");
+        std::fs::write(path_with_extension(".key"), key.serialize_pem()).expect("write the file");
         TlsSettings {
             flag_prefix: "peer-",
             trusted_ca_file: Some(self.dir.join("ca.pem")),
-            ..TlsSettings::new(path(".pem"), path(".key"))
+            ..TlsSettings::new(path_with_extension(".pem"), path_with_extension(".key"))
         }
     }
 
-    /// Returns the settings of a listener with `files`, which requires a client certificate of this
-    /// CA.
-    pub(crate) fn listen(&self, files: &TlsSettings) -> Arc<ServerConfig> {
-        let pem = |path: &Path| std::fs::read(path).expect("written before");
+    /// Returns a server configuration that requires client certificates signed by this CA.
+    pub(crate) fn server_config(&self, tls_settings: &TlsSettings) -> Arc<ServerConfig> {
+        let read_pem = |path: &Path| std::fs::read(path).expect("read the PEM file");
         let mut roots = RootCertStore::empty();
-        let ca = CertificateDer::from_pem_slice(self.pem.as_bytes()).expect("PEM");
-        roots.add(ca).expect("an authority");
+        let ca = CertificateDer::from_pem_slice(self.pem.as_bytes()).expect("valid PEM");
+        roots.add(ca).expect("a valid CA certificate");
+
         let provider = Arc::new(aws_lc_rs::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider))
                 .build()
-                .expect("a verifier");
-        let cert = CertificateDer::from_pem_slice(&pem(&files.cert_file)).expect("PEM");
-        let key = PrivateKeyDer::from_pem_slice(&pem(&files.key_file)).expect("PEM");
+                .expect("build the verifier");
+
+        let cert =
+            CertificateDer::from_pem_slice(&read_pem(&tls_settings.cert_file)).expect("valid PEM");
+        let key =
+            PrivateKeyDer::from_pem_slice(&read_pem(&tls_settings.key_file)).expect("valid PEM");
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .expect("versions")
+            .expect("the default TLS versions are supported")
             .with_client_cert_verifier(verifier)
             .with_single_cert(vec![cert], key)
-            .expect("a pair");
+            .expect("the key matches the certificate");
         Arc::new(config)
     }
 
-    fn node(&self, id: u64, files: &TlsSettings) -> Node {
-        let dial = ClientTls::load(files.clone()).expect("certificates");
-        Node::start_at(
-            Listener::open(),
+    fn start_node(&self, id: u64, tls_settings: &TlsSettings) -> TestNode {
+        let client_tls = ClientTls::load(tls_settings.clone()).expect("load the certificates");
+        TestNode::start_with_listener(
+            TestListener::bind(),
             FakeMember::new(id, CLUSTER),
-            Some(dial),
-            Some(self.listen(files)),
+            Some(client_tls),
+            Some(self.server_config(tls_settings)),
         )
     }
 }
 
-fn connect(a: &Node, b: &Node) {
-    let members = [a.as_member(), b.as_member()];
-    a.update_members(&members);
-    b.update_members(&members);
+fn connect_nodes(client: &TestNode, server: &TestNode) {
+    let members = [client.as_member(), server.as_member()];
+    client.update_members(&members);
+    server.update_members(&members);
 }
 
 #[test]
-fn members_talk_encrypted() {
-    let authority = Authority::new("mutual");
-    let a = authority.node(1, &authority.sign("a", "m1", "127.0.0.1"));
-    let b = authority.node(2, &authority.sign("b", "m2", "127.0.0.1"));
-    assert!(a.url.starts_with("https://"));
-    connect(&a, &b);
-    a.wait_for(b.id());
-    let message = numbered(MessageKind::Vote, &a, &b, 3);
-    a.transport.send(vec![message.clone()]);
-    assert_eq!(b.fake.take(1), [message]);
+fn members_exchange_messages_over_mutual_tls() {
+    let authority = CertificateAuthority::new("mutual");
+    let client = authority.start_node(1, &authority.sign("a", "m1", "127.0.0.1"));
+    let server = authority.start_node(2, &authority.sign("b", "m2", "127.0.0.1"));
+    assert!(client.url.starts_with("https://"));
+
+    connect_nodes(&client, &server);
+    client.wait_for_connection(server.id());
+    let message = numbered_message(MessageKind::Vote, &client, &server, 3);
+    client.transport.send(vec![message.clone()]);
+    assert_eq!(server.fake.take_messages(1), [message]);
 }
 
-/// Checks that `a` refuses the certificate of `b` when it connects, so that no message arrives at
-/// `b`.
-fn assert_refuses(a: &Node, b: &Node) {
-    let members = [a.as_member(), b.as_member()];
-    a.update_members(&members);
-    a.transport.send(vec![numbered(MessageKind::Vote, a, b, 3)]);
-    a.fake.wait_until(|seen| seen.unreachable.contains(&b.id()).then_some(()));
-    assert_eq!(a.transport.connected_for(b.id()), None);
-    assert!(b.fake.wait_until(|seen| Some(seen.messages.is_empty())));
-    // Only now may `b` dial `a`, because its stream would have carried the message.
-    b.update_members(&members);
-}
+/// Asserts that `client` cannot connect to `server`, so that no message is delivered.
+fn assert_handshake_fails(client: &TestNode, server: &TestNode) {
+    let members = [client.as_member(), server.as_member()];
+    client.update_members(&members);
+    client.transport.send(vec![numbered_message(MessageKind::Vote, client, server, 3)]);
+    client.fake.wait_until(|calls| calls.unreachable.contains(&server.id()).then_some(()));
+    assert_eq!(client.transport.connected_for(server.id()), None);
+    assert!(server.fake.with_calls(|calls| calls.messages.is_empty()));
 
-#[test]
-fn a_certificate_for_another_host_is_refused() {
-    let authority = Authority::new("host");
-    let a = authority.node(1, &authority.sign("a", "m1", "127.0.0.1"));
-    let b = authority.node(2, &authority.sign("b", "m2", "10.9.8.7"));
-    assert_refuses(&a, &b);
+    // The server must not dial the client earlier, or its stream would have carried the message.
+    server.update_members(&members);
 }
 
 #[test]
-fn a_certificate_of_another_ca_is_refused() {
-    let ours = Authority::new("ours");
-    let theirs = Authority::new("theirs");
-    let a = ours.node(1, &ours.sign("a", "m1", "127.0.0.1"));
-    let b = theirs.node(2, &theirs.sign("b", "m2", "127.0.0.1"));
-    assert_refuses(&a, &b);
+fn peer_certificate_for_wrong_host_is_rejected() {
+    let authority = CertificateAuthority::new("host");
+    let client = authority.start_node(1, &authority.sign("a", "m1", "127.0.0.1"));
+    let server = authority.start_node(2, &authority.sign("b", "m2", "10.9.8.7"));
+    assert_handshake_fails(&client, &server);
 }
 
 #[test]
-fn only_allowed_names_are_dialled() {
-    let authority = Authority::new("names");
-    let mut files = authority.sign("a", "m1", "127.0.0.1");
-    let b = authority.node(2, &authority.sign("b", "m2", "127.0.0.1"));
-    let allowed = |names: &[&str], hosts: &[&str]| AllowList {
+fn peer_certificate_from_untrusted_ca_is_rejected() {
+    let client_ca = CertificateAuthority::new("ours");
+    let server_ca = CertificateAuthority::new("theirs");
+    let client = client_ca.start_node(1, &client_ca.sign("a", "m1", "127.0.0.1"));
+    let server = server_ca.start_node(2, &server_ca.sign("b", "m2", "127.0.0.1"));
+    assert_handshake_fails(&client, &server);
+}
+
+#[test]
+fn dialer_accepts_only_allowlisted_peer_certificates() {
+    let authority = CertificateAuthority::new("names");
+    let mut tls_settings = authority.sign("a", "m1", "127.0.0.1");
+    let server = authority.start_node(2, &authority.sign("b", "m2", "127.0.0.1"));
+    let make_allowlist = |names: &[&str], hosts: &[&str]| AllowList {
         names: names.iter().map(|name| (*name).to_owned()).collect(),
         hosts: hosts.iter().map(|host| (*host).to_owned()).collect(),
     };
-    for wrong in [allowed(&["m3", "m"], &[]), allowed(&[], &["10.9.8.7", "m2"])] {
-        files.allowlist = wrong;
-        assert_refuses(&authority.node(1, &files), &b);
+
+    for mismatching_allowlist in
+        [make_allowlist(&["m3", "m"], &[]), make_allowlist(&[], &["10.9.8.7", "m2"])]
+    {
+        tls_settings.allowlist = mismatching_allowlist;
+        assert_handshake_fails(&authority.start_node(1, &tls_settings), &server);
     }
-    for right in [allowed(&["m3", "m2"], &[]), allowed(&[], &["10.9.8.7", "127.0.0.1"])] {
-        files.allowlist = right;
-        let a = authority.node(1, &files);
-        connect(&a, &b);
-        a.wait_for(b.id());
-        a.update_members(&[a.as_member()]);
+
+    for matching_allowlist in
+        [make_allowlist(&["m3", "m2"], &[]), make_allowlist(&[], &["10.9.8.7", "127.0.0.1"])]
+    {
+        tls_settings.allowlist = matching_allowlist;
+        let client = authority.start_node(1, &tls_settings);
+        connect_nodes(&client, &server);
+        client.wait_for_connection(server.id());
+        client.update_members(&[client.as_member()]);
     }
 }
 
 #[test]
-fn a_certificate_that_is_replaced_is_shown_from_then_on() {
-    let ours = Authority::new("before");
-    let theirs = Authority::new("after");
-    // `b` trusts only the other CA, so it refuses `a` until `a` presents a certificate of
-    // that one.
-    let mut files = ours.sign("a", "m1", "127.0.0.1");
-    std::fs::write(ours.dir.join("trusted.pem"), &theirs.pem).expect("written");
-    files.trusted_ca_file = Some(ours.dir.join("trusted.pem"));
-    let dial = ClientTls::load(files.clone()).expect("certificates");
-    let listen = theirs.listen(&theirs.sign("a", "m1", "127.0.0.1"));
-    let a = Node::start_at(Listener::open(), FakeMember::new(1, CLUSTER), Some(dial), Some(listen));
-    let b = theirs.node(2, &theirs.sign("b", "m2", "127.0.0.1"));
-    assert_refuses(&a, &b);
-    let new = theirs.sign("a", "m1", "127.0.0.1");
-    std::fs::copy(&new.cert_file, &files.cert_file).expect("replaced");
-    std::fs::copy(&new.key_file, &files.key_file).expect("replaced");
-    wait(|| a.transport.connected_for(b.id()).is_some());
+fn replaced_client_certificate_is_used_for_new_connections() {
+    let old_ca = CertificateAuthority::new("before");
+    let new_ca = CertificateAuthority::new("after");
+
+    // The server trusts only the new CA, so it rejects the client's original certificate.
+    let mut tls_settings = old_ca.sign("a", "m1", "127.0.0.1");
+    std::fs::write(old_ca.dir.join("trusted.pem"), &new_ca.pem).expect("write the file");
+    tls_settings.trusted_ca_file = Some(old_ca.dir.join("trusted.pem"));
+
+    let client_tls = ClientTls::load(tls_settings.clone()).expect("load the certificates");
+    let server_tls = new_ca.server_config(&new_ca.sign("a", "m1", "127.0.0.1"));
+    let client = TestNode::start_with_listener(
+        TestListener::bind(),
+        FakeMember::new(1, CLUSTER),
+        Some(client_tls),
+        Some(server_tls),
+    );
+    let server = new_ca.start_node(2, &new_ca.sign("b", "m2", "127.0.0.1"));
+    assert_handshake_fails(&client, &server);
+
+    let new_settings = new_ca.sign("a", "m1", "127.0.0.1");
+    std::fs::copy(&new_settings.cert_file, &tls_settings.cert_file).expect("replace the file");
+    std::fs::copy(&new_settings.key_file, &tls_settings.key_file).expect("replace the file");
+    wait_until(|| client.transport.connected_for(server.id()).is_some());
 }
