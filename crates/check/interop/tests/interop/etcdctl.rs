@@ -1,8 +1,7 @@
-//! Our etcdctl and Debian's etcdctl 3.5.16, each with a new member of Mainstay. Equal command lines
-//! must have equal output, byte by byte.
+//! Compares Mainstay's etcdctl with Debian's etcdctl 3.5.16, each against a fresh Mainstay member.
+//! The same command line must produce identical output.
 //!
-//! Where 3.7 differs from 3.5, our etcdctl follows 3.7. [`ACCEPTED_DIFFERENCES`] lists the
-//! differences.
+//! Where 3.7 differs from 3.5, Mainstay follows 3.7. [`ACCEPTED_DIFFERENCES`] lists these cases.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -13,22 +12,22 @@ use mainstay_interop::{
     Directory, Kind, RealProgram, Start, free_ports, our_program, real_program,
 };
 
-/// Accepted differences: command line, output of 3.5.16, our output, and the reason. Both outputs
-/// are only the relevant part.
+/// Columns: command line, a substring of the 3.5.16 output, a substring of Mainstay's output, and
+/// the reason why the outputs differ.
 const ACCEPTED_DIFFERENCES: &[(&str, &str, &str, &str)] = &[
-    ("nonsense", "Error: unknown", "Error: unknown", "3.5 says the error twice"),
+    ("nonsense", "Error: unknown", "Error: unknown", "3.5 prints the error twice"),
     ("get a --nope", "Error: unknown flag", "Error: unknown flag", "3.7's help goes to stderr"),
     ("get a --limit x", "strconv.ParseInt", "strconv.ParseInt", "3.7's help goes to stderr"),
     ("get a -w", "flag needs an", "flag needs an", "3.7's help goes to stderr"),
-    ("snapshot save", "one argument", "one argument <filename>", "3.7's text"),
-    ("snapshot save $FILE", "Snapshot saved", "Server version 3.7", "3.7 says the version"),
-    ("snapshot save $FILE/x/y", "could not open", "could not open", "the system's words"),
-    ("lease", "lease", "lease", "help is in our own words"),
-    ("defrag", "Finished", "took T", "3.7 says how long"),
-    ("defrag --cluster", "Finished", "took T", "3.7 says how long"),
-    ("member list -w fields", "\"Revision\" : 0", "\"ClientURL\"", "3.7 hides what is not there"),
-    ("watch w --rev 2 -w fields", "\"Revision\" : 0", "RaftTerm", "3.7 hides what is not there"),
-    ("member list --hex -w json", "clientURLS", "clientURLs", "3.7 spells it as elsewhere"),
+    ("snapshot save", "one argument", "one argument <filename>", "3.7 changed the message"),
+    ("snapshot save $FILE", "Snapshot saved", "Server version 3.7", "3.7 prints the version"),
+    ("snapshot save $FILE/x/y", "could not open", "could not open", "OS error text differs"),
+    ("lease", "lease", "lease", "Mainstay has its own help text"),
+    ("defrag", "Finished", "took T", "3.7 prints the duration"),
+    ("defrag --cluster", "Finished", "took T", "3.7 prints the duration"),
+    ("member list -w fields", "\"Revision\" : 0", "\"ClientURL\"", "3.7 omits unset fields"),
+    ("watch w --rev 2 -w fields", "\"Revision\" : 0", "RaftTerm", "3.7 omits unset fields"),
+    ("member list --hex -w json", "clientURLS", "clientURLs", "3.7 fixes the spelling"),
     ("member list --hex -w fields", "PeerURL", "PeerURL", "3.7 also shows these in hex"),
     ("get a -w fields --hex", "Lease", "Lease", "3.7 also shows these in hex"),
     ("get k --prefix --hex -w fields", "Lease", "Lease", "3.7 also shows these in hex"),
@@ -39,62 +38,71 @@ const ACCEPTED_DIFFERENCES: &[(&str, &str, &str, &str)] = &[
     ("endpoint hashkv -w table", "HASH", "HASH REVISION", "3.7 adds the hash revision"),
 ];
 
-fn compare(theirs: &[StepOutput], ours: &[StepOutput]) {
-    let mut wrong = Vec::new();
-    for (theirs, ours) in theirs.iter().zip(ours) {
-        if let Some((_, old, new, _)) = ACCEPTED_DIFFERENCES.iter().find(|e| e.0 == ours.line) {
-            let has = |said: &StepOutput, part| said.out.contains(part) || said.err.contains(part);
-            if has(theirs, old) && has(ours, new) && theirs.code == ours.code {
-                continue;
+fn assert_outputs_match(upstream_outputs: &[StepOutput], mainstay_outputs: &[StepOutput]) {
+    let contains =
+        |output: &StepOutput, text| output.out.contains(text) || output.err.contains(text);
+
+    let mut mismatches = Vec::new();
+    for (upstream, mainstay) in upstream_outputs.iter().zip(mainstay_outputs) {
+        let difference = ACCEPTED_DIFFERENCES.iter().find(|(line, ..)| *line == mainstay.line);
+        let texts_match = match difference {
+            Some((_, upstream_text, mainstay_text, _)) => {
+                contains(upstream, upstream_text) && contains(mainstay, mainstay_text)
             }
-        } else if theirs.code == ours.code
-            && normalized(&theirs.out) == normalized(&ours.out)
-            && theirs.err == ours.err
-        {
-            continue;
+            None => {
+                normalize_output(&upstream.out) == normalize_output(&mainstay.out)
+                    && upstream.err == mainstay.err
+            }
+        };
+        if !texts_match || upstream.code != mainstay.code {
+            mismatches.push(format!("upstream: {upstream:#?}\nMainstay: {mainstay:#?}"));
         }
-        wrong.push(format!("theirs: {theirs:#?}\nours: {ours:#?}"));
     }
-    assert!(wrong.is_empty(), "{} differ:\n{}", wrong.len(), wrong.join("\n"));
-    assert_eq!(theirs.len(), ours.len());
+
+    assert!(mismatches.is_empty(), "{} differ:\n{}", mismatches.len(), mismatches.join("\n"));
+    assert_eq!(upstream_outputs.len(), mainstay_outputs.len());
 }
 
-/// Removes two differences: 3.7 draws tables with box characters, and names the reason of a
-/// canceled watch.
-fn normalized(text: &str) -> String {
+/// Hides two differences from 3.5: etcdctl 3.7 draws tables with box characters, and prints why a
+/// watch was canceled.
+fn normalize_output(text: &str) -> String {
     let text = text.replace(",\"CancelReason\":\"\"", "");
     let text = text.replace(
         ",\"CancelReason\":\"etcdserver: mvcc: required revision has been compacted\"",
         "",
     );
-    let line = |c| match c {
+
+    let to_ascii = |c| match c {
         '─' => '-',
         '│' => '|',
         '┌' | '┬' | '┐' | '├' | '┼' | '┤' | '└' | '┴' | '┘' => '+',
         c => c,
     };
-    text.chars().map(line).collect()
+    text.chars().map(to_ascii).collect()
 }
 
-fn check_same(steps: &[Step]) {
-    let Some(debian) = real_program(RealProgram::Etcdctl) else { return };
+/// Runs `steps` with both etcdctl binaries. Reusing the ports gives both members the same IDs.
+fn compare_with_upstream(steps: &[Step]) {
+    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
     let ports = free_ports();
-    let theirs = run(&debian, Kind::Ours, ports, steps).expect("ours is never missing");
-    let ours =
-        run(&our_program("etcdctl"), Kind::Ours, ports, steps).expect("ours is never missing");
-    compare(&theirs, &ours);
+
+    let upstream_outputs =
+        run(&upstream_etcdctl, Kind::Ours, ports, steps).expect("the Mainstay binary exists");
+    let mainstay_outputs =
+        run(&our_program("etcdctl"), Kind::Ours, ports, steps).expect("the Mainstay binary exists");
+    assert_outputs_match(&upstream_outputs, &mainstay_outputs);
 }
 
-const FORMS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
+const OUTPUT_FORMATS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
 
-fn in_all_forms(lines: &[&str]) -> Vec<Step> {
-    let with = |form| lines.iter().map(move |line| step(&format!("{line} -w {form}")));
-    FORMS.into_iter().flat_map(with).collect()
+fn steps_in_all_formats(lines: &[&str]) -> Vec<Step> {
+    let with_format = |format| lines.iter().map(move |line| step(&format!("{line} -w {format}")));
+    OUTPUT_FORMATS.into_iter().flat_map(with_format).collect()
 }
 
 #[test]
-fn keys_in_all_forms() {
-    check_same(&in_all_forms(&[
+fn etcdctl_put_get_del_match_upstream_in_all_formats() {
+    compare_with_upstream(&steps_in_all_formats(&[
         "put k1 v1",
         "put k1 v2 --prev-kv",
         "put k2 \"quoted\\\"<&>\u{e9}",
@@ -122,8 +130,8 @@ fn keys_in_all_forms() {
 }
 
 #[test]
-fn put_reads_its_value_from_input() {
-    check_same(&[
+fn etcdctl_put_reads_value_from_stdin() {
+    compare_with_upstream(&[
         step_with_input("put a", "a value\nof two lines\n"),
         step("get a -w json"),
         step_with_input("put a", ""),
@@ -136,13 +144,23 @@ fn put_reads_its_value_from_input() {
 }
 
 #[test]
-fn transactions_come_from_input() {
-    const ALL: &str = "mod(\"a\") > \"0\"\nver(\"a\") = \"1\"\nvalue(\"a\") = \"1\"\ncreate(\"none\") = \"0\"\n\nput a \"two words\"\nget a\nput 'c d' e --prev-kv\ndel x --prefix\nget a --prefix --keys-only\n\nget a\n\n";
+fn etcdctl_txn_from_stdin_matches_upstream() {
+    const TXN_INPUT: &str = "\
+        mod(\"a\") > \"0\"\nver(\"a\") = \"1\"\nvalue(\"a\") = \"1\"\ncreate(\"none\") = \"0\"\n\n\
+        put a \"two words\"\nget a\nput 'c d' e --prev-kv\ndel x --prefix\nget a --prefix --keys-only\n\n\
+        get a\n\n";
     let mut steps = vec![step("put a 1"), step("put ax 1")];
-    for form in FORMS {
-        steps.push(step_with_input(Box::leak(format!("txn -w {form}").into_boxed_str()), ALL));
-        steps.push(step_with_input(Box::leak(format!("txn -i -w {form}").into_boxed_str()), ALL));
+    for format in OUTPUT_FORMATS {
+        steps.push(step_with_input(
+            Box::leak(format!("txn -w {format}").into_boxed_str()),
+            TXN_INPUT,
+        ));
+        steps.push(step_with_input(
+            Box::leak(format!("txn -i -w {format}").into_boxed_str()),
+            TXN_INPUT,
+        ));
     }
+
     steps.extend([
         step_with_input("txn", "\nput a 1\n\n\n"),
         step_with_input("txn", "mod(\"a\") = \"0\"\n\n\nget a\n\n"),
@@ -158,11 +176,12 @@ fn transactions_come_from_input() {
         step("txn word"),
         step("get a --prefix -w json"),
     ]);
-    check_same(&steps);
+
+    compare_with_upstream(&steps);
 }
 
 #[test]
-fn watches_in_all_forms() {
+fn etcdctl_watch_matches_upstream_in_all_formats() {
     let mut steps = vec![step("put w 1"), step("put w 2"), step("put wa 3"), step("del w")];
     steps.extend([
         step_until_lines("watch w --rev 2", 9),
@@ -184,7 +203,7 @@ fn watches_in_all_forms() {
         Step { env: vec![("ETCDCTL_WATCH_KEY", "w")], ..step("watch w") },
         step("watch"),
         step("watch w x --prefix"),
-        // The command does not get the input of etcdctl.
+        // The child command does not inherit etcdctl's stdin.
         Step { input: "for the caller\n", ..step_until_lines("watch w --rev 5 -- wc -c", 4) },
         Step { input: "watch w --rev 5\n", ..step_until_lines("watch -i", 3) },
         Step { input: "watch w --rev 5 -w json\n", ..step("watch -i") },
@@ -195,20 +214,22 @@ fn watches_in_all_forms() {
         step("watch w --rev 2 -w json"),
         step("watch w --rev 2 -w fields"),
     ]);
-    check_same(&steps);
+
+    compare_with_upstream(&steps);
 }
 
 #[test]
-fn leases_in_all_forms() {
+fn etcdctl_lease_matches_upstream_in_all_formats() {
     let mut steps = vec![step("lease list"), step("lease grant 1000")];
     steps.push(step("put a 1 --lease=$LEASE"));
     steps.push(step("get a -w fields"));
     steps.push(step("get a -w fields --hex"));
-    for form in FORMS {
+    for format in OUTPUT_FORMATS {
         for line in ["lease list", "lease keep-alive $LEASE --once", "lease timetolive 1"] {
-            steps.push(step(&format!("{line} -w {form}")));
+            steps.push(step(&format!("{line} -w {format}")));
         }
     }
+
     steps.extend([
         step("lease timetolive $LEASE --keys -w table"),
         step_until_lines("lease keep-alive $LEASE", 1),
@@ -228,14 +249,15 @@ fn leases_in_all_forms() {
         step("lease list x"),
         step("lease"),
     ]);
-    check_same(&steps);
+
+    compare_with_upstream(&steps);
 }
 
 #[test]
-fn the_cluster_in_all_forms() {
-    let mut steps = in_all_forms(&["put a 1", "member list", "alarm list"]);
+fn etcdctl_cluster_commands_match_upstream_in_all_formats() {
+    let mut steps = steps_in_all_formats(&["put a 1", "member list", "alarm list"]);
     steps.extend([
-        // No alarm is raised, and the form `fields` would make 3.5 panic.
+        // `-w fields` is omitted because it makes 3.5 panic when no alarm is active.
         step("alarm disarm"),
         step("alarm disarm -w json"),
         step("alarm disarm -w protobuf"),
@@ -257,12 +279,13 @@ fn the_cluster_in_all_forms() {
         step("snapshot save $FILE"),
         step("snapshot save $FILE/x/y"),
     ]);
-    check_same(&steps);
+
+    compare_with_upstream(&steps);
 }
 
 #[test]
-fn compactions_and_errors() {
-    check_same(&[
+fn etcdctl_compaction_and_usage_errors_match_upstream() {
+    compare_with_upstream(&[
         step("put a 1"),
         step("put a 2"),
         step("put a 3"),
@@ -300,103 +323,117 @@ fn compactions_and_errors() {
 }
 
 #[test]
-fn the_environment_gives_flags() {
-    let Some(debian) = real_program(RealProgram::Etcdctl) else { return };
-    let mut session = Session::new(&debian, Kind::Ours, free_ports()).expect("ours");
+fn etcdctl_reads_flags_from_environment() {
+    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+    let mut session = Session::new(&upstream_etcdctl, Kind::Ours, free_ports())
+        .expect("the Mainstay binary exists");
     let endpoint: &'static str = Box::leak(format!("127.0.0.1:{}", session.port()).into());
-    let env = |more: &[(&'static str, &'static str)]| {
+    let env_with = |extra_vars: &[(&'static str, &'static str)]| {
         let mut env = vec![("ETCDCTL_ENDPOINTS", endpoint)];
-        env.extend_from_slice(more);
+        env.extend_from_slice(extra_vars);
         env
     };
     session.step(&step("put a 1"));
+
     for (line, env) in [
-        ("get a", env(&[])),
-        ("get a", env(&[("ETCDCTL_WRITE_OUT", "json")])),
-        ("get a", env(&[("ETCDCTL_HEX", "true"), ("ETCDCTL_UNKNOWN", "x")])),
-        ("get a -w json", env(&[("ETCDCTL_WRITE_OUT", "simple")])),
-        ("get a", env(&[("ETCDCTL_WRITE_OUT", "")])),
-        ("get a -w json", env(&[("ETCDCTL_WRITE_OUT", "")])),
-        ("get a", env(&[("ETCDCTL_DIAL_TIMEOUT", "3"), ("ETCDCTL_HEX", "on")])),
+        ("get a", env_with(&[])),
+        ("get a", env_with(&[("ETCDCTL_WRITE_OUT", "json")])),
+        ("get a", env_with(&[("ETCDCTL_HEX", "true"), ("ETCDCTL_UNKNOWN", "x")])),
+        ("get a -w json", env_with(&[("ETCDCTL_WRITE_OUT", "simple")])),
+        ("get a", env_with(&[("ETCDCTL_WRITE_OUT", "")])),
+        ("get a -w json", env_with(&[("ETCDCTL_WRITE_OUT", "")])),
+        ("get a", env_with(&[("ETCDCTL_DIAL_TIMEOUT", "3"), ("ETCDCTL_HEX", "on")])),
         ("get a", vec![("ETCDCTL_ENDPOINTS", format!("{endpoint}\nnowhere:1").leak())]),
     ] {
         let step = Step { env, ..step(line) };
-        let theirs = session.with(&debian).step(&step);
-        let ours = session.with(&our_program("etcdctl")).step(&step);
-        assert_eq!(theirs, ours);
+        let upstream_output = session.with(&upstream_etcdctl).step(&step);
+        let mainstay_output = session.with(&our_program("etcdctl")).step(&step);
+        assert_eq!(upstream_output, mainstay_output);
     }
 }
 
 #[test]
-fn a_snapshot_is_one_that_debians_etcdctl_reads() {
-    let Some(debian) = real_program(RealProgram::Etcdctl) else { return };
-    let mut session =
-        Session::new(&our_program("etcdctl"), Kind::Ours, free_ports()).expect("ours");
+fn upstream_etcdctl_reads_snapshot_saved_by_mainstay_etcdctl() {
+    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+    let mut session = Session::new(&our_program("etcdctl"), Kind::Ours, free_ports())
+        .expect("the Mainstay binary exists");
     for n in 0..20 {
         session.step(&step(&format!("put k{n} v")));
     }
-    let saved = session.step(&step("snapshot save $FILE"));
-    assert_eq!(saved.code, Some(0), "{saved:?}");
-    let status = session.with(&debian).step(&step("snapshot status $FILE -w json"));
-    assert_eq!(status.code, Some(0), "{status:?}");
-    let again = session.step(&step("snapshot save $FILE"));
-    assert_eq!(again.code, Some(0), "{again:?}");
-    let theirs = session.step(&step("snapshot status $FILE -w json"));
-    assert_eq!(status.out, theirs.out, "the file of Debian's etcdctl says the same");
-    assert!(status.out.contains("\"revision\":21"), "{status:?}");
+
+    let mainstay_save = session.step(&step("snapshot save $FILE"));
+    assert_eq!(mainstay_save.code, Some(0), "{mainstay_save:?}");
+    let mainstay_status =
+        session.with(&upstream_etcdctl).step(&step("snapshot status $FILE -w json"));
+    assert_eq!(mainstay_status.code, Some(0), "{mainstay_status:?}");
+
+    let upstream_save = session.step(&step("snapshot save $FILE"));
+    assert_eq!(upstream_save.code, Some(0), "{upstream_save:?}");
+    let upstream_status = session.step(&step("snapshot status $FILE -w json"));
+    assert_eq!(mainstay_status.out, upstream_status.out, "both snapshots have the same status");
+    assert!(mainstay_status.out.contains("\"revision\":21"), "{mainstay_status:?}");
 }
 
 #[test]
-fn the_status_has_all_of_what_3_5_shows() {
-    let Some(debian) = real_program(RealProgram::Etcdctl) else { return };
-    let mut session = Session::new(&debian, Kind::Ours, free_ports()).expect("ours");
+fn etcdctl_endpoint_status_includes_all_3_5_fields() {
+    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+    let mut session = Session::new(&upstream_etcdctl, Kind::Ours, free_ports())
+        .expect("the Mainstay binary exists");
     session.step(&step("put a 1"));
-    let theirs = session.step(&step("endpoint status -w json"));
-    let ours = session.with(&our_program("etcdctl")).step(&step("endpoint status -w json"));
-    let read = |said: &StepOutput| -> serde_json::Value {
-        let list: serde_json::Value = serde_json::from_str(&said.out).expect("JSON");
-        list[0].clone()
+
+    let upstream_output = session.step(&step("endpoint status -w json"));
+    let mainstay_output =
+        session.with(&our_program("etcdctl")).step(&step("endpoint status -w json"));
+    let parse_first_status = |output: &StepOutput| -> serde_json::Value {
+        let statuses: serde_json::Value = serde_json::from_str(&output.out).expect("valid JSON");
+        statuses[0].clone()
     };
-    let theirs = read(&theirs);
-    let ours = read(&ours);
-    assert_eq!(theirs["Endpoint"], ours["Endpoint"]);
-    for (name, value) in theirs["Status"].as_object().expect("an object") {
-        assert_eq!(value, &ours["Status"][name], "{name}");
+    let upstream_status = parse_first_status(&upstream_output);
+    let mainstay_status = parse_first_status(&mainstay_output);
+
+    assert_eq!(upstream_status["Endpoint"], mainstay_status["Endpoint"]);
+    for (name, value) in upstream_status["Status"].as_object().expect("an object") {
+        assert_eq!(value, &mainstay_status["Status"][name], "{name}");
     }
-    for (form, columns) in [("simple", 16), ("table", 17)] {
-        let said = session.step(&step(&format!("endpoint status -w {form}")));
-        let marks = said.out.lines().nth(if form == "table" { 3 } else { 0 });
-        let marks = marks.expect("a line").matches([',', '│']).count();
-        assert_eq!(marks + usize::from(form == "simple"), columns, "{said:?}");
+
+    for (format, column_count) in [("simple", 16), ("table", 17)] {
+        let output = session.step(&step(&format!("endpoint status -w {format}")));
+        let row = output.out.lines().nth(if format == "table" { 3 } else { 0 });
+        let separator_count = row.expect("the output has a data row").matches([',', '│']).count();
+        assert_eq!(separator_count + usize::from(format == "simple"), column_count, "{output:?}");
     }
 }
 
 #[test]
-fn unreachable_endpoints_fail_within_the_timeout() {
-    let nobody = free_ports().0;
-    let line = |command: &str| {
+fn etcdctl_times_out_on_unreachable_endpoint() {
+    let closed_port = free_ports().0;
+    let unreachable_step = |command: &str| {
         step(&format!(
-            "{command} --endpoints 127.0.0.1:{nobody} --command-timeout 1s --dial-timeout 1s"
+            "{command} --endpoints 127.0.0.1:{closed_port} --command-timeout 1s --dial-timeout 1s"
         ))
     };
-    let Some(debian) = real_program(RealProgram::Etcdctl) else { return };
-    let mut session = Session::new(&debian, Kind::Ours, free_ports()).expect("ours");
+    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+    let mut session = Session::new(&upstream_etcdctl, Kind::Ours, free_ports())
+        .expect("the Mainstay binary exists");
+
     for command in ["get a", "put a 1", "endpoint health", "member list"] {
-        let theirs = session.with(&debian).step(&line(command));
-        let ours = session.with(&our_program("etcdctl")).step(&line(command));
-        assert_eq!(theirs, ours);
-        assert_eq!(ours.code, Some(1));
+        let upstream_output = session.with(&upstream_etcdctl).step(&unreachable_step(command));
+        let mainstay_output =
+            session.with(&our_program("etcdctl")).step(&unreachable_step(command));
+        assert_eq!(upstream_output, mainstay_output);
+        assert_eq!(mainstay_output.code, Some(1));
     }
 }
 
 #[test]
-fn flags_that_are_new_since_3_5_work() {
-    let mut session =
-        Session::new(&our_program("etcdctl"), Kind::Ours, free_ports()).expect("ours");
+fn etcdctl_supports_flags_added_after_3_5() {
+    let mut session = Session::new(&our_program("etcdctl"), Kind::Ours, free_ports())
+        .expect("the Mainstay binary exists");
     for n in 0..4 {
         session.step(&step(&format!("put k{n} v{n}")));
     }
-    for (line, code, out, err) in [
+
+    for (line, code, stdout, stderr) in [
         ("get k --prefix --min-mod-rev 3 --max-mod-rev 4", 0, "k1\nv1\nk2\nv2\n", ""),
         ("get k --prefix --min-create-rev 5", 0, "k3\nv3\n", ""),
         (
@@ -407,56 +444,64 @@ fn flags_that_are_new_since_3_5_work() {
         ),
         ("get k --prefix --stream --limit 1", 0, "k0\nv0\n", ""),
     ] {
-        let said = session.step(&step(line));
+        let output = session.step(&step(line));
         assert_eq!(
-            (said.code, said.out.as_str(), said.err.as_str()),
-            (Some(code), out, err),
+            (output.code, output.out.as_str(), output.err.as_str()),
+            (Some(code), stdout, stderr),
             "{line}"
         );
     }
+
     assert_eq!(session.step(&step("member list --consistency s")).code, Some(0));
-    let said = session.step(&step_with_input("txn", "\nget a --nope\n\n\n"));
+
+    let output = session.step(&step_with_input("txn", "\nget a --nope\n\n\n"));
     assert_eq!(
-        (said.code, said.err.as_str()),
+        (output.code, output.err.as_str()),
         (Some(3), "Error: invalid txn request: get a --nope\n")
     );
 }
 
-/// `watch` and `lease keep-alive` continue after a member's restart.
 #[test]
-fn a_member_that_comes_back_finds_its_watchers_again() {
+fn etcdctl_watch_and_keep_alive_resume_after_member_restart() {
     let directory = Directory::new("watchers");
     let start = Start::new(Kind::Ours, &directory.path().join("m1"));
-    let mut member = start.run().expect("ours is never missing");
+    let mut member = start.run().expect("the Mainstay binary exists");
     let endpoint = member.endpoint();
-    let command = |line: &str| {
+    let etcdctl = |line: &str| {
         let mut command = patient::etcdctl(our_program("etcdctl"));
         command.args(["--endpoints", &endpoint]).args(line.split(' ')).stdout(Stdio::piped());
         command
     };
     let put = |value: &str| {
-        let put = command(&format!("put a {value}")).output().expect("it runs");
-        assert!(put.status.success(), "{put:?}");
+        let output = etcdctl(&format!("put a {value}")).output().expect("etcdctl runs");
+        assert!(output.status.success(), "{output:?}");
     };
-    let granted = command("lease grant 9").output().expect("it runs");
-    let granted = String::from_utf8(granted.stdout).expect("a text");
-    let lease = granted.split(' ').nth(1).expect("its id");
-    let followed = ["watch a --rev 2".to_owned(), format!("lease keep-alive {lease}")];
-    let mut running = followed.map(|line| command(&line).spawn().expect("it runs"));
-    let mut told = running.each_mut().map(|child| {
-        BufReader::new(child.stdout.take().expect("it is piped")).lines().map_while(Result::ok)
+
+    let grant_output = etcdctl("lease grant 9").output().expect("etcdctl runs");
+    let grant_message = String::from_utf8(grant_output.stdout).expect("valid UTF-8");
+    let lease_id = grant_message.split(' ').nth(1).expect("the output has a lease ID");
+
+    let command_lines = ["watch a --rev 2".to_owned(), format!("lease keep-alive {lease_id}")];
+    let mut children = command_lines.map(|line| etcdctl(&line).spawn().expect("etcdctl runs"));
+    let mut stdout_readers = children.each_mut().map(|child| {
+        BufReader::new(child.stdout.take().expect("the output is piped"))
+            .lines()
+            .map_while(Result::ok)
     });
-    let [watch, renewals] = &mut told;
-    let renewed = format!("lease {lease} keepalived with TTL(9)");
+    let [watch_lines, renewal_lines] = &mut stdout_readers;
+
+    let renewal_message = format!("lease {lease_id} keepalived with TTL(9)");
     for value in ["1", "2"] {
         put(value);
-        assert_eq!(watch.take(3).collect::<Vec<_>>(), ["PUT", "a", value]);
-        assert_eq!(renewals.next().as_ref(), Some(&renewed));
+        assert_eq!(watch_lines.take(3).collect::<Vec<_>>(), ["PUT", "a", value]);
+        assert_eq!(renewal_lines.next().as_ref(), Some(&renewal_message));
+
         drop(member);
-        member = start.run().expect("ours is never missing");
+        member = start.run().expect("the Mainstay binary exists");
     }
-    for mut child in running {
-        child.kill().expect("it still runs");
-        child.wait().expect("our own child");
+
+    for mut child in children {
+        child.kill().expect("kill the child");
+        child.wait().expect("wait for the child");
     }
 }

@@ -1,5 +1,5 @@
-//! Users and roles in etcdctl: Debian's 3.5.16 and ours, against Mainstay and against etcd 3.5.16.
-//! Equal command lines must have equal output.
+//! Runs the user and role commands of both etcdctl binaries (Mainstay's and Debian's 3.5.16)
+//! against Mainstay and etcd 3.5.16. The same command line must produce the same output.
 
 use crate::ctl::{Step, StepOutput, run, step, step_with_input};
 use crate::patient;
@@ -9,7 +9,7 @@ use mainstay_interop::{
 use mainstay_testing::gate_or_soak;
 
 /// Commands before authentication is enabled.
-const SETUP: &[&str] = &[
+const SETUP_COMMANDS: &[&str] = &[
     "auth status",
     "auth enable",
     "user add root:canary-of-root",
@@ -45,7 +45,7 @@ const SETUP: &[&str] = &[
 ];
 
 /// Commands while authentication is enabled.
-const USE: &[&str] = &[
+const AUTHENTICATED_COMMANDS: &[&str] = &[
     "put foo bar",
     "--user=root:canary-of-root put foo bar",
     "--user=root:canary-of-root put secret s",
@@ -80,7 +80,7 @@ const USE: &[&str] = &[
 ];
 
 /// Commands after a password change. The last ones disable authentication.
-const AFTER: &[&str] = &[
+const TEARDOWN_COMMANDS: &[&str] = &[
     "--user=alice:a get m",
     "--user=alice:new get m",
     "--user=root:canary-of-root user revoke-role alice r",
@@ -92,87 +92,100 @@ const AFTER: &[&str] = &[
     "get foo",
 ];
 
-fn script() -> Vec<Step> {
-    let passwd = "--user=root:canary-of-root user passwd alice --interactive=false";
-    let steps = |lines: &'static [&str]| lines.iter().map(|line| step(line));
-    steps(SETUP)
-        .chain(steps(USE))
-        .chain([step_with_input(passwd, "new\n")])
-        .chain(steps(AFTER))
+fn auth_steps() -> Vec<Step> {
+    let change_password = "--user=root:canary-of-root user passwd alice --interactive=false";
+    let to_steps = |lines: &'static [&str]| lines.iter().map(|line| step(line));
+    to_steps(SETUP_COMMANDS)
+        .chain(to_steps(AUTHENTICATED_COMMANDS))
+        .chain([step_with_input(change_password, "new\n")])
+        .chain(to_steps(TEARDOWN_COMMANDS))
         .collect()
 }
 
-/// Compares two outputs. The commands print no ids or other values that differ between runs.
-fn check_same(one: &[StepOutput], other: &[StepOutput]) {
-    assert_eq!(one.len(), other.len());
-    let mut wrong = Vec::new();
-    for (one, other) in one.iter().zip(other) {
-        // The header in JSON has the cluster's id, so compare only the rest.
-        let json = one.line.contains("json");
-        let said = |said: &StepOutput| {
-            if json {
-                said.out.find("\"roles\"").map(|at| said.out[at..].to_owned())
+/// Compares two runs step by step. Only JSON headers contain values that vary between runs.
+fn assert_outputs_match(upstream_outputs: &[StepOutput], mainstay_outputs: &[StepOutput]) {
+    assert_eq!(upstream_outputs.len(), mainstay_outputs.len());
+
+    let mut mismatches = Vec::new();
+    for (upstream, mainstay) in upstream_outputs.iter().zip(mainstay_outputs) {
+        // The JSON header contains the cluster ID, so compare only what follows it.
+        let is_json = upstream.line.contains("json");
+        let strip_header = |output: &StepOutput| {
+            if is_json {
+                output.out.find("\"roles\"").map(|offset| output.out[offset..].to_owned())
             } else {
-                Some(said.out.clone())
+                Some(output.out.clone())
             }
         };
-        if one.code != other.code
-            || said(one) != said(other)
-            || normalized(&one.err) != normalized(&other.err)
+
+        if upstream.code != mainstay.code
+            || strip_header(upstream) != strip_header(mainstay)
+            || strip_client_logs(&upstream.err) != strip_client_logs(&mainstay.err)
         {
-            wrong.push(format!("{one:#?}\n{other:#?}"));
+            mismatches.push(format!("{upstream:#?}\n{mainstay:#?}"));
         }
     }
-    assert!(wrong.is_empty(), "{} differ:\n{}", wrong.len(), wrong.join("\n"));
+
+    assert!(mismatches.is_empty(), "{} differ:\n{}", mismatches.len(), mismatches.join("\n"));
 }
 
-/// Removes the log lines of Go's client.
-fn normalized(text: &str) -> String {
+/// Removes the JSON log lines that the Go client writes to stderr.
+fn strip_client_logs(text: &str) -> String {
     text.lines().filter(|line| !line.starts_with('{')).collect::<Vec<_>>().join("\n")
 }
 
 #[test]
-fn debians_etcdctl_hears_from_ours_what_it_hears_from_its_own() {
-    let Some(debian) = real_program(RealProgram::Etcdctl) else { return };
-    let Some(theirs) = run(&debian, Kind::Real, free_ports(), &script()) else { return };
-    let ours = run(&debian, Kind::Ours, free_ports(), &script()).expect("ours is never missing");
-    check_same(&theirs, &ours);
+fn server_auth_responses_match_upstream() {
+    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+    let Some(upstream_outputs) = run(&upstream_etcdctl, Kind::Real, free_ports(), &auth_steps())
+    else {
+        return;
+    };
+    let mainstay_outputs = run(&upstream_etcdctl, Kind::Ours, free_ports(), &auth_steps())
+        .expect("the Mainstay binary exists");
+    assert_outputs_match(&upstream_outputs, &mainstay_outputs);
 }
 
 #[test]
-fn our_etcdctl_says_what_debians_says() {
-    let Some(debian) = real_program(RealProgram::Etcdctl) else { return };
+fn etcdctl_auth_commands_match_upstream() {
+    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
     for kind in [Kind::Ours, Kind::Real].into_iter().take(gate_or_soak(1, 2)) {
-        let Some(theirs) = run(&debian, kind, free_ports(), &script()) else { return };
-        let ours =
-            run(&our_program("etcdctl"), kind, free_ports(), &script()).expect("it ran before");
-        check_same(&theirs, &ours);
+        let Some(upstream_outputs) = run(&upstream_etcdctl, kind, free_ports(), &auth_steps())
+        else {
+            return;
+        };
+        let mainstay_outputs = run(&our_program("etcdctl"), kind, free_ports(), &auth_steps())
+            .expect("the binary exists");
+        assert_outputs_match(&upstream_outputs, &mainstay_outputs);
     }
 }
 
-/// A login at a server that never replies must time out. Debian's etcdctl waits for
-/// `--dial-timeout`, ours for `--command-timeout`. Keepalives would end the wait as well, and are
-/// set to an hour.
+/// Upstream etcdctl gives up after `--dial-timeout`, Mainstay's after `--command-timeout`. A failed
+/// keepalive would also end the wait, so keepalives are set to one hour.
 #[test]
-fn a_login_at_a_silent_server_times_out() {
-    let mute = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let endpoint = mute.local_addr().expect("bound").to_string();
+fn etcdctl_login_times_out_on_unresponsive_server() {
+    let silent_listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
+    let endpoint = silent_listener.local_addr().expect("the listener is bound").to_string();
     let etcdctl = our_program("etcdctl");
-    let told = std::process::Command::new(&etcdctl)
+
+    let output = std::process::Command::new(&etcdctl)
         .args(["--endpoints", &endpoint, "--user=a:b", "--command-timeout=1s"])
         .args(["--keepalive-time=1h", "--keepalive-timeout=1h", "get", "k"])
         .output()
-        .expect("it runs");
-    let err = String::from_utf8_lossy(&told.stderr);
-    assert!(!told.status.success() && err.contains("context deadline exceeded"), "{err}");
-    // The login continues with the next endpoint.
+        .expect("the command runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("context deadline exceeded"), "{stderr}");
+
+    // If there is another endpoint, the login fails over to it.
     let directory = Directory::new("etcdctl-mute");
-    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("ours");
-    let told = patient::etcdctl(&etcdctl)
+    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
+        .run()
+        .expect("the Mainstay binary exists");
+    let output = patient::etcdctl(&etcdctl)
         .args(["--endpoints", &format!("{endpoint},{}", member.endpoint())])
         .args(["--user=a:b", "put", "k", "v"])
         .output()
-        .expect("it runs");
-    let err = String::from_utf8_lossy(&told.stderr);
-    assert!(told.status.success(), "{err}");
+        .expect("the command runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
 }

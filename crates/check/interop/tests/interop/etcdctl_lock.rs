@@ -1,5 +1,5 @@
-//! `lock`, `elect`, `make-mirror`, `check` and `completion` of our etcdctl and of Debian's etcdctl
-//! 3.5.16, against one member of Mainstay.
+//! Compares `lock`, `elect`, `make-mirror`, `check` and `completion` between Mainstay's etcdctl and
+//! Debian's etcdctl 3.5.16, against one Mainstay member.
 
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -12,77 +12,87 @@ use mainstay_interop::{
 use mainstay_testing::TIMEOUT;
 
 use crate::patient;
+use crate::trio::CommandOutput;
 
-/// A member, and both etcdctls.
-struct Fixture {
+/// A Mainstay member and the paths of both etcdctl binaries.
+struct EtcdctlFixture {
     member: Member,
-    theirs: PathBuf,
-    ours: PathBuf,
-    #[expect(dead_code, reason = "the member's files are gone with it")]
+    upstream_etcdctl: PathBuf,
+    mainstay_etcdctl: PathBuf,
+    #[expect(dead_code, reason = "removes the member's files on drop")]
     directory: Directory,
 }
 
-impl Fixture {
-    /// Starts a member. `None` when Debian's etcdctl is missing.
-    fn new(name: &str) -> Option<Fixture> {
-        let theirs = real_program(RealProgram::Etcdctl)?;
+impl EtcdctlFixture {
+    /// Starts a member, or returns `None` if upstream etcdctl is not installed.
+    fn new(name: &str) -> Option<EtcdctlFixture> {
+        let upstream_etcdctl = real_program(RealProgram::Etcdctl)?;
         let directory = Directory::new(name);
         let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-        let member = start.run().expect("ours is never missing");
-        Some(Fixture { member, theirs, ours: our_program("etcdctl"), directory })
+        let member = start.run().expect("the Mainstay binary exists");
+        Some(EtcdctlFixture {
+            member,
+            upstream_etcdctl,
+            mainstay_etcdctl: our_program("etcdctl"),
+            directory,
+        })
     }
 
-    fn both(&self) -> [&PathBuf; 2] {
-        [&self.theirs, &self.ours]
+    fn etcdctl_binaries(&self) -> [&PathBuf; 2] {
+        [&self.upstream_etcdctl, &self.mainstay_etcdctl]
     }
 
-    fn command(&self, ctl: &PathBuf, line: &str) -> Command {
-        let mut command = patient::etcdctl(ctl);
+    fn command(&self, etcdctl: &PathBuf, line: &str) -> Command {
+        let mut command = patient::etcdctl(etcdctl);
         command.args(["--endpoints", &self.member.endpoint()]).args(line.split(' '));
         command.stdin(Stdio::null());
         command
     }
 
-    /// Returns exit code, standard output and standard error, without log lines of the client.
-    fn run(&self, ctl: &PathBuf, line: &str) -> (Option<i32>, String, String) {
-        let Output { status, stdout, stderr } = self.command(ctl, line).output().expect("it runs");
-        let errors = String::from_utf8_lossy(&stderr).into_owned();
-        let errors = errors.lines().filter(|line| !line.starts_with('{'));
-        let errors = errors.map(|line| format!("{line}\n")).collect();
-        (status.code(), String::from_utf8_lossy(&stdout).into_owned(), errors)
+    /// Runs a command to completion, and strips the client's log lines from its stderr.
+    fn run(&self, etcdctl: &PathBuf, line: &str) -> CommandOutput {
+        let Output { status, stdout, stderr } =
+            self.command(etcdctl, line).output().expect("the command runs");
+        let stderr = String::from_utf8_lossy(&stderr);
+        let error_lines = stderr.lines().filter(|line| !line.starts_with('{'));
+        CommandOutput {
+            code: status.code(),
+            out: String::from_utf8_lossy(&stdout).into_owned(),
+            err: error_lines.map(|line| format!("{line}\n")).collect(),
+        }
     }
 
-    /// Returns the output of our etcdctl, which must succeed.
+    /// Runs Mainstay's etcdctl, asserts that it succeeds, and returns its stdout.
     fn run_ok(&self, line: &str) -> String {
-        let (code, out, errors) = self.run(&self.ours, line);
-        assert_eq!(code, Some(0), "{line}: {errors}");
-        out
+        let output = self.run(&self.mainstay_etcdctl, line);
+        assert_eq!(output.code, Some(0), "{line}: {}", output.err);
+        output.out
     }
 
-    fn begin(&self, ctl: &PathBuf, line: &str) -> InteractiveProcess {
-        InteractiveProcess::start(&mut self.command(ctl, line))
+    fn spawn(&self, etcdctl: &PathBuf, line: &str) -> InteractiveProcess {
+        InteractiveProcess::start(&mut self.command(etcdctl, line))
     }
 
-    /// Waits until this many keys have the prefix.
-    fn until_keys(&self, prefix: &str, count: usize) {
-        wait(|| {
+    /// Waits until exactly `count` keys start with `prefix`. etcdctl prints two lines per key.
+    fn wait_for_key_count(&self, prefix: &str, count: usize) {
+        poll_until(|| {
             self.run_ok(&format!("get {prefix} --prefix --keys-only")).lines().count() == 2 * count
         });
     }
 }
 
-/// Waits until `holds` returns true.
+/// Calls `condition` without pausing until it returns true.
 #[track_caller]
-fn wait(mut holds: impl FnMut() -> bool) {
+fn poll_until(mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "what was waited for has not come");
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
     }
 }
 
 #[test]
-fn commands_that_end_by_themselves_have_equal_output() {
-    let Some(place) = Fixture::new("contests-same") else { return };
+fn etcdctl_lock_elect_mirror_and_check_errors_match_upstream() {
+    let Some(fixture) = EtcdctlFixture::new("contests-same") else { return };
     for line in [
         "lock",
         "lock --ttl=600 a -- false",
@@ -99,118 +109,149 @@ fn commands_that_end_by_themselves_have_equal_output() {
         "check perf --load nope",
         "check datascale --load nope",
     ] {
-        assert_eq!(place.run(&place.ours, line), place.run(&place.theirs, line), "{line}");
+        assert_eq!(
+            fixture.run(&fixture.mainstay_etcdctl, line),
+            fixture.run(&fixture.upstream_etcdctl, line),
+            "{line}"
+        );
     }
-    place.run_ok("put /etcdctl-check-perf/x 1");
-    let (code, _, errors) = place.run(&place.ours, "check perf");
-    assert_eq!((code, errors.contains("has keys. Delete with")), (Some(3), true), "{errors}");
+
+    fixture.run_ok("put /etcdctl-check-perf/x 1");
+    let output = fixture.run(&fixture.mainstay_etcdctl, "check perf");
+    assert_eq!(output.code, Some(3), "{output:?}");
+    assert!(output.err.contains("has keys. Delete with"), "{output:?}");
 }
 
 #[test]
-fn a_command_knows_its_lock() {
-    let Some(place) = Fixture::new("contests-command") else { return };
-    for ctl in place.both() {
-        let (code, out, _) =
-            place.run(ctl, "lock --ttl=600 a printenv ETCD_LOCK_KEY ETCD_LOCK_REV");
-        assert_eq!(code, Some(0));
-        let (key, revision) = out.trim_end().split_once('\n').expect("two lines");
+fn etcdctl_lock_passes_key_and_revision_to_child_command() {
+    let Some(fixture) = EtcdctlFixture::new("contests-command") else { return };
+    for etcdctl in fixture.etcdctl_binaries() {
+        let output = fixture.run(etcdctl, "lock --ttl=600 a printenv ETCD_LOCK_KEY ETCD_LOCK_REV");
+        assert_eq!(output.code, Some(0));
+        let (key, revision) = output.out.trim_end().split_once('\n').expect("two lines");
         assert!(key.strip_prefix("a/").is_some_and(|id| i64::from_str_radix(id, 16).is_ok()));
         let revision: u64 = revision.parse().expect("a number");
+
         // The only change since then is the release of the lock.
-        let now = place.run_ok("get a --prefix -w json");
-        assert!(now.contains(&format!("\"revision\":{},", revision + 1)), "{revision}: {now}");
-        assert!(!now.contains("kvs"), "{now}");
+        let range_json = fixture.run_ok("get a --prefix -w json");
+        assert!(
+            range_json.contains(&format!("\"revision\":{},", revision + 1)),
+            "{revision}: {range_json}"
+        );
+        assert!(!range_json.contains("kvs"), "{range_json}");
     }
 }
 
 #[test]
-fn the_variable_for_cluster_selects_the_urls_of_the_member_list() {
-    let Some(place) = Fixture::new("cluster-variable") else { return };
-    for ctl in place.both() {
-        let mut command = patient::etcdctl(ctl);
-        let address = place.member.endpoint().replace("http://", "");
+fn etcdctl_cluster_env_var_uses_urls_from_member_list() {
+    let Some(fixture) = EtcdctlFixture::new("cluster-variable") else { return };
+    for etcdctl in fixture.etcdctl_binaries() {
+        let mut command = patient::etcdctl(etcdctl);
+        let address = fixture.member.endpoint().replace("http://", "");
         command
             .args(["endpoint", "status", "--endpoints", &address])
             .env("ETCDCTL_CLUSTER", "true");
-        let told = command.output().expect("it runs");
-        assert!(told.stdout.starts_with(b"http://"), "{told:?}");
+
+        let output = command.output().expect("the command runs");
+        assert!(output.stdout.starts_with(b"http://"), "{output:?}");
     }
 }
 
 #[test]
-fn a_contender_whose_key_is_gone_does_not_get_the_lock() {
-    let Some(place) = Fixture::new("contests-gone") else { return };
-    let holder = place.begin(&place.theirs, "lock --ttl=600 l");
+fn etcdctl_lock_fails_if_waiter_key_is_deleted() {
+    let Some(fixture) = EtcdctlFixture::new("contests-gone") else { return };
+    let holder = fixture.spawn(&fixture.upstream_etcdctl, "lock --ttl=600 l");
     holder.line();
-    let waiter = place.begin(&place.ours, "lock --ttl=600 l true");
-    place.until_keys("l/", 2);
-    place.run_ok("del l/ --prefix");
+    let waiter = fixture.spawn(&fixture.mainstay_etcdctl, "lock --ttl=600 l true");
+    fixture.wait_for_key_count("l/", 2);
+
+    fixture.run_ok("del l/ --prefix");
     assert_eq!(waiter.end(), (Some(1), "Error: mutex: session is expired\n".to_owned()));
 }
 
 #[test]
-fn a_lock_passes_from_one_to_the_next() {
-    let Some(place) = Fixture::new("contests-lock") else { return };
-    let mut line = Vec::new();
-    for (ahead, ctl) in [&place.ours, &place.theirs, &place.ours, &place.ours].iter().enumerate() {
-        line.push(place.begin(ctl, "lock --ttl=600 l"));
-        place.until_keys("l/", ahead + 1);
+fn etcdctl_lock_is_granted_in_queue_order() {
+    let Some(fixture) = EtcdctlFixture::new("contests-lock") else { return };
+    let mut queue = Vec::new();
+    for (position, etcdctl) in [
+        &fixture.mainstay_etcdctl,
+        &fixture.upstream_etcdctl,
+        &fixture.mainstay_etcdctl,
+        &fixture.mainstay_etcdctl,
+    ]
+    .iter()
+    .enumerate()
+    {
+        queue.push(fixture.spawn(etcdctl, "lock --ttl=600 l"));
+        fixture.wait_for_key_count("l/", position + 1);
     }
+
     // A client that gives up its place in the queue removes its key.
-    let gives_up = line.remove(2);
-    gives_up.signal(Signal::INT);
-    assert_eq!(gives_up.end(), (Some(1), "Error: context canceled\n".to_owned()));
-    place.until_keys("l/", 3);
-    for (running, left) in line.into_iter().zip([2, 1, 0]) {
-        assert!(running.line().starts_with("l/"));
-        assert_eq!(running.line(), "", "no value");
-        running.signal(Signal::TERM);
-        assert_eq!(running.end(), (Some(0), String::new()));
-        place.until_keys("l/", left);
+    let canceled_waiter = queue.remove(2);
+    canceled_waiter.signal(Signal::INT);
+    assert_eq!(canceled_waiter.end(), (Some(1), "Error: context canceled\n".to_owned()));
+    fixture.wait_for_key_count("l/", 3);
+
+    for (holder, remaining_keys) in queue.into_iter().zip([2, 1, 0]) {
+        assert!(holder.line().starts_with("l/"));
+        assert_eq!(holder.line(), "", "no value");
+        holder.signal(Signal::TERM);
+        assert_eq!(holder.end(), (Some(0), String::new()));
+        fixture.wait_for_key_count("l/", remaining_keys);
     }
-    // Our etcdctl leaves no lease behind. Debian's leaves one.
-    let leases = place.run_ok("lease list");
+
+    // Mainstay's etcdctl revokes its lease on exit. Upstream's may leave one.
+    let leases = fixture.run_ok("lease list");
     assert!(leases.starts_with("found 1 leases") || leases.starts_with("found 0"), "{leases}");
 }
 
 #[test]
-fn commands_end_when_their_lease_is_lost() {
-    let Some(place) = Fixture::new("contests-lost") else { return };
-    // A command notices the loss at its next renewal, after up to 20 s. So all wait together.
-    let mut ending = Vec::new();
-    for ctl in place.both() {
-        for (line, says) in [
+fn etcdctl_lock_and_elect_exit_when_lease_is_revoked() {
+    let Some(fixture) = EtcdctlFixture::new("contests-lost") else { return };
+
+    // A command only notices the loss at its next renewal, up to 20 s later, so start all of them
+    // before waiting for any.
+    let mut processes = Vec::new();
+    for etcdctl in fixture.etcdctl_binaries() {
+        for (line, expected_error) in [
             ("lock --ttl=60 l", "Error: session expired\n"),
             ("elect l v", "Error: elect: session expired\n"),
         ] {
-            let running = place.begin(ctl, line);
-            let key = running.line();
-            let lease = key.strip_prefix("l/").expect("a lease's key");
-            place.run_ok(&format!("lease revoke {lease}"));
-            ending.push((running, says));
+            let process = fixture.spawn(etcdctl, line);
+            let key = process.line();
+            let lease_id = key.strip_prefix("l/").expect("the key has the prefix");
+            fixture.run_ok(&format!("lease revoke {lease_id}"));
+            processes.push((process, expected_error));
         }
     }
-    for (running, says) in ending {
-        assert_eq!(running.end(), (Some(1), says.to_owned()));
+
+    for (process, expected_error) in processes {
+        assert_eq!(process.end(), (Some(1), expected_error.to_owned()));
     }
 }
 
 #[test]
-fn observers_of_an_election_have_equal_output() {
-    let Some(place) = Fixture::new("contests-elect") else { return };
-    let listeners = place.both().map(|ctl| place.begin(ctl, "elect -l e"));
-    for (ctl, value) in [(&place.ours, "first"), (&place.theirs, "second"), (&place.ours, "third")]
-    {
-        let leader = place.begin(ctl, &format!("elect e {value}"));
+fn etcdctl_elect_listen_matches_upstream() {
+    let Some(fixture) = EtcdctlFixture::new("contests-elect") else { return };
+    let listeners = fixture.etcdctl_binaries().map(|etcdctl| fixture.spawn(etcdctl, "elect -l e"));
+
+    for (etcdctl, value) in [
+        (&fixture.mainstay_etcdctl, "first"),
+        (&fixture.upstream_etcdctl, "second"),
+        (&fixture.mainstay_etcdctl, "third"),
+    ] {
+        let leader = fixture.spawn(etcdctl, &format!("elect e {value}"));
         let key = leader.line();
         assert_eq!(leader.line(), value);
         for listener in &listeners {
             assert_eq!((listener.line(), listener.line()), (key.clone(), value.to_owned()));
         }
+
         leader.signal(Signal::INT);
         assert_eq!(leader.end(), (Some(0), String::new()));
-        place.until_keys("e/", 0);
+        fixture.wait_for_key_count("e/", 0);
     }
+
     for listener in listeners {
         listener.signal(Signal::TERM);
         assert_eq!(listener.end(), (Some(0), String::new()));
@@ -218,12 +259,12 @@ fn observers_of_an_election_have_equal_output() {
 }
 
 /// Returns all keys and values, without revisions. (The first argument is an empty key.)
-fn all(place: &Fixture) -> String {
-    place.run_ok("get  --from-key")
+fn get_all_keys(fixture: &EtcdctlFixture) -> String {
+    fixture.run_ok("get  --from-key")
 }
 
 #[test]
-fn mirrors_are_the_same() {
+fn etcdctl_make_mirror_matches_upstream() {
     for flags in [
         "",
         " --prefix /a/",
@@ -231,99 +272,123 @@ fn mirrors_are_the_same() {
         " --prefix /a/ --no-dest-prefix",
         " --dest-prefix /all",
     ] {
-        let Some(source) = Fixture::new("contests-source") else { return };
-        let to = ["theirs", "ours"].map(|name| Fixture::new(name).expect("it was there"));
+        let Some(source) = EtcdctlFixture::new("contests-source") else { return };
+        let destinations = ["upstream", "mainstay"]
+            .map(|name| EtcdctlFixture::new(name).expect("upstream etcdctl is installed"));
         for n in 0..5 {
             source.run_ok(&format!("put /a/{n} {n}"));
             source.run_ok(&format!("put /b/a/{n} {n}"));
         }
+
         let mirrors: Vec<InteractiveProcess> = source
-            .both()
+            .etcdctl_binaries()
             .iter()
-            .zip(&to)
-            .map(|(ctl, to)| {
-                source.begin(ctl, &format!("make-mirror{flags} {}", to.member.endpoint()))
+            .zip(&destinations)
+            .map(|(etcdctl, destination)| {
+                source.spawn(
+                    etcdctl,
+                    &format!("make-mirror{flags} {}", destination.member.endpoint()),
+                )
             })
             .collect();
-        for to in &to {
-            wait(|| all(to).contains("4\n4\n"));
+        for destination in &destinations {
+            poll_until(|| get_all_keys(destination).contains("4\n4\n"));
         }
+
         source.run_ok("del /a/1");
         source.run_ok("del /a/2 /a/4 --range");
         source.run_ok("put /b/a/1 changed");
         source.run_ok("put /a/last last");
-        for to in &to {
-            wait(|| all(to).contains("last\nlast\n"));
+        for destination in &destinations {
+            poll_until(|| get_all_keys(destination).contains("last\nlast\n"));
         }
-        assert_eq!(all(&to[0]), all(&to[1]), "{flags}");
+
+        assert_eq!(get_all_keys(&destinations[0]), get_all_keys(&destinations[1]), "{flags}");
         drop(mirrors);
     }
 }
 
 #[test]
-fn a_mirror_outlives_its_members() {
-    let Some(source) = Fixture::new("contests-restarted") else { return };
-    let Some(mut to) = Fixture::new("contests-destination") else { return };
-    let mirror = source
-        .begin(&source.ours, &format!("make-mirror {} --max-txn-ops 2", to.member.endpoint()));
+fn etcdctl_make_mirror_survives_destination_restart() {
+    let Some(source) = EtcdctlFixture::new("contests-restarted") else { return };
+    let Some(mut destination) = EtcdctlFixture::new("contests-destination") else { return };
+    let mirror = source.spawn(
+        &source.mainstay_etcdctl,
+        &format!("make-mirror {} --max-txn-ops 2", destination.member.endpoint()),
+    );
     source.run_ok("put a 1");
-    wait(|| to.run_ok("get a") == "a\n1\n");
-    let start = to.member.start().clone();
-    to.member.stop();
+    poll_until(|| destination.run_ok("get a") == "a\n1\n");
+
+    let start = destination.member.start().clone();
+    destination.member.stop();
     source.run_ok("put a 2");
-    to.member = start.run().expect("ours is never missing");
-    wait(|| to.run_ok("get a") == "a\n2\n");
-    // More deletions than one transaction may have.
+    destination.member = start.run().expect("the Mainstay binary exists");
+    poll_until(|| destination.run_ok("get a") == "a\n2\n");
+
+    // Delete more keys in one revision than `--max-txn-ops` allows in a transaction.
     source.run_ok("put b 1");
     source.run_ok("put c 1");
-    wait(|| to.run_ok("get c") == "c\n1\n");
+    poll_until(|| destination.run_ok("get c") == "c\n1\n");
     source.run_ok("del  --from-key");
-    wait(|| all(&to).is_empty());
+    poll_until(|| get_all_keys(&destination).is_empty());
     drop(mirror);
 }
 
 #[test]
-fn a_load_is_judged_and_leaves_nothing() {
-    let Some(place) = Fixture::new("contests-check") else { return };
-    let perf = place.begin(&place.ours, "check perf --auto-compact --auto-defrag");
-    wait(|| place.run_ok("get /etcdctl-check-perf/ --prefix --limit 9 --keys-only").len() > 9);
-    perf.signal(Signal::INT);
-    let told = perf.remaining_lines();
-    let starts = ["Compacting with", "Compacted with", "Defragmenting \"", "Defragmented \""];
-    for start in starts {
-        assert!(told.iter().any(|line| line.starts_with(start)), "{start}: {told:?}");
+fn etcdctl_check_perf_prints_verdict_and_deletes_its_keys() {
+    let Some(fixture) = EtcdctlFixture::new("contests-check") else { return };
+    let perf_check =
+        fixture.spawn(&fixture.mainstay_etcdctl, "check perf --auto-compact --auto-defrag");
+    poll_until(|| {
+        fixture.run_ok("get /etcdctl-check-perf/ --prefix --limit 9 --keys-only").len() > 9
+    });
+    perf_check.signal(Signal::INT);
+
+    let lines = perf_check.remaining_lines();
+    let expected_prefixes =
+        ["Compacting with", "Compacted with", "Defragmenting \"", "Defragmented \""];
+    for prefix in expected_prefixes {
+        assert!(lines.iter().any(|line| line.starts_with(prefix)), "{prefix}: {lines:?}");
     }
+
     // The verdict depends on the speed of the machine.
     let verdicts = ["PASS: Throughput is ", "FAIL: Throughput too low: "];
-    assert!(told.iter().any(|line| verdicts.iter().any(|v| line.starts_with(v))), "{told:?}");
-    place.until_keys("/etcdctl-check-perf/", 0);
+    assert!(
+        lines.iter().any(|line| verdicts.iter().any(|verdict| line.starts_with(verdict))),
+        "{lines:?}"
+    );
+    fixture.wait_for_key_count("/etcdctl-check-perf/", 0);
 }
 
 #[test]
 #[ignore = "soak: each etcdctl writes 10,000 keys"]
-fn check_datascale_prints_the_same_and_leaves_nothing() {
-    let Some(place) = Fixture::new("check-datascale") else { return };
-    // Compare the first and the last line, because Debian's etcdctl prints a progress bar between
-    // them.
-    let [theirs, ours] = place.both().map(|ctl| {
-        let (code, out, errors) = place.run(ctl, "check datascale");
-        assert_eq!(code, Some(0), "{out}{errors}");
-        let first = out.lines().next().expect("a line").to_owned();
-        let (_, last) = out.rsplit_once("PASS: ").expect("a verdict");
-        let plain = last.chars().filter(|c| !c.is_ascii_digit() && *c != '-').collect::<String>();
-        (first, plain)
+fn etcdctl_check_datascale_matches_upstream_and_deletes_its_keys() {
+    let Some(fixture) = EtcdctlFixture::new("check-datascale") else { return };
+
+    // Compare only the first and last lines, because upstream prints a progress bar between them.
+    let [upstream_lines, mainstay_lines] = fixture.etcdctl_binaries().map(|etcdctl| {
+        let output = fixture.run(etcdctl, "check datascale");
+        assert_eq!(output.code, Some(0), "{output:?}");
+
+        let first_line = output.out.lines().next().expect("a line").to_owned();
+        let (_, verdict) = output.out.rsplit_once("PASS: ").expect("a verdict");
+        let masked_verdict: String =
+            verdict.chars().filter(|c| !c.is_ascii_digit() && *c != '-').collect();
+        (first_line, masked_verdict)
     });
-    assert_eq!(ours, theirs);
-    place.until_keys("/etcdctl-check-datascale/", 0);
+
+    assert_eq!(mainstay_lines, upstream_lines);
+    fixture.wait_for_key_count("/etcdctl-check-datascale/", 0);
 }
 
 #[test]
-fn shells_learn_the_commands() {
+fn etcdctl_completion_lists_commands_and_flags_for_every_shell() {
     for shell in ["bash", "zsh", "fish", "powershell"] {
-        let told = Command::new(our_program("etcdctl")).args(["completion", shell]).output();
-        let script = String::from_utf8(told.expect("it runs").stdout).expect("text");
+        let output = Command::new(our_program("etcdctl")).args(["completion", shell]).output();
+        let script =
+            String::from_utf8(output.expect("the command runs").stdout).expect("valid UTF-8");
         for word in ["make-mirror", "timetolive", "dest-prefix", "endpoints"] {
-            assert!(script.contains(word), "{shell} does not know {word}");
+            assert!(script.contains(word), "the {shell} script lacks {word}");
         }
     }
 }

@@ -1,9 +1,8 @@
-//! Our etcdctl and Debian's etcdctl 3.5.16 on clusters of three real members. Command lines about
-//! members, leaders and endpoints must have equal output, except for times, terms and the ids of
-//! added members.
+//! Compares Mainstay's etcdctl and server with upstream 3.5.16 on three-member clusters. The
+//! member, leader and endpoint commands must print the same output, apart from durations, terms and
+//! the IDs of added members.
 //!
-//! Where 3.7 differs from 3.5, our etcdctl follows 3.7. [`ACCEPTED_DIFFERENCES`] lists the
-//! differences.
+//! Where 3.7 differs from 3.5, Mainstay follows 3.7. [`ACCEPTED_DIFFERENCES`] lists these cases.
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -11,20 +10,23 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::trio::{CommandOutput, Ports, Trio, command, debian_etcdctl, eventually, ports, run};
 use mainstay_interop::{InteractiveProcess, Kind, our_program};
 
-/// Accepted differences: start of the command line, output of 3.5.16, our output, and the reason.
-/// Both outputs are only the relevant part. The exit codes are equal.
-const ACCEPTED_DIFFERENCES: &[(&str, &str, &str, &str)] = &[
-    ("member add m4 --learner", "added to", "added as learner to", "3.7 says so"),
-    ("member list -w fields", "\"Revision\" : 0", "\"ClientURL\"", "3.7 hides what is not there"),
-    ("member list --hex -w json", "clientURLS", "clientURLs", "3.7 spells it as elsewhere"),
-    ("member remove $M4 --hex -w json", "r_id\":", "r_id\":\"", "3.7 has hex here too"),
+/// A command line prefix, a substring of the 3.5.16 output, a substring of Mainstay's output, and
+/// the reason why the outputs differ. The exit codes must still be equal.
+type AcceptedDifference = (&'static str, &'static str, &'static str, &'static str);
+
+/// Commands for which Mainstay's etcdctl follows 3.7 and differs from 3.5.16.
+const ACCEPTED_DIFFERENCES: &[AcceptedDifference] = &[
+    ("member add m4 --learner", "added to", "added as learner to", "3.7 mentions the learner"),
+    ("member list -w fields", "\"Revision\" : 0", "\"ClientURL\"", "3.7 omits unset fields"),
+    ("member list --hex -w json", "clientURLS", "clientURLs", "3.7 fixes the spelling"),
+    ("member remove $M4 --hex -w json", "r_id\":", "r_id\":\"", "3.7 also prints this in hex"),
     ("endpoint hashkv --cluster -w simple", ", ", ", 0", "3.7 adds the hash revision"),
     ("endpoint hashkv --cluster -w table", "HASH", "HASH REVISION", "3.7 adds the hash revision"),
 ];
 
-/// Placeholders: `$M1` to `$M4` are ids, `$URL4` is the peer URL of a new member, `$URL1` one in
-/// use, and `$ALL` all endpoints.
-const STEPS: &[&str] = &[
+/// `$M1` to `$M4` stand for member IDs, `$URL4` for the peer URL of a new member, `$URL1` for a
+/// peer URL that is in use, and `$ALL` for all endpoints.
+const MEMBERSHIP_STEPS: &[&str] = &[
     "member list",
     "member list -w json",
     "member list -w table",
@@ -95,57 +97,66 @@ const STEPS: &[&str] = &[
     "move-leader $M1 --endpoints=$ALL -w table",
 ];
 
-/// Member ids and their placeholders.
-struct Names {
-    fixed: Vec<(&'static str, u64)>,
-    /// Id of the last added member.
-    added: Option<u64>,
+/// The member IDs that the placeholders `$M1` to `$M4` stand for.
+struct MemberIds {
+    initial_ids: Vec<(&'static str, u64)>,
+    /// ID of the most recently added member.
+    added_id: Option<u64>,
 }
 
-impl Names {
-    fn read(trio: &Trio, ctl: &Path) -> Names {
+impl MemberIds {
+    fn read(trio: &Trio, etcdctl: &Path) -> MemberIds {
         let line = format!("member list -w json --endpoints={}", trio.endpoint(0));
-        let members: serde_json::Value =
-            serde_json::from_str(&run(ctl, &line).out).expect("a list of members");
-        let id = |name: &str| {
-            let mut members = members["members"].as_array().expect("a list").iter();
-            let member = members.find(|member| member["name"] == name).expect("it is there");
+        let response: serde_json::Value =
+            serde_json::from_str(&run(etcdctl, &line).out).expect("a list of members");
+        let find_id = |name: &str| {
+            let mut members = response["members"].as_array().expect("an array").iter();
+            let member =
+                members.find(|member| member["name"] == name).expect("the member is listed");
             member["ID"].as_u64().expect("a number")
         };
-        let fixed = vec![("$M1", id("m1")), ("$M2", id("m2")), ("$M3", id("m3"))];
-        Names { fixed, added: None }
+
+        let initial_ids =
+            vec![("$M1", find_id("m1")), ("$M2", find_id("m2")), ("$M3", find_id("m3"))];
+        MemberIds { initial_ids, added_id: None }
     }
 
-    fn filled(&self, trio: &Trio, step: &str) -> String {
+    fn expand_placeholders(&self, trio: &Trio, step: &str) -> String {
         let mut line = step.to_owned();
-        for (name, id) in &self.fixed {
-            line = line.replace(name, &format!("{id:x}"));
+        for (placeholder, id) in &self.initial_ids {
+            line = line.replace(placeholder, &format!("{id:x}"));
         }
-        let added = self.added.map(|id| format!("{id:x}")).unwrap_or_default();
-        line.replace("$M4", &added)
+        let added_id = self.added_id.map(|id| format!("{id:x}")).unwrap_or_default();
+        line.replace("$M4", &added_id)
             .replace("$URL4", &trio.peer_url(3))
             .replace("$URL1", &trio.peer_url(0))
             .replace("$ALL", &trio.endpoints())
     }
 
-    /// Records the id of a member that was added to the first three.
-    fn learn(&mut self, trio: &Trio, ctl: &Path) {
+    /// Records the ID of a member beyond the initial three, if there is one.
+    fn record_added_member(&mut self, trio: &Trio, etcdctl: &Path) {
         let line = format!("member list -w json --endpoints={}", trio.endpoint(0));
-        let Ok(list) = serde_json::from_str::<serde_json::Value>(&run(ctl, &line).out) else {
+        let Ok(response) = serde_json::from_str::<serde_json::Value>(&run(etcdctl, &line).out)
+        else {
             return;
         };
-        let members = list["members"].as_array().cloned().unwrap_or_default();
+
+        let members = response["members"].as_array().cloned().unwrap_or_default();
         let ids = members.iter().filter_map(|member| member["ID"].as_u64());
-        let new = ids.into_iter().find(|id| self.fixed.iter().all(|(_, known)| known != id));
-        self.added = new.or(self.added);
+        let new_id = ids
+            .into_iter()
+            .find(|id| self.initial_ids.iter().all(|(_, initial_id)| initial_id != id));
+        self.added_id = new_id.or(self.added_id);
     }
 
-    fn masked(&self, text: &str) -> String {
+    /// Masks the values that vary between runs.
+    fn mask_output(&self, text: &str) -> String {
         let mut text = text.to_owned();
-        if let Some(id) = self.added {
+        if let Some(id) = self.added_id {
             text = text.replace(&format!("{id:16x}"), "ADDED").replace(&format!("{id:x}"), "ADDED");
             text = text.replace(&id.to_string(), "ADDED");
         }
+
         for field in [
             "raft_term",
             "raftIndex",
@@ -156,200 +167,226 @@ impl Names {
             "dbSizeInUse",
             "revision",
         ] {
-            text = without_number(&text, &format!("\"{field}\":"));
+            text = mask_number_after(&text, &format!("\"{field}\":"));
         }
-        text = without_number(&text, "\"RaftTerm\" : ");
-        without_time(&text)
+        text = mask_number_after(&text, "\"RaftTerm\" : ");
+        mask_durations(&text)
     }
 }
 
-/// Removes the number behind each `before`.
-fn without_number(text: &str, before: &str) -> String {
-    let mut parts = text.split(before);
-    let mut masked = parts.next().unwrap_or_default().to_owned();
+/// Replaces the number after each occurrence of `prefix` with `N`.
+fn mask_number_after(text: &str, prefix: &str) -> String {
+    let mut parts = text.split(prefix);
+    let mut masked_text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        masked.push_str(before);
-        masked.push('N');
-        masked.push_str(part.trim_start_matches(|c: char| c.is_ascii_digit()));
+        masked_text.push_str(prefix);
+        masked_text.push('N');
+        masked_text.push_str(part.trim_start_matches(|c: char| c.is_ascii_digit()));
     }
-    masked
+    masked_text
 }
 
-fn without_time(text: &str) -> String {
-    let line = |line: &str| match line.split_once("took = ") {
-        Some((before, _)) => format!("{before}took = T\n"),
+fn mask_durations(text: &str) -> String {
+    let mask_line = |line: &str| match line.split_once("took = ") {
+        Some((prefix, _)) => format!("{prefix}took = T\n"),
         None => format!("{line}\n"),
     };
-    text.lines().map(line).collect()
+    text.lines().map(mask_line).collect()
 }
 
-/// Waits until the next second, because a new member's id depends on its URLs and on the second.
-fn next_second() {
-    let second = || {
+/// A new member's ID is derived from its URLs and the time in seconds, so waiting ensures a new ID.
+fn wait_for_next_second() {
+    let unix_seconds = || {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970");
         now.as_secs()
     };
-    let before = second();
-    eventually("the next second", || (second() > before).then_some(()));
+    let start_second = unix_seconds();
+    eventually("the next second", || (unix_seconds() > start_second).then_some(()));
 }
 
-/// Sorts the members in an output. Their order depends on ids, some of which depend on the time.
+/// Sorts the members within each line. They are printed by ID, and some IDs depend on the time.
 fn sort_members(text: &str) -> String {
-    let line = |line: &str| {
-        let (before, rest, between) = if let Some((before, rest)) = line.split_once("\"members\":[")
+    let sort_line = |line: &str| {
+        for (list_start, separator) in [("\"members\":[", "},{"), ("ETCD_INITIAL_CLUSTER=\"", ",")]
         {
-            (before, rest, "},{")
-        } else if let Some((before, rest)) = line.split_once("ETCD_INITIAL_CLUSTER=\"") {
-            (before, rest, ",")
-        } else {
-            return format!("{line}\n");
-        };
-        let ends = |c: char| "{}[]\"".contains(c);
-        let mut parts: Vec<&str> =
-            rest.split(between).map(|part| part.trim_matches(ends)).collect();
-        parts.sort_unstable();
-        format!("{before}{}\n", parts.join(between))
+            let Some((prefix, list)) = line.split_once(list_start) else { continue };
+            let is_delimiter = |c: char| "{}[]\"".contains(c);
+            let mut members: Vec<&str> =
+                list.split(separator).map(|member| member.trim_matches(is_delimiter)).collect();
+            members.sort_unstable();
+            return format!("{prefix}{}\n", members.join(separator));
+        }
+        format!("{line}\n")
     };
-    text.lines().map(line).collect()
+    text.lines().map(sort_line).collect()
 }
 
-/// Sorts the lines, because replies are printed in the order of their arrival.
-fn sorted(text: &str) -> String {
+/// Hides the order in which the endpoints responded.
+fn sort_lines(text: &str) -> String {
     let mut lines: Vec<&str> = text.lines().collect();
     lines.sort_unstable();
     lines.join("\n")
 }
 
-/// Replaces the box characters in the tables of 3.7.
-fn normalized(text: &str) -> String {
-    let sign = |c| match c {
+/// Converts the table borders of etcdctl 3.7 to the ASCII that 3.5 prints.
+fn replace_box_characters(text: &str) -> String {
+    let to_ascii = |c| match c {
         '─' => '-',
         '│' => '|',
         '┌' | '┬' | '┐' | '├' | '┼' | '┤' | '└' | '┴' | '┘' => '+',
         c => c,
     };
-    text.chars().map(sign).collect()
+    text.chars().map(to_ascii).collect()
 }
 
-/// Runs the steps with `ctl` against a new cluster on these ports.
+/// Runs `steps` with `etcdctl` against a new cluster, which `setup_etcdctl` prepares and inspects.
+/// The step `kill N` kills the member with index N.
 fn run_steps(
-    ctl: &Path,
-    setup: &Path,
+    etcdctl: &Path,
+    setup_etcdctl: &Path,
     kind: Kind,
     ports: Ports,
     steps: &[&str],
 ) -> Option<Vec<CommandOutput>> {
     let mut trio = Trio::start(kind, ports)?;
-    let mut names = Names::read(&trio, setup);
-    wait_until_stable(&trio, &names, setup);
-    let mut said = Vec::new();
+    let mut member_ids = MemberIds::read(&trio, setup_etcdctl);
+    wait_until_stable(&trio, &member_ids, setup_etcdctl);
+
+    let mut outputs = Vec::new();
     for step in steps {
-        if let Some(n) = step.strip_prefix("kill ") {
-            trio.kill(n.parse().expect("a number"));
+        if let Some(index) = step.strip_prefix("kill ") {
+            trio.kill(index.parse().expect("a number"));
             continue;
         }
-        let mut line = names.filled(&trio, step);
+
+        let mut line = member_ids.expand_placeholders(&trio, step);
         if !line.contains("--endpoints") {
             line.push_str(&format!(" --endpoints={}", trio.endpoint(0)));
         }
+
         if step.starts_with("member add") {
-            next_second();
+            wait_for_next_second();
         }
-        let is_short = step.contains("--command-timeout");
-        let told = if is_short { run_until_two_answer(ctl, &line) } else { run(ctl, &line) };
+        let has_short_timeout = step.contains("--command-timeout");
+        let output = if has_short_timeout {
+            run_until_two_members_respond(etcdctl, &line)
+        } else {
+            run(etcdctl, &line)
+        };
         if step.starts_with("member add") {
-            names.learn(&trio, setup);
+            member_ids.record_added_member(&trio, setup_etcdctl);
         }
-        let out = names.masked(&told.out);
-        let err = names.masked(&told.err);
-        let out = sorted(&sort_members(&normalized(&out)));
-        let err = sorted(&err);
-        said.push(CommandOutput { code: told.code, out, err });
+
+        let stdout = replace_box_characters(&member_ids.mask_output(&output.out));
+        let stderr = member_ids.mask_output(&output.err);
+        outputs.push(CommandOutput {
+            code: output.code,
+            out: sort_lines(&sort_members(&stdout)),
+            err: sort_lines(&stderr),
+        });
     }
-    Some(said)
+
+    Some(outputs)
 }
 
-/// Repeats an `endpoint` command whose short timeout is meant for a killed member. On a busy
-/// machine the two others may miss the timeout, too.
-fn run_until_two_answer(ctl: &Path, line: &str) -> CommandOutput {
+/// Retries an `endpoint` command whose short timeout is meant for the killed member. On a busy
+/// machine, the two live members may time out as well.
+fn run_until_two_members_respond(etcdctl: &Path, line: &str) -> CommandOutput {
     eventually(line, || {
-        let told = run(ctl, line);
-        let text = format!("{}{}", told.out, told.err);
-        let answers = text.matches(" is healthy").count() + text.matches("\"Endpoint\"").count();
-        (answers >= 2).then_some(told)
+        let output = run(etcdctl, line);
+        let text = format!("{}{}", output.out, output.err);
+        let response_count =
+            text.matches(" is healthy").count() + text.matches("\"Endpoint\"").count();
+        (response_count >= 2).then_some(output)
     })
 }
 
 /// Waits until the first member leads, and all members have been connected long enough to accept a
 /// new one.
-fn wait_until_stable(trio: &Trio, names: &Names, ctl: &Path) {
-    let first = trio.endpoint(0);
-    let added = eventually("members are connected", || {
-        let line = format!("member add x --peer-urls=http://127.0.0.1:7 --endpoints={first}");
-        let said = run(ctl, &line);
-        (said.code == Some(0)).then_some(said.out)
+fn wait_until_stable(trio: &Trio, member_ids: &MemberIds, etcdctl: &Path) {
+    let first_endpoint = trio.endpoint(0);
+    let add_output = eventually("members are connected", || {
+        let line =
+            format!("member add x --peer-urls=http://127.0.0.1:7 --endpoints={first_endpoint}");
+        let output = run(etcdctl, &line);
+        (output.code == Some(0)).then_some(output.out)
     });
-    let id = added.split_whitespace().nth(1).expect("Member ID added").to_owned();
+
+    let probe_id =
+        add_output.split_whitespace().nth(1).expect("the output has a member ID").to_owned();
     eventually("the probe is removed", || {
-        let removed = run(ctl, &format!("member remove {id} --endpoints={first}"));
-        (removed.code == Some(0)).then_some(())
+        let remove_output =
+            run(etcdctl, &format!("member remove {probe_id} --endpoints={first_endpoint}"));
+        (remove_output.code == Some(0)).then_some(())
     });
+
     eventually("the first member leads", || {
-        let line = names.filled(trio, "move-leader $M1 --endpoints=$ALL");
-        (run(ctl, &line).code == Some(0)).then_some(())
+        let line = member_ids.expand_placeholders(trio, "move-leader $M1 --endpoints=$ALL");
+        (run(etcdctl, &line).code == Some(0)).then_some(())
     });
 }
 
-/// Compares the outputs step by step. `explained` is a list like [`ACCEPTED_DIFFERENCES`].
-fn compare(
+/// Compares two runs step by step.
+fn assert_outputs_match(
     steps: &[&str],
-    theirs: &[CommandOutput],
-    ours: &[CommandOutput],
-    explained: &[(&str, &str, &str, &str)],
+    upstream_outputs: &[CommandOutput],
+    mainstay_outputs: &[CommandOutput],
+    accepted_differences: &[AcceptedDifference],
 ) {
     let lines = steps.iter().filter(|step| !step.starts_with("kill "));
-    let mut wrong = Vec::new();
-    for ((line, theirs), ours) in lines.zip(theirs).zip(ours) {
-        let fits = match explained.iter().find(|(start, ..)| line.starts_with(start)) {
-            Some((_, old, new, _)) => {
-                let has =
-                    |said: &CommandOutput, part| said.out.contains(part) || said.err.contains(part);
-                has(theirs, old) && has(ours, new) && theirs.code == ours.code
+    let mut mismatches = Vec::new();
+    for ((line, upstream), mainstay) in lines.zip(upstream_outputs).zip(mainstay_outputs) {
+        let difference = accepted_differences.iter().find(|(prefix, ..)| line.starts_with(prefix));
+        let is_match = match difference {
+            Some((_, upstream_text, mainstay_text, _)) => {
+                let contains = |output: &CommandOutput, text| {
+                    output.out.contains(text) || output.err.contains(text)
+                };
+                contains(upstream, upstream_text)
+                    && contains(mainstay, mainstay_text)
+                    && upstream.code == mainstay.code
             }
-            None => theirs == ours,
+            None => upstream == mainstay,
         };
-        if !fits {
-            wrong.push(format!("{line}\ntheirs: {theirs:#?}\nours: {ours:#?}"));
+        if !is_match {
+            mismatches.push(format!("{line}\nupstream: {upstream:#?}\nMainstay: {mainstay:#?}"));
         }
     }
-    assert!(wrong.is_empty(), "{} of {} differ:\n{}", wrong.len(), ours.len(), wrong.join("\n"));
+
+    assert!(
+        mismatches.is_empty(),
+        "{} of {} differ:\n{}",
+        mismatches.len(),
+        mainstay_outputs.len(),
+        mismatches.join("\n")
+    );
 }
 
-/// Compares our etcdctl with Debian's, on clusters of the real etcd.
-fn check_same(steps: &[&str]) {
-    let Some(debian) = debian_etcdctl() else { return };
+/// Runs `steps` with both etcdctl binaries against upstream clusters.
+fn compare_etcdctl_with_upstream(steps: &[&str]) {
+    let Some(upstream_etcdctl) = debian_etcdctl() else { return };
     let ports = ports();
-    let run = |ctl: &Path| run_steps(ctl, &debian, Kind::Real, ports, steps);
-    let theirs = run(&debian);
-    let ours = run(&our_program("etcdctl"));
-    let (theirs, ours) = theirs.zip(ours).expect("the real etcd is there");
-    compare(steps, &theirs, &ours, ACCEPTED_DIFFERENCES);
+    let run = |etcdctl: &Path| run_steps(etcdctl, &upstream_etcdctl, Kind::Real, ports, steps);
+
+    let upstream_outputs = run(&upstream_etcdctl).expect("upstream etcd is installed");
+    let mainstay_outputs = run(&our_program("etcdctl")).expect("upstream etcd is installed");
+    assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs, ACCEPTED_DIFFERENCES);
 }
 
-/// Compares our members with the real ones, through Debian's etcdctl.
-fn check_same_members(steps: &[&str], explained: &[(&str, &str, &str, &str)]) {
-    let Some(debian) = debian_etcdctl() else { return };
+/// Runs `steps` with upstream etcdctl against an upstream cluster and a Mainstay cluster.
+fn compare_server_with_upstream(steps: &[&str], accepted_differences: &[AcceptedDifference]) {
+    let Some(upstream_etcdctl) = debian_etcdctl() else { return };
     let ports = ports();
-    let run = |kind| run_steps(&debian, &debian, kind, ports, steps);
-    let theirs = run(Kind::Real);
-    let ours = run(Kind::Ours);
-    let (theirs, ours) = theirs.zip(ours).expect("the real etcd is there");
-    compare(steps, &theirs, &ours, explained);
+    let run = |kind| run_steps(&upstream_etcdctl, &upstream_etcdctl, kind, ports, steps);
+
+    let upstream_outputs = run(Kind::Real).expect("upstream etcd is installed");
+    let mainstay_outputs = run(Kind::Ours).expect("the Mainstay binary exists");
+    assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs, accepted_differences);
 }
 
 #[test]
-fn members_and_leaders() {
-    check_same(STEPS);
+fn etcdctl_member_and_move_leader_commands_match_upstream() {
+    compare_etcdctl_with_upstream(MEMBERSHIP_STEPS);
 }
 
 /// Commands after member 3 was killed.
@@ -366,249 +403,306 @@ const STEPS_WITHOUT_MEMBER_3: &[&str] = &[
 ];
 
 #[test]
-fn a_member_that_is_away() {
-    check_same(STEPS_WITHOUT_MEMBER_3);
+fn etcdctl_matches_upstream_with_one_member_down() {
+    compare_etcdctl_with_upstream(STEPS_WITHOUT_MEMBER_3);
 }
 
-/// Outputs in which our members follow 3.7 and differ from 3.5.16.
-const ACCEPTED_MEMBER_DIFFERENCES: &[(&str, &str, &str, &str)] = &[
-    ("endpoint status --cluster", "3.5.16", "3.7.5", "3.7 says more of itself"),
+/// Commands for which Mainstay's server follows 3.7 and differs from 3.5.16.
+const ACCEPTED_MEMBER_DIFFERENCES: &[AcceptedDifference] = &[
+    ("endpoint status --cluster", "3.5.16", "3.7.5", "3.7 reports more fields"),
     ("endpoint hashkv --cluster", "", "", "3.7 adds the hash revision"),
 ];
 
 #[test]
-fn members_of_ours_do_as_the_real_ones() {
-    check_same_members(STEPS, ACCEPTED_MEMBER_DIFFERENCES);
+fn server_membership_responses_match_upstream() {
+    compare_server_with_upstream(MEMBERSHIP_STEPS, ACCEPTED_MEMBER_DIFFERENCES);
 }
 
 #[test]
-fn a_member_of_ours_that_is_away() {
-    check_same_members(STEPS_WITHOUT_MEMBER_3, ACCEPTED_MEMBER_DIFFERENCES);
+fn server_matches_upstream_with_one_member_down() {
+    compare_server_with_upstream(STEPS_WITHOUT_MEMBER_3, ACCEPTED_MEMBER_DIFFERENCES);
 }
 
-/// Adds a learner with a single command, which waits until it has caught up and promotes it.
-fn added_as_a_learner_and_promoted_when_it_is_ready(kind: Kind) {
-    let Some(debian) = debian_etcdctl() else { return };
+/// Checks that a single command adds a learner, waits for it to catch up, and promotes it.
+fn check_promote_when_ready(kind: Kind) {
+    let Some(upstream_etcdctl) = debian_etcdctl() else { return };
     let Some(mut trio) = Trio::start(kind, ports()) else { return };
-    let names = Names::read(&trio, &debian);
-    wait_until_stable(&trio, &names, &debian);
+    let member_ids = MemberIds::read(&trio, &upstream_etcdctl);
+    wait_until_stable(&trio, &member_ids, &upstream_etcdctl);
     for n in 0..100 {
         let line = format!("put k{n} v --endpoints={}", trio.endpoint(0));
-        assert_eq!(run(&debian, &line).code, Some(0));
+        assert_eq!(run(&upstream_etcdctl, &line).code, Some(0));
     }
+
     let line = format!(
         "member add m4 --peer-urls={} --promote-when-ready --endpoints={}",
         trio.peer_url(3),
         trio.endpoint(1)
     );
-    let adding = InteractiveProcess::start(&mut command(&our_program("etcdctl"), &line));
-    assert!(adding.line().contains("added as learner to cluster"));
-    let told: Vec<String> = (0..5).map(|_| adding.line()).collect();
-    let cluster = told[2].strip_prefix("ETCD_INITIAL_CLUSTER=\"").expect("the cluster");
-    let cluster = format!("--initial-cluster={}", cluster.trim_end_matches('"'));
-    assert_eq!(told[4], "ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
+    let add_process = InteractiveProcess::start(&mut command(&our_program("etcdctl"), &line));
+    assert!(add_process.line().contains("added as learner to cluster"));
+    let env_lines: Vec<String> = (0..5).map(|_| add_process.line()).collect();
+    let initial_cluster = env_lines[2]
+        .strip_prefix("ETCD_INITIAL_CLUSTER=\"")
+        .expect("the output has the initial cluster");
+    let cluster_flag = format!("--initial-cluster={}", initial_cluster.trim_end_matches('"'));
+    assert_eq!(env_lines[4], "ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
+
     // The first line may be a warning about the environment.
-    let first = loop {
-        let line = adding.error();
+    let progress_line = loop {
+        let line = add_process.error();
         if line.starts_with('W') {
             break line;
         }
     };
     assert!(
-        first.starts_with("Waiting for member ") && first.ends_with("not started yet"),
-        "{first}"
+        progress_line.starts_with("Waiting for member ")
+            && progress_line.ends_with("not started yet"),
+        "{progress_line}"
     );
-    // A new member of the real etcd reads the member list from any other one, and ends if that list
+
+    // A new upstream member fetches the member list from an arbitrary peer, and exits if that list
     // is outdated.
     for n in 0..3 {
-        eventually("every member knows of it", || {
+        eventually("every member lists the learner", || {
             let line = format!("member list --endpoints={}", trio.endpoint(n));
-            (run(&debian, &line).out.lines().count() == 4).then_some(())
+            (run(&upstream_etcdctl, &line).out.lines().count() == 4).then_some(())
         });
     }
-    trio.spawn(3, &[&cluster, "--initial-cluster-state=existing"]).expect("etcd");
-    assert!(adding.line().contains("promoted in cluster"));
-    assert_eq!(adding.end().0, Some(0));
+    trio.spawn(3, &[&cluster_flag, "--initial-cluster-state=existing"])
+        .expect("the etcd binary exists");
+    assert!(add_process.line().contains("promoted in cluster"));
+    assert_eq!(add_process.end().0, Some(0));
+
     let line = format!("member list --endpoints={}", trio.endpoint(0));
     eventually("the new member is listed as a voter", || {
-        let listed = run(&debian, &line).out;
-        let fourth = listed.lines().find(|line| line.contains(", m4, "))?;
-        (fourth.contains("started") && fourth.ends_with("false")).then_some(())
+        let member_list = run(&upstream_etcdctl, &line).out;
+        let new_member = member_list.lines().find(|line| line.contains(", m4, "))?;
+        (new_member.contains("started") && new_member.ends_with("false")).then_some(())
     });
 }
 
 #[test]
-#[ignore = "soak: a variant of another test of this file"]
-fn a_real_member_is_promoted_when_it_is_ready() {
-    added_as_a_learner_and_promoted_when_it_is_ready(Kind::Real);
+#[ignore = "soak: repeats the Mainstay test with upstream members"]
+fn promote_when_ready_promotes_upstream_learner() {
+    check_promote_when_ready(Kind::Real);
 }
 
 #[test]
-fn a_member_of_ours_is_promoted_when_it_is_ready() {
-    added_as_a_learner_and_promoted_when_it_is_ready(Kind::Ours);
+fn promote_when_ready_promotes_mainstay_learner() {
+    check_promote_when_ready(Kind::Ours);
 }
 
-/// Downgrades the cluster version by one with 3.7's command, and raises it again with our own.
+/// `downgrade` is a command of etcd 3.7, whereas `upgrade` exists only in Mainstay.
 #[test]
-fn versions_go_down_and_up_when_they_are_told_to() {
+fn downgrade_lowers_and_upgrade_finalize_raises_cluster_version() {
     let Some(trio) = Trio::start(Kind::Ours, ports()) else { return };
-    let ctl = our_program("etcdctl");
+    let etcdctl = our_program("etcdctl");
+
     // Any member accepts the commands.
-    let ask = |line: &str| run(&ctl, &format!("{line} --endpoints={}", trio.endpoint(1)));
-    let says = |line: &str, text: &str| {
-        let said = ask(line);
-        assert_eq!((said.code, said.out.trim_end()), (Some(0), text), "{line}: {}", said.err);
+    let run_etcdctl =
+        |line: &str| run(&etcdctl, &format!("{line} --endpoints={}", trio.endpoint(1)));
+    let assert_prints = |line: &str, expected: &str| {
+        let output = run_etcdctl(line);
+        assert_eq!(
+            (output.code, output.out.trim_end()),
+            (Some(0), expected),
+            "{line}: {}",
+            output.err
+        );
     };
-    let version_is = |version: &str| {
+    let wait_for_version = |version: &str| {
         eventually(version, || {
             let line = format!("cluster version: {version}\n");
-            ask("upgrade status").out.contains(&line).then_some(())
+            run_etcdctl("upgrade status").out.contains(&line).then_some(())
         });
     };
-    version_is("3.7.0");
-    let status = eventually("every member tells its versions", || {
-        let status = ask("upgrade status").out;
+
+    wait_for_version("3.7.0");
+    let status = eventually("every member reports its versions", || {
+        let status = run_etcdctl("upgrade status").out;
         (status.matches(", 3.7.5, 3.7.0, false").count() == 3).then_some(status)
     });
     assert!(!status.contains("held"), "{status}");
-    says("upgrade finalize", "The cluster version is already 3.7.0");
-    says("downgrade validate 3.6", "Downgrade validate success, cluster version 3.7");
-    says("downgrade cancel", "Downgrade cancel success, cluster version 3.7");
-    let enabled = ask("downgrade enable 3.6");
-    let version = enabled.out.trim_end().strip_prefix("Downgrade enable success, cluster version ");
-    assert!(enabled.code == Some(0) && matches!(version, Some("3.7" | "3.6")), "{enabled:?}");
-    let again = ask("downgrade enable 3.6");
-    let job = "Error: etcdserver: cluster has a downgrade job in progress";
-    let wrong = "Error: etcdserver: invalid downgrade target version";
+    assert_prints("upgrade finalize", "The cluster version is already 3.7.0");
+
+    assert_prints("downgrade validate 3.6", "Downgrade validate success, cluster version 3.7");
+    assert_prints("downgrade cancel", "Downgrade cancel success, cluster version 3.7");
+    let first_enable = run_etcdctl("downgrade enable 3.6");
+    let version =
+        first_enable.out.trim_end().strip_prefix("Downgrade enable success, cluster version ");
+    assert!(
+        first_enable.code == Some(0) && matches!(version, Some("3.7" | "3.6")),
+        "{first_enable:?}"
+    );
+
+    let second_enable = run_etcdctl("downgrade enable 3.6");
+    let in_progress_error = "Error: etcdserver: cluster has a downgrade job in progress";
+    let invalid_target_error = "Error: etcdserver: invalid downgrade target version";
     // The leader may have lowered the version already.
-    assert!([job, wrong].contains(&again.err.trim_end()), "{again:?}");
-    version_is("3.6.0");
-    let held = ask("upgrade finalize");
-    assert_eq!(held.code, Some(1));
-    assert!(held.err.contains("a downgrade to 3.6.0 is in progress"), "{held:?}");
-    says("downgrade cancel", "Downgrade cancel success, cluster version 3.6");
-    let status = ask("upgrade status").out;
+    assert!(
+        [in_progress_error, invalid_target_error].contains(&second_enable.err.trim_end()),
+        "{second_enable:?}"
+    );
+    wait_for_version("3.6.0");
+
+    let rejected_finalize = run_etcdctl("upgrade finalize");
+    assert_eq!(rejected_finalize.code, Some(1));
+    assert!(
+        rejected_finalize.err.contains("a downgrade to 3.6.0 is in progress"),
+        "{rejected_finalize:?}"
+    );
+    assert_prints("downgrade cancel", "Downgrade cancel success, cluster version 3.6");
+    let status = run_etcdctl("upgrade status").out;
     assert!(
         status.contains("held: the cluster version is held until `etcdctl upgrade finalize`"),
         "{status}"
     );
-    says("upgrade finalize", "Cluster version raised from 3.6.0 to 3.7.0");
-    version_is("3.7.0");
+
+    assert_prints("upgrade finalize", "Cluster version raised from 3.6.0 to 3.7.0");
+    wait_for_version("3.7.0");
 }
 
-/// Until its promotion, a learner accepts only few requests.
 #[test]
-fn a_learner_answers_reads_that_may_be_old() {
-    let Some(debian) = debian_etcdctl() else { return };
+fn learner_serves_only_serializable_reads_and_status_until_promoted() {
+    let Some(upstream_etcdctl) = debian_etcdctl() else { return };
     let Some(mut trio) = Trio::start(Kind::Ours, ports()) else { return };
-    let names = Names::read(&trio, &debian);
-    wait_until_stable(&trio, &names, &debian);
-    let first = trio.endpoint(0);
-    let ask = |line: &str, endpoint: &str| run(&debian, &format!("{line} --endpoints={endpoint}"));
-    assert_eq!(ask("put k v", &first).code, Some(0));
+    let member_ids = MemberIds::read(&trio, &upstream_etcdctl);
+    wait_until_stable(&trio, &member_ids, &upstream_etcdctl);
+    let first_endpoint = trio.endpoint(0);
+    let run_etcdctl = |line: &str, endpoint: &str| {
+        run(&upstream_etcdctl, &format!("{line} --endpoints={endpoint}"))
+    };
+    assert_eq!(run_etcdctl("put k v", &first_endpoint).code, Some(0));
+
     let line = format!("member add m4 --learner --peer-urls={}", trio.peer_url(3));
-    let added = ask(&line, &first).out;
-    let id = added.split_whitespace().nth(1).expect("Member ID added").to_owned();
-    let cluster = added.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=\""));
-    let cluster = cluster.expect("the cluster").trim_end_matches('"');
-    let cluster = format!("--initial-cluster={cluster}");
-    trio.spawn(3, &[&cluster, "--initial-cluster-state=existing"]).expect("ours");
-    let learner = trio.endpoint(3);
+    let add_output = run_etcdctl(&line, &first_endpoint).out;
+    let learner_id =
+        add_output.split_whitespace().nth(1).expect("the output has a member ID").to_owned();
+    let initial_cluster = add_output
+        .lines()
+        .find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=\""))
+        .expect("the output has the initial cluster")
+        .trim_end_matches('"');
+    let cluster_flag = format!("--initial-cluster={initial_cluster}");
+    trio.spawn(3, &[&cluster_flag, "--initial-cluster-state=existing"])
+        .expect("the Mainstay binary exists");
+    let learner_endpoint = trio.endpoint(3);
     eventually("the learner has caught up", || {
-        let got = ask("get k --consistency=s --command-timeout=1s", &learner);
-        (got.out == "k\nv\n").then_some(())
+        let output = run_etcdctl("get k --consistency=s --command-timeout=1s", &learner_endpoint);
+        (output.out == "k\nv\n").then_some(())
     });
-    let status = ask("endpoint status", &learner).out;
+
+    let status = run_etcdctl("endpoint status", &learner_endpoint).out;
     assert_eq!(status.split(", ").nth(5), Some("true"), "{status}");
-    for refused in ["get k", "put k w", "member list", "lease list", "alarm list", "compaction 2"] {
-        let said = ask(refused, &learner);
-        assert_eq!(said.err, "Error: etcdserver: rpc not supported for learner\n", "{refused}");
+    for unsupported_command in
+        ["get k", "put k w", "member list", "lease list", "alarm list", "compaction 2"]
+    {
+        let output = run_etcdctl(unsupported_command, &learner_endpoint);
+        assert_eq!(
+            output.err, "Error: etcdserver: rpc not supported for learner\n",
+            "{unsupported_command}"
+        );
     }
     assert_eq!(
-        ask(&format!("move-leader {id}"), &trio.endpoints()).err,
+        run_etcdctl(&format!("move-leader {learner_id}"), &trio.endpoints()).err,
         "Error: etcdserver: bad leader transferee\n"
     );
-    eventually("it is promoted", || {
+
+    eventually("the learner is promoted", || {
         // Use a member that may have to forward the request to the leader.
-        let said = ask(&format!("member promote {id}"), &trio.endpoint(1));
-        (said.code == Some(0)).then_some(())
+        let output = run_etcdctl(&format!("member promote {learner_id}"), &trio.endpoint(1));
+        (output.code == Some(0)).then_some(())
     });
-    eventually("it answers", || {
-        (ask("get k --command-timeout=1s", &learner).out == "k\nv\n").then_some(())
+    eventually("the promoted member serves linearizable reads", || {
+        (run_etcdctl("get k --command-timeout=1s", &learner_endpoint).out == "k\nv\n").then_some(())
     });
 }
 
-/// A removed member ends by itself, even if it is the leader or the member that got the request.
-/// The others continue, and the last member cannot be removed.
+/// A removed member exits even if it is the leader or the member that received the request. The
+/// last member cannot be removed.
 #[test]
-fn removed_members_end_and_the_others_go_on() {
-    let Some(debian) = debian_etcdctl() else { return };
+fn removed_member_exits_and_cluster_keeps_serving() {
+    let Some(upstream_etcdctl) = debian_etcdctl() else { return };
     let Some(mut trio) = Trio::start(Kind::Ours, ports()) else { return };
-    let names = Names::read(&trio, &debian);
-    wait_until_stable(&trio, &names, &debian);
-    let on = |trio: &Trio, n: usize, line: &str| {
-        let line = names.filled(trio, line);
-        run(&debian, &format!("{line} --endpoints={}", trio.endpoint(n)))
+    let member_ids = MemberIds::read(&trio, &upstream_etcdctl);
+    wait_until_stable(&trio, &member_ids, &upstream_etcdctl);
+
+    let run_on_member = |trio: &Trio, index: usize, line: &str| {
+        let line = member_ids.expand_placeholders(trio, line);
+        run(&upstream_etcdctl, &format!("{line} --endpoints={}", trio.endpoint(index)))
     };
-    let goes_on = |trio: &Trio, n: usize| {
-        eventually("a write is taken", || {
-            (on(trio, n, "put k v --command-timeout=1s").code == Some(0)).then_some(())
+    let wait_until_writable = |trio: &Trio, index: usize| {
+        eventually("a write succeeds", || {
+            (run_on_member(trio, index, "put k v --command-timeout=1s").code == Some(0))
+                .then_some(())
         });
     };
-    // Remove the leader through another member, then a member through itself.
-    let removed = eventually("the second member has been connected long enough", || {
-        Some(on(&trio, 1, "member remove $M1")).filter(|said| !said.err.contains("unhealthy"))
+
+    // Remove the leader through a follower.
+    let leader_removal = eventually("the second member has been connected long enough", || {
+        Some(run_on_member(&trio, 1, "member remove $M1"))
+            .filter(|output| !output.err.contains("unhealthy"))
     });
-    assert_eq!(removed.code, Some(0), "{removed:?}");
+    assert_eq!(leader_removal.code, Some(0), "{leader_removal:?}");
     assert!(trio.ended(0).success());
-    goes_on(&trio, 1);
-    let again = on(&trio, 1, "member remove $M1");
-    assert_eq!(again.err, "Error: etcdserver: member not found\n");
-    eventually("the two are connected", || {
-        (on(&trio, 1, "member remove $M2").code == Some(0)).then_some(())
+    wait_until_writable(&trio, 1);
+    let repeated_removal = run_on_member(&trio, 1, "member remove $M1");
+    assert_eq!(repeated_removal.err, "Error: etcdserver: member not found\n");
+
+    // Let a member remove itself.
+    eventually("the remaining two members are connected", || {
+        (run_on_member(&trio, 1, "member remove $M2").code == Some(0)).then_some(())
     });
     assert!(trio.ended(1).success());
-    goes_on(&trio, 2);
-    assert_eq!(on(&trio, 2, "member list").out.lines().count(), 1);
-    let last = on(&trio, 2, "member remove $M3");
-    let text = "Error: etcdserver: re-configuration failed due to not enough started members\n";
-    assert_eq!(last.err, text);
+    wait_until_writable(&trio, 2);
+
+    assert_eq!(run_on_member(&trio, 2, "member list").out.lines().count(), 1);
+    let last_member_removal = run_on_member(&trio, 2, "member remove $M3");
+    let expected_error =
+        "Error: etcdserver: re-configuration failed due to not enough started members\n";
+    assert_eq!(last_member_removal.err, expected_error);
 }
 
-/// Every member can reply to lease requests, although only the leader knows the remaining times.
+/// Only the leader knows the remaining TTLs, so followers have to forward these requests.
 #[test]
-fn leases_are_answered_by_every_member() {
-    let Some(debian) = debian_etcdctl() else { return };
+fn every_member_serves_lease_requests() {
+    let Some(upstream_etcdctl) = debian_etcdctl() else { return };
     let Some(trio) = Trio::start(Kind::Ours, ports()) else { return };
     for n in 0..3 {
-        let ask = |line: &str| run(&debian, &format!("{line} --endpoints={}", trio.endpoint(n)));
-        let granted = ask("lease grant 1000").out;
-        let id = granted.split(' ').nth(1).expect("lease ID granted").to_owned();
-        assert_eq!(ask(&format!("put k{n} v --lease={id}")).code, Some(0));
-        let renewed = ask(&format!("lease keep-alive --once {id}")).out;
-        assert_eq!(renewed, format!("lease {id} keepalived with TTL(1000)\n"));
-        let times = ask(&format!("lease timetolive --keys {id}")).out;
-        let (before, after) = times.split_once("remaining(").expect("what is left");
-        assert_eq!(before, format!("lease {id} granted with TTL(1000s), "));
-        assert!(after.ends_with(&format!("s), attached keys([k{n}])\n")), "{times}");
-        assert_eq!(ask("lease list").out.lines().count(), 2);
-        assert_eq!(ask(&format!("lease revoke {id}")).out, format!("lease {id} revoked\n"));
+        let run_etcdctl = |line: &str| {
+            run(&upstream_etcdctl, &format!("{line} --endpoints={}", trio.endpoint(n)))
+        };
+        let grant_output = run_etcdctl("lease grant 1000").out;
+        let id = grant_output.split(' ').nth(1).expect("the output has a lease ID").to_owned();
+        assert_eq!(run_etcdctl(&format!("put k{n} v --lease={id}")).code, Some(0));
+
+        let keep_alive_output = run_etcdctl(&format!("lease keep-alive --once {id}")).out;
+        assert_eq!(keep_alive_output, format!("lease {id} keepalived with TTL(1000)\n"));
+        let ttl_output = run_etcdctl(&format!("lease timetolive --keys {id}")).out;
+        let (prefix, suffix) =
+            ttl_output.split_once("remaining(").expect("the output has the remaining TTL");
+        assert_eq!(prefix, format!("lease {id} granted with TTL(1000s), "));
+        assert!(suffix.ends_with(&format!("s), attached keys([k{n}])\n")), "{ttl_output}");
+        assert_eq!(run_etcdctl("lease list").out.lines().count(), 2);
+
+        assert_eq!(run_etcdctl(&format!("lease revoke {id}")).out, format!("lease {id} revoked\n"));
         assert_eq!(
-            ask(&format!("lease timetolive {id}")).out,
+            run_etcdctl(&format!("lease timetolive {id}")).out,
             format!("lease {id} already expired\n")
         );
-        let gone = ask(&format!("lease keep-alive --once {id}"));
-        assert_eq!(gone.err, "Error: etcdserver: requested lease not found\n");
+        let failed_keep_alive = run_etcdctl(&format!("lease keep-alive --once {id}"));
+        assert_eq!(failed_keep_alive.err, "Error: etcdserver: requested lease not found\n");
     }
 }
 
-/// A member of the real etcd lacks the upgrade calls, and etcdctl explains this.
+/// Upstream members do not implement the upgrade RPCs.
 #[test]
-fn upgrade_needs_a_member_of_ours() {
+fn upgrade_status_explains_that_member_is_not_mainstay() {
     let Some(_) = debian_etcdctl() else { return };
     let Some(trio) = Trio::start(Kind::Real, ports()) else { return };
-    let said =
+    let output =
         run(&our_program("etcdctl"), &format!("upgrade status --endpoints={}", trio.endpoint(0)));
-    assert_eq!(said.code, Some(1));
-    assert!(said.err.contains("does not run Mainstay"), "{said:?}");
+    assert_eq!(output.code, Some(1));
+    assert!(output.err.contains("does not run Mainstay"), "{output:?}");
 }

@@ -1,5 +1,5 @@
-//! Our etcdutl and the real one (3.5, with `check v2store`) on directories of etcd 3.5.16, and the
-//! real etcd on directories that our etcdutl has changed.
+//! Compares Mainstay's etcdutl with upstream's (a 3.5 release that has `check v2store`) on data
+//! directories of etcd 3.5.16, and starts upstream etcd on directories that Mainstay has modified.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,78 +12,84 @@ use mainstay_interop::{
 
 use crate::patient;
 use crate::repair::last_byte_of_a_record;
+use crate::trio::CommandOutput;
 
-fn call(program: &Path, args: &[&str]) -> Output {
-    // A command with endpoints is one of etcdctl.
-    let is_client = args.iter().any(|arg| arg.starts_with("--endpoints"));
-    let mut command = if is_client { patient::etcdctl(program) } else { Command::new(program) };
-    let output = command.args(args).output();
-    output.unwrap_or_else(|e| panic!("{}: {e}", program.display()))
+fn run_tool(binary: &Path, args: &[&str]) -> Output {
+    // Only etcdctl accepts `--endpoints`.
+    let is_etcdctl = args.iter().any(|arg| arg.starts_with("--endpoints"));
+    let mut command = if is_etcdctl { patient::etcdctl(binary) } else { Command::new(binary) };
+    command.args(args).output().unwrap_or_else(|error| panic!("{}: {error}", binary.display()))
 }
 
-/// Returns the output of our etcdutl, which must succeed.
-fn run_ours(args: &[&str]) -> String {
-    let output = call(&our_program("etcdutl"), args);
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let out = text(&output.stdout);
-    let err = text(&output.stderr);
-    assert!(output.status.success(), "{args:?}: {}\n{out}{err}", output.status);
-    out
+/// Runs Mainstay's etcdutl, asserts that it succeeds, and returns its stdout.
+fn run_etcdutl_ok(args: &[&str]) -> String {
+    let output = run_tool(&our_program("etcdutl"), args);
+    let to_string = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let stdout = to_string(&output.stdout);
+    let stderr = to_string(&output.stderr);
+    assert!(output.status.success(), "{args:?}: {}\n{stdout}{stderr}", output.status);
+    stdout
 }
 
-/// Load on a member.
-struct LoadOnMember {
+/// Runs a [`Load`] from synchronous test code.
+struct BlockingLoad {
     load: Load,
     runtime: tokio::runtime::Runtime,
 }
 
-impl LoadOnMember {
-    fn new(seed: u64) -> LoadOnMember {
+impl BlockingLoad {
+    fn new(seed: u64) -> BlockingLoad {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        LoadOnMember { load: Load::new(seed, 8), runtime: runtime.expect("an event loop") }
+        BlockingLoad { load: Load::new(seed, 8), runtime: runtime.expect("build the runtime") }
     }
 
     fn write(&mut self, member: &Member, count: usize) {
-        let ran = self.runtime.block_on(self.load.run(&member.endpoint(), count, || {}));
-        ran.unwrap_or_else(|why| panic!("{why}; it logged:\n{}", member.log()));
+        let result = self.runtime.block_on(self.load.run(&member.endpoint(), count, || {}));
+        result.unwrap_or_else(|error| panic!("{error}; it logged:\n{}", member.log()));
     }
 
-    fn verify(&mut self, member: &Member, when: &str) {
-        let verified = self.runtime.block_on(self.load.verify(&member.endpoint()));
-        verified.unwrap_or_else(|why| panic!("{when}: {why}; it logged:\n{}", member.log()));
+    fn verify(&mut self, member: &Member, phase: &str) {
+        let result = self.runtime.block_on(self.load.verify(&member.endpoint()));
+        result.unwrap_or_else(|error| panic!("{phase}: {error}; it logged:\n{}", member.log()));
     }
 }
 
-/// Writes a load to the real etcd, and returns its stopped directory with the load.
-fn go_directory(directory: &Directory, count: usize) -> Option<(Start, LoadOnMember)> {
+/// Runs `count` writes against an upstream member, and stops it. Returns the member's startup
+/// options, and the workload, which can verify the data later.
+fn populate_upstream_data_dir(
+    directory: &Directory,
+    count: usize,
+) -> Option<(Start, BlockingLoad)> {
     let start =
         Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--snapshot-count=200");
     let member = start.run()?;
-    let mut world = LoadOnMember::new(11);
-    world.write(&member, count);
-    world.verify(&member, "before");
+    let mut workload = BlockingLoad::new(11);
+    workload.write(&member, count);
+    workload.verify(&member, "before");
     member.stop();
-    Some((start, world))
+    Some((start, workload))
 }
 
-pub(crate) fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a directory");
-    for entry in fs::read_dir(from).expect("a directory") {
+// RENAME copy=copy_dir_recursively
+pub(crate) fn copy(source: &Path, destination: &Path) {
+    fs::create_dir_all(destination).expect("create the directory");
+    for entry in fs::read_dir(source).expect("list the directory") {
         let path = entry.expect("an entry").path();
-        let target = to.join(path.file_name().expect("a name"));
-        match path.is_dir() {
-            true => copy(&path, &target),
-            false => drop(fs::copy(&path, &target).expect("copied")),
+        let target = destination.join(path.file_name().expect("a name"));
+        if path.is_dir() {
+            copy(&path, &target);
+        } else {
+            fs::copy(&path, &target).expect("copy the file");
         }
     }
 }
 
 #[test]
-fn commands_say_what_etcdutl_says() {
-    let Some(real) = real_program(RealProgram::NewerEtcdutl) else { return };
+fn etcdutl_output_matches_upstream() {
+    let Some(upstream_etcdutl) = real_program(RealProgram::NewerEtcdutl) else { return };
     let directory = Directory::new("etcdutl-same");
-    let Some((start, _)) = go_directory(&directory, 300) else { return };
-    let lines: &[&str] = &[
+    let Some((start, _)) = populate_upstream_data_dir(&directory, 300) else { return };
+    let command_lines: &[&str] = &[
         "check v2store --data-dir $D",
         "check v2store --data-dir /none",
         "check v2store",
@@ -93,129 +99,145 @@ fn commands_say_what_etcdutl_says() {
         "defrag --nope",
         "defrag --data-dir",
     ];
-    for line in lines {
-        let said: Vec<(Option<i32>, String, String)> = [real.clone(), our_program("etcdutl")]
-            .iter()
-            .map(|program| {
-                let dir = directory.path().join("copy");
-                let _ = fs::remove_dir_all(&dir);
-                copy(&start.data_dir, &dir);
-                let line = line.replace("$D", &dir.to_string_lossy());
-                let words: Vec<&str> = line.split(' ').collect();
-                let output = call(program, &words);
-                let err = String::from_utf8_lossy(&output.stderr).into_owned();
-                let error = err.lines().find(|line| line.starts_with("Error: "));
+
+    for line in command_lines {
+        let [upstream_output, mainstay_output] = [upstream_etcdutl.clone(), our_program("etcdutl")]
+            .map(|binary| {
+                let data_dir = directory.path().join("copy");
+                let _ = fs::remove_dir_all(&data_dir);
+                copy(&start.data_dir, &data_dir);
+
+                let line = line.replace("$D", &data_dir.to_string_lossy());
+                let args: Vec<&str> = line.split(' ').collect();
+                let output = run_tool(&binary, &args);
+
+                let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+                let error = stderr.lines().find(|line| line.starts_with("Error: "));
                 // 3.5 also prints its help to standard output, so remove it.
-                let out = String::from_utf8_lossy(&output.stdout).into_owned();
-                let out = out.split("Usage:").next().unwrap_or_default().to_owned();
-                (output.status.code(), out, error.unwrap_or_default().to_owned())
-            })
-            .collect();
-        assert_eq!(said[1], said[0], "{line}");
+                let stdout = String::from_utf8_lossy(&output.stdout);
+                let stdout_before_help = stdout.split("Usage:").next().unwrap_or_default();
+                CommandOutput {
+                    code: output.status.code(),
+                    out: stdout_before_help.to_owned(),
+                    err: error.unwrap_or_default().to_owned(),
+                }
+            });
+        assert_eq!(mainstay_output, upstream_output, "{line}");
     }
-    let version = |program: &Path| {
-        let text = String::from_utf8(call(program, &["version"]).stdout).expect("text");
+
+    let version_without_digits = |binary: &Path| {
+        let text = String::from_utf8(run_tool(binary, &["version"]).stdout).expect("valid UTF-8");
         text.chars().filter(|c| !c.is_ascii_digit()).collect::<String>()
     };
     assert_eq!(
-        version(&our_program("etcdutl")).replace("..", "."),
-        version(&real).replace("..", ".")
+        version_without_digits(&our_program("etcdutl")).replace("..", "."),
+        version_without_digits(&upstream_etcdutl).replace("..", ".")
     );
+
     for shell in ["bash", "zsh", "fish", "powershell"] {
-        assert!(call(&real, &["completion", shell]).status.success());
-        assert!(run_ours(&["completion", shell]).contains("etcdutl"));
+        assert!(run_tool(&upstream_etcdutl, &["completion", shell]).status.success());
+        assert!(run_etcdutl_ok(&["completion", shell]).contains("etcdutl"));
     }
 }
 
 #[test]
-fn go_starts_after_our_defrag() {
+fn upstream_starts_after_etcdutl_defrag() {
     let directory = Directory::new("etcdutl-defrag");
     let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
-    let (Some(ctl), Some(member)) = (real_program(RealProgram::Etcdctl), start.run()) else {
-        return;
-    };
-    let mut world = LoadOnMember::new(12);
-    world.write(&member, 400);
+    let etcdctl = real_program(RealProgram::Etcdctl);
+    let Some(member) = start.run() else { return };
+    let Some(etcdctl) = etcdctl else { return };
+
+    let mut workload = BlockingLoad::new(12);
+    workload.write(&member, 400);
     let endpoint = member.endpoint();
-    let theirs = call(&ctl, &["--endpoints", &endpoint, "endpoint", "hashkv"]);
-    let theirs = String::from_utf8(theirs.stdout).expect("text");
-    let theirs = theirs.trim().rsplit(", ").next().expect("a hash").to_owned();
+    let output = run_tool(&etcdctl, &["--endpoints", &endpoint, "endpoint", "hashkv"]);
+    let stdout = String::from_utf8(output.stdout).expect("valid UTF-8");
+    let upstream_hash = stdout.trim().rsplit(", ").next().expect("a hash").to_owned();
     member.stop();
-    let dir = start.data_dir.to_string_lossy().into_owned();
-    let db = start.data_dir.join("member/snap/db");
-    let before = fs::metadata(&db).expect("a db").len();
-    let rows = run_ours(&["dump-db", "hash", &dir]);
-    run_ours(&["defrag", "--data-dir", &dir]);
-    assert!(fs::metadata(&db).expect("a db").len() <= before);
-    assert_eq!(run_ours(&["dump-db", "hash", &dir]), rows);
-    let hash = run_ours(&["hashkv", &db.to_string_lossy()]);
-    assert_eq!(hash.split(", ").next(), Some(theirs.as_str()), "{hash}");
-    run_ours(&["verify", "--data-dir", &dir]);
+
+    let data_dir = start.data_dir.to_string_lossy().into_owned();
+    let db_path = start.data_dir.join("member/snap/db");
+    let original_size = fs::metadata(&db_path).expect("the database exists").len();
+    let original_db_hash = run_etcdutl_ok(&["dump-db", "hash", &data_dir]);
+
+    run_etcdutl_ok(&["defrag", "--data-dir", &data_dir]);
+    assert!(fs::metadata(&db_path).expect("the database exists").len() <= original_size);
+    assert_eq!(run_etcdutl_ok(&["dump-db", "hash", &data_dir]), original_db_hash);
+    let hashkv_output = run_etcdutl_ok(&["hashkv", &db_path.to_string_lossy()]);
+    assert_eq!(hashkv_output.split(", ").next(), Some(upstream_hash.as_str()), "{hashkv_output}");
+    run_etcdutl_ok(&["verify", "--data-dir", &data_dir]);
+
     for kind in [Kind::Real, Kind::Ours, Kind::Real] {
-        let member = start.with_kind(kind).run().expect("both are there");
-        world.verify(&member, "after the defragmentation");
-        world.write(&member, 50);
+        let member = start.with_kind(kind).run().expect("both binaries exist");
+        workload.verify(&member, "after the defragmentation");
+        workload.write(&member, 50);
         member.stop();
     }
 }
 
-/// Damages a directory of the real etcd and repairs it. Afterwards both implementations must be
-/// able to use it.
+/// Damages an upstream data directory and repairs it. Both implementations must then start from it.
 fn check_repair(name: &str, damage: impl Fn(&Path)) {
     let directory = Directory::new(name);
-    let Some((start, mut world)) = go_directory(&directory, 700) else { return };
+    let Some((start, mut workload)) = populate_upstream_data_dir(&directory, 700) else { return };
     damage(&start.data_dir);
-    let dir = start.data_dir.to_string_lossy().into_owned();
-    let dry = call(&our_program("etcdutl"), &["repair", "--data-dir", &dir]);
-    let out = String::from_utf8_lossy(&dry.stdout).into_owned();
-    assert_eq!(dry.status.code(), Some(1), "{out}");
-    assert!(out.contains("damaged: ") && out.contains("lost: nothing"), "{out}");
-    let out = run_ours(&["repair", "--data-dir", &dir, "--apply"]);
-    assert!(out.ends_with("repaired\n"), "{out}");
-    assert_eq!(run_ours(&["repair", "--data-dir", &dir]), "nothing is damaged\n");
+
+    let data_dir = start.data_dir.to_string_lossy().into_owned();
+    let dry_run = run_tool(&our_program("etcdutl"), &["repair", "--data-dir", &data_dir]);
+    let stdout = String::from_utf8_lossy(&dry_run.stdout).into_owned();
+    assert_eq!(dry_run.status.code(), Some(1), "{stdout}");
+    assert!(stdout.contains("damaged: ") && stdout.contains("lost: nothing"), "{stdout}");
+
+    let stdout = run_etcdutl_ok(&["repair", "--data-dir", &data_dir, "--apply"]);
+    assert!(stdout.ends_with("repaired\n"), "{stdout}");
+    assert_eq!(run_etcdutl_ok(&["repair", "--data-dir", &data_dir]), "nothing is damaged\n");
+
     for kind in [Kind::Real, Kind::Ours, Kind::Real] {
-        let member = start.with_kind(kind).run().expect("both are there");
-        world.verify(&member, "after the repair");
-        world.write(&member, 50);
+        let member = start.with_kind(kind).run().expect("both binaries exist");
+        workload.verify(&member, "after the repair");
+        workload.write(&member, 50);
         member.stop();
     }
 }
 
 #[test]
-fn go_starts_after_our_repair_of_its_log() {
-    check_repair("etcdutl-log", |dir| {
-        let wal = dir.join("member/wal/0000000000000000-0000000000000000.wal");
-        let mut bytes = fs::read(&wal).expect("a segment");
-        let used = mainstay_wal::used_len(&bytes) - 1;
-        let at = last_byte_of_a_record(&bytes, used / 2);
-        bytes[at] ^= 4;
-        fs::write(&wal, bytes).expect("written");
+fn upstream_starts_after_etcdutl_repairs_wal() {
+    check_repair("etcdutl-log", |data_dir| {
+        let wal_path = data_dir.join("member/wal/0000000000000000-0000000000000000.wal");
+        let mut bytes = fs::read(&wal_path).expect("read the WAL segment");
+        let last_used_offset = mainstay_wal::used_len(&bytes) - 1;
+        let offset = last_byte_of_a_record(&bytes, last_used_offset / 2);
+        bytes[offset] ^= 4;
+        fs::write(&wal_path, bytes).expect("write the file");
     });
 }
 
 #[test]
-fn go_starts_after_our_repair_of_its_snap() {
-    check_repair("etcdutl-snap", |dir| {
-        let names = fs::read_dir(dir.join("member/snap")).expect("a directory");
-        let mut names: Vec<PathBuf> = names.map(|name| name.expect("an entry").path()).collect();
-        names.retain(|path| path.extension().is_some_and(|e| e == "snap"));
-        let newest = names.into_iter().max().expect("a snapshot");
-        let mut bytes = fs::read(&newest).expect("a snapshot");
+fn upstream_starts_after_etcdutl_repairs_snap_file() {
+    check_repair("etcdutl-snap", |data_dir| {
+        let entries = fs::read_dir(data_dir.join("member/snap")).expect("list the directory");
+        let mut paths: Vec<PathBuf> =
+            entries.map(|entry| entry.expect("an entry").path()).collect();
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "snap"));
+        let newest_snap = paths.into_iter().max().expect("a snapshot");
+
+        let mut bytes = fs::read(&newest_snap).expect("a snapshot");
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
-        fs::write(&newest, bytes).expect("written");
+        fs::write(&newest_snap, bytes).expect("write the file");
     });
 }
 
 #[test]
-fn a_log_of_go_is_decoded_whole() {
+fn etcdutl_dump_decodes_upstream_wal_and_buckets() {
     let directory = Directory::new("etcdutl-dump");
     let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
-    let (Some(ctl), Some(member)) = (real_program(RealProgram::Etcdctl), start.run()) else {
-        return;
-    };
+    let etcdctl = real_program(RealProgram::Etcdctl);
+    let Some(member) = start.run() else { return };
+    let Some(etcdctl) = etcdctl else { return };
+
     let endpoint = member.endpoint();
-    let lines = [
+    let command_lines = [
         "put a b",
         "del a",
         "lease grant 100 ",
@@ -236,16 +258,17 @@ fn a_log_of_go_is_decoded_whole() {
         "user delete u",
         "member add m2 --peer-urls=http://127.0.0.1:1 --learner",
     ];
-    for line in lines {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let output = call(&ctl, &[&["--endpoints", &endpoint], words.as_slice()].concat());
+    for line in command_lines {
+        let args: Vec<&str> = line.split_whitespace().collect();
+        let output = run_tool(&etcdctl, &[&["--endpoints", &endpoint], args.as_slice()].concat());
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     }
     member.stop();
-    let dir = start.data_dir.to_string_lossy().into_owned();
-    let out = run_ours(&["dump-logs", "-start-index", "1", &dir]);
-    assert!(!out.contains("???"), "{out}");
-    for part in [
+
+    let data_dir = start.data_dir.to_string_lossy().into_owned();
+    let stdout = run_etcdutl_ok(&["dump-logs", "-start-index", "1", &data_dir]);
+    assert!(!stdout.contains("???"), "{stdout}");
+    for expected in [
         "conf\tmethod=ConfChangeAddNode id=",
         "conf\tmethod=ConfChangeAddLearnerNode id=",
         "norm\tmethod=PUT path=\"/0/members/",
@@ -260,77 +283,89 @@ fn a_log_of_go_is_decoded_whole() {
         "authenticate:<name:\"root\" ",
         "username:\"root\" ",
     ] {
-        assert!(out.contains(part), "{part} is missing in\n{out}");
+        assert!(stdout.contains(expected), "{expected} is missing in\n{stdout}");
     }
-    let raw = run_ours(&["dump-logs", "--raw", &dir]);
-    let entries = raw.lines().filter(|line| line.starts_with("Entry: ")).count();
-    assert!(out.contains(&format!("WAL entries: {entries}\n")), "{entries}: {out}");
-    let rows = run_ours(&["dump-db", "iterate-bucket", &dir, "authUsers", "--decode"]);
+
+    let raw_dump = run_etcdutl_ok(&["dump-logs", "--raw", &data_dir]);
+    let entry_count = raw_dump.lines().filter(|line| line.starts_with("Entry: ")).count();
+    assert!(stdout.contains(&format!("WAL entries: {entry_count}\n")), "{entry_count}: {stdout}");
+
+    let rows = run_etcdutl_ok(&["dump-db", "iterate-bucket", &data_dir, "authUsers", "--decode"]);
     assert!(rows.contains("user=\"root\", roles=[\"root\"]"), "{rows}");
     for bucket in ["key", "meta", "lease", "auth", "authRoles", "members", "cluster", "alarm"] {
-        run_ours(&["dump-db", "iterate-bucket", &dir, bucket, "--decode"]);
+        run_etcdutl_ok(&["dump-db", "iterate-bucket", &data_dir, bucket, "--decode"]);
     }
 }
 
 #[test]
-fn a_running_member_is_not_touched() {
+fn etcdutl_rejects_data_dir_of_running_member() {
     for kind in [Kind::Real, Kind::Ours] {
         let directory = Directory::new("etcdutl-busy");
         let start = Start::new(kind, &directory.path().join("m.etcd"));
         let Some(member) = start.run() else { continue };
-        let dir = start.data_dir.to_string_lossy().into_owned();
+        let data_dir = start.data_dir.to_string_lossy().into_owned();
+
         for command in ["defrag", "repair", "verify", "migrate"] {
-            let mut args = vec![command, "--data-dir", &dir, "--timeout", "200ms"];
+            let mut args = vec![command, "--data-dir", &data_dir, "--timeout", "200ms"];
             if command == "migrate" {
                 args.extend(["--target-version", "3.6"]);
             }
-            let output = call(&our_program("etcdutl"), &args);
-            let err = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert_eq!(output.status.code(), Some(1), "{command}: {err}");
-            assert!(err.contains("member/snap/db is locked"), "{command}: {err}");
+            let output = run_tool(&our_program("etcdutl"), &args);
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert_eq!(output.status.code(), Some(1), "{command}: {stderr}");
+            assert!(stderr.contains("member/snap/db is locked"), "{command}: {stderr}");
         }
+
         member.stop();
     }
 }
 
-/// Kills a cluster of three under load, and removes one member's directory. The cluster that
-/// `recover` makes from the other two must have all acknowledged data.
-fn check_recovery(make: Implementation, successors: &[Kind]) {
-    let plan = Plan::new("etcdutl-recover", &[make; 3]).flag("--snapshot-count=150");
+/// Kills a three-member cluster under load, and runs `recover` on two of its data directories. Each
+/// of the `successors` in turn must find every acknowledged write in the result.
+fn check_recovery(implementation: Implementation, successors: &[Kind]) {
+    let plan = Plan::new("etcdutl-recover", &[implementation; 3]).flag("--snapshot-count=150");
     let Some(mut cluster) = plan.start() else { return };
-    let mut world = LoadOnMember::new(21);
+
+    let mut workload = BlockingLoad::new(21);
     let endpoint = cluster.nodes[0].endpoint();
-    let killed = world.load.run(&endpoint, 400, || {
+    let load_then_kill = workload.load.run(&endpoint, 400, || {
         for node in &mut cluster.nodes {
             node.kill();
         }
     });
-    world.runtime.block_on(killed).expect("the member was there");
-    let dir = |n: usize| cluster.nodes[n].dir().to_string_lossy().into_owned();
-    let new = cluster.directory().join("recovered.etcd");
-    let to = new.to_string_lossy().into_owned();
-    let dry = call(&our_program("etcdutl"), &["recover", &dir(0), &dir(1), "--to", &to]);
-    let out = String::from_utf8_lossy(&dry.stdout).into_owned();
-    assert_eq!(dry.status.code(), Some(1), "{out}");
-    assert!(out.contains("missing: nothing else that was acknowledged: 1 of 3"), "{out}");
-    assert!(!new.exists());
-    let out = run_ours(&["recover", &dir(0), &dir(1), "--to", &to, "--apply"]);
-    eprintln!("{out}");
-    run_ours(&["verify", "--data-dir", &to]);
+    workload.runtime.block_on(load_then_kill).expect("the load succeeds");
+
+    let data_dir = |index: usize| cluster.nodes[index].dir().to_string_lossy().into_owned();
+    let recovered_dir = cluster.directory().join("recovered.etcd");
+    let target_dir = recovered_dir.to_string_lossy().into_owned();
+    let dry_run = run_tool(
+        &our_program("etcdutl"),
+        &["recover", &data_dir(0), &data_dir(1), "--to", &target_dir],
+    );
+    let stdout = String::from_utf8_lossy(&dry_run.stdout).into_owned();
+    assert_eq!(dry_run.status.code(), Some(1), "{stdout}");
+    assert!(stdout.contains("missing: nothing else that was acknowledged: 1 of 3"), "{stdout}");
+    assert!(!recovered_dir.exists());
+
+    let stdout =
+        run_etcdutl_ok(&["recover", &data_dir(0), &data_dir(1), "--to", &target_dir, "--apply"]);
+    eprintln!("{stdout}");
+    run_etcdutl_ok(&["verify", "--data-dir", &target_dir]);
+
     for kind in successors {
-        let member = Start::new(*kind, &new).run().expect("both are there");
-        world.verify(&member, "after the recovery");
-        world.write(&member, 50);
+        let member = Start::new(*kind, &recovered_dir).run().expect("both binaries exist");
+        workload.verify(&member, "after the recovery");
+        workload.write(&member, 50);
         member.stop();
     }
 }
 
 #[test]
-fn a_cluster_of_go_whose_majority_is_lost_goes_on() {
+fn etcdutl_recover_restores_upstream_cluster_after_quorum_loss() {
     check_recovery(Implementation::Go, &[Kind::Real, Kind::Ours, Kind::Real]);
 }
 
 #[test]
-fn a_cluster_of_ours_whose_majority_is_lost_goes_on() {
+fn etcdutl_recover_restores_mainstay_cluster_after_quorum_loss() {
     check_recovery(Implementation::Ours, &[Kind::Ours, Kind::Ours]);
 }

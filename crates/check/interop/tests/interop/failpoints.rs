@@ -1,5 +1,5 @@
-//! Failure points, in a build with this feature: a running member passes and counts each one, and
-//! the HTTP server replies like gofail. A normal build contains none of them.
+//! Tests a build with the `failpoints` feature: a running member hits and counts every failpoint,
+//! and its HTTP API behaves like gofail's. A normal build must contain no failpoints.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,8 @@ use mainstay_testing::http::Client;
 use mainstay_testing::own_programs;
 use mainstay_testing::{TIMEOUT, pause};
 
-/// Points that only a follower passes, when it receives a snapshot.
-const OF_A_FOLLOWER: [&str; 8] = [
+/// Failpoints that are only hit by a follower that receives a snapshot.
+const FOLLOWER_FAILPOINTS: [&str; 8] = [
     "applyAfterOpenSnapshot",
     "applyBeforeOpenSnapshot",
     "raftAfterApplySnap",
@@ -25,206 +25,227 @@ const OF_A_FOLLOWER: [&str; 8] = [
     "raftBeforeSaveSnap",
 ];
 
-/// Returns an `etcd` with failure points: built here, or the one in `MAINSTAY_FAILPOINTS_ETCD`.
+/// Builds `etcd` with failpoints, unless `MAINSTAY_FAILPOINTS_ETCD` names such a binary.
 fn failpoints_etcd() -> &'static Path {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| {
+    static BINARY: OnceLock<PathBuf> = OnceLock::new();
+    BINARY.get_or_init(|| {
         if let Some(path) = std::env::var_os("MAINSTAY_FAILPOINTS_ETCD") {
             return PathBuf::from(path);
         }
+
         let directory = own_programs::build_directory().expect("a running test has a path");
-        let build = |more| {
-            own_programs::build(env!("CARGO"), &directory, &["etcd"], more)
-                .expect("our own etcd builds");
+        let build = |cargo_args| {
+            own_programs::build(env!("CARGO"), &directory, &["etcd"], cargo_args)
+                .expect("etcd builds");
         };
-        // Build in the usual directory, so that the dependencies are shared with the normal
-        // program, and then restore the normal program.
-        let kept = directory.join("etcd-failpoints");
+
+        // Build in the usual target directory to share dependencies with the normal binary, and
+        // restore that binary afterwards.
+        let failpoints_binary = directory.join("etcd-failpoints");
         build(&["--features", "mainstay-etcd/failpoints"]);
-        std::fs::copy(directory.join("etcd"), &kept).expect("a copy");
+        std::fs::copy(directory.join("etcd"), &failpoints_binary).expect("copy the binary");
         build(&[]);
-        kept
+        failpoints_binary
     })
 }
 
-/// Member with failure points, killed on drop.
+/// A member built with failpoints. It is killed on drop.
 struct FailpointsMember {
     child: Child,
     failpoints_port: u16,
-    client: u16,
-    peer: u16,
-    log: PathBuf,
+    client_port: u16,
+    peer_port: u16,
+    log_path: PathBuf,
 }
 
 impl FailpointsMember {
-    /// Starts a member with `points` set, and with additional flags.
-    fn start(directory: &Path, name: &str, points: &str, flags: &[String]) -> FailpointsMember {
-        let (face, _) = free_ports();
+    /// Starts a member with `GOFAIL_FAILPOINTS` set to `failpoints`, and waits until it is healthy.
+    fn start(directory: &Path, name: &str, failpoints: &str, flags: &[String]) -> FailpointsMember {
+        let (failpoints_port, _) = free_ports();
         let start = Start::new(Kind::Ours, &directory.join(format!("{name}.etcd")));
-        let (client, peer) = start.ports;
-        let usual = start.command().expect("ours is there");
-        let log = directory.join(format!("{name}.log"));
-        let file = std::fs::File::create(&log).expect("a log file");
+        let (client_port, peer_port) = start.ports;
+        let normal_command = start.command().expect("the Mainstay binary exists");
+        let log_path = directory.join(format!("{name}.log"));
+        let log_file = std::fs::File::create(&log_path).expect("create the log file");
+
         let child = Command::new(failpoints_etcd())
-            .args(usual.get_args())
+            .args(normal_command.get_args())
             .args(flags)
-            .env("GOFAIL_HTTP", format!("127.0.0.1:{face}"))
-            .env("GOFAIL_FAILPOINTS", points)
+            .env("GOFAIL_HTTP", format!("127.0.0.1:{failpoints_port}"))
+            .env("GOFAIL_FAILPOINTS", failpoints)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(file)
+            .stderr(log_file)
             .spawn()
-            .expect("it starts");
-        let mut this = FailpointsMember { child, failpoints_port: face, client, peer, log };
-        this.until("healthy", |member| {
-            let health = http(member.client, "GET", "/health", "");
+            .expect("etcd starts");
+
+        let mut member =
+            FailpointsMember { child, failpoints_port, client_port, peer_port, log_path };
+        member.wait_until("healthy", |member| {
+            let health = http_request(member.client_port, "GET", "/health", "");
             health.is_some_and(|(_, body)| body.contains(r#""health":"true""#))
         });
-        this
+        member
     }
 
     fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
+        std::fs::read_to_string(&self.log_path).unwrap_or_default()
     }
 
-    /// Waits until `holds` returns true.
-    fn until(&mut self, what: &str, mut holds: impl FnMut(&mut FailpointsMember) -> bool) {
-        let patience = Instant::now() + TIMEOUT;
-        while !holds(self) {
-            assert!(Instant::now() < patience, "{what}: not so; it logged:\n{}", self.log());
+    /// Polls `condition`, and panics with the member's log on timeout.
+    fn wait_until(
+        &mut self,
+        description: &str,
+        mut condition: impl FnMut(&mut FailpointsMember) -> bool,
+    ) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition(self) {
+            assert!(Instant::now() < deadline, "timed out: {description}; log:\n{}", self.log());
             pause();
         }
     }
 
-    /// Sends a request to the HTTP server of the failure points.
+    /// Sends a request to the failpoint HTTP API, and returns the status and body.
     fn failpoints_request(&self, method: &str, path: &str, body: &str) -> (u16, String) {
-        http(self.failpoints_port, method, path, body).expect("the face answers")
+        http_request(self.failpoints_port, method, path, body).expect("the failpoint API responds")
     }
 
-    fn counts(&self) -> BTreeMap<String, u64> {
-        let (status, list) = self.failpoints_request("GET", "/", "");
+    fn hit_counts(&self) -> BTreeMap<String, u64> {
+        let (status, listing) = self.failpoints_request("GET", "/", "");
         assert_eq!(status, 200);
-        let names = list.lines().map(|line| line.split_once('=').expect("name=terms").0);
-        let count =
-            |name: &str| self.failpoints_request("GET", &format!("/{name}/count"), "").1.parse();
-        names.map(|name| (name.to_owned(), count(name).unwrap_or(0))).collect()
+
+        let names = listing.lines().map(|line| line.split_once('=').expect("name=terms").0);
+        let read_count = |name: &str| {
+            let (_, body) = self.failpoints_request("GET", &format!("/{name}/count"), "");
+            body.parse().unwrap_or(0)
+        };
+        names.map(|name| (name.to_owned(), read_count(name))).collect()
     }
 
-    fn ctl(&self, args: &[&str]) -> Output {
-        let endpoint = format!("127.0.0.1:{}", self.client);
+    fn run_etcdctl(&self, args: &[&str]) -> Output {
+        let endpoint = format!("127.0.0.1:{}", self.client_port);
         let mut command = Command::new(our_program("etcdctl"));
         command.arg("--endpoints").arg(endpoint).args(args).stdin(Stdio::null());
         command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"))
     }
 
-    fn ctl_ok(&self, args: &[&str]) -> String {
-        let told = self.ctl(args);
-        let error = String::from_utf8_lossy(&told.stderr);
-        assert!(told.status.success(), "{args:?}: {error}\n{}", self.log());
-        String::from_utf8_lossy(&told.stdout).into_owned()
+    fn run_etcdctl_ok(&self, args: &[&str]) -> String {
+        let output = self.run_etcdctl(args);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{args:?}: {stderr}\n{}", self.log());
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }
 
 impl Drop for FailpointsMember {
     fn drop(&mut self) {
-        // The process may have ended already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 /// Sends a request on a new connection, and returns status and body.
-fn http(port: u16, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
+fn http_request(port: u16, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
     let client = Client::tcp(&format!("127.0.0.1:{port}"), Duration::from_secs(60));
     let response = client.request_once(method, path, &[], body.as_bytes()).ok()?;
     Some((response.status, response.text()))
 }
 
-/// Makes a single member pass all of its failure points.
-fn pass_failpoints(member: &mut FailpointsMember) {
-    // After a hundred entries, the log in memory drops the oldest ones.
+/// Sends requests that hit every failpoint that a single-member cluster can reach.
+fn trigger_failpoints(member: &mut FailpointsMember) {
+    // The in-memory Raft log is only compacted after a hundred entries.
     for round in 0..12 {
         for key in 0..10 {
-            member.ctl_ok(&["put", &format!("k{key}"), &round.to_string()]);
+            member.run_etcdctl_ok(&["put", &format!("k{key}"), &round.to_string()]);
         }
     }
-    let granted = member.ctl_ok(&["lease", "grant", "600"]);
-    let lease = granted.split(' ').nth(1).expect("lease ID granted").to_owned();
-    member.ctl_ok(&["lease", "keep-alive", "--once", &lease]);
-    let endpoint = format!("127.0.0.1:{}", member.client);
-    let mut watching = Command::new(our_program("etcdctl"))
+
+    let grant_output = member.run_etcdctl_ok(&["lease", "grant", "600"]);
+    let lease_id = grant_output.split(' ').nth(1).expect("the output has a lease ID").to_owned();
+    member.run_etcdctl_ok(&["lease", "keep-alive", "--once", &lease_id]);
+
+    let endpoint = format!("127.0.0.1:{}", member.client_port);
+    let mut watcher = Command::new(our_program("etcdctl"))
         .args(["--endpoints", &endpoint, "watch", "k1"])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()
         .expect("a watcher starts");
-    member.until("a watcher is told", |member| {
-        member.ctl_ok(&["put", "k1", "watched"]);
-        member.counts()["beforeSendWatchResponse"] > 0
+    member.wait_until("a watch response is sent", |member| {
+        member.run_etcdctl_ok(&["put", "k1", "watched"]);
+        member.hit_counts()["beforeSendWatchResponse"] > 0
     });
-    // The process may have ended already.
-    let _ = watching.kill();
-    let _ = watching.wait();
-    member.ctl_ok(&["compaction", "30", "--physical"]);
-    member.ctl_ok(&["defrag"]);
+    // The process may have exited already.
+    let _ = watcher.kill();
+    let _ = watcher.wait();
+
+    member.run_etcdctl_ok(&["compaction", "30", "--physical"]);
+    member.run_etcdctl_ok(&["defrag"]);
 }
 
 #[test]
-#[ignore = "soak: builds a member with failure points"]
-fn every_point_is_passed_by_name() {
+#[ignore = "soak: builds etcd with failpoints"]
+fn every_failpoint_is_hit_and_counted() {
     let directory = Directory::new("failpoints");
-    let all = |terms: &str| {
-        let names = names_of_a_build();
+    let set_all_to = |terms: &str| {
+        let names = failpoint_names();
         names.iter().map(|name| format!("{name}={terms};")).collect::<String>()
     };
-    let flags = |more: &[&str]| -> Vec<String> {
-        let same = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
-        same.iter().chain(more).map(ToString::to_string).collect()
+    let flags_with = |extra_flags: &[&str]| -> Vec<String> {
+        let common_flags = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
+        common_flags.iter().chain(extra_flags).map(ToString::to_string).collect()
     };
-    let first = flags(&["--compaction-batch-limit=2"]);
-    let mut member = FailpointsMember::start(directory.path(), "m1", &all("off"), &first);
-    pass_failpoints(&mut member);
-    member.until("every point of a lone member is passed", |member| {
-        member.ctl_ok(&["put", "k", "v"]);
-        let counts = member.counts();
-        let missing = |name: &str| counts[name] == 0 && !OF_A_FOLLOWER.contains(&name);
-        !counts.keys().any(|name| missing(name))
+
+    let leader_flags = flags_with(&["--compaction-batch-limit=2"]);
+    let mut member =
+        FailpointsMember::start(directory.path(), "m1", &set_all_to("off"), &leader_flags);
+    trigger_failpoints(&mut member);
+    member.wait_until("every single-member failpoint is hit", |member| {
+        member.run_etcdctl_ok(&["put", "k", "v"]);
+        let hit_counts = member.hit_counts();
+        let is_missing = |name: &str| hit_counts[name] == 0 && !FOLLOWER_FAILPOINTS.contains(&name);
+        !hit_counts.keys().any(|name| is_missing(name))
     });
 
     // A member that joins late receives a snapshot.
-    let ports = free_ports();
-    let peer = |port| format!("http://127.0.0.1:{port}");
-    member.ctl_ok(&["member", "add", "m2", &format!("--peer-urls={}", peer(ports.1))]);
-    let both = format!("m1={},m2={}", peer(member.peer), peer(ports.1));
-    let joins = flags(&[
+    let (_, follower_port) = free_ports();
+    let follower_url = format!("http://127.0.0.1:{follower_port}");
+    let leader_url = format!("http://127.0.0.1:{}", member.peer_port);
+    member.run_etcdctl_ok(&["member", "add", "m2", &format!("--peer-urls={follower_url}")]);
+    let initial_cluster = format!("m1={leader_url},m2={follower_url}");
+    let join_flags = flags_with(&[
         "--name=m2",
-        &format!("--listen-peer-urls={}", peer(ports.1)),
-        &format!("--initial-advertise-peer-urls={}", peer(ports.1)),
-        &format!("--initial-cluster={both}"),
+        &format!("--listen-peer-urls={follower_url}"),
+        &format!("--initial-advertise-peer-urls={follower_url}"),
+        &format!("--initial-cluster={initial_cluster}"),
         "--initial-cluster-state=existing",
     ]);
-    let mut late = FailpointsMember::start(directory.path(), "m2", &all("off"), &joins);
-    late.until("every point of a follower is passed", |late| {
-        let counts = late.counts();
-        !OF_A_FOLLOWER.iter().any(|name| counts[*name] == 0)
+
+    let mut follower =
+        FailpointsMember::start(directory.path(), "m2", &set_all_to("off"), &join_flags);
+    follower.wait_until("every follower failpoint is hit", |follower| {
+        let hit_counts = follower.hit_counts();
+        !FOLLOWER_FAILPOINTS.iter().any(|name| hit_counts[*name] == 0)
     });
 }
 
 /// Returns the names of all failure points, as a running member lists them.
-fn names_of_a_build() -> &'static [String] {
+fn failpoint_names() -> &'static [String] {
     static NAMES: OnceLock<Vec<String>> = OnceLock::new();
     NAMES.get_or_init(|| {
         let directory = Directory::new("failpoints-names");
         let member = FailpointsMember::start(directory.path(), "m1", "", &[]);
-        member.counts().into_keys().collect()
+        member.hit_counts().into_keys().collect()
     })
 }
 
 #[test]
-#[ignore = "soak: builds a member with failure points"]
-fn the_face_answers_as_gofail_does() {
+#[ignore = "soak: builds etcd with failpoints"]
+fn failpoint_http_api_matches_gofail() {
     let directory = Directory::new("failpoints-face");
     let mut member = FailpointsMember::start(directory.path(), "m1", "", &[]);
+
     assert_eq!(
         member.failpoints_request("PUT", "/beforeCommit", "1*sleep(5)->off"),
         (204, String::new())
@@ -237,12 +258,14 @@ fn the_face_answers_as_gofail_does() {
         member.failpoints_request("PUT", "/failpoints", "afterCommit=off;raftBeforeSave=off").0,
         204
     );
-    let (_, list) = member.failpoints_request("GET", "/", "");
-    for line in ["afterCommit=off", "beforeCommit=1*sleep(5)->off", "raftAfterSave="] {
-        assert!(list.lines().any(|l| l == line), "{line} in {list}");
+    let (_, listing) = member.failpoints_request("GET", "/", "");
+    for expected in ["afterCommit=off", "beforeCommit=1*sleep(5)->off", "raftAfterSave="] {
+        assert!(listing.lines().any(|line| line == expected), "{expected} in {listing}");
     }
-    member.ctl_ok(&["put", "k", "v"]);
-    member.until("it is counted", |member| member.counts()["raftBeforeSave"] > 0);
+
+    member.run_etcdctl_ok(&["put", "k", "v"]);
+    member.wait_until("the hit is counted", |member| member.hit_counts()["raftBeforeSave"] > 0);
+
     assert_eq!(member.failpoints_request("DELETE", "/afterCommit", "").0, 204);
     assert_eq!(member.failpoints_request("DELETE", "/afterCommit", "").0, 400);
     assert_eq!(member.failpoints_request("GET", "/afterCommit", "").0, 404);
@@ -256,28 +279,30 @@ fn the_face_answers_as_gofail_does() {
             member.failpoints_request("PUT", &format!("/{name}"), "return(\"no space\")").0,
             204
         );
-        let told = member.ctl(&["defrag"]);
-        let error = String::from_utf8_lossy(&told.stderr);
-        assert!(!told.status.success() && error.contains("no space"), "{name}: {error}");
+        let output = member.run_etcdctl(&["defrag"]);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && stderr.contains("no space"), "{name}: {stderr}");
         assert_eq!(member.failpoints_request("DELETE", &format!("/{name}"), "").0, 204);
     }
-    member.ctl_ok(&["put", "k", "w"]);
-    member.ctl_ok(&["defrag"]);
+    member.run_etcdctl_ok(&["put", "k", "w"]);
+    member.run_etcdctl_ok(&["defrag"]);
 
-    // With `panic`, the HTTP response is sent before the process ends, and the exit code is Go's.
+    // With `panic`, the HTTP response is sent first. The process then exits with Go's panic code.
     assert_eq!(member.failpoints_request("PUT", "/raftBeforeSave", "panic"), (204, String::new()));
-    // The member may end before it replies.
-    let _ = member.ctl(&["--command-timeout=2s", "put", "k", "lost"]);
-    member.until("it ends", |member| member.child.try_wait().is_ok_and(|status| status.is_some()));
-    let status = member.child.wait().expect("our own child");
+    // The member may exit before it responds.
+    let _ = member.run_etcdctl(&["--command-timeout=2s", "put", "k", "lost"]);
+    member.wait_until("the member exits", |member| {
+        member.child.try_wait().is_ok_and(|status| status.is_some())
+    });
+    let status = member.child.wait().expect("wait for the child");
     assert_eq!(status.code(), Some(2), "{}", member.log());
     assert!(member.log().contains("failpoint panic: raftBeforeSave"), "{}", member.log());
 }
 
-/// The log of a panic must contain neither values nor passwords of the current requests.
+/// The log must not reveal the values or passwords of requests that are in flight during a panic.
 #[test]
-#[ignore = "soak: builds a member with failure points"]
-fn a_panic_tells_no_secret() {
+#[ignore = "soak: builds etcd with failpoints"]
+fn panic_log_contains_no_secrets() {
     let directory = Directory::new("failpoints-secrets");
     for (secret, name, line) in [
         ("canary-value-of-a-panic", "put", "put key canary-value-of-a-panic"),
@@ -287,38 +312,43 @@ fn a_panic_tells_no_secret() {
         let flags = ["--log-level=debug".to_owned(), "--bcrypt-cost=4".to_owned()];
         let mut member = FailpointsMember::start(directory.path(), name, "", &flags);
         if name == "login" {
-            member.ctl_ok(&["user", "add", &format!("root:{secret}")]);
-            member.ctl_ok(&["user", "grant-role", "root", "root"]);
-            member.ctl_ok(&["auth", "enable"]);
+            member.run_etcdctl_ok(&["user", "add", &format!("root:{secret}")]);
+            member.run_etcdctl_ok(&["user", "grant-role", "root", "root"]);
+            member.run_etcdctl_ok(&["auth", "enable"]);
         }
-        let point = "beforeApplyOneEntryNormal";
-        assert_eq!(member.failpoints_request("PUT", &format!("/{point}"), "panic").0, 204);
+
+        let failpoint = "beforeApplyOneEntryNormal";
+        assert_eq!(member.failpoints_request("PUT", &format!("/{failpoint}"), "panic").0, 204);
         let line = format!("--command-timeout=2s {line}");
-        // The member may end before it replies.
-        let _ = member.ctl(&line.split(' ').collect::<Vec<_>>());
-        member.until("it ends", |member| member.child.try_wait().is_ok_and(|end| end.is_some()));
+        // The member may exit before it responds.
+        let _ = member.run_etcdctl(&line.split(' ').collect::<Vec<_>>());
+        member.wait_until("the member exits", |member| {
+            member.child.try_wait().is_ok_and(|status| status.is_some())
+        });
+
         let log = member.log();
-        assert!(log.contains(&format!("failpoint panic: {point}")), "{log}");
+        assert!(log.contains(&format!("failpoint panic: {failpoint}")), "{log}");
         let mut outputs = Outputs::default();
         outputs.add("the log", log);
-        assert_eq!(outputs.find(secret), Vec::<String>::new(), "{secret} comes out");
+        assert_eq!(outputs.find(secret), Vec::<String>::new(), "{secret} was leaked");
     }
 }
 
 #[test]
-#[ignore = "soak: builds a member with failure points"]
-fn a_normal_build_knows_no_points() {
-    // Get the names first: the build with failure points temporarily replaces the normal program.
-    let names = names_of_a_build();
-    let built = std::fs::read(our_program("etcd")).expect("our own binary");
-    let has = |text: &str| built.windows(text.len()).any(|window| window == text.as_bytes());
-    assert!(has("saved snapshot"), "texts can be found in it");
-    // The compiler stores texts without gaps, so a short name may appear by chance (`after` and
-    // `CommitBeyondLog`).
-    let long = names.iter().map(String::as_str).filter(|name| name.len() > 13);
-    let long: Vec<&str> = long.chain(["GOFAIL"]).collect();
-    assert!(long.len() > 20, "{long:?}");
-    for name in long {
-        assert!(!has(name), "{name} is in a normal build");
+#[ignore = "soak: builds etcd with failpoints"]
+fn normal_build_contains_no_failpoint_names() {
+    // Get the names first, because the failpoints build temporarily replaces the normal binary.
+    let names = failpoint_names();
+    let binary = std::fs::read(our_program("etcd")).expect("read the binary");
+    let contains = |text: &str| binary.windows(text.len()).any(|window| window == text.as_bytes());
+    assert!(contains("saved snapshot"), "string literals can be found in the binary");
+
+    // String literals are stored back to back, so a short name may appear by chance. For example,
+    // `after` followed by `CommitBeyondLog` contains `afterCommit`.
+    let long_names: Vec<&str> =
+        names.iter().map(String::as_str).filter(|name| name.len() > 13).chain(["GOFAIL"]).collect();
+    assert!(long_names.len() > 20, "{long_names:?}");
+    for name in long_names {
+        assert!(!contains(name), "{name} is in a normal build");
     }
 }

@@ -8,64 +8,69 @@ use std::process::{Child, Command, Stdio};
 use mainstay_interop::{missing, tool};
 use mainstay_testing::until;
 
-/// strace attached to a process, which changes the results of system calls on one path.
+/// An attached strace process that tampers with another process's system calls until dropped.
+// RENAME Injection=SyscallFault
 pub(crate) struct Injection {
     strace: Child,
 }
 
 impl Injection {
-    /// Makes `call` of the process `pid` on `path` fail with `error`. Returns `None` after
-    /// recording that strace is missing.
+    /// Makes `syscall` on `path` fail with `error` in process `pid`. If strace is missing, records
+    /// the test as skipped and returns `None`.
     ///
     /// # Panics
-    /// strace is not allowed to attach.
-    pub(crate) fn into(pid: u32, call: &str, error: &str, path: &str) -> Option<Injection> {
-        Injection::of(pid, call, &format!("error={error}"), path)
+    /// Panics if strace is not allowed to attach.
+    // RENAME into=inject_error
+    pub(crate) fn into(pid: u32, syscall: &str, error: &str, path: &str) -> Option<Injection> {
+        Injection::of(pid, syscall, &format!("error={error}"), path)
     }
 
-    /// Applies strace's injection `what` to `call` of the process `pid` on `path`. Returns `None`
-    /// after recording that strace is missing.
+    /// Applies `action`, in the syntax of strace's `inject=`, to `syscall` on `path` in process
+    /// `pid`. If strace is missing, records the test as skipped and returns `None`.
     ///
     /// # Panics
-    /// strace is not allowed to attach.
-    pub(crate) fn of(pid: u32, call: &str, what: &str, path: &str) -> Option<Injection> {
-        Injection::attach(pid, call, what, &["-P", path])
+    /// Panics if strace is not allowed to attach.
+    // RENAME of=inject
+    pub(crate) fn of(pid: u32, syscall: &str, action: &str, path: &str) -> Option<Injection> {
+        Injection::attach(pid, syscall, action, &["-P", path])
     }
 
-    /// Kills the process `pid` when one of its threads enters `call` for the `nth` time, from 1.
-    pub(crate) fn kill_at(pid: u32, call: &str, nth: u32) -> Option<Injection> {
-        Injection::attach(pid, call, &format!("signal=KILL:when={nth}"), &[])
+    /// Kills process `pid` when one of its threads enters `syscall` for the `nth` time (1-based).
+    pub(crate) fn kill_at(pid: u32, syscall: &str, nth: u32) -> Option<Injection> {
+        Injection::attach(pid, syscall, &format!("signal=KILL:when={nth}"), &[])
     }
 
-    fn attach(pid: u32, call: &str, what: &str, filter: &[&str]) -> Option<Injection> {
+    fn attach(pid: u32, syscall: &str, action: &str, filter: &[&str]) -> Option<Injection> {
         let strace = tool("strace")?;
         let mut command = Command::new(strace);
         command
             .args(["-f", "-qq", "-o", "/dev/null", "-p", &pid.to_string()])
             .args(filter)
-            .args(["-e", &format!("trace={call}")])
-            .args(["-e", &format!("inject={call}:{what}")])
+            .args(["-e", &format!("trace={syscall}")])
+            .args(["-e", &format!("inject={syscall}:{action}")])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
         let mut strace = command.spawn().expect("strace starts");
-        until("strace holds every thread", || {
+
+        until("strace has attached to every thread", || {
             if let Ok(Some(status)) = strace.try_wait() {
-                let mut why = String::new();
-                let stderr = strace.stderr.as_mut().expect("piped");
-                // Part of the message suffices.
-                let _ = stderr.read_to_string(&mut why);
-                panic!("strace ended with {status}: {why}");
+                let mut message = String::new();
+                let stderr = strace.stderr.as_mut().expect("the output is piped");
+                // A partial message is good enough for the panic.
+                let _ = stderr.read_to_string(&mut message);
+                panic!("strace exited with {status}: {message}");
             }
             is_traced(pid)
         });
+
         Some(Injection { strace })
     }
 }
 
 impl Drop for Injection {
     fn drop(&mut self) {
-        // strace ends with the traced process, and may have ended already.
+        // strace exits with the traced process, so it may be gone already.
         let _ = self.strace.kill();
         let _ = self.strace.wait();
     }
@@ -83,28 +88,28 @@ fn is_traced(pid: u32) -> bool {
 /// Small disk in a separate mount namespace. The disk disappears with the process that holds the
 /// namespace, even if the test is killed.
 pub(crate) struct SmallDisk {
-    holder: Child,
+    namespace_holder: Child,
     path: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts a disk of this size at `directory`. Returns `None` after recording that the system
-    /// allows no mounts.
+    /// Mounts a tmpfs of the given size under `directory`. If mounting is not permitted, records
+    /// the test as skipped and returns `None`.
     ///
     /// # Panics
-    /// Mounting is not allowed although `MAINSTAY_REQUIRE_PEERS` is set.
+    /// Panics if mounting is not permitted and `MAINSTAY_REQUIRE_PEERS` is set.
     pub(crate) fn tmpfs(directory: &Path, megabytes: u64) -> Option<SmallDisk> {
         SmallDisk::mount(r#"mount -t tmpfs -o "size=$2" tmpfs "$1""#, directory, megabytes)
     }
 
-    /// Mounts a disk like [`SmallDisk::tmpfs`], with XFS, which needs 300 MB.
+    /// Like [`SmallDisk::tmpfs`], but with XFS, which needs at least 300 MB.
     pub(crate) fn xfs(directory: &Path, megabytes: u64) -> Option<SmallDisk> {
         tool("mkfs.xfs")?;
         let script = r#"truncate -s "$2" "$1.img" && mkfs.xfs -q "$1.img" && mount "$1.img" "$1""#;
         SmallDisk::mount(script, directory, megabytes)
     }
 
-    /// Mounts a disk like [`SmallDisk::tmpfs`], with ext4. A member keeps no reserve on tmpfs.
+    /// Like [`SmallDisk::tmpfs`], but with ext4. Needed because members keep no reserve on tmpfs.
     pub(crate) fn ext4(directory: &Path, megabytes: u64) -> Option<SmallDisk> {
         tool("mkfs.ext4")?;
         let script =
@@ -112,73 +117,80 @@ impl SmallDisk {
         SmallDisk::mount(script, directory, megabytes)
     }
 
-    /// Runs `script` with the mount point and the size, in a shell that stays until it is killed.
+    /// Runs `script` in a new mount namespace, with the mount point as `$1` and the size as `$2`.
+    /// The shell then blocks on its stdin, which keeps the namespace alive.
     fn mount(script: &str, directory: &Path, megabytes: u64) -> Option<SmallDisk> {
         let script = format!("{script} && echo mounted && cat");
-        let at = directory.join("disk");
-        fs::create_dir_all(&at).unwrap_or_else(|e| panic!("{}: {e}", at.display()));
+        let mount_point = directory.join("disk");
+        fs::create_dir_all(&mount_point)
+            .unwrap_or_else(|e| panic!("{}: {e}", mount_point.display()));
+
+        // Try a plain mount namespace, which needs root, and then one inside a user namespace.
         for flags in ["-m", "-rm"] {
             let mut command = Command::new("unshare");
             command
                 .args([flags, "--propagation", "private", "sh", "-c", &script, "sh"])
-                .arg(&at)
+                .arg(&mount_point)
                 .arg(format!("{megabytes}M"))
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .stderr(Stdio::null());
-            let Ok(mut holder) = command.spawn() else { continue };
-            let mut told = String::new();
-            let stdout = holder.stdout.take().expect("piped");
-            // A missing line counts as a refusal.
-            let _ = BufReader::new(stdout).read_line(&mut told);
-            if told.trim() == "mounted" {
+            let Ok(mut namespace_holder) = command.spawn() else { continue };
+
+            let mut first_line = String::new();
+            let stdout = namespace_holder.stdout.take().expect("the output is piped");
+            // If the line cannot be read, the mount counts as failed.
+            let _ = BufReader::new(stdout).read_line(&mut first_line);
+            if first_line.trim() == "mounted" {
                 // Access the disk from outside, through the holder's root directory.
-                let root = PathBuf::from(format!("/proc/{}/root", holder.id()));
-                let path = root.join(at.strip_prefix("/").expect("absolute"));
-                return Some(SmallDisk { holder, path });
+                let root = PathBuf::from(format!("/proc/{}/root", namespace_holder.id()));
+                let path = root.join(mount_point.strip_prefix("/").expect("the path is absolute"));
+                return Some(SmallDisk { namespace_holder, path });
             }
-            // The process may have ended already.
-            let _ = holder.kill();
-            let _ = holder.wait();
+
+            // The process may have exited already.
+            let _ = namespace_holder.kill();
+            let _ = namespace_holder.wait();
         }
+
         missing("the right to mount a small disk", "run the tests as root outside a container");
         None
     }
 
-    /// Returns the path of the disk.
+    /// Returns a path to the disk that works from outside its mount namespace.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    fn ballast(&self) -> PathBuf {
+    fn ballast_path(&self) -> PathBuf {
         self.path.join("ballast")
     }
 
     /// Fills the disk completely.
     ///
     /// # Panics
-    /// The disk does not fill up.
+    /// Panics if writing fails for any reason other than a full disk.
     pub(crate) fn fill(&self) {
-        let mut zeros = fs::File::open("/dev/zero").expect("every Linux has it");
-        let ballast = self.ballast();
-        let mut file = fs::File::create(&ballast).expect("there is room for a name");
+        let mut zeros = fs::File::open("/dev/zero").expect("/dev/zero exists");
+        let ballast_path = self.ballast_path();
+        let mut file = fs::File::create(&ballast_path).expect("create the ballast file");
         let error = std::io::copy(&mut zeros, &mut file).expect_err("the disk fills up");
-        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull, "{}", ballast.display());
+        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull, "{}", ballast_path.display());
     }
 
-    /// Frees the space again.
+    /// Frees the space that [`SmallDisk::fill`] used up.
     ///
     /// # Panics
-    /// The disk was not filled.
+    /// Panics if the disk was not filled.
     pub(crate) fn free_space(&self) {
-        fs::remove_file(self.ballast()).expect("the ballast is there");
+        fs::remove_file(self.ballast_path()).expect("the disk was filled");
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // The process may have ended already.
-        let _ = self.holder.kill();
-        let _ = self.holder.wait();
+        // The process may have exited already.
+        let _ = self.namespace_holder.kill();
+        let _ = self.namespace_holder.wait();
     }
 }

@@ -1,5 +1,5 @@
-//! JSON gateway, lock service and election service: sends equal requests to Mainstay and to the
-//! real etcd, and compares statuses and bodies.
+//! Tests the JSON gateway and the lock and election services by sending the same requests to
+//! Mainstay and upstream etcd, and comparing the statuses and bodies.
 //!
 //! Debian's etcd 3.5.16 is built with the major version of grpc-gateway that etcd 3.7 uses. Where
 //! the two still differ, Mainstay follows 3.7.
@@ -17,28 +17,29 @@ fn post(member: &Member, path: &str, body: &str) -> (u16, Vec<String>) {
     send_request(member, "POST", path, body)
 }
 
-fn send_request(member: &Member, verb: &str, path: &str, body: &str) -> (u16, Vec<String>) {
-    let response = http::request(&member.endpoint(), verb, path, &[], body.as_bytes());
-    let response = response.expect("an answer");
-    let text = String::from_utf8(response.body).expect("UTF-8");
+fn send_request(member: &Member, method: &str, path: &str, body: &str) -> (u16, Vec<String>) {
+    let response = http::request(&member.endpoint(), method, path, &[], body.as_bytes());
+    let response = response.expect("the request succeeds");
+    let text = String::from_utf8(response.body).expect("valid UTF-8");
     (response.status, text.lines().map(str::to_owned).collect())
 }
 
-/// Sends a POST whose response does not end. The caller hangs up by dropping the socket.
-fn open(member: &Member, path: &str, body: &str) -> TcpStream {
-    let mut socket = TcpStream::connect(member.endpoint()).expect("it listens");
-    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-    let len = body.len();
+/// Sends a POST whose response streams or blocks. Dropping the socket cancels the request.
+fn open_stream(member: &Member, path: &str, body: &str) -> TcpStream {
+    let mut socket = TcpStream::connect(member.endpoint()).expect("the client connects");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("set the timeout");
+
+    let body_len = body.len();
     let request = format!(
         "POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\
-         Content-Length: {len}\r\n\r\n{body}"
+         Content-Length: {body_len}\r\n\r\n{body}"
     );
-    socket.write_all(request.as_bytes()).expect("sent");
+    socket.write_all(request.as_bytes()).expect("send the request");
     socket
 }
 
-/// Removes the fields that differ between members.
-fn normalize(value: &mut Value) {
+/// Masks or removes the fields that differ between members.
+fn normalize_json(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             for name in ["cluster_id", "member_id", "raft_term"] {
@@ -50,19 +51,25 @@ fn normalize(value: &mut Value) {
                     *id = json!("?");
                 }
             }
-            without_older_names(fields);
-            fields.values_mut().for_each(normalize);
+            remove_legacy_error_fields(fields);
+            for field in fields.values_mut() {
+                normalize_json(field);
+            }
         }
-        Value::Array(values) => values.iter_mut().for_each(normalize),
+        Value::Array(elements) => {
+            for element in elements {
+                normalize_json(element);
+            }
+        }
         _ => {}
     }
 }
 
-/// Removes the fields of an error that the etcd project's builds of 3.5 and Mainstay add, and
-/// Debian's build lacks. Each of them repeats another field.
-fn without_older_names(fields: &mut serde_json::Map<String, Value>) {
-    if let Some(text) = fields.get("error").filter(|error| error.is_string()) {
-        assert_eq!(Some(text), fields.get("message"));
+/// Removes the error fields that Mainstay and the official 3.5 builds send but Debian's build does
+/// not. Each of them duplicates another field.
+fn remove_legacy_error_fields(fields: &mut serde_json::Map<String, Value>) {
+    if let Some(message) = fields.get("error").filter(|error| error.is_string()) {
+        assert_eq!(Some(message), fields.get("message"));
         fields.remove("error");
     }
     if let Some(code) = fields.remove("grpc_code") {
@@ -71,23 +78,23 @@ fn without_older_names(fields: &mut serde_json::Map<String, Value>) {
     }
 }
 
-/// Part of a reply to compare.
+/// How Mainstay's response is compared with upstream's.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Comparison {
-    /// The whole reply.
-    Same,
-    /// Only status and code of an error, because the text comes from a parser.
-    Code,
-    /// Mainstay's own status, which differs from 3.5.16, and the reason.
-    Newer(u16, &'static str),
+    /// The status and the whole body must match.
+    Full,
+    /// Only the status and error code must match, because the message depends on the JSON parser.
+    ErrorCode,
+    /// Mainstay must return this status and 3.5.16 must not, for the given reason.
+    ChangedStatus(u16, &'static str),
 }
 
-fn comparable(lines: &[String], how: Comparison) -> Vec<Value> {
+fn parse_for_comparison(lines: &[String], comparison: Comparison) -> Vec<Value> {
     let parse = |line: &String| serde_json::from_str(line).unwrap_or_else(|_| json!(line));
     let mut values: Vec<Value> = lines.iter().map(parse).collect();
     for value in &mut values {
-        normalize(value);
-        if how == Comparison::Code
+        normalize_json(value);
+        if comparison == Comparison::ErrorCode
             && let Some(fields) = value.as_object_mut()
         {
             fields.retain(|name, _| name == "code");
@@ -98,189 +105,211 @@ fn comparable(lines: &[String], how: Comparison) -> Vec<Value> {
 
 #[rustfmt::skip]
 const REQUESTS: &[(&str, &str, Comparison)] = &[
-    ("/v3/kv/put", r#"{"key":"YQ==","value":"MQ=="}"#, Comparison::Same),
-    ("/v3/kv/put", r#"{"key":"YQ","value":"-_8","prev_kv":true}"#, Comparison::Code),
-    ("/v3/kv/put", r#"{"key":"YQ==","value":"Mg==","prevKv":true}"#, Comparison::Same),
-    ("/v3beta/kv/put", r#"{"key":"Yg==","value":"","nope":{"a":[1,null]}}"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"YQ==","range_end":"Yw=="}"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"YQ==","rangeEnd":"Yw==","limit":"1","sort_order":"DESCEND"}"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"YQ==","range_end":"Yw==","limit":1,"sort_order":2,"sort_target":"MOD"}"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"YQ==","count_only":true} and more"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"YQ==","keys_only":true,"revision":"3"}"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"eg=="}"#, Comparison::Same),
-    ("/v3/kv/range?key=eg==", r#"{"key":"YQ=="}"#, Comparison::Same),
-    ("/v3/kv%2Frange", r#"{"key":"YQ=="}"#, Comparison::Same),
-    ("/v3/kv/range", "", Comparison::Same),
-    ("/v3/kv/range", "  ", Comparison::Same),
-    ("/v3/kv/range", "{}", Comparison::Same),
-    ("/v3/kv/range", r#"{"key":null,"limit":null}"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"YQ==","revision":"999"}"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"YQ==","sort_order":9}"#, Comparison::Newer(400, "3.7 refuses orders that it does not know")),
-    ("/v3/kv/range", r#"{"key":"YQ==","limit":"x"}"#, Comparison::Code),
-    ("/v3/kv/range", r#"{"key":"YQ==","limit":9223372036854775808}"#, Comparison::Code),
-    ("/v3/kv/range", r#"{"key":"YQ==","limit":1.5}"#, Comparison::Code),
-    ("/v3/kv/range", r#"{"key":"!"}"#, Comparison::Code),
-    ("/v3/kv/range", r#"{"key":1}"#, Comparison::Code),
-    ("/v3/kv/range", r#"{"key":"YQ==","keys_only":"true"}"#, Comparison::Code),
-    ("/v3/kv/range", "{", Comparison::Code),
-    ("/v3/kv/range", "]", Comparison::Code),
-    ("/v3/kv/range", "[]", Comparison::Code),
-    ("/v3/kv/range", "\"x\"", Comparison::Code),
-    ("/v3/kv/txn", r#"{"compare":[{"key":"YQ==","target":"VALUE","value":"Mg=="}],"success":[{"request_put":{"key":"Yw==","value":"Mw=="}},{"requestRange":{"key":"YQ=="}}],"failure":[]}"#, Comparison::Same),
-    ("/v3/kv/txn", r#"{"compare":[{"key":"eg==","target":"VERSION","version":"0"},{"key":"eg==","target":"CREATE","create_revision":0}],"success":[{"request_delete_range":{"key":"Yw==","prev_kv":true}}]}"#, Comparison::Same),
-    ("/v3/kv/txn", r#"{"compare":[{"key":"YQ==","target":"MOD","result":"LESS","mod_revision":"1"}],"failure":[{"request_txn":{"success":[{"request_put":{"key":"ZA=="}}]}}]}"#, Comparison::Same),
-    ("/v3/kv/txn", r#"{"success":[{}]}"#, Comparison::Same),
-    ("/v3/kv/deleterange", r#"{"key":"ZA==","prev_kv":true}"#, Comparison::Same),
-    ("/v3/kv/deleterange", r#"{"key":"ZA=="}"#, Comparison::Same),
-    ("/v3/kv/compaction", r#"{"revision":"3"}"#, Comparison::Same),
-    ("/v3/kv/compaction", r#"{"revision":"3"}"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"YQ==","revision":1}"#, Comparison::Same),
-    ("/v3/lease/grant", r#"{"ID":"7587","TTL":"600"}"#, Comparison::Same),
-    ("/v3/lease/grant", r#"{"ID":7587,"TTL":600}"#, Comparison::Same),
-    ("/v3/lease/leases", "{}", Comparison::Same),
-    ("/v3/kv/lease/leases", "", Comparison::Same),
-    ("/v3/kv/put", r#"{"key":"bA==","lease":"7587"}"#, Comparison::Same),
-    ("/v3/kv/put", r#"{"key":"bA==","lease":"1"}"#, Comparison::Same),
-    ("/v3/lease/timetolive", r#"{"ID":"1","keys":true}"#, Comparison::Same),
-    ("/v3/kv/lease/timetolive", r#"{"ID":"1"}"#, Comparison::Same),
-    ("/v3/lease/keepalive", r#"{"ID":"7587"}{"ID":"5"}"#, Comparison::Same),
-    ("/v3/lease/keepalive", "", Comparison::Same),
-    ("/v3/lease/keepalive", "nonsense", Comparison::Same),
-    ("/v3/lease/revoke", r#"{"ID":"7587"}"#, Comparison::Same),
-    ("/v3/kv/lease/revoke", r#"{"ID":"7587"}"#, Comparison::Same),
-    ("/v3/cluster/member/remove", r#"{"ID":"1"}"#, Comparison::Same),
-    ("/v3/cluster/member/promote", r#"{"ID":"18446744073709551615"}"#, Comparison::Same),
-    ("/v3/cluster/member/add", r#"{"peerURLs":["nonsense"]}"#, Comparison::Same),
-    ("/v3/maintenance/alarm", r#"{"action":"GET"}"#, Comparison::Same),
-    ("/v3/maintenance/alarm", r#"{"action":"DEACTIVATE","memberID":"1","alarm":"NOSPACE"}"#, Comparison::Same),
-    ("/v3/maintenance/defragment", "", Comparison::Same),
-    ("/v3/maintenance/transfer-leadership", r#"{"targetID":"1"}"#, Comparison::Same),
-    ("/v3/auth/status", "", Comparison::Same),
-    ("/v3/auth/enable", "", Comparison::Same),
-    ("/v3/auth/authenticate", r#"{"name":"a","password":"b"}"#, Comparison::Same),
-    ("/v3/auth/user/add", r#"{"name":"u","password":"p"}"#, Comparison::Same),
-    ("/v3/auth/user/add", r#"{"name":"u","password":"p"}"#, Comparison::Same),
-    ("/v3/auth/user/add", r#"{"name":"v","options":{"no_password":true}}"#, Comparison::Same),
-    ("/v3/auth/user/list", "", Comparison::Same),
-    ("/v3/auth/role/add", r#"{"name":"r"}"#, Comparison::Same),
-    ("/v3/auth/role/grant", r#"{"name":"r","perm":{"permType":"READWRITE","key":"YQ==","range_end":"Yg=="}}"#, Comparison::Same),
-    ("/v3/auth/role/get", r#"{"role":"r"}"#, Comparison::Same),
-    ("/v3/auth/user/grant", r#"{"user":"u","role":"r"}"#, Comparison::Same),
-    ("/v3/auth/user/get", r#"{"name":"u"}"#, Comparison::Same),
-    ("/v3/auth/user/revoke", r#"{"name":"u","role":"nobody"}"#, Comparison::Same),
-    ("/v3/auth/role/delete", r#"{"role":"nobody"}"#, Comparison::Same),
-    ("/v3/lock/lock", r#"{"name":"bA==","lease":"5"}"#, Comparison::Same),
-    ("/v3/lease/grant", r#"{"ID":"77","TTL":"600"}"#, Comparison::Same),
-    ("/v3/lock/lock", r#"{"name":"bG9jaw==","lease":"77"}"#, Comparison::Same),
-    ("/v3/lock/lock", r#"{"name":"bG9jaw==","lease":"77"}"#, Comparison::Same),
-    ("/v3/kv/range", r#"{"key":"bG9jaw==","range_end":"bG9jbA=="}"#, Comparison::Same),
-    ("/v3/lock/unlock", r#"{"key":"bG9jay80ZA=="}"#, Comparison::Same),
-    ("/v3/lock/unlock", r#"{"key":"bG9jay80ZA=="}"#, Comparison::Same),
-    ("/v3/lock/unlock", "", Comparison::Same),
-    ("/v3/election/leader", r#"{"name":"ZQ=="}"#, Comparison::Same),
-    ("/v3/election/campaign", r#"{"name":"ZQ==","lease":"77","value":"MQ=="}"#, Comparison::Same),
-    ("/v3/election/campaign", r#"{"name":"ZQ==","lease":"77","value":"Mg=="}"#, Comparison::Same),
-    ("/v3/election/leader", r#"{"name":"ZQ=="}"#, Comparison::Same),
-    ("/v3/election/proclaim", r#"{"leader":{"name":"ZQ==","key":"ZS80ZA==","rev":"1","lease":"77"},"value":"Mw=="}"#, Comparison::Same),
-    ("/v3/election/proclaim", r#"{"value":"Mw=="}"#, Comparison::Same),
-    ("/v3/election/resign", r#"{"leader":{"key":"ZS80ZA==","rev":"1","lease":"77"}}"#, Comparison::Same),
-    ("/v3/election/resign", "", Comparison::Same),
-    ("/v3/nowhere", "{}", Comparison::Same),
-    ("/v3/kv/range/", "{}", Comparison::Same),
-    ("/v3alpha/kv/range", "{}", Comparison::Same),
+    ("/v3/kv/put", r#"{"key":"YQ==","value":"MQ=="}"#, Comparison::Full),
+    ("/v3/kv/put", r#"{"key":"YQ","value":"-_8","prev_kv":true}"#, Comparison::ErrorCode),
+    ("/v3/kv/put", r#"{"key":"YQ==","value":"Mg==","prevKv":true}"#, Comparison::Full),
+    ("/v3beta/kv/put", r#"{"key":"Yg==","value":"","nope":{"a":[1,null]}}"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"YQ==","range_end":"Yw=="}"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"YQ==","rangeEnd":"Yw==","limit":"1","sort_order":"DESCEND"}"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"YQ==","range_end":"Yw==","limit":1,"sort_order":2,"sort_target":"MOD"}"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"YQ==","count_only":true} and more"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"YQ==","keys_only":true,"revision":"3"}"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"eg=="}"#, Comparison::Full),
+    ("/v3/kv/range?key=eg==", r#"{"key":"YQ=="}"#, Comparison::Full),
+    ("/v3/kv%2Frange", r#"{"key":"YQ=="}"#, Comparison::Full),
+    ("/v3/kv/range", "", Comparison::Full),
+    ("/v3/kv/range", "  ", Comparison::Full),
+    ("/v3/kv/range", "{}", Comparison::Full),
+    ("/v3/kv/range", r#"{"key":null,"limit":null}"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"YQ==","revision":"999"}"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"YQ==","sort_order":9}"#, Comparison::ChangedStatus(400, "3.7 rejects unknown sort orders")),
+    ("/v3/kv/range", r#"{"key":"YQ==","limit":"x"}"#, Comparison::ErrorCode),
+    ("/v3/kv/range", r#"{"key":"YQ==","limit":9223372036854775808}"#, Comparison::ErrorCode),
+    ("/v3/kv/range", r#"{"key":"YQ==","limit":1.5}"#, Comparison::ErrorCode),
+    ("/v3/kv/range", r#"{"key":"!"}"#, Comparison::ErrorCode),
+    ("/v3/kv/range", r#"{"key":1}"#, Comparison::ErrorCode),
+    ("/v3/kv/range", r#"{"key":"YQ==","keys_only":"true"}"#, Comparison::ErrorCode),
+    ("/v3/kv/range", "{", Comparison::ErrorCode),
+    ("/v3/kv/range", "]", Comparison::ErrorCode),
+    ("/v3/kv/range", "[]", Comparison::ErrorCode),
+    ("/v3/kv/range", "\"x\"", Comparison::ErrorCode),
+    ("/v3/kv/txn", r#"{"compare":[{"key":"YQ==","target":"VALUE","value":"Mg=="}],"success":[{"request_put":{"key":"Yw==","value":"Mw=="}},{"requestRange":{"key":"YQ=="}}],"failure":[]}"#, Comparison::Full),
+    ("/v3/kv/txn", r#"{"compare":[{"key":"eg==","target":"VERSION","version":"0"},{"key":"eg==","target":"CREATE","create_revision":0}],"success":[{"request_delete_range":{"key":"Yw==","prev_kv":true}}]}"#, Comparison::Full),
+    ("/v3/kv/txn", r#"{"compare":[{"key":"YQ==","target":"MOD","result":"LESS","mod_revision":"1"}],"failure":[{"request_txn":{"success":[{"request_put":{"key":"ZA=="}}]}}]}"#, Comparison::Full),
+    ("/v3/kv/txn", r#"{"success":[{}]}"#, Comparison::Full),
+    ("/v3/kv/deleterange", r#"{"key":"ZA==","prev_kv":true}"#, Comparison::Full),
+    ("/v3/kv/deleterange", r#"{"key":"ZA=="}"#, Comparison::Full),
+    ("/v3/kv/compaction", r#"{"revision":"3"}"#, Comparison::Full),
+    ("/v3/kv/compaction", r#"{"revision":"3"}"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"YQ==","revision":1}"#, Comparison::Full),
+    ("/v3/lease/grant", r#"{"ID":"7587","TTL":"600"}"#, Comparison::Full),
+    ("/v3/lease/grant", r#"{"ID":7587,"TTL":600}"#, Comparison::Full),
+    ("/v3/lease/leases", "{}", Comparison::Full),
+    ("/v3/kv/lease/leases", "", Comparison::Full),
+    ("/v3/kv/put", r#"{"key":"bA==","lease":"7587"}"#, Comparison::Full),
+    ("/v3/kv/put", r#"{"key":"bA==","lease":"1"}"#, Comparison::Full),
+    ("/v3/lease/timetolive", r#"{"ID":"1","keys":true}"#, Comparison::Full),
+    ("/v3/kv/lease/timetolive", r#"{"ID":"1"}"#, Comparison::Full),
+    ("/v3/lease/keepalive", r#"{"ID":"7587"}{"ID":"5"}"#, Comparison::Full),
+    ("/v3/lease/keepalive", "", Comparison::Full),
+    ("/v3/lease/keepalive", "nonsense", Comparison::Full),
+    ("/v3/lease/revoke", r#"{"ID":"7587"}"#, Comparison::Full),
+    ("/v3/kv/lease/revoke", r#"{"ID":"7587"}"#, Comparison::Full),
+    ("/v3/cluster/member/remove", r#"{"ID":"1"}"#, Comparison::Full),
+    ("/v3/cluster/member/promote", r#"{"ID":"18446744073709551615"}"#, Comparison::Full),
+    ("/v3/cluster/member/add", r#"{"peerURLs":["nonsense"]}"#, Comparison::Full),
+    ("/v3/maintenance/alarm", r#"{"action":"GET"}"#, Comparison::Full),
+    ("/v3/maintenance/alarm", r#"{"action":"DEACTIVATE","memberID":"1","alarm":"NOSPACE"}"#, Comparison::Full),
+    ("/v3/maintenance/defragment", "", Comparison::Full),
+    ("/v3/maintenance/transfer-leadership", r#"{"targetID":"1"}"#, Comparison::Full),
+    ("/v3/auth/status", "", Comparison::Full),
+    ("/v3/auth/enable", "", Comparison::Full),
+    ("/v3/auth/authenticate", r#"{"name":"a","password":"b"}"#, Comparison::Full),
+    ("/v3/auth/user/add", r#"{"name":"u","password":"p"}"#, Comparison::Full),
+    ("/v3/auth/user/add", r#"{"name":"u","password":"p"}"#, Comparison::Full),
+    ("/v3/auth/user/add", r#"{"name":"v","options":{"no_password":true}}"#, Comparison::Full),
+    ("/v3/auth/user/list", "", Comparison::Full),
+    ("/v3/auth/role/add", r#"{"name":"r"}"#, Comparison::Full),
+    ("/v3/auth/role/grant", r#"{"name":"r","perm":{"permType":"READWRITE","key":"YQ==","range_end":"Yg=="}}"#, Comparison::Full),
+    ("/v3/auth/role/get", r#"{"role":"r"}"#, Comparison::Full),
+    ("/v3/auth/user/grant", r#"{"user":"u","role":"r"}"#, Comparison::Full),
+    ("/v3/auth/user/get", r#"{"name":"u"}"#, Comparison::Full),
+    ("/v3/auth/user/revoke", r#"{"name":"u","role":"nobody"}"#, Comparison::Full),
+    ("/v3/auth/role/delete", r#"{"role":"nobody"}"#, Comparison::Full),
+    ("/v3/lock/lock", r#"{"name":"bA==","lease":"5"}"#, Comparison::Full),
+    ("/v3/lease/grant", r#"{"ID":"77","TTL":"600"}"#, Comparison::Full),
+    ("/v3/lock/lock", r#"{"name":"bG9jaw==","lease":"77"}"#, Comparison::Full),
+    ("/v3/lock/lock", r#"{"name":"bG9jaw==","lease":"77"}"#, Comparison::Full),
+    ("/v3/kv/range", r#"{"key":"bG9jaw==","range_end":"bG9jbA=="}"#, Comparison::Full),
+    ("/v3/lock/unlock", r#"{"key":"bG9jay80ZA=="}"#, Comparison::Full),
+    ("/v3/lock/unlock", r#"{"key":"bG9jay80ZA=="}"#, Comparison::Full),
+    ("/v3/lock/unlock", "", Comparison::Full),
+    ("/v3/election/leader", r#"{"name":"ZQ=="}"#, Comparison::Full),
+    ("/v3/election/campaign", r#"{"name":"ZQ==","lease":"77","value":"MQ=="}"#, Comparison::Full),
+    ("/v3/election/campaign", r#"{"name":"ZQ==","lease":"77","value":"Mg=="}"#, Comparison::Full),
+    ("/v3/election/leader", r#"{"name":"ZQ=="}"#, Comparison::Full),
+    ("/v3/election/proclaim", r#"{"leader":{"name":"ZQ==","key":"ZS80ZA==","rev":"1","lease":"77"},"value":"Mw=="}"#, Comparison::Full),
+    ("/v3/election/proclaim", r#"{"value":"Mw=="}"#, Comparison::Full),
+    ("/v3/election/resign", r#"{"leader":{"key":"ZS80ZA==","rev":"1","lease":"77"}}"#, Comparison::Full),
+    ("/v3/election/resign", "", Comparison::Full),
+    ("/v3/nowhere", "{}", Comparison::Full),
+    ("/v3/kv/range/", "{}", Comparison::Full),
+    ("/v3alpha/kv/range", "{}", Comparison::Full),
 ];
 
 #[test]
-fn the_same_requests_get_the_same_answers() {
+fn json_gateway_responses_match_upstream() {
     let directory = Directory::new("gateway");
-    let real = Start::new(Kind::Real, &directory.path().join("real.etcd")).run();
-    let Some(real) = real else { return };
-    let ours = Start::new(Kind::Ours, &directory.path().join("ours.etcd"));
-    let ours = ours.flag("--initial-cluster-version=3.5").run().expect("ours is always there");
-    let mut wrong = Vec::new();
-    for (path, body, how) in REQUESTS {
-        let mine = post(&ours, path, body);
-        let theirs = post(&real, path, body);
-        if let Comparison::Newer(status, why) = how {
-            assert!(mine.0 == *status && theirs.0 != *status, "{path}: {why}: {mine:?}");
+    let upstream_start = Start::new(Kind::Real, &directory.path().join("real.etcd"));
+    let Some(upstream) = upstream_start.run() else { return };
+    let mainstay = Start::new(Kind::Ours, &directory.path().join("ours.etcd"))
+        .flag("--initial-cluster-version=3.5")
+        .run()
+        .expect("the Mainstay binary exists");
+
+    let mut mismatches = Vec::new();
+    for (path, body, comparison) in REQUESTS {
+        let (mainstay_status, mainstay_lines) = post(&mainstay, path, body);
+        let (upstream_status, upstream_lines) = post(&upstream, path, body);
+        if let Comparison::ChangedStatus(status, reason) = comparison {
+            assert_eq!(mainstay_status, *status, "{path}: {reason}: {mainstay_lines:?}");
+            assert_ne!(upstream_status, *status, "{path}: {reason}");
             continue;
         }
-        let a = comparable(&mine.1, *how);
-        let b = comparable(&theirs.1, *how);
-        if (mine.0, &a) != (theirs.0, &b) {
-            wrong.push(format!("{path} {body}: {} {a:?}\n   beside {} {b:?}", mine.0, theirs.0));
+
+        let mainstay_body = parse_for_comparison(&mainstay_lines, *comparison);
+        let upstream_body = parse_for_comparison(&upstream_lines, *comparison);
+        if mainstay_status != upstream_status || mainstay_body != upstream_body {
+            mismatches.push(format!(
+                "{path} {body}: {mainstay_status} {mainstay_body:?}\n   \
+             upstream: {upstream_status} {upstream_body:?}"
+            ));
         }
     }
-    for verb in ["GET", "PUT", "OPTIONS"] {
-        let ask = |member: &Member| {
-            let (status, lines) = send_request(member, verb, "/v3/kv/range", "");
-            (status, comparable(&lines, Comparison::Same))
+
+    for method in ["GET", "PUT", "OPTIONS"] {
+        let send_range = |member: &Member| {
+            let (status, lines) = send_request(member, method, "/v3/kv/range", "");
+            (status, parse_for_comparison(&lines, Comparison::Full))
         };
-        assert_eq!(ask(&ours), ask(&real), "{verb}");
+        assert_eq!(send_range(&mainstay), send_range(&upstream), "{method}");
     }
-    assert!(wrong.is_empty(), "{} differences:\n{}", wrong.len(), wrong.join("\n"));
-    ours.stop();
-    real.stop();
+
+    assert!(mismatches.is_empty(), "{} differences:\n{}", mismatches.len(), mismatches.join("\n"));
+    mainstay.stop();
+    upstream.stop();
 }
 
-fn keys_below(member: &Member, prefix: &str) -> Vec<String> {
-    let prefix = base64(prefix);
-    let end = base64("z");
-    let body = format!(r#"{{"key":"{prefix}","range_end":"{end}","keys_only":true}}"#);
+/// Returns the base64-encoded keys from `start_key` up to `z`.
+fn list_keys_from(member: &Member, start_key: &str) -> Vec<String> {
+    let key = encode_base64(start_key);
+    let range_end = encode_base64("z");
+    let body = format!(r#"{{"key":"{key}","range_end":"{range_end}","keys_only":true}}"#);
     let (_, lines) = post(member, "/v3/kv/range", &body);
-    let answer: Value = serde_json::from_str(&lines[0]).expect("JSON");
-    let kvs = answer["kvs"].as_array().cloned().unwrap_or_default();
+
+    let response: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
+    let kvs = response["kvs"].as_array().cloned().unwrap_or_default();
     kvs.iter().map(|kv| kv["key"].as_str().expect("a key").to_owned()).collect()
 }
 
-fn base64(text: &str) -> String {
+fn encode_base64(text: &str) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::new();
+
+    let mut output = String::new();
     for chunk in text.as_bytes().chunks(3) {
-        let piece = |at: usize| u32::from(chunk.get(at).copied().unwrap_or(0));
-        let word = piece(0) << 16 | piece(1) << 8 | piece(2);
+        let byte_at = |index: usize| u32::from(chunk.get(index).copied().unwrap_or(0));
+        let bits = byte_at(0) << 16 | byte_at(1) << 8 | byte_at(2);
         for digit in 0..4 {
-            let at = (word >> (18 - 6 * digit)) & 63;
-            out.push(if digit <= chunk.len() { char::from(DIGITS[at as usize]) } else { '=' });
+            let index = (bits >> (18 - 6 * digit)) & 63;
+            output.push(if digit <= chunk.len() {
+                char::from(DIGITS[index as usize])
+            } else {
+                '='
+            });
         }
     }
-    out
+    output
 }
 
-/// A client that gives up waiting for a lock leaves no key behind. A client that releases the lock
-/// lets the next one in.
+/// Checks that a waiter's key is deleted when it disconnects, and that unlocking passes the lock to
+/// the next waiter.
 fn check_lock_handover(kind: Kind) {
     let directory = Directory::new("gateway-locks");
     let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
-    let lock = |member: &Member| {
+    let acquire_lock = |member: &Member| {
         let (status, lines) = post(member, "/v3/lock/lock", r#"{"name":"bG9jaw=="}"#);
         assert_eq!(status, 200, "{lines:?}");
-        let answer: Value = serde_json::from_str(&lines[0]).expect("JSON");
-        answer["key"].as_str().expect("a key").to_owned()
+        let response: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
+        response["key"].as_str().expect("a key").to_owned()
     };
-    let held = lock(&member);
-    let waiting = open(&member, "/v3/lock/lock", r#"{"name":"bG9jaw=="}"#);
-    until("the second waits", || keys_below(&member, "lock/").len() == 2);
-    drop(waiting);
-    until("it has gone", || keys_below(&member, "lock/") == [held.clone()]);
-    std::thread::scope(|scope| {
-        let next = scope.spawn(|| lock(&member));
-        until("the third waits", || keys_below(&member, "lock/").len() == 2);
-        let (status, _) = post(&member, "/v3/lock/unlock", &format!(r#"{{"key":"{held}"}}"#));
-        assert_eq!(status, 200);
-        let next = next.join().expect("it holds the lock now");
-        assert_eq!(keys_below(&member, "lock/"), [next]);
+
+    let holder_key = acquire_lock(&member);
+    let waiter_socket = open_stream(&member, "/v3/lock/lock", r#"{"name":"bG9jaw=="}"#);
+    until("the second client is queued", || list_keys_from(&member, "lock/").len() == 2);
+    drop(waiter_socket);
+    until("the disconnected client's key is deleted", || {
+        list_keys_from(&member, "lock/") == [holder_key.clone()]
     });
+
+    std::thread::scope(|scope| {
+        let waiter = scope.spawn(|| acquire_lock(&member));
+        until("the third client is queued", || list_keys_from(&member, "lock/").len() == 2);
+        let (status, _) = post(&member, "/v3/lock/unlock", &format!(r#"{{"key":"{holder_key}"}}"#));
+        assert_eq!(status, 200);
+        let waiter_key = waiter.join().expect("the waiter acquires the lock");
+        assert_eq!(list_keys_from(&member, "lock/"), [waiter_key]);
+    });
+
     member.stop();
 }
 
 #[test]
-fn locks_are_handed_on_by_ours() {
+fn gateway_lock_passes_to_next_waiter_on_mainstay() {
     check_lock_handover(Kind::Ours);
 }
 
 #[test]
-fn locks_are_handed_on_by_the_real_etcd() {
+fn gateway_lock_passes_to_next_waiter_on_upstream() {
     check_lock_handover(Kind::Real);
 }
 
@@ -291,58 +320,66 @@ fn check_observed_leaders(kind: Kind) {
     for lease in ["16", "17"] {
         post(&member, "/v3/lease/grant", &format!(r#"{{"ID":"{lease}","TTL":"600"}}"#));
     }
-    let mut seen = open(&member, "/v3/election/observe", r#"{"name":"ZQ=="}"#);
-    let mut text = String::new();
-    let mut value = |wanted: &str| {
-        let mut bytes = [0; 4096];
-        let wanted = format!("\"value\":\"{wanted}\"");
-        while !text.replace(' ', "").contains(&wanted) {
-            let read = seen.read(&mut bytes).expect("the stream goes on");
-            assert_ne!(read, 0, "the stream goes on after {text}");
-            text.push_str(&String::from_utf8_lossy(&bytes[..read]));
+
+    let mut observer = open_stream(&member, "/v3/election/observe", r#"{"name":"ZQ=="}"#);
+    let mut received_text = String::new();
+    let mut wait_for_value = |value: &str| {
+        let mut buffer = [0; 4096];
+        let expected = format!("\"value\":\"{value}\"");
+        while !received_text.replace(' ', "").contains(&expected) {
+            let bytes_read = observer.read(&mut buffer).expect("the stream is open");
+            assert_ne!(bytes_read, 0, "the stream closed after {received_text}");
+            received_text.push_str(&String::from_utf8_lossy(&buffer[..bytes_read]));
         }
     };
+
     let campaign = |lease: &str, value: &str| {
         let body = format!(r#"{{"name":"ZQ==","lease":"{lease}","value":"{value}"}}"#);
         let (status, lines) = post(&member, "/v3/election/campaign", &body);
         assert_eq!(status, 200, "{lines:?}");
-        let answer: Value = serde_json::from_str(&lines[0]).expect("JSON");
-        answer["leader"].clone()
+        let response: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
+        response["leader"].clone()
     };
-    let first = campaign("16", "MQ==");
-    value("MQ==");
-    let body = json!({ "leader": first, "value": "Mg==" }).to_string();
+
+    let first_leader = campaign("16", "MQ==");
+    wait_for_value("MQ==");
+    let body = json!({ "leader": first_leader, "value": "Mg==" }).to_string();
     assert_eq!(post(&member, "/v3/election/proclaim", &body).0, 200);
-    value("Mg==");
+    wait_for_value("Mg==");
+
     std::thread::scope(|scope| {
-        let next = scope.spawn(|| campaign("17", "Mw=="));
-        until("the second stands", || keys_below(&member, "e/").len() == 2);
-        let body = json!({ "leader": first }).to_string();
+        let candidate = scope.spawn(|| campaign("17", "Mw=="));
+        until("the second candidate campaigns", || list_keys_from(&member, "e/").len() == 2);
+        let body = json!({ "leader": first_leader }).to_string();
         assert_eq!(post(&member, "/v3/election/resign", &body).0, 200);
-        let next = next.join().expect("it leads now");
-        assert_eq!(next["key"], "ZS8xMQ==");
+        let second_leader = candidate.join().expect("the candidate is elected");
+        assert_eq!(second_leader["key"], "ZS8xMQ==");
     });
-    value("Mw==");
+    wait_for_value("Mw==");
+
     // A candidate that disconnects leaves the election.
-    let waiting = open(&member, "/v3/election/campaign", r#"{"name":"ZQ==","lease":"16"}"#);
-    until("the first stands again", || keys_below(&member, "e/").len() == 2);
-    drop(waiting);
-    until("it has gone", || keys_below(&member, "e/") == ["ZS8xMQ=="]);
+    let waiter_socket =
+        open_stream(&member, "/v3/election/campaign", r#"{"name":"ZQ==","lease":"16"}"#);
+    until("the former leader campaigns again", || list_keys_from(&member, "e/").len() == 2);
+    drop(waiter_socket);
+    until("the disconnected client's key is deleted", || {
+        list_keys_from(&member, "e/") == ["ZS8xMQ=="]
+    });
     member.stop();
 }
 
 #[test]
-fn leaders_are_observed_on_ours() {
+fn gateway_election_observe_reports_each_leader_on_mainstay() {
     check_observed_leaders(Kind::Ours);
 }
 
 #[test]
-fn leaders_are_observed_on_the_real_etcd() {
+fn gateway_election_observe_reports_each_leader_on_upstream() {
     check_observed_leaders(Kind::Real);
 }
 
-/// Script for a browser-like client: Node's own `WebSocket` and `fetch`, without further packages.
-const PAGE: &str = r"
+/// A browser-like client that uses only Node's built-in `WebSocket` and `fetch`.
+const BROWSER_SCRIPT: &str = r"
 const endpoint = process.env.INTEROP_ENDPOINT;
 const socket = new WebSocket(`ws://${endpoint}/v3/watch`, ['Bearer', 'nobody']);
 socket.onopen = () => {
@@ -370,23 +407,25 @@ fn check_browser_watch(kind: Kind) {
     let Some(node) = tool("node") else { return };
     let directory = Directory::new("gateway-page");
     let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
-    let page = Command::new(node)
-        .args(["--experimental-websocket", "--no-warnings", "-e", PAGE])
+
+    let output = Command::new(node)
+        .args(["--experimental-websocket", "--no-warnings", "-e", BROWSER_SCRIPT])
         .env("INTEROP_ENDPOINT", member.endpoint())
         .output()
         .expect("node runs");
-    let told = String::from_utf8_lossy(&page.stdout);
-    let wanted = "protocol Bearer\nput 200 *\nevent MQ==\nclosed true\n";
-    assert_eq!(told, wanted, "{}", String::from_utf8_lossy(&page.stderr));
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let expected = "protocol Bearer\nput 200 *\nevent MQ==\nclosed true\n";
+    assert_eq!(stdout, expected, "{}", String::from_utf8_lossy(&output.stderr));
     member.stop();
 }
 
 #[test]
-fn a_page_watches_ours() {
+fn websocket_watch_receives_event_on_mainstay() {
     check_browser_watch(Kind::Ours);
 }
 
 #[test]
-fn a_page_watches_the_real_etcd() {
+fn websocket_watch_receives_event_on_upstream() {
     check_browser_watch(Kind::Real);
 }

@@ -1,59 +1,61 @@
-//! The unmodified Go client against Mainstay, and against the real etcd to validate the tests.
+//! Runs the unmodified Go client against Mainstay, and against upstream etcd to validate the tests.
 
 use std::process::Command;
 
 use mainstay_interop::{Directory, Kind, Start, tool};
 use mainstay_testing::gate_or_soak;
 
-/// Directories with Go tests. The tests of the lock and election services need etcd's server
-/// module.
-const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go");
-const LOCK_TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go-member/v37/contests");
+/// Go tests that need only etcd's client module.
+const CLIENT_TESTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go");
+/// Go tests for the lock and election services, whose stubs are in etcd's server module.
+const LOCK_TESTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go-member/v37/contests");
 
-/// Objects of the Kubernetes scenario, unless `INTEROP_KUBE_OBJECTS` is set.
-const OBJECTS: usize = 20_000;
+/// Number of objects in the Kubernetes scenario, unless `INTEROP_KUBE_OBJECTS` is set.
+const KUBE_OBJECT_COUNT: usize = 20_000;
 
-fn go_tests_pass_on(kind: Kind, tests_in: &str, objects: usize) {
+fn run_go_tests(kind: Kind, tests_dir: &str, object_count: usize) {
     let Some(go) = tool("go") else { return };
     let directory = Directory::new("go-clients");
     let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
-    let mut tests = Command::new(go);
+
+    let mut command = Command::new(go);
     if std::env::var_os("INTEROP_KUBE_OBJECTS").is_none() {
-        tests.env("INTEROP_KUBE_OBJECTS", objects.to_string());
+        command.env("INTEROP_KUBE_OBJECTS", object_count.to_string());
     }
-    let told = tests
+    let output = command
         .args(["test", "-count=1", "-timeout=1h", "./..."])
-        .current_dir(tests_in)
+        .current_dir(tests_dir)
         .env("INTEROP_ENDPOINT", member.endpoint())
         .output()
         .expect("go starts");
-    let text = String::from_utf8_lossy(&told.stdout);
-    assert!(told.status.success(), "{text}\n{}", String::from_utf8_lossy(&told.stderr));
-    assert!(text.contains("ok"), "go must have run tests: {text}");
-    eprintln!("{text}");
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{stdout}\n{}", String::from_utf8_lossy(&output.stderr));
+    assert!(stdout.contains("ok"), "go must have run tests: {stdout}");
+    eprintln!("{stdout}");
     member.stop();
 }
 
 #[test]
-fn the_go_client_works_with_ours() {
-    go_tests_pass_on(Kind::Ours, CLIENTS, gate_or_soak(2_000, OBJECTS));
+fn go_client_tests_pass_on_mainstay() {
+    run_go_tests(Kind::Ours, CLIENT_TESTS_DIR, gate_or_soak(2_000, KUBE_OBJECT_COUNT));
 }
 
 #[test]
 #[ignore = "soak: builds etcd's server module"]
-fn etcds_stubs_of_locks_and_elections_work_with_ours() {
-    go_tests_pass_on(Kind::Ours, LOCK_TESTS, OBJECTS);
+fn go_lock_and_election_tests_pass_on_mainstay() {
+    run_go_tests(Kind::Ours, LOCK_TESTS_DIR, KUBE_OBJECT_COUNT);
 }
 
 #[test]
-#[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
-fn the_tests_themselves_hold_on_the_real_etcd() {
-    go_tests_pass_on(Kind::Real, CLIENTS, OBJECTS);
-    go_tests_pass_on(Kind::Real, LOCK_TESTS, OBJECTS);
+#[ignore = "soak: only validates the tests against upstream etcd"]
+fn go_client_and_lock_tests_pass_on_upstream() {
+    run_go_tests(Kind::Real, CLIENT_TESTS_DIR, KUBE_OBJECT_COUNT);
+    run_go_tests(Kind::Real, LOCK_TESTS_DIR, KUBE_OBJECT_COUNT);
 }
 
 #[test]
 #[ignore = "soak: takes minutes"]
-fn the_go_client_works_with_100_000_objects() {
-    go_tests_pass_on(Kind::Ours, CLIENTS, 100_000);
+fn go_client_tests_pass_with_100_000_objects() {
+    run_go_tests(Kind::Ours, CLIENT_TESTS_DIR, 100_000);
 }

@@ -1,4 +1,4 @@
-//! Our `etcd grpc-proxy` compared with the real one, and the functions that only ours has.
+//! Compares Mainstay's `etcd grpc-proxy` with upstream's, and tests the features that it adds.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -19,14 +19,14 @@ use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-/// Running proxy.
-struct Proxy {
-    running: InteractiveProcess,
+/// A running `etcd grpc-proxy` and the address that it listens on.
+struct ProxyProcess {
+    process: InteractiveProcess,
     address: String,
 }
 
 /// Starts a proxy and waits until it listens.
-fn proxy(etcd: &Path, endpoints: &str, port: u16, flags: &[&str]) -> Proxy {
+fn start_proxy(etcd: &Path, endpoints: &str, port: u16, flags: &[&str]) -> ProxyProcess {
     let address = format!("127.0.0.1:{port}");
     let mut command = Command::new(etcd);
     command
@@ -34,57 +34,62 @@ fn proxy(etcd: &Path, endpoints: &str, port: u16, flags: &[&str]) -> Proxy {
         .args(["--advertise-client-url", &address])
         .args(flags)
         .stdin(Stdio::null());
-    let running = InteractiveProcess::start(&mut command);
-    while !running.error().contains("started gRPC proxy") {}
-    Proxy { running, address }
+
+    let process = InteractiveProcess::start(&mut command);
+    while !process.error().contains("started gRPC proxy") {}
+    ProxyProcess { process, address }
 }
 
-fn ours(endpoints: &str, flags: &[&str]) -> Proxy {
-    proxy(&our_program("etcd"), endpoints, free_ports().0, flags)
+fn start_mainstay_proxy(endpoints: &str, flags: &[&str]) -> ProxyProcess {
+    start_proxy(&our_program("etcd"), endpoints, free_ports().0, flags)
 }
 
-/// Renewal of a lease that exists. The real proxy drops the response if that arrives before the
-/// proxy has counted the request, and etcdctl then waits for a third of the lease's time (etcd,
-/// `recvLoop` and `keepAliveLoop` of `grpcproxy/lease.go`).
-const RENEWAL: &str = "lease keep-alive $LEASE --once";
+/// Renews an existing lease. This is flaky through the upstream proxy, which drops a response that
+/// arrives before it has counted the request. etcdctl then waits for a third of the TTL (see
+/// `recvLoop` and `keepAliveLoop` in etcd's `grpcproxy/lease.go`).
+const KEEP_ALIVE_COMMAND: &str = "lease keep-alive $LEASE --once";
 
-/// Runs the steps through a proxy of this program, in front of a new real etcd. Steps with the line
-/// `direct` go to the member.
+/// Runs `steps` through the proxy of the binary `etcd`, in front of a new upstream member. Steps
+/// whose command line is `bypass_line` go directly to the member.
 fn run_through_proxy(
     etcd: &Path,
-    ctl: &Path,
+    etcdctl: &Path,
     ports: [(u16, u16); 2],
     steps: &[Step],
-    direct: Option<&str>,
+    bypass_line: Option<&str>,
 ) -> Option<Vec<StepOutput>> {
-    let mut session = Session::new(ctl, Kind::Real, ports[0])?;
-    let proxy = proxy(etcd, &format!("127.0.0.1:{}", ports[0].0), ports[1].0, &[]);
+    let [member_ports, (proxy_port, _)] = ports;
+    let mut session = Session::new(etcdctl, Kind::Real, member_ports)?;
+    let proxy = start_proxy(etcd, &format!("127.0.0.1:{}", session.port()), proxy_port, &[]);
     let endpoints: &'static str = proxy.address.clone().leak();
-    let steps = steps.iter().cloned().map(|mut step| {
-        if direct != Some(&step.line) {
+
+    let mut outputs = Vec::new();
+    for mut step in steps.iter().cloned() {
+        if bypass_line != Some(&step.line) {
             step.env.push(("ETCDCTL_ENDPOINTS", endpoints));
         }
-        step
-    });
-    Some(steps.map(|step| session.step(&step)).collect())
+        outputs.push(session.step(&step));
+    }
+    Some(outputs)
 }
 
 #[test]
-fn etcdctl_is_told_what_the_real_proxy_tells_it() {
-    let (Some(real), Some(ctl)) =
-        (real_program(RealProgram::Etcd), real_program(RealProgram::Etcdctl))
+fn grpc_proxy_responses_match_upstream() {
+    let [Some(upstream_etcd), Some(etcdctl)] =
+        [RealProgram::Etcd, RealProgram::Etcdctl].map(real_program)
     else {
         return;
     };
-    const TXN: &str = "value(\"a\") = \"2\"\n\nput b 3\nget a\n\nput b 4\n\n";
+
+    const TXN_INPUT: &str = "value(\"a\") = \"2\"\n\nput b 3\nget a\n\nput b 4\n\n";
     let steps = [
         step("put a 1 -w json"),
         step("get a --consistency s"),
         step("put a 2 --prev-kv"),
         step("get a --consistency s -w json"),
         step("get a --prefix -w fields"),
-        step_with_input("txn -w json", TXN),
-        step_with_input("txn", TXN),
+        step_with_input("txn -w json", TXN_INPUT),
+        step_with_input("txn", TXN_INPUT),
         step("get b --consistency s"),
         step("del a --prev-kv"),
         step("get a --consistency s -w json"),
@@ -95,7 +100,7 @@ fn etcdctl_is_told_what_the_real_proxy_tells_it() {
         step("lease grant 1000"),
         step("put l x --lease=$LEASE"),
         step("lease timetolive $LEASE --keys"),
-        step(RENEWAL),
+        step(KEEP_ALIVE_COMMAND),
         step("lease revoke $LEASE"),
         step("lease keep-alive --once $LEASE"),
         step("get l -w json"),
@@ -108,196 +113,239 @@ fn etcdctl_is_told_what_the_real_proxy_tells_it() {
         step("user list"),
         step("alarm list"),
     ];
+
     let ports = [free_ports(), free_ports()];
-    let Some(wanted) = run_through_proxy(&real, &ctl, ports, &steps, Some(RENEWAL)) else { return };
-    let got = run_through_proxy(&our_program("etcd"), &ctl, ports, &steps, None)
-        .expect("ours is never missing");
-    for (wanted, got) in wanted.iter().zip(&got) {
-        assert_eq!(got, wanted);
+    let Some(upstream_outputs) =
+        run_through_proxy(&upstream_etcd, &etcdctl, ports, &steps, Some(KEEP_ALIVE_COMMAND))
+    else {
+        return;
+    };
+    let mainstay_outputs = run_through_proxy(&our_program("etcd"), &etcdctl, ports, &steps, None)
+        .expect("the Mainstay binary exists");
+    for (upstream, mainstay) in upstream_outputs.iter().zip(&mainstay_outputs) {
+        assert_eq!(mainstay, upstream);
     }
 }
 
-/// Watch stream, and the channel for its requests.
-struct Watch {
+/// Both directions of a `Watch` RPC.
+struct WatchStream {
     requests: UnboundedSender<pb::WatchRequest>,
     responses: tonic::Streaming<pb::WatchResponse>,
 }
 
-impl Watch {
-    async fn begin(client: &Client, key: &str) -> Watch {
-        let (asks, asked) = tokio::sync::mpsc::unbounded_channel();
+impl WatchStream {
+    /// Opens a stream, and waits until a watcher for `key` has been created on it.
+    async fn open(client: &Client, key: &str) -> WatchStream {
+        let (requests, receiver) = tokio::sync::mpsc::unbounded_channel();
         let key = key.to_owned().into();
         let create = pb::WatchCreateRequest { key, ..Default::default() };
         let request_union = Some(RequestUnion::CreateRequest(create));
-        asks.send(pb::WatchRequest { request_union }).expect("nobody has closed it");
-        let answers = client.watch().watch(UnboundedReceiverStream::new(asked)).await;
+        requests.send(pb::WatchRequest { request_union }).expect("the channel is open");
+
+        let response = client.watch().watch(UnboundedReceiverStream::new(receiver)).await;
         let mut watch =
-            Watch { requests: asks, responses: answers.expect("a stream").into_inner() };
+            WatchStream { requests, responses: response.expect("the stream opens").into_inner() };
         assert!(watch.next().await.created);
         watch
     }
 
     async fn next(&mut self) -> pb::WatchResponse {
-        let answer = tokio::time::timeout(TIMEOUT, self.responses.message()).await;
-        answer.expect("in time").expect("the stream goes on").expect("the stream goes on")
+        let response = tokio::time::timeout(TIMEOUT, self.responses.message()).await;
+        response.expect("no timeout").expect("the stream has no error").expect("the stream is open")
     }
 }
 
+/// Retries a put until it succeeds, and returns its revision.
 async fn put(client: &Client, key: &str) -> i64 {
     let request = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
-    let end = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match client.kv().put(request.clone()).await {
-            Ok(answer) => return answer.into_inner().header.expect("always").revision,
-            Err(error) => assert!(Instant::now() < end, "{error}"),
+            Ok(response) => {
+                return response.into_inner().header.expect("responses have a header").revision;
+            }
+            Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
     }
 }
 
-async fn metric(proxy: &Proxy, name: &str) -> u64 {
+async fn read_proxy_metric(proxy: &ProxyProcess, name: &str) -> u64 {
     let options = patient::options();
-    let text = mainstay_client::http_get(&proxy.address, &options, "/proxy/metrics").await;
-    let text = text.expect("an answer");
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no {name} in {text}")).parse().expect("a number")
+    let text = mainstay_client::http_get(&proxy.address, &options, "/proxy/metrics")
+        .await
+        .expect("the request succeeds");
+    let value = text.lines().find_map(|value| value.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("no {name} in {text}")).parse().expect("a number")
 }
 
 #[tokio::test]
-async fn watchers_share_a_watch_and_outlive_the_member_behind_it() {
+async fn grpc_proxy_coalesces_watchers_and_resumes_after_member_restart() {
     let directory = Directory::new("grpc-proxy-watch");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let proxy = ours(&member.endpoint(), &[]);
-    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
+    let member = start.run().expect("the Mainstay binary exists");
+    let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
+    let client =
+        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+
     let mut watches = Vec::new();
     for _ in 0..3 {
-        watches.push(Watch::begin(&client, "k").await);
+        watches.push(WatchStream::open(&client, "k").await);
     }
-    assert_eq!(metric(&proxy, "etcd_grpc_proxy_watchers_coalescing_total").await, 2);
+    assert_eq!(read_proxy_metric(&proxy, "etcd_grpc_proxy_watchers_coalescing_total").await, 2);
+
     let mut revisions = vec![put(&client, "k").await];
     member.kill();
-    let member = start.run().expect("ours is never missing");
+    let member = start.run().expect("the Mainstay binary exists");
     revisions.push(put(&client, "k").await);
     revisions.push(put(&client, "k").await);
+
     for watch in &mut watches {
-        let mut seen = Vec::new();
-        while seen.len() < revisions.len() {
+        let mut event_revisions = Vec::new();
+        while event_revisions.len() < revisions.len() {
             let events = watch.next().await.events;
-            seen.extend(events.iter().map(|event| event.kv.as_ref().expect("a key").mod_revision));
+            event_revisions.extend(
+                events
+                    .iter()
+                    .map(|event| event.kv.as_ref().expect("events have a kv").mod_revision),
+            );
         }
-        assert_eq!(seen, revisions);
+        assert_eq!(event_revisions, revisions);
     }
-    // The progress response means that all events up to this revision have arrived. The cluster
-    // replies only then, so the request is repeated, as Kubernetes does.
-    let newest = put(&client, "other").await;
-    let end = Instant::now() + TIMEOUT;
+
+    // A progress response promises that all events up to its revision were delivered. The cluster
+    // ignores the request until that is true, so repeat it, as Kubernetes does.
+    let latest_revision = put(&client, "other").await;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let request_union = Some(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-        watches[0].requests.send(pb::WatchRequest { request_union }).expect("it is open");
-        let answer = tokio::time::timeout(Duration::from_millis(100), watches[0].next()).await;
-        if let Ok(answer) = answer {
-            assert!(answer.events.is_empty() && answer.watch_id == -1, "{answer:?}");
-            if answer.header.expect("always").revision >= newest {
+        watches[0].requests.send(pb::WatchRequest { request_union }).expect("the channel is open");
+        let response = tokio::time::timeout(Duration::from_millis(100), watches[0].next()).await;
+        if let Ok(response) = response {
+            assert!(response.events.is_empty() && response.watch_id == -1, "{response:?}");
+            if response.header.expect("responses have a header").revision >= latest_revision {
                 break;
             }
         }
-        assert!(Instant::now() < end, "it never says {newest}");
+        assert!(Instant::now() < deadline, "progress never reached revision {latest_revision}");
     }
+
     member.stop();
 }
 
 #[tokio::test]
-async fn requests_that_are_sent_together_are_answered_in_their_order() {
+async fn grpc_proxy_responds_to_pipelined_watch_requests_in_order() {
     let directory = Directory::new("grpc-proxy-order");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let proxy = ours(&member.endpoint(), &[]);
-    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
-    let mut watch = Watch::begin(&client, "k").await;
-    let create = pb::WatchCreateRequest { key: "a".into(), watch_id: 7, ..Default::default() };
-    let create = RequestUnion::CreateRequest(create);
+    let member = start.run().expect("the Mainstay binary exists");
+    let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
+    let client =
+        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+    let mut watch = WatchStream::open(&client, "k").await;
+
+    let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
+        key: "a".into(),
+        watch_id: 7,
+        ..Default::default()
+    });
     let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 7 });
-    // Only the first request needs the cluster. The second one has an id that is in use.
+    // Only the first request has to wait for the cluster. The second one reuses its watch ID.
     for request in [create.clone(), create, cancel] {
-        watch.requests.send(pb::WatchRequest { request_union: Some(request) }).expect("it is open");
+        watch
+            .requests
+            .send(pb::WatchRequest { request_union: Some(request) })
+            .expect("the channel is open");
     }
+
     for expected in [(7, true, false), (-1, true, true), (7, false, true)] {
-        let answer = watch.next().await;
-        assert_eq!((answer.watch_id, answer.created, answer.canceled), expected);
+        let response = watch.next().await;
+        assert_eq!((response.watch_id, response.created, response.canceled), expected);
     }
     member.stop();
 }
 
 #[tokio::test]
-async fn slow_watchers_miss_nothing_and_delay_no_others() {
+async fn grpc_proxy_slow_watcher_misses_no_events_and_blocks_no_other_watcher() {
     let directory = Directory::new("grpc-proxy-late");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let proxy = ours(&member.endpoint(), &[]);
-    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
-    let late = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
-    let mut late = Watch::begin(&late, "k").await;
-    let mut prompt = Watch::begin(&client, "k").await;
-    // The events exceed the client's window and the proxy's queue for this client.
+    let member = start.run().expect("the Mainstay binary exists");
+    let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
+    let client =
+        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+    let slow_client =
+        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+    let mut slow_watch = WatchStream::open(&slow_client, "k").await;
+    let mut fast_watch = WatchStream::open(&client, "k").await;
+
+    // The events overflow both the slow client's flow-control window and its queue in the proxy.
     let value = bytes::Bytes::from(vec![7; 1 << 20]);
     let mut revisions = Vec::new();
     for _ in 0..32 {
         let key = "k".into();
         let value = value.clone();
-        let put = pb::PutRequest { key, value, ..Default::default() };
-        let answer = client.kv().put(put).await.expect("put").into_inner();
-        revisions.push(answer.header.expect("always").revision);
-        let event = prompt.next().await.events.remove(0);
-        assert_eq!(event.kv.expect("a key").mod_revision, revisions[revisions.len() - 1]);
+        let request = pb::PutRequest { key, value, ..Default::default() };
+        let response = client.kv().put(request).await.expect("the put succeeds").into_inner();
+        revisions.push(response.header.expect("responses have a header").revision);
+        let event = fast_watch.next().await.events.remove(0);
+        assert_eq!(
+            event.kv.expect("events have a kv").mod_revision,
+            revisions[revisions.len() - 1]
+        );
     }
-    let mut seen = Vec::new();
-    while seen.len() < revisions.len() {
-        let events = late.next().await.events;
-        seen.extend(events.iter().map(|event| event.kv.as_ref().expect("a key").mod_revision));
+
+    let mut event_revisions = Vec::new();
+    while event_revisions.len() < revisions.len() {
+        let events = slow_watch.next().await.events;
+        event_revisions.extend(
+            events.iter().map(|event| event.kv.as_ref().expect("events have a kv").mod_revision),
+        );
     }
-    assert_eq!(seen, revisions);
+    assert_eq!(event_revisions, revisions);
 }
 
-/// Returns the value of a member's gauge.
-fn gauge(member: &Member, name: &str) -> u64 {
-    let text = member.http_get("/metrics").expect("it answers");
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no {name}")).parse().expect("a number")
+fn read_member_gauge(member: &Member, name: &str) -> u64 {
+    let text = member.http_get("/metrics").expect("fetch the metrics");
+    let value = text.lines().find_map(|value| value.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("no {name}")).parse().expect("a number")
 }
 
 #[tokio::test]
-async fn thousands_of_watchers_come_back_with_the_member_and_leave_nothing_behind() {
-    const COUNT: usize = 5_000;
+async fn grpc_proxy_restores_5000_watchers_after_restart_and_frees_them_on_close() {
+    const WATCHER_COUNT: usize = 5_000;
     let directory = Directory::new("grpc-proxy-many");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let proxy = ours(&member.endpoint(), &[]);
-    let client = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
-    let mut watch = Watch::begin(&client, "0").await;
-    for n in 1..COUNT {
+    let member = start.run().expect("the Mainstay binary exists");
+    let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
+    let client =
+        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+
+    let mut watch = WatchStream::open(&client, "0").await;
+    for n in 1..WATCHER_COUNT {
         let create = pb::WatchCreateRequest { key: n.to_string().into(), ..Default::default() };
         let request_union = Some(RequestUnion::CreateRequest(create));
-        watch.requests.send(pb::WatchRequest { request_union }).expect("it is open");
+        watch.requests.send(pb::WatchRequest { request_union }).expect("the channel is open");
     }
-    for _ in 1..COUNT {
+    for _ in 1..WATCHER_COUNT {
         assert!(watch.next().await.created);
     }
+
     member.kill();
-    let member = start.run().expect("ours is never missing");
-    for n in [0, 1, COUNT / 2, COUNT - 1] {
+    let member = start.run().expect("the Mainstay binary exists");
+    for n in [0, 1, WATCHER_COUNT / 2, WATCHER_COUNT - 1] {
         let revision = put(&client, &n.to_string()).await;
-        let event = watch.next().await.events.remove(0).kv.expect("a key");
-        assert_eq!((&event.key[..], event.mod_revision), (n.to_string().as_bytes(), revision));
+        let kv = watch.next().await.events.remove(0).kv.expect("events have a kv");
+        assert_eq!((&kv.key[..], kv.mod_revision), (n.to_string().as_bytes(), revision));
     }
-    let end = Instant::now() + TIMEOUT;
-    while gauge(&member, "etcd_debugging_mvcc_watcher_total") != COUNT as u64 {
-        assert!(Instant::now() < end, "the member never has {COUNT} watchers");
+
+    let deadline = Instant::now() + TIMEOUT;
+    while read_member_gauge(&member, "etcd_debugging_mvcc_watcher_total") != WATCHER_COUNT as u64 {
+        assert!(Instant::now() < deadline, "the member never has {WATCHER_COUNT} watchers");
         tokio::time::sleep(Duration::from_millis(3)).await;
     }
+
     drop(watch);
     for name in ["etcd_debugging_mvcc_watcher_total", "etcd_debugging_mvcc_watch_stream_total"] {
-        while gauge(&member, name) > 0 {
-            assert!(Instant::now() < end, "{name} stays");
+        while read_member_gauge(&member, name) > 0 {
+            assert!(Instant::now() < deadline, "{name} did not drop to zero");
             // The client's connection is driven by this thread, too, so yield to it.
             tokio::time::sleep(Duration::from_millis(3)).await;
         }
@@ -305,62 +353,79 @@ async fn thousands_of_watchers_come_back_with_the_member_and_leave_nothing_behin
     member.stop();
 }
 
-/// All clients share the proxy's connection to the member, which closes connections that send
-/// floods.
+/// All clients share the proxy's connection to the member, and the member closes a connection that
+/// floods it. The proxy must therefore not pass on one client's flood.
 #[tokio::test]
-async fn a_client_without_manners_ends_nobody_elses_calls() {
-    const RENEWALS: usize = 10_000;
+async fn grpc_proxy_keeps_member_connection_during_client_flood() {
+    const RENEWAL_COUNT: usize = 10_000;
     let directory = Directory::new("grpc-proxy-manners");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let Proxy { running, address } = ours(&member.endpoint(), &[]);
-    let rude = Client::connect(&address, &patient::options()).await.expect("it listens");
-    let other = Client::connect(&address, &patient::options()).await.expect("it listens");
-    // Cancel calls soon after their start, in every possible state. The rude client's own
-    // connection may be closed.
-    for patience in 0..60 {
-        let calls = (0..200).map(|_| {
-            let mut kv = rude.kv();
+    let member = start.run().expect("the Mainstay binary exists");
+    let ProxyProcess { process, address } = start_mainstay_proxy(&member.endpoint(), &[]);
+    let canceling_client =
+        Client::connect(&address, &patient::options()).await.expect("the client connects");
+    let renewing_client =
+        Client::connect(&address, &patient::options()).await.expect("the client connects");
+
+    // Cancel calls after increasing delays, to catch them in every state. The proxy is allowed to
+    // close this client's own connection.
+    for yield_count in 0..60 {
+        let mut calls = Vec::new();
+        for _ in 0..200 {
+            let mut kv = canceling_client.kv();
             let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
-            tokio::spawn(async move { kv.range(range).await.map(drop) })
-        });
-        let calls: Vec<_> = calls.collect();
-        for _ in 0..patience {
+            calls.push(tokio::spawn(async move { kv.range(range).await.map(drop) }));
+        }
+        for _ in 0..yield_count {
             tokio::task::yield_now().await;
         }
-        calls.iter().for_each(|call| call.abort());
+        for call in &calls {
+            call.abort();
+        }
     }
-    // Send thousands of renewals, and read no reply before the last one is sent.
+
+    // Queue thousands of renewals before reading any response.
     let grant = pb::LeaseGrantRequest { ttl: 600, id: 0 };
-    let id = other.lease().lease_grant(grant).await.expect("a lease").into_inner().id;
-    let (asks, asked) = tokio::sync::mpsc::unbounded_channel();
-    for _ in 0..RENEWALS {
-        asks.send(pb::LeaseKeepAliveRequest { id }).expect("it is open");
+    let id = renewing_client
+        .lease()
+        .lease_grant(grant)
+        .await
+        .expect("the lease is granted")
+        .into_inner()
+        .id;
+    let (requests, receiver) = tokio::sync::mpsc::unbounded_channel();
+    for _ in 0..RENEWAL_COUNT {
+        requests.send(pb::LeaseKeepAliveRequest { id }).expect("the channel is open");
     }
-    let asked = UnboundedReceiverStream::new(asked);
-    let answers = other.lease().lease_keep_alive(asked).await.expect("a stream");
-    let mut answers = answers.into_inner();
-    let mut count = 0;
-    while count < RENEWALS {
-        let answer = tokio::time::timeout(TIMEOUT, answers.message()).await.expect("in time");
-        assert_eq!(answer.expect("the stream goes on").expect("the stream goes on").ttl, 600);
-        count += 1;
+    let request_stream = UnboundedReceiverStream::new(receiver);
+    let mut responses = renewing_client
+        .lease()
+        .lease_keep_alive(request_stream)
+        .await
+        .expect("the stream opens")
+        .into_inner();
+    for _ in 0..RENEWAL_COUNT {
+        let result = tokio::time::timeout(TIMEOUT, responses.message()).await.expect("no timeout");
+        let response = result.expect("the stream has no error").expect("the stream is open");
+        assert_eq!(response.ttl, 600);
     }
-    running.signal(Signal::TERM);
-    let (_, log) = running.end();
+
+    process.signal(Signal::TERM);
+    let (_, log) = process.end();
     assert!(!log.contains("lost the connection to a member"), "{log}");
 }
 
 #[tokio::test]
-async fn calls_that_time_out_while_the_member_pauses_keep_the_shared_connection() {
+async fn grpc_proxy_keeps_connection_to_paused_member_when_calls_time_out() {
     let directory = Directory::new("grpc-proxy-pause");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let Proxy { running, address } = ours(&member.endpoint(), &[]);
-    let client = Client::connect(&address, &patient::options()).await.expect("it listens");
+    let member = start.run().expect("the Mainstay binary exists");
+    let ProxyProcess { process, address } = start_mainstay_proxy(&member.endpoint(), &[]);
+    let client = Client::connect(&address, &patient::options()).await.expect("the client connects");
     put(&client, "k").await;
+
     mainstay_interop::signal::send(member.pid(), Signal::STOP);
-    // The last batch outlasts the proxy's short delay of resets.
+    // The proxy briefly delays stream resets. Four batches take longer than that delay.
     for _ in 0..4 {
         let mut calls = tokio::task::JoinSet::new();
         for _ in 0..15 {
@@ -372,72 +437,91 @@ async fn calls_that_time_out_while_the_member_pauses_keep_the_shared_connection(
         }
         calls.join_all().await;
     }
+
     mainstay_interop::signal::send(member.pid(), Signal::CONT);
-    put(&Client::connect(&address, &patient::options()).await.expect("it listens"), "k").await;
-    running.signal(Signal::TERM);
-    let (_, log) = running.end();
+    put(&Client::connect(&address, &patient::options()).await.expect("the client connects"), "k")
+        .await;
+    process.signal(Signal::TERM);
+    let (_, log) = process.end();
     assert!(!log.contains("lost the connection to a member"), "{log}");
 }
 
-/// Sends one request in gzip. Returns the status if the call ends without a response.
-async fn refusal_in_gzip(
+/// Sends one gzip-compressed request. Returns the gRPC status code if the call is rejected, or
+/// `None` if a response message arrives.
+async fn send_gzip_request(
     address: &str,
     path: &str,
     message: &impl mainstay_proto::Message,
 ) -> Option<String> {
-    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
-    gzip.write_all(&message.encode_to_vec()).expect("memory");
-    let gzip = gzip.finish().expect("memory");
-    let socket = tokio::net::TcpStream::connect(address).await.expect("it listens");
-    let (mut client, connection) = h2::client::handshake(socket).await.expect("HTTP/2");
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
+    encoder.write_all(&message.encode_to_vec()).expect("writing to a Vec cannot fail");
+    let payload = encoder.finish().expect("writing to a Vec cannot fail");
+
+    let socket = tokio::net::TcpStream::connect(address).await.expect("the client connects");
+    let (mut client, connection) =
+        h2::client::handshake(socket).await.expect("the HTTP/2 handshake succeeds");
     tokio::spawn(connection);
+
     let request = http::Request::post(format!("http://{address}{path}"))
         .header("content-type", "application/grpc")
-        .header("grpc-encoding", "gzip");
-    let request = request.body(()).expect("a request");
-    let (response, mut body) = client.send_request(request, false).expect("a stream");
-    let framed = [&[1][..], &(gzip.len() as u32).to_be_bytes(), &gzip].concat();
-    body.send_data(framed.into(), true).expect("sent");
-    let (head, mut body) = response.await.expect("a response").into_parts();
-    if tokio::time::timeout(TIMEOUT, body.data()).await.expect("in time").is_some() {
+        .header("grpc-encoding", "gzip")
+        .body(())
+        .expect("a request");
+    let (response, mut request_body) =
+        client.send_request(request, false).expect("the stream opens");
+    // A gRPC frame is a "compressed" flag, the length, and the payload.
+    let frame = [&[1][..], &(payload.len() as u32).to_be_bytes(), &payload].concat();
+    request_body.send_data(frame.into(), true).expect("send the request");
+
+    let (head, mut response_body) = response.await.expect("a response").into_parts();
+    if tokio::time::timeout(TIMEOUT, response_body.data()).await.expect("no timeout").is_some() {
         return None;
     }
-    let trailers = body.trailers().await.expect("the end").unwrap_or(head.headers);
+    let trailers =
+        response_body.trailers().await.expect("read the trailers").unwrap_or(head.headers);
     Some(trailers["grpc-status"].to_str().expect("a number").to_owned())
 }
 
 #[tokio::test]
-async fn gzip_expands_as_far_as_in_a_member() {
-    const WATCH: &str = "/etcdserverpb.Watch/Watch";
+async fn grpc_proxy_limits_gzip_expansion_like_member() {
+    const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
     let directory = Directory::new("grpc-proxy-gzip");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let proxy = ours(&member.endpoint(), &[]);
-    let watch = |bytes| {
-        let create = pb::WatchCreateRequest { key: vec![1; bytes].into(), ..Default::default() };
+    let member = start.run().expect("the Mainstay binary exists");
+    let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
+
+    let watch_request = |key_len| {
+        let create = pb::WatchCreateRequest { key: vec![1; key_len].into(), ..Default::default() };
         pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
     };
     let range = pb::RangeRequest { key: vec![1; 10_000].into(), ..Default::default() };
-    let exhausted = Some("8".to_owned());
-    let bomb = pb::RangeRequest { key: vec![1; 10 << 20].into(), ..Default::default() };
+    let resource_exhausted = Some("8".to_owned());
+    let gzip_bomb = pb::RangeRequest { key: vec![1; 10 << 20].into(), ..Default::default() };
+
     for address in [&member.endpoint(), &proxy.address] {
-        assert_eq!(refusal_in_gzip(address, "/etcdserverpb.KV/Range", &range).await, None);
-        assert_eq!(refusal_in_gzip(address, WATCH, &watch(100)).await, None);
-        assert_eq!(refusal_in_gzip(address, WATCH, &watch(10_000)).await, None);
-        assert_eq!(refusal_in_gzip(address, "/etcdserverpb.KV/Range", &bomb).await, exhausted);
+        assert_eq!(send_gzip_request(address, "/etcdserverpb.KV/Range", &range).await, None);
+        assert_eq!(send_gzip_request(address, WATCH_PATH, &watch_request(100)).await, None);
+        assert_eq!(send_gzip_request(address, WATCH_PATH, &watch_request(10_000)).await, None);
+        assert_eq!(
+            send_gzip_request(address, "/etcdserverpb.KV/Range", &gzip_bomb).await,
+            resource_exhausted
+        );
     }
 }
 
 #[tokio::test]
-async fn large_calls_wait_in_a_small_proxy_and_a_client_with_many_streams_leaves_room_for_others() {
+async fn grpc_proxy_memory_limit_queues_large_calls_and_caps_streams_per_client() {
     let directory = Directory::new("grpc-proxy-limits");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let proxy = ours(&member.endpoint(), &["--limits=memory-bytes=64MiB"]);
-    let connect =
-        async || Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
+    let member = start.run().expect("the Mainstay binary exists");
+    let proxy = start_mainstay_proxy(&member.endpoint(), &["--limits=memory-bytes=64MiB"]);
+    let connect = async || {
+        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects")
+    };
     let client = connect().await;
-    let other = connect().await;
+    let other_client = connect().await;
+
+    // Calls that together exceed the memory budget wait instead of failing.
     let write_and_read = |_| {
         let value = vec![0; 1 << 20].into();
         let mut kv = client.kv();
@@ -447,165 +531,202 @@ async fn large_calls_wait_in_a_small_proxy_and_a_client_with_many_streams_leaves
         }
     };
     let calls: tokio::task::JoinSet<_> = (0..40).map(write_and_read).collect();
-    calls.join_all().await.into_iter().for_each(|result| result.expect("it waits"));
+    for result in calls.join_all().await {
+        result.expect("the call waits for memory");
+    }
 
+    // A client that opens too many streams is rejected, while others are still served.
     let mut streams = Vec::new();
-    let refusal = loop {
+    let rejection = loop {
         match client.watch().watch(tokio_stream::pending::<pb::WatchRequest>()).await {
             Ok(stream) => streams.push(stream),
             Err(status) => break status,
         }
     };
-    assert!(streams.len() > 500 && refusal.message().contains("memory-bytes"), "{refusal}");
-    put(&other, "served").await;
-    Watch::begin(&other, "a").await;
-    let metrics =
-        mainstay_client::http_get(&proxy.address, &patient::options(), "/proxy/metrics").await;
-    let metrics = metrics.expect("an answer");
+    assert!(streams.len() > 500 && rejection.message().contains("memory-bytes"), "{rejection}");
+    put(&other_client, "served").await;
+    WatchStream::open(&other_client, "a").await;
+
+    let metrics = mainstay_client::http_get(&proxy.address, &patient::options(), "/proxy/metrics")
+        .await
+        .expect("the request succeeds");
     assert!(metrics.contains("mainstay_refusals_total{reason=\"memory-bytes\"} 1\n"), "{metrics}");
 }
 
 #[test]
-fn locks_and_elections_of_etcdctl_lie_in_the_namespace() {
+fn grpc_proxy_namespace_applies_to_locks_and_elections() {
     let directory = Directory::new("grpc-proxy-lock");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let proxy = ours(&member.endpoint(), &["--namespace=n/"]);
-    let begin = |endpoint: &str, line: &str| {
+    let member = start.run().expect("the Mainstay binary exists");
+    let proxy = start_mainstay_proxy(&member.endpoint(), &["--namespace=n/"]);
+    let spawn_etcdctl = |endpoint: &str, line: &str| {
         let mut command = patient::etcdctl(our_program("etcdctl"));
         InteractiveProcess::start(command.args(["--endpoints", endpoint]).args(line.split(' ')))
     };
+
     for line in ["lock --ttl=600 job", "elect chief me"] {
-        let holder = begin(&proxy.address, line);
+        let holder = spawn_etcdctl(&proxy.address, line);
         let key = holder.line();
         let name = key.split('/').next().expect("a name");
-        assert_eq!(begin(&proxy.address, &format!("elect --listen {name}")).line(), key);
-        assert_eq!(begin(&member.endpoint(), &format!("get n/{key}")).line(), format!("n/{key}"));
+        assert_eq!(spawn_etcdctl(&proxy.address, &format!("elect --listen {name}")).line(), key);
+        assert_eq!(
+            spawn_etcdctl(&member.endpoint(), &format!("get n/{key}")).line(),
+            format!("n/{key}")
+        );
     }
 }
 
 #[tokio::test]
-async fn a_namespace_hides_all_other_keys() {
+async fn grpc_proxy_namespace_hides_other_keys() {
     let directory = Directory::new("grpc-proxy-namespace");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is never missing");
-    let proxy = ours(&member.endpoint(), &["--namespace=n/"]);
+    let member = start.run().expect("the Mainstay binary exists");
+    let proxy = start_mainstay_proxy(&member.endpoint(), &["--namespace=n/"]);
     let options = patient::options();
-    let inside = Client::connect(&proxy.address, &options).await.expect("it listens");
-    let outside = Client::connect(&member.endpoint(), &options).await.expect("it listens");
-    put(&outside, "a").await;
-    put(&outside, "o").await;
-    let mut watch = Watch::begin(&inside, "k").await;
-    put(&inside, "k").await;
-    let all =
+    let proxy_client =
+        Client::connect(&proxy.address, &options).await.expect("the client connects");
+    let direct_client =
+        Client::connect(&member.endpoint(), &options).await.expect("the client connects");
+
+    put(&direct_client, "a").await;
+    put(&direct_client, "o").await;
+    let mut watch = WatchStream::open(&proxy_client, "k").await;
+    put(&proxy_client, "k").await;
+
+    let full_range =
         || pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let keys = |answer: Result<tonic::Response<pb::RangeResponse>, tonic::Status>| {
-        let kvs = answer.expect("an answer").into_inner().kvs;
+    let into_keys = |response: Result<tonic::Response<pb::RangeResponse>, tonic::Status>| {
+        let kvs = response.expect("the request succeeds").into_inner().kvs;
         kvs.into_iter().map(|kv| kv.key).collect::<Vec<_>>()
     };
-    assert_eq!(keys(outside.kv().range(all()).await), ["a", "n/k", "o"]);
-    assert_eq!(keys(inside.kv().range(all()).await), ["k"]);
+    assert_eq!(into_keys(direct_client.kv().range(full_range()).await), ["a", "n/k", "o"]);
+    assert_eq!(into_keys(proxy_client.kv().range(full_range()).await), ["k"]);
     let event = watch.next().await.events.remove(0);
-    assert_eq!(event.kv.expect("a key").key, "k");
+    assert_eq!(event.kv.expect("events have a kv").key, "k");
+
     let delete = pb::DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: true };
-    let deleted = inside.kv().delete_range(delete).await.expect("an answer").into_inner();
-    assert_eq!((deleted.deleted, &deleted.prev_kvs[0].key[..]), (1, &b"k"[..]));
-    assert_eq!(keys(outside.kv().range(all()).await), ["a", "o"]);
-    let nothing = inside.kv().range(pb::RangeRequest::default()).await.expect_err("no key");
-    assert_eq!(nothing.message(), "etcdserver: key is not provided");
+    let delete_response =
+        proxy_client.kv().delete_range(delete).await.expect("the request succeeds").into_inner();
+    assert_eq!((delete_response.deleted, &delete_response.prev_kvs[0].key[..]), (1, &b"k"[..]));
+    assert_eq!(into_keys(direct_client.kv().range(full_range()).await), ["a", "o"]);
+
+    let error =
+        proxy_client.kv().range(pb::RangeRequest::default()).await.expect_err("the key is missing");
+    assert_eq!(error.message(), "etcdserver: key is not provided");
 }
 
-/// Creates the users `root`, `alice`, who may read `a`, and `bob`. Enables authentication.
+/// Creates the users `root`, `alice` (who may read `a`) and `bob`, and enables authentication.
 async fn set_up_users(client: &Client) {
     let mut auth = client.auth();
     for name in ["root", "alice", "bob"] {
         let name = name.to_owned();
         let password = "canary".to_owned();
         let request = pb::AuthUserAddRequest { name, password, ..Default::default() };
-        auth.user_add(request).await.expect("a user");
+        auth.user_add(request).await.expect("add the user");
     }
-    let name = "readers".to_owned();
-    auth.role_add(pb::AuthRoleAddRequest { name: name.clone() }).await.expect("a role");
-    let perm = Some(mainstay_proto::authpb::Permission { key: "a".into(), ..Default::default() });
-    auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm })
+
+    let role_name = "readers".to_owned();
+    auth.role_add(pb::AuthRoleAddRequest { name: role_name.clone() })
         .await
-        .expect("a permission");
-    for (user, role) in [("root", "root".to_owned()), ("alice", name)] {
+        .expect("set up the role");
+    let perm = Some(mainstay_proto::authpb::Permission { key: "a".into(), ..Default::default() });
+    auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest {
+        name: role_name.clone(),
+        perm,
+    })
+    .await
+    .expect("grant the permission");
+    for (user, role) in [("root", "root".to_owned()), ("alice", role_name)] {
         let user = user.to_owned();
-        auth.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await.expect("a role");
+        auth.user_grant_role(pb::AuthUserGrantRoleRequest { user, role })
+            .await
+            .expect("set up the role");
     }
-    auth.auth_enable(pb::AuthEnableRequest {}).await.expect("on");
+
+    auth.auth_enable(pb::AuthEnableRequest {}).await.expect("enable authentication");
 }
 
 #[tokio::test]
-async fn cached_replies_are_not_shared_between_users() {
+async fn grpc_proxy_cache_is_not_shared_between_users() {
     let directory = Directory::new("grpc-proxy-auth");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
-    let member = start.run().expect("ours is never missing");
-    let proxy = ours(&member.endpoint(), &[]);
-    let open = Client::connect(&proxy.address, &patient::options()).await.expect("it listens");
-    put(&open, "a").await;
-    set_up_users(&open).await;
-    let login = |user: &str| {
+    let member = start.run().expect("the Mainstay binary exists");
+    let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
+    let anonymous_client =
+        Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
+    put(&anonymous_client, "a").await;
+    set_up_users(&anonymous_client).await;
+
+    let options_for = |user: &str| {
         let user = user.to_owned();
         let password = "canary".to_owned();
         let login = Some(mainstay_client::Login::Password { user, password });
         Options { login, ..patient::options() }
     };
-    let alice = Client::connect(&proxy.address, &login("alice")).await.expect("it listens");
-    let bob = Client::connect(&proxy.address, &login("bob")).await.expect("it listens");
-    let read = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
-    let end = Instant::now() + TIMEOUT;
-    while metric(&proxy, "etcd_grpc_proxy_cache_hits_total").await == 0 {
-        alice.kv().range(read.clone()).await.expect("she may");
-        alice.kv().range(read.clone()).await.expect("she may");
-        assert!(Instant::now() < end, "nothing is ever kept");
+    let alice =
+        Client::connect(&proxy.address, &options_for("alice")).await.expect("the client connects");
+    let bob =
+        Client::connect(&proxy.address, &options_for("bob")).await.expect("the client connects");
+
+    let range = pb::RangeRequest { key: "a".into(), serializable: true, ..Default::default() };
+    let deadline = Instant::now() + TIMEOUT;
+    while read_proxy_metric(&proxy, "etcd_grpc_proxy_cache_hits_total").await == 0 {
+        alice.kv().range(range.clone()).await.expect("alice has permission");
+        alice.kv().range(range.clone()).await.expect("alice has permission");
+        assert!(Instant::now() < deadline, "the response was never cached");
     }
-    let refused = bob.kv().range(read.clone()).await.expect_err("he may not");
-    assert_eq!(refused.message(), "etcdserver: permission denied");
-    let refused = open.kv().range(read).await.expect_err("nobody may not");
-    assert_eq!(refused.message(), "etcdserver: user name is empty");
+
+    let error = bob.kv().range(range.clone()).await.expect_err("bob lacks permission");
+    assert_eq!(error.message(), "etcdserver: permission denied");
+    let error = anonymous_client.kv().range(range).await.expect_err("a login is required");
+    assert_eq!(error.message(), "etcdserver: user name is empty");
+
     let health = mainstay_client::http_get(&proxy.address, &patient::options(), "/health").await;
-    assert_eq!(health.expect("an answer"), r#"{"health":"true","reason":""}"#);
+    assert_eq!(health.expect("the request succeeds"), r#"{"health":"true","reason":""}"#);
 }
 
 #[tokio::test]
-async fn proxies_know_of_each_other_until_they_end() {
+async fn grpc_proxy_registers_in_member_list_until_shutdown() {
     let directory = Directory::new("grpc-proxy-registry");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member: Member = start.run().expect("ours is never missing");
+    let member: Member = start.run().expect("the Mainstay binary exists");
     let flags = ["--resolver-prefix=___proxies", "--resolver-ttl=600"];
-    let first = ours(&member.endpoint(), &flags);
-    let second = ours(&member.endpoint(), &flags);
-    let client = Client::connect(&first.address, &patient::options()).await.expect("it listens");
-    let mut wanted = vec![first.address.clone(), second.address.clone()];
-    wanted.sort();
-    let knows = async |wanted: &[String]| {
-        let end = Instant::now() + TIMEOUT;
+    let first_proxy = start_mainstay_proxy(&member.endpoint(), &flags);
+    let second_proxy = start_mainstay_proxy(&member.endpoint(), &flags);
+    let client = Client::connect(&first_proxy.address, &patient::options())
+        .await
+        .expect("the client connects");
+
+    let mut expected_urls = vec![first_proxy.address.clone(), second_proxy.address.clone()];
+    expected_urls.sort();
+    let wait_for_urls = async |expected_urls: &[String]| {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let list = client.cluster().member_list(pb::MemberListRequest::default()).await;
-            let members = list.expect("an answer").into_inner().members;
+            let response = client.cluster().member_list(pb::MemberListRequest::default()).await;
+            let members = response.expect("the request succeeds").into_inner().members;
             let mut urls: Vec<String> =
                 members.into_iter().flat_map(|member| member.client_ur_ls).collect();
             urls.sort();
-            if urls == wanted {
+            if urls == expected_urls {
                 return;
             }
-            assert!(Instant::now() < end, "{urls:?}, and never {wanted:?}");
+            assert!(Instant::now() < deadline, "expected {expected_urls:?}, got {urls:?}");
             tokio::time::sleep(Duration::from_millis(3)).await;
         }
     };
-    knows(&wanted).await;
-    second.running.signal(Signal::TERM);
-    // A proxy waits only a second for the revocation of its lease, and then says so.
-    let (_, log) = second.running.end();
+    wait_for_urls(&expected_urls).await;
+
+    second_proxy.process.signal(Signal::TERM);
+    // A proxy waits only one second for its lease to be revoked, and otherwise logs a warning.
+    let (_, log) = second_proxy.process.end();
     if mainstay_testing::is_soak() || !log.contains("stays listed") {
-        knows(std::slice::from_ref(&first.address)).await;
+        wait_for_urls(std::slice::from_ref(&first_proxy.address)).await;
     }
 
+    // With the member gone, the revocation must fail.
     drop((client, member));
-    first.running.signal(Signal::TERM);
-    let (_, log) = first.running.end();
+    first_proxy.process.signal(Signal::TERM);
+    let (_, log) = first_proxy.process.end();
     let warning = log.lines().find(|line| line.contains("stays listed"));
     assert!(warning.is_some_and(|line| line.contains(r#""error":"#)), "{log}");
 }

@@ -1,13 +1,14 @@
-//! Runs the commands of the README and the tutorial, and compares their output with the page.
+//! Runs the commands in the README and the tutorial, and checks that they print what is documented.
 
 use std::fmt::Write as _;
 
 use mainstay_interop::{Directory, namespace, our_program, tool};
 use mainstay_testing::TIMEOUT;
 
-/// `shows OUTPUT COMMAND` runs a command of a `console` block. A reader is slower than an election
-/// or an upload to the archive, so a command that fails is repeated. Wrong output is an error.
-const PRELUDE: &str = r#"
+/// Defines `shows OUTPUT COMMAND`, which runs one command from a `console` block. Unlike a human,
+/// the script can outrun an election or an archive upload, so a failing command is retried for up
+/// to `$0` seconds. Wrong output fails immediately.
+const SCRIPT_PRELUDE: &str = r#"
     trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT
     ip link set lo up
     shows() {
@@ -20,50 +21,63 @@ const PRELUDE: &str = r#"
 "#;
 
 /// Returns the `sh` and `console` blocks of a page as one script.
-fn script(page: &str) -> String {
-    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+fn extract_script(page: &str) -> String {
+    let shell_quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     let mut script = String::new();
     for block in page.split("```").skip(1).step_by(2) {
         if let Some(commands) = block.strip_prefix("sh\n") {
             script += commands;
             continue;
         }
+
         for step in block.strip_prefix("console").expect("a known language").split("\n$ ").skip(1) {
             let (command, output) = step.split_once('\n').unwrap_or((step, ""));
-            writeln!(script, "shows {} {}", quoted(output.trim_end()), quoted(command))
-                .expect("a String");
+            writeln!(script, "shows {} {}", shell_quote(output.trim_end()), shell_quote(command))
+                .expect("writing to a String cannot fail");
         }
     }
     script
 }
 
-/// Runs a page in its own network, because it uses fixed ports.
-fn run(page: &str) {
+/// Runs a page's commands in a separate network namespace, because they use fixed ports.
+fn run_page_commands(page: &str) {
     let Some(mut bash) = tool("ip").and(namespace(&["--user", "--map-root-user", "--net"])) else {
         return;
     };
+
     let directory = Directory::new("guide");
-    let script = script(page);
+    let script = extract_script(page);
     assert!(script.contains("snapshot restore"), "{script}");
-    let binaries = our_program("etcd").with_file_name("");
-    let path = format!("{}:{}", binaries.display(), std::env::var("PATH").expect("a PATH"));
-    bash.args(["bash", "-ec", &format!("{PRELUDE}{script}"), &TIMEOUT.as_secs().to_string()]);
-    // A write that has timed out may have been applied, and must not be repeated.
+
+    let binary_dir = our_program("etcd").with_file_name("");
+    let search_path =
+        format!("{}:{}", binary_dir.display(), std::env::var("PATH").expect("PATH is set"));
+    bash.args([
+        "bash",
+        "-ec",
+        &format!("{SCRIPT_PRELUDE}{script}"),
+        &TIMEOUT.as_secs().to_string(),
+    ]);
+    // Avoid timeouts: a write that timed out may have been applied, so retrying it is not safe.
     for name in ["ETCDCTL_DIAL_TIMEOUT", "ETCDCTL_COMMAND_TIMEOUT"] {
         bash.env(name, "60s");
     }
-    let done = bash.env("PATH", path).current_dir(directory.path()).output().expect("bash runs");
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+
+    let output =
+        bash.env("PATH", search_path).current_dir(directory.path()).output().expect("bash runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// `.ci/packages` runs the sections that install Mainstay and replace etcd, which need root.
 #[test]
-fn the_commands_of_the_readme_work() {
+fn readme_commands_print_documented_output() {
     let mut sections = include_str!("../../../../../README.md").split("\n## ");
-    run(sections.find(|section| section.starts_with("Try it")).expect("the section"));
+    run_page_commands(
+        sections.find(|section| section.starts_with("Try it")).expect("the section exists"),
+    );
 }
 
 #[test]
-fn the_commands_of_the_tutorial_work() {
-    run(include_str!("../../../../../docs/tutorial.md"));
+fn tutorial_commands_print_documented_output() {
+    run_page_commands(include_str!("../../../../../docs/tutorial.md"));
 }

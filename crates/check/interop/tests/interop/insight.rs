@@ -1,4 +1,4 @@
-//! The commands of docs/insight.md, on members with other load beside a planted fault.
+//! Tests the commands in docs/insight.md on members that have an injected fault and unrelated load.
 
 mod console;
 mod incidents;
@@ -19,16 +19,25 @@ use tokio::runtime::Runtime;
 use crate::patient;
 
 /// A cluster with the users `root`, `app` and `other`, whose passwords are their names.
-struct Scene {
+struct InsightFixture {
     cluster: Cluster,
     runtime: Runtime,
-    /// The user that plants faults.
+    /// Client of the user `app`, whose requests cause the incidents.
     app: Client,
 }
 
 fn config_map(name: &str, data: &Value) -> Vec<u8> {
-    let managers = json!([{ "manager": "kubectl", "time": "2026-01-01T00:00:00Z" }, { "manager": "flux", "time": "2026-02-01T00:00:00Z" }]);
-    json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": name, "managedFields": managers }, "data": data }).to_string().into()
+    let managed_fields = json!([
+        { "manager": "kubectl", "time": "2026-01-01T00:00:00Z" },
+        { "manager": "flux", "time": "2026-02-01T00:00:00Z" },
+    ]);
+    let object = json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": { "name": name, "managedFields": managed_fields },
+        "data": data,
+    });
+    object.to_string().into()
 }
 
 async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
@@ -36,60 +45,77 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         .kv()
         .put(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() })
         .await
-        .expect("a put");
+        .expect("the put succeeds");
 }
 
-fn list(prefix: &str) -> pb::RangeRequest {
-    let end = format!("{}0", prefix.trim_end_matches('/'));
-    pb::RangeRequest { key: prefix.to_owned().into(), range_end: end.into(), ..Default::default() }
+fn list_request(prefix: &str) -> pb::RangeRequest {
+    // `0` is the byte after `/`.
+    let range_end = format!("{}0", prefix.trim_end_matches('/'));
+    pb::RangeRequest {
+        key: prefix.to_owned().into(),
+        range_end: range_end.into(),
+        ..Default::default()
+    }
 }
 
-impl Scene {
-    fn ours() -> Scene {
-        Scene::start(Plan::new("insight", &[Implementation::Ours])).expect("ours is there")
+impl InsightFixture {
+    fn start_mainstay() -> InsightFixture {
+        InsightFixture::start(Plan::new("insight", &[Implementation::Ours]))
+            .expect("the Mainstay binary exists")
     }
 
     /// Runs a test on Mainstay, and on upstream etcd.
-    fn on_both(test: impl Fn(&Scene, Implementation)) {
+    fn for_each_implementation(test: impl Fn(&InsightFixture, Implementation)) {
         for implementation in [Implementation::Ours, Implementation::Go] {
-            Scene::start(Plan::new("insight", &[implementation]))
-                .inspect(|scene| test(scene, implementation));
+            if let Some(fixture) = InsightFixture::start(Plan::new("insight", &[implementation])) {
+                test(&fixture, implementation);
+            }
         }
     }
 
-    /// Starts the cluster, and has `other` write and read fifty pods.
-    fn start(plan: Plan) -> Option<Scene> {
+    /// Starts the cluster. As unrelated load, the user `other` writes and lists fifty pods.
+    fn start(plan: Plan) -> Option<InsightFixture> {
         let mut cluster = plan.flag("--bcrypt-cost=4").start()?;
+
         for user in ["root", "app", "other"] {
             for line in [format!("user add {user}:{user}"), format!("user grant-role {user} root")]
             {
                 assert!(
-                    etcdctl(&cluster, &line).output().expect("it runs").status.success(),
+                    etcdctl(&cluster, &line).output().expect("the command runs").status.success(),
                     "{line}"
                 );
             }
         }
-        assert!(etcdctl(&cluster, "auth enable").output().expect("it runs").status.success());
+        assert!(
+            etcdctl(&cluster, "auth enable").output().expect("the command runs").status.success()
+        );
         cluster.login = Some(Login::Password { user: "root".into(), password: "root".into() });
+
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
-            .expect("an event loop");
-        let [app, other] = ["app", "other"]
+            .expect("build the runtime");
+        let [app, other_client] = ["app", "other"]
             .map(|user| runtime.block_on(connect(&cluster.nodes[0].endpoint(), user)));
+
         runtime.block_on(async {
             for n in 0..50 {
                 put(
-                    &other,
+                    &other_client,
                     format!("/registry/pods/default/web-{n}"),
                     config_map("web", &json!({ "n": n.to_string() })),
                 )
                 .await;
             }
-            other.kv().range(list("/registry/pods/")).await.expect("a list");
+            other_client
+                .kv()
+                .range(list_request("/registry/pods/"))
+                .await
+                .expect("the range succeeds");
         });
-        Some(Scene { cluster, runtime, app })
+
+        Some(InsightFixture { cluster, runtime, app })
     }
 
     fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
@@ -104,37 +130,39 @@ impl Scene {
         self.command(line).output().expect("etcdctl runs")
     }
 
-    /// Returns the output of a command that has no error, whatever its exit code.
+    /// Returns etcdctl's stdout, and asserts that it printed no error. The exit code is ignored,
+    /// because `doctor` uses it to report findings.
     #[track_caller]
-    fn text(&self, line: &str) -> String {
+    fn run_text(&self, line: &str) -> String {
         let Output { stdout, stderr, .. } = self.run(line);
         assert!(
             !String::from_utf8_lossy(&stderr).contains("Error"),
             "{line}: {}",
             String::from_utf8_lossy(&stderr)
         );
-        String::from_utf8(stdout).expect("UTF-8")
+        String::from_utf8(stdout).expect("valid UTF-8")
     }
 
     #[track_caller]
-    fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.text(&format!("-w json {line}"))).expect("JSON")
+    fn run_json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.run_text(&format!("-w json {line}"))).expect("valid JSON")
     }
 
-    /// Returns the finding of a rule as one text. A busy machine may add other findings.
+    /// Runs `doctor`, and returns its finding for `rule` as JSON text. Other findings are ignored,
+    /// because a busy machine may cause some.
     #[track_caller]
-    fn finding(&self, rule: &str, flags: &str) -> String {
-        let all = self.json(&format!("doctor {flags}"));
-        let found =
-            all["findings"].as_array().and_then(|it| it.iter().find(|it| it["rule"] == rule));
-        found.unwrap_or_else(|| panic!("no finding of {rule}: {all:#}")).to_string()
+    fn doctor_finding(&self, rule: &str, flags: &str) -> String {
+        let report = self.run_json(&format!("doctor {flags}"));
+        let mut findings = report["findings"].as_array().into_iter().flatten();
+        let finding = findings.find(|finding| finding["rule"] == rule);
+        finding.unwrap_or_else(|| panic!("no finding for {rule}: {report:#}")).to_string()
     }
 
-    /// Returns the flags for the cluster itself, and for a snapshot of it.
-    fn sources(&self) -> [String; 2] {
-        let file = self.cluster.directory().join("snapshot.db");
-        self.text(&format!("snapshot save {}", file.display()));
-        [String::new(), format!("--snapshot {}", file.display())]
+    /// Saves a snapshot, and returns the flags that select the live cluster and that snapshot.
+    fn source_flags(&self) -> [String; 2] {
+        let snapshot_path = self.cluster.directory().join("snapshot.db");
+        self.run_text(&format!("snapshot save {}", snapshot_path.display()));
+        [String::new(), format!("--snapshot {}", snapshot_path.display())]
     }
 }
 
@@ -150,21 +178,21 @@ async fn connect(endpoint: &str, user: &str) -> Client {
     let login = Some(Login::Password { user: user.into(), password: user.into() });
     Client::connect(endpoint, &Options { login, ..patient::options() })
         .await
-        .expect("the member serves")
+        .expect("the client connects")
 }
 
-/// Checks the named cells of a report's first row.
+/// Asserts that the first row of `report` contains every field of `expected`.
 #[track_caller]
-fn assert_first(report: &Value, cells: &Value) {
-    let fits = cells
+fn assert_first_row(report: &Value, expected: &Value) {
+    let is_match = expected
         .as_object()
-        .expect("names")
+        .expect("an object")
         .iter()
         .all(|(name, value)| report["rows"][0][name] == *value);
-    assert!(fits, "not {cells}: {report:#}");
+    assert!(is_match, "the first row does not match {expected}: {report:#}");
 }
 
 #[track_caller]
-fn assert_has(text: &str, words: &str) {
-    assert!(text.contains(words), "no {words:?} in:\n{text}");
+fn assert_contains(text: &str, expected: &str) {
+    assert!(text.contains(expected), "no {expected:?} in:\n{text}");
 }

@@ -1,5 +1,5 @@
-//! Signed tokens: Mainstay and etcd 3.5.16 accept each other's tokens with equal keys, and refuse
-//! the same options. Also tests changes of passwords and keys.
+//! Tests JWT authentication. Given the same keys, Mainstay and etcd 3.5.16 must accept each other's
+//! tokens and reject the same options. Password changes and key rotation are covered as well.
 
 use std::path::Path;
 use std::time::Instant;
@@ -15,51 +15,53 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use crate::disk_slow::event_loop;
 use crate::patient;
 
-/// Sends a POST, with a token unless it is empty. Returns status and body.
+/// Sends a POST to the JSON gateway, with `token` unless it is empty. Returns the status and body.
 fn post(member: &Member, token: &str, path: &str, body: &Value) -> (u16, Value) {
     let headers = if token.is_empty() { vec![] } else { vec![("Authorization", token)] };
     let path = format!("/v3/{path}");
     let body = body.to_string();
-    let response = http::request(&member.endpoint(), "POST", &path, &headers, body.as_bytes());
-    let response = response.expect("an answer");
-    let mut answer = serde_json::from_slice(&response.body).unwrap_or(Value::Null);
-    // Debian's build of 3.5 has the text of an error once, Mainstay and the etcd project's build
-    // twice.
-    if let Some(fields) = answer.as_object_mut()
+    let response = http::request(&member.endpoint(), "POST", &path, &headers, body.as_bytes())
+        .expect("the request succeeds");
+
+    let mut response_body = serde_json::from_slice(&response.body).unwrap_or(Value::Null);
+    // Mainstay and the official 3.5 builds repeat `message` as `error`. Debian's build does not.
+    if let Some(fields) = response_body.as_object_mut()
         && fields.get("error") == fields.get("message")
     {
         fields.remove("error");
     }
-    (response.status, answer)
+    (response.status, response_body)
 }
 
 fn post_ok(member: &Member, token: &str, path: &str, body: &Value) -> Value {
-    let (status, answer) = post(member, token, path, body);
-    assert_eq!(status, 200, "{path} {body}: {answer}");
-    answer
+    let (status, response) = post(member, token, path, body);
+    assert_eq!(status, 200, "{path} {body}: {response}");
+    response
 }
 
+/// Puts a key, and returns the status and the body without its member-specific header.
 fn put(member: &Member, token: &str) -> (u16, Value) {
-    let (status, mut answer) =
+    let (status, mut response) =
         post(member, token, "kv/put", &json!({"key": "YQ==", "value": "MQ=="}));
-    if let Some(answer) = answer.as_object_mut() {
-        answer.remove("header");
+    if let Some(fields) = response.as_object_mut() {
+        fields.remove("header");
     }
-    (status, answer)
+    (status, response)
 }
 
 fn log_in(member: &Member, name: &str, password: &str) -> (u16, Value) {
     post(member, "", "auth/authenticate", &json!({"name": name, "password": password}))
 }
 
-fn token_of(member: &Member, name: &str, password: &str) -> String {
-    let (status, answer) = log_in(member, name, password);
-    assert_eq!(status, 200, "{answer}");
-    answer["token"].as_str().expect("a token").to_owned()
+fn fetch_token(member: &Member, name: &str, password: &str) -> String {
+    let (status, response) = log_in(member, name, password);
+    assert_eq!(status, 200, "{response}");
+    response["token"].as_str().expect("a token").to_owned()
 }
 
-/// Creates equal users in equal order, so that the auth revisions are equal, too.
-fn set_up(member: &Member) {
+/// Creates `root` and `alice`, and enables authentication. The fixed order gives every member the
+/// same auth revision.
+fn enable_auth(member: &Member) {
     for name in ["root", "alice"] {
         post_ok(
             member,
@@ -72,118 +74,151 @@ fn set_up(member: &Member) {
     post_ok(member, "", "auth/enable", &json!({}));
 }
 
-/// Makes a private key that both support, and its public key.
-fn key_pair(directory: &Path, method: &str) -> [String; 2] {
-    let [private, public] =
-        ["private", "public"].map(|half| directory.join(format!("{method}.{half}")));
+/// Writes new keys for the signing `method`, and returns the paths of the private and the public
+/// key. HMAC methods have only a private key.
+fn write_key_pair(directory: &Path, method: &str) -> [String; 2] {
+    let [private_key_path, public_key_path] =
+        ["private", "public"].map(|extension| directory.join(format!("{method}.{extension}")));
     let algorithm = match method {
         "ES256" => &rcgen::PKCS_ECDSA_P256_SHA256,
         "ES384" => &rcgen::PKCS_ECDSA_P384_SHA384,
         "EdDSA" => &rcgen::PKCS_ED25519,
         _ => &rcgen::PKCS_RSA_SHA256,
     };
+
     if method.starts_with("HS") {
-        std::fs::write(&private, "a secret of forty bytes or so, no newline").expect("written");
+        std::fs::write(&private_key_path, "a secret of forty bytes or so, no newline")
+            .expect("write the file");
     } else {
-        let pair = rcgen::KeyPair::generate_for(algorithm).expect("a key");
-        std::fs::write(&private, pair.serialize_pem()).expect("written");
-        std::fs::write(&public, pair.public_key_pem()).expect("written");
+        let key_pair = rcgen::KeyPair::generate_for(algorithm).expect("generate a key");
+        std::fs::write(&private_key_path, key_pair.serialize_pem()).expect("write the file");
+        std::fs::write(&public_key_path, key_pair.public_key_pem()).expect("write the file");
     }
-    [private, public].map(|path| path.display().to_string())
+    [private_key_path, public_key_path].map(|path| path.display().to_string())
 }
 
-fn flag(method: &str, keys: &str) -> String {
-    format!("--auth-token=jwt,sign-method={method},{keys},ttl=10m")
+fn jwt_flag(method: &str, key_options: &str) -> String {
+    format!("--auth-token=jwt,sign-method={method},{key_options},ttl=10m")
 }
 
 #[test]
-fn tokens_are_good_on_both_sides() {
+fn jwt_tokens_are_interchangeable_with_upstream() {
     let directory = Directory::new("jwt-both");
-    let base = |kind| {
+    let start_options = |kind| {
         Start::new(kind, &directory.path().join(format!("{kind:?}.etcd"))).flag("--bcrypt-cost=4")
     };
-    let ours = base(Kind::Ours);
-    let theirs = base(Kind::Real);
-    let mut fresh = true;
+    let mainstay_start = start_options(Kind::Ours);
+    let upstream_start = start_options(Kind::Real);
+
+    let mut needs_setup = true;
     for method in ["HS256", "HS512", "RS256", "RS512", "PS256", "PS384", "ES256", "ES384"] {
-        let [private, _] = key_pair(directory.path(), method);
-        let flag = flag(method, &format!("priv-key={private}"));
-        let Some(real) = theirs.clone().flag(&flag).run() else { return };
-        let own = ours.clone().flag(&flag).run().expect("ours is never missing");
-        if fresh {
-            [&own, &real].iter().for_each(|member| set_up(member));
-            fresh = false;
+        let [private_key_path, _] = write_key_pair(directory.path(), method);
+        let token_flag = jwt_flag(method, &format!("priv-key={private_key_path}"));
+        let Some(upstream) = upstream_start.clone().flag(&token_flag).run() else { return };
+        let mainstay =
+            mainstay_start.clone().flag(&token_flag).run().expect("the Mainstay binary exists");
+        if needs_setup {
+            enable_auth(&mainstay);
+            enable_auth(&upstream);
+            needs_setup = false;
         }
-        let tokens = [&own, &real].map(|member| token_of(member, "root", "canary-of-root"));
-        for (maker, token) in ["ours", "theirs"].into_iter().zip(&tokens) {
-            for (reader, member) in [("ours", &own), ("theirs", &real)] {
-                assert_eq!(put(member, token).0, 200, "{method}: of {maker} at {reader}");
+
+        let tokens =
+            [&mainstay, &upstream].map(|member| fetch_token(member, "root", "canary-of-root"));
+        for (issuer, token) in ["Mainstay", "upstream"].into_iter().zip(&tokens) {
+            for (verifier, member) in [("Mainstay", &mainstay), ("upstream", &upstream)] {
+                assert_eq!(put(member, token).0, 200, "{method}: from {issuer} to {verifier}");
             }
             // 3.5.16 does not accept the prefix `Bearer` yet.
-            assert_eq!(put(&own, &format!("Bearer {token}")).0, 200, "{method}: of {maker}");
-            let broken = format!("{}{}", &token[..token.len() - 4], "AAAA");
-            let refusals = [&own, &real].map(|member| put(member, &broken));
-            assert_eq!(refusals[0], refusals[1], "{method}: of {maker}, broken");
-            assert_eq!(refusals[0].0, 401);
+            assert_eq!(
+                put(&mainstay, &format!("Bearer {token}")).0,
+                200,
+                "{method}: from {issuer}"
+            );
+
+            let forged_token = format!("{}{}", &token[..token.len() - 4], "AAAA");
+            let (status, response) = put(&mainstay, &forged_token);
+            assert_eq!(
+                (status, response),
+                put(&upstream, &forged_token),
+                "{method}: forged from {issuer}"
+            );
+            assert_eq!(status, 401);
         }
-        [own, real].into_iter().for_each(Member::stop);
+
+        mainstay.stop();
+        upstream.stop();
     }
 }
 
 #[test]
-fn a_change_makes_tokens_old_on_both_sides() {
+fn jwt_becomes_stale_after_auth_change() {
     let directory = Directory::new("jwt-old");
-    let [private, public] = key_pair(directory.path(), "ES256");
-    let start = |kind: Kind, keys: &str| {
-        let data = directory.path().join(format!("{kind:?}.etcd"));
-        Start::new(kind, &data).flag("--bcrypt-cost=4").flag(&flag("ES256", keys))
+    let [private_key_path, public_key_path] = write_key_pair(directory.path(), "ES256");
+    let start_options = |kind: Kind, key_options: &str| {
+        let data_dir = directory.path().join(format!("{kind:?}.etcd"));
+        Start::new(kind, &data_dir).flag("--bcrypt-cost=4").flag(&jwt_flag("ES256", key_options))
     };
-    let keys = format!("priv-key={private},pub-key={public}");
-    let Some(real) = start(Kind::Real, &keys).run() else { return };
-    let own = start(Kind::Ours, &keys).run().expect("ours is never missing");
-    let both = [&own, &real];
-    both.iter().for_each(|member| set_up(member));
-    let old = both.map(|member| token_of(member, "root", "canary-of-root"));
-    for member in both {
-        post_ok(member, &old[0], "auth/role/add", &json!({"name": "r"}));
+
+    let key_options = format!("priv-key={private_key_path},pub-key={public_key_path}");
+    let Some(upstream) = start_options(Kind::Real, &key_options).run() else { return };
+    let mainstay =
+        start_options(Kind::Ours, &key_options).run().expect("the Mainstay binary exists");
+    let members = [&mainstay, &upstream];
+    enable_auth(&mainstay);
+    enable_auth(&upstream);
+    let [mainstay_token, upstream_token] =
+        members.map(|member| fetch_token(member, "root", "canary-of-root"));
+
+    // Adding a role raises the auth revision, so both reject a put with an earlier token.
+    for member in members {
+        post_ok(member, &mainstay_token, "auth/role/add", &json!({"name": "r"}));
     }
-    let refused = both.map(|member| put(member, &old[1]));
-    assert_eq!(refused[0], refused[1]);
-    assert_eq!(refused[0].0, 400, "{:?}", refused[0]);
-    assert!(refused[0].1.to_string().contains("revision of auth store is old"), "{:?}", refused[0]);
-    // On both sides, a token of root stays valid after root has changed users.
-    for member in both {
-        post_ok(member, &old[0], "auth/role/list", &json!({}));
+    let [mainstay_result, upstream_result] = members.map(|member| put(member, &upstream_token));
+    assert_eq!(mainstay_result, upstream_result);
+    let (status, response) = mainstay_result;
+    assert_eq!(status, 400, "{response}");
+    assert!(response.to_string().contains("revision of auth store is old"), "{response}");
+
+    // Both still accept root's earlier token for administrative requests.
+    for member in members {
+        post_ok(member, &mainstay_token, "auth/role/list", &json!({}));
     }
-    // After a change of root's own password, etcd still accepts the old token.
-    let change = json!({"name": "root", "password": "another"});
-    for member in both {
-        post_ok(member, &old[0], "auth/user/changepw", &change);
+
+    // After root's password changes, only upstream still accepts that token.
+    let password_change = json!({"name": "root", "password": "another"});
+    for member in members {
+        post_ok(member, &mainstay_token, "auth/user/changepw", &password_change);
     }
-    let list = both.map(|member| post(member, &old[0], "auth/role/list", &json!({})).0);
-    assert_eq!(list, [401, 200], "a token of ours goes with the password that it was given for");
-    let theirs = post(&own, &old[1], "auth/role/list", &json!({})).0;
-    assert_eq!(theirs, 200, "of etcd's tokens nobody knows");
-    assert_eq!(log_in(&own, "root", "canary-of-root").0, 400);
-    let new = token_of(&own, "root", "another");
-    assert_eq!(put(&own, &new).0, 200);
+    let statuses =
+        members.map(|member| post(member, &mainstay_token, "auth/role/list", &json!({})).0);
+    assert_eq!(statuses, [401, 200], "Mainstay binds its tokens to the password");
+    let (status, _) = post(&mainstay, &upstream_token, "auth/role/list", &json!({}));
+    assert_eq!(status, 200, "upstream tokens are not bound to a password");
+
+    assert_eq!(log_in(&mainstay, "root", "canary-of-root").0, 400);
+    let new_token = fetch_token(&mainstay, "root", "another");
+    assert_eq!(put(&mainstay, &new_token).0, 200);
+
     // A member without the private key accepts tokens but issues none.
-    own.stop();
-    let readers = start(Kind::Ours, &format!("pub-key={public}"));
-    let own = readers.run().expect("ours is never missing");
-    assert_eq!(put(&own, &new).0, 200);
-    let (status, answer) = log_in(&own, "root", "another");
-    assert_eq!(answer["message"], "auth: token signing attempted with verify-only key");
+    mainstay.stop();
+    let verify_only_start = start_options(Kind::Ours, &format!("pub-key={public_key_path}"));
+    let mainstay = verify_only_start.run().expect("the Mainstay binary exists");
+    assert_eq!(put(&mainstay, &new_token).0, 200);
+    let (status, response) = log_in(&mainstay, "root", "another");
+    assert_eq!(response["message"], "auth: token signing attempted with verify-only key");
     assert_eq!(status, 500);
-    [own, real].into_iter().for_each(Member::stop);
+
+    mainstay.stop();
+    upstream.stop();
 }
 
 #[test]
-fn options_that_are_wrong_stop_both() {
+fn invalid_auth_token_options_fail_startup_like_upstream() {
     let directory = Directory::new("jwt-options");
-    let [private, _] = key_pair(directory.path(), "ES256");
-    let [other, public] = key_pair(directory.path(), "RS256");
-    for (n, (options, words)) in [
+    let [ecdsa_private_key, _] = write_key_pair(directory.path(), "ES256");
+    let [rsa_private_key, rsa_public_key] = write_key_pair(directory.path(), "RS256");
+    let cases = [
         ("jwt", "auth: invalid auth options"),
         ("jwt,sign-method=RS257", "auth: invalid auth options"),
         ("jwt,sign-method=ES256", "auth: missing key data"),
@@ -192,90 +227,115 @@ fn options_that_are_wrong_stop_both() {
         ("jwt,sign-method=ES256,priv-key=/does/not/exist", "auth: invalid auth options"),
         ("jwt,sign-method=ES256,priv-key", "auth: invalid auth options"),
         ("jwt,sign-method=ES256,ttl=x", "auth: invalid auth options"),
-        (&format!("jwt,sign-method=RS256,priv-key={private}"), ""),
-        (&format!("jwt,sign-method=ES256,priv-key={other}"), ""),
-        (&format!("jwt,sign-method=ES256,pub-key={public}"), ""),
+        (&format!("jwt,sign-method=RS256,priv-key={ecdsa_private_key}"), ""),
+        (&format!("jwt,sign-method=ES256,priv-key={rsa_private_key}"), ""),
+        (&format!("jwt,sign-method=ES256,pub-key={rsa_public_key}"), ""),
         ("basic", "auth: invalid auth options"),
         ("simple,a", "auth: invalid auth options"),
-    ]
-    .into_iter()
-    .enumerate()
-    {
+    ];
+
+    for (index, (options, expected_error)) in cases.into_iter().enumerate() {
         for kind in [Kind::Ours, Kind::Real] {
-            let data = directory.path().join(format!("{n}-{kind:?}"));
-            let start = Start::new(kind, &data).flag(&format!("--auth-token={options}"));
+            let data_dir = directory.path().join(format!("{index}-{kind:?}"));
+            let start = Start::new(kind, &data_dir).flag(&format!("--auth-token={options}"));
             let Some(mut command) = start.command() else { return };
-            let output = command.output().expect("it starts");
-            let told = String::from_utf8_lossy(&output.stderr);
+            let output = command.output().expect("etcd starts");
+            let stderr = String::from_utf8_lossy(&output.stderr);
             assert!(!output.status.success(), "{kind:?} {options}");
-            assert!(told.contains(words), "{kind:?} {options}: {told}");
-            let secret = std::fs::read_to_string(&private).expect("a key");
-            let line = secret.lines().nth(1).expect("a line of the key");
-            assert!(!told.contains(line), "{kind:?} {options}: {told}");
-            assert!(kind == Kind::Real || !data.join("member").exists(), "{options}: founded");
+            assert!(stderr.contains(expected_error), "{kind:?} {options}: {stderr}");
+
+            // The error must not leak the key, and Mainstay must fail before it writes any data.
+            let key_pem = std::fs::read_to_string(&ecdsa_private_key).expect("read the key");
+            let key_line = key_pem.lines().nth(1).expect("a line of the key");
+            assert!(!stderr.contains(key_line), "{kind:?} {options}: {stderr}");
+            assert!(
+                kind == Kind::Real || !data_dir.join("member").exists(),
+                "{options}: the data directory was initialized"
+            );
         }
     }
 }
 
 #[test]
-fn a_key_file_that_hangs_stops_no_request() {
+fn blocked_jwt_key_reload_does_not_block_requests() {
     let directory = Directory::new("jwt-hangs");
-    let [private, _] = key_pair(directory.path(), "HS256");
+    let [private_key_path, _] = write_key_pair(directory.path(), "HS256");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
-    let member = start.flag(&flag("HS256", &format!("priv-key={private}"))).run().expect("ours");
-    set_up(&member);
-    std::fs::remove_file(&private).expect("removed");
-    assert!(std::process::Command::new("mkfifo").arg(&private).status().expect("runs").success());
-    // The pipe opens once the member reads it, and that read then hangs.
-    let writer = std::thread::spawn(|| std::fs::File::create(private).expect("opens"));
-    let is_served = || put(&member, &token_of(&member, "root", "canary-of-root")).0 == 200;
-    mainstay_testing::until("the member reads the pipe", || is_served() && writer.is_finished());
-    assert!(is_served());
+    let member = start
+        .flag(&jwt_flag("HS256", &format!("priv-key={private_key_path}")))
+        .run()
+        .expect("the Mainstay binary exists");
+    enable_auth(&member);
+
+    std::fs::remove_file(&private_key_path).expect("remove the file");
+    assert!(
+        std::process::Command::new("mkfifo")
+            .arg(&private_key_path)
+            .status()
+            .expect("mkfifo runs")
+            .success()
+    );
+    // Opening the FIFO for writing returns once the member has opened it. The member's read then
+    // blocks, because nothing is written.
+    let writer =
+        std::thread::spawn(|| std::fs::File::create(private_key_path).expect("open the FIFO"));
+
+    let can_log_in_and_put =
+        || put(&member, &fetch_token(&member, "root", "canary-of-root")).0 == 200;
+    mainstay_testing::until("the member reads the pipe", || {
+        can_log_in_and_put() && writer.is_finished()
+    });
+    assert!(can_log_in_and_put());
     member.stop();
 }
 
 #[test]
-fn keys_change_while_it_runs() {
+fn jwt_keys_rotate_without_restart() {
     let directory = Directory::new("jwt-keys");
-    let [private, public] = key_pair(directory.path(), "ES256");
-    let keys = format!("priv-key={private},pub-key={public}");
+    let [private_key_path, public_key_path] = write_key_pair(directory.path(), "ES256");
+    let key_options = format!("priv-key={private_key_path},pub-key={public_key_path}");
     let member = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
         .flag("--bcrypt-cost=4")
-        .flag(&flag("ES256", &keys))
+        .flag(&jwt_flag("ES256", &key_options))
         .run()
-        .expect("ours is never missing");
-    set_up(&member);
-    let old = token_of(&member, "root", "canary-of-root");
-    key_pair(directory.path(), "ES256");
-    let patience = Instant::now() + TIMEOUT;
+        .expect("the Mainstay binary exists");
+    enable_auth(&member);
+    let old_token = fetch_token(&member, "root", "canary-of-root");
+
+    write_key_pair(directory.path(), "ES256");
+    let deadline = Instant::now() + TIMEOUT;
     while !member.log().contains("the token keys") {
-        assert!(Instant::now() < patience, "not read again:\n{}", member.log());
-        token_of(&member, "root", "canary-of-root");
+        assert!(Instant::now() < deadline, "the keys were not reloaded:\n{}", member.log());
+        fetch_token(&member, "root", "canary-of-root");
     }
-    let new = token_of(&member, "root", "canary-of-root");
-    for token in [&old, &new] {
-        assert_eq!(put(&member, token).0, 200, "tokens that were given stay good");
+
+    let new_token = fetch_token(&member, "root", "canary-of-root");
+    for token in [&old_token, &new_token] {
+        assert_eq!(put(&member, token).0, 200, "issued tokens stay valid");
     }
+
     let start = member.start().clone();
     member.stop();
-    let member = start.run().expect("it ran before");
-    assert_eq!(put(&member, &old).0, 401, "a restart forgets the key that is gone");
-    assert_eq!(put(&member, &new).0, 200);
+    let member = start.run().expect("the binary exists");
+    assert_eq!(put(&member, &old_token).0, 401, "the old key is dropped on restart");
+    assert_eq!(put(&member, &new_token).0, 200);
     member.stop();
 }
 
 #[test]
-fn logins_fail_without_a_token_provider() {
+fn login_fails_without_token_provider() {
     let directory = Directory::new("jwt-none");
     for kind in [Kind::Ours, Kind::Real] {
-        let start = Start::new(kind, &directory.path().join(format!("{kind:?}.etcd")));
-        let start = start.flag("--auth-token=").flag("--bcrypt-cost=4");
+        let start = Start::new(kind, &directory.path().join(format!("{kind:?}.etcd")))
+            .flag("--auth-token=")
+            .flag("--bcrypt-cost=4");
         let Some(member) = start.run() else { return };
-        set_up(&member);
-        let (status, answer) = log_in(&member, "root", "canary-of-root");
-        let said = answer["message"].as_str().unwrap_or_default();
+        enable_auth(&member);
+
+        let (status, response) = log_in(&member, "root", "canary-of-root");
+        let message = response["message"].as_str().unwrap_or_default();
         assert_eq!(
-            (status, said),
+            (status, message),
             (400, "etcdserver: authentication failed, invalid user ID or password"),
             "{kind:?}"
         );
@@ -284,128 +344,170 @@ fn logins_fail_without_a_token_provider() {
     }
 }
 
-/// Simple tokens: guessing passwords locks no user out. Guessed tokens are
-/// refused. A change of the password invalidates the user's tokens.
 #[test]
-fn guessing_gets_nobody_in_and_locks_nobody_out() {
+fn simple_token_auth_rejects_guesses_without_locking_user_out() {
     let directory = Directory::new("guessing");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
-    let member = start.run().expect("ours is never missing");
-    set_up(&member);
-    let token = token_of(&member, "root", "canary-of-root");
-    let alice = token_of(&member, "alice", "canary-of-alice");
+    let member = start.run().expect("the Mainstay binary exists");
+    enable_auth(&member);
+    let root_token = fetch_token(&member, "root", "canary-of-root");
+    let alice_token = fetch_token(&member, "alice", "canary-of-alice");
+
     for guess in 0..100 {
         assert_eq!(log_in(&member, "alice", &format!("guess {guess}")).0, 400);
     }
-    assert_eq!(log_in(&member, "alice", "canary-of-alice").0, 200, "its owner gets in");
-    assert_eq!(put(&member, &token).0, 200);
-    let (letters, index) = token.split_once('.').expect("letters and an index");
+    assert_eq!(log_in(&member, "alice", "canary-of-alice").0, 200, "alice is not locked out");
+    assert_eq!(put(&member, &root_token).0, 200);
+
+    let (prefix, index) = root_token.split_once('.').expect("the token is PREFIX.INDEX");
     for guess in [
-        format!("{}a.{index}", &letters[..15]),
-        format!("{}.{index}", letters.to_uppercase()),
-        format!("{letters}.{}", index.parse::<u64>().expect("a number") - 1),
+        format!("{}a.{index}", &prefix[..15]),
+        format!("{}.{index}", prefix.to_uppercase()),
+        format!("{prefix}.{}", index.parse::<u64>().expect("a number") - 1),
         format!(".{index}"),
-        format!("{letters}."),
-        format!("{letters}.{index}.{index}"),
+        format!("{prefix}."),
+        format!("{prefix}.{index}.{index}"),
     ] {
         // A guess may equal the token by chance.
-        if guess != token {
+        if guess != root_token {
             assert_eq!(put(&member, &guess).0, 401, "{guess}");
         }
     }
-    let change = json!({"name": "alice", "password": "canary-of-alice"});
-    assert_eq!(post(&member, &alice, "auth/user/get", &json!({"name": "alice"})).0, 200);
-    post_ok(&member, &token, "auth/user/changepw", &change);
-    let reused = post(&member, &alice, "auth/user/get", &json!({"name": "alice"})).0;
-    assert_eq!(reused, 401, "even if the password is the same again");
+
+    // Changing the password invalidates the user's tokens.
+    let password_change = json!({"name": "alice", "password": "canary-of-alice"});
+    assert_eq!(post(&member, &alice_token, "auth/user/get", &json!({"name": "alice"})).0, 200);
+    post_ok(&member, &root_token, "auth/user/changepw", &password_change);
+    let (status, _) = post(&member, &alice_token, "auth/user/get", &json!({"name": "alice"}));
+    assert_eq!(status, 401, "the token is invalid even if the new password equals the old one");
     member.stop();
 }
 
-/// Opens a keepalive stream for lease 7. Each call of the result renews the lease once, and returns
-/// the error of the stream, or an empty text.
-fn renewals(member: &Member, token: &str) -> impl FnMut() -> String + use<> {
+/// Returns a closure that renews lease 7, always over the same keep-alive stream. The closure
+/// returns the stream's error message, or an empty string on success.
+fn keep_alive_stream(member: &Member, token: &str) -> impl FnMut() -> String + use<> {
     let options = Options { login: Some(Login::Token(token.to_owned())), ..patient::options() };
     let runtime = event_loop();
-    let client =
-        runtime.block_on(Client::connect(&member.endpoint(), &options)).expect("it serves");
+    let client = runtime
+        .block_on(Client::connect(&member.endpoint(), &options))
+        .expect("the client connects");
     let (requests, receiver) = mpsc::unbounded_channel();
     let mut receiver = Some(UnboundedReceiverStream::new(receiver));
     let mut responses = None;
+
     move || {
-        // A stream that has ended takes no request, and still has its error.
+        // Sending fails if the stream has closed. Its error is then read below.
         let _ = requests.send(pb::LeaseKeepAliveRequest { id: 7 });
-        let renewed = runtime.block_on(async {
+        let result = runtime.block_on(async {
             if let Some(receiver) = receiver.take() {
                 responses = Some(client.lease().lease_keep_alive(receiver).await?.into_inner());
             }
             responses.as_mut().expect("the stream was opened").message().await
         });
-        let ttl = renewed.map(|response| assert_eq!(response.expect("a response").ttl, 600));
-        ttl.err().map(|status| status.message().to_owned()).unwrap_or_default()
+        match result {
+            Ok(response) => {
+                assert_eq!(response.expect("a response").ttl, 600);
+                String::new()
+            }
+            Err(status) => status.message().to_owned(),
+        }
     }
 }
 
-/// Returns a token as etcd signs it, which says nothing about the password.
-fn without_mark(token: &str, key: &str) -> String {
+/// Signs `token` again with only upstream's claims, so that it is not bound to the password.
+fn sign_like_upstream(token: &str, key_path: &str) -> String {
     use mainstay_types::base64::{decode_url, encode_url};
+
     let parts: Vec<&str> = token.split('.').collect();
-    let claims = decode_url(parts[1]).expect("base64");
-    let mut claims: serde_json::Map<String, Value> = serde_json::from_slice(&claims).expect("JSON");
+    let claims_json = decode_url(parts[1]).expect("valid base64");
+    let mut claims: serde_json::Map<String, Value> =
+        serde_json::from_slice(&claims_json).expect("valid JSON");
     claims.retain(|name, _| ["username", "revision", "exp"].contains(&name.as_str()));
-    let text = format!("{}.{}", parts[0], encode_url(json!(claims).to_string().as_bytes()));
-    let key = std::fs::read(key).expect("the key");
-    let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, &key);
-    format!("{text}.{}", encode_url(aws_lc_rs::hmac::sign(&key, text.as_bytes()).as_ref()))
+
+    let signing_input =
+        format!("{}.{}", parts[0], encode_url(json!(claims).to_string().as_bytes()));
+    let secret = std::fs::read(key_path).expect("read the file");
+    let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, &secret);
+    format!(
+        "{signing_input}.{}",
+        encode_url(aws_lc_rs::hmac::sign(&key, signing_input.as_bytes()).as_ref())
+    )
 }
 
 #[test]
-fn a_lease_outlives_changes_of_users_but_not_the_rights_of_its_own() {
-    const DENIED: &str = "etcdserver: permission denied";
-    const INVALID: &str = "etcdserver: invalid auth token";
-    const OLD: &str = "etcdserver: revision of auth store is old";
+fn lease_keep_alive_survives_auth_changes_unless_its_user_is_affected() {
+    const PERMISSION_DENIED: &str = "etcdserver: permission denied";
+    const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
+    const OLD_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
+
     let directory = Directory::new("jwt-lease");
-    let [key, _] = key_pair(directory.path(), "HS256");
+    let [key_path, _] = write_key_pair(directory.path(), "HS256");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
-    let member = start.flag(&flag("HS256", &format!("priv-key={key}"))).run().expect("ours");
-    set_up(&member);
-    let as_root = |path: &str, body: Value| {
-        post_ok(&member, &token_of(&member, "root", "canary-of-root"), path, &body);
+    let member = start
+        .flag(&jwt_flag("HS256", &format!("priv-key={key_path}")))
+        .run()
+        .expect("the Mainstay binary exists");
+    enable_auth(&member);
+
+    let post_as_root = |path: &str, body: Value| {
+        post_ok(&member, &fetch_token(&member, "root", "canary-of-root"), path, &body);
     };
-    let role = || json!({"user": "alice", "name": "alice", "role": "a"});
-    let account = || json!({"name": "alice", "password": "canary-of-alice"});
-    as_root("auth/role/add", json!({"name": "a"}));
-    as_root("auth/role/grant", json!({"name": "a", "perm": {"permType": "WRITE", "key": "YQ=="}}));
-    as_root("lease/grant", json!({"ID": 7, "TTL": 600}));
-    as_root("kv/put", json!({"key": "YQ==", "lease": 7}));
-    // Each row has changes, and the errors of new streams with our token and with etcd's.
-    for (round, (changes, of_stream, of_new_streams)) in [
-        (vec![("auth/user/revoke", role())], DENIED, [DENIED, OLD]),
-        (vec![("auth/user/changepw", account())], INVALID, [INVALID, OLD]),
+    let role_request = || json!({"user": "alice", "name": "alice", "role": "a"});
+    let user_request = || json!({"name": "alice", "password": "canary-of-alice"});
+    post_as_root("auth/role/add", json!({"name": "a"}));
+    post_as_root(
+        "auth/role/grant",
+        json!({"name": "a", "perm": {"permType": "WRITE", "key": "YQ=="}}),
+    );
+    post_as_root("lease/grant", json!({"ID": 7, "TTL": 600}));
+    post_as_root("kv/put", json!({"key": "YQ==", "lease": 7}));
+
+    // Each case lists changes to alice, the error on streams that are already open, and the errors
+    // on new streams with a Mainstay token and with an upstream token.
+    let cases = [
+        (
+            vec![("auth/user/revoke", role_request())],
+            PERMISSION_DENIED,
+            [PERMISSION_DENIED, OLD_AUTH_REVISION],
+        ),
+        (
+            vec![("auth/user/changepw", user_request())],
+            INVALID_TOKEN,
+            [INVALID_TOKEN, OLD_AUTH_REVISION],
+        ),
         (
             vec![
-                ("auth/user/delete", account()),
-                ("auth/user/add", account()),
-                ("auth/user/grant", role()),
+                ("auth/user/delete", user_request()),
+                ("auth/user/add", user_request()),
+                ("auth/user/grant", role_request()),
             ],
-            INVALID,
-            [INVALID, OLD],
+            INVALID_TOKEN,
+            [INVALID_TOKEN, OLD_AUTH_REVISION],
         ),
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        as_root("auth/user/grant", role());
-        let token = token_of(&member, "alice", "canary-of-alice");
-        let tokens = [token.clone(), without_mark(&token, &key)];
-        let mut streams = tokens.each_ref().map(|token| renewals(&member, token));
-        let mut renew = || streams.each_mut().map(|renew| renew());
-        let renew_anew = || tokens.each_ref().map(|token| renewals(&member, token)());
-        assert_eq!(renew(), ["", ""]);
-        as_root("auth/user/add", json!({"name": format!("other{round}"), "password": "p"}));
-        assert_eq!(renew(), ["", ""]);
-        assert_eq!(renew_anew(), ["", OLD], "etcd's token may be of another password by now");
-        changes.into_iter().for_each(|(path, body)| as_root(path, body));
-        assert_eq!(renew(), [of_stream; 2], "round {round}");
-        assert_eq!(renew_anew(), of_new_streams, "round {round}");
+    ];
+
+    for (round, (changes, open_stream_error, new_stream_errors)) in cases.into_iter().enumerate() {
+        post_as_root("auth/user/grant", role_request());
+        let token = fetch_token(&member, "alice", "canary-of-alice");
+        let tokens = [token.clone(), sign_like_upstream(&token, &key_path)];
+        let mut streams = tokens.each_ref().map(|token| keep_alive_stream(&member, token));
+        let mut renew_on_open_streams = || streams.each_mut().map(|renew| renew());
+        let renew_on_new_streams =
+            || tokens.each_ref().map(|token| keep_alive_stream(&member, token)());
+        assert_eq!(renew_on_open_streams(), ["", ""]);
+
+        post_as_root("auth/user/add", json!({"name": format!("other{round}"), "password": "p"}));
+        assert_eq!(renew_on_open_streams(), ["", ""]);
+        assert_eq!(
+            renew_on_new_streams(),
+            ["", OLD_AUTH_REVISION],
+            "an upstream token cannot prove that the password is unchanged"
+        );
+
+        for (path, body) in changes {
+            post_as_root(path, body);
+        }
+        assert_eq!(renew_on_open_streams(), [open_stream_error; 2], "round {round}");
+        assert_eq!(renew_on_new_streams(), new_stream_errors, "round {round}");
     }
 }

@@ -1,5 +1,5 @@
-//! Kills a member repeatedly under load. All acknowledged operations must be there afterwards,
-//! others completely or not at all, and nothing else.
+//! Kills a member repeatedly under load. Afterwards, every acknowledged operation must be present,
+//! every unacknowledged one must be applied completely or not at all, and no other data may exist.
 
 use mainstay_interop::{CrashLoop, Directory, Kind, Start};
 use mainstay_testing::gate_or_soak;
@@ -9,30 +9,36 @@ fn acknowledged_writes_survive_kills() {
     let directory = Directory::new("kill");
     let start =
         Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=200");
-    let mut lives = CrashLoop::new(1, start);
-    // `cargo run -p mainstay-interop --bin kill` does more.
-    let kills = gate_or_soak(8, 20);
-    for kill in 0..kills {
-        lives.run_and_kill(1 + kill * 37).unwrap_or_else(|why| panic!("kill {kill}: {why}"));
+    let mut crash_loop = CrashLoop::new(1, start);
+
+    // For a longer run, use `cargo run -p mainstay-interop --bin kill`.
+    let kill_count = gate_or_soak(8, 20);
+    for round in 0..kill_count {
+        crash_loop
+            .run_and_kill(1 + round * 37)
+            .unwrap_or_else(|error| panic!("kill {round}: {error}"));
     }
-    lives.check_and_stop().unwrap_or_else(|why| panic!("at the end: {why}"));
-    eprintln!("{:?}", lives.figures());
-    assert!(lives.figures().acknowledged > kills, "nothing was proved");
+
+    crash_loop.check_and_stop().unwrap_or_else(|error| panic!("final check: {error}"));
+    eprintln!("{:?}", crash_loop.figures());
+    assert!(crash_loop.figures().acknowledged > kill_count, "too few writes were acknowledged");
 }
 
 #[test]
-#[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
-fn the_judge_itself_holds_on_the_real_etcd() {
+#[ignore = "soak: only validates the test against upstream etcd"]
+fn crash_loop_checks_pass_on_upstream() {
     let directory = Directory::new("kill-real");
     let start =
         Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--snapshot-count=200");
     if start.command().is_none() {
         return;
     }
-    let mut lives = CrashLoop::new(2, start);
-    for kill in 0..3 {
-        lives.run_and_kill(300).unwrap_or_else(|why| panic!("kill {kill}: {why}"));
+
+    let mut crash_loop = CrashLoop::new(2, start);
+    for round in 0..3 {
+        crash_loop.run_and_kill(300).unwrap_or_else(|error| panic!("kill {round}: {error}"));
     }
-    lives.check_and_stop().unwrap_or_else(|why| panic!("at the end: {why}"));
-    eprintln!("{:?}", lives.figures());
+
+    crash_loop.check_and_stop().unwrap_or_else(|error| panic!("final check: {error}"));
+    eprintln!("{:?}", crash_loop.figures());
 }

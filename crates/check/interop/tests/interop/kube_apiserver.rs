@@ -1,4 +1,4 @@
-//! A real kube-apiserver in front of members, without the rest of Kubernetes.
+//! Runs a real kube-apiserver against etcd members, without the rest of Kubernetes.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -19,52 +19,59 @@ pub(crate) struct KubeApiserver {
     client: Client,
 }
 
-/// Starts kube-apiserver in `directory`, where it also logs. `None` if it is not installed.
+/// Starts kube-apiserver with its files and log in `directory`. Returns `None` if it is missing.
 pub(crate) fn start(
     directory: &Directory,
     endpoints: &[String],
-    more: &[&str],
+    extra_flags: &[&str],
 ) -> Option<KubeApiserver> {
-    let Some(programs) = std::env::var_os("MAINSTAY_KUBERNETES") else {
+    let Some(kubernetes_dir) = std::env::var_os("MAINSTAY_KUBERNETES") else {
         missing("Kubernetes", "eval \"$(.ci/kubernetes DIR)\"");
         return None;
     };
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
-    for (name, text) in [
-        ("key", made.signing_key.serialize_pem()),
-        ("public", made.signing_key.public_key_pem()),
-        ("certificate", made.cert.pem()),
+
+    let certified_key =
+        rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
+    for (name, contents) in [
+        ("key", certified_key.signing_key.serialize_pem()),
+        ("public", certified_key.signing_key.public_key_pem()),
+        ("certificate", certified_key.cert.pem()),
         ("tokens", "secret,admin,1,system:masters".to_owned()),
     ] {
-        std::fs::write(directory.path().join(name), text).expect("a file");
+        std::fs::write(directory.path().join(name), contents).expect("write the file");
     }
+
     let port = free_ports().0;
     let flags = format!(
-        "--etcd-servers=http://{} --secure-port={port} --bind-address=127.0.0.1 --advertise-address=10.0.0.1 \
-         --tls-cert-file=certificate --tls-private-key-file=key --token-auth-file=tokens \
-         --service-account-issuer=test --service-account-key-file=public --service-account-signing-key-file=key",
+        "--etcd-servers=http://{} --secure-port={port} --bind-address=127.0.0.1 \
+         --advertise-address=10.0.0.1 --tls-cert-file=certificate --tls-private-key-file=key \
+         --token-auth-file=tokens --service-account-issuer=test --service-account-key-file=public \
+         --service-account-signing-key-file=key",
         endpoints.join(",http://"),
     );
-    let log = std::fs::File::create(directory.path().join("kube-apiserver.log")).expect("a file");
-    let mut command = Command::new(Path::new(&programs).join("../conda/bin/kube-apiserver"));
-    command.args(flags.split(' ')).args(more).current_dir(directory.path()).stderr(log);
+    let log_file = std::fs::File::create(directory.path().join("kube-apiserver.log"))
+        .expect("create the file");
+    let mut command = Command::new(Path::new(&kubernetes_dir).join("../conda/bin/kube-apiserver"));
+    command.args(flags.split(' ')).args(extra_flags).current_dir(directory.path()).stderr(log_file);
 
     let mut roots = RootCertStore::empty();
-    roots.add(made.cert.der().clone()).expect("a certificate");
-    let tls = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+    roots.add(certified_key.cert.der().clone()).expect("a certificate");
+    let tls_config =
+        Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
     let client = Client::new(move || {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
         let session =
-            ClientConnection::new(Arc::clone(&tls), "localhost".try_into().expect("a name"));
+            ClientConnection::new(Arc::clone(&tls_config), "localhost".try_into().expect("a name"));
         Ok(Box::new(StreamOwned::new(session.expect("a valid configuration"), stream)))
     });
+
     Some(KubeApiserver { process: command.spawn().expect("kube-apiserver runs"), client })
 }
 
 impl KubeApiserver {
-    /// Sends a request as an administrator, and returns the body if it has succeeded.
+    /// Sends a request as an administrator, and returns the response body on success.
     pub(crate) fn request(&self, method: &str, path: &str, body: &Value) -> Option<Vec<u8>> {
         let headers = [("Authorization", "Bearer secret"), ("Content-Type", "application/json")];
         let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -81,41 +88,49 @@ impl Drop for KubeApiserver {
     }
 }
 
-fn keys(member: &Member) -> String {
+fn list_registry_keys(member: &Member) -> String {
     let mut etcdctl = patient::etcdctl(our_program("etcdctl"));
-    let listed = etcdctl
+    let output = etcdctl
         .args(["--endpoints", &member.endpoint(), "get", "--prefix", "--keys-only", "/registry/"])
         .output();
-    String::from_utf8_lossy(&listed.expect("etcdctl runs").stdout).into_owned()
+    String::from_utf8_lossy(&output.expect("etcdctl runs").stdout).into_owned()
 }
 
-/// The advice of docs/scale.md.
+/// Checks the configuration that docs/scale.md recommends.
 #[test]
-#[ignore = "soak: needs the kube-apiserver of .ci/kubernetes"]
-fn events_and_leases_go_to_a_second_cluster() {
+#[ignore = "soak: needs kube-apiserver from .ci/kubernetes"]
+fn etcd_servers_overrides_routes_events_and_leases_to_second_cluster() {
     let directory = Directory::new("overrides");
-    let member =
-        |name| Start::new(Kind::Ours, &directory.path().join(name)).run().expect("ours is there");
-    let first = member("first.etcd");
-    let second = member("second.etcd");
-    let url = format!("http://{}", second.endpoint());
+    let start_member = |name| {
+        Start::new(Kind::Ours, &directory.path().join(name))
+            .run()
+            .expect("the Mainstay binary exists")
+    };
+    let main_member = start_member("first.etcd");
+    let events_member = start_member("second.etcd");
+    let url = format!("http://{}", events_member.endpoint());
     let overrides =
         format!("--etcd-servers-overrides=/events#{url},coordination.k8s.io/leases#{url}");
-    let Some(server) = start(&directory, &[first.endpoint()], &[&overrides]) else { return };
+    let Some(server) = start(&directory, &[main_member.endpoint()], &[&overrides]) else { return };
+
     let event = json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}});
-    until("the API server takes an event", || {
+    until("the API server accepts an event", || {
         server.request("POST", "/api/v1/namespaces/default/events", &event).is_some()
     });
-    until("the API server has its own lease", || keys(&second).contains("/registry/leases/"));
-    let first = keys(&first);
-    let second = keys(&second);
+    until("the API server has its own lease", || {
+        list_registry_keys(&events_member).contains("/registry/leases/")
+    });
+
+    let main_keys = list_registry_keys(&main_member);
+    let events_keys = list_registry_keys(&events_member);
     assert!(
-        second.contains("/registry/events/default/e") && !second.contains("/registry/namespaces/"),
-        "{second}"
+        events_keys.contains("/registry/events/default/e")
+            && !events_keys.contains("/registry/namespaces/"),
+        "{events_keys}"
     );
-    assert!(first.contains("/registry/namespaces/default"), "{first}");
+    assert!(main_keys.contains("/registry/namespaces/default"), "{main_keys}");
     assert!(
-        !first.contains("/registry/events/") && !first.contains("/registry/leases/"),
-        "{first}"
+        !main_keys.contains("/registry/events/") && !main_keys.contains("/registry/leases/"),
+        "{main_keys}"
     );
 }

@@ -1,5 +1,5 @@
-//! Tests of the scripts for kubeadm and systemd in `deploy/`, on simulated hosts with mutual TLS. A
-//! fake kubelet or a fake systemctl starts the members.
+//! Tests the kubeadm and systemd scripts in `deploy/` on simulated hosts, where a fake kubelet or a
+//! fake systemctl starts the member. The kubeadm hosts use mutual TLS.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
@@ -15,41 +15,45 @@ use rcgen::{
 
 use crate::patient;
 
-/// kubeadm's directory for the certificates of etcd.
-const PKI: &str = "etc/kubernetes/pki/etcd";
-/// Path of kubeadm's manifest.
-const MANIFEST: &str = "etc/kubernetes/manifests/etcd.yaml";
-/// Path of the systemd unit.
-const UNIT: &str = "etc/systemd/system/etcd.service";
+/// kubeadm's directory for etcd certificates, relative to the host's root.
+const PKI_DIR: &str = "etc/kubernetes/pki/etcd";
+/// The static pod manifest that kubeadm writes for etcd.
+const MANIFEST_PATH: &str = "etc/kubernetes/manifests/etcd.yaml";
+/// The systemd unit that `systemd-restore.sh` edits.
+const UNIT_PATH: &str = "etc/systemd/system/etcd.service";
 
-fn text(bytes: &[u8]) -> String {
+fn to_string_lossy(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Writes `ca.crt`, and a certificate with its key for each name.
-fn certificates(directory: &Path, names: &[&str]) {
-    fs::create_dir_all(directory).expect("a directory");
-    let key = KeyPair::generate().expect("a key");
-    let mut params = CertificateParams::new(Vec::new()).expect("no names");
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(DnType::CommonName, "etcd-ca");
-    let pem = params.self_signed(&key).expect("a certificate").pem();
-    fs::write(directory.join("ca.crt"), pem).expect("a file");
-    let issuer = Issuer::new(params, key);
+fn write_certificates(directory: &Path, names: &[&str]) {
+    fs::create_dir_all(directory).expect("create the directory");
+    let ca_key = KeyPair::generate().expect("generate a key");
+    let mut ca_params = CertificateParams::new(Vec::new()).expect("valid parameters");
+    ca_params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    ca_params.distinguished_name.push(DnType::CommonName, "etcd-ca");
+    let ca_pem = ca_params.self_signed(&ca_key).expect("a certificate").pem();
+    fs::write(directory.join("ca.crt"), ca_pem).expect("write the file");
+
+    let issuer = Issuer::new(ca_params, ca_key);
     for name in names {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate().expect("generate a key");
         let hosts = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
-        let mut params = CertificateParams::new(hosts).expect("names");
+        let mut params = CertificateParams::new(hosts).expect("valid host names");
         params.distinguished_name.push(DnType::CommonName, *name);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &issuer).expect("a certificate");
-        fs::write(directory.join(format!("{name}.crt")), certificate.pem()).expect("a file");
-        fs::write(directory.join(format!("{name}.key")), key.serialize_pem()).expect("a file");
+        fs::write(directory.join(format!("{name}.crt")), certificate.pem())
+            .expect("write the file");
+        fs::write(directory.join(format!("{name}.key")), key.serialize_pem())
+            .expect("write the file");
     }
 }
 
-fn script(name: &str, root: &Path) -> Command {
+/// Returns a command that runs the script `name` from `deploy/` on the simulated host at `root`.
+fn script_command(name: &str, root: &Path) -> Command {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy").join(name);
     let mut command = Command::new("bash");
     command.arg(path).arg("--root").arg(root).stdin(Stdio::null());
@@ -67,73 +71,86 @@ fn run(command: &mut Command) -> Output {
 
 /// Returns the output of a script, which must succeed.
 fn run_ok(command: &mut Command) -> String {
-    let told = run(command);
-    assert!(told.status.success(), "{}\n{}", text(&told.stdout), text(&told.stderr));
-    text(&told.stdout)
+    let output = run(command);
+    assert!(
+        output.status.success(),
+        "{}\n{}",
+        to_string_lossy(&output.stdout),
+        to_string_lossy(&output.stderr)
+    );
+    to_string_lossy(&output.stdout)
 }
 
-/// Checks that the script exits with 1 for this reason, and reports that nothing was changed.
-fn run_refused(command: &mut Command, why: &str) {
-    let told = run(command);
-    let err = text(&told.stderr);
-    assert_eq!(told.status.code(), Some(1), "{why}: {err}");
-    let quiet = ["nothing was done", "nothing was changed", "nothing was written"];
-    assert!(err.contains(why) && quiet.iter().any(|said| err.contains(said)), "{why}: {err}");
+/// Asserts that the script exits with code 1, prints `reason`, and says that it changed nothing.
+fn assert_rejected(command: &mut Command, reason: &str) {
+    let output = run(command);
+    let stderr = to_string_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{reason}: {stderr}");
+
+    let no_change_messages = ["nothing was done", "nothing was changed", "nothing was written"];
+    assert!(
+        stderr.contains(reason)
+            && no_change_messages.iter().any(|message| stderr.contains(message)),
+        "{reason}: {stderr}"
+    );
 }
 
-/// Host of kubeadm, with the manifest from `deploy/`.
-struct Node {
+/// A simulated kubeadm node that runs the manifest from `deploy/`.
+struct KubeadmNode {
     root: PathBuf,
-    client: String,
+    client_url: String,
     kubelet: Kubelet,
 }
 
-impl Node {
-    fn new(directory: &Path) -> Node {
+impl KubeadmNode {
+    fn new(directory: &Path) -> KubeadmNode {
         let root = directory.join("node");
         for path in ["etc/kubernetes/manifests", "var/lib/etcd"] {
-            fs::create_dir_all(root.join(path)).expect("a directory");
+            fs::create_dir_all(root.join(path)).expect("create the directory");
         }
         fs::set_permissions(root.join("var/lib/etcd"), fs::Permissions::from_mode(0o710))
-            .expect("its mode");
-        certificates(&root.join(PKI), &["server", "peer", "healthcheck-client"]);
-        let (client, peer) = free_ports();
-        let (metrics, _) = free_ports();
-        let client = format!("https://127.0.0.1:{client}");
+            .expect("set the mode");
+        write_certificates(&root.join(PKI_DIR), &["server", "peer", "healthcheck-client"]);
+
+        let (client_port, peer_port) = free_ports();
+        let (metrics_port, _) = free_ports();
+        let client_url = format!("https://127.0.0.1:{client_port}");
         let manifest = include_str!("../../../../../deploy/kubeadm-etcd.yaml")
-            .replace("https://127.0.0.1:2379,https://192.0.2.10:2379", &client)
-            .replace("https://192.0.2.10:2379", &client)
-            .replace("https://192.0.2.10:2380", &format!("https://127.0.0.1:{peer}"))
-            .replace("http://127.0.0.1:2381", &format!("http://127.0.0.1:{metrics}"));
-        fs::write(root.join(MANIFEST), manifest).expect("a manifest");
+            .replace("https://127.0.0.1:2379,https://192.0.2.10:2379", &client_url)
+            .replace("https://192.0.2.10:2379", &client_url)
+            .replace("https://192.0.2.10:2380", &format!("https://127.0.0.1:{peer_port}"))
+            .replace("http://127.0.0.1:2381", &format!("http://127.0.0.1:{metrics_port}"));
+        fs::write(root.join(MANIFEST_PATH), manifest).expect("write the manifest");
+
         let kubelet = Kubelet::start(&root, &directory.join("kubelet"));
-        Node { root, client, kubelet }
+        KubeadmNode { root, client_url, kubelet }
     }
 
-    fn pki(&self, name: &str) -> String {
-        self.root.join(PKI).join(name).display().to_string()
+    fn pki_path(&self, name: &str) -> String {
+        self.root.join(PKI_DIR).join(name).display().to_string()
     }
 
-    /// Runs an etcdctl command with the three TLS flags.
+    /// Runs etcdctl once, with the node's client certificate.
     fn try_etcdctl(&self, args: &[&str]) -> Output {
         run(patient::etcdctl(our_program("etcdctl"))
-            .args(["--endpoints", &self.client])
-            .args(["--cacert", &self.pki("ca.crt")])
-            .args(["--cert", &self.pki("healthcheck-client.crt")])
-            .args(["--key", &self.pki("healthcheck-client.key")])
+            .args(["--endpoints", &self.client_url])
+            .args(["--cacert", &self.pki_path("ca.crt")])
+            .args(["--cert", &self.pki_path("healthcheck-client.crt")])
+            .args(["--key", &self.pki_path("healthcheck-client.key")])
             .args(args))
     }
 
     /// Retries an etcdctl command until it succeeds, and returns its output.
     fn etcdctl(&self, args: &[&str]) -> String {
-        let end = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let said = self.try_etcdctl(args);
-            if said.status.success() {
-                return text(&said.stdout);
+            let output = self.try_etcdctl(args);
+            if output.status.success() {
+                return to_string_lossy(&output.stdout);
             }
-            let err = text(&said.stderr);
-            assert!(Instant::now() < end, "{args:?}: {err}\n{}", self.kubelet.log("etcd"));
+
+            let stderr = to_string_lossy(&output.stderr);
+            assert!(Instant::now() < deadline, "{args:?}: {stderr}\n{}", self.kubelet.log("etcd"));
         }
     }
 
@@ -144,268 +161,324 @@ impl Node {
         revision.and_then(|number| number.parse().ok()).expect("a revision")
     }
 
-    /// Replaces the manifest, and waits until its member answers.
-    fn place(&self, manifest: &str) {
-        let old = self.kubelet.pid("etcd");
-        let new = self.root.join("etcd.yaml");
-        fs::write(&new, manifest).expect("a file");
-        fs::rename(new, self.root.join(MANIFEST)).expect("a manifest");
-        until("a new member", || self.kubelet.pid("etcd").is_some_and(|pid| Some(pid) != old));
+    /// Replaces the manifest atomically, and waits until the restarted member responds.
+    fn replace_manifest(&self, manifest: &str) {
+        let old_pid = self.kubelet.pid("etcd");
+        let temp_path = self.root.join("etcd.yaml");
+        fs::write(&temp_path, manifest).expect("write the file");
+        fs::rename(temp_path, self.root.join(MANIFEST_PATH)).expect("write the manifest");
+
+        until("the member has restarted", || {
+            self.kubelet.pid("etcd").is_some_and(|pid| Some(pid) != old_pid)
+        });
         self.etcdctl(&["alarm", "list"]);
     }
 
-    /// Restores a snapshot, and returns the messages of the script.
-    fn restore(&self, file: &Path) -> String {
-        let said = run(script("kubeadm-restore.sh", &self.root).arg(file));
-        assert!(said.status.success(), "{}\n{}", text(&said.stderr), self.kubelet.log("etcd"));
-        text(&said.stderr)
+    /// Restores a snapshot, and returns the script's stderr.
+    fn restore(&self, snapshot: &Path) -> String {
+        let output = run(script_command("kubeadm-restore.sh", &self.root).arg(snapshot));
+        assert!(
+            output.status.success(),
+            "{}\n{}",
+            to_string_lossy(&output.stderr),
+            self.kubelet.log("etcd")
+        );
+        to_string_lossy(&output.stderr)
     }
 }
 
-/// Key of a secret of kube-apiserver, whose value is not text.
-const SECRET: &str = "/registry/secrets/kube-system/bootstrap";
+/// Key of a Kubernetes Secret, whose value is binary.
+const SECRET_KEY: &str = "/registry/secrets/kube-system/bootstrap";
 
 #[test]
-fn kubeadm_is_backed_up_over_mutual_tls_and_restored_in_place() {
+fn kubeadm_scripts_back_up_over_mutual_tls_and_restore_in_place() {
     let directory = Directory::new("kubeadm");
-    let node = Node::new(directory.path());
-    node.etcdctl(&["put", SECRET, "k8s\u{1}v1 Secret password=opensesame"]);
+    let node = KubeadmNode::new(directory.path());
+    node.etcdctl(&["put", SECRET_KEY, "k8s\u{1}v1 Secret password=opensesame"]);
     node.etcdctl(&["put", "/registry/pods/default/web", "pod"]);
-    let file = directory.path().join("etcd.db");
-    let backup = || script("kubeadm-backup.sh", &node.root);
-    let strange = directory.path().join("strange");
-    certificates(&strange, &["server"]);
-    let stranger = |name: &str| strange.join(name).display().to_string();
-    run_refused(
-        backup()
-            .args(["--cert", &stranger("server.crt"), "--key", &stranger("server.key")])
-            .arg(&file)
+    let snapshot = directory.path().join("etcd.db");
+    let backup_command = || script_command("kubeadm-backup.sh", &node.root);
+
+    // A backup with unusable credentials leaves no file.
+    let untrusted_pki = directory.path().join("strange");
+    write_certificates(&untrusted_pki, &["server"]);
+    let untrusted_path = |name: &str| untrusted_pki.join(name).display().to_string();
+    assert_rejected(
+        backup_command()
+            .args(["--cert", &untrusted_path("server.crt"), "--key", &untrusted_path("server.key")])
+            .arg(&snapshot)
             .env("ETCDCTL_COMMAND_TIMEOUT", "1s"),
         "no snapshot from",
     );
-    run_refused(
-        backup().args(["--cacert", "/nowhere.crt"]).arg(&file),
+    assert_rejected(
+        backup_command().args(["--cacert", "/nowhere.crt"]).arg(&snapshot),
         "/nowhere.crt cannot be read",
     );
-    assert!(!file.exists());
-    let said = run_ok(backup().arg(&file));
-    assert!(said.contains("Snapshot saved at") && said.contains("REVISION"), "{said}");
-    run_refused(backup().arg(&file), "already exists");
-    let named = directory.path().join("named.db");
-    run_ok(
-        backup()
-            .args(["--endpoint", &node.client, "--cacert", &node.pki("ca.crt")])
-            .args(["--cert", &node.pki("healthcheck-client.crt")])
-            .args(["--key", &node.pki("healthcheck-client.key")])
-            .arg(&named),
-    );
-    let mode = fs::metadata(&named).expect("it is there").mode();
-    assert_eq!(mode & 0o77, 0, "it holds every Secret: {mode:o}");
+    assert!(!snapshot.exists());
 
+    // A backup works both with the defaults and with explicit flags, but never overwrites a file.
+    let stdout = run_ok(backup_command().arg(&snapshot));
+    assert!(stdout.contains("Snapshot saved at") && stdout.contains("REVISION"), "{stdout}");
+    assert_rejected(backup_command().arg(&snapshot), "already exists");
+    let second_snapshot = directory.path().join("named.db");
+    run_ok(
+        backup_command()
+            .args(["--endpoint", &node.client_url, "--cacert", &node.pki_path("ca.crt")])
+            .args(["--cert", &node.pki_path("healthcheck-client.crt")])
+            .args(["--key", &node.pki_path("healthcheck-client.key")])
+            .arg(&second_snapshot),
+    );
+    let mode = fs::metadata(&second_snapshot).expect("the path exists").mode();
+    assert_eq!(mode & 0o77, 0, "a snapshot contains Secrets and must be private: {mode:o}");
+
+    // A restore undoes later changes, and keeps the data directory's owner and mode.
     node.etcdctl(&["put", "later", "1"]);
-    node.etcdctl(&["del", SECRET]);
-    kubeadm_refusals(&node, directory.path(), &file);
-    let old = fs::metadata(node.root.join("var/lib/etcd")).expect("it is there");
-    node.restore(&file);
-    let new = fs::metadata(node.root.join("var/lib/etcd")).expect("it is there");
-    assert_eq!((new.mode(), new.uid(), new.gid()), (old.mode(), old.uid(), old.gid()));
-    let keys = node.etcdctl(&["get", "/", "--prefix", "--keys-only"]);
-    let keys: Vec<&str> = keys.lines().filter(|line| !line.is_empty()).collect();
-    assert_eq!(keys, ["/registry/pods/default/web", SECRET]);
-    let secret = node.etcdctl(&["get", SECRET, "--print-value-only"]);
+    node.etcdctl(&["del", SECRET_KEY]);
+    check_rejected_restores(&node, directory.path(), &snapshot);
+
+    let old_metadata = fs::metadata(node.root.join("var/lib/etcd")).expect("the path exists");
+    node.restore(&snapshot);
+    let new_metadata = fs::metadata(node.root.join("var/lib/etcd")).expect("the path exists");
+    assert_eq!(
+        (new_metadata.mode(), new_metadata.uid(), new_metadata.gid()),
+        (old_metadata.mode(), old_metadata.uid(), old_metadata.gid())
+    );
+
+    let listing = node.etcdctl(&["get", "/", "--prefix", "--keys-only"]);
+    let keys: Vec<&str> = listing.lines().filter(|line| !line.is_empty()).collect();
+    assert_eq!(keys, ["/registry/pods/default/web", SECRET_KEY]);
+    let secret = node.etcdctl(&["get", SECRET_KEY, "--print-value-only"]);
     assert!(secret.contains("password=opensesame"), "{secret}");
-    assert_eq!(node.etcdctl(&["get", "later"]), "", "it came after the backup");
-    assert!(node.root.join("var/lib/etcd-backup/member/snap/db").exists(), "the old data");
+    assert_eq!(node.etcdctl(&["get", "later"]), "", "this key was written after the backup");
+    assert!(node.root.join("var/lib/etcd-backup/member/snap/db").exists(), "the old data is kept");
 }
 
 #[test]
-fn no_restore_gives_out_a_revision_again() {
+fn kubeadm_restore_never_reuses_revisions() {
     let directory = Directory::new("kubeadm-revisions");
-    let node = Node::new(directory.path());
-    let [older, newer] = ["older.db", "newer.db"].map(|name| directory.path().join(name));
-    let mut seen = node.put();
-    run_ok(script("kubeadm-backup.sh", &node.root).arg(&older));
-    for file in [&older, &older, &newer, &older] {
-        node.restore(file);
-        let first = node.put();
-        assert!(first > seen, "{first} after {seen}");
-        if !newer.exists() {
-            run_ok(script("kubeadm-backup.sh", &node.root).arg(&newer));
+    let node = KubeadmNode::new(directory.path());
+    let [older_snapshot, newer_snapshot] =
+        ["older.db", "newer.db"].map(|name| directory.path().join(name));
+    let mut highest_revision = node.put();
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&older_snapshot));
+
+    for snapshot in [&older_snapshot, &older_snapshot, &newer_snapshot, &older_snapshot] {
+        node.restore(snapshot);
+        let first_revision = node.put();
+        assert!(first_revision > highest_revision, "{first_revision} after {highest_revision}");
+        if !newer_snapshot.exists() {
+            run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&newer_snapshot));
         }
-        seen = node.put();
+        highest_revision = node.put();
     }
 }
 
-/// The restore of the tutorials has left a member in kubeadm's directory, and uses another one.
+/// Starts from the state that common restore tutorials leave: the manifest's `hostPath` points to
+/// a new directory, while the old member's data is still in kubeadm's directory.
 #[test]
-fn a_restore_brings_the_host_path_back_and_disarms_nospace() {
+fn kubeadm_restore_resets_host_path_and_disarms_nospace() {
     let directory = Directory::new("kubeadm-host-path");
-    let node = Node::new(directory.path());
+    let node = KubeadmNode::new(directory.path());
     node.put();
-    let kubeadms = fs::read_to_string(node.root.join(MANIFEST)).expect("it is there");
-    let edited = kubeadms
+
+    let original_manifest =
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists");
+    let edited_manifest = original_manifest
         .replace(" path: /var/lib/etcd\n", " path: /var/lib/etcd-from-backup\n")
         .replace("    - etcd\n", "    - etcd\n    - --quota-backend-bytes=1\n");
-    node.place(&edited);
+    node.replace_manifest(&edited_manifest);
     until("the quota raises an alarm", || {
         node.try_etcdctl(&["put", "a", "b"]);
         node.etcdctl(&["alarm", "list"]).contains("NOSPACE")
     });
-    // A snapshot that was saved inside the pod lies in the data directory.
-    let file = node.root.join("var/lib/etcd/etcd.db");
-    run_ok(script("kubeadm-backup.sh", &node.root).arg(&file));
-    let mut by_hand = Command::new(our_program("etcdutl"));
-    by_hand.args(["snapshot", "restore"]).arg(&file).arg("--data-dir");
-    let warned = text(&run(by_hand.arg(directory.path().join("by-hand"))).stderr);
-    assert!(warned.contains("warning: the snapshot has a NOSPACE alarm"), "{warned}");
-    assert!(!warned.contains("no member uses it yet"), "only a terminal gets advice: {warned}");
 
-    let untidy = edited.replace("--data-dir=/var/lib/etcd", "--data-dir=/var/lib/etcd/");
-    node.place(&untidy.replace("    - --quota-backend-bytes=1\n", ""));
-    let said = node.restore(&file);
-    assert!(said.contains("NOSPACE alarm, which is disarmed"), "{said}");
+    // A snapshot that is saved from inside the pod ends up in the data directory.
+    let snapshot = node.root.join("var/lib/etcd/etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
+
+    let mut manual_restore = Command::new(our_program("etcdutl"));
+    manual_restore.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir");
+    let warnings =
+        to_string_lossy(&run(manual_restore.arg(directory.path().join("by-hand"))).stderr);
+    assert!(warnings.contains("warning: the snapshot has a NOSPACE alarm"), "{warnings}");
+    assert!(!warnings.contains("no member uses it yet"), "only a terminal gets advice: {warnings}");
+
+    let trailing_slash_manifest =
+        edited_manifest.replace("--data-dir=/var/lib/etcd", "--data-dir=/var/lib/etcd/");
+    node.replace_manifest(&trailing_slash_manifest.replace("    - --quota-backend-bytes=1\n", ""));
+    let stderr = node.restore(&snapshot);
+    assert!(stderr.contains("NOSPACE alarm, which is disarmed"), "{stderr}");
     node.put();
-    assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), kubeadms);
+    assert_eq!(
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists"),
+        original_manifest
+    );
     assert!(!node.root.join("var/lib/etcd-from-backup/member").exists());
     assert!(node.root.join("var/lib/etcd-backup/member-of-etcd-from-backup/snap/db").exists());
-    assert!(file.exists(), "the snapshot stays where it is");
+    assert!(snapshot.exists(), "the snapshot stays where it is");
 }
 
 #[test]
-fn a_manifest_with_another_data_dir_needs_kubeadms() {
+fn kubeadm_restore_requires_data_dir_flag_if_manifest_uses_other_dir() {
     let directory = Directory::new("kubeadm-data-dir");
-    let node = Node::new(directory.path());
+    let node = KubeadmNode::new(directory.path());
     node.etcdctl(&["put", "early", "1"]);
-    let file = directory.path().join("etcd.db");
-    run_ok(script("kubeadm-backup.sh", &node.root).arg(&file));
-    let kubeadms = fs::read_to_string(node.root.join(MANIFEST)).expect("it is there");
-    let edited = kubeadms.replace("/var/lib/etcd\n", "/var/lib/etcd-backup\n");
-    node.place(
-        &edited.replace("--data-dir=/var/lib/etcd-backup", "--data-dir=/var/lib/etcd-backup/"),
+    let snapshot = directory.path().join("etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
+
+    let original_manifest =
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists");
+    let edited_manifest = original_manifest.replace("/var/lib/etcd\n", "/var/lib/etcd-backup\n");
+    node.replace_manifest(
+        &edited_manifest
+            .replace("--data-dir=/var/lib/etcd-backup", "--data-dir=/var/lib/etcd-backup/"),
     );
-    let restore = || script("kubeadm-restore.sh", &node.root);
-    run_refused(restore().arg(&file), "pass --data-dir");
-    run_ok(restore().args(["--data-dir", "/var/lib/etcd"]).arg(&file));
-    assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), kubeadms);
+
+    let restore_command = || script_command("kubeadm-restore.sh", &node.root);
+    assert_rejected(restore_command().arg(&snapshot), "pass --data-dir");
+    run_ok(restore_command().args(["--data-dir", "/var/lib/etcd"]).arg(&snapshot));
+    assert_eq!(
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists"),
+        original_manifest
+    );
     assert_eq!(node.etcdctl(&["get", "early"]), "early\n1\n");
     assert_eq!(
-        fs::read_dir(node.root.join("var/lib/etcd-backup")).expect("a directory").count(),
+        fs::read_dir(node.root.join("var/lib/etcd-backup")).expect("list the directory").count(),
         3
     );
 }
 
-/// Each refused restore must leave everything unchanged.
-fn kubeadm_refusals(node: &Node, directory: &Path, file: &Path) {
+/// Checks that invalid restore commands fail and leave the node unchanged.
+fn check_rejected_restores(node: &KubeadmNode, directory: &Path, snapshot: &Path) {
     let pid = node.kubelet.pid("etcd");
-    let manifest = fs::read_to_string(node.root.join(MANIFEST)).expect("it is there");
-    let restore = || script("kubeadm-restore.sh", &node.root);
-    run_refused(restore().arg("/nowhere.db"), "cannot be read");
-    let mut flipped = fs::read(file).expect("a file");
-    let at = flipped.len() - 40;
-    flipped[at] ^= 1;
-    let damaged = directory.join("flipped.db");
-    fs::write(&damaged, flipped).expect("a file");
-    run_refused(restore().arg(&damaged), "cannot be restored");
-    for words in [&["--data-dir", "relative", "x"][..], &["--to", "/x", "x"], &["--what", "x"]] {
-        let told = run(restore().args(words));
-        assert_eq!(told.status.code(), Some(2), "{}", text(&told.stderr));
+    let manifest = fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists");
+    let restore_command = || script_command("kubeadm-restore.sh", &node.root);
+    assert_rejected(restore_command().arg("/nowhere.db"), "cannot be read");
+
+    let mut bytes = fs::read(snapshot).expect("read the file");
+    let offset = bytes.len() - 40;
+    bytes[offset] ^= 1;
+    let damaged_snapshot = directory.join("flipped.db");
+    fs::write(&damaged_snapshot, bytes).expect("write the file");
+    assert_rejected(restore_command().arg(&damaged_snapshot), "cannot be restored");
+
+    for args in [&["--data-dir", "relative", "x"][..], &["--to", "/x", "x"], &["--what", "x"]] {
+        let output = run(restore_command().args(args));
+        assert_eq!(output.status.code(), Some(2), "{}", to_string_lossy(&output.stderr));
     }
-    assert_eq!(fs::read_dir(node.root.join("var/lib")).expect("a directory").count(), 1);
-    assert_eq!(fs::read_to_string(node.root.join(MANIFEST)).expect("it is there"), manifest);
+
+    assert_eq!(fs::read_dir(node.root.join("var/lib")).expect("list the directory").count(), 1);
+    assert_eq!(
+        fs::read_to_string(node.root.join(MANIFEST_PATH)).expect("the file exists"),
+        manifest
+    );
     assert_eq!(node.kubelet.pid("etcd"), pid);
 }
 
 #[test]
-fn a_kubeadm_restore_whose_member_stays_away_says_how_to_go_back() {
+fn kubeadm_restore_prints_rollback_commands_if_member_does_not_start() {
     let directory = Directory::new("kubeadm-back");
-    let node = Node::new(directory.path());
+    let node = KubeadmNode::new(directory.path());
     node.etcdctl(&["put", "early", "1"]);
-    let file = directory.path().join("etcd.db");
-    run_ok(script("kubeadm-backup.sh", &node.root).arg(&file));
+    let snapshot = directory.path().join("etcd.db");
+    run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
     node.etcdctl(&["put", "later", "1"]);
-    // Without a kubelet, changes of the manifest have no effect.
-    let Node { root, client, kubelet } = node;
+
+    // Without a kubelet, nothing starts the restored member.
+    let KubeadmNode { root, client_url, kubelet } = node;
     drop(kubelet);
-    let told = run(script("kubeadm-restore.sh", &root).args(["--patience", "1"]).arg(&file));
-    let err = text(&told.stderr);
-    assert_eq!(told.status.code(), Some(1), "{err}");
-    let (_, undo) = err.split_once("to roll back, run:\n").expect("a way back");
-    assert!(Command::new("bash").args(["-euc", undo]).status().expect("bash runs").success());
+    let output =
+        run(script_command("kubeadm-restore.sh", &root).args(["--patience", "1"]).arg(&snapshot));
+    let stderr = to_string_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+
+    let (_, rollback_script) =
+        stderr.split_once("to roll back, run:\n").expect("the script prints rollback commands");
+    assert!(
+        Command::new("bash").args(["-euc", rollback_script]).status().expect("bash runs").success()
+    );
     let kubelet = Kubelet::start(&root, &directory.path().join("second"));
-    let node = Node { root, client, kubelet };
+    let node = KubeadmNode { root, client_url, kubelet };
     assert_eq!(node.etcdctl(&["get", "later"]), "later\n1\n");
 }
 
-/// Host with etcd as a systemd unit, and a fake systemctl.
-struct Systemd {
+/// A simulated host that runs etcd as a systemd unit, through a fake systemctl.
+struct SystemdHost {
     root: PathBuf,
     systemctl: PathBuf,
     pid_file: PathBuf,
-    client: String,
+    client_url: String,
 }
 
-impl Drop for Systemd {
+impl Drop for SystemdHost {
     fn drop(&mut self) {
         // The unit may have been stopped already.
         let _ = Command::new(&self.systemctl).args(["stop", "etcd"]).status();
     }
 }
 
-impl Systemd {
-    /// Writes the unit from `deploy/`, and an environment file with the host's addresses.
-    fn new(directory: &Path, name: &str) -> Systemd {
+impl SystemdHost {
+    /// Installs the unit from `deploy/` and an environment file with its URLs, and starts it.
+    fn new(directory: &Path, name: &str) -> SystemdHost {
         let root = directory.join(name);
         for path in ["etc/systemd/system", "etc/default", "var/lib/etcd"] {
-            fs::create_dir_all(root.join(path)).expect("a directory");
+            fs::create_dir_all(root.join(path)).expect("create the directory");
         }
+
         let unit = include_str!("../../../../../deploy/etcd.service")
             .replace("/usr/bin/etcd", &our_program("etcd").display().to_string());
-        fs::write(root.join(UNIT), unit).expect("a unit");
-        let (client, peer) = free_ports();
-        let client = format!("http://127.0.0.1:{client}");
-        let peer = format!("http://127.0.0.1:{peer}");
+        fs::write(root.join(UNIT_PATH), unit).expect("write the unit");
+
+        let (client_port, peer_port) = free_ports();
+        let client_url = format!("http://127.0.0.1:{client_port}");
+        let peer_url = format!("http://127.0.0.1:{peer_port}");
         let environment = format!(
-            "ETCD_LISTEN_CLIENT_URLS=\"{client}\"\nETCD_ADVERTISE_CLIENT_URLS={client}\n\
-             ETCD_LISTEN_PEER_URLS={peer}\nETCD_INITIAL_ADVERTISE_PEER_URLS={peer}\n\
-             ETCD_INITIAL_CLUSTER=$ETCD_NAME={peer}\n"
+            "ETCD_LISTEN_CLIENT_URLS=\"{client_url}\"\nETCD_ADVERTISE_CLIENT_URLS={client_url}\n\
+             ETCD_LISTEN_PEER_URLS={peer_url}\nETCD_INITIAL_ADVERTISE_PEER_URLS={peer_url}\n\
+             ETCD_INITIAL_CLUSTER=$ETCD_NAME={peer_url}\n"
         );
-        fs::write(root.join("etc/default/etcd"), environment).expect("a file");
+        fs::write(root.join("etc/default/etcd"), environment).expect("write the file");
+
         let pid_file = directory.join(format!("{name}.pid"));
-        let systemctl = program(&directory.join(format!("{name}.systemctl")), SYSTEMCTL);
-        let written = fs::read_to_string(&systemctl).expect("it is there");
-        let written = written
+        let systemctl = program(&directory.join(format!("{name}.systemctl")), FAKE_SYSTEMCTL);
+        let template = fs::read_to_string(&systemctl).expect("the file exists");
+        let script = template
             .replace("ROOT", &root.display().to_string())
             .replace("PID_FILE", &pid_file.display().to_string())
             .replace("ETCDCTL", &our_program("etcdctl").display().to_string());
-        fs::write(&systemctl, written).expect("a file");
-        // A child of another test may have inherited the open file, which then cannot be executed.
+        fs::write(&systemctl, script).expect("write the file");
+
+        // A child forked by another test may still hold the file open for writing (`ETXTBSY`).
         mainstay_testing::until("the script can be executed", || {
             Command::new(&systemctl).arg("daemon-reload").status().is_ok()
         });
-        let host = Systemd { root, systemctl, pid_file, client };
+
+        let host = SystemdHost { root, systemctl, pid_file, client_url };
         run_ok(Command::new(&host.systemctl).args(["start", "etcd"]));
         host
     }
 
     fn pid(&self) -> String {
-        fs::read_to_string(&self.pid_file).expect("it runs").trim().to_owned()
+        fs::read_to_string(&self.pid_file).expect("the member is running").trim().to_owned()
     }
 
-    fn restore(&self) -> Command {
-        let mut command = script("systemd-restore.sh", &self.root);
+    fn restore_command(&self) -> Command {
+        let mut command = script_command("systemd-restore.sh", &self.root);
         command.env("SYSTEMCTL", &self.systemctl);
         command
     }
 
     fn etcdctl(&self, args: &[&str]) -> String {
         run_ok(
-            patient::etcdctl(our_program("etcdctl")).args(["--endpoints", &self.client]).args(args),
+            patient::etcdctl(our_program("etcdctl"))
+                .args(["--endpoints", &self.client_url])
+                .args(args),
         )
     }
 }
 
 /// Fake systemctl: reads the unit and its environment file, and starts or stops a single process.
-const SYSTEMCTL: &str = r#"#!/bin/bash
+const FAKE_SYSTEMCTL: &str = r#"#!/bin/bash
 set -euo pipefail
 unit=ROOT/etc/systemd/system/etcd.service
 gone() { [ ! -e "/proc/$1" ] || grep -q '^State:.Z' "/proc/$1/status"; }
@@ -439,97 +512,120 @@ case $1 in
 esac
 "#;
 
+/// Checks that `systemd-restore.sh` rejects unusable targets, units and environment files.
+fn check_rejected_systemd_restores(host: &SystemdHost, snapshot: &Path) {
+    let assert_restore_rejected = |args: &[&str], reason: &str| {
+        assert_rejected(host.restore_command().args(args).arg(snapshot), reason);
+    };
+    assert_restore_rejected(&["--to", "/var/lib/etcd"], "choose a new directory");
+    assert_restore_rejected(&["--to", "/x", "--unit", "other"], "no unit other.service");
+
+    let env_file = host.root.join("etc/default/etcd");
+    let original_env = fs::read_to_string(&env_file).expect("the file exists");
+    fs::write(&env_file, format!("{original_env}ETCD_DATA_DIR=/elsewhere\n"))
+        .expect("write the file");
+    assert_restore_rejected(&["--to", "/x"], "exactly one line must set");
+
+    fs::write(&env_file, format!("{original_env}ETCD_WAL_DIR=/wal\n")).expect("write the file");
+    assert_restore_rejected(&["--to", "/x"], "its old log in /wal");
+    assert_restore_rejected(&["--to", "/var/new/../lib/etcd/default"], "exists");
+
+    fs::write(&env_file, original_env).expect("write the file");
+}
+
 #[test]
-fn a_unit_is_pointed_at_what_was_restored() {
+fn systemd_restore_points_unit_at_restored_dir() {
     let directory = Directory::new("systemd");
-    let host = Systemd::new(directory.path(), "host");
+    let host = SystemdHost::new(directory.path(), "host");
     host.etcdctl(&["put", "early", "1"]);
-    let file = directory.path().join("etcd.db");
-    host.etcdctl(&["snapshot", "save", &file.display().to_string()]);
+    let snapshot = directory.path().join("etcd.db");
+    host.etcdctl(&["snapshot", "save", &snapshot.display().to_string()]);
     host.etcdctl(&["put", "later", "1"]);
-    let old = host.root.join("var/lib/etcd/default");
-    fs::set_permissions(&old, fs::Permissions::from_mode(0o750)).expect("its mode");
+
+    let old_dir = host.root.join("var/lib/etcd/default");
+    fs::set_permissions(&old_dir, fs::Permissions::from_mode(0o750)).expect("set the mode");
     // Only root may change the owner of a file.
-    let root = fs::metadata(&old).expect("it is there").uid() == 0;
-    if root {
-        chown(&old, Some(4242), Some(4243)).expect("its owner");
-        let closed = host.root.join("root");
-        fs::create_dir_all(&closed).expect("a directory");
-        fs::set_permissions(&closed, fs::Permissions::from_mode(0o700)).expect("its mode");
-        run_refused(host.restore().args(["--to", "/root/new"]).arg(&file), "cannot reach");
+    let is_root = fs::metadata(&old_dir).expect("the path exists").uid() == 0;
+    if is_root {
+        chown(&old_dir, Some(4242), Some(4243)).expect("set the owner");
+        let private_dir = host.root.join("root");
+        fs::create_dir_all(&private_dir).expect("create the directory");
+        fs::set_permissions(&private_dir, fs::Permissions::from_mode(0o700)).expect("set the mode");
+        assert_rejected(
+            host.restore_command().args(["--to", "/root/new"]).arg(&snapshot),
+            "cannot reach",
+        );
     }
-    run_refused(
-        host.restore().args(["--to", "/var/lib/etcd"]).arg(&file),
-        "choose a new directory",
-    );
-    run_refused(
-        host.restore().args(["--to", "/x", "--unit", "other"]).arg(&file),
-        "no unit other.service",
-    );
-    let environment = host.root.join("etc/default/etcd");
-    let plain = fs::read_to_string(&environment).expect("it is there");
-    fs::write(&environment, format!("{plain}ETCD_DATA_DIR=/elsewhere\n")).expect("a file");
-    run_refused(host.restore().args(["--to", "/x"]).arg(&file), "exactly one line must set");
-    fs::write(&environment, format!("{plain}ETCD_WAL_DIR=/wal\n")).expect("a file");
-    run_refused(host.restore().args(["--to", "/x"]).arg(&file), "its old log in /wal");
-    run_refused(host.restore().args(["--to", "/var/new/../lib/etcd/default"]).arg(&file), "exists");
-    fs::write(&environment, plain).expect("a file");
+
+    check_rejected_systemd_restores(&host, &snapshot);
     assert_eq!(host.etcdctl(&["get", "later"]), "later\n1\n");
 
-    run_ok(host.restore().args(["--to", "/srv/etcd-restored"]).arg(&file));
+    run_ok(host.restore_command().args(["--to", "/srv/etcd-restored"]).arg(&snapshot));
     assert_eq!(host.etcdctl(&["get", "", "--prefix", "--keys-only"]).trim(), "early");
-    let status = host.etcdctl(&["get", "early", "-w", "fields"]);
-    let revision = status.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
-    assert!(revision.is_some_and(|digits| digits.len() == 14), "by the clock: {status}");
-    let unit = fs::read_to_string(host.root.join(UNIT)).expect("it is there");
-    assert!(unit.contains("\nEnvironment=ETCD_DATA_DIR=/srv/etcd-restored\n"), "{unit}");
-    let new = host.root.join("srv/etcd-restored");
-    for path in [new.clone(), new.join("member/snap/db")] {
-        let of = fs::metadata(&path).expect("it is there");
-        assert!(!root || (of.uid(), of.gid()) == (4242, 4243), "{}", path.display());
-    }
-    assert_eq!(fs::metadata(&new).expect("it is there").mode() & 0o777, 0o750);
-    let allowed = host.root.join("etc/systemd/system/etcd.service.d/restored.conf");
+    let fields = host.etcdctl(&["get", "early", "-w", "fields"]);
+    let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
     assert!(
-        fs::read_to_string(allowed)
-            .expect("it is there")
+        revision.is_some_and(|digits| digits.len() == 14),
+        "the revision is derived from the clock: {fields}"
+    );
+
+    let unit = fs::read_to_string(host.root.join(UNIT_PATH)).expect("the file exists");
+    assert!(unit.contains("\nEnvironment=ETCD_DATA_DIR=/srv/etcd-restored\n"), "{unit}");
+    let new_dir = host.root.join("srv/etcd-restored");
+    for path in [new_dir.clone(), new_dir.join("member/snap/db")] {
+        let metadata = fs::metadata(&path).expect("the path exists");
+        assert!(!is_root || (metadata.uid(), metadata.gid()) == (4242, 4243), "{}", path.display());
+    }
+    assert_eq!(fs::metadata(&new_dir).expect("the path exists").mode() & 0o777, 0o750);
+    let drop_in = host.root.join("etc/systemd/system/etcd.service.d/restored.conf");
+    assert!(
+        fs::read_to_string(drop_in)
+            .expect("the file exists")
             .contains("ReadWritePaths=-/srv/etcd-restored")
     );
 
-    // The unit fails to start with the new directory, and the printed commands undo the restore.
-    let broken = our_program("etcd").display().to_string();
-    let text_of =
-        unit.replace(&format!("ExecStart={broken}"), &format!("ExecStart={broken} --no-such-flag"));
-    fs::write(host.root.join(UNIT), text_of).expect("a file");
-    let told = run(host.restore().args(["--to", "/srv/third"]).arg(&file));
-    let err = text(&told.stderr);
-    assert!(told.status.code() == Some(1) && err.contains("failed to start etcd"), "{err}");
-    let (_, undo) = err.split_once("which was not touched, run:\n").expect("a way back");
-    let mut lines: Vec<&str> = undo.lines().collect();
-    let fix = format!("sed -i 's/ --no-such-flag//' {}", host.root.join(UNIT).display());
-    let reload = lines.iter().position(|line| line.ends_with("daemon-reload")).expect("a line");
-    lines.insert(reload, &fix);
+    // If the unit fails to start after a restore, the printed commands roll it back.
+    let etcd = our_program("etcd").display().to_string();
+    let broken_unit =
+        unit.replace(&format!("ExecStart={etcd}"), &format!("ExecStart={etcd} --no-such-flag"));
+    fs::write(host.root.join(UNIT_PATH), broken_unit).expect("write the file");
+    let output = run(host.restore_command().args(["--to", "/srv/third"]).arg(&snapshot));
+    let stderr = to_string_lossy(&output.stderr);
+    assert!(output.status.code() == Some(1) && stderr.contains("failed to start etcd"), "{stderr}");
+
+    let (_, rollback_script) = stderr
+        .split_once("which was not touched, run:\n")
+        .expect("the script prints rollback commands");
+    let mut lines: Vec<&str> = rollback_script.lines().collect();
+    let repair_command =
+        format!("sed -i 's/ --no-such-flag//' {}", host.root.join(UNIT_PATH).display());
+    let reload_index =
+        lines.iter().position(|line| line.ends_with("daemon-reload")).expect("a reload command");
+    lines.insert(reload_index, &repair_command);
     run_ok(Command::new("bash").args(["-euc", &lines.join("\n")]));
     assert_eq!(host.etcdctl(&["get", "", "--prefix", "--keys-only"]).trim(), "early");
 }
 
 #[test]
-fn processes_are_told_apart_by_where_they_listen() {
+fn etcd_processes_script_filters_by_listen_url() {
     let directory = Directory::new("processes");
-    let hosts = [Systemd::new(directory.path(), "a"), Systemd::new(directory.path(), "b")];
-    let list = |args: &[&str]| {
+    let hosts = [SystemdHost::new(directory.path(), "a"), SystemdHost::new(directory.path(), "b")];
+    let list_processes = |args: &[&str]| {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/etcd-processes.sh");
         run(Command::new("bash").arg(path).args(args))
     };
-    let all = text(&list(&[]).stdout);
+
+    let full_listing = to_string_lossy(&list_processes(&[]).stdout);
     for host in &hosts {
-        let told = list(&[&host.client]);
-        let said = text(&told.stdout);
-        assert!(told.status.success(), "{}", text(&told.stderr));
-        let fields: Vec<&str> = said.trim_end().split('\t').collect();
-        let data = host.root.join("var/lib/etcd/default").display().to_string();
-        assert_eq!(fields[..3], [host.pid().as_str(), &host.client, &data], "{said}");
-        assert!(all.contains(&said), "{all}");
+        let output = list_processes(&[&host.client_url]);
+        let row = to_string_lossy(&output.stdout);
+        assert!(output.status.success(), "{}", to_string_lossy(&output.stderr));
+
+        let fields: Vec<&str> = row.trim_end().split('\t').collect();
+        let data_dir = host.root.join("var/lib/etcd/default").display().to_string();
+        assert_eq!(fields[..3], [host.pid().as_str(), &host.client_url, &data_dir], "{row}");
+        assert!(full_listing.contains(&row), "{full_listing}");
     }
-    assert_eq!(list(&["http://127.0.0.1:1"]).status.code(), Some(1));
+
+    assert_eq!(list_processes(&["http://127.0.0.1:1"]).status.code(), Some(1));
 }

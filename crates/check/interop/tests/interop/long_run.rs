@@ -1,5 +1,5 @@
 //! Three members with an archive serve a real kube-apiserver, while members are killed and the
-//! leader changes. Nothing may grow, and the archive must restore.
+//! leader changes. Resource usage must stay flat, and the archive must be restorable.
 //!
 //! `MAINSTAY_LONG_RUN_MINUTES` sets the duration. `samples.csv` and `chart.svg` are written to
 //! `target/tmp/long-run-MINUTES`.
@@ -19,53 +19,61 @@ use serde_json::Value;
 
 use crate::{kube_apiserver, patient};
 
-/// A run has this many samples, whatever its duration.
-const SAMPLES: u32 = 480;
-/// Samples between two faults: three minutes in a run of two hours.
-const FAULT_INTERVAL: u32 = 12;
+/// Number of samples per run, regardless of its duration.
+const SAMPLE_COUNT: u32 = 480;
+/// This amounts to one fault every three minutes in a two-hour run.
+const SAMPLES_PER_FAULT: u32 = 12;
 
 #[test]
-#[ignore = "soak: needs the kube-apiserver of .ci/kubernetes"]
-fn nothing_grows_under_kube_apiserver() {
-    let minutes = std::env::var("MAINSTAY_LONG_RUN_MINUTES").map_or(Ok(3), |text| text.parse());
-    let minutes: u64 = minutes.expect("a number of minutes");
+#[ignore = "soak: needs kube-apiserver from .ci/kubernetes"]
+fn resource_usage_stays_flat_under_kube_apiserver_load() {
+    let minutes: u64 = std::env::var("MAINSTAY_LONG_RUN_MINUTES")
+        .map_or(3, |text| text.parse().expect("a number of minutes"));
     let duration = Duration::from_secs(60 * minutes);
+
     let directory = Directory::new("long-run-archive");
-    let archive = directory.path().join("archive");
-    let url = format!("file://{}", archive.display());
+    let archive_dir = directory.path().join("archive");
+    let archive_url = format!("file://{}", archive_dir.display());
     let plan = Plan::new("long-run", &[Implementation::Ours; 3])
-        .flag(&format!("--archive-url={url}"))
+        .flag(&format!("--archive-url={archive_url}"))
         .flag("--archive-retention=15m")
         .flag("--snapshot-count=10000");
-    let mut cluster = plan.start().expect("ours is there");
+    let mut cluster = plan.start().expect("the Mainstay binary exists");
+
     let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
-    // Five minutes in a run of two hours, which is the default of the compaction.
-    let period = (duration / 24).as_secs();
-    let flags = [format!("--etcd-compaction-interval={period}s"), format!("--event-ttl={period}s")];
+    // In a two-hour run this is five minutes, kube-apiserver's default compaction interval.
+    let period_secs = (duration / 24).as_secs();
+    let flags = [
+        format!("--etcd-compaction-interval={period_secs}s"),
+        format!("--event-ttl={period_secs}s"),
+    ];
     let Some(server) = kube_apiserver::start(&directory, &endpoints, &[&flags[0], &flags[1]])
     else {
         return;
     };
-    let mut load = load::Load::new(&server);
+    let mut load = load::KubeLoad::new(&server);
 
-    let results = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("long-run-{minutes}"));
-    let mut recorder = samples::Recorder::new(&results.join("samples.csv"), &archive);
-    let stop = AtomicBool::new(false);
+    let results_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("long-run-{minutes}"));
+    let mut recorder = samples::SampleRecorder::new(&results_dir.join("samples.csv"), &archive_dir);
+    let should_stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| load.run(&stop));
-        let _stop_also_after_a_panic = SetOnDrop(&stop);
+        scope.spawn(|| load.run(&should_stop));
+        let _stop_guard = SetOnDrop(&should_stop);
         sample_and_inject_faults(&mut cluster, &mut recorder, duration);
     });
-    let samples = samples::read(&results.join("samples.csv"));
-    std::fs::write(results.join("chart.svg"), chart::draw(&samples).expect("a chart")).unwrap();
+
+    let samples = samples::read_csv(&results_dir.join("samples.csv"));
+    std::fs::write(results_dir.join("chart.svg"), chart::render_svg(&samples).expect("a chart"))
+        .unwrap();
 
     load.check_acknowledged_writes();
     drop(server);
     cluster.check_equal_hashes();
-    check_restore(&endpoints[0], &url, directory.path());
-    samples::check_flat(&samples);
+    check_restore(&endpoints[0], &archive_url, directory.path());
+    samples::assert_no_growth(&samples);
 }
 
+/// Sets a flag when dropped, so that the load thread stops even if the test panics.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -77,61 +85,70 @@ impl Drop for SetOnDrop<'_> {
 /// The first member is never killed, because a restart would hide a leak.
 fn sample_and_inject_faults(
     cluster: &mut Cluster,
-    recorder: &mut samples::Recorder,
+    recorder: &mut samples::SampleRecorder,
     duration: Duration,
 ) {
-    let begun = Instant::now();
+    let start_time = Instant::now();
     let mut kills = 0;
-    let mut of_leaders = 0;
+    let mut leader_kills = 0;
     let mut transfers = 0;
-    for sample in 1..=SAMPLES {
-        std::thread::sleep((duration * sample / SAMPLES).saturating_sub(begun.elapsed()));
-        recorder.record(begun.elapsed(), cluster);
-        if sample % FAULT_INTERVAL != 0 || sample == SAMPLES {
+
+    for sample in 1..=SAMPLE_COUNT {
+        std::thread::sleep((duration * sample / SAMPLE_COUNT).saturating_sub(start_time.elapsed()));
+        recorder.record(start_time.elapsed(), cluster);
+        if sample % SAMPLES_PER_FAULT != 0 || sample == SAMPLE_COUNT {
             continue;
         }
-        if (sample / FAULT_INTERVAL).is_multiple_of(2) {
-            // The second and the third member take turns, as leaders and as followers.
+
+        if (sample / SAMPLES_PER_FAULT).is_multiple_of(2) {
+            // Alternate between the second and third member, whichever role they currently have.
             let victim = 1 + kills % 2;
-            of_leaders += usize::from(cluster.leader() == victim);
+            leader_kills += usize::from(cluster.leader() == victim);
             cluster.nodes[victim].kill();
-            std::thread::sleep(duration / SAMPLES / 2);
+            std::thread::sleep(duration / SAMPLE_COUNT / 2);
             cluster.restart(victim);
             kills += 1;
         } else {
-            let next = (cluster.leader() + 1) % 3;
-            cluster.move_leader(next);
+            let next_leader = (cluster.leader() + 1) % 3;
+            cluster.move_leader(next_leader);
             transfers += 1;
         }
     }
-    eprintln!("{kills} kills, {of_leaders} of a leader; {transfers} transfers of the leadership");
+
+    eprintln!("{kills} kills, {leader_kills} of a leader; {transfers} transfers of the leadership");
 }
 
-/// Verifies the archive, restores it, and compares all keys with those of the cluster.
-fn check_restore(endpoint: &str, url: &str, directory: &Path) {
+/// Verifies and restores the archive, and checks that the result has the same keys as the cluster.
+fn check_restore(endpoint: &str, archive_url: &str, directory: &Path) {
     let etcdctl = |args: &[&str]| {
         let mut command = patient::etcdctl(our_program("etcdctl"));
         command.args(args).current_dir(directory).output().expect("etcdctl runs")
     };
-    let all_keys = |endpoint: &str| -> Value {
-        let listed = etcdctl(&["--endpoints", endpoint, "get", "--prefix", "", "-w", "json"]);
-        serde_json::from_slice(&listed.stdout).unwrap_or_else(|_| panic!("{listed:?}"))
+    let get_all_keys = |endpoint: &str| -> Value {
+        let output = etcdctl(&["--endpoints", endpoint, "get", "--prefix", "", "-w", "json"]);
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     };
-    let expected = all_keys(endpoint);
+
+    let expected = get_all_keys(endpoint);
     let revision = expected["header"]["revision"].to_string();
     until("the archive has the last revision", || {
-        let export = ["archive", "export", url, "--to-revision", &revision, "latest.db"];
-        etcdctl(&export).status.success()
+        let export_args =
+            ["archive", "export", archive_url, "--to-revision", &revision, "latest.db"];
+        etcdctl(&export_args).status.success()
     });
-    let verified = etcdctl(&["archive", "verify", url, "--all"]);
-    assert!(verified.status.success(), "{verified:?}");
-    eprint!("{}", String::from_utf8_lossy(&verified.stdout));
 
-    let mut restore = std::process::Command::new(our_program("etcdutl"));
-    restore.args(["snapshot", "restore", "latest.db", "--data-dir", "restored.etcd"]);
-    let restored = restore.current_dir(directory).output().expect("etcdutl runs");
-    assert!(restored.status.success(), "{restored:?}");
-    let member = Start::new(Kind::Ours, &directory.join("restored.etcd")).run().expect("ours");
-    assert!(all_keys(&member.endpoint())["kvs"] == expected["kvs"], "the restored keys differ");
+    let verify_output = etcdctl(&["archive", "verify", archive_url, "--all"]);
+    assert!(verify_output.status.success(), "{verify_output:?}");
+    eprint!("{}", String::from_utf8_lossy(&verify_output.stdout));
+
+    let mut restore_command = std::process::Command::new(our_program("etcdutl"));
+    restore_command.args(["snapshot", "restore", "latest.db", "--data-dir", "restored.etcd"]);
+    let restore_output = restore_command.current_dir(directory).output().expect("etcdutl runs");
+    assert!(restore_output.status.success(), "{restore_output:?}");
+
+    let member = Start::new(Kind::Ours, &directory.join("restored.etcd"))
+        .run()
+        .expect("the Mainstay binary exists");
+    assert!(get_all_keys(&member.endpoint())["kvs"] == expected["kvs"], "the restored keys differ");
     eprintln!("restored {} keys of revision {revision}", expected["count"]);
 }

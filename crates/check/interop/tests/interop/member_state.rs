@@ -10,87 +10,95 @@ use mainstay_proto::mvccpb;
 
 use crate::patient;
 
-/// Number of old revisions that are read completely.
+/// Approximate number of older revisions at which all keys are read.
 const OLD_REVISIONS: i64 = 8;
-/// About how many revisions are hashed. A hash covers all older rows, so hashing every revision
-/// takes quadratic time.
+/// Approximate number of revisions to hash. Each hash covers all older rows, so hashing every
+/// revision would take quadratic time.
 const HASHED_REVISIONS: i64 = 50;
 
-/// State of a member, equal for members with equal data.
+/// A member's state as seen through its API. Members with the same data compare equal.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct MemberState {
     /// The current revision.
     pub(crate) revision: i64,
-    /// Highest compaction; -1 without one.
+    /// Revision of the latest compaction, or -1 if there was none.
+    // RENAME compacted=compact_revision
     pub(crate) compacted: i64,
-    /// All rows at some revisions, including the current one.
+    /// All key-value pairs at a sample of revisions, including the current one.
     pub(crate) rows: BTreeMap<i64, Vec<mvccpb::KeyValue>>,
-    /// Granted time to live and keys of every lease.
-    pub(crate) leases: BTreeMap<i64, (i64, Vec<bytes::Bytes>)>,
-    /// Member list.
+    /// The granted TTL in seconds and the sorted keys of every lease, by lease ID.
+    pub(crate) leases: LeasesById,
+    /// Result of a linearizable `MemberList`.
     pub(crate) members: Vec<pb::Member>,
-    /// Alarms by member.
+    /// Active NOSPACE alarms.
     pub(crate) alarms: Vec<pb::AlarmMember>,
-    /// `etcdcluster` of `/version`.
+    /// The `etcdcluster` field of `/version`.
     pub(crate) cluster_version: String,
     /// HashKV at the newest revision, and at evenly spaced older ones.
     pub(crate) hashes: BTreeMap<i64, u32>,
 }
 
 impl MemberState {
-    /// Describes the differences briefly; empty if there are none.
+    /// Returns one line per difference, or an empty string if there are none.
     pub(crate) fn differences(&self, other: &MemberState) -> String {
-        let mut text = String::new();
-        let mut say = |what: &str, ours: &dyn fmt::Debug, theirs: &dyn fmt::Debug| {
-            let line = format!("{what}: {ours:?} and {theirs:?}\n").replace("xxxxxxxxxxxxxxxx", "");
-            text.push_str(&line);
+        let mut report = String::new();
+        let mut add_difference = |label: &str, left: &dyn fmt::Debug, right: &dyn fmt::Debug| {
+            // Strip the padding from values to keep the line readable.
+            let line = format!("{label}: {left:?} and {right:?}\n").replace("xxxxxxxxxxxxxxxx", "");
+            report.push_str(&line);
         };
-        let at = |told: &MemberState| (told.revision, told.compacted, told.cluster_version.clone());
-        if at(self) != at(other) {
-            say("revision, compaction, version", &at(self), &at(other));
+
+        let summarize =
+            |state: &MemberState| (state.revision, state.compacted, state.cluster_version.clone());
+        if summarize(self) != summarize(other) {
+            add_difference("revision, compaction, version", &summarize(self), &summarize(other));
         }
         if self.members != other.members {
-            say("members", &self.members, &other.members);
+            add_difference("members", &self.members, &other.members);
         }
         if self.alarms != other.alarms {
-            say("alarms", &self.alarms, &other.alarms);
+            add_difference("alarms", &self.alarms, &other.alarms);
         }
+
         for id in self.leases.keys().chain(other.leases.keys()) {
-            let ours = self.leases.get(id);
-            let theirs = other.leases.get(id);
-            if ours != theirs {
-                say(&format!("lease {id}"), &ours, &theirs);
+            let left = self.leases.get(id);
+            let right = other.leases.get(id);
+            if left != right {
+                add_difference(&format!("lease {id}"), &left, &right);
             }
         }
+
         for revision in self.hashes.keys().chain(other.hashes.keys()) {
-            let ours = self.hashes.get(revision);
-            let theirs = other.hashes.get(revision);
-            if ours != theirs {
-                say(&format!("hash at {revision}"), &ours, &theirs);
+            let left = self.hashes.get(revision);
+            let right = other.hashes.get(revision);
+            if left != right {
+                add_difference(&format!("hash at {revision}"), &left, &right);
             }
         }
+
         for (revision, rows) in &self.rows {
-            let theirs = other.rows.get(revision).map(Vec::as_slice).unwrap_or_default();
-            let differs = rows.iter().zip(theirs).find(|(ours, theirs)| ours != theirs);
-            if differs.is_some() || rows.len() != theirs.len() {
-                let counts = (rows.len(), theirs.len());
-                say(&format!("rows at {revision}"), &counts, &differs);
+            let other_rows = other.rows.get(revision).map(Vec::as_slice).unwrap_or_default();
+            let first_mismatch = rows.iter().zip(other_rows).find(|(left, right)| left != right);
+            if first_mismatch.is_some() || rows.len() != other_rows.len() {
+                let counts = (rows.len(), other_rows.len());
+                add_difference(&format!("rows at {revision}"), &counts, &first_mismatch);
             }
         }
-        text
+
+        report
     }
 }
 
 impl fmt::Display for MemberState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let MemberState { revision, compacted, leases, hashes, alarms, .. } = self;
-        let leases = leases.len();
-        let hashes = hashes.len();
-        let alarms = alarms.len();
         write!(
             f,
-            "revision {revision}, compacted {compacted}, {leases} leases, {alarms} alarms, \
-             {hashes} hashes"
+            "revision {}, compacted {}, {} leases, {} alarms, {} hashes",
+            self.revision,
+            self.compacted,
+            self.leases.len(),
+            self.alarms.len(),
+            self.hashes.len()
         )
     }
 }
@@ -99,64 +107,72 @@ async fn connect(endpoint: &str) -> anyhow::Result<Client> {
     Client::connect(endpoint, &patient::options()).await.map_err(anyhow::Error::from)
 }
 
-/// Reads the state of a member.
+/// Reads the state with many separate requests, so nothing may write to the member meanwhile.
 pub(crate) async fn read_state(member: &Member) -> anyhow::Result<MemberState> {
     let client = connect(&member.endpoint()).await?;
-    read_all(&client, &member.http_get("/version")?).await.map_err(anyhow::Error::from)
+    query_state(&client, &member.http_get("/version")?).await.map_err(anyhow::Error::from)
 }
 
-async fn read_all(client: &Client, version: &str) -> Result<MemberState, tonic::Status> {
-    let newest = client.maintenance().hash_kv(pb::HashKvRequest { revision: 0 }).await?;
-    let newest = newest.into_inner();
-    let revision = newest.header.map(|header| header.revision).unwrap_or_default();
-    let compacted = newest.compact_revision;
-    let first = compacted.max(0) + 1;
+async fn query_state(client: &Client, version_json: &str) -> Result<MemberState, tonic::Status> {
+    let latest_hash =
+        client.maintenance().hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner();
+    let revision = latest_hash.header.map(|header| header.revision).unwrap_or_default();
+    let compact_revision = latest_hash.compact_revision;
+    let first_revision = compact_revision.max(0) + 1;
+
     let mut hashes = BTreeMap::new();
-    let step = ((revision - first) / HASHED_REVISIONS).max(1) as usize;
-    for revision in (first..=revision).rev().step_by(step) {
-        let hash = client.maintenance().hash_kv(pb::HashKvRequest { revision }).await?.into_inner();
-        hashes.insert(revision, hash.hash);
+    let step = ((revision - first_revision) / HASHED_REVISIONS).max(1) as usize;
+    for revision in (first_revision..=revision).rev().step_by(step) {
+        let response =
+            client.maintenance().hash_kv(pb::HashKvRequest { revision }).await?.into_inner();
+        hashes.insert(revision, response.hash);
     }
-    let step = ((revision - first) / OLD_REVISIONS).max(1) as usize;
+
+    let step = ((revision - first_revision) / OLD_REVISIONS).max(1) as usize;
     let mut rows = BTreeMap::new();
-    for at in (first..=revision).step_by(step).chain([revision]) {
-        rows.insert(at, all_rows(client, at).await?);
+    for sampled_revision in (first_revision..=revision).step_by(step).chain([revision]) {
+        rows.insert(sampled_revision, read_all_keys(client, sampled_revision).await?);
     }
-    let members = pb::MemberListRequest { linearizable: true };
-    let get = alarm_request(pb::alarm_request::AlarmAction::Get, 0);
-    let version: serde_json::Value = serde_json::from_str(version).unwrap_or_default();
+
+    let member_list_request = pb::MemberListRequest { linearizable: true };
+    let alarm_list_request = alarm_request(pb::alarm_request::AlarmAction::Get, 0);
+    let version: serde_json::Value = serde_json::from_str(version_json).unwrap_or_default();
     Ok(MemberState {
         revision,
-        compacted,
+        compacted: compact_revision,
         rows,
-        leases: leases(client).await?,
-        members: client.cluster().member_list(members).await?.into_inner().members,
-        alarms: client.maintenance().alarm(get).await?.into_inner().alarms,
+        leases: read_leases(client).await?,
+        members: client.cluster().member_list(member_list_request).await?.into_inner().members,
+        alarms: client.maintenance().alarm(alarm_list_request).await?.into_inner().alarms,
         cluster_version: version["etcdcluster"].as_str().unwrap_or_default().to_owned(),
         hashes,
     })
 }
 
-async fn all_rows(client: &Client, revision: i64) -> Result<Vec<mvccpb::KeyValue>, tonic::Status> {
-    let everything = pb::RangeRequest {
+async fn read_all_keys(
+    client: &Client,
+    revision: i64,
+) -> Result<Vec<mvccpb::KeyValue>, tonic::Status> {
+    let request = pb::RangeRequest {
         key: bytes::Bytes::from_static(&[0]),
         range_end: bytes::Bytes::from_static(&[0]),
         revision,
         ..Default::default()
     };
-    Ok(client.kv().range(everything).await?.into_inner().kvs)
+    Ok(client.kv().range(request).await?.into_inner().kvs)
 }
 
-type Leases = BTreeMap<i64, (i64, Vec<bytes::Bytes>)>;
+type LeasesById = BTreeMap<i64, (i64, Vec<bytes::Bytes>)>;
 
-async fn leases(client: &Client) -> Result<Leases, tonic::Status> {
-    let all = client.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases;
+async fn read_leases(client: &Client) -> Result<LeasesById, tonic::Status> {
+    let lease_list =
+        client.lease().lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases;
     let mut leases = BTreeMap::new();
-    for lease in all {
-        let ask = pb::LeaseTimeToLiveRequest { id: lease.id, keys: true };
-        let mut told = client.lease().lease_time_to_live(ask).await?.into_inner();
-        told.keys.sort_unstable();
-        leases.insert(lease.id, (told.granted_ttl, told.keys));
+    for lease in lease_list {
+        let request = pb::LeaseTimeToLiveRequest { id: lease.id, keys: true };
+        let mut response = client.lease().lease_time_to_live(request).await?.into_inner();
+        response.keys.sort_unstable();
+        leases.insert(lease.id, (response.granted_ttl, response.keys));
     }
     Ok(leases)
 }
@@ -168,20 +184,19 @@ fn alarm_request(action: pb::alarm_request::AlarmAction, member_id: u64) -> pb::
 
 async fn set_alarm(endpoint: &str, action: pb::alarm_request::AlarmAction) -> anyhow::Result<()> {
     let client = connect(endpoint).await?;
-    let set = async {
-        let status = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
-        let member = status.header.map(|header| header.member_id).unwrap_or_default();
-        client.maintenance().alarm(alarm_request(action, member)).await
-    };
-    set.await.map(drop).map_err(anyhow::Error::from)
+    let status = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
+    let member_id = status.header.map(|header| header.member_id).unwrap_or_default();
+    client.maintenance().alarm(alarm_request(action, member_id)).await?;
+    Ok(())
 }
 
-/// Raises the alarm NOSPACE for the member itself.
+/// Raises a NOSPACE alarm for the member at `endpoint`.
 pub(crate) async fn raise_alarm(endpoint: &str) -> anyhow::Result<()> {
     set_alarm(endpoint, pb::alarm_request::AlarmAction::Activate).await
 }
 
-/// Clears the alarm, whether it is raised or not.
+/// Disarms the NOSPACE alarm of the member at `endpoint`. Succeeds even if it is not active.
+// RENAME lower_alarm=disarm_alarm
 pub(crate) async fn lower_alarm(endpoint: &str) -> anyhow::Result<()> {
     set_alarm(endpoint, pb::alarm_request::AlarmAction::Deactivate).await
 }

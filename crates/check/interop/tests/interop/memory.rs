@@ -1,4 +1,5 @@
-//! The memory of members with a limit: under one large key, and under mixes of heavy clients.
+//! Checks that members stay within their memory limit while one large key is rewritten, and under
+//! mixes of heavy clients.
 
 mod heavy;
 
@@ -9,34 +10,43 @@ use mainstay_proto::etcdserverpb as pb;
 use crate::patient;
 
 const LIMIT_MIB: u64 = 192;
-/// Puts of 1 MiB. Their entries alone would exceed the limit.
-const PUTS: u64 = 200;
+/// Number of 1 MiB puts. Their Raft entries alone would exceed the limit if they stayed in memory.
+const PUT_COUNT: u64 = 200;
 
-fn peak_mib(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let kib = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
-    kib.and_then(|kib| kib.parse::<u64>().ok()).expect("Linux tells it") >> 10
+fn peak_rss_mib(pid: u32) -> u64 {
+    let status =
+        std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the member is running");
+    let field = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next());
+    let peak_kib: u64 = field.and_then(|field| field.parse().ok()).expect("Linux reports VmHWM");
+    peak_kib >> 10
 }
 
 #[tokio::test]
-async fn a_member_stays_within_its_limit_and_starts_again_within_it() {
+async fn member_stays_within_gomemlimit_during_large_puts_and_restart() {
     let directory = Directory::new("memory-limit");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let start = start.variable("GOMEMLIMIT", &format!("{LIMIT_MIB}MiB"));
-    let member = start.run().expect("ours is there");
-    let client = Client::connect(&member.endpoint(), &patient::options()).await.expect("connects");
-    let put =
+    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
+        .variable("GOMEMLIMIT", &format!("{LIMIT_MIB}MiB"));
+    let member = start.run().expect("the Mainstay binary exists");
+    let client = Client::connect(&member.endpoint(), &patient::options())
+        .await
+        .expect("the client connects");
+
+    let request =
         pb::PutRequest { key: "k".into(), value: vec![7; 1 << 20].into(), ..Default::default() };
-    for n in 1..=PUTS {
-        let header = client.kv().put(put.clone()).await.expect("put").into_inner().header;
+    for n in 1..=PUT_COUNT {
+        let header =
+            client.kv().put(request.clone()).await.expect("the put succeeds").into_inner().header;
         if n % 20 == 0 {
             let revision = header.expect("a header").revision;
             let compaction = pb::CompactionRequest { revision, physical: true };
-            client.kv().compact(compaction).await.expect("compacted");
+            client.kv().compact(compaction).await.expect("the compaction succeeds");
         }
     }
-    assert!(peak_mib(member.pid()) < LIMIT_MIB, "{} MiB", peak_mib(member.pid()));
+    let peak_mib = peak_rss_mib(member.pid());
+    assert!(peak_mib < LIMIT_MIB, "{peak_mib} MiB");
+
     member.kill();
-    let member = start.run().expect("ours is there");
-    assert!(peak_mib(member.pid()) < LIMIT_MIB, "{} MiB after the start", peak_mib(member.pid()));
+    let member = start.run().expect("the Mainstay binary exists");
+    let peak_mib = peak_rss_mib(member.pid());
+    assert!(peak_mib < LIMIT_MIB, "{peak_mib} MiB after the restart");
 }

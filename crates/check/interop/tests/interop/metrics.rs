@@ -1,5 +1,5 @@
-//! Compares `/metrics` with that of the real etcd after equal requests. Names, types and labels
-//! must be equal, except for the listed differences.
+//! Compares `/metrics` of Mainstay and upstream etcd after the same requests. Names, types and
+//! labels must match, except for the listed differences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,55 +8,68 @@ use mainstay_interop::{Directory, Kind, RealProgram, Start, real_program};
 use crate::patient;
 
 /// Metrics of 3.5.16 that Mainstay lacks, by prefix, with the reason.
-const MISSING: &[(&str, &str)] = &[
+const UPSTREAM_ONLY_METRICS: &[(&str, &str)] = &[
     ("go_", "there is no Go runtime"),
     ("etcd_debugging_disk_backend_commit_", "a commit has no such steps: pages are built once"),
-    ("etcd_debugging_mvcc_range_total", "gone from etcd 3.6 on"),
+    ("etcd_debugging_mvcc_range_total", "removed in 3.6"),
     ("etcd_debugging_snap_save_marshalling_", "part of etcd_debugging_snap_save_total_"),
     ("etcd_debugging_store_", "there is no v2 store"),
-    ("etcd_grpc_proxy_", "the proxy is not in this program, where they are always 0"),
+    ("etcd_grpc_proxy_", "always 0 in a member; only the proxy exports them"),
 ];
 
-/// Metrics of Mainstay that 3.5.16 lacks, with the reason.
-const MORE: &[(&str, &str)] = &[
+/// Metrics of Mainstay that 3.5.16 lacks, by prefix, with the reason.
+const MAINSTAY_ONLY_METRICS: &[(&str, &str)] = &[
     ("etcd_debugging_server_watch_send_loop_", "new in 3.7"),
     ("etcd_network_known_peers", "registered from 3.6 on"),
     ("etcd_server_feature_enabled", "new in 3.6"),
     ("etcd_server_range_duration_seconds", "new in 3.6"),
     ("etcd_server_request_duration_seconds", "new in 3.7"),
-    ("mainstay_", "of what etcd does not have"),
-    ("process_network_", "of a newer client library, as in 3.7"),
+    ("mainstay_", "features that upstream lacks"),
+    ("process_network_", "added by a newer Prometheus client, as in 3.7"),
 ];
 
-/// Metrics by name, each with its type and the label names of its samples.
-type Families = BTreeMap<String, (String, BTreeSet<BTreeSet<String>>)>;
+struct MetricFamily {
+    metric_type: String,
+    /// Each combination of label names that occurs in a sample, ignoring the bucket label `le`.
+    label_sets: BTreeSet<BTreeSet<String>>,
+}
 
-fn families(text: &str) -> Families {
-    let mut families = Families::new();
-    let mut name = String::new();
+/// Metric families by name.
+type MetricFamilies = BTreeMap<String, MetricFamily>;
+
+/// Parses the Prometheus text format.
+fn parse_families(text: &str) -> MetricFamilies {
+    let mut families = MetricFamilies::new();
+    let mut current_name = String::new();
     for line in text.lines() {
-        if let Some(typed) = line.strip_prefix("# TYPE ") {
-            let (family, kind) = typed.split_once(' ').expect("a name and a type");
-            name = family.to_owned();
-            families.insert(name.clone(), (kind.to_owned(), BTreeSet::new()));
+        if let Some(declaration) = line.strip_prefix("# TYPE ") {
+            let (name, metric_type) = declaration.split_once(' ').expect("a name and a type");
+            current_name = name.to_owned();
+            let family =
+                MetricFamily { metric_type: metric_type.to_owned(), label_sets: BTreeSet::new() };
+            families.insert(current_name.clone(), family);
         } else if !line.starts_with('#') {
-            let labels = line.split_once('{').map_or("", |(_, rest)| rest);
-            let labels = labels.split("\",").filter_map(|label| label.split_once("=\""));
-            let labels = labels.map(|(name, _)| name.to_owned()).filter(|name| name != "le");
-            let family = families.get_mut(&name).expect("its type came before");
-            family.1.insert(labels.collect());
+            let label_text = line.split_once('{').map_or("", |(_, rest)| rest);
+            let label_names = label_text
+                .split("\",")
+                .filter_map(|label| label.split_once("=\""))
+                .map(|(name, _)| name.to_owned())
+                .filter(|name| name != "le");
+            let family = families.get_mut(&current_name).expect("a TYPE line precedes the samples");
+            family.label_sets.insert(label_names.collect());
         }
     }
     families
 }
 
-/// Returns the metrics of a member of this kind, after some requests of each type.
-fn metrics_of_kind(kind: Kind) -> Option<Families> {
+/// Starts a member, sends it a variety of requests, and returns its metrics.
+fn collect_metrics(kind: Kind) -> Option<MetricFamilies> {
     let directory = Directory::new("metrics");
-    let ctl = real_program(RealProgram::Etcdctl)?;
+    let etcdctl = real_program(RealProgram::Etcdctl)?;
     let member = Start::new(kind, &directory.path().join("m.etcd")).run()?;
-    let saved = directory.path().join("saved.db");
-    let saved = saved.to_str().expect("a path of ours");
+    let snapshot_path = directory.path().join("saved.db");
+    let snapshot_arg = snapshot_path.to_str().expect("the path is UTF-8");
+
     for args in [
         &["put", "k", "v"][..],
         &["get", "k"],
@@ -69,48 +82,62 @@ fn metrics_of_kind(kind: Kind) -> Option<Families> {
         &["endpoint", "status"],
         &["member", "list"],
         &["alarm", "list"],
-        &["snapshot", "save", saved],
+        &["snapshot", "save", snapshot_arg],
         &["defrag"],
     ] {
-        let mut command = patient::etcdctl(&ctl);
+        let mut command = patient::etcdctl(&etcdctl);
         command.env("ETCDCTL_API", "3").arg("--endpoints").arg(member.endpoint()).args(args);
-        let told = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
-        let error = String::from_utf8_lossy(&told.stderr);
-        assert!(told.status.success(), "{kind:?} {args:?}: {error}\n{}", member.log());
+        let output = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{kind:?} {args:?}: {stderr}\n{}", member.log());
     }
-    let text = member.http_get("/metrics").expect("it answers");
+
+    let text = member.http_get("/metrics").expect("fetch the metrics");
     member.stop();
-    Some(families(&text))
+    Some(parse_families(&text))
 }
 
-fn explained(name: &str, list: &[(&str, &str)]) -> bool {
+fn is_listed(name: &str, list: &[(&str, &str)]) -> bool {
     list.iter().any(|(prefix, _)| name.starts_with(prefix))
 }
 
 #[test]
-fn names_types_and_labels_are_etcds() {
-    let (Some(real), Some(ours)) = (metrics_of_kind(Kind::Real), metrics_of_kind(Kind::Ours))
-    else {
+fn metric_names_types_and_labels_match_upstream() {
+    let [Some(upstream), Some(mainstay)] = [Kind::Real, Kind::Ours].map(collect_metrics) else {
         return;
     };
-    let mut differ = Vec::new();
-    for (name, (kind, labels)) in &real {
-        match ours.get(name) {
-            None if explained(name, MISSING) => {}
-            None => differ.push(format!("{name}: etcd has it, a {kind} by {labels:?}")),
-            Some((own, _)) if own != kind => differ.push(format!("{name}: a {own}, not a {kind}")),
-            Some((_, own)) if own != labels => {
-                differ.push(format!("{name}: labels {own:?}, not {labels:?}"));
+
+    let mut differences = Vec::new();
+    for (name, MetricFamily { metric_type, label_sets }) in &upstream {
+        let difference = match mainstay.get(name) {
+            None if is_listed(name, UPSTREAM_ONLY_METRICS) => continue,
+            None => format!("{name}: only upstream has this {metric_type} with {label_sets:?}"),
+            Some(family) if family.metric_type != *metric_type => {
+                format!("{name}: a {}, not a {metric_type}", family.metric_type)
             }
-            Some(_) => {}
+            Some(family) if family.label_sets != *label_sets => {
+                format!("{name}: labels {:?}, not {label_sets:?}", family.label_sets)
+            }
+            Some(_) => continue,
+        };
+        differences.push(difference);
+    }
+
+    for name in mainstay.keys() {
+        if !upstream.contains_key(name) && !is_listed(name, MAINSTAY_ONLY_METRICS) {
+            differences.push(format!("{name}: etcd has no such family"));
         }
     }
-    let more = ours.keys().filter(|name| !real.contains_key(*name) && !explained(name, MORE));
-    differ.extend(more.map(|name| format!("{name}: etcd has no such family")));
-    for (list, families) in [(MISSING, &real), (MORE, &ours)] {
-        let unused =
-            list.iter().filter(|(prefix, _)| !families.keys().any(|f| f.starts_with(prefix)));
-        differ.extend(unused.map(|(prefix, _)| format!("{prefix}: nothing to explain any more")));
+
+    for (list, families) in [(UPSTREAM_ONLY_METRICS, &upstream), (MAINSTAY_ONLY_METRICS, &mainstay)]
+    {
+        for (prefix, _) in list {
+            if !families.keys().any(|name| name.starts_with(prefix)) {
+                differences
+                    .push(format!("{prefix}: listed as a difference, but matches no metric"));
+            }
+        }
     }
-    assert!(differ.is_empty(), "{}", differ.join("\n"));
+
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
 }

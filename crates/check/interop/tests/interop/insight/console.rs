@@ -1,90 +1,107 @@
-//! The console in headless Chromium. `MAINSTAY_SCREENSHOTS=DIR` keeps a picture of every page.
+//! Tests the web console in headless Chromium. Set `MAINSTAY_SCREENSHOTS=DIR` to save a screenshot
+//! of every page.
 
 use mainstay_interop::{InteractiveProcess, free_ports};
 use mainstay_testing::{http, tool, until};
 
-use super::permissions::{CANARY, SECRET, plant};
+use super::permissions::{CANARY, SECRET_KEY, put_secret_and_hostile_key};
 use super::*;
 
 /// A session of the W3C WebDriver protocol.
 struct Browser {
     address: String,
-    /// The path of the session.
-    session: String,
+    /// URL path of the session, which prefixes every command.
+    session_path: String,
     _driver: InteractiveProcess,
 }
 
 impl Browser {
-    fn start(profile: &std::path::Path) -> Option<Browser> {
+    fn start(profile_dir: &std::path::Path) -> Option<Browser> {
         let port = free_ports().0;
         let driver = InteractiveProcess::start(
             Command::new(tool("chromedriver")?).arg(format!("--port={port}")),
         );
         let mut browser = Browser {
             address: format!("127.0.0.1:{port}"),
-            session: "/session".into(),
+            session_path: "/session".into(),
             _driver: driver,
         };
         until("the driver listens", || {
             http::request(&browser.address, "GET", "/status", &[], b"").is_ok()
         });
-        // Chromium's sandbox refuses root.
-        let profile = format!("--user-data-dir={}", profile.display());
+
+        let profile_flag = format!("--user-data-dir={}", profile_dir.display());
         let args = [
             "--headless",
+            // Chromium's sandbox does not work for root.
             "--no-sandbox",
             "--disable-gpu",
             "--disable-dev-shm-usage",
             "--no-proxy-server",
             "--window-size=1360,1000",
-            &profile,
+            &profile_flag,
         ];
-        let wanted = json!({ "goog:chromeOptions": { "args": args }, "goog:loggingPrefs": { "browser": "ALL" }, "unhandledPromptBehavior": "dismiss and notify" });
-        let id =
-            browser.call("", &json!({ "capabilities": { "alwaysMatch": wanted } }))["sessionId"]
-                .take();
-        browser.session = format!("/session/{}", id.as_str().expect("an id"));
+        let capabilities = json!({
+            "goog:chromeOptions": { "args": args },
+            "goog:loggingPrefs": { "browser": "ALL" },
+            "unhandledPromptBehavior": "dismiss and notify",
+        });
+
+        let session =
+            browser.send_command("", &json!({ "capabilities": { "alwaysMatch": capabilities } }));
+        let session_id = session["sessionId"].as_str().expect("a session ID");
+        browser.session_path = format!("/session/{session_id}");
         Some(browser)
     }
 
-    /// An alert that a script has opened fails the next call.
+    /// Sends a WebDriver command. This panics if a script has opened an alert since the last one.
     #[track_caller]
-    fn call(&self, path: &str, body: &Value) -> Value {
+    fn send_command(&self, path: &str, body: &Value) -> Value {
         let response = http::request(
             &self.address,
             "POST",
-            &format!("{}{path}", self.session),
+            &format!("{}{path}", self.session_path),
             &[],
             body.to_string().as_bytes(),
         )
         .expect("the driver responds");
         assert_eq!(response.status, 200, "{path} {body}: {}", response.text());
-        serde_json::from_slice::<Value>(&response.body).expect("JSON")["value"].take()
+        serde_json::from_slice::<Value>(&response.body).expect("valid JSON")["value"].take()
     }
 
     #[track_caller]
     fn evaluate(&self, expression: &str) -> Value {
-        self.call("/execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
+        self.send_command(
+            "/execute/sync",
+            &json!({ "script": format!("return {expression}"), "args": [] }),
+        )
     }
 
-    fn open(&self, address: &str) {
-        self.call("/url", &json!({ "url": address }));
+    fn open(&self, url: &str) {
+        self.send_command("/url", &json!({ "url": url }));
     }
 
-    /// Clicks the first element of an XPath, and waits for the next page.
+    /// Clicks the first element that matches `xpath`, and waits for the next page to load.
     #[track_caller]
-    fn click(&self, path: &str) {
-        let element = format!("document.evaluate({}, document).iterateNext()", json!(path));
-        self.evaluate(&format!("(window.isOld = true, {element}.dispatchEvent(new MouseEvent('click', {{bubbles: true}})))"));
-        until("the next page", || {
+    fn click(&self, xpath: &str) {
+        let element = format!("document.evaluate({}, document).iterateNext()", json!(xpath));
+        self.evaluate(&format!(
+            "(window.isOld = true, \
+             {element}.dispatchEvent(new MouseEvent('click', {{bubbles: true}})))"
+        ));
+        until("the next page has loaded", || {
             self.evaluate("!window.isOld && document.readyState == 'complete'") == true
         });
     }
 
-    /// Checks the page, and that no script has failed, broken the policy, or come from a key.
+    /// Asserts that the page contains `expected_text`, and that no script failed, violated the
+    /// content security policy, or was injected through a key.
     #[track_caller]
-    fn expect(&self, name: &str, words: &str) {
-        assert_has(self.evaluate("document.body.textContent").as_str().expect("a text"), words);
+    fn assert_page(&self, name: &str, expected_text: &str) {
+        assert_contains(
+            self.evaluate("document.body.textContent").as_str().expect("a string"),
+            expected_text,
+        );
         assert_eq!(
             self.evaluate("[document.scripts.length, document.images.length]"),
             json!([1, 1]),
@@ -92,47 +109,57 @@ impl Browser {
         );
         assert_eq!(
             self.evaluate(&format!("document.documentElement.outerHTML.includes('{CANARY}')")),
-            words == CANARY,
+            expected_text == CANARY,
             "{name}"
         );
-        assert_eq!(self.evaluate("performance.getEntriesByType('resource').filter(it => !it.name.startsWith(origin)).length"), 0);
-        assert_eq!(self.call("/se/log", &json!({ "type": "browser" })), json!([]), "{name}");
+
+        let count_external_resources = "performance.getEntriesByType('resource')\
+            .filter(it => !it.name.startsWith(origin)).length";
+        assert_eq!(self.evaluate(count_external_resources), 0);
+        assert_eq!(
+            self.send_command("/se/log", &json!({ "type": "browser" })),
+            json!([]),
+            "{name}"
+        );
+        self.save_screenshots(name);
+    }
+
+    /// Saves the page in both color schemes if `MAINSTAY_SCREENSHOTS` is set.
+    fn save_screenshots(&self, name: &str) {
         let Some(directory) = std::env::var_os("MAINSTAY_SCREENSHOTS") else { return };
-        let devtools = |command: &str, params: Value| {
-            self.call("/goog/cdp/execute", &json!({ "cmd": command, "params": params }))
+        let call_devtools = |command: &str, params: Value| {
+            self.send_command("/goog/cdp/execute", &json!({ "cmd": command, "params": params }))
         };
+
         for (scheme, width) in [("dark", 600), ("light", 1360)] {
-            devtools(
+            call_devtools(
                 "Emulation.setEmulatedMedia",
                 json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] }),
             );
-            self.call("/window/rect", &json!({ "width": width, "height": 1000 }));
-            let picture = mainstay_types::base64::decode(
-                devtools("Page.captureScreenshot", json!({}))["data"]
-                    .as_str()
-                    .expect("base64")
-                    .as_bytes(),
-            );
-            std::fs::write(
-                std::path::Path::new(&directory).join(format!("{name}-{scheme}.png")),
-                picture.expect("base64"),
-            )
-            .expect("the directory exists");
+            self.send_command("/window/rect", &json!({ "width": width, "height": 1000 }));
+
+            let screenshot = call_devtools("Page.captureScreenshot", json!({}));
+            let png_base64 = screenshot["data"].as_str().expect("a string");
+            let png = mainstay_types::base64::decode(png_base64.as_bytes()).expect("valid base64");
+            let path = std::path::Path::new(&directory).join(format!("{name}-{scheme}.png"));
+            std::fs::write(path, png).expect("the directory exists");
         }
     }
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // The browser would outlive its driver.
-        let _ = http::request(&self.address, "DELETE", &self.session, &[], b"");
+        // Close the session, or the browser would keep running after chromedriver is killed.
+        let _ = http::request(&self.address, "DELETE", &self.session_path, &[], b"");
     }
 }
 
-fn start_console(scene: &Scene, flags: &str) -> (InteractiveProcess, String) {
-    let console =
-        InteractiveProcess::start(&mut scene.command(&format!("console --port 0 -w json {flags}")));
-    let link = serde_json::from_str::<Value>(&console.line()).expect("JSON")["link"]
+/// Starts `etcdctl console`, and returns the process and its one-time login link.
+fn start_console(fixture: &InsightFixture, flags: &str) -> (InteractiveProcess, String) {
+    let console = InteractiveProcess::start(
+        &mut fixture.command(&format!("console --port 0 -w json {flags}")),
+    );
+    let link = serde_json::from_str::<Value>(&console.line()).expect("valid JSON")["link"]
         .as_str()
         .expect("a link")
         .to_owned();
@@ -140,14 +167,17 @@ fn start_console(scene: &Scene, flags: &str) -> (InteractiveProcess, String) {
 }
 
 #[test]
-fn every_page_shows_hostile_keys_and_hides_a_secret() {
-    let scene = Scene::ours();
-    plant(&scene);
-    let Some(browser) = Browser::start(&scene.cluster.directory().join("chromium")) else { return };
-    let (_console, link) = start_console(&scene, "");
+fn console_pages_escape_hostile_keys_and_hide_secrets() {
+    let fixture = InsightFixture::start_mainstay();
+    put_secret_and_hostile_key(&fixture);
+    let Some(browser) = Browser::start(&fixture.cluster.directory().join("chromium")) else {
+        return;
+    };
+    let (_console, link) = start_console(&fixture, "");
+
     browser.open(&link);
-    browser.expect("overview", "m1 leads");
-    for (page, words) in [
+    browser.assert_page("overview", "m1 leads");
+    for (page, expected_text) in [
         ("Traffic", "/registry/pods/"),
         ("Latency", "Slow requests"),
         ("Watches", "0 watchers"),
@@ -156,61 +186,75 @@ fn every_page_shows_hostile_keys_and_hides_a_secret() {
         ("Storage", "/registry/pods/ holds"),
     ] {
         browser.click(&format!("//nav/a[.='{page}']"));
-        browser.expect(&page.to_lowercase(), words);
+        browser.assert_page(&page.to_lowercase(), expected_text);
     }
+
+    // Markup in keys and values is displayed as text.
     browser.click("//td/a[contains(., 'onerror')]");
-    browser.expect("hostile-prefix", "onerror");
+    browser.assert_page("hostile-prefix", "onerror");
     browser.click("//td/a[contains(., 'alert(2)')]");
     browser.click("//td/a[contains(., 'alert(2)</script>')]");
-    browser.expect("hostile", "</pre><script>alert(1)</script>");
+    browser.assert_page("hostile", "</pre><script>alert(1)</script>");
     browser.click("//a[.='changes']");
-    browser.expect("hostile-changes", "alert(0)");
+    browser.assert_page("hostile-changes", "alert(0)");
+
+    // A Secret stays hidden until the user reveals it.
     browser.click("//nav/a[.='Keys']");
-    browser.click(&format!("//td/a[.='{SECRET}']"));
-    browser.expect("secret", "bytes hidden");
+    browser.click(&format!("//td/a[.='{SECRET_KEY}']"));
+    browser.assert_page("secret", "bytes hidden");
     browser.click("//a[.='changes']");
-    browser.expect("secret-changes", "data.password changed");
+    browser.assert_page("secret-changes", "data.password changed");
     browser.click("//button[@id='reveal']");
-    browser.expect("revealed", CANARY);
+    browser.assert_page("revealed", CANARY);
+
     browser.click("//nav/a[.='Traffic']");
-    (0..100).for_each(|n| scene.put(format!("/new/load/{n}"), ""));
+    for n in 0..100 {
+        fixture.put(format!("/new/load/{n}"), "");
+    }
     until("the page refreshes itself", || {
         browser.evaluate("document.querySelector('h1').textContent.includes('/new/load/')") == true
     });
-    browser.expect("refreshed", "live");
+    browser.assert_page("refreshed", "live");
 }
 
 #[test]
-fn the_pages_say_what_etcd_and_a_snapshot_lack() {
-    let Some(scene) = Scene::start(Plan::new("insight", &[Implementation::Go])) else { return };
-    for (source, lack) in
-        scene.sources().into_iter().zip(["it runs upstream etcd", "A snapshot has no requests"])
+fn console_explains_missing_data_for_upstream_and_snapshot() {
+    let Some(fixture) = InsightFixture::start(Plan::new("insight", &[Implementation::Go])) else {
+        return;
+    };
+    for (source, explanation) in fixture
+        .source_flags()
+        .into_iter()
+        .zip(["it runs upstream etcd", "A snapshot has no requests"])
     {
-        let (_console, link) = start_console(&scene, &source);
+        let (_console, link) = start_console(&fixture, &source);
         let (address, path) = link.trim_start_matches("http://").split_once('/').expect("a path");
         let get = |path: &str, cookie: &str| {
             http::request(address, "GET", path, &[("host", address), ("cookie", cookie)], b"")
                 .expect("the console responds")
         };
-        let welcome = get(&format!("/{path}"), "");
+
+        // The login link works only once.
+        let login_response = get(&format!("/{path}"), "");
         assert_eq!(get(&format!("/{path}"), "").status, 403);
-        let base = welcome.header("location").expect("a path");
-        let cookie = welcome.header("set-cookie").expect("a cookie");
+        let base_path = login_response.header("location").expect("a path");
+        let cookie = login_response.header("set-cookie").expect("a cookie");
+
         let pages = [
             ("", "Checks"),
             ("storage", "/registry/pods/"),
             ("keys?contains=web-49", "1 key matches"),
             ("key?key=/registry/pods/default/web-1", "ConfigMap v1"),
-            ("traffic", lack),
+            ("traffic", explanation),
             ("latency", "Only members"),
             ("watches", "watchers"),
             ("leases", "no leases"),
             ("events", "Only members"),
         ];
-        for (page, words) in pages {
-            let response = get(&format!("{base}{page}"), cookie);
+        for (page, expected_text) in pages {
+            let response = get(&format!("{base_path}{page}"), cookie);
             assert_eq!(response.status, 200, "{page}");
-            assert_has(&response.text(), words);
+            assert_contains(&response.text(), expected_text);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Twelve incidents from the trackers of etcd and Kubernetes. The first row or the finding must
-//! name the culprit.
+//! Reproduces twelve incidents from the issue trackers of etcd and Kubernetes. In each, the first
+//! row of a report or a `doctor` finding must identify the cause.
 
 use std::time::{Duration, Instant};
 
@@ -8,350 +8,424 @@ use mainstay_testing::until;
 use super::*;
 use crate::fault::Injection;
 
-const APP: &str = "app 127.0.0.1";
+/// How reports identify the client of the user `app`.
+const APP_CLIENT: &str = "app 127.0.0.1";
 
 #[test]
-fn a_healthy_cluster_has_no_finding_and_a_lost_member_is_one() {
+fn doctor_reports_nothing_until_member_goes_down() {
     let plan = Plan::new("insight", &[Implementation::Ours; 3]).flag("--election-timeout=5000");
-    let mut scene = Scene::start(plan).expect("ours is there");
-    let mut findings = scene.json("doctor --values")["findings"].take();
-    // The disk of a busy machine is really slow.
-    findings.as_array_mut().expect("a list").retain(|it| {
-        !["slow-sync", "slow-peer", "cpu-limit"].map(Value::from).contains(&it["rule"])
+    let mut fixture = InsightFixture::start(plan).expect("the Mainstay binary exists");
+    let mut findings = fixture.run_json("doctor --values")["findings"].take();
+    // On a busy test machine, these findings may be genuine.
+    findings.as_array_mut().expect("an array").retain(|finding| {
+        !["slow-sync", "slow-peer", "cpu-limit"].map(Value::from).contains(&finding["rule"])
     });
     assert_eq!(findings, json!([]));
-    let follower = if scene.cluster.leader() == 2 { 1 } else { 2 };
-    scene.cluster.nodes[follower].kill();
-    assert_has(&scene.finding("member-down", ""), &scene.cluster.nodes[follower].name);
-    assert_eq!(scene.run("doctor").status.code(), Some(1));
-    assert_eq!(scene.run("doctor --snapshot=/no/such/file").status.code(), Some(3));
+
+    let follower = if fixture.cluster.leader() == 2 { 1 } else { 2 };
+    fixture.cluster.nodes[follower].kill();
+    assert_contains(
+        &fixture.doctor_finding("member-down", ""),
+        &fixture.cluster.nodes[follower].name,
+    );
+    assert_eq!(fixture.run("doctor").status.code(), Some(1));
+    assert_eq!(fixture.run("doctor --snapshot=/no/such/file").status.code(), Some(3));
 }
 
+/// Incident 1: what is filling the database?
 #[test]
-fn incident_1_what_fills_the_db() {
-    Scene::on_both(|scene, _| {
+fn du_reports_largest_prefix_first() {
+    InsightFixture::for_each_implementation(|fixture, _| {
         for n in 0..60 {
             let namespace = if n % 3 == 0 { "dev" } else { "prod" };
-            scene.put(
+            fixture.put(
                 format!("/registry/kyverno.io/reports/{namespace}/r-{n:02}"),
                 vec![b'r'; 1000],
             );
         }
-        for source in scene.sources() {
-            assert_first(
-                &scene.json(&format!("du {source}")),
-                &json!({ "prefix": "/registry/kyverno.io/reports/", "keys": 60, "live": 60 * 1038 - 20 }),
+
+        for source in fixture.source_flags() {
+            assert_first_row(
+                &fixture.run_json(&format!("du {source}")),
+                &json!({
+                    "prefix": "/registry/kyverno.io/reports/",
+                    "keys": 60,
+                    "live": 60 * 1038 - 20,
+                }),
             );
-            assert_first(
-                &scene.json(&format!("du /registry/kyverno.io/reports/ {source}")),
+            assert_first_row(
+                &fixture.run_json(&format!("du /registry/kyverno.io/reports/ {source}")),
                 &json!({ "prefix": "/registry/kyverno.io/reports/prod/", "keys": 40 }),
             );
-            assert_first(&scene.json(&format!("du --keys {source}")), &json!({ "live": 1038 }));
-        }
-    });
-}
-
-#[test]
-fn incident_2_few_keys_and_the_file_grows() {
-    Scene::on_both(|scene, implementation| {
-        (0..250).for_each(|_| scene.put("/app/state", vec![b's'; 100_000]));
-        for source in scene.sources() {
-            let report = scene.json(&format!("du {source}"));
-            assert_has(&report["notes"].to_string(), "never been compacted");
-            let knows_history = implementation == Implementation::Ours || !source.is_empty();
-            assert_first(
-                &report,
-                &json!({ "prefix": "/app/", "live": 100_010, "history": knows_history.then_some(249 * 100_010) }),
+            assert_first_row(
+                &fixture.run_json(&format!("du --keys {source}")),
+                &json!({ "live": 1038 }),
             );
-            assert_has(&scene.finding("compaction", &source), "etcdctl compaction 301");
         }
     });
 }
 
+/// Incident 2: the database grows although it has few keys.
 #[test]
-fn incident_3_one_object_is_rewritten() {
-    Scene::on_both(|scene, implementation| {
+fn du_and_doctor_report_uncompacted_history() {
+    InsightFixture::for_each_implementation(|fixture, implementation| {
+        for _ in 0..250 {
+            fixture.put("/app/state", vec![b's'; 100_000]);
+        }
+
+        for source in fixture.source_flags() {
+            let report = fixture.run_json(&format!("du {source}"));
+            assert_contains(&report["notes"].to_string(), "never been compacted");
+            let knows_history = implementation == Implementation::Ours || !source.is_empty();
+            let history_bytes = knows_history.then_some(249 * 100_010);
+            assert_first_row(
+                &report,
+                &json!({ "prefix": "/app/", "live": 100_010, "history": history_bytes }),
+            );
+            assert_contains(
+                &fixture.doctor_finding("compaction", &source),
+                "etcdctl compaction 301",
+            );
+        }
+    });
+}
+
+/// Incident 3: one object is rewritten constantly.
+#[test]
+fn top_and_history_identify_frequently_rewritten_key() {
+    InsightFixture::for_each_implementation(|fixture, implementation| {
         let key = "/registry/configmaps/prod/flags";
-        (0..150).for_each(|n| {
-            scene.put(key, config_map("flags", &json!({ "same": "x", "beat": n.to_string() })))
-        });
+        for n in 0..150 {
+            fixture.put(key, config_map("flags", &json!({ "same": "x", "beat": n.to_string() })));
+        }
+
         if implementation == Implementation::Ours {
-            assert_first(
-                &scene.json("top --view keys --window 5m"),
+            assert_first_row(
+                &fixture.run_json("top --view keys --window 5m"),
                 &json!({ "key": key, "operation": "put" }),
             );
         }
-        let history = scene.json(&format!("history {key} --diff"));
-        assert_has(&history["summary"].to_string(), "The last 20 writes changed only data.beat");
-        assert_first(
+
+        let history = fixture.run_json(&format!("history {key} --diff"));
+        assert_contains(
+            &history["summary"].to_string(),
+            "The last 20 writes changed only data.beat",
+        );
+        assert_first_row(
             &history,
             &json!({ "revision": 201, "manager": "flux", "change": "data.beat \"148\" → \"149\"" }),
         );
-        assert_has(&history["rows"][0]["diff"].to_string(), "+   beat: ");
+        assert_contains(&history["rows"][0]["diff"].to_string(), "+   beat: ");
     });
 }
 
+/// Incident 4: where do the proposals come from?
 #[test]
-fn incident_4_where_the_proposals_come_from() {
-    let scene = Scene::ours();
-    (0..200).for_each(|n| scene.put(format!("/locks/jobs/{n}"), ""));
-    assert_first(
-        &scene.json("top --view clients --window 5m"),
-        &json!({ "client": APP, "operation": "put", "prefix": "/locks/jobs/" }),
+fn top_attributes_writes_to_client_and_prefix() {
+    let fixture = InsightFixture::start_mainstay();
+    for n in 0..200 {
+        fixture.put(format!("/locks/jobs/{n}"), "");
+    }
+
+    assert_first_row(
+        &fixture.run_json("top --view clients --window 5m"),
+        &json!({ "client": APP_CLIENT, "operation": "put", "prefix": "/locks/jobs/" }),
     );
-    assert_has(&scene.text("top --window 5m"), "== prefixes ==\n\"put\" on /locks/jobs/");
+    assert_contains(
+        &fixture.run_text("top --window 5m"),
+        "== prefixes ==\n\"put\" on /locks/jobs/",
+    );
 }
 
+/// Incidents 5 and 6: a client repeatedly lists a large prefix.
 #[test]
-fn incident_5_and_6_large_lists_are_found_after_a_restart() {
-    let mut scene = Scene::ours();
-    (0..9).for_each(|n| scene.put(format!("/registry/secrets/a/{n}"), vec![b's'; 1_000_000]));
-    let reads = |_| {
-        drop(
-            scene
-                .runtime
-                .block_on(scene.app.kv().range(list("/registry/secrets/")))
-                .expect("a list"),
-        )
-    };
-    (0..6).for_each(reads);
-    assert_has(
-        &scene.finding("large-lists", ""),
+fn top_and_slow_report_large_lists_after_restart() {
+    let mut fixture = InsightFixture::start_mainstay();
+    for n in 0..9 {
+        fixture.put(format!("/registry/secrets/a/{n}"), vec![b's'; 1_000_000]);
+    }
+    for _ in 0..6 {
+        let request = list_request("/registry/secrets/");
+        fixture.runtime.block_on(fixture.app.kv().range(request)).expect("the range succeeds");
+    }
+
+    assert_contains(
+        &fixture.doctor_finding("large-lists", ""),
         "app 127.0.0.1 repeatedly lists /registry/secrets/",
     );
-    scene.cluster.stop(0);
-    scene.cluster.restart(0);
-    assert_first(
-        &scene.json("top --view clients --at -1ms --window 5m"),
-        &json!({ "client": APP, "operation": "list all", "prefix": "/registry/secrets/" }),
+
+    fixture.cluster.stop(0);
+    fixture.cluster.restart(0);
+    assert_first_row(
+        &fixture.run_json("top --view clients --at -1ms --window 5m"),
+        &json!({ "client": APP_CLIENT, "operation": "list all", "prefix": "/registry/secrets/" }),
     );
-    assert_has(&scene.text("slow --limit 0"), "large lists of app 127.0.0.1");
+    assert_contains(&fixture.run_text("slow --limit 0"), "large lists of app 127.0.0.1");
 }
 
-/// Plants a fault until it is named. On a busy machine another cause may be the true one.
-fn until_blamed(scene: &Scene, cause: &str, plant: impl Fn()) {
+/// Repeats `inject_fault` until `etcdctl slow` blames `cause` for the latest write to `/slow`. One
+/// attempt is not enough, because on a busy machine another cause may dominate.
+fn wait_for_diagnosis(fixture: &InsightFixture, cause: &str, inject_fault: impl Fn()) {
     until(cause, || {
-        plant();
-        let report = scene.json("slow");
-        // The login of this command may be slow too.
-        let newest =
-            report["rows"].as_array().and_then(|rows| rows.iter().find(|it| it["key"] == "/slow"));
-        newest.is_some_and(|it| it["cause"] == cause)
+        inject_fault();
+        let report = fixture.run_json("slow");
+        // Filter by key, because etcdctl's own login may be listed as slow too.
+        let newest_row = report["rows"]
+            .as_array()
+            .and_then(|rows| rows.iter().find(|row| row["key"] == "/slow"));
+        newest_row.is_some_and(|row| row["cause"] == cause)
     });
 }
 
+/// Incident 6: requests are slow because of the disk.
 #[test]
-fn incident_6_a_slow_disk() {
-    let scene = Scene::ours();
-    let node = &scene.cluster.nodes[0];
+fn slow_report_blames_disk_when_fdatasync_is_delayed() {
+    let fixture = InsightFixture::start_mainstay();
+    let node = &fixture.cluster.nodes[0];
     let delay = "delay_exit=400000";
-    let log = node.dir().join("member/wal/0000000000000000-0000000000000000.wal");
-    let Some(_slow) =
-        Injection::of(node.pid().expect("it runs"), "fdatasync", delay, &log.display().to_string())
-    else {
+    let wal_path = node.dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let Some(_fault) = Injection::of(
+        node.pid().expect("the member is running"),
+        "fdatasync",
+        delay,
+        &wal_path.display().to_string(),
+    ) else {
         return;
     };
-    until_blamed(&scene, "the disk of m1", || scene.put("/slow", ""));
-    assert_has(&node.log(), r#""request content":"key:\"/slow\""#);
+
+    wait_for_diagnosis(&fixture, "the disk of m1", || fixture.put("/slow", ""));
+    assert_contains(&node.log(), r#""request content":"key:\"/slow\""#);
 }
 
+/// Incident 6: requests are slow because of the network.
 #[test]
-fn incident_6_a_slow_network() {
+fn slow_report_blames_network_after_partition() {
     let plan = Plan::new("insight", &[Implementation::Ours; 3])
         .with_relays()
         .flag("--election-timeout=5000");
-    let scene = Scene::start(plan).expect("ours is there");
-    until_blamed(&scene, "the network of m1", || {
-        scene.cluster.partition(&[0], &[1, 2]);
-        let app = scene.app.clone();
-        let begun = Instant::now();
-        let write = scene.runtime.spawn(async move {
+    let fixture = InsightFixture::start(plan).expect("the Mainstay binary exists");
+    wait_for_diagnosis(&fixture, "the network of m1", || {
+        fixture.cluster.partition(&[0], &[1, 2]);
+        let app = fixture.app.clone();
+        let start_time = Instant::now();
+        let write = fixture.runtime.spawn(async move {
             app.kv().put(pb::PutRequest { key: "/slow".into(), ..Default::default() }).await
         });
-        until("the write is slow", || begun.elapsed() > Duration::from_millis(600));
-        scene.cluster.heal();
+
+        until("the write is slow", || start_time.elapsed() > Duration::from_millis(600));
+        fixture.cluster.heal();
         // A write that times out is slow too.
-        let _ = scene.runtime.block_on(write);
+        let _ = fixture.runtime.block_on(write);
     });
 }
 
+/// Incident 6: requests are slow because the member is throttled.
 #[test]
 #[ignore = "soak: needs root, and the cpu controller of cgroup v1"]
-fn incident_6_a_cpu_limit() {
-    let mut scene = Scene::ours();
-    let pid = scene.cluster.nodes[0].pid().expect("it runs");
-    let group = std::path::PathBuf::from(format!("/sys/fs/cgroup/cpu/mainstay-test-{pid}"));
-    if std::fs::create_dir(&group).is_err() {
-        return mainstay_testing::missing(
+fn slow_report_blames_cpu_limit_when_throttled() {
+    let mut fixture = InsightFixture::start_mainstay();
+    let pid = fixture.cluster.nodes[0].pid().expect("the member is running");
+    let cgroup = std::path::PathBuf::from(format!("/sys/fs/cgroup/cpu/mainstay-test-{pid}"));
+    if std::fs::create_dir(&cgroup).is_err() {
+        mainstay_testing::missing(
             "the cpu controller of cgroup v1",
             "run as root on such a kernel",
         );
+        return;
     }
+
     for (file, value) in
         [("cpu.cfs_period_us", 200_000), ("cpu.cfs_quota_us", 8000), ("cgroup.procs", pid)]
     {
-        std::fs::write(group.join(file), value.to_string()).expect("the kernel takes it");
+        std::fs::write(cgroup.join(file), value.to_string()).expect("configure the cgroup");
     }
-    until_blamed(&scene, "the CPU limit of m1", || {
-        (0..20).for_each(|_| scene.put("/slow", vec![0; 100_000]))
+
+    wait_for_diagnosis(&fixture, "the CPU limit of m1", || {
+        for _ in 0..20 {
+            fixture.put("/slow", vec![0; 100_000]);
+        }
     });
-    assert_has(&scene.finding("cpu-limit", ""), "m1");
-    scene.cluster.nodes[0].kill();
-    std::fs::remove_dir(group).expect("the group is empty");
+    assert_contains(&fixture.doctor_finding("cpu-limit", ""), "m1");
+
+    fixture.cluster.nodes[0].kill();
+    std::fs::remove_dir(cgroup).expect("the cgroup is empty");
 }
 
+/// Incident 7: why did the leader change?
 #[test]
-fn incident_7_why_the_leader_has_changed() {
-    let mut scene =
-        Scene::start(Plan::new("insight", &[Implementation::Ours; 3])).expect("ours is there");
-    let old = scene.cluster.leader();
-    let begun = Instant::now();
-    scene.cluster.nodes[old].pause();
-    until("another leader, and a pause of two periods", || {
-        scene.cluster.leader_now().is_some_and(|it| it != old)
-            && begun.elapsed() > Duration::from_secs(2)
+fn events_attribute_leader_change_to_paused_member() {
+    let mut fixture = InsightFixture::start(Plan::new("insight", &[Implementation::Ours; 3]))
+        .expect("the Mainstay binary exists");
+
+    let old_leader = fixture.cluster.leader();
+    let start_time = Instant::now();
+    fixture.cluster.nodes[old_leader].pause();
+    until("a new leader is elected and two seconds have passed", || {
+        fixture.cluster.leader_now().is_some_and(|leader| leader != old_leader)
+            && start_time.elapsed() > Duration::from_secs(2)
     });
-    scene.cluster.nodes[old].resume();
-    let cause = format!("lost to a pause of {}", scene.cluster.nodes[old].name);
-    until("the events have the cause", || {
-        let told = scene.run("events --limit 0").stdout;
-        String::from_utf8_lossy(&told)
+    fixture.cluster.nodes[old_leader].resume();
+
+    let cause = format!("lost to a pause of {}", fixture.cluster.nodes[old_leader].name);
+    until("the events report the cause", || {
+        let stdout = fixture.run("events --limit 0").stdout;
+        String::from_utf8_lossy(&stdout)
             .lines()
             .any(|line| line.contains("leads in term") && line.contains(&cause))
     });
 }
 
+/// Incident 8: which client owns the watchers?
 #[test]
-fn incident_8_whose_watchers() {
-    let scene = Scene::ours();
-    let watch = |client: &Client, prefix: &'static str, count: usize| {
+fn top_and_doctor_identify_client_with_most_watchers() {
+    let fixture = InsightFixture::start_mainstay();
+    let create_watchers = |client: &Client, prefix: &'static str, count: usize| {
         let create = pb::WatchCreateRequest {
             key: prefix.into(),
-            range_end: list(prefix).range_end,
+            range_end: list_request(prefix).range_end,
             ..Default::default()
         };
         let request = pb::WatchRequest {
             request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
         };
-        scene.runtime.block_on(async {
+
+        fixture.runtime.block_on(async {
             let requests = tokio_stream::StreamExt::chain(
                 tokio_stream::iter(vec![request; count]),
                 tokio_stream::pending(),
             );
             let mut responses =
-                client.watch().watch(requests).await.expect("a stream").into_inner();
+                client.watch().watch(requests).await.expect("the stream opens").into_inner();
             for _ in 0..count {
                 assert!(
-                    responses.message().await.expect("a response").is_some_and(|it| it.created)
+                    responses
+                        .message()
+                        .await
+                        .expect("a response")
+                        .is_some_and(|response| response.created)
                 );
             }
             responses
         })
     };
-    let other = scene.runtime.block_on(connect(&scene.cluster.nodes[0].endpoint(), "other"));
-    let _streams =
-        [watch(&other, "/registry/pods/", 3), watch(&scene.app, "/registry/services/", 10_000)];
-    assert_first(
-        &scene.json("top --view watches"),
-        &json!({ "client": APP, "prefix": "/registry/services/", "watchers": 10_000, "lag": 0 }),
+
+    let other_client =
+        fixture.runtime.block_on(connect(&fixture.cluster.nodes[0].endpoint(), "other"));
+    let _streams = [
+        create_watchers(&other_client, "/registry/pods/", 3),
+        create_watchers(&fixture.app, "/registry/services/", 10_000),
+    ];
+
+    assert_first_row(
+        &fixture.run_json("top --view watches"),
+        &json!({
+            "client": APP_CLIENT,
+            "prefix": "/registry/services/",
+            "watchers": 10_000,
+            "lag": 0,
+        }),
     );
-    assert_has(&scene.finding("watchers", ""), APP);
+    assert_contains(&fixture.doctor_finding("watchers", ""), APP_CLIENT);
 }
 
+/// Incident 9: a client leaks leases.
 #[test]
-fn incident_9_leases_without_keys() {
-    Scene::on_both(|scene, implementation| {
-        scene.runtime.block_on(async {
+fn top_and_doctor_report_leases_without_keys() {
+    InsightFixture::for_each_implementation(|fixture, implementation| {
+        fixture.runtime.block_on(async {
             let mut grants = tokio::task::JoinSet::new();
             for id in 1..=1002 {
-                let mut leases = scene.app.lease();
-                grants.spawn(async move {
-                    leases
-                        .lease_grant(pb::LeaseGrantRequest {
-                            id,
-                            ttl: if id > 2 { 3600 } else { 3660 },
-                        })
-                        .await
-                        .map(drop)
-                });
+                let mut lease_client = fixture.app.lease();
+                let ttl = if id > 2 { 3600 } else { 3660 };
+                let request = pb::LeaseGrantRequest { id, ttl };
+                grants.spawn(async move { lease_client.lease_grant(request).await.map(drop) });
             }
-            grants.join_all().await.into_iter().for_each(|it| it.expect("a lease"));
+            for result in grants.join_all().await {
+                result.expect("the lease is granted");
+            }
         });
-        scene.text("put /registry/events/default/e x --lease=1");
-        let report = scene.json("top --view leases");
-        assert_first(&report, &json!({ "ttl": 3600.0, "leases": 1000, "keys": 0 }));
-        assert_has(&report["rows"].to_string(), "/registry/events/");
-        assert_has(
-            &scene.finding("empty-leases", ""),
-            if implementation == Implementation::Ours { APP } else { "1,001 of 1,002" },
+        fixture.run_text("put /registry/events/default/e x --lease=1");
+
+        let report = fixture.run_json("top --view leases");
+        assert_first_row(&report, &json!({ "ttl": 3600.0, "leases": 1000, "keys": 0 }));
+        assert_contains(&report["rows"].to_string(), "/registry/events/");
+        assert_contains(
+            &fixture.doctor_finding("empty-leases", ""),
+            if implementation == Implementation::Ours { APP_CLIENT } else { "1,001 of 1,002" },
         );
     });
 }
 
+/// Incident 10: who deleted a key?
 #[test]
-fn incident_10_who_has_deleted_it() {
-    let scene =
-        Scene::start(Plan::new("insight", &[Implementation::Ours; 3])).expect("ours is there");
+fn history_identifies_client_that_deleted_key() {
+    let fixture = InsightFixture::start(Plan::new("insight", &[Implementation::Ours; 3]))
+        .expect("the Mainstay binary exists");
     let key = "/registry/pods/default/web-7";
-    // The client calls another member than the administrator does.
-    let app = scene.runtime.block_on(connect(&scene.cluster.nodes[2].endpoint(), "app"));
-    scene
-        .runtime
-        .block_on(
-            app.kv().delete_range(pb::DeleteRangeRequest { key: key.into(), ..Default::default() }),
-        )
-        .expect("a deletion");
-    scene.put("/registry/pods/default/web-8", "{}");
-    let report = scene.json("history --prefix /registry/pods/ --deleted");
-    assert_first(&report, &json!({ "key": key, "revision": 52, "client": APP }));
+
+    // Delete through a different member from the one that etcdctl queries.
+    let app = fixture.runtime.block_on(connect(&fixture.cluster.nodes[2].endpoint(), "app"));
+    let request = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
+    fixture.runtime.block_on(app.kv().delete_range(request)).expect("the delete succeeds");
+    fixture.put("/registry/pods/default/web-8", "{}");
+
+    let report = fixture.run_json("history --prefix /registry/pods/ --deleted");
+    assert_first_row(&report, &json!({ "key": key, "revision": 52, "client": APP_CLIENT }));
     assert!(report["rows"][0]["time"].is_string() && report["rows"][1].is_null(), "{report}");
-    assert_has(&report["notes"].to_string(), &format!("etcdctl show --rev 51 {key}"));
-    assert_eq!(scene.json(&format!("show --rev 51 {key}"))["value"]["data"]["n"], "7");
-    assert_first(
-        &scene.json(&format!("history {key}")),
-        &json!({ "change": "deleted", "client": APP }),
+    assert_contains(&report["notes"].to_string(), &format!("etcdctl show --rev 51 {key}"));
+    assert_eq!(fixture.run_json(&format!("show --rev 51 {key}"))["value"]["data"]["n"], "7");
+    assert_first_row(
+        &fixture.run_json(&format!("history {key}")),
+        &json!({ "change": "deleted", "client": APP_CLIENT }),
     );
 }
 
+/// Incident 11: what does a binary value contain?
 #[test]
-fn incident_11_what_the_value_says() {
-    Scene::on_both(|scene, _| {
-        scene.put(
+fn show_decodes_kubernetes_protobuf_value() {
+    InsightFixture::for_each_implementation(|fixture, _| {
+        fixture.put(
             "/registry/namespaces/prod",
             &b"k8s\0\n\x0f\n\x02v1\x12\tNamespace\x12\x12\n\x06\n\x04prod\x1a\x08\n\x06Active"[..],
         );
-        for source in scene.sources() {
-            let shown = scene.text(&format!("show /registry/namespaces/prod {source}"));
+
+        for source in fixture.source_flags() {
+            let yaml = fixture.run_text(&format!("show /registry/namespaces/prod {source}"));
             assert_eq!(
-                shown,
+                yaml,
                 "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: prod\n  resourceVersion: \"52\"\nstatus:\n  phase: Active\n"
             );
             assert_eq!(
-                scene.text(&format!("show /registry/namespaces/prod --for-apply {source}")),
+                fixture.run_text(&format!("show /registry/namespaces/prod --for-apply {source}")),
                 "{\n  \"apiVersion\": \"v1\",\n  \"kind\": \"Namespace\",\n  \"metadata\": {\n    \"name\": \"prod\"\n  }\n}\n"
             );
         }
     });
 }
 
+/// Incident 12: an object is corrupt, and a Secret is still encrypted with an old key.
 #[test]
-fn incident_12_a_broken_object_and_an_old_key() {
-    Scene::on_both(|scene, _| {
-        scene.put("/registry/pods/default/broken", &b"k8s\0\n\x7f"[..]);
-        for (name, key) in [("a", "new"), ("b", "old"), ("c", "new")] {
-            scene.put(
+fn doctor_reports_undecodable_object_and_old_encryption_key() {
+    InsightFixture::for_each_implementation(|fixture, _| {
+        fixture.put("/registry/pods/default/broken", &b"k8s\0\n\x7f"[..]);
+        for (name, encryption_key) in [("a", "new"), ("b", "old"), ("c", "new")] {
+            fixture.put(
                 format!("/registry/secrets/default/{name}"),
-                format!("k8s:enc:aescbc:v1:{key}:0123456789abcdef"),
+                format!("k8s:enc:aescbc:v1:{encryption_key}:0123456789abcdef"),
             );
         }
-        for source in scene.sources() {
+
+        for source in fixture.source_flags() {
             let flags = format!("--values {source}");
-            assert_has(&scene.finding("undecodable", &flags), "/registry/pods/default/broken");
-            assert_has(
-                &scene.finding("encryption", &flags),
+            assert_contains(
+                &fixture.doctor_finding("undecodable", &flags),
+                "/registry/pods/default/broken",
+            );
+            assert_contains(
+                &fixture.doctor_finding("encryption", &flags),
                 "1 has aescbc, key old, such as /registry/secrets/default/b",
             );
-            assert_eq!(scene.run(&format!("doctor {flags}")).status.code(), Some(2));
+            assert_eq!(fixture.run(&format!("doctor {flags}")).status.code(), Some(2));
         }
     });
 }

@@ -1,4 +1,4 @@
-//! What monitoring systems get: traces, alert rules and a dashboard.
+//! Tests the integration with monitoring systems: traces, alert rules and the dashboard.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,141 +12,174 @@ use opentelemetry_proto::tonic::trace::v1::Span;
 
 use super::*;
 
-/// Starts a collector of OTLP, and returns its address and the spans that it gets.
-fn collector() -> (Runtime, String, Receiver<Span>) {
+/// A minimal OTLP collector. It stops when its runtime is dropped.
+struct TraceCollector {
+    spans: Receiver<Span>,
+    address: String,
+    runtime: Runtime,
+}
+
+fn start_collector() -> TraceCollector {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
-        .expect("an event loop");
-    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a port");
+        .expect("build the runtime");
+    let listener =
+        runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("bind a port");
     let address = listener.local_addr().expect("an address").to_string();
+
     let (sender, spans) = channel();
     runtime.spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
             let sender = sender.clone();
             tokio::spawn(async move {
                 let Ok(mut connection) = h2::server::handshake(socket).await else { return };
-                while let Some(Ok((request, respond))) = connection.accept().await {
-                    tokio::spawn(export(request.into_body(), respond, sender.clone()));
+                while let Some(Ok((request, responder))) = connection.accept().await {
+                    tokio::spawn(handle_export(request.into_body(), responder, sender.clone()));
                 }
             });
         }
     });
-    (runtime, address, spans)
+
+    TraceCollector { spans, address, runtime }
 }
 
-async fn export(
+/// Serves one OTLP `Export` call, and forwards its spans to the test.
+async fn handle_export(
     mut body: h2::RecvStream,
-    mut respond: h2::server::SendResponse<Bytes>,
+    mut responder: h2::server::SendResponse<Bytes>,
     spans: Sender<Span>,
 ) -> anyhow::Result<()> {
     let mut message = Vec::new();
-    while let Some(piece) = body.data().await.transpose()? {
-        body.flow_control().release_capacity(piece.len())?;
-        message.extend_from_slice(&piece);
+    while let Some(chunk) = body.data().await.transpose()? {
+        body.flow_control().release_capacity(chunk.len())?;
+        message.extend_from_slice(&chunk);
     }
+
+    // Skip the five bytes of the gRPC frame header.
     let resources = ExportTraceServiceRequest::decode(&message[5..])?.resource_spans;
-    resources
-        .into_iter()
-        .flat_map(|it| it.scope_spans)
-        .flat_map(|it| it.spans)
-        .try_for_each(|span| spans.send(span).map_err(|_| anyhow::anyhow!("the test has ended")))?;
-    let mut response = respond.send_response(
+    for scope in resources.into_iter().flat_map(|resource| resource.scope_spans) {
+        for span in scope.spans {
+            spans.send(span).map_err(|_| anyhow::anyhow!("the test has ended"))?;
+        }
+    }
+
+    let mut response = responder.send_response(
         http::Response::builder().header("content-type", "application/grpc").body(())?,
         false,
     )?;
     response.send_data(Bytes::from_static(&[0; 5]), false)?;
-    Ok(response.send_trailers(http::HeaderMap::from_iter([("grpc-status".parse()?, 0.into())]))?)
+    response.send_trailers(http::HeaderMap::from_iter([("grpc-status".parse()?, 0.into())]))?;
+    Ok(())
 }
 
-fn traced_member(directory: &Directory, collector: &str) -> mainstay_interop::Member {
+fn start_traced_member(directory: &Directory, collector_address: &str) -> mainstay_interop::Member {
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
         .flag("--enable-distributed-tracing");
-    start.flag(&format!("--distributed-tracing-address={collector}")).run().expect("ours is there")
+    start
+        .flag(&format!("--distributed-tracing-address={collector_address}"))
+        .run()
+        .expect("the Mainstay binary exists")
 }
 
 #[test]
-fn a_sampled_call_joins_the_trace_of_its_caller() {
+fn sampled_rpc_exports_spans_under_caller_trace() {
     let directory = Directory::new("traces");
-    let (runtime, address, spans) = collector();
-    let member = traced_member(&directory, &address);
-    runtime.block_on(async {
-        let client =
-            Client::connect(&member.endpoint(), &patient::options()).await.expect("it serves");
-        for (trace, flags) in [(1, "00"), (2, "01")] {
+    let collector = start_collector();
+    let member = start_traced_member(&directory, &collector.address);
+
+    // Only the second trace has the "sampled" flag.
+    collector.runtime.block_on(async {
+        let client = Client::connect(&member.endpoint(), &patient::options())
+            .await
+            .expect("the client connects");
+        for (trace_id, flags) in [(1, "00"), (2, "01")] {
             let mut request =
                 tonic::Request::new(pb::PutRequest { key: "k".into(), ..Default::default() });
             request.metadata_mut().insert(
                 "traceparent",
-                format!("00-{trace:032x}-{:016x}-{flags}", 7).parse().expect("a header"),
+                format!("00-{trace_id:032x}-{:016x}-{flags}", 7).parse().expect("a header"),
             );
-            client.kv().put(request).await.expect("a put");
+            client.kv().put(request).await.expect("the put succeeds");
         }
     });
-    let [call, request] = [(); 2].map(|()| spans.recv_timeout(TIMEOUT).expect("a span"));
-    assert_eq!(
-        (&*call.name, &call.trace_id[..], &call.parent_span_id[..]),
-        ("etcdserverpb.KV/Put", &2u128.to_be_bytes()[..], &7u64.to_be_bytes()[..])
-    );
-    assert_eq!(
-        (&*request.name, request.trace_id, request.parent_span_id),
-        ("put", call.trace_id, call.span_id)
-    );
+
+    let rpc_span = collector.spans.recv_timeout(TIMEOUT).expect("a span");
+    assert_eq!(rpc_span.name, "etcdserverpb.KV/Put");
+    assert_eq!(rpc_span.trace_id, 2u128.to_be_bytes());
+    assert_eq!(rpc_span.parent_span_id, 7u64.to_be_bytes());
+
+    let put_span = collector.spans.recv_timeout(TIMEOUT).expect("a span");
+    assert_eq!(put_span.name, "put");
+    assert_eq!(put_span.trace_id, rpc_span.trace_id);
+    assert_eq!(put_span.parent_span_id, rpc_span.span_id);
 }
 
 #[test]
-#[ignore = "soak: needs the kube-apiserver of .ci/kubernetes"]
-fn one_trace_has_spans_of_kube_apiserver_and_of_the_member() {
+#[ignore = "soak: needs kube-apiserver from .ci/kubernetes"]
+fn trace_contains_spans_from_kube_apiserver_and_member() {
     let directory = Directory::new("traces");
-    let (_runtime, address, spans) = collector();
-    let member = traced_member(&directory, &address);
-    let tracing = json!({ "apiVersion": "apiserver.config.k8s.io/v1", "kind": "TracingConfiguration", "endpoint": address, "samplingRatePerMillion": 1_000_000 });
-    std::fs::write(directory.path().join("tracing"), tracing.to_string()).expect("a file");
+    let collector = start_collector();
+    let member = start_traced_member(&directory, &collector.address);
+
+    let tracing_config = json!({
+        "apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "TracingConfiguration",
+        "endpoint": collector.address,
+        "samplingRatePerMillion": 1_000_000,
+    });
+    std::fs::write(directory.path().join("tracing"), tracing_config.to_string())
+        .expect("write the file");
     let flags = ["--tracing-config-file=tracing"];
     let Some(_server) = crate::kube_apiserver::start(&directory, &[member.endpoint()], &flags)
     else {
         return;
     };
-    // The API server creates its own namespaces through its own API.
-    let mut creations = BTreeSet::new();
-    let mut transactions = BTreeSet::new();
+
+    // No client is needed: the API server creates the system namespaces through its own API.
+    let mut apiserver_traces = BTreeSet::new();
+    let mut member_traces = BTreeSet::new();
     let deadline = std::time::Instant::now() + TIMEOUT;
-    while creations.is_disjoint(&transactions) {
-        let left = deadline.checked_duration_since(std::time::Instant::now());
-        let span = spans.recv_timeout(left.expect("no trace has both in time")).expect("a span");
-        match &*span.name {
-            "Create etcd3" => creations.insert(span.trace_id),
-            "txn" => transactions.insert(span.trace_id),
-            _ => false,
-        };
+    while apiserver_traces.is_disjoint(&member_traces) {
+        let timeout = deadline
+            .checked_duration_since(std::time::Instant::now())
+            .expect("a shared trace arrives before the deadline");
+        let span = collector.spans.recv_timeout(timeout).expect("a span");
+        if span.name == "Create etcd3" {
+            apiserver_traces.insert(span.trace_id);
+        } else if span.name == "txn" {
+            member_traces.insert(span.trace_id);
+        }
     }
 }
 
-fn deploy(name: &str) -> PathBuf {
+fn deploy_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy").join(name)
 }
 
 fn dashboard_queries() -> Vec<String> {
-    let dashboard: Value = serde_json::from_slice(
-        &std::fs::read(deploy("monitoring/dashboard.json")).expect("the file"),
-    )
-    .expect("JSON");
+    let contents = std::fs::read(deploy_path("monitoring/dashboard.json")).expect("read the file");
+    let dashboard: Value = serde_json::from_slice(&contents).expect("valid JSON");
+
     let targets = dashboard["panels"]
         .as_array()
-        .expect("panels")
+        .expect("an array")
         .iter()
-        .flat_map(|it| it["targets"].as_array().expect("targets"));
+        .flat_map(|panel| panel["targets"].as_array().expect("an array"));
     targets
-        .map(|it| it["expr"].as_str().expect("a query").replace("$__rate_interval", "1m"))
+        .map(|target| target["expr"].as_str().expect("a query").replace("$__rate_interval", "1m"))
         .collect()
 }
 
 #[test]
-fn promtool_takes_the_alerts_and_the_queries_of_the_dashboard() {
+fn promtool_accepts_alert_rules_and_dashboard_queries() {
     let Some(promtool) = std::env::var_os("MAINSTAY_PROMTOOL") else {
-        return missing("promtool", "eval \"$(.ci/peers DIR)\"");
+        missing("promtool", "eval \"$(.ci/peers DIR)\"");
+        return;
     };
+
+    // Wrap the dashboard's queries in recording rules, so that promtool can check them.
     let directory = Directory::new("promtool");
     let rules: Vec<_> = (0..)
         .zip(dashboard_queries())
@@ -157,49 +190,56 @@ fn promtool_takes_the_alerts_and_the_queries_of_the_dashboard() {
         &file,
         json!({ "groups": [{ "name": "dashboard", "rules": rules }] }).to_string(),
     )
-    .expect("a file");
+    .expect("write the file");
+
     for (command, file) in [
         ("check", file),
-        ("check", deploy("archive-alerts.yaml")),
-        ("check", deploy("monitoring/alerts.yaml")),
-        ("test", deploy("monitoring/alerts-test.yaml")),
+        ("check", deploy_path("archive-alerts.yaml")),
+        ("check", deploy_path("monitoring/alerts.yaml")),
+        ("test", deploy_path("monitoring/alerts-test.yaml")),
     ] {
-        let told = Command::new(&promtool)
+        let output = Command::new(&promtool)
             .args([command, "rules"])
             .arg(file)
             .output()
             .expect("promtool runs");
         assert!(
-            told.status.success(),
+            output.status.success(),
             "{}",
-            String::from_utf8_lossy(&[told.stdout, told.stderr].concat())
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
         );
     }
 }
 
 #[test]
-fn a_member_has_every_metric_that_alerts_and_dashboard_name() {
+fn member_exports_all_metrics_used_by_alerts_and_dashboard() {
     let directory = Directory::new("metrics");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
         .flag("--prefix-quota=/a/=1GB")
         .flag("--peer-auto-tls");
-    let member = start.run().expect("ours is there");
-    let put = patient::etcdctl(our_program("etcdctl"))
+    let member = start.run().expect("the Mainstay binary exists");
+
+    let put_output = patient::etcdctl(our_program("etcdctl"))
         .args(["--endpoints", &member.endpoint(), "put", "k", "v"])
         .output();
-    assert!(put.expect("etcdctl runs").status.success());
-    let metrics = member.http_get("/metrics").expect("metrics");
-    let queries = std::fs::read_to_string(deploy("monitoring/alerts.yaml")).expect("the file")
+    assert!(put_output.expect("etcdctl runs").status.success());
+    let metrics = member.http_get("/metrics").expect("fetch the metrics");
+
+    let queries = std::fs::read_to_string(deploy_path("monitoring/alerts.yaml"))
+        .expect("read the file")
         + &dashboard_queries().join(" ");
-    let words = queries.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-    let names: BTreeSet<_> = words
+    let words = queries.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let metric_names: BTreeSet<_> = words
         .filter(|word| {
-            ["etcd_", "mainstay_", "process_", "grpc_server"].iter().any(|it| word.starts_with(it))
+            ["etcd_", "mainstay_", "process_", "grpc_server"]
+                .iter()
+                .any(|prefix| word.starts_with(prefix))
         })
         .collect();
-    let lacking: Vec<_> = names
+
+    let missing_metrics: Vec<_> = metric_names
         .iter()
         .filter(|name| !metrics.contains(&format!("# TYPE {} ", name.trim_end_matches("_bucket"))))
         .collect();
-    assert!(names.len() > 20 && lacking.is_empty(), "{lacking:?}");
+    assert!(metric_names.len() > 20 && missing_metrics.is_empty(), "{missing_metrics:?}");
 }

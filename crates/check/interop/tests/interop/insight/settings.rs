@@ -1,73 +1,89 @@
-//! Settings that change while a member runs, and quotas for a prefix.
+//! Tests runtime settings and per-prefix quotas.
 
 use mainstay_testing::until;
 
 use super::*;
 
 #[test]
-fn a_setting_reaches_all_members_and_ends_by_itself() {
-    let scene =
-        Scene::start(Plan::new("insight", &[Implementation::Ours; 3])).expect("ours is there");
-    let values = |name: &str| {
-        let rows = scene.json("settings list")["rows"].take();
+fn settings_set_applies_to_all_members_and_expires() {
+    let fixture = InsightFixture::start(Plan::new("insight", &[Implementation::Ours; 3]))
+        .expect("the Mainstay binary exists");
+    let read_setting = |name: &str| {
+        let rows = fixture.run_json("settings list")["rows"].take();
         rows.as_array()
-            .expect("a list")
+            .expect("an array")
             .iter()
-            .filter(|it| it["setting"] == name)
-            .map(|it| it["value"].clone())
+            .filter(|row| row["setting"] == name)
+            .map(|row| row["value"].clone())
             .collect::<Vec<_>>()
     };
-    assert!(!scene.run("settings set log-level=debug name=other").status.success());
-    assert_eq!(values("log-level"), ["info"; 3]);
-    scene.text("settings set warning-unary-request-duration=1us");
-    scene.text("get /a-key-in-the-log");
-    until("the slow line", || scene.cluster.nodes[0].log().contains("/a-key-in-the-log"));
-    assert_has(&scene.finding("settings", ""), "warning-unary-request-duration");
-    scene.text("settings reset warning-unary-request-duration");
-    assert_has(&scene.text("settings set log-level=debug --for 1s"), "debug");
-    until("the old level", || values("log-level") == ["info"; 3]);
-    assert_eq!(values("warning-unary-request-duration"), ["300ms"; 3]);
+
+    // One invalid setting rejects the whole change.
+    assert!(!fixture.run("settings set log-level=debug name=other").status.success());
+    assert_eq!(read_setting("log-level"), ["info"; 3]);
+
+    fixture.run_text("settings set warning-unary-request-duration=1us");
+    fixture.run_text("get /a-key-in-the-log");
+    until("the slow request is logged", || {
+        fixture.cluster.nodes[0].log().contains("/a-key-in-the-log")
+    });
+    assert_contains(&fixture.doctor_finding("settings", ""), "warning-unary-request-duration");
+    fixture.run_text("settings reset warning-unary-request-duration");
+
+    assert_contains(&fixture.run_text("settings set log-level=debug --for 1s"), "debug");
+    until("the log level has reverted", || read_setting("log-level") == ["info"; 3]);
+    assert_eq!(read_setting("warning-unary-request-duration"), ["300ms"; 3]);
 }
 
 #[test]
-fn a_full_prefix_refuses_only_new_keys() {
-    let scene = Scene::start(
+fn prefix_quota_rejects_only_new_keys_when_full() {
+    let fixture = InsightFixture::start(
         Plan::new("insight", &[Implementation::Ours]).flag("--prefix-quota=/events/=10kB"),
     )
-    .expect("ours is there");
-    let write = |key: &str| {
-        scene.runtime.block_on(scene.app.kv().put(pb::PutRequest {
+    .expect("the Mainstay binary exists");
+    let put_4kb = |key: &str| {
+        fixture.runtime.block_on(fixture.app.kv().put(pb::PutRequest {
             key: key.to_owned().into(),
             value: vec![0; 4000].into(),
             ..Default::default()
         }))
     };
-    let refusal = (0..4).find_map(|n| write(&format!("/events/{n}")).err()).expect("a refusal");
-    assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
-    assert_has(&scene.finding("prefix-quota", ""), "/events/");
-    assert!(write("/events/0").is_ok() && write("/elsewhere").is_ok());
-    assert_eq!(scene.text("alarm list"), "");
-    scene.text("del /events/0 /events/2");
-    assert!(write("/events/9").is_ok());
+
+    let error = (0..4)
+        .find_map(|n| put_4kb(&format!("/events/{n}")).err())
+        .expect("a put exceeds the quota");
+    assert_eq!(error.code(), tonic::Code::ResourceExhausted);
+    assert_contains(&fixture.doctor_finding("prefix-quota", ""), "/events/");
+
+    assert!(put_4kb("/events/0").is_ok() && put_4kb("/elsewhere").is_ok());
+    assert_eq!(fixture.run_text("alarm list"), "");
+
+    fixture.run_text("del /events/0 /events/2");
+    assert!(put_4kb("/events/9").is_ok());
 }
 
 #[test]
-fn a_member_that_lags_knows_of_the_room_that_a_deletion_has_made() {
+fn prefix_quota_on_lagging_member_counts_space_freed_by_delete() {
     let plan = Plan::new("insight", &[Implementation::Ours; 3]).flag("--prefix-quota=/q/=1kB");
-    let scene = Scene::start(plan).expect("ours is there");
-    scene.runtime.block_on(async {
-        let other = connect(&scene.cluster.nodes[1].endpoint(), "other").await;
+    let fixture = InsightFixture::start(plan).expect("the Mainstay binary exists");
+
+    fixture.runtime.block_on(async {
+        let other_client = connect(&fixture.cluster.nodes[1].endpoint(), "other").await;
         for n in 0..150 {
-            let [writer, next] =
-                if n % 2 == 0 { [&scene.app, &other] } else { [&other, &scene.app] };
+            let [writer, next_writer] = if n % 2 == 0 {
+                [&fixture.app, &other_client]
+            } else {
+                [&other_client, &fixture.app]
+            };
+
             put(writer, format!("/q/{n}"), vec![0; 2000]).await;
-            let all = pb::DeleteRangeRequest {
+            let delete_request = pb::DeleteRangeRequest {
                 key: "/q/".into(),
                 range_end: "/q0".into(),
                 ..Default::default()
             };
-            writer.kv().delete_range(all).await.expect("a deletion");
-            put(next, "/q/next", "").await;
+            writer.kv().delete_range(delete_request).await.expect("the delete succeeds");
+            put(next_writer, "/q/next", "").await;
         }
     });
 }

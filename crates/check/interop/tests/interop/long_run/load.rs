@@ -1,4 +1,4 @@
-//! The load of the long run: a constant number of objects that change, come and go.
+//! The long run's workload: it updates, creates and deletes objects, keeping their number constant.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -8,91 +8,110 @@ use serde_json::{Value, json};
 
 use crate::kube_apiserver::KubeApiserver;
 
-const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const SECRETS: &str = "/api/v1/namespaces/default/secrets";
-const EVENTS: &str = "/api/v1/namespaces/default/events";
+const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
+const SECRETS_PATH: &str = "/api/v1/namespaces/default/secrets";
+const EVENTS_PATH: &str = "/api/v1/namespaces/default/events";
 /// Number of ConfigMaps, which are updated in turn.
-const OBJECTS: usize = 2_000;
-/// Random bytes in a ConfigMap. They make a base of the archive due about every 20 minutes.
+const CONFIG_MAP_COUNT: usize = 2_000;
+/// Payload size of a ConfigMap. At this size, the archive needs a new base about every 20 minutes.
 const RANDOM_BYTES: usize = 7_500;
 const UPDATES_PER_SECOND: u32 = 30;
 
-pub(super) struct Load<'a> {
+pub(super) struct KubeLoad<'a> {
     server: &'a KubeApiserver,
-    /// For each ConfigMap, the number of its last acknowledged update.
-    acknowledged: Vec<usize>,
-    succeeded: u64,
-    failed: u64,
+    /// For each ConfigMap, the step of its last acknowledged update.
+    acknowledged_steps: Vec<usize>,
+    success_count: u64,
+    failure_count: u64,
 }
 
-impl<'a> Load<'a> {
+impl<'a> KubeLoad<'a> {
     /// Creates the ConfigMaps.
-    pub(super) fn new(server: &'a KubeApiserver) -> Load<'a> {
-        for object in 0..OBJECTS {
-            until("kube-apiserver takes a ConfigMap", || {
-                server.request("POST", CONFIG_MAPS, &config_map(object, 0)).is_some()
+    pub(super) fn new(server: &'a KubeApiserver) -> KubeLoad<'a> {
+        for index in 0..CONFIG_MAP_COUNT {
+            until("kube-apiserver accepts a ConfigMap", || {
+                server.request("POST", CONFIG_MAPS_PATH, &config_map(index, 0)).is_some()
             });
         }
-        Load { server, acknowledged: vec![0; OBJECTS], succeeded: 0, failed: 0 }
+        KubeLoad {
+            server,
+            acknowledged_steps: vec![0; CONFIG_MAP_COUNT],
+            success_count: 0,
+            failure_count: 0,
+        }
     }
 
-    /// Sends requests at a constant rate until `stop` is set.
-    pub(super) fn run(&mut self, stop: &AtomicBool) {
-        let mut due = Instant::now();
-        for step in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
-            due += Duration::from_secs(1) / UPDATES_PER_SECOND;
-            std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            let object = step % OBJECTS;
-            if self.send("PUT", &format!("{CONFIG_MAPS}/c{object}"), &config_map(object, step)) {
-                self.acknowledged[object] = step;
+    /// Sends requests at a constant rate until `should_stop` is set.
+    pub(super) fn run(&mut self, should_stop: &AtomicBool) {
+        let mut next_send_time = Instant::now();
+        for step in (1..).take_while(|_| !should_stop.load(Ordering::Relaxed)) {
+            next_send_time += Duration::from_secs(1) / UPDATES_PER_SECOND;
+            std::thread::sleep(next_send_time.saturating_duration_since(Instant::now()));
+
+            let index = step % CONFIG_MAP_COUNT;
+            if self.send("PUT", &format!("{CONFIG_MAPS_PATH}/c{index}"), &config_map(index, step)) {
+                self.acknowledged_steps[index] = step;
             }
-            // Names are never used again, so an index that kept deleted keys would grow.
-            let named = |step: usize| json!({"name": format!("n{step}")});
+
+            // Names are never reused, so a key index that retained deleted keys would grow.
+            let metadata_for = |step: usize| json!({"name": format!("n{step}")});
             match step % 10 {
-                0 => self.send("POST", SECRETS, &json!({"metadata": named(step)})),
+                0 => self.send("POST", SECRETS_PATH, &json!({"metadata": metadata_for(step)})),
                 1 if step > 1_000 => {
-                    self.send("DELETE", &format!("{SECRETS}/n{}", step - 1_001), &json!({}))
+                    self.send("DELETE", &format!("{SECRETS_PATH}/n{}", step - 1_001), &json!({}))
                 }
                 // Events have leases, which expire.
                 5 => {
-                    let about = json!({"namespace": "default"});
-                    let event = json!({"metadata": named(step), "involvedObject": about});
-                    self.send("POST", EVENTS, &event)
+                    let involved_object = json!({"namespace": "default"});
+                    let event =
+                        json!({"metadata": metadata_for(step), "involvedObject": involved_object});
+                    self.send("POST", EVENTS_PATH, &event)
                 }
                 // Events have no watch cache, so the list reaches a member.
-                7 if step % 300 == 7 => self.send("GET", EVENTS, &Value::Null),
+                7 if step % 300 == 7 => self.send("GET", EVENTS_PATH, &Value::Null),
                 _ => true,
             };
         }
     }
 
+    /// Sends a request, counts its outcome, and returns whether it succeeded.
     fn send(&mut self, method: &str, path: &str, body: &Value) -> bool {
-        let succeeded = self.server.request(method, path, body).is_some();
-        *(if succeeded { &mut self.succeeded } else { &mut self.failed }) += 1;
-        succeeded
+        let is_success = self.server.request(method, path, body).is_some();
+        if is_success {
+            self.success_count += 1;
+        } else {
+            self.failure_count += 1;
+        }
+        is_success
     }
 
     /// Checks that no ConfigMap is older than its last acknowledged update.
     pub(super) fn check_acknowledged_writes(&self) {
-        eprintln!("{} requests succeeded, {} failed", self.succeeded, self.failed);
-        assert!(self.failed * 100 < self.succeeded, "more than 1% of the requests failed");
-        for (object, acknowledged) in self.acknowledged.iter().enumerate() {
-            let read =
-                self.server.request("GET", &format!("{CONFIG_MAPS}/c{object}"), &Value::Null);
-            let read: Value = serde_json::from_slice(&read.expect("it exists")).expect("JSON");
+        eprintln!("{} requests succeeded, {} failed", self.success_count, self.failure_count);
+        assert!(
+            self.failure_count * 100 < self.success_count,
+            "more than 1% of the requests failed"
+        );
+
+        for (index, last_step) in self.acknowledged_steps.iter().enumerate() {
+            let path = format!("{CONFIG_MAPS_PATH}/c{index}");
+            let body =
+                self.server.request("GET", &path, &Value::Null).expect("the ConfigMap exists");
+            let object: Value = serde_json::from_slice(&body).expect("valid JSON");
             let step: usize =
-                read["data"]["step"].as_str().expect("a text").parse().expect("a number");
-            assert!(step >= *acknowledged, "c{object} has lost update {acknowledged}");
+                object["data"]["step"].as_str().expect("a string").parse().expect("a number");
+            assert!(step >= *last_step, "c{index} has lost update {last_step}");
         }
     }
 }
 
-fn config_map(object: usize, step: usize) -> Value {
-    let mut random = [0; RANDOM_BYTES];
-    aws_lc_rs::rand::fill(&mut random).expect("random bytes");
+fn config_map(index: usize, step: usize) -> Value {
+    let mut payload = [0; RANDOM_BYTES];
+    aws_lc_rs::rand::fill(&mut payload).expect("random bytes");
+    let payload_base64 = base64::Engine::encode(&base64::prelude::BASE64_STANDARD, payload);
     json!({
-        "metadata": {"name": format!("c{object}")},
+        "metadata": {"name": format!("c{index}")},
         "data": {"step": step.to_string()},
-        "binaryData": {"random": base64::Engine::encode(&base64::prelude::BASE64_STANDARD, random)},
+        "binaryData": {"random": payload_base64},
     })
 }

@@ -1,4 +1,4 @@
-//! What the long run measures, and the check that it stays flat.
+//! Samples resource usage during the long run, and checks that it stays flat.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mainstay_interop::cluster::Cluster;
 
-/// Titles of the measured quantities. All members have the same value of the last one.
+/// Titles of the measured quantities. The archive size is the same for all members.
 pub(super) const QUANTITIES: [&str; 6] = [
     "anonymous memory, MB",
     "file descriptors",
@@ -17,7 +17,7 @@ pub(super) const QUANTITIES: [&str; 6] = [
     "archive, MB",
 ];
 
-/// A line of the CSV file.
+/// One member's resource usage at one point in time: a row of the CSV file.
 pub(super) struct Sample {
     pub(super) minute: f64,
     pub(super) member: usize,
@@ -26,88 +26,107 @@ pub(super) struct Sample {
 }
 
 /// Appends samples to a CSV file, which can be read while the run continues.
-pub(super) struct Recorder {
+pub(super) struct SampleRecorder {
     file: File,
-    archive: PathBuf,
+    archive_dir: PathBuf,
 }
 
-impl Recorder {
-    pub(super) fn new(path: &Path, archive: &Path) -> Recorder {
-        fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
-        let mut file = File::create(path).expect("a file");
-        writeln!(file, "minute,member,\"{}\"", QUANTITIES.join("\",\"")).expect("a line");
-        Recorder { file, archive: archive.to_owned() }
+impl SampleRecorder {
+    pub(super) fn new(path: &Path, archive_dir: &Path) -> SampleRecorder {
+        fs::create_dir_all(path.parent().expect("a parent directory"))
+            .expect("create the directory");
+        let mut file = File::create(path).expect("create the file");
+        writeln!(file, "minute,member,\"{}\"", QUANTITIES.join("\",\""))
+            .expect("write the CSV row");
+        SampleRecorder { file, archive_dir: archive_dir.to_owned() }
     }
 
     pub(super) fn record(&mut self, elapsed: Duration, cluster: &Cluster) {
-        let archive = megabytes(&self.archive);
+        let archive_mb = size_in_mb(&self.archive_dir);
         for (member, node) in cluster.nodes.iter().enumerate() {
-            let process = PathBuf::from(format!("/proc/{}", node.pid().expect("it runs")));
-            let count = |name| fs::read_dir(process.join(name)).expect("it runs").count() as f64;
-            let status = fs::read_to_string(process.join("status")).expect("it runs");
-            let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
-            let memory = memory.unwrap_or_else(|| panic!("it has exited:\n{}", node.log_tail()));
-            let kibibytes: f64 = memory.trim_end_matches("kB").trim().parse().expect("a number");
+            let proc_dir =
+                PathBuf::from(format!("/proc/{}", node.pid().expect("the member is running")));
+            let count_entries = |name| {
+                fs::read_dir(proc_dir.join(name)).expect("the member is running").count() as f64
+            };
+            let status =
+                fs::read_to_string(proc_dir.join("status")).expect("the member is running");
+            let rss_field = status
+                .lines()
+                .find_map(|line| line.strip_prefix("RssAnon:"))
+                .unwrap_or_else(|| panic!("the member has exited:\n{}", node.log_tail()));
+            let rss_kib: f64 = rss_field.trim_end_matches("kB").trim().parse().expect("a number");
+
             let values = [
-                kibibytes * 1024.0 / 1e6,
-                count("fd"),
-                count("task"),
-                megabytes(&node.dir().join("member/snap/db")),
-                megabytes(node.dir()),
-                archive,
+                rss_kib * 1024.0 / 1e6,
+                count_entries("fd"),
+                count_entries("task"),
+                size_in_mb(&node.dir().join("member/snap/db")),
+                size_in_mb(node.dir()),
+                archive_mb,
             ];
-            let values = values.map(|value| format!("{value:.1}")).join(",");
+
+            let columns = values.map(|value| format!("{value:.1}")).join(",");
             let minute = elapsed.as_secs_f64() / 60.0;
-            writeln!(self.file, "{minute:.3},{member},{values}").expect("a line");
+            writeln!(self.file, "{minute:.3},{member},{columns}").expect("write the CSV row");
         }
     }
 }
 
-/// Returns the size of a file or of a tree. Files that are deleted meanwhile count as empty.
-fn megabytes(path: &Path) -> f64 {
+/// Returns the size of a file or directory tree. Files deleted during the scan count as empty.
+fn size_in_mb(path: &Path) -> f64 {
     match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| megabytes(&entry.path())).sum(),
-        Err(_) => fs::metadata(path).map_or(0.0, |file| file.len() as f64 / 1e6),
+        Ok(entries) => entries.flatten().map(|entry| size_in_mb(&entry.path())).sum(),
+        Err(_) => fs::metadata(path).map_or(0.0, |metadata| metadata.len() as f64 / 1e6),
     }
 }
 
-pub(super) fn read(path: &Path) -> Vec<Sample> {
-    let sample = |line: &str| {
+pub(super) fn read_csv(path: &Path) -> Vec<Sample> {
+    let parse_sample = |line: &str| {
         let fields: Vec<f64> =
             line.split(',').map(|field| field.parse().expect("a number")).collect();
         Sample { minute: fields[0], member: fields[1] as usize, values: fields[2..].to_vec() }
     };
-    fs::read_to_string(path).expect("the samples").lines().skip(1).map(sample).collect()
+    fs::read_to_string(path).expect("read the samples").lines().skip(1).map(parse_sample).collect()
 }
 
-/// Checks that the mean of each quantity in the last quarter of the run exceeds that of the third
-/// quarter by at most a tenth, on the member that is never killed. The archive grows for an hour,
-/// because it keeps the originals of merged log objects that long, so a shorter run only prints the figures.
-pub(super) fn check_flat(samples: &[Sample]) {
-    let end = samples.last().expect("samples").minute;
-    let mut growing = Vec::new();
+/// Asserts that no quantity's mean grows by more than 10% from the third to the last quarter of the
+/// run, on the member that is never killed.
+///
+/// Runs shorter than two hours only print the means: the archive grows for the first hour, because
+/// it keeps the originals of merged log objects for that long.
+pub(super) fn assert_no_growth(samples: &[Sample]) {
+    let last_minute = samples.last().expect("at least one sample").minute;
+    let mut growing_quantities = Vec::new();
     for (index, quantity) in QUANTITIES.iter().enumerate() {
         let means = [1.0, 2.0, 3.0, 4.0].map(|quarter| {
-            let in_quarter = |sample: &&Sample| (sample.minute * 4.0 / end).ceil() == quarter;
-            let chosen = samples.iter().filter(|sample| sample.member == 0).filter(in_quarter);
-            let values: Vec<f64> = chosen.map(|sample| sample.values[index]).collect();
+            let is_in_quarter =
+                |sample: &&Sample| (sample.minute * 4.0 / last_minute).ceil() == quarter;
+            let quarter_samples =
+                samples.iter().filter(|sample| sample.member == 0).filter(is_in_quarter);
+            let values: Vec<f64> = quarter_samples.map(|sample| sample.values[index]).collect();
             values.iter().sum::<f64>() / values.len() as f64
         });
+
         eprintln!("{quantity}: {means:.1?}");
         if means[3] > 1.1 * means[2] {
-            growing.push(quantity);
+            growing_quantities.push(quantity);
         }
     }
-    assert!(end < 120.0 || growing.is_empty(), "these grow: {growing:?}");
+
+    assert!(
+        last_minute < 120.0 || growing_quantities.is_empty(),
+        "these grow: {growing_quantities:?}"
+    );
 }
 
 #[test]
 #[should_panic(expected = r#"these grow: ["threads"]"#)]
-fn a_thread_that_leaks_every_five_minutes_is_noticed() {
-    let sample = |minute: u8| {
+fn growth_check_detects_thread_leaked_every_five_minutes() {
+    let sample_at = |minute: u8| {
         let mut values = vec![30.0; QUANTITIES.len()];
         values[2] += f64::from(minute / 5);
         Sample { minute: minute.into(), member: 0, values }
     };
-    check_flat(&(1..=120).map(sample).collect::<Vec<_>>());
+    assert_no_growth(&(1..=120).map(sample_at).collect::<Vec<_>>());
 }

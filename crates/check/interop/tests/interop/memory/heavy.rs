@@ -1,4 +1,4 @@
-//! Mixes of heavy clients against members with 256 MiB each.
+//! Runs mixes of memory-hungry clients against members that are limited to 256 MiB each.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,11 +18,11 @@ use crate::scale::{all_keys, begin_calls, txn};
 
 const LIMIT_MIB: u64 = 256;
 const VALUE_BYTES: usize = 100_000;
-/// Time for which a client that reads nothing stays connected.
-const UNREAD_TIME: Duration = Duration::from_secs(3);
+/// How long a client stays connected without reading its responses.
+const STALL_DURATION: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
-enum Heavy {
+enum HeavyWorkload {
     Writers,
     JsonWriters,
     Lists,
@@ -38,10 +38,10 @@ enum Heavy {
     OpenStreams,
 }
 
-impl Heavy {
-    /// Each kind, with its number of connections in a soak.
-    const ALL: [(Heavy, usize); 13] = {
-        use Heavy::*;
+impl HeavyWorkload {
+    /// Every workload, with its number of connections in a soak test.
+    const ALL: [(HeavyWorkload, usize); 13] = {
+        use HeavyWorkload::*;
         [
             (Writers, 3),
             (JsonWriters, 60),
@@ -60,15 +60,20 @@ impl Heavy {
     };
 }
 
-fn keys() -> usize {
+fn key_count() -> usize {
     gate_or_soak(200, 1_000)
 }
 
-fn put(key: String, bytes: usize, prev_kv: bool) -> pb::PutRequest {
-    pb::PutRequest { key: key.into(), value: vec![7; bytes].into(), prev_kv, ..Default::default() }
+fn put_request(key: String, value_len: usize, prev_kv: bool) -> pb::PutRequest {
+    pb::PutRequest {
+        key: key.into(),
+        value: vec![7; value_len].into(),
+        prev_kv,
+        ..Default::default()
+    }
 }
 
-fn watch_all() -> pb::WatchRequest {
+fn watch_all_request() -> pb::WatchRequest {
     let key = "k".into();
     let range_end = "l".into();
     let create = pb::WatchCreateRequest { key, range_end, start_revision: 2, ..Default::default() };
@@ -76,162 +81,199 @@ fn watch_all() -> pb::WatchRequest {
 }
 
 async fn connect(endpoint: &str) -> Client {
-    Client::connect(endpoint, &patient::options()).await.expect("connects")
+    Client::connect(endpoint, &patient::options()).await.expect("the client connects")
 }
 
-/// Returns the length of the response.
+/// Sends a POST to the JSON gateway, and returns the length of the response body.
 async fn post(endpoint: String, path: &'static str, body: String) -> usize {
-    let post = move || {
+    let send_request = move || {
         let client = http::Client::tcp(&endpoint.replace("http://", ""), TIMEOUT);
         let response = client.request_once("POST", path, &[], body.as_bytes()).expect(path);
         assert_eq!(response.status, 200, "{}", response.text());
         response.body.len()
     };
-    tokio::task::spawn_blocking(post).await.expect("answered")
+    tokio::task::spawn_blocking(send_request).await.expect("the request succeeds")
 }
 
-async fn put_at_once(client: &Client, count: usize, request: pb::PutRequest) {
-    let put = |_| {
+async fn put_concurrently(client: &Client, count: usize, request: pb::PutRequest) {
+    let mut puts = JoinSet::new();
+    for _ in 0..count {
         let mut kv = client.kv();
         let request = request.clone();
-        async move { drop(kv.put(request).await.expect("put")) }
-    };
-    (0..count).map(put).collect::<JoinSet<_>>().join_all().await;
+        puts.spawn(async move {
+            kv.put(request).await.expect("the put succeeds");
+        });
+    }
+    puts.join_all().await;
 }
 
-async fn leave_unread(endpoint: &str, method: &str, request: Vec<u8>, count: usize) {
+async fn send_without_reading(endpoint: &str, method: &str, request: Vec<u8>, count: usize) {
     let _calls = begin_calls(endpoint, method, &request, count).await;
-    tokio::time::sleep(UNREAD_TIME).await;
+    tokio::time::sleep(STALL_DURATION).await;
 }
 
-/// Runs one heavy client, which must get all that it reads.
-async fn run(heavy: Heavy, endpoint: String) {
+/// Runs one client. If it reads its responses, they must be complete despite the memory limit.
+async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
     let client = connect(&endpoint).await;
-    let list =
-        async |request| client.kv().range(request).await.expect("a list").into_inner().kvs.len();
-    let mut left = keys();
-    match heavy {
-        Heavy::Writers => {
-            put_at_once(&client, keys() / 8, put("big".into(), 1_000_000, false)).await
+    let count_keys = async |request| {
+        client.kv().range(request).await.expect("the range succeeds").into_inner().kvs.len()
+    };
+    let mut remaining_keys = key_count();
+
+    match workload {
+        HeavyWorkload::Writers => {
+            put_concurrently(&client, key_count() / 8, put_request("big".into(), 1_000_000, false))
+                .await
         }
-        Heavy::PreviousValues => {
-            put_at_once(&client, keys() / 10, put("big".into(), 500_000, true)).await
+        HeavyWorkload::PreviousValues => {
+            put_concurrently(&client, key_count() / 10, put_request("big".into(), 500_000, true))
+                .await
         }
-        Heavy::JsonWriters => {
+        HeavyWorkload::JsonWriters => {
             let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_800_000));
             post(endpoint, "/v3/kv/put", body).await;
         }
-        Heavy::Lists => assert_eq!(list(all_keys()).await, left),
-        Heavy::SortedLists => assert_eq!(
-            list(pb::RangeRequest { sort_order: 2, sort_target: 3, ..all_keys() }).await,
-            left
-        ),
-        Heavy::JsonLists => {
+        HeavyWorkload::Lists => assert_eq!(count_keys(all_keys()).await, remaining_keys),
+        HeavyWorkload::SortedLists => {
+            // Sort by modification revision, in descending order.
+            let request = pb::RangeRequest { sort_order: 2, sort_target: 3, ..all_keys() };
+            assert_eq!(count_keys(request).await, remaining_keys);
+        }
+        HeavyWorkload::JsonLists => {
             let body = r#"{"key":"aw==","range_end":"bA=="}"#.to_owned();
-            assert!(post(endpoint, "/v3/kv/range", body).await > left * VALUE_BYTES);
+            assert!(post(endpoint, "/v3/kv/range", body).await > remaining_keys * VALUE_BYTES);
         }
-        Heavy::RangeStreams => {
+        HeavyWorkload::RangeStreams => {
             let mut chunks =
-                client.kv().range_stream(all_keys()).await.expect("a stream").into_inner();
+                client.kv().range_stream(all_keys()).await.expect("the stream opens").into_inner();
             while let Some(chunk) = chunks.message().await.expect("a chunk") {
-                left -= chunk.range_response.expect("a range").kvs.len();
+                remaining_keys -= chunk.range_response.expect("a range").kvs.len();
             }
-            assert_eq!(left, 0);
+            assert_eq!(remaining_keys, 0);
         }
-        Heavy::Transactions => {
-            let page = Op::RequestRange(pb::RangeRequest { limit: 150, ..all_keys() });
-            let ops = vec![Op::RequestPut(put("small".into(), 1, false)), page];
-            client.kv().txn(txn(ops)).await.expect("executed");
+        HeavyWorkload::Transactions => {
+            let range_op = Op::RequestRange(pb::RangeRequest { limit: 150, ..all_keys() });
+            let ops = vec![Op::RequestPut(put_request("small".into(), 1, false)), range_op];
+            client.kv().txn(txn(ops)).await.expect("the txn succeeds");
         }
-        Heavy::LateWatchers => {
-            let watch = client.watch().watch(tokio_stream::iter([watch_all()])).await;
-            let mut responses = watch.expect("a stream").into_inner();
-            while left > 0 {
-                let response = responses.message().await.expect("open").expect("open");
+        HeavyWorkload::LateWatchers => {
+            let watch = client.watch().watch(tokio_stream::iter([watch_all_request()])).await;
+            let mut responses = watch.expect("the stream opens").into_inner();
+            while remaining_keys > 0 {
+                let response = responses.message().await.expect("no error").expect("a response");
                 assert!(!response.canceled, "{}", response.cancel_reason);
-                left -= response.events.len();
+                remaining_keys -= response.events.len();
             }
         }
-        Heavy::Snapshots => {
+        HeavyWorkload::Snapshots => {
             let snapshot = client.maintenance().snapshot(pb::SnapshotRequest {}).await;
-            let mut blobs = snapshot.expect("a stream").into_inner();
+            let mut blobs = snapshot.expect("the stream opens").into_inner();
             while blobs.message().await.expect("a blob").is_some() {}
         }
-        Heavy::UnreadLists => {
-            leave_unread(&endpoint, "KV/Range", all_keys().encode_to_vec(), 200).await
+        HeavyWorkload::UnreadLists => {
+            send_without_reading(&endpoint, "KV/Range", all_keys().encode_to_vec(), 200).await
         }
-        Heavy::UnreadWatches => {
-            leave_unread(&endpoint, "Watch/Watch", watch_all().encode_to_vec(), 200).await
+        HeavyWorkload::UnreadWatches => {
+            send_without_reading(&endpoint, "Watch/Watch", watch_all_request().encode_to_vec(), 200)
+                .await
         }
-        Heavy::OpenStreams => leave_unread(&endpoint, "Watch/Watch", Vec::new(), 10 * keys()).await,
+        HeavyWorkload::OpenStreams => {
+            send_without_reading(&endpoint, "Watch/Watch", Vec::new(), 10 * key_count()).await
+        }
     }
 }
 
-/// Writes and reads a small value until `is_done`. Returns the longest time that this took.
-async fn run_light(endpoint: String, is_done: Arc<AtomicBool>) -> Duration {
+/// Writes and reads a small value until `is_done` is set. Returns the time of the slowest round.
+async fn run_light_client(endpoint: String, is_done: Arc<AtomicBool>) -> Duration {
     let client = connect(&endpoint).await;
-    let mut longest = Duration::ZERO;
+    let mut max_latency = Duration::ZERO;
     while !is_done.load(Ordering::Relaxed) {
-        let begun = Instant::now();
-        client.kv().put(put("light".into(), 10_000, false)).await.expect("a light put");
-        let get = pb::RangeRequest { key: "light".into(), ..Default::default() };
-        client.kv().range(get).await.expect("a light read");
-        longest = longest.max(begun.elapsed());
+        let start_time = Instant::now();
+        client
+            .kv()
+            .put(put_request("light".into(), 10_000, false))
+            .await
+            .expect("the put succeeds");
+        let request = pb::RangeRequest { key: "light".into(), ..Default::default() };
+        client.kv().range(request).await.expect("the range succeeds");
+        max_latency = max_latency.max(start_time.elapsed());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    longest
+    max_latency
 }
 
-/// Runs the mixes one after the other. Fails if a member has used more memory than its limit.
-#[expect(clippy::print_stdout, reason = "the figures of a soak are its result")]
-fn run_mixes(members: usize, mixes: &[Vec<(Heavy, usize)>]) {
-    let plan = Plan::new("heavy-clients", &vec![Implementation::Ours; members]);
-    let plan = plan.flag("--quota-backend-bytes=-1").flag("--election-timeout=5000");
-    let cluster =
-        plan.our_flag(&format!("--limits=memory-bytes={LIMIT_MIB}MiB")).start().expect("ours");
+/// Runs each mix in turn, and asserts that no member exceeds its memory limit.
+#[expect(clippy::print_stdout, reason = "a soak test reports its measurements")]
+fn run_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]) {
+    let cluster = Plan::new("heavy-clients", &vec![Implementation::Ours; member_count])
+        .flag("--quota-backend-bytes=-1")
+        .flag("--election-timeout=5000")
+        .our_flag(&format!("--limits=memory-bytes={LIMIT_MIB}MiB"))
+        .start()
+        .expect("the Mainstay binary exists");
     let endpoints: Vec<_> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+
+    let runtime = tokio::runtime::Runtime::new().expect("build the runtime");
     let client = runtime.block_on(connect(&endpoints[0]));
-    for n in 0..keys() {
+    for n in 0..key_count() {
         runtime
-            .block_on(client.kv().put(put(format!("k{n:04}"), VALUE_BYTES, false)))
-            .expect("put");
+            .block_on(client.kv().put(put_request(format!("k{n:04}"), VALUE_BYTES, false)))
+            .expect("the put succeeds");
     }
+
     for mix in mixes {
         let is_done = Arc::new(AtomicBool::new(false));
-        let begun = Instant::now();
-        let light = runtime.spawn(run_light(endpoints[0].clone(), Arc::clone(&is_done)));
-        let clients = mix.iter().flat_map(|(heavy, count)| std::iter::repeat_n(*heavy, *count));
-        let clients =
-            clients.zip(endpoints.iter().cycle()).map(|(heavy, at)| run(heavy, at.clone()));
+        let start_time = Instant::now();
+        let light_client =
+            runtime.spawn(run_light_client(endpoints[0].clone(), Arc::clone(&is_done)));
+
+        let workloads =
+            mix.iter().flat_map(|(workload, count)| std::iter::repeat_n(*workload, *count));
+        let clients = workloads
+            .zip(endpoints.iter().cycle())
+            .map(|(workload, endpoint)| run_heavy_client(workload, endpoint.clone()));
         runtime.block_on(async { clients.collect::<JoinSet<_>>().join_all().await });
+
         is_done.store(true, Ordering::Relaxed);
-        let longest = runtime.block_on(light).expect("the light client is served");
-        let peak =
-            cluster.nodes.iter().map(|node| super::peak_mib(node.pid().expect("it runs"))).max();
-        println!("{mix:?}: {:.1?}, light client {longest:.1?}, peak {peak:?} MiB", begun.elapsed());
-        assert!(peak < Some(LIMIT_MIB), "{peak:?} MiB with {mix:?}");
+        let max_latency = runtime.block_on(light_client).expect("the light client is served");
+
+        let peak_mib = cluster
+            .nodes
+            .iter()
+            .map(|node| super::peak_rss_mib(node.pid().expect("the member is running")))
+            .max();
+        println!(
+            "{mix:?}: {:.1?}, light client {max_latency:.1?}, peak {peak_mib:?} MiB",
+            start_time.elapsed()
+        );
+        assert!(peak_mib < Some(LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
     }
-    let member = http::Client::tcp(&endpoints[0].replace("http://", ""), TIMEOUT);
-    mainstay_testing::until("all memory of calls is returned", || {
-        let metrics = member.request("GET", "/metrics", &[], b"").expect("metrics").text();
+
+    let http_client = http::Client::tcp(&endpoints[0].replace("http://", ""), TIMEOUT);
+    mainstay_testing::until("all memory reservations are released", || {
+        let metrics =
+            http_client.request("GET", "/metrics", &[], b"").expect("fetch the metrics").text();
         let is_empty = |name| metrics.contains(&format!("_bytes{{account=\"{name}\"}} 0\n"));
         ["calls", "untrusted", "requests", "responses"].into_iter().all(is_empty)
     });
 }
 
 #[test]
-fn all_heavy_clients_at_once_finish_within_the_limit() {
-    run_mixes(1, &[Heavy::ALL.map(|(heavy, count)| (heavy, count.div_ceil(2))).into()]);
+fn all_heavy_workloads_together_stay_within_memory_limit() {
+    run_mixes(
+        1,
+        &[HeavyWorkload::ALL.map(|(workload, count)| (workload, count.div_ceil(2))).into()],
+    );
 }
 
 #[test]
 #[ignore = "soak: takes minutes"]
-fn random_mixes_of_heavy_clients_finish_within_the_limit() {
+fn random_heavy_workload_mixes_stay_within_memory_limit() {
     let mut rng = mainstay_env_os::OsRng::new();
-    let mut pick = |_| Heavy::ALL[(rng.next_u64() % Heavy::ALL.len() as u64) as usize];
-    for members in [1, 3] {
-        let mixes: Vec<_> = (0..5).map(|_| (0..4).map(&mut pick).collect()).collect();
-        run_mixes(members, &mixes);
+    let mut pick_workload =
+        |_| HeavyWorkload::ALL[(rng.next_u64() % HeavyWorkload::ALL.len() as u64) as usize];
+    for member_count in [1, 3] {
+        let mixes: Vec<_> = (0..5).map(|_| (0..4).map(&mut pick_workload).collect()).collect();
+        run_mixes(member_count, &mixes);
     }
 }
