@@ -7,14 +7,22 @@ use crate::checkers::progress::ProgressChecker;
 use crate::checkers::watch::WatchChecker;
 use crate::ops::OpId;
 
-/// Client with a watch.
+/// A client that watches a key range.
 pub(crate) struct Watcher {
     pub(crate) checker: WatchChecker,
-    /// Node, life and stream of the current watch.
-    pub(crate) at: Option<(MemberId, u32, StreamId)>,
+    /// The current watch stream, or `None` while the client is disconnected.
+    pub(crate) connection: Option<WatchConnection>,
     /// Present for a watcher of a key that no client writes. That watcher requests progress all the
     /// time, as Kubernetes does while a consistent read waits for its cache.
     pub(crate) progress: Option<ProgressChecker>,
+}
+
+/// Identifies a watch stream and the member process that serves it.
+#[derive(Clone, Copy)]
+pub(crate) struct WatchConnection {
+    pub(crate) node_id: MemberId,
+    pub(crate) incarnation: u32,
+    pub(crate) stream: StreamId,
 }
 
 /// A client that holds a lease.
@@ -24,16 +32,19 @@ pub(crate) struct LeaseHolder {
     pub(crate) connected_to: MemberId,
 }
 
-/// Progress of the requests that turn authentication on.
+/// Progress through the sequence of requests that enables authentication.
 #[derive(Default)]
 pub(crate) struct AuthSetup {
-    /// Number of requests that are applied.
+    /// Number of setup requests that have been applied.
+    // RENAME done=applied_count
     pub(crate) done: usize,
+    // RENAME pending=pending_op
     pub(crate) pending: Option<OpId>,
 }
 
 impl AuthSetup {
-    /// Records that a request was applied.
+    /// Advances the setup if `op` is the pending setup request.
+    // RENAME applied=record_applied
     pub(crate) fn applied(&mut self, op: OpId) {
         self.done += usize::from(self.pending == Some(op));
     }

@@ -1,4 +1,4 @@
-//! Simulated clients: they send random requests, and record the replies for the checkers.
+//! Simulated clients, which send random requests and pass the replies to the checkers.
 
 use bytes::Bytes;
 use mainstay_env::Rng as _;
@@ -7,102 +7,115 @@ use mainstay_types::MemberId;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Action;
 
-use crate::checkers::linear::{Call, RegisterOperation, Verdict, check};
+use crate::checkers::linear::{RegisterCall, RegisterOperation, Verdict, check_linearizable};
 use crate::node::NodeEvent;
 use crate::ops::{OpId, Operation, PendingOperation, Reply, Request};
 use crate::plan::{MS, SECOND, Time};
-use crate::schedule::Event;
+use crate::schedule::{ANY_INCARNATION, Event};
 use crate::world::World;
 
-/// Timeout of a client (etcd, `ReqTimeout`: 5 s and two elections).
+/// Timeout of a client request. Matches etcd's `ReqTimeout`: 5 s plus two election timeouts.
 const REQUEST_TIMEOUT: Time = 7 * SECOND;
-/// Number of keys that are only put, deleted and read individually.
-const REGISTERS: u64 = 2;
-/// Maximum steps of the search for a valid order of one register's operations.
-const SEARCH_STEPS: usize = 20_000;
+/// Number of keys that serve as registers for the linearizability checker.
+const REGISTER_COUNT: u64 = 2;
+/// Step limit of the linearizability search for one register.
+const SEARCH_STEPS_MAX: usize = 20_000;
 
 /// State that all clients share.
 #[derive(Default)]
 pub(crate) struct Clients {
     /// Member to which each client is connected.
     connected_to: Vec<MemberId>,
+    /// IDs of all leases that were granted, oldest first.
     leases: Vec<i64>,
-    next_lease: i64,
-    registers: Vec<Vec<Call>>,
+    last_lease_id: i64,
+    register_histories: Vec<Vec<RegisterCall>>,
 }
 
 impl World {
     pub(crate) fn start_clients(&mut self) {
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
-        self.clients.registers = vec![Vec::new(); REGISTERS as usize];
+        self.clients.register_histories = vec![Vec::new(); REGISTER_COUNT as usize];
+
         for client in 0..self.ctx.plan.clients {
             self.clients.connected_to.push(ids[client % ids.len()]);
             let delay = 2 * SECOND + self.ctx.rng.below(self.ctx.plan.client_pause_max);
             self.ctx.schedule.after(delay, Event::Client(client));
         }
+
         for holder in 0..self.ctx.plan.lease_holders {
             self.ctx.schedule.after(2 * SECOND, Event::LeaseHolder(holder));
         }
     }
 
-    /// Runs the next action of a client.
+    /// Sends a client's next request, occasionally switching to another member first.
     pub(crate) fn run_client(&mut self, client: usize) {
-        if self.faults_ended {
+        if self.is_recovering {
             return;
         }
+
         if self.ctx.rng.one_in(6) {
-            self.clients.connected_to[client] = self.any_node();
+            self.clients.connected_to[client] = self.draw_node();
         }
-        let what = self.draw_operation();
+        let operation = self.draw_operation();
         let node = self.clients.connected_to[client];
-        self.send_request(node, Some(client), what);
+        self.send_request(node, Some(client), operation);
     }
 
-    pub(crate) fn any_node(&mut self) -> MemberId {
-        let known: Vec<MemberId> = self
+    /// Returns a random node whose member has not been removed.
+    pub(crate) fn draw_node(&mut self) -> MemberId {
+        let candidates: Vec<MemberId> = self
             .nodes
             .iter()
             .filter(|(id, _)| !self.removed_members.contains(id))
             .map(|(id, _)| *id)
             .collect();
-        known[self.ctx.rng.below(known.len() as u64) as usize]
+        candidates[self.ctx.rng.below(candidates.len() as u64) as usize]
     }
 
-    /// Sends a request.
+    /// Sends a request to `node` and starts its timeout. If `client` is set, that client sends its
+    /// next request after this one completes.
     pub(crate) fn send_request(
         &mut self,
         node: MemberId,
         client: Option<usize>,
-        what: Operation,
+        operation: Operation,
     ) -> OpId {
         let op = self.ctx.next_id();
-        if let Operation::Propose(request) = &what
+        if let Operation::Propose(request) = &operation
             && let Some(revoke) = &request.lease_revoke
         {
-            self.ctx.checkers.leases.revocation_requested(revoke.id);
+            self.ctx.checkers.leases.record_revoke_request(revoke.id);
         }
         self.ctx.stats.count("operations");
-        self.ctx.log(|| format!("op {op} at {node}: {what:?}"));
-        let floor = self.ctx.checkers.acked;
-        let invoked = self.ctx.now();
+        self.ctx.log(|| format!("op {op} at {node}: {operation:?}"));
+
+        let revision_min = self.ctx.checkers.max_seen_revision;
+        let invoked_at = self.ctx.now();
         self.ops.insert(
             op,
             PendingOperation {
-                operation: what.clone(),
+                operation: operation.clone(),
                 node,
                 client,
-                invoked,
-                revision_min: floor,
+                invoked_at,
+                revision_min,
             },
         );
-        let request = Request { op, operation: what, forwarded: false };
+
+        let request = Request { op, operation, is_forwarded: false };
         let delay = self.ctx.rng.below(2 * MS);
-        self.ctx.at_node(delay, node, 0, NodeEvent::Request(Box::new(request)));
+        self.ctx.schedule_on_node(
+            delay,
+            node,
+            ANY_INCARNATION,
+            NodeEvent::Request(Box::new(request)),
+        );
         self.ctx.schedule.after(REQUEST_TIMEOUT, Event::Timeout(op));
         op
     }
 
-    /// Sends up to 120 puts at once.
+    /// Sends a burst of up to 120 concurrent puts.
     pub(crate) fn send_puts(&mut self, node: MemberId) {
         for _ in 0..self.ctx.rng.below(120) {
             let put = self.draw_put(false);
@@ -112,20 +125,25 @@ impl World {
 
     pub(crate) fn handle_reply(&mut self, id: OpId, from: MemberId, reply: &Reply) {
         if self.nodes.get(&from).is_some_and(|node| node.faults.may_be_damaged) {
-            // Replies of a member whose db may be damaged are not checked.
+            // Replies of a member whose database may be damaged are not checked.
             return;
         }
+
         let Some(op) = self.ops.remove(&id) else { return };
         self.ctx.log(|| format!("op {id} answered by {from}: {reply:?}"));
         self.ctx.checkers.check_reply(id, &op, from, reply, self.ctx.schedule.now());
-        let kind = match reply {
+
+        let counter_name = match reply {
             Reply::Refused => "operations refused",
             Reply::Applied(Err(_)) | Reply::Range(Err(_)) | Reply::LeaseNotFound => {
                 "operations answered with an error"
             }
-            Reply::Applied(Ok(_)) | Reply::Range(Ok(_)) | Reply::Alive(_) => "operations answered",
+            Reply::Applied(Ok(_)) | Reply::Range(Ok(_)) | Reply::LeaseRenewed(_) => {
+                "operations answered"
+            }
         };
-        self.ctx.stats.count(kind);
+        self.ctx.stats.count(counter_name);
+
         if matches!((&op.operation, reply), (Operation::Propose(_), Reply::Applied(Ok(_))))
             && let Some(leader) = self.leader()
         {
@@ -135,55 +153,55 @@ impl World {
             self.auth_setup.applied(id);
         }
         if self.probe == Some(id) && matches!(reply, Reply::Applied(Ok(_))) {
-            self.probed = true;
+            self.has_probe_succeeded = true;
         }
-        self.record(id, &op, Some(reply));
-        self.schedule_next(&op, matches!(reply, Reply::Refused));
+
+        self.record_completion(&op, Some(reply));
+        self.schedule_next_request(&op, matches!(reply, Reply::Refused));
     }
 
     pub(crate) fn handle_timeout(&mut self, id: OpId) {
         let Some(op) = self.ops.remove(&id) else { return };
         self.ctx.log(|| format!("op {id}: no answer"));
         self.ctx.stats.count("operations unknown");
-        self.record(id, &op, None);
+        self.record_completion(&op, None);
+
         if let Some(client) = op.client {
-            self.clients.connected_to[client] = self.any_node();
+            self.clients.connected_to[client] = self.draw_node();
         }
-        self.schedule_next(&op, true);
+        self.schedule_next_request(&op, true);
     }
 
-    fn schedule_next(&mut self, op: &PendingOperation, failed: bool) {
+    fn schedule_next_request(&mut self, op: &PendingOperation, has_failed: bool) {
         let Some(client) = op.client else { return };
-        let longest = if failed { SECOND } else { self.ctx.plan.client_pause_max };
-        let delay = self.ctx.jittered(longest);
-        if failed {
-            self.clients.connected_to[client] = self.any_node();
+        let max_delay = if has_failed { SECOND } else { self.ctx.plan.client_pause_max };
+        let delay = self.ctx.jitter(max_delay);
+        if has_failed {
+            self.clients.connected_to[client] = self.draw_node();
         }
         self.ctx.schedule.after(delay, Event::Client(client));
     }
 
-    fn record(&mut self, id: OpId, op: &PendingOperation, reply: Option<&Reply>) {
+    /// Records a granted lease or a call on a register. `reply` is `None` after a timeout.
+    fn record_completion(&mut self, op: &PendingOperation, reply: Option<&Reply>) {
         if let Operation::Propose(request) = &op.operation
             && let Some(grant) = &request.lease_grant
             && matches!(reply, Some(Reply::Applied(Ok(_))))
         {
             self.clients.leases.push(grant.id);
         }
-        let Some((register, does)) = register_operation(id, op, reply) else { return };
-        let answered = reply.map(|_| self.ctx.now());
-        let asked = op.invoked;
-        self.clients.registers[register].push(Call {
-            invoked: asked,
-            completed: answered,
-            operation: does,
-        });
+
+        let Some((register, operation)) = register_operation(op, reply) else { return };
+        let completed_at = reply.map(|_| self.ctx.now());
+        let call = RegisterCall { invoked_at: op.invoked_at, completed_at, operation };
+        self.clients.register_histories[register].push(call);
     }
 
-    /// Checks at the end that the operations on each register are linearizable.
+    /// Checks that each register's history is linearizable. Called at the end of the run.
     pub(crate) fn check_registers(&mut self) {
-        for (register, calls) in std::mem::take(&mut self.clients.registers).into_iter().enumerate()
-        {
-            match check(calls, SEARCH_STEPS) {
+        let histories = std::mem::take(&mut self.clients.register_histories);
+        for (register, calls) in histories.into_iter().enumerate() {
+            match check_linearizable(calls, SEARCH_STEPS_MAX) {
                 Verdict::Linearizable => self.ctx.stats.count("registers judged"),
                 Verdict::StepLimit => self.ctx.stats.count("registers too tangled"),
                 Verdict::Violation => panic!("register {register} is not linearizable"),
@@ -214,18 +232,20 @@ impl World {
         }
     }
 
+    // RENAME key=draw_key
     fn key(&mut self) -> Bytes {
-        let n = self.ctx.rng.below(self.ctx.plan.keys);
-        Bytes::from(format!("k{n:02}"))
+        let suffix = self.ctx.rng.below(self.ctx.plan.keys);
+        Bytes::from(format!("k{suffix:02}"))
     }
 
+    // RENAME value=draw_value
     fn value(&mut self) -> Bytes {
-        let n = self.ctx.rng.below(1 << 20);
-        Bytes::from(format!("v{n}"))
+        let suffix = self.ctx.rng.below(1 << 20);
+        Bytes::from(format!("v{suffix}"))
     }
 
-    fn put_request(&mut self, leased: bool) -> pb::PutRequest {
-        let lease = if leased { self.lease() } else { 0 };
+    fn draw_put_request(&mut self, has_lease: bool) -> pb::PutRequest {
+        let lease = if has_lease { self.lease() } else { 0 };
         let prev_kv = self.ctx.rng.one_in(3);
         pb::PutRequest {
             key: self.key(),
@@ -236,66 +256,79 @@ impl World {
         }
     }
 
+    /// Returns one of the four most recently granted leases, or 0 if there is none.
+    // RENAME lease=draw_lease
     fn lease(&mut self) -> i64 {
         match self.clients.leases.len() {
             0 => 0,
-            n => self.clients.leases[n - 1 - self.ctx.rng.below(n.min(4) as u64) as usize],
+            count => {
+                let age = self.ctx.rng.below(count.min(4) as u64) as usize;
+                self.clients.leases[count - 1 - age]
+            }
         }
     }
 
-    pub(crate) fn draw_put(&mut self, leased: bool) -> Operation {
-        let put = Some(self.put_request(leased));
+    pub(crate) fn draw_put(&mut self, has_lease: bool) -> Operation {
+        let put = Some(self.draw_put_request(has_lease));
         propose(pb::InternalRaftRequest { put, ..Default::default() })
     }
 
     fn draw_delete(&mut self) -> pb::DeleteRangeRequest {
         let key = self.key();
-        let many = self.ctx.rng.one_in(4);
-        let range_end = if many { Bytes::from_static(b"k10") } else { Bytes::new() };
+        let is_range = self.ctx.rng.one_in(4);
+        let range_end = if is_range { Bytes::from_static(b"k10") } else { Bytes::new() };
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.ctx.rng.one_in(2) }
     }
 
     fn draw_range(&mut self) -> pb::RangeRequest {
-        let newest = self.ctx.checkers.acked;
+        let newest_revision = self.ctx.checkers.max_seen_revision;
         let (key, range_end) = match self.ctx.rng.below(3) {
             0 => (self.key(), Bytes::new()),
             1 => (self.key(), Bytes::from_static(b"\0")),
             _ => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
         };
+
         let limit = if self.ctx.rng.one_in(4) { 2 } else { 0 };
-        let past = self.ctx.rng.one_in(8) && newest > 2;
-        let revision = if past { newest - self.ctx.rng.below(newest as u64 / 2) as i64 } else { 0 };
+        let is_historical = self.ctx.rng.one_in(8) && newest_revision > 2;
+        let revision = if is_historical {
+            newest_revision - self.ctx.rng.below(newest_revision as u64 / 2) as i64
+        } else {
+            0
+        };
         pb::RangeRequest { key, range_end, limit, revision, ..Default::default() }
     }
 
     fn draw_txn(&mut self) -> Operation {
         let key = self.key();
-        let newest = self.ctx.checkers.acked;
-        let (target, union) = match self.ctx.rng.below(3) {
+        let newest_revision = self.ctx.checkers.max_seen_revision;
+        let (target, operand) = match self.ctx.rng.below(3) {
             0 => (CompareTarget::Version, TargetUnion::Version(self.ctx.rng.below(3) as i64)),
-            1 => (CompareTarget::Mod, TargetUnion::ModRevision(newest - 5)),
+            1 => (CompareTarget::Mod, TargetUnion::ModRevision(newest_revision - 5)),
             _ => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
         };
-        let results = [CompareResult::Equal, CompareResult::Greater, CompareResult::NotEqual];
+
+        let operators = [CompareResult::Equal, CompareResult::Greater, CompareResult::NotEqual];
         let compare = pb::Compare {
-            result: results[self.ctx.rng.below(3) as usize] as i32,
+            result: operators[self.ctx.rng.below(3) as usize] as i32,
             target: target as i32,
             key,
-            target_union: Some(union),
+            target_union: Some(operand),
             ..Default::default()
         };
-        let success = self.draw_branch();
-        let failure = self.draw_branch();
+
+        let success = self.draw_txn_branch();
+        let failure = self.draw_txn_branch();
         let txn = Some(pb::TxnRequest { compare: vec![compare], success, failure });
         propose(pb::InternalRaftRequest { txn, ..Default::default() })
     }
 
-    /// A transaction may change each key only once.
-    fn draw_branch(&mut self) -> Vec<pb::RequestOp> {
-        let first = self.ctx.rng.below(self.ctx.plan.keys);
+    /// Draws the operations of one branch. They write distinct keys, because a transaction may
+    /// change each key only once.
+    fn draw_txn_branch(&mut self) -> Vec<pb::RequestOp> {
+        let first_key_index = self.ctx.rng.below(self.ctx.plan.keys);
         let mut actions = Vec::new();
-        for n in 0..self.ctx.rng.below(3) {
-            let key = Bytes::from(format!("k{:02}", (first + n) % self.ctx.plan.keys));
+        for i in 0..self.ctx.rng.below(3) {
+            let key = Bytes::from(format!("k{:02}", (first_key_index + i) % self.ctx.plan.keys));
             if actions.len() as u64 >= self.ctx.plan.keys {
                 break;
             }
@@ -303,9 +336,10 @@ impl World {
                 0 => {
                     Action::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
                 }
-                _ => Action::RequestPut(pb::PutRequest { key, ..self.put_request(n == 1) }),
+                _ => Action::RequestPut(pb::PutRequest { key, ..self.draw_put_request(i == 1) }),
             });
         }
+
         if self.ctx.rng.one_in(2) {
             actions.push(Action::RequestRange(pb::RangeRequest {
                 key: self.key(),
@@ -316,20 +350,22 @@ impl World {
     }
 
     fn draw_compaction(&mut self) -> Operation {
-        let newest = self.ctx.checkers.acked.max(2);
-        let revision = newest - self.ctx.rng.below(newest as u64 / 3 + 1) as i64;
+        let newest_revision = self.ctx.checkers.max_seen_revision.max(2);
+        let revision = newest_revision - self.ctx.rng.below(newest_revision as u64 / 3 + 1) as i64;
         let compaction = Some(pb::CompactionRequest { revision, physical: false });
         propose(pb::InternalRaftRequest { compaction, ..Default::default() })
     }
 
     pub(crate) fn draw_grant(&mut self) -> Operation {
-        // The model does not know that a revocation from before authentication would be refused.
+        // Grant no leases until auth is set up. A revocation proposed before auth is enabled
+        // would be rejected afterwards, which the model does not predict.
         if !self.continue_auth_setup() {
             return self.draw_put(false);
         }
-        self.clients.next_lease += 1;
+
+        self.clients.last_lease_id += 1;
         let ttl = 2 + self.ctx.rng.below(self.ctx.plan.lease_ttl_max - 1) as i64;
-        let lease_grant = Some(pb::LeaseGrantRequest { id: self.clients.next_lease, ttl });
+        let lease_grant = Some(pb::LeaseGrantRequest { id: self.clients.last_lease_id, ttl });
         propose(pb::InternalRaftRequest { lease_grant, ..Default::default() })
     }
 
@@ -345,11 +381,15 @@ impl World {
     }
 
     fn draw_register_operation(&mut self) -> Operation {
-        let key = Bytes::from(format!("r{}", self.ctx.rng.below(REGISTERS)));
+        let key = Bytes::from(format!("r{}", self.ctx.rng.below(REGISTER_COUNT)));
         match self.ctx.rng.below(8) {
             0..3 => propose(pb::InternalRaftRequest {
-                // `ask` replaces the value by the id of the operation.
-                put: Some(pb::PutRequest { key, value: self.next_value(), ..Default::default() }),
+                // Unique values let the checker tell which put a read has observed.
+                put: Some(pb::PutRequest {
+                    key,
+                    value: self.next_unique_value(),
+                    ..Default::default()
+                }),
                 ..Default::default()
             }),
             3 => propose(pb::InternalRaftRequest {
@@ -363,47 +403,56 @@ impl World {
         }
     }
 
-    fn next_value(&mut self) -> Bytes {
+    fn next_unique_value(&mut self) -> Bytes {
         Bytes::from(self.ctx.next_id().to_string())
     }
 }
 
-/// Returns a proposal for the log.
+/// Wraps a request in an operation that proposes it to Raft.
 pub(crate) fn propose(request: pb::InternalRaftRequest) -> Operation {
     Operation::Propose(Box::new(request))
 }
 
-fn register_of(key: &[u8]) -> Option<usize> {
+fn parse_register_index(key: &[u8]) -> Option<usize> {
     let digits = std::str::from_utf8(key.strip_prefix(b"r")?).ok()?;
     digits.parse().ok()
 }
 
-fn number(value: &[u8]) -> u64 {
-    std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()).expect("a register's value")
+fn parse_register_value(value: &[u8]) -> u64 {
+    std::str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .expect("register values are numbers")
 }
 
-/// Returns the effect of an operation on a register. A refused operation had none.
+/// Returns the register that an operation accessed and what it did there. Returns `None` if the
+/// operation was rejected or did not access a register.
 fn register_operation(
-    _id: OpId,
     op: &PendingOperation,
     reply: Option<&Reply>,
 ) -> Option<(usize, RegisterOperation)> {
     if matches!(reply, Some(Reply::Refused | Reply::Applied(Err(_)))) {
         return None;
     }
+
     match &op.operation {
         Operation::Propose(request) => match (&request.put, &request.delete_range) {
-            (Some(put), _) => {
-                Some((register_of(&put.key)?, RegisterOperation::Put(number(&put.value))))
+            (Some(put), _) => Some((
+                parse_register_index(&put.key)?,
+                RegisterOperation::Put(parse_register_value(&put.value)),
+            )),
+            (_, Some(delete)) => {
+                Some((parse_register_index(&delete.key)?, RegisterOperation::Delete))
             }
-            (_, Some(delete)) => Some((register_of(&delete.key)?, RegisterOperation::Delete)),
             _ => None,
         },
         Operation::Range { request, .. } => {
-            let register = register_of(&request.key)?;
-            let Some(Reply::Range(Ok(found))) = reply else { return None };
-            let kv = found.kvs.first().map(|raw| mvccpb::KeyValue::decode(raw.clone()));
-            let value = kv.map(|kv| number(&kv.expect("a stored pair").value));
+            let register = parse_register_index(&request.key)?;
+            let Some(Reply::Range(Ok(range_reply))) = reply else { return None };
+            let kv = range_reply.kvs.first().map(|bytes| mvccpb::KeyValue::decode(bytes.clone()));
+            let value = kv.map(|kv| {
+                parse_register_value(&kv.expect("stored key-values are well-formed").value)
+            });
             Some((register, RegisterOperation::Get(value)))
         }
         Operation::Change(_) | Operation::KeepAlive(_) => None,

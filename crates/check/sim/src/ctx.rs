@@ -13,64 +13,65 @@ use parking_lot::Mutex;
 use crate::bug::Bug;
 use crate::checkers::Checkers;
 use crate::net::Net;
-use crate::node::{NodeEnd, NodeEvent};
+use crate::node::{ExitReason, NodeEvent};
 use crate::ops::{OpId, Reply};
-use crate::plan::{MS, Plan, Time};
+use crate::plan::{MS, RunPlan, Time};
 use crate::prepared_replies::PreparedReplies;
 use crate::schedule::{Event, Schedule};
-use crate::stats::Stats;
+use crate::stats::SimStats;
 
-/// Shared state of a run.
-pub(crate) struct Ctx {
+/// The state of a run that is passed to every event handler.
+pub(crate) struct SimContext {
     pub(crate) schedule: Schedule,
     pub(crate) rng: SimRng,
-    pub(crate) plan: Plan,
+    pub(crate) plan: RunPlan,
     pub(crate) bug: Option<Bug>,
     pub(crate) net: Net,
     pub(crate) checkers: Checkers,
-    pub(crate) stats: Stats,
+    pub(crate) stats: SimStats,
     /// New members whose machines must be started.
     pub(crate) new_members: Vec<Member>,
-    /// Members that have become leader.
+    /// Members that became leader during the current event.
     pub(crate) new_leaders: Vec<MemberId>,
-    /// Nodes that have ended, with the reason.
-    pub(crate) ended: Vec<(MemberId, NodeEnd)>,
-    /// Replies of all peers to a member that starts after it has lost the end of its log.
+    /// Members that exited during the current event, with the reason.
+    pub(crate) exited_nodes: Vec<(MemberId, ExitReason)>,
+    /// The peers' replies for a member that is starting up after losing the end of its log.
     pub(crate) term_reports: Arc<PreparedReplies>,
-    /// The response of each running member about itself.
+    /// The features that each running member advertises to its peers.
     pub(crate) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
-    /// Whether faults are injected.
+    /// Whether faults are still being injected.
+    // RENAME faults=are_faults_enabled
     pub(crate) faults: bool,
-    /// Whether old directories may have been restored. The checkers that assume a single history
-    /// are then off, see `old_directory`.
+    /// Whether old data directories may have been restored. This disables the checkers that assume
+    /// a single history (see `old_directory`).
     pub(crate) may_fork: bool,
-    /// Least duration of a sync of any log.
-    pub(crate) sync_min: Time,
+    /// Minimum duration of every WAL sync. Nonzero only during the slow election.
+    pub(crate) sync_time_min: Time,
     /// Whether events are logged.
     pub(crate) trace: bool,
-    ids: OpId,
+    last_id: OpId,
 }
 
-impl Ctx {
-    pub(crate) fn new(rng: SimRng, plan: Plan, bug: Option<Bug>, trace: bool) -> Ctx {
-        Ctx {
+impl SimContext {
+    pub(crate) fn new(rng: SimRng, plan: RunPlan, bug: Option<Bug>, trace: bool) -> SimContext {
+        SimContext {
             schedule: Schedule::default(),
             rng,
             plan,
             bug,
             net: Net::default(),
             checkers: Checkers::default(),
-            stats: Stats::default(),
+            stats: SimStats::default(),
             new_members: Vec::new(),
             new_leaders: Vec::new(),
-            ended: Vec::new(),
+            exited_nodes: Vec::new(),
             term_reports: Arc::default(),
             features: Arc::default(),
             faults: true,
             may_fork: false,
-            sync_min: 0,
+            sync_time_min: 0,
             trace,
-            ids: 0,
+            last_id: 0,
         }
     }
 
@@ -78,55 +79,65 @@ impl Ctx {
         self.schedule.now()
     }
 
-    /// Returns a new id for a request.
+    /// Returns an ID that is unique within the run.
     pub(crate) fn next_id(&mut self) -> OpId {
-        self.ids += 1;
-        self.ids
+        self.last_id += 1;
+        self.last_id
     }
 
-    pub(crate) fn has(&self, bug: Bug) -> bool {
+    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }
 
-    /// Returns a random time between half of `time` and `time`.
-    pub(crate) fn jittered(&mut self, time: Time) -> Time {
-        time / 2 + self.rng.below(time / 2 + 1)
+    /// Returns a random time between half of `max_time` and `max_time`.
+    pub(crate) fn jitter(&mut self, max_time: Time) -> Time {
+        max_time / 2 + self.rng.below(max_time / 2 + 1)
     }
 
-    pub(crate) fn at_node(&mut self, delay: Time, id: MemberId, incarnation: u32, what: NodeEvent) {
-        self.schedule.after(delay, Event::Node { id, incarnation, what });
+    /// Schedules an event for a node. A running member ignores the event unless `incarnation` is
+    /// its own or `ANY_INCARNATION`.
+    pub(crate) fn schedule_on_node(
+        &mut self,
+        delay: Time,
+        id: MemberId,
+        incarnation: u32,
+        event: NodeEvent,
+    ) {
+        self.schedule.after(delay, Event::Node { id, incarnation, event });
     }
 
-    /// Kills this node with a probability of one in `one_in`, at once or very soon.
-    pub(crate) fn maybe_kill(&mut self, one_in: u64, id: MemberId, story: &'static str) {
+    /// Kills a node within the next 200 ms, with a probability of 1 in `one_in`.
+    pub(crate) fn maybe_kill(&mut self, one_in: u64, id: MemberId, counter_name: &'static str) {
         if self.faults && self.rng.one_in(one_in) {
-            self.stats.count(story);
-            let power = self.rng.one_in(2);
-            let longest = [2, 20, 200][self.rng.below(3) as usize] * MS;
-            let delay = self.rng.below(longest);
-            self.schedule.after(delay, Event::Kill { id, power });
+            self.stats.count(counter_name);
+            let is_power_loss = self.rng.one_in(2);
+            let max_delay = [2, 20, 200][self.rng.below(3) as usize] * MS;
+            let delay = self.rng.below(max_delay);
+            self.schedule.after(delay, Event::Kill { id, is_power_loss });
         }
     }
 
     /// Sends a reply to a client.
     pub(crate) fn reply(&mut self, op: OpId, from: MemberId, reply: Reply) {
         let delay = self.rng.below(2 * MS);
-        self.schedule.after(delay, Event::Answer { op, from, reply: Box::new(reply) });
+        self.schedule.after(delay, Event::Reply { op, from, reply: Box::new(reply) });
     }
 
-    pub(crate) fn log(&self, story: impl FnOnce() -> String) {
+    /// Writes a line to the trace. The message is formatted only if tracing is on.
+    pub(crate) fn log(&self, format_message: impl FnOnce() -> String) {
         if self.trace {
             let now = self.now();
-            let line = format!("{:4}.{:06} {}\n", now / 1_000_000, now % 1_000_000, story());
+            let line =
+                format!("{:4}.{:06} {}\n", now / 1_000_000, now % 1_000_000, format_message());
             // A closed standard error is ignored.
             let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
         }
     }
-}
 
-/// Ends the injection of faults, and repairs the network.
-pub(crate) fn end_of_faults(ctx: &mut Ctx) {
-    ctx.faults = false;
-    ctx.net.heal();
-    ctx.net.is_reliable = true;
+    /// Stops injecting faults and repairs the network.
+    pub(crate) fn disable_faults(&mut self) {
+        self.faults = false;
+        self.net.heal();
+        self.net.is_reliable = true;
+    }
 }

@@ -1,117 +1,131 @@
 //! Fault injection: kills, power failures, pauses, network and disk faults, and their repair.
 
-use mainstay_env::Rng as _;
+use mainstay_env::{Disk as _, Rng as _};
 use mainstay_env_sim::FailingCall;
 use mainstay_member_runtime::simulation::PartName;
 use mainstay_types::MemberId;
 
-use crate::node::{Node, NodeEnd, NodeEvent, RATE_ERROR_MAX};
+use crate::node::{ExitReason, FlippedBit, Node, NodeEvent, RATE_ERROR_MAX};
 use crate::ops::Operation;
 use crate::plan::{Fault, MS, SECOND, pick};
-use crate::schedule::Event;
+use crate::schedule::{ANY_INCARNATION, Event};
 use crate::world::World;
 
-/// Repair of a fault.
+/// A scheduled action that undoes a fault.
 #[derive(Debug)]
 pub(crate) enum Repair {
+    // RENAME Net=HealNetwork
     Net,
+    // RENAME Disk=RestoreDiskSpeed
     Disk(MemberId),
+    // RENAME DiskSpace=FreeDiskSpace
     DiskSpace(MemberId),
+    // RENAME Bit=UndoBitFlip
     Bit(MemberId),
 }
 
 impl World {
-    /// Injects a random fault.
+    /// Injects a random fault and schedules the next one.
     pub(crate) fn inject_fault(&mut self) {
-        if self.faults_ended {
+        if self.is_recovering {
             return;
         }
-        let pause = self.ctx.jittered(2 * self.ctx.plan.fault_every);
-        self.ctx.schedule.after(pause, Event::Fault);
+
+        let delay = self.ctx.jitter(2 * self.ctx.plan.fault_interval);
+        self.ctx.schedule.after(delay, Event::Fault);
         if self.figure8.is_some() || self.ctx.plan.faults.is_empty() {
             return;
         }
+
         let victim = self.draw_victim();
         match pick(&mut self.ctx.rng, &self.ctx.plan.faults) {
             Fault::Kill => self.kill(victim, false),
             Fault::PowerOff => self.kill(victim, true),
             Fault::PowerCut => self.cut_power_soon(victim),
-            Fault::PowerOffEverywhere => self.kill_all(),
+            Fault::PowerOffEverywhere => self.power_off_all(),
             Fault::Pause => self.pause(victim),
             Fault::Isolate => self.isolate(victim, 30 * SECOND),
-            Fault::OneWay => self.block_incoming(victim),
-            Fault::Split => self.split(),
-            Fault::SlowLinks => self.slow_links(victim),
-            Fault::SlowDisk => self.slow_disk(victim),
+            Fault::OneWayPartition => self.partition_one_way(victim),
+            Fault::Split => self.split_network(),
+            Fault::SlowLinks => self.slow_down_links(victim),
+            Fault::SlowDisk => self.slow_down_disk(victim),
             Fault::FailSync => self.fail_sync(victim),
             Fault::FillDisk => self.fill_disks(&[victim]),
             Fault::FillAllDisks => self.fill_all_disks(),
-            Fault::FlipBit if self.loses_log() => self.damage_log_end(victim),
-            Fault::FlipBit => self.flip_bit(victim),
-            Fault::FlipMeta => self.flip_meta(victim),
-            Fault::FlipRow => self.flip_row(victim),
-            Fault::Transfer => self.transfer(victim),
-            Fault::Figure8 => self.figure_eight(),
+            Fault::FlipBit if self.should_damage_log_end() => self.damage_log_end(victim),
+            Fault::FlipBit => self.flip_wal_or_snap_bit(victim),
+            Fault::FlipMeta => self.flip_meta_page_bit(victim),
+            Fault::FlipRow => self.flip_row_bit(victim),
+            Fault::Transfer => self.request_leader_transfer(victim),
+            Fault::Figure8 => self.start_figure8(),
             Fault::ShiftClocks => self.shift_clocks(victim),
-            Fault::OutdateRows => self.outdate_rows(victim),
+            Fault::StaleMemberRows => self.write_stale_member_rows(victim),
         }
     }
 
     /// Stalls threads of a random member, and schedules the next stall.
     pub(crate) fn inject_stall(&mut self) {
-        if !self.faults_ended {
-            let pause = self.ctx.jittered(2 * self.ctx.plan.stall_every);
-            self.ctx.schedule.after(pause, Event::Stall);
+        if !self.is_recovering {
+            let delay = self.ctx.jitter(2 * self.ctx.plan.stall_interval);
+            self.ctx.schedule.after(delay, Event::Stall);
             self.stall_any_member();
         }
     }
 
-    /// Stalls one or several threads of a random member, each for its own time.
+    /// Stalls one or more threads of a random member, each for a random duration.
     pub(crate) fn stall_any_member(&mut self) {
         let victim = self.draw_victim();
         while !self.ctx.plan.stalling_parts.is_empty() {
             let part = pick(&mut self.ctx.rng, &self.ctx.plan.stalling_parts);
-            let longest = self.ctx.plan.stall_max / pick(&mut self.ctx.rng, &[1, 1, 5, 100]);
-            let time = MS + self.ctx.rng.below(longest);
+            let max_duration = self.ctx.plan.stall_max / pick(&mut self.ctx.rng, &[1, 1, 5, 100]);
+            let duration = MS + self.ctx.rng.below(max_duration);
             let is_slow = self.ctx.rng.one_in(4);
-            self.ctx.at_node(0, victim, 0, NodeEvent::Stall { part, time, is_slow });
+            self.ctx.schedule_on_node(
+                0,
+                victim,
+                ANY_INCARNATION,
+                NodeEvent::Stall { part, duration, is_slow },
+            );
             if !self.ctx.rng.one_in(3) {
                 return;
             }
         }
     }
 
-    /// Returns the leader in half of the cases, else any node.
+    /// Returns the leader half of the time, and otherwise a random node.
     fn draw_victim(&mut self) -> MemberId {
         match self.leader() {
             Some(leader) if self.ctx.rng.one_in(2) => leader,
-            _ => self.any_node(),
+            _ => self.draw_node(),
         }
     }
 
-    /// Starts the member again after a random delay, which is short in half of the cases.
-    pub(crate) fn boot_later(&mut self, id: MemberId, longest: u64) {
-        let longest = if self.ctx.rng.one_in(2) { SECOND / 2 } else { longest };
-        let delay = 20 * MS + self.ctx.rng.below(longest);
+    /// Restarts a member after a random delay, which is short half of the time.
+    pub(crate) fn boot_later(&mut self, id: MemberId, max_delay: u64) {
+        let max_delay = if self.ctx.rng.one_in(2) { SECOND / 2 } else { max_delay };
+        let delay = 20 * MS + self.ctx.rng.below(max_delay);
         self.ctx.schedule.after(delay, Event::Boot(id));
     }
 
-    pub(crate) fn kill(&mut self, id: MemberId, power: bool) {
+    /// Kills a member and schedules its restart. With `is_power_loss`, unsynced writes may be lost.
+    pub(crate) fn kill(&mut self, id: MemberId, is_power_loss: bool) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
             return;
         };
-        if power {
+
+        if is_power_loss {
             node.power_off(&mut self.ctx);
             self.ctx.stats.count("fault: power off");
         } else {
             node.stop(&mut self.ctx);
             self.ctx.stats.count("fault: killed");
         }
-        self.ctx.log(|| format!("{id} is killed (power: {power})"));
+
+        self.ctx.log(|| format!("{id} is killed (power: {is_power_loss})"));
         self.boot_later(id, 20 * SECOND);
     }
 
-    fn kill_all(&mut self) {
+    fn power_off_all(&mut self) {
         self.ctx.stats.count("fault: power off everywhere");
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
         for id in ids {
@@ -128,33 +142,35 @@ impl World {
     fn pause(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         self.ctx.stats.count("fault: paused");
-        node.faults.paused = true;
+        node.faults.is_paused = true;
         if self.ctx.rng.one_in(3) {
             // The whole machine is suspended, and its monotonic clock stops.
-            node.faults.asleep_since = Some(self.ctx.schedule.now());
+            node.faults.suspended_at = Some(self.ctx.schedule.now());
         }
-        let longest = [3, 15, 60][self.ctx.rng.below(3) as usize] * SECOND;
-        let delay = SECOND + self.ctx.rng.below(longest);
+
+        let max_duration = [3, 15, 60][self.ctx.rng.below(3) as usize] * SECOND;
+        let delay = SECOND + self.ctx.rng.below(max_duration);
         self.ctx.log(|| format!("{id} is paused for {} ms", delay / MS));
         self.ctx.schedule.after(delay, Event::Resume(id));
-        self.ctx.schedule.after(delay - 20 * MS, Event::AskPaused(id));
+        self.ctx.schedule.after(delay - 20 * MS, Event::SendToPaused(id));
     }
 
-    /// Resumes a paused node, and reads from it at once.
+    /// Resumes a paused node and immediately sends it a linearizable read.
     pub(crate) fn resume(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         self.ctx.log(|| format!("{id} goes on"));
         node.resume(&mut self.ctx);
-        if !self.faults_ended {
+        if !self.is_recovering {
             self.request_read(id);
         }
     }
 
     /// Sends requests to a paused node, which wait in its sockets until it resumes.
-    pub(crate) fn request_from_paused(&mut self, id: MemberId) {
-        if self.faults_ended {
+    pub(crate) fn send_requests_to_paused_node(&mut self, id: MemberId) {
+        if self.is_recovering {
             return;
         }
+
         self.request_read(id);
         for lease in self.ctx.checkers.kv.leases().collect::<Vec<_>>() {
             self.send_request(id, None, Operation::KeepAlive(lease));
@@ -170,16 +186,17 @@ impl World {
         self.send_request(id, None, Operation::Range { request, serializable: false });
     }
 
-    /// Sends reads to new leaders at once, and isolates or kills some of them.
-    pub(crate) fn test_new_leaders(&mut self) {
+    /// Sends immediate reads to newly elected leaders, and isolates or kills some of them.
+    pub(crate) fn stress_new_leaders(&mut self) {
         for id in std::mem::take(&mut self.ctx.new_leaders) {
-            if self.faults_ended {
+            if self.is_recovering {
                 continue;
             }
             if self.figure8.is_some() {
-                self.figure8_new_leader(id);
+                self.handle_figure8_election(id);
                 continue;
             }
+
             if self.ctx.rng.one_in(2) {
                 self.request_read(id);
             }
@@ -194,76 +211,80 @@ impl World {
         }
     }
 
-    /// Returns the member that considers itself the leader.
+    /// Returns the first member that considers itself the leader.
     pub(crate) fn leader(&self) -> Option<MemberId> {
-        let leads = |node: &&crate::node::Node| {
-            let incarnation = node.running.as_ref();
-            incarnation.is_some_and(|incarnation| incarnation.status.leader == Some(node.id))
+        let is_leader = |node: &&Node| {
+            let process = node.running.as_ref();
+            process.is_some_and(|process| process.status.leader == Some(node.id))
         };
-        self.nodes.values().find(leads).map(|node| node.id)
+        self.nodes.values().find(is_leader).map(|node| node.id)
     }
 
     pub(crate) fn other_nodes(&self, id: MemberId) -> Vec<MemberId> {
         self.nodes.keys().copied().filter(|other| *other != id).collect()
     }
 
-    fn heal_later(&mut self, longest: u64) {
-        let delay = SECOND / 4 + self.ctx.rng.below(longest);
+    fn heal_network_later(&mut self, max_duration: u64) {
+        let delay = SECOND / 4 + self.ctx.rng.below(max_duration);
         self.ctx.schedule.after(delay, Event::Repair(Repair::Net));
     }
 
-    pub(crate) fn isolate(&mut self, id: MemberId, longest: u64) {
+    pub(crate) fn isolate(&mut self, id: MemberId, max_duration: u64) {
         self.ctx.stats.count("fault: isolated");
         self.ctx.log(|| format!("{id} is isolated"));
         for other in self.other_nodes(id) {
             self.ctx.net.cut(id, other);
             self.ctx.net.cut(other, id);
         }
-        self.heal_later(longest);
+        self.heal_network_later(max_duration);
     }
 
-    fn block_incoming(&mut self, id: MemberId) {
+    fn partition_one_way(&mut self, id: MemberId) {
         self.ctx.stats.count("fault: one-way partition");
-        let deaf = self.ctx.rng.one_in(2);
-        self.ctx.log(|| format!("{id} is {}", if deaf { "deaf" } else { "mute" }));
+        let blocks_incoming = self.ctx.rng.one_in(2);
+        self.ctx.log(|| format!("{id} is {}", if blocks_incoming { "deaf" } else { "mute" }));
+
         for other in self.other_nodes(id) {
-            if deaf {
+            if blocks_incoming {
                 self.ctx.net.cut(other, id);
             } else {
                 self.ctx.net.cut(id, other);
             }
         }
-        self.heal_later(30 * SECOND);
+        self.heal_network_later(30 * SECOND);
     }
 
-    fn split(&mut self) {
+    fn split_network(&mut self) {
         self.ctx.stats.count("fault: split");
-        let sides = self.ctx.rng.below(u64::MAX);
+        // Bit `i` determines which side of the partition node `i` is on.
+        let side_bits = self.ctx.rng.below(u64::MAX);
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
-        for (n, from) in ids.iter().enumerate() {
-            for (m, to) in ids.iter().enumerate() {
-                if (sides >> n) & 1 != (sides >> m) & 1 {
+
+        for (i, from) in ids.iter().enumerate() {
+            for (j, to) in ids.iter().enumerate() {
+                if (side_bits >> i) & 1 != (side_bits >> j) & 1 {
                     self.ctx.net.cut(*from, *to);
                 }
             }
         }
-        self.ctx.log(|| format!("split {sides:b}"));
-        self.heal_later(30 * SECOND);
+
+        self.ctx.log(|| format!("split {side_bits:b}"));
+        self.heal_network_later(30 * SECOND);
     }
 
-    fn slow_links(&mut self, id: MemberId) {
+    fn slow_down_links(&mut self, id: MemberId) {
         self.ctx.stats.count("fault: slow links");
         for other in self.other_nodes(id) {
             self.ctx.net.slow(id, other);
             self.ctx.net.slow(other, id);
         }
-        self.heal_later(20 * SECOND);
+        self.heal_network_later(20 * SECOND);
     }
 
-    fn slow_disk(&mut self, id: MemberId) {
+    fn slow_down_disk(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         self.ctx.stats.count("fault: slow disk");
-        node.faults.slow_disk = 20 + self.ctx.rng.below(200);
+        node.faults.disk_slowdown = 20 + self.ctx.rng.below(200);
         let delay = SECOND + self.ctx.rng.below(30 * SECOND);
         self.ctx.schedule.after(delay, Event::Repair(Repair::Disk(id)));
     }
@@ -273,7 +294,7 @@ impl World {
             return;
         };
         self.ctx.stats.count("fault: sync fails");
-        node.faults.sync_fails = true;
+        node.faults.has_sync_failure = true;
         node.disk.fail(FailingCall::Sync, 1 + self.ctx.rng.below(5));
     }
 
@@ -286,171 +307,185 @@ impl World {
             };
             self.ctx.stats.count("fault: disk full");
             self.ctx.log(|| format!("{id}: disk full"));
-            node.faults.full = true;
-            // The disk is completely full, or has a little space that other programs take.
-            let left = if self.ctx.rng.one_in(2) { self.ctx.rng.below(64 << 10) } else { 0 };
-            let used = if left > 0 { node.disk.used() } else { 1 };
-            node.disk.set_capacity(Some(used + left));
+            node.faults.is_disk_full = true;
+
+            // Leave either no free space at all or up to 64 KiB.
+            let free_bytes = if self.ctx.rng.one_in(2) { self.ctx.rng.below(64 << 10) } else { 0 };
+            let used_bytes = if free_bytes > 0 { node.disk.used() } else { 1 };
+            node.disk.set_capacity(Some(used_bytes + free_bytes));
             self.ctx.schedule.after(delay, Event::Repair(Repair::DiskSpace(id)));
         }
     }
 
-    /// Grants a lease, and then fills all disks together, as a burst of writes does on equal
-    /// machines. The leader's disk is the fullest, and its applier may lag.
+    /// Fills all disks at the same time, as a burst of writes does on identical machines, and then
+    /// sends a lease grant and puts. The leader's disk is the fullest, and its applier may lag.
     fn fill_all_disks(&mut self) {
         let Some(leader) = self.leader() else { return };
         self.ctx.stats.count("fault: disks full everywhere");
         self.fill_disks(&self.nodes.keys().copied().collect::<Vec<_>>());
         self.nodes[&leader].disk.set_capacity(Some(1));
+
         let grant = self.draw_grant();
         self.send_request(leader, None, grant);
         if self.ctx.plan.stalling_parts.contains(&PartName::Apply) && self.ctx.rng.one_in(2) {
-            let time = MS + self.ctx.rng.below(20 * SECOND);
-            let stall = NodeEvent::Stall { part: PartName::Apply, time, is_slow: false };
+            let duration = MS + self.ctx.rng.below(20 * SECOND);
+            let stall = NodeEvent::Stall { part: PartName::Apply, duration, is_slow: false };
             let delay = self.ctx.rng.below(50 * MS);
-            self.ctx.at_node(delay, leader, 0, stall);
+            self.ctx.schedule_on_node(delay, leader, ANY_INCARNATION, stall);
         }
+
         self.send_puts(leader);
     }
 
-    fn outdate_rows(&mut self, id: MemberId) {
+    fn write_stale_member_rows(&mut self, id: MemberId) {
         let members: Vec<MemberId> = self.nodes.keys().copied().collect();
-        let can = |node: &&mut Node| {
+        let is_eligible = |node: &&mut Node| {
             node.running.is_some() && !node.faults.lost_log_end && !node.faults.may_be_damaged
         };
-        let Some(node) = self.nodes.get_mut(&id).filter(can) else { return };
+        let Some(node) = self.nodes.get_mut(&id).filter(is_eligible) else { return };
+
         node.power_off(&mut self.ctx);
-        // A full disk keeps the rows as they are.
-        if node.outdate_rows(&mut self.ctx, &members).is_ok() {
+        // The rewrite fails on a full disk, which leaves the rows unchanged.
+        if node.write_stale_member_rows(&mut self.ctx, &members).is_ok() {
             self.ctx.stats.count("fault: outdated rows of the membership");
             self.ctx.log(|| format!("{id}: the rows of the membership are outdated"));
         }
         self.boot_later(id, 5 * SECOND);
     }
 
-    /// Ends all leaders, and makes every sync outlast the election timeout until a new one has
-    /// committed an entry.
+    /// Kills all leaders and makes every sync take longer than the election timeout, until a new
+    /// leader has committed an entry.
     pub(crate) fn begin_slow_election(&mut self) {
-        let election = self.ctx.plan.election_timeout();
-        self.ctx.sync_min = election * 3 / 2 + self.ctx.rng.below(election);
+        let election_timeout = self.ctx.plan.election_timeout();
+        self.ctx.sync_time_min = election_timeout * 3 / 2 + self.ctx.rng.below(election_timeout);
         while let Some(leader) = self.leader() {
             self.kill(leader, false);
         }
-        self.slow_election_from = Some(self.ctx.checkers.raft.commit_index());
+        self.slow_election_start = Some(self.ctx.checkers.raft.commit_index());
     }
 
-    /// Makes the syncs fast again, if an entry was committed since [`World::begin_slow_election`].
+    /// Restores fast syncs if an entry has been committed since [`World::begin_slow_election`].
     pub(crate) fn end_slow_election(&mut self) {
         let commit = self.ctx.checkers.raft.commit_index();
-        if self.slow_election_from.take_if(|from| *from < commit).is_some() {
+        if self.slow_election_start.take_if(|start_commit| *start_commit < commit).is_some() {
             self.ctx.stats.count("leaders elected with slow syncs");
-            let syncs = (self.ctx.now() - self.ctx.plan.end) / self.ctx.sync_min;
-            self.ctx.stats.add("slow elections that took more than 30 syncs", (syncs > 30).into());
-            self.ctx.sync_min = 0;
+            let sync_count = (self.ctx.now() - self.ctx.plan.end) / self.ctx.sync_time_min;
+            self.ctx
+                .stats
+                .add("slow elections that took more than 30 syncs", (sync_count > 30).into());
+            self.ctx.sync_time_min = 0;
         }
     }
 
-    /// Flips a bit of a file that has checksums, while the member is down.
-    fn flip_bit(&mut self, id: MemberId) {
-        let can = |node: &&mut Node| node.running.is_some() && !node.faults.lost_log_end;
-        let Some(node) = self.nodes.get_mut(&id).filter(can) else { return };
+    /// Powers a member off and flips a bit in a WAL or `.snap` file, both of which have checksums.
+    fn flip_wal_or_snap_bit(&mut self, id: MemberId) {
+        let is_eligible = |node: &&mut Node| node.running.is_some() && !node.faults.lost_log_end;
+        let Some(node) = self.nodes.get_mut(&id).filter(is_eligible) else { return };
         node.power_off(&mut self.ctx);
-        let guarded = |path: &String| path.ends_with(".wal") || path.ends_with(".snap");
-        let files: Vec<String> = node.disk.paths().into_iter().filter(guarded).collect();
+
+        let has_checksums = |path: &String| path.ends_with(".wal") || path.ends_with(".snap");
+        let files: Vec<String> = node.disk.paths().into_iter().filter(has_checksums).collect();
         if !files.is_empty() {
             let path = files[self.ctx.rng.below(files.len() as u64) as usize].clone();
             let bytes = node.disk.contents(&path).unwrap_or_default();
-            let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1);
-            if used > 0 {
+            let used_len =
+                bytes.iter().rposition(|byte| *byte != 0).map_or(0, |offset| offset as u64 + 1);
+            if used_len > 0 {
                 self.ctx.stats.count("fault: flipped bit");
-                let at = self.ctx.rng.below(used);
+                let offset = self.ctx.rng.below(used_len);
                 let bit = self.ctx.rng.below(8) as u8;
-                self.ctx.log(|| format!("{id}: bit {bit} of {path} at {at} of {used} flips"));
-                node.disk.flip(&path, at, bit);
-                node.faults.flipped = Some((path, at, bit));
+                self.ctx
+                    .log(|| format!("{id}: bit {bit} of {path} at {offset} of {used_len} flips"));
+                node.disk.flip(&path, offset, bit);
+                node.faults.flipped_bit = Some(FlippedBit { path, offset, bit });
             }
         }
+
         self.boot_later(id, 5 * SECOND);
     }
 
-    /// Changes the rate of a clock, or lets the time of day jump forwards or backwards.
+    /// Changes the rate of a node's clocks, or makes its wall clock jump forward or backward.
     fn shift_clocks(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let now = self.ctx.schedule.now();
         if self.ctx.rng.one_in(2) {
             self.ctx.stats.count("fault: clock goes at another rate");
-            let rate = self.ctx.rng.below(2 * RATE_ERROR_MAX + 1);
-            return node.set_clocks(node.clocks().with_rate(now, rate));
+            let rate_offset = self.ctx.rng.below(2 * RATE_ERROR_MAX + 1);
+            return node.set_clocks(node.clocks().with_rate(now, rate_offset));
         }
+
         self.ctx.stats.count("fault: time of day jumps");
-        let longest = [2, 60, 86_400][self.ctx.rng.below(3) as usize] * SECOND;
-        let by = self.ctx.rng.below(longest) as i64;
-        let by = if self.ctx.rng.one_in(2) { by } else { -by };
-        self.ctx.log(|| format!("the time of day of {id} jumps by {} ms", by / MS as i64));
-        node.set_clocks(node.clocks().jumped(by));
+        let max_jump = [2, 60, 86_400][self.ctx.rng.below(3) as usize] * SECOND;
+        let magnitude = self.ctx.rng.below(max_jump) as i64;
+        let jump_micros = if self.ctx.rng.one_in(2) { magnitude } else { -magnitude };
+        self.ctx.log(|| format!("the time of day of {id} jumps by {} ms", jump_micros / MS as i64));
+        node.set_clocks(node.clocks().with_wall_jump(jump_micros));
     }
 
-    fn transfer(&mut self, to: MemberId) {
+    fn request_leader_transfer(&mut self, transferee: MemberId) {
         self.ctx.stats.count("leader transfers asked for");
-        let at = self.any_node();
-        self.ctx.at_node(0, at, 0, NodeEvent::Transfer(to));
+        let target = self.draw_node();
+        self.ctx.schedule_on_node(0, target, ANY_INCARNATION, NodeEvent::Transfer(transferee));
     }
 
     pub(crate) fn repair(&mut self, repair: Repair) {
         match repair {
-            // The scenario of figure 8 repairs the network itself.
+            // The figure 8 scenario controls the network while it runs.
             Repair::Net if self.figure8.is_some() => {}
             Repair::Net => self.ctx.net.heal(),
             Repair::Disk(id) => {
                 if let Some(node) = self.nodes.get_mut(&id) {
-                    node.faults.slow_disk = 0;
+                    node.faults.disk_slowdown = 0;
                 }
             }
             Repair::DiskSpace(id) => {
                 if let Some(node) = self.nodes.get_mut(&id) {
-                    node.faults.full = false;
+                    node.faults.is_disk_full = false;
                     node.disk.set_capacity(None);
                 }
             }
-            Repair::Bit(id) => self.flip_back(id),
+            Repair::Bit(id) => self.undo_bit_flip(id),
         }
     }
 
-    /// Restores the flipped bit, as an operator restores a file.
-    fn flip_back(&mut self, id: MemberId) {
+    /// Undoes the bit flip on a stopped member, as if an operator had restored the file.
+    fn undo_bit_flip(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_none()) else {
             return;
         };
-        let Some((path, at, bit)) = node.faults.flipped.take() else { return };
+        let Some(FlippedBit { path, offset, bit }) = node.faults.flipped_bit.take() else { return };
         // Cancel the power failures and other faults that are planned for this disk.
         node.disk = node.disk.crash();
         self.ctx.log(|| format!("{id}: {path} is brought back"));
-        let aside = format!("{path}.broken");
-        if node.disk.contents(&path).is_none() && node.disk.contents(&aside).is_some() {
-            use mainstay_env::Disk as _;
-            let moved = node.disk.rename(aside.as_ref(), path.as_ref());
-            moved.expect("both are in the same directory");
-            node.disk.sync_dir(&crate::node::snap_dir()).expect("a healthy disk");
+
+        let broken_path = format!("{path}.broken");
+        if node.disk.contents(&path).is_none() && node.disk.contents(&broken_path).is_some() {
+            node.disk
+                .rename(broken_path.as_ref(), path.as_ref())
+                .expect("both paths are in the same directory");
+            node.disk.sync_dir(&crate::node::snap_dir()).expect("the disk is healthy");
         }
-        if node.disk.contents(&path).is_some_and(|bytes| (bytes.len() as u64) > at) {
-            node.disk.flip(&path, at, bit);
+
+        if node.disk.contents(&path).is_some_and(|bytes| (bytes.len() as u64) > offset) {
+            node.disk.flip(&path, offset, bit);
         }
     }
 
-    /// Restarts members that have ended, or records that they were removed.
-    pub(crate) fn handle_ended_nodes(&mut self) {
-        for (id, death) in std::mem::take(&mut self.ctx.ended) {
-            if death == NodeEnd::Removed {
+    /// Schedules a restart for each member that has exited, unless it was removed from the cluster.
+    pub(crate) fn handle_exited_nodes(&mut self) {
+        for (id, reason) in std::mem::take(&mut self.ctx.exited_nodes) {
+            if reason == ExitReason::Removed {
                 self.removed_members.insert(id);
                 continue;
             }
+
             self.ctx.stats.count("members stopped by their disk");
             let Some(node) = self.nodes.get(&id) else { continue };
-            if node.faults.flipped.is_some() && !node.disk.is_cut() {
+            if node.faults.flipped_bit.is_some() && !node.disk.is_cut() {
                 self.ctx.schedule.after(2 * SECOND, Event::Repair(Repair::Bit(id)));
             }
-            let longest = if self.faults_ended { SECOND } else { 15 * SECOND };
-            self.boot_later(id, longest + 2 * SECOND);
+            let max_delay = if self.is_recovering { SECOND } else { 15 * SECOND };
+            self.boot_later(id, max_delay + 2 * SECOND);
         }
     }
 }

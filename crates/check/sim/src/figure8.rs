@@ -1,5 +1,5 @@
-//! Scenario of figure 8 in the raft paper: a leader returns and spreads entries of its first term,
-//! and fails before an entry of its new term reaches another member.
+//! The scenario in figure 8 of the Raft paper: a former leader is re-elected, replicates entries
+//! from its first term, and fails before any entry of its new term reaches another member.
 //!
 //! An entry of an older term is not committed just because a quorum has it. A member that commits
 //! such an entry loses it in this scenario. Only the network is manipulated. The scenario ends
@@ -13,19 +13,19 @@ use crate::plan::{MS, SECOND, Time};
 use crate::schedule::Event;
 use crate::world::World;
 
-/// Timeout of one phase, which includes elections.
+/// Timeout of one phase, long enough for elections.
 const PHASE_TIMEOUT: Time = 20 * SECOND;
 
-/// Phase of the scenario.
+/// The phases of the scenario, in order. Member IDs identify the second leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum Figure8Phase {
     /// The first leader is isolated with entries that no other member has.
     Isolated,
-    /// Another member has led and is isolated with the first entry of its term. The first leader
-    /// can lead again.
+    /// A second leader was elected and is now isolated with the first entry of its term. The first
+    /// leader can be re-elected.
     Deposed(MemberId),
-    /// The first leader leads again. Entries of its first term spread, and those of its new term
-    /// are lost.
+    /// The first leader has been re-elected. Entries from its first term are replicated, while
+    /// entries from its new term are dropped.
     Returned(MemberId),
     /// The first leader is isolated. The second one can lead again and overwrite entries.
     Overwritten,
@@ -34,39 +34,40 @@ enum Phase {
 /// State of the running scenario.
 #[derive(Debug)]
 pub(crate) struct Figure8 {
-    first: MemberId,
-    phase: Phase,
-    /// Number of the event that ends the phase. Events with other numbers are outdated.
-    number: u64,
+    first_leader: MemberId,
+    phase: Figure8Phase,
+    /// ID of the timeout event that ends this phase. Timeouts with other IDs are stale.
+    timeout_id: u64,
 }
 
 impl World {
-    /// Starts the scenario if there is a leader.
-    pub(crate) fn figure_eight(&mut self) {
-        let Some(first) = self.leader() else { return };
+    /// Starts the scenario if there is a leader and at least three voters.
+    pub(crate) fn start_figure8(&mut self) {
+        let Some(first_leader) = self.leader() else { return };
         let Some(membership) = self.newest_membership() else { return };
-        if membership.voters().len() < 3 || !membership.voters().contains(&first) {
+        if membership.voters().len() < 3 || !membership.voters().contains(&first_leader) {
             return;
         }
+
         self.ctx.stats.count("fault: figure 8");
-        self.ctx.log(|| format!("figure 8 begins with {first}"));
-        self.connect(&self.other_nodes(first));
+        self.ctx.log(|| format!("figure 8 begins with {first_leader}"));
+        self.connect_only(&self.other_nodes(first_leader));
         for _ in 0..2 {
-            let what = self.draw_put(false);
-            self.send_request(first, None, what);
+            let put = self.draw_put(false);
+            self.send_request(first_leader, None, put);
         }
-        self.next_phase(first, Phase::Isolated, PHASE_TIMEOUT);
+        self.enter_phase(first_leader, Figure8Phase::Isolated, PHASE_TIMEOUT);
     }
 
-    fn next_phase(&mut self, first: MemberId, part: Phase, timeout: Time) {
-        let number = self.ctx.next_id();
-        self.ctx.log(|| format!("figure 8: {part:?}"));
-        self.figure8 = Some(Figure8 { first, phase: part, number });
-        self.ctx.schedule.after(timeout, Event::Figure8(number));
+    fn enter_phase(&mut self, first_leader: MemberId, phase: Figure8Phase, timeout: Time) {
+        let timeout_id = self.ctx.next_id();
+        self.ctx.log(|| format!("figure 8: {phase:?}"));
+        self.figure8 = Some(Figure8 { first_leader, phase, timeout_id });
+        self.ctx.schedule.after(timeout, Event::Figure8(timeout_id));
     }
 
     /// Restricts the network to links within `group`.
-    fn connect(&mut self, group: &[MemberId]) {
+    fn connect_only(&mut self, group: &[MemberId]) {
         self.ctx.net.heal();
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
         for from in &ids {
@@ -78,49 +79,59 @@ impl World {
         }
     }
 
-    /// Returns `with` and as many other voters as make a quorum, without the member `without`.
-    fn minimal_quorum(&mut self, with: MemberId, without: MemberId) -> Option<Vec<MemberId>> {
+    /// Returns a smallest quorum of voters that contains `included_id` but not `excluded_id`.
+    fn minimal_quorum(
+        &mut self,
+        included_id: MemberId,
+        excluded_id: MemberId,
+    ) -> Option<Vec<MemberId>> {
         let voters = self.newest_membership()?.voters();
-        let others = voters.iter().copied().filter(|id| *id != with && *id != without);
-        let group: Vec<MemberId> = [with].into_iter().chain(others).collect();
-        let enough = voters.len() / 2 + 1;
-        (group.len() >= enough).then(|| group[..enough].to_vec())
+        let other_voters =
+            voters.iter().copied().filter(|id| *id != included_id && *id != excluded_id);
+        let group: Vec<MemberId> = [included_id].into_iter().chain(other_voters).collect();
+        let quorum_size = voters.len() / 2 + 1;
+        (group.len() >= quorum_size).then(|| group[..quorum_size].to_vec())
     }
 
     /// Advances the scenario when a member has become leader.
-    pub(crate) fn figure8_new_leader(&mut self, id: MemberId) {
-        let Some(Figure8 { first, phase: part, .. }) = self.figure8 else { return };
-        match part {
-            Phase::Isolated if id != first => {
-                let Some(group) = self.minimal_quorum(first, id) else { return self.end_figure8() };
-                self.connect(&group);
-                self.ctx.net.withheld = Some(first);
-                self.next_phase(first, Phase::Deposed(id), PHASE_TIMEOUT);
+    pub(crate) fn handle_figure8_election(&mut self, id: MemberId) {
+        let Some(Figure8 { first_leader, phase, .. }) = self.figure8 else { return };
+        match phase {
+            Figure8Phase::Isolated if id != first_leader => {
+                let Some(group) = self.minimal_quorum(first_leader, id) else {
+                    return self.end_figure8();
+                };
+                self.connect_only(&group);
+                self.ctx.net.withheld_leader = Some(first_leader);
+                self.enter_phase(first_leader, Figure8Phase::Deposed(id), PHASE_TIMEOUT);
             }
-            Phase::Deposed(second) if id == first => {
-                let spread = self.ctx.plan.delay * 8 + self.ctx.plan.sync * 8;
-                let timeout = 100 * MS + spread + self.ctx.rng.below(SECOND);
-                self.next_phase(first, Phase::Returned(second), timeout);
+            Figure8Phase::Deposed(second_leader) if id == first_leader => {
+                let replication_time = self.ctx.plan.delay * 8 + self.ctx.plan.sync * 8;
+                let timeout = 100 * MS + replication_time + self.ctx.rng.below(SECOND);
+                self.enter_phase(first_leader, Figure8Phase::Returned(second_leader), timeout);
                 self.ctx.stats.count("figure 8: the first leader is back");
             }
-            Phase::Deposed(_) | Phase::Overwritten => self.end_figure8(),
-            Phase::Isolated | Phase::Returned(_) => {}
+            Figure8Phase::Deposed(_) | Figure8Phase::Overwritten => self.end_figure8(),
+            Figure8Phase::Isolated | Figure8Phase::Returned(_) => {}
         }
     }
 
-    /// Advances the scenario when the phase's time has passed.
-    pub(crate) fn figure8_timeout(&mut self, number: u64) {
-        let Some(Figure8 { first, phase: part, number: waited }) = self.figure8 else { return };
-        if number != waited {
+    /// Advances or ends the scenario when the current phase times out.
+    pub(crate) fn handle_figure8_timeout(&mut self, timeout_id: u64) {
+        let Some(Figure8 { first_leader, phase, timeout_id: expected_id }) = self.figure8 else {
+            return;
+        };
+        if timeout_id != expected_id {
             return;
         }
-        let Phase::Returned(second) = part else { return self.end_figure8() };
-        let leads = self.nodes.get(&first).and_then(|node| node.running.as_ref());
-        let leads = leads.is_some_and(|incarnation| incarnation.status.role == Role::Leader);
-        match self.minimal_quorum(second, first) {
-            Some(group) if leads => {
-                self.connect(&group);
-                self.next_phase(first, Phase::Overwritten, PHASE_TIMEOUT);
+
+        let Figure8Phase::Returned(second_leader) = phase else { return self.end_figure8() };
+        let process = self.nodes.get(&first_leader).and_then(|node| node.running.as_ref());
+        let is_still_leader = process.is_some_and(|process| process.status.role == Role::Leader);
+        match self.minimal_quorum(second_leader, first_leader) {
+            Some(group) if is_still_leader => {
+                self.connect_only(&group);
+                self.enter_phase(first_leader, Figure8Phase::Overwritten, PHASE_TIMEOUT);
             }
             _ => self.end_figure8(),
         }

@@ -1,14 +1,19 @@
-//! Deterministic simulator: runs whole clusters in one thread, each from one seed.
+//! A deterministic simulator that runs a whole cluster on one thread, from a single seed.
 //!
-//! The real driver, with raft, log, state machine and watch hub, runs on disks of `env-sim`.
-//! Network, clocks, faults, clients and the operator follow from the seed.
+//! Each simulated member runs the production runtime, including Raft, the WAL, the state machine
+//! and the watch hub, on a disk from `env-sim`. The seed determines the behavior of the network,
+//! the clocks, the faults, the clients and the operator. A run must therefore never depend on the
+//! system clock, on sockets or on other threads.
 //!
-//! After every step, checkers compare the events with the guarantees: raft's invariants, equal
-//! states at equal indexes, every reply against a model that executes the committed entries, leases
-//! and watches. After the last fault the cluster must recover.
+//! After every step, checkers verify Raft's invariants, that members have the same state at the
+//! same index, that every reply matches a reference model, and the guarantees of leases and
+//! watches. After the last fault, the cluster must recover.
 //!
-//! A checker panics when it finds a violation. [`run`] returns its message, and the seed reproduces
-//! the run. [`Bug`] reintroduces known bugs, to test that they are caught.
+//! A checker panics when it finds a violation. [`run`] returns the panic message, and the seed
+//! reproduces the run. A [`Bug`] can be planted to verify that the checkers catch it.
+//!
+//! Start reading at `world.rs`, which has the event loop. `plan.rs` derives the parameters of a run
+//! from its seed, `node/` simulates one machine, and `checkers/` defines what is correct.
 
 mod auth;
 mod bit_flips;
@@ -35,5 +40,5 @@ mod watchers;
 mod world;
 
 pub use bug::Bug;
-pub use runner::{Failure, Options, run};
-pub use stats::Stats;
+pub use runner::{SimFailure, SimOptions, run};
+pub use stats::SimStats;

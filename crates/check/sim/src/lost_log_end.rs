@@ -1,8 +1,8 @@
 //! Damage at the end of a member's log, which destroys acknowledged entries, terms and votes.
 //!
-//! The member must detect the damage, learn from all peers what it may have promised, and take no
-//! part in elections before it has caught up. Only one member at a time is damaged: if two of three
-//! members lose one entry, the entry is gone.
+//! The member must detect the damage, learn from all peers what it may have promised, and stay out
+//! of elections until it has caught up. Only one member is damaged at a time, because an entry may
+//! be gone for good if two of three members lose it.
 
 use std::collections::BTreeMap;
 
@@ -18,93 +18,108 @@ use crate::ops::Operation;
 use crate::plan::SECOND;
 use crate::world::World;
 
-/// Probability that a log loses its end, when a bit would flip otherwise: one in this number. The
-/// value is low because no other member may fail until this one has caught up. The bug that this
-/// fault reveals needs a higher probability.
+/// One in this many `FlipBit` faults destroys the end of the log instead. This is rare because no
+/// other member may be damaged until this one has caught up.
 const LOG_DAMAGE_ONE_IN: u64 = 20;
-const OFTEN: u64 = 2;
+/// The higher rate that is needed to catch [`Bug::PromisesForgotten`].
+const FREQUENT_LOG_DAMAGE_ONE_IN: u64 = 2;
 /// Maximum number of overwritten bytes.
 const GARBAGE_BYTES_MAX: u64 = 200;
-/// Length of the part that is never damaged: the ids of member and cluster, and the initial
-/// members. Without known members, a real member would need `--initial-cluster`, which the
-/// simulator lacks.
-const HEAD_BYTES: u64 = 2_000;
+/// Length of the segment prefix that is never damaged. It holds the member ID, the cluster ID and
+/// the initial members. Without them, a member would need `--initial-cluster`, which the simulator
+/// does not model.
+const PROTECTED_HEAD_BYTES: u64 = 2_000;
 
 impl World {
     /// Returns the member that has lost the end of its log and has not caught up yet.
-    pub(crate) fn member_without_log_end(&self) -> Option<MemberId> {
+    pub(crate) fn member_with_lost_log_end(&self) -> Option<MemberId> {
         let mut nodes = self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
         nodes.find(|(_, node)| node.faults.lost_log_end).map(|(id, _)| *id)
     }
 
-    pub(crate) fn loses_log(&mut self) -> bool {
-        let often = self.ctx.has(Bug::PromisesForgotten);
-        // The other members must stay a quorum until the damaged one has caught up.
-        self.ctx.plan.voters_min >= 3
-            && self.ctx.rng.one_in(if often { OFTEN } else { LOG_DAMAGE_ONE_IN })
+    pub(crate) fn should_damage_log_end(&mut self) -> bool {
+        let one_in = if self.ctx.has_bug(Bug::PromisesForgotten) {
+            FREQUENT_LOG_DAMAGE_ONE_IN
+        } else {
+            LOG_DAMAGE_ONE_IN
+        };
+        // The other members must form a quorum until the damaged one has caught up.
+        self.ctx.plan.voters_min >= 3 && self.ctx.rng.one_in(one_in)
     }
 
-    /// Overwrites the last bytes of a member's log while it is down.
+    /// Powers a member off and overwrites the last bytes of its log with garbage.
     pub(crate) fn damage_log_end(&mut self, id: MemberId) {
         if !self.may_damage_member() {
             return;
         }
-        // A member that has applied nothing can only be repaired with the db of another member,
-        // which the simulated network does not carry.
-        let has_data = |running: &RunningNode| running.applied > Index(0);
+
+        // A member that has applied nothing can only be repaired with the database of another
+        // member, which the simulated network does not carry.
+        let has_data = |process: &RunningNode| process.applied > Index(0);
         let node = self.nodes.get_mut(&id);
         let Some(node) = node.filter(|node| node.running.as_ref().is_some_and(has_data)) else {
             return;
         };
         node.power_off(&mut self.ctx);
+
         let mut segments = node.disk.paths();
         segments.retain(|path| path.ends_with(".wal"));
-        let newest = segments.pop().expect("a member that ran has a log");
-        let was = node.disk.contents(&newest).unwrap_or_default();
-        let end = was.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1);
-        let mut bytes = was.clone();
+        let last_segment = segments.pop().expect("a member that ran has a log");
+        let original_bytes = node.disk.contents(&last_segment).unwrap_or_default();
+        let end = original_bytes
+            .iter()
+            .rposition(|byte| *byte != 0)
+            .map_or(0, |offset| offset as u64 + 1);
+
+        let mut bytes = original_bytes.clone();
         let rng = &mut self.ctx.rng;
-        let len = 8 + rng.below(GARBAGE_BYTES_MAX - 7);
-        let from = end.saturating_sub(len).max(HEAD_BYTES);
-        for byte in bytes.iter_mut().take(end as usize).skip(from as usize) {
-            // Write no zeros: a power failure leaves zeros where a write was not synced.
+        let garbage_len = 8 + rng.below(GARBAGE_BYTES_MAX - 7);
+        let start = end.saturating_sub(garbage_len).max(PROTECTED_HEAD_BYTES);
+        for byte in bytes.iter_mut().take(end as usize).skip(start as usize) {
+            // Avoid zeros, which would look like an unsynced write lost in a power failure.
             *byte = (*byte ^ (1 + rng.below(255) as u8)).max(1);
         }
-        node.disk.install(&newest, &bytes);
+        node.disk.install(&last_segment, &bytes);
+
         if mainstay_wal::valid_snapshots(&node.disk, "/m/member/wal".as_ref()).is_ok() {
             // If the log still seems valid, undo the damage. For instance, a record length far
             // beyond the end looks like an interrupted write.
-            node.disk.install(&newest, &was);
+            node.disk.install(&last_segment, &original_bytes);
         } else {
             self.ctx.stats.count("fault: end of a log lost");
-            self.ctx.log(|| format!("{id}: {newest} is rubbish from {from} to {end}"));
+            self.ctx.log(|| format!("{id}: {last_segment} is rubbish from {start} to {end}"));
             node.faults.lost_log_end = true;
         }
         self.boot_later(id, 5 * SECOND);
     }
 
-    /// Checks whether the damaged member has caught up with all that it may have promised.
+    /// Clears the fault once the damaged member has recovered everything it may have acknowledged.
     pub(crate) fn check_lost_log_end(&mut self) {
-        let Some(id) = self.member_without_log_end() else { return };
-        let node = self.nodes.get_mut(&id).expect("it is one of them");
-        let Some(incarnation) = &node.running else { return };
-        let status = incarnation.status;
+        let Some(id) = self.member_with_lost_log_end() else { return };
+        let node = self.nodes.get_mut(&id).expect("the damaged member has a node");
+        let Some(process) = &node.running else { return };
+        let status = process.status;
+
         // A received snapshot must also be installed, because a power failure would lose it.
-        let applied = incarnation.applied;
-        let settled = [status.commit, status.durable, applied].iter().all(|at| *at == status.last);
-        if settled && !incarnation.member.core().has_lost_promises() {
+        let applied_index = process.applied;
+        let has_caught_up = [status.commit, status.durable, applied_index]
+            .iter()
+            .all(|index| *index == status.last);
+        if has_caught_up && !process.member.core().has_lost_promises() {
             node.faults.lost_log_end = false;
             self.ctx.stats.count("members that caught up after losing the end of their log");
         }
     }
 
-    /// Removes a damaged member if none of those that it has `asked` is in the cluster. No file names
-    /// an address at which it could find its cluster, so the operator replaces it (docs/repair.md).
-    pub(crate) fn remove_if_stranded(&mut self, id: MemberId, asked: &[MemberId]) {
-        let are_gone = |all: &Membership| asked.iter().all(|one| all.member(*one).is_none());
-        if self.faults_ended
-            && !asked.is_empty()
-            && self.newest_membership().is_some_and(are_gone)
+    /// Removes a damaged member if none of the peers it queried is still in the cluster. It then
+    /// has no way to find its cluster, so the operator has to replace it (docs/repair.md).
+    pub(crate) fn remove_if_stranded(&mut self, id: MemberId, queried_peers: &[MemberId]) {
+        let has_no_queried_peer = |membership: &Membership| {
+            queried_peers.iter().all(|peer| membership.member(*peer).is_none())
+        };
+        if self.is_recovering
+            && !queried_peers.is_empty()
+            && self.newest_membership().is_some_and(has_no_queried_peer)
             && let Some(leader) = self.leader()
         {
             self.ctx.stats.count("removals asked for a member that knows no other one");
@@ -116,86 +131,91 @@ impl World {
     /// possible if a removed member stops before the others learn of its removal. Only an
     /// operator's `recover` would help, so the run ends.
     pub(crate) fn is_beyond_repair(&mut self) -> bool {
-        let Some(wrecked) = self.member_without_log_end() else { return false };
-        let staying = self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
-        let incarnations = staying.filter_map(|(_, node)| node.running.as_ref());
-        let Some(newest) = incarnations.max_by_key(|incarnation| incarnation.applied) else {
+        let Some(damaged_id) = self.member_with_lost_log_end() else { return false };
+        let remaining_nodes =
+            self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
+        let processes = remaining_nodes.filter_map(|(_, node)| node.running.as_ref());
+        let Some(most_advanced_process) = processes.max_by_key(|process| process.applied) else {
             return false;
         };
-        let voters = newest.membership.voters();
-        let stays = |id: &&MemberId| **id != wrecked && !self.removed_members.contains(*id);
-        let is_over = voters.iter().filter(stays).count() <= voters.len() / 2
-            || self.survivors(wrecked).is_some_and(|survivors| !can_elect(&survivors));
-        if is_over {
+
+        let voters = most_advanced_process.membership.voters();
+        let is_survivor =
+            |id: &&MemberId| **id != damaged_id && !self.removed_members.contains(*id);
+        let is_quorum_lost = voters.iter().filter(is_survivor).count() <= voters.len() / 2
+            || self.survivors(damaged_id).is_some_and(|survivors| !can_elect(&survivors));
+        if is_quorum_lost {
             self.ctx.stats.count("quorums lost with a log and a member that was removed");
         }
-        is_over
+        is_quorum_lost
     }
 
-    /// Returns all members but `wrecked` and the removed ones. Returns `None` while one of them is
-    /// down or has committed entries to apply, because its voters may still change.
-    fn survivors(&self, wrecked: MemberId) -> Option<Vec<Survivor>> {
-        let stays = |node: &&Node| node.id != wrecked && !self.removed_members.contains(&node.id);
-        let survivor = |node: &Node| {
-            let running = node.running.as_ref()?;
-            let status = running.status;
-            let term = running.member.core().entry_term(status.last)?;
-            let voters = running.membership.voters();
+    /// Returns all members except the damaged one and the removed ones. Returns `None` while any of
+    /// them is down or has committed entries to apply, because its voters may still change.
+    fn survivors(&self, damaged_id: MemberId) -> Option<Vec<Survivor>> {
+        let is_survivor =
+            |node: &&Node| node.id != damaged_id && !self.removed_members.contains(&node.id);
+        let to_survivor = |node: &Node| {
+            let process = node.running.as_ref()?;
+            let status = process.status;
+            let term = process.member.core().entry_term(status.last)?;
+            let voters = process.membership.voters();
             let survivor = Survivor { id: node.id, voters, last: (term, status.last) };
-            (running.applied == status.commit).then_some(survivor)
+            (process.applied == status.commit).then_some(survivor)
         };
-        self.nodes.values().filter(stays).map(survivor).collect()
+        self.nodes.values().filter(is_survivor).map(to_survivor).collect()
     }
 
-    /// Returns the replies of all peers to a starting member that asks for their terms. There are
-    /// replies only if all peers run, one of them leads, and all have applied every entry. In
-    /// reality a linearizable read ensures this.
+    /// Prepares the peers' replies to the term query of a member that lost the end of its log. The
+    /// result is empty unless all peers are running, one is the leader, and all have applied every
+    /// entry. In production, a linearizable read ensures this.
     pub(crate) fn term_reports_for(&self, id: MemberId) -> BTreeMap<MemberId, TermReport> {
-        let nothing = BTreeMap::new();
         if !self.nodes.get(&id).is_some_and(|node| node.faults.lost_log_end) {
-            return nothing;
+            return BTreeMap::new();
         }
-        let incarnations = || self.nodes.values().filter_map(|node| node.running.as_ref());
-        let term = incarnations().map(|incarnation| incarnation.status.term).max();
-        let leads = |incarnation: &&RunningNode| {
-            let status = incarnation.status;
-            status.role == Role::Leader && Some(status.term) == term
+
+        let processes = || self.nodes.values().filter_map(|node| node.running.as_ref());
+        let highest_term = processes().map(|process| process.status.term).max();
+        let is_newest_leader = |process: &&RunningNode| {
+            let status = process.status;
+            status.role == Role::Leader && Some(status.term) == highest_term
         };
-        let Some(leader) = incarnations().find(leads) else {
-            return nothing;
+        let Some(leader) = processes().find(is_newest_leader) else {
+            return BTreeMap::new();
         };
+
         let status = leader.status;
         let members: Vec<_> = leader.membership.members().cloned().collect();
-        let others = members.iter().filter(|member| member.id != id);
-        let answer = |other: MemberId| {
-            let incarnation =
-                self.nodes.get(&other).filter(|node| node.is_up())?.running.as_ref()?;
-            let sure = (status.commit, incarnation.applied) == (status.last, status.last);
-            let answer = TermReport { term: incarnation.status.term, members: members.clone() };
-            sure.then_some((other, answer))
+        let peers = members.iter().filter(|member| member.id != id);
+        let report_from = |peer: MemberId| {
+            let process = self.nodes.get(&peer).filter(|node| node.is_up())?.running.as_ref()?;
+            let is_up_to_date = status.commit == status.last && process.applied == status.last;
+            let report = TermReport { term: process.status.term, members: members.clone() };
+            is_up_to_date.then_some((peer, report))
         };
-        others.map(|other| answer(other.id)).collect::<Option<_>>().unwrap_or(nothing)
+        peers.map(|peer| report_from(peer.id)).collect::<Option<_>>().unwrap_or_default()
     }
 }
 
-/// A member that has its whole log.
+/// A member whose log is intact.
 struct Survivor {
     id: MemberId,
     /// Voters of the last membership that this member has applied.
     voters: Vec<MemberId>,
     /// Term and index of the last entry of the log.
+    // RENAME last=last_entry
     last: (Term, Index),
 }
 
-/// Returns whether the survivors can elect a leader. A candidate counts the voters that it knows,
-/// perhaps with a removed one. A voter with a newer log refuses (raft paper, 5.4.1).
+/// Returns whether the survivors can elect a leader. Each candidate uses its own list of voters,
+/// which may include a removed one. A voter with a newer log denies its vote (Raft paper, 5.4.1).
 fn can_elect(survivors: &[Survivor]) -> bool {
     survivors.iter().any(|candidate| {
-        let grants = |voter: &&Survivor| {
+        let grants_vote = |voter: &&Survivor| {
             candidate.voters.contains(&voter.id) && voter.last <= candidate.last
         };
         candidate.voters.contains(&candidate.id)
-            && survivors.iter().filter(grants).count() > candidate.voters.len() / 2
+            && survivors.iter().filter(grants_vote).count() > candidate.voters.len() / 2
     })
 }
 
@@ -203,25 +223,27 @@ fn can_elect(survivors: &[Survivor]) -> bool {
 mod tests {
     use super::*;
 
-    fn survivor(id: u64, voters: &[u64], last: u64) -> Survivor {
+    fn survivor(id: u64, voters: &[u64], last_index: u64) -> Survivor {
         let voters = voters.iter().copied().map(MemberId).collect();
-        Survivor { id: MemberId(id), voters, last: (Term(1), Index(last)) }
+        Survivor { id: MemberId(id), voters, last: (Term(1), Index(last_index)) }
     }
 
     #[test]
-    fn a_removal_counts_only_for_a_candidate_that_has_applied_it() {
+    fn can_elect_counts_removed_voter_until_candidate_applies_removal() {
         // Member 1 was removed, member 2 has lost its log, and member 5 is a learner.
-        let old = [1, 2, 3, 4];
-        let new = [2, 3, 4];
-        let beside = |fourth| [survivor(3, &old, 87), fourth, survivor(5, &new, 117)];
-        assert!(!can_elect(&beside(survivor(4, &old, 113))));
-        assert!(can_elect(&beside(survivor(4, &new, 113))));
+        let old_voters = [1, 2, 3, 4];
+        let new_voters = [2, 3, 4];
+        let survivors_with =
+            |member_4| [survivor(3, &old_voters, 87), member_4, survivor(5, &new_voters, 117)];
+        assert!(!can_elect(&survivors_with(survivor(4, &old_voters, 113))));
+        assert!(can_elect(&survivors_with(survivor(4, &new_voters, 113))));
     }
 
     #[test]
-    fn a_candidate_with_an_older_log_gets_no_vote() {
-        let beside = |last| [survivor(1, &[1, 2, 3], last), survivor(2, &[1, 2, 3, 4], 9)];
-        assert!(!can_elect(&beside(8)));
-        assert!(can_elect(&beside(9)));
+    fn can_elect_is_false_if_candidate_log_is_older_than_voter_log() {
+        let survivors_with =
+            |last_index| [survivor(1, &[1, 2, 3], last_index), survivor(2, &[1, 2, 3, 4], 9)];
+        assert!(!can_elect(&survivors_with(8)));
+        assert!(can_elect(&survivors_with(9)));
     }
 }

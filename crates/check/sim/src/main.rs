@@ -1,7 +1,7 @@
 //! Runs simulations: `sim --seed N`, `sim --seeds FROM..TO`, or `sim --fresh` with new seeds.
 //!
-//! The exit code is 0 if all seeds passed, 1 if one failed (also with a reintroduced bug), and 2
-//! for an invalid command line.
+//! The exit code is 0 if all seeds passed, 1 if a seed failed (even because of a planted bug), and
+//! 2 if the command line is invalid.
 
 use std::io::Write as _;
 use std::ops::Range;
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use clap::Parser;
-use mainstay_sim::{Bug, Failure, Options, Stats, run};
+use mainstay_sim::{Bug, SimFailure, SimOptions, SimStats, run};
 
-/// Distance between the fresh seeds of two successive seconds. A machine runs fewer seeds in one
-/// second.
-const FRESH_STEP: u64 = 1000;
+/// Number of seeds that `--fresh` reserves for each second of wall-clock time. A machine runs fewer
+/// than this per second, so successive invocations do not overlap.
+const FRESH_SEEDS_PER_SECOND: u64 = 1000;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -30,7 +30,7 @@ struct RunArgs {
     seed: Option<u64>,
     /// Run these seeds.
     #[arg(long, group = "which", value_name = "FROM..TO", default_value = "0..100")]
-    #[arg(value_parser = range)]
+    #[arg(value_parser = parse_seed_range)]
     seeds: Range<u64>,
     /// Run seeds from the time of day on.
     #[arg(long, group = "which")]
@@ -39,10 +39,10 @@ struct RunArgs {
     #[arg(long, default_value_t = 5)]
     minutes: u64,
     /// Number of threads, or `all`.
-    #[arg(long, default_value = "1", value_parser = threads)]
+    #[arg(long, default_value = "1", value_parser = parse_thread_count)]
     threads: u64,
     /// Plant this bug.
-    #[arg(long, value_name = "NAME", value_parser = bug)]
+    #[arg(long, value_name = "NAME", value_parser = parse_bug)]
     bug: Option<Bug>,
     /// Start no further seed after so many seconds.
     #[arg(long = "for", value_name = "SECONDS")]
@@ -58,22 +58,34 @@ struct RunArgs {
     bugs: bool,
 }
 
+/// Combined results of all seeds that have finished.
+#[derive(Default)]
+struct RunTotals {
+    /// Merged statistics of the seeds that passed.
+    stats: SimStats,
+    failures: Vec<SimFailure>,
+}
+
 fn main() -> ExitCode {
-    let mut asked = RunArgs::parse();
-    if asked.bugs {
-        Bug::ALL.iter().for_each(|bug| print_line(&format!("{:24} {}", bug.name(), bug.story())));
+    let mut args = RunArgs::parse();
+    if args.bugs {
+        for bug in Bug::ALL {
+            print_line(&format!("{:24} {}", bug.name(), bug.description()));
+        }
         return ExitCode::SUCCESS;
     }
-    if let Some(seed) = asked.seed {
-        asked.seeds = seed..seed.saturating_add(1);
+
+    if let Some(seed) = args.seed {
+        args.seeds = seed..seed.saturating_add(1);
     }
-    if asked.fresh {
-        asked.seeds = fresh_seed()..u64::MAX;
-        print_line(&format!("fresh seeds from {}", asked.seeds.start));
+    if args.fresh {
+        args.seeds = fresh_seed()..u64::MAX;
+        print_line(&format!("fresh seeds from {}", args.seeds.start));
     }
-    let begun = Instant::now();
-    let (stats, failures) = run_all(&asked);
-    report(&asked, &stats, begun.elapsed(), cpu_seconds());
+
+    let start_time = Instant::now();
+    let RunTotals { stats, failures } = run_seeds(&args);
+    print_summary(&args, &stats, start_time.elapsed(), cpu_seconds());
     if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -82,98 +94,106 @@ fn print_line(text: &str) {
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }
 
-fn range(text: &str) -> anyhow::Result<Range<u64>> {
-    let (from, to) = text.split_once("..").context("the form is FROM..TO")?;
-    Ok(from.parse()?..to.parse()?)
+fn parse_seed_range(text: &str) -> anyhow::Result<Range<u64>> {
+    let (start, end) = text.split_once("..").context("the form is FROM..TO")?;
+    Ok(start.parse()?..end.parse()?)
 }
 
-fn threads(text: &str) -> anyhow::Result<u64> {
+fn parse_thread_count(text: &str) -> anyhow::Result<u64> {
     match text {
         "all" => Ok(std::thread::available_parallelism()?.get() as u64),
         number => Ok(number.parse::<u64>()?.max(1)),
     }
 }
 
-fn bug(name: &str) -> anyhow::Result<Bug> {
+fn parse_bug(name: &str) -> anyhow::Result<Bug> {
     Bug::parse(name).context("--bugs lists the names")
 }
 
-/// Returns a seed from the time of day, so that no two runs share seeds.
+/// Derives a seed from the wall clock, so that each invocation explores new seeds.
 fn fresh_seed() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() * FRESH_STEP
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+        * FRESH_SEEDS_PER_SECOND
 }
 
-fn run_all(asked: &RunArgs) -> (Stats, Vec<Failure>) {
-    let next = AtomicU64::new(asked.seeds.start);
-    let total = Mutex::new((Stats::default(), Vec::new()));
-    let begun = Instant::now();
+/// Runs seeds on worker threads until the seed range, time budget or failure limit is exhausted.
+fn run_seeds(args: &RunArgs) -> RunTotals {
+    let next_seed = AtomicU64::new(args.seeds.start);
+    let totals = Mutex::new(RunTotals::default());
+    let start_time = Instant::now();
+
     std::thread::scope(|scope| {
-        for _ in 0..asked.threads {
+        for _ in 0..args.threads {
             scope.spawn(|| {
-                while asked.budget.is_none_or(|budget| begun.elapsed().as_secs() < budget) {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let enough = {
-                        let total = total.lock().expect("nobody panics with it");
-                        total.1.len() >= asked.failures
-                    };
-                    if seed >= asked.seeds.end || enough {
+                while args.budget.is_none_or(|budget| start_time.elapsed().as_secs() < budget) {
+                    let seed = next_seed.fetch_add(1, Ordering::Relaxed);
+                    let failure_count = totals.lock().expect("lock is not poisoned").failures.len();
+                    if seed >= args.seeds.end || failure_count >= args.failures {
                         break;
                     }
-                    run_seed(asked, seed, &total);
+                    run_seed(args, seed, &totals);
                 }
             });
         }
     });
-    total.into_inner().expect("nobody panics with it")
+
+    totals.into_inner().expect("lock is not poisoned")
 }
 
-fn run_seed(asked: &RunArgs, seed: u64, total: &Mutex<(Stats, Vec<Failure>)>) {
-    let RunArgs { minutes, bug, trace, .. } = *asked;
-    let result = run(Options { seed, minutes, bug, trace });
-    let mut total = total.lock().expect("nobody panics with it");
+/// Runs one seed and adds its result to `totals`. On failure, prints the command to reproduce it.
+fn run_seed(args: &RunArgs, seed: u64, totals: &Mutex<RunTotals>) {
+    let RunArgs { minutes, bug, trace, .. } = *args;
+    let result = run(SimOptions { seed, minutes, bug, trace });
+
+    let mut totals = totals.lock().expect("lock is not poisoned");
     match result {
-        Ok(stats) => total.0.merge(&stats),
+        Ok(stats) => totals.stats.merge(&stats),
         Err(failure) => {
-            let bug = bug.map(|bug| format!(" --bug {}", bug.name())).unwrap_or_default();
-            let minutes =
+            let bug_flag = bug.map(|bug| format!(" --bug {}", bug.name())).unwrap_or_default();
+            let minutes_flag =
                 if minutes == 5 { String::new() } else { format!(" --minutes {minutes}") };
             print_line(&format!(
                 "FAILED seed {seed} after {} good ones: {}\n  cargo run -p mainstay-sim \
-                 --bin sim -- --seed {seed}{minutes}{bug}",
-                total.0.of("seeds"),
-                failure.story
+                 --bin sim -- --seed {seed}{minutes_flag}{bug_flag}",
+                totals.stats.get("seeds"),
+                failure.message
             ));
-            total.1.push(failure);
+            totals.failures.push(failure);
         }
     }
 }
 
-/// Returns the CPU time of this process in seconds, if the system reports it. The fields in
-/// `/proc/self/stat` are hundredths of a second, behind the name in brackets.
+/// Returns the CPU time of this process in seconds, if the system reports it.
 fn cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    let (_, behind) = stat.rsplit_once(')')?;
-    let fields: Vec<&str> = behind.split_whitespace().collect();
-    let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
-    Some(ticks as f64 / 100.0)
+    // Skip the process name, which is in parentheses and may contain spaces.
+    let (_, stat_suffix) = stat.rsplit_once(')')?;
+    let fields: Vec<&str> = stat_suffix.split_whitespace().collect();
+
+    // `utime` and `stime` are in hundredths of a second.
+    let user_ticks: u64 = fields.get(11)?.parse().ok()?;
+    let system_ticks: u64 = fields.get(12)?.parse().ok()?;
+    Some((user_ticks + system_ticks) as f64 / 100.0)
 }
 
-fn report(asked: &RunArgs, stats: &Stats, took: Duration, cpu: Option<f64>) {
+fn print_summary(args: &RunArgs, stats: &SimStats, elapsed: Duration, cpu_secs: Option<f64>) {
     print_line(&stats.to_string());
-    let wall = took.as_secs_f64() * asked.threads as f64;
-    let core_minutes = cpu.unwrap_or(wall).max(0.01) / 60.0;
-    let seeds = stats.of("seeds");
-    if seeds == 0 {
+
+    let thread_seconds = elapsed.as_secs_f64() * args.threads as f64;
+    let core_minutes = cpu_secs.unwrap_or(thread_seconds).max(0.01) / 60.0;
+    let seed_count = stats.get("seeds");
+    if seed_count == 0 {
         return;
     }
+
     print_line(&format!(
-        "{seeds} seeds in {:.1} s on {} threads: {:.0} seeds per core-minute; per seed {} \
+        "{seed_count} seeds in {:.1} s on {} threads: {:.0} seeds per core-minute; per seed {} \
          operations, {} faults, {} elections",
-        took.as_secs_f64(),
-        asked.threads,
-        seeds as f64 / core_minutes,
-        stats.of("operations") / seeds,
-        stats.sum("fault: ") / seeds,
-        stats.of("elections") / seeds,
+        elapsed.as_secs_f64(),
+        args.threads,
+        seed_count as f64 / core_minutes,
+        stats.get("operations") / seed_count,
+        stats.sum("fault: ") / seed_count,
+        stats.get("elections") / seed_count,
     ));
 }

@@ -9,25 +9,28 @@ use mainstay_env_sim::SimRng;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::MemberId;
 
-use crate::plan::{MS, Plan, SECOND, Time};
+use crate::plan::{MS, RunPlan, SECOND, Time};
 
-/// Message between members. A snapshot comes with its db.
+/// A Raft message in transit. A snapshot message also carries the database.
 #[derive(Clone, Debug)]
 pub(crate) struct Packet {
     pub(crate) message: Message,
     pub(crate) db: Option<Arc<[u8]>>,
-    /// Number of the sender's process. No later process learns what became of the snapshot.
+    /// The sender's incarnation. Only that process is notified of a snapshot's outcome.
     pub(crate) incarnation: u32,
 }
 
 /// State of the links between members.
 #[derive(Debug, Default)]
 pub(crate) struct Net {
+    /// Directed links that drop all messages.
+    // RENAME cut=cut_links
     cut: BTreeSet<(MemberId, MemberId)>,
-    /// Slow links.
+    /// Directed links that delay messages by up to 3 s.
+    // RENAME slow=slow_links
     slow: BTreeSet<(MemberId, MemberId)>,
-    /// Leader whose entries of its current term reach no other member.
-    pub(crate) withheld: Option<MemberId>,
+    /// A leader whose entries from its current term are dropped in transit (see `figure8`).
+    pub(crate) withheld_leader: Option<MemberId>,
     /// Whether messages are no longer lost or duplicated.
     pub(crate) is_reliable: bool,
 }
@@ -35,15 +38,20 @@ pub(crate) struct Net {
 /// Result of sending a message.
 pub(crate) enum Delivery {
     Lost,
-    /// The message arrives after the first delay, and a duplicate after the second.
-    Arrives(Time, Option<Time>),
+    /// The message arrives after `delay`, and possibly again after `duplicate_delay`.
+    Arrives {
+        delay: Time,
+        duplicate_delay: Option<Time>,
+    },
 }
 
 impl Net {
+    // RENAME cut=cut_link
     pub(crate) fn cut(&mut self, from: MemberId, to: MemberId) {
         self.cut.insert((from, to));
     }
 
+    // RENAME slow=slow_down_link
     pub(crate) fn slow(&mut self, from: MemberId, to: MemberId) {
         self.slow.insert((from, to));
     }
@@ -52,42 +60,51 @@ impl Net {
     pub(crate) fn heal(&mut self) {
         self.cut.clear();
         self.slow.clear();
-        self.withheld = None;
+        self.withheld_leader = None;
     }
 
     pub(crate) fn is_cut(&self, from: MemberId, to: MemberId) -> bool {
         self.cut.contains(&(from, to))
     }
 
-    pub(crate) fn deliver(&self, plan: &Plan, rng: &mut SimRng, message: &Message) -> Delivery {
+    /// Decides whether and when a message arrives.
+    pub(crate) fn draw_delivery(
+        &self,
+        plan: &RunPlan,
+        rng: &mut SimRng,
+        message: &Message,
+    ) -> Delivery {
         if !self.cut.is_empty() && self.cut.contains(&(message.from, message.to)) {
             return Delivery::Lost;
         }
-        let roll = rng.below(1000);
-        if !self.is_reliable && roll < plan.loss {
+        let loss_roll = rng.below(1000);
+        if !self.is_reliable && loss_roll < plan.loss_per_mille {
             return Delivery::Lost;
         }
-        let delay = self.delay(plan, rng, message);
-        // TCP never duplicates data. A member may send messages again, which is harmless except for
-        // proposals and snapshots.
-        let doubles = !self.is_reliable
+
+        let delay = self.draw_delay(plan, rng, message);
+        // TCP never duplicates data, but a member may resend a message. That is harmless except
+        // for proposals and snapshots, so those are never duplicated.
+        let is_duplicated = !self.is_reliable
             && !matches!(message.kind, MessageKind::Prop | MessageKind::Snap)
-            && rng.below(1000) < plan.duplicates;
-        let second = doubles.then(|| delay + rng.below(2 * SECOND));
-        Delivery::Arrives(delay, second)
+            && rng.below(1000) < plan.duplicates_per_mille;
+        let duplicate_delay =
+            if is_duplicated { Some(delay + rng.below(2 * SECOND)) } else { None };
+        Delivery::Arrives { delay, duplicate_delay }
     }
 
-    fn delay(&self, plan: &Plan, rng: &mut SimRng, message: &Message) -> Time {
-        let usual = MS / 10 + rng.below(plan.delay);
+    fn draw_delay(&self, plan: &RunPlan, rng: &mut SimRng, message: &Message) -> Time {
+        let base_delay = MS / 10 + rng.below(plan.delay);
         if message.kind == MessageKind::Snap {
-            let longest = if self.is_reliable { SECOND } else { 10 * SECOND };
-            return usual + rng.below(longest);
+            let max_transfer_time = if self.is_reliable { SECOND } else { 10 * SECOND };
+            return base_delay + rng.below(max_transfer_time);
         }
         if self.is_reliable {
-            return usual;
+            return base_delay;
         }
-        let straggles = rng.below(1000) < plan.stragglers;
-        let slow = self.slow.contains(&(message.from, message.to));
-        if slow || straggles { usual + rng.below(3 * SECOND) } else { usual }
+
+        let is_straggler = rng.below(1000) < plan.stragglers_per_mille;
+        let is_slow_link = self.slow.contains(&(message.from, message.to));
+        if is_slow_link || is_straggler { base_delay + rng.below(3 * SECOND) } else { base_delay }
     }
 }

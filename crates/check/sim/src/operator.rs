@@ -1,4 +1,4 @@
-//! Simulated operator, who adds, promotes and removes members.
+//! A simulated human operator who adds, promotes and removes members.
 
 use mainstay_env::Rng as _;
 use mainstay_member_runtime::Bootstrap;
@@ -7,34 +7,39 @@ use mainstay_membership::{Change, Member, Membership};
 use mainstay_raft::Role;
 use mainstay_types::MemberId;
 
+use crate::checkers::members::LeaderRemoval;
 use crate::node::{Node, NodeEvent};
 use crate::ops::Operation;
 use crate::plan::{MS, SECOND, member, pick};
-use crate::schedule::Event;
+use crate::schedule::{ANY_INCARNATION, Event};
 use crate::world::World;
 
-/// Maximum number of members beyond the fewest voters of a run.
+/// Maximum number of members in excess of the plan's minimum number of voters.
 const EXTRA_MEMBERS_MAX: usize = 3;
-/// Id of the first added member.
-const FIRST_JOINER: u64 = 100;
+const FIRST_ADDED_MEMBER_ID: u64 = 100;
 
 impl World {
-    /// Returns the membership of the member that has applied most entries.
+    /// Returns the membership as seen by the running member with the highest applied index.
     pub(crate) fn newest_membership(&self) -> Option<&Membership> {
-        let incarnations = self.nodes.values().filter_map(|node| node.running.as_ref());
-        let newest = incarnations.max_by_key(|incarnation| incarnation.applied)?;
-        Some(&newest.membership)
+        let processes = self.nodes.values().filter_map(|node| node.running.as_ref());
+        let most_advanced_process = processes.max_by_key(|process| process.applied)?;
+        Some(&most_advanced_process.membership)
     }
 
+    /// Requests a random membership change, often with a fault, and schedules the next one.
     pub(crate) fn run_operator(&mut self) {
-        let Some(every) = self.ctx.plan.change_every.filter(|_| !self.faults_ended) else { return };
-        let pause = self.ctx.jittered(every);
-        self.ctx.schedule.after(pause, Event::Operator);
+        let Some(interval) = self.ctx.plan.change_interval.filter(|_| !self.is_recovering) else {
+            return;
+        };
+        let delay = self.ctx.jitter(interval);
+        self.ctx.schedule.after(delay, Event::Operator);
+
         let Some(membership) = self.newest_membership() else { return };
         let voters = membership.voters();
         let learners = membership.learners();
         let Some(change) = self.draw_change(&voters, &learners) else { return };
         self.ctx.stats.count("membership changes asked for");
+
         if let Change::Add(Member { id, is_learner: true, .. }) = change
             && self.ctx.rng.one_in(3)
         {
@@ -42,9 +47,12 @@ impl World {
         } else if self.ctx.rng.one_in(4) {
             self.stall_any_member();
         }
-        let at =
-            self.leader().filter(|_| self.ctx.rng.one_in(2)).unwrap_or_else(|| self.any_node());
-        self.send_request(at, None, Operation::Change(change));
+
+        let target = match self.leader() {
+            Some(leader) if self.ctx.rng.one_in(2) => leader,
+            _ => self.draw_node(),
+        };
+        self.send_request(target, None, Operation::Change(change));
         if let Some(leader) = self.leader() {
             self.ctx.maybe_kill(6, leader, "fault: killed during a membership change");
         }
@@ -53,21 +61,23 @@ impl World {
     /// Stalls the applier of a member, so that the addition of `learner` waits in its queue.
     fn stall_applier_before_adding(&mut self, learner: MemberId) {
         if self.ctx.plan.stalling_parts.contains(&PartName::Apply) {
-            let stalled = self.any_node();
-            let time = self.ctx.jittered(90 * SECOND);
-            let stall = NodeEvent::Stall { part: PartName::Apply, time, is_slow: false };
-            self.ctx.at_node(0, stalled, 0, stall);
-            self.ctx.schedule.after(2 * SECOND, Event::LeaveBehind { stalled, learner });
+            let stalled_id = self.draw_node();
+            let duration = self.ctx.jitter(90 * SECOND);
+            let stall = NodeEvent::Stall { part: PartName::Apply, duration, is_slow: false };
+            self.ctx.schedule_on_node(0, stalled_id, ANY_INCARNATION, stall);
+            self.ctx.schedule.after(2 * SECOND, Event::IsolateStalled { stalled_id, learner });
         }
     }
 
-    /// Cuts a stalled member off, while the others change the learner again and write much. A
-    /// snapshot with the second change may then overtake the first one.
-    pub(crate) fn leave_behind(&mut self, stalled: MemberId, learner: MemberId) {
-        let Some(leader) = self.leader().filter(|_| !self.faults_ended) else { return };
-        self.isolate(stalled, 20 * SECOND);
-        let promotes = self.is_ready(learner) && self.ctx.plan.voters_max > 2;
-        let change = if promotes { Change::Promote(learner) } else { Change::Remove(learner) };
+    /// Isolates a stalled member while the others promote or remove the learner and write many
+    /// entries. A snapshot with that second change may then overtake the learner's addition.
+    pub(crate) fn isolate_stalled_member(&mut self, stalled_id: MemberId, learner: MemberId) {
+        let Some(leader) = self.leader().filter(|_| !self.is_recovering) else { return };
+        self.isolate(stalled_id, 20 * SECOND);
+
+        let should_promote = self.is_learner_ready(learner) && self.ctx.plan.voters_max > 2;
+        let change =
+            if should_promote { Change::Promote(learner) } else { Change::Remove(learner) };
         self.send_request(leader, None, Operation::Change(change));
         self.send_puts(leader);
     }
@@ -76,74 +86,85 @@ impl World {
         if voters.is_empty() {
             return None;
         }
-        // No snapshot of a damaged db is sent, so the sound voters must stay until it is replaced.
-        let may_shrink = self.possibly_damaged().is_none();
+
+        // A damaged member sends no snapshots, so the healthy voters must stay until it is
+        // replaced.
+        let may_shrink = self.possibly_damaged_member().is_none();
         let rng = &mut self.ctx.rng;
         if rng.one_in(8) {
-            // An invalid change, which must be refused when it is applied.
-            let at = rng.below(voters.len() as u64) as usize;
+            // Propose an invalid change, which must be rejected when it is applied.
+            let voter_index = rng.below(voters.len() as u64) as usize;
             return Some(match rng.below(4) {
                 3 if voters.len() == 1 && self.ctx.plan.voters_min == 1 => {
                     Change::Remove(voters[0])
                 }
-                0 => Change::Promote(voters[at]),
-                1 => Change::Remove(MemberId(FIRST_JOINER - 1)),
-                _ => {
-                    Change::Add(member(self.removed_members.first().copied().unwrap_or(voters[at])))
-                }
+                0 => Change::Promote(voters[voter_index]),
+                1 => Change::Remove(MemberId(FIRST_ADDED_MEMBER_ID - 1)),
+                _ => Change::Add(member(
+                    self.removed_members.first().copied().unwrap_or(voters[voter_index]),
+                )),
             });
         }
+
         let may_grow = voters.len() < self.ctx.plan.voters_max;
         if !learners.is_empty() && rng.one_in(2) {
             let learner = pick(rng, learners);
             if rng.one_in(4) {
                 return Some(Change::Remove(learner));
             }
-            return (may_grow && self.is_ready(learner)).then_some(Change::Promote(learner));
+            return (may_grow && self.is_learner_ready(learner))
+                .then_some(Change::Promote(learner));
         }
-        // Small clusters stay small, so that they often have a lone voter.
-        let least = self.ctx.plan.voters_min;
-        if voters.len() > least && (rng.one_in(2) || voters.len() > least + 1 && rng.one_in(2)) {
-            return may_shrink.then(|| Change::Remove(pick(rng, voters)));
+
+        // Favor removals, so that small clusters often have a single voter.
+        let voters_min = self.ctx.plan.voters_min;
+        if voters.len() > voters_min
+            && (rng.one_in(2) || voters.len() > voters_min + 1 && rng.one_in(2))
+        {
+            return if may_shrink { Some(Change::Remove(pick(rng, voters))) } else { None };
         }
+
         let is_learner = !may_grow || !rng.one_in(3);
-        let id = self.next_joiner();
-        let few = voters.len() + learners.len() < least + EXTRA_MEMBERS_MAX;
-        few.then(|| Change::Add(Member { is_learner, ..member(id) }))
+        let id = self.next_member_id();
+        let has_capacity = voters.len() + learners.len() < voters_min + EXTRA_MEMBERS_MAX;
+        has_capacity.then(|| Change::Add(Member { is_learner, ..member(id) }))
     }
 
-    /// Returns whether a leader has committed its own removal and stopped, while the only other
-    /// voter has not learned of the commit. That voter waits for a vote for ever, as in etcd, and
-    /// needs `--force-new-cluster` (docs/design/departures.md). So the run ends.
+    /// Returns whether a leader committed its own removal and stopped before the only other voter
+    /// learned of the commit. As in etcd, that voter waits for a vote forever and needs
+    /// `--force-new-cluster` (docs/design/departures.md), so the run ends.
     pub(crate) fn has_last_voter_missed_removal(&self) -> bool {
-        let Some((index, removed, voter)) = self.ctx.checkers.members.last_voter_left_by_leader()
+        let Some(LeaderRemoval { index, leader, remaining_voter }) =
+            self.ctx.checkers.members.find_leader_removal()
         else {
             return false;
         };
-        let running = self.nodes.get(&voter).and_then(|node| node.running.as_ref());
-        self.removed_members.contains(&removed)
-            && running.is_some_and(|running| running.status.commit < index)
+        let process = self.nodes.get(&remaining_voter).and_then(|node| node.running.as_ref());
+        self.removed_members.contains(&leader)
+            && process.is_some_and(|process| process.status.commit < index)
     }
 
-    /// Restarts the members with pre-vote if a voter knows none of the others. Such a voter raises
-    /// its term unheard, and ignores the requests of lower terms, as in etcd. Only a request for a
-    /// pre-vote is answered with the higher term (docs/design/elections.md).
+    /// Restarts all members with pre-vote if a candidate knows none of the other members. As in
+    /// etcd, it keeps raising its term without reaching anyone and ignores requests with lower
+    /// terms. Only a pre-vote request makes it reveal its term (docs/design/elections.md).
     pub(crate) fn enable_pre_vote_if_needed(&mut self) {
-        let staying =
+        let remaining_nodes =
             || self.nodes.values().filter(|node| !self.removed_members.contains(&node.id));
-        let knows_nobody = |node: &Node| {
-            let Some(running) = &node.running else { return false };
-            let voters = running.membership.voters();
-            // A member without the end of its log starts only once there is a leader.
-            let can_hear = |other: &&Node| other.running.is_some() || !other.faults.lost_log_end;
-            running.status.role == Role::Candidate
-                && staying()
-                    .filter(can_hear)
+        let is_stranded_candidate = |node: &Node| {
+            let Some(process) = &node.running else { return false };
+            let voters = process.membership.voters();
+            // A member that lost the end of its log can start only once there is a leader.
+            let can_respond = |other: &&Node| other.running.is_some() || !other.faults.lost_log_end;
+            process.status.role == Role::Candidate
+                && remaining_nodes()
+                    .filter(can_respond)
                     .all(|other| other.id == node.id || !voters.contains(&other.id))
         };
-        if self.ctx.plan.pre_vote || !staying().any(knows_nobody) {
+
+        if self.ctx.plan.pre_vote || !remaining_nodes().any(is_stranded_candidate) {
             return;
         }
+
         self.ctx.stats.count("restarts with pre-vote, for a voter that knows no other one");
         self.ctx.plan.pre_vote = true;
         for (id, node) in &mut self.nodes {
@@ -153,35 +174,39 @@ impl World {
         }
     }
 
-    /// Returns an id that no member has had.
-    pub(crate) fn next_joiner(&mut self) -> MemberId {
-        self.joiners += 1;
-        MemberId(FIRST_JOINER + self.joiners - 1)
+    /// Returns a member ID that has never been used.
+    pub(crate) fn next_member_id(&mut self) -> MemberId {
+        self.allocated_member_ids += 1;
+        MemberId(FIRST_ADDED_MEMBER_ID + self.allocated_member_ids - 1)
     }
 
-    /// Returns whether a learner has nine tenths of the leader's log.
-    fn is_ready(&self, learner: MemberId) -> bool {
-        let incarnations = self.nodes.values().filter_map(|node| node.running.as_ref());
-        let peers: Vec<_> =
-            incarnations.flat_map(|incarnation| incarnation.member.core().peers()).collect();
-        let last = peers.iter().map(|peer| peer.matched).max().unwrap_or_default();
-        let has = peers.iter().filter(|peer| peer.id == learner).map(|peer| peer.matched).max();
-        has.is_some_and(|has| has.0 * 10 >= last.0 * 9)
+    /// Returns whether a learner has replicated at least 90% of the leader's log.
+    fn is_learner_ready(&self, learner: MemberId) -> bool {
+        let processes = self.nodes.values().filter_map(|node| node.running.as_ref());
+        let peers: Vec<_> = processes.flat_map(|process| process.member.core().peers()).collect();
+        let leader_index = peers.iter().map(|peer| peer.matched).max().unwrap_or_default();
+        let learner_index =
+            peers.iter().filter(|peer| peer.id == learner).map(|peer| peer.matched).max();
+        learner_index.is_some_and(|learner_index| learner_index.0 * 10 >= leader_index.0 * 9)
     }
 
-    /// Starts the machines of new members.
+    /// Creates a node for each newly added member and schedules its first boot.
     pub(crate) fn start_new_members(&mut self) {
         for member in std::mem::take(&mut self.ctx.new_members) {
             let id = member.id;
             if self.nodes.contains_key(&id) {
                 continue;
             }
-            let known = self.newest_membership().map(|m| m.members().cloned().collect());
-            let members = known.unwrap_or_default();
+
+            let members = self
+                .newest_membership()
+                .map(|membership| membership.members().cloned().collect())
+                .unwrap_or_default();
             let bootstrap = Bootstrap::Join { cluster: self.cluster, me: id, members };
             let node = Node::new(id, bootstrap, &mut self.ctx);
             self.nodes.insert(id, node);
             self.ctx.stats.count("members joined");
+
             let delay = MS + self.ctx.rng.below(10 * SECOND);
             self.ctx.schedule.after(delay, Event::Boot(id));
         }

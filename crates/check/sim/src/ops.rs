@@ -1,4 +1,4 @@
-//! Requests of the simulated clients, and the replies.
+//! The requests that simulated clients send, and the replies they receive.
 
 use mainstay_apply::ApplyError;
 use mainstay_membership::Change;
@@ -8,40 +8,43 @@ use mainstay_types::MemberId;
 
 use crate::plan::Time;
 
-/// Id of an operation.
+/// Identifies a client operation within a run.
 pub(crate) type OpId = u64;
 
-/// Content of a request.
+/// What a client requests from a member.
 #[derive(Clone, Debug)]
 pub(crate) enum Operation {
-    /// Proposal for the log.
+    /// A write that goes through the Raft log.
     Propose(Box<pb::InternalRaftRequest>),
-    /// Change of the membership.
+    /// A membership change.
+    // RENAME Change=ChangeMembership
     Change(Change),
-    /// Range request.
+    /// A linearizable or serializable read.
     Range { request: pb::RangeRequest, serializable: bool },
-    /// Renewal of a lease.
+    /// A renewal of the lease with this ID.
     KeepAlive(i64),
 }
 
-/// Request in transit to a node.
+/// A request in transit to a node.
 #[derive(Clone, Debug)]
+// RENAME Request=ClientRequest
 pub(crate) struct Request {
     pub(crate) op: OpId,
     pub(crate) operation: Operation,
     /// Whether another node has forwarded the request.
-    pub(crate) forwarded: bool,
+    pub(crate) is_forwarded: bool,
 }
 
-/// Reply to a request.
+/// A member's reply to a client request.
 #[derive(Clone, Debug)]
+// RENAME Reply=ClientReply
 pub(crate) enum Reply {
     /// The entry was applied.
     Applied(Result<mainstay_apply::Reply, ApplyError>),
     /// A range was read.
     Range(Result<RangeReply, ReadError>),
     /// The lease was renewed for this many seconds.
-    Alive(i64),
+    LeaseRenewed(i64),
     /// There is no such lease.
     LeaseNotFound,
     /// The request has no effect, and never will.
@@ -52,16 +55,17 @@ pub(crate) enum Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadError {
     Compacted,
+    // RENAME Future=FutureRevision
     Future,
 }
 
-/// Operation without a reply yet.
+/// An operation that has neither received a reply nor timed out.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingOperation {
     pub(crate) operation: Operation,
     pub(crate) node: MemberId,
     pub(crate) client: Option<usize>,
-    pub(crate) invoked: Time,
-    /// Highest revision in any reply at the start of this operation.
+    pub(crate) invoked_at: Time,
+    /// Highest revision that any client had seen when this operation started.
     pub(crate) revision_min: i64,
 }

@@ -15,60 +15,67 @@ pub(crate) const MS: Time = 1_000;
 /// One second.
 pub(crate) const SECOND: Time = 1_000 * MS;
 
-/// Kind of a fault, apart from the stall of a thread. `faults.rs` injects each.
+/// The kinds of faults that `faults.rs` injects. Thread stalls are scheduled separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     Kill,
     PowerOff,
-    /// The power fails at one of the next steps of the disk.
+    /// The power fails during one of the next disk operations.
     PowerCut,
     PowerOffEverywhere,
     Pause,
     Isolate,
-    OneWay,
+    OneWayPartition,
     Split,
     SlowLinks,
     SlowDisk,
     FailSync,
     FillDisk,
     FillAllDisks,
-    /// A bit of the log or of a `.snap` file flips, or the log loses its end.
+    /// Flips a bit in a WAL or `.snap` file, or destroys the end of the log.
     FlipBit,
     FlipMeta,
     FlipRow,
+    // RENAME Transfer=TransferLeader
     Transfer,
     Figure8,
     ShiftClocks,
-    /// The rows of the membership become as etcd 3.5 or a restore leaves them.
-    OutdateRows,
+    /// Makes the membership rows stale, as etcd 3.5 or a restore leaves them.
+    StaleMemberRows,
 }
 
-/// Parameters of one run.
+/// The cluster configuration, workload and fault mix of one run.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct RunPlan {
     /// Number of initial members.
     pub(crate) initial_members: usize,
-    /// Interval of raft's ticks.
+    /// Interval between Raft ticks.
+    // RENAME tick=tick_interval
     pub(crate) tick: Time,
     /// Election timeout in ticks.
     pub(crate) election_ticks: u32,
     /// Messages lost, per thousand.
-    pub(crate) loss: u64,
+    pub(crate) loss_per_mille: u64,
     /// Messages delivered twice, per thousand.
-    pub(crate) duplicates: u64,
+    pub(crate) duplicates_per_mille: u64,
     /// Messages with a much longer delay than usual, per thousand.
-    pub(crate) stragglers: u64,
-    /// Maximum delay of a usual message.
+    pub(crate) stragglers_per_mille: u64,
+    /// Maximum network delay of a normal message.
+    // RENAME delay=message_delay_max
     pub(crate) delay: Time,
-    /// Maximum duration of a usual sync.
+    /// Maximum duration of a normal WAL sync.
+    // RENAME sync=sync_time_max
     pub(crate) sync: Time,
-    /// Maximum usual time between commit and apply.
+    /// Maximum delay between committing and applying an entry, in the absence of stalls.
+    // RENAME apply=apply_delay_max
     pub(crate) apply: Time,
-    /// Maximum time between commits of the db.
+    /// Interval between database commits.
+    // RENAME commit=db_commit_interval
     pub(crate) commit: Time,
-    /// Maximum interval between two rounds. Far above the real one, because clients are slow here.
+    /// Maximum interval between replication rounds. It is much longer than in production, because
+    /// simulated clients are slow.
     pub(crate) round_interval: Time,
-    /// Limits of the queues, most of them so small that they are reached.
+    /// Queue limits, most of which are small enough to be reached.
     pub(crate) limits: ByteLimits,
     pub(crate) snapshot_count: u64,
     pub(crate) catchup_entries: u64,
@@ -76,65 +83,73 @@ pub(crate) struct Plan {
     pub(crate) max_snapshots: usize,
     pub(crate) max_wals: usize,
     pub(crate) pre_vote: bool,
+    // RENAME clients=client_count
     pub(crate) clients: usize,
     /// Maximum pause of a client between two operations.
     pub(crate) client_pause_max: Time,
+    // RENAME keys=key_count
     pub(crate) keys: u64,
+    // RENAME watchers=watcher_count
     pub(crate) watchers: usize,
     /// Maximum time to live of a lease, in seconds.
     pub(crate) lease_ttl_max: u64,
-    /// Clients that keep a lease alive.
+    /// Number of clients that keep a lease alive.
+    // RENAME lease_holders=lease_holder_count
     pub(crate) lease_holders: usize,
-    /// Whether leaders write checkpoints of leases.
+    /// Whether leaders write lease checkpoints.
+    // RENAME checkpoints=has_lease_checkpoints
     pub(crate) checkpoints: bool,
-    /// Whether authentication is turned on. A user who is not root then renews the leases.
+    /// Whether authentication is enabled. Leases are then renewed by a non-root user.
+    // RENAME auth=has_auth
     pub(crate) auth: bool,
-    /// Average time between faults.
-    pub(crate) fault_every: Time,
+    /// Minimum time between two faults. The maximum is twice as long.
+    pub(crate) fault_interval: Time,
     /// Faults of this run. A fault that is listed twice is twice as likely.
     pub(crate) faults: Vec<Fault>,
-    /// Average time between two stalls of threads.
-    pub(crate) stall_every: Time,
+    /// Minimum time between two thread stalls. The maximum is twice as long.
+    pub(crate) stall_interval: Time,
     /// Maximum duration of a stall.
     pub(crate) stall_max: Time,
-    /// Parts whose threads may stall; none in some runs.
+    /// The parts whose threads may stall. Empty in some runs.
     pub(crate) stalling_parts: Vec<PartName>,
-    /// Probability that a new leader is isolated or killed soon: one in this number.
+    /// One in this many new leaders is isolated right after its election, and as many are killed.
     pub(crate) new_leader_fault_one_in: u64,
-    /// Maximum bytes of entries in a message.
+    /// Maximum size of the entries in one Raft message.
     pub(crate) message_bytes: u64,
-    /// Maximum time between two changes of the membership; `None` without changes.
-    pub(crate) change_every: Option<Time>,
-    /// Number of voters below which the operator removes none.
+    /// Maximum time between two membership changes, or `None` if the membership is fixed.
+    pub(crate) change_interval: Option<Time>,
+    /// The operator does not shrink the cluster below this number of voters.
     pub(crate) voters_min: usize,
     /// Number of voters beyond which the operator only adds learners.
     pub(crate) voters_max: usize,
-    /// Whether the cluster has the version 3.5, whose rows of members may be outdated.
+    /// Whether the cluster version is 3.5, in which case member rows may be stale.
     pub(crate) is_version_3_5: bool,
-    /// Whether the faults end with an election during which every sync outlasts the timeout.
+    /// Whether the last fault is an election in which every sync exceeds the election timeout.
     pub(crate) has_slow_election: bool,
-    /// Time of the last fault.
+    /// Time at which fault injection stops.
+    // RENAME end=faults_end_time
     pub(crate) end: Time,
 }
 
-impl Plan {
-    pub(crate) fn draw(rng: &mut SimRng, minutes: u64) -> Plan {
-        let tick = pick(rng, &[100 * MS, 100 * MS, 250 * MS]);
-        let calm = rng.one_in(3);
-        let loss = if calm { 0 } else { pick(rng, &[2, 10, 50, 150]) };
+impl RunPlan {
+    pub(crate) fn draw(rng: &mut SimRng, minutes: u64) -> RunPlan {
+        let tick_interval = pick(rng, &[100 * MS, 100 * MS, 250 * MS]);
+        let has_good_network = rng.one_in(3);
+        let loss_per_mille = if has_good_network { 0 } else { pick(rng, &[2, 10, 50, 150]) };
         let is_small = rng.one_in(3);
-        let changes = rng.one_in(2) || is_small && !rng.one_in(3);
+        let has_membership_changes = rng.one_in(2) || is_small && !rng.one_in(3);
         let is_version_3_5 = rng.one_in(8);
         let pre_vote = !rng.one_in(5);
         // Without pre-vote, a slow voter prevents elections (docs/design/elections.md).
         let has_slow_election = pre_vote && rng.one_in(4);
-        Plan {
+
+        RunPlan {
             initial_members: pick(rng, if is_small { &[1, 1, 2, 3] } else { &[3, 3, 3, 5] }),
-            tick,
+            tick: tick_interval,
             election_ticks: pick(rng, &[4, 10, 10]),
-            loss,
-            duplicates: if calm { 0 } else { rng.below(30) },
-            stragglers: if calm { 2 } else { rng.below(60) },
+            loss_per_mille,
+            duplicates_per_mille: if has_good_network { 0 } else { rng.below(30) },
+            stragglers_per_mille: if has_good_network { 2 } else { rng.below(60) },
             delay: pick(rng, &[2 * MS, 5 * MS, 30 * MS]),
             sync: pick(rng, &[MS, 4 * MS, 20 * MS]),
             apply: pick(rng, &[MS / 2, MS, 20 * MS]),
@@ -151,19 +166,23 @@ impl Plan {
             client_pause_max: pick(rng, &[2, 4]) * SECOND,
             keys: pick(rng, &[2, 6, 20]),
             watchers: 1 + rng.below(3) as usize,
-            fault_every: pick(rng, &[8, 15, 30]) * SECOND,
+            fault_interval: pick(rng, &[8, 15, 30]) * SECOND,
             new_leader_fault_one_in: pick(rng, &[20, 8, 2]),
             message_bytes: pick(rng, &[1 << 20, 1 << 20, 16]),
-            change_every: changes.then(|| pick(rng, &[4, 20]) * SECOND),
+            change_interval: if has_membership_changes {
+                Some(pick(rng, &[4, 20]) * SECOND)
+            } else {
+                None
+            },
             voters_min: if is_small { 1 } else { 3 },
             voters_max: if is_small { pick(rng, &[1, 2, 4]) } else { 6 },
             lease_ttl_max: pick(rng, &[5, 30]),
             lease_holders: rng.below(3) as usize,
-            // A cluster of 3.5 stores no checkpoints.
+            // A 3.5 cluster does not persist lease checkpoints.
             checkpoints: !is_version_3_5 && rng.one_in(4),
             auth: rng.one_in(3),
             faults: draw_faults(rng, is_small, is_version_3_5),
-            stall_every: pick(rng, &[3, 10, 30]) * SECOND,
+            stall_interval: pick(rng, &[3, 10, 30]) * SECOND,
             stall_max: pick(rng, &[2, 20, 150]) * SECOND,
             stalling_parts: draw_stalling_parts(rng),
             is_version_3_5,
@@ -177,25 +196,29 @@ impl Plan {
     }
 }
 
-/// Returns one of `choices`, which must not be empty.
+/// Returns a random element of `choices`, which must not be empty.
 pub(crate) fn pick<T: Copy>(rng: &mut SimRng, choices: &[T]) -> T {
     choices[rng.below(choices.len() as u64) as usize]
 }
 
-/// Returns limits for a few entries, for dozens, or the real ones.
+/// Draws each queue limit so that it fits a few entries, fits dozens, or has its default value.
 fn draw_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
-    let real = ByteLimits::default();
-    // A follower whose log has a full queue is silent until its sync ends, as etcd is in every sync.
-    // If all syncs are slow, each leader then loses its quorum.
-    let backlog =
-        if has_slow_election { real.backlog } else { pick(rng, &[1_000, 6_000, real.backlog]) };
+    let defaults = ByteLimits::default();
+    // A follower with a full log queue is silent until its sync finishes, as etcd is during every
+    // sync. If all syncs are slow, a small backlog limit would cost every leader its quorum.
+    let backlog = if has_slow_election {
+        defaults.backlog
+    } else {
+        pick(rng, &[1_000, 6_000, defaults.backlog])
+    };
+
     ByteLimits {
-        proposals: pick(rng, &[400, 2_000, real.proposals]),
+        proposals: pick(rng, &[400, 2_000, defaults.proposals]),
         backlog,
-        catchup: pick(rng, &[1_000, 6_000, real.catchup]),
-        overlay: pick(rng, &[1_000, 6_000, real.overlay]),
-        snapshot: pick(rng, &[6_000, real.snapshot, real.snapshot]),
-        ..real
+        catchup: pick(rng, &[1_000, 6_000, defaults.catchup]),
+        overlay: pick(rng, &[1_000, 6_000, defaults.overlay]),
+        snapshot: pick(rng, &[6_000, defaults.snapshot, defaults.snapshot]),
+        ..defaults
     }
 }
 
@@ -203,21 +226,25 @@ fn draw_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
 /// so runs without them reach other states (Groce and others, "Swarm testing", 2012).
 fn draw_faults(rng: &mut SimRng, is_small: bool, is_version_3_5: bool) -> Vec<Fault> {
     use Fault::*;
-    let common = [Kill, PowerOff, PowerCut, Pause, Isolate, Transfer];
-    let rare = [OneWay, Split, SlowLinks, SlowDisk, FailSync, FillDisk, FlipBit, Figure8];
-    let rarest = [ShiftClocks, FlipMeta, FlipRow, PowerOffEverywhere, FillAllDisks, OutdateRows];
-    let has_all = rng.one_in(2);
+    let common_faults = [Kill, PowerOff, PowerCut, Pause, Isolate, Transfer];
+    let rare_faults =
+        [OneWayPartition, Split, SlowLinks, SlowDisk, FailSync, FillDisk, FlipBit, Figure8];
+    let rarest_faults =
+        [ShiftClocks, FlipMeta, FlipRow, PowerOffEverywhere, FillAllDisks, StaleMemberRows];
+
+    let includes_all = rng.one_in(2);
     let mut faults = Vec::new();
-    for fault in common.into_iter().chain(rare).chain(rarest) {
-        let fits = match fault {
-            // A damaged member is replaced, for which the others must be a quorum.
+    for fault in common_faults.into_iter().chain(rare_faults).chain(rarest_faults) {
+        let is_applicable = match fault {
+            // Replacing a damaged member requires the others to form a quorum.
             FlipRow => !is_small,
-            // Only the log and the `.snap` files know the members of such a cluster.
+            // In a 3.5 cluster, only the WAL and the `.snap` files have the correct membership.
             FlipBit => !is_version_3_5,
             _ => true,
         };
-        if (has_all || rng.one_in(2)) && fits {
-            faults.extend(std::iter::repeat_n(fault, if common.contains(&fault) { 2 } else { 1 }));
+        if (includes_all || rng.one_in(2)) && is_applicable {
+            let weight = if common_faults.contains(&fault) { 2 } else { 1 };
+            faults.extend(std::iter::repeat_n(fault, weight));
         }
     }
     faults
@@ -227,7 +254,7 @@ fn draw_faults(rng: &mut SimRng, is_small: bool, is_version_3_5: bool) -> Vec<Fa
 /// other parts depend on it.
 fn draw_stalling_parts(rng: &mut SimRng) -> Vec<PartName> {
     use PartName::*;
-    let all = [
+    let all_parts = [
         Apply,
         Apply,
         Apply,
@@ -241,14 +268,16 @@ fn draw_stalling_parts(rng: &mut SimRng) -> Vec<PartName> {
         CompactHash,
         Index,
     ];
+
     match rng.below(5) {
         0 => Vec::new(),
-        1 | 2 => all.to_vec(),
-        _ => all.into_iter().filter(|_| rng.one_in(2)).collect(),
+        1 | 2 => all_parts.to_vec(),
+        _ => all_parts.into_iter().filter(|_| rng.one_in(2)).collect(),
     }
 }
 
-/// Returns an initial member, as the first configuration describes it.
+/// Returns a voting member with this ID and a peer URL derived from it.
+// RENAME member=new_member
 pub(crate) fn member(id: MemberId) -> Member {
     Member { id, peer_urls: vec![format!("http://n{id}:2380")], ..Member::default() }
 }

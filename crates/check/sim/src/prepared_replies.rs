@@ -1,4 +1,4 @@
-//! The transport of a member that starts after it has lost the end of its log.
+//! The transport that a member uses at startup after it has lost the end of its log.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use mainstay_raft::Message;
 use mainstay_types::MemberId;
 use parking_lot::Mutex;
 
-/// Transport of a starting member, which only returns prepared replies.
+/// A transport that sends nothing and responds to term queries with prepared reports.
 #[derive(Default)]
 pub(crate) struct PreparedReplies {
     pub(crate) reports: BTreeMap<MemberId, TermReport>,
-    /// Members that were asked last.
-    pub(crate) asked: Mutex<Vec<MemberId>>,
+    /// The peers that the most recent term query was addressed to.
+    pub(crate) queried_peers: Mutex<Vec<MemberId>>,
 }
 
 impl Transport for PreparedReplies {
@@ -29,14 +29,14 @@ impl Transport for PreparedReplies {
         None
     }
 
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
-        NoPeers.call(to, call)
+    fn call(&self, peer: MemberId, call: PeerCall) -> PendingAnswer {
+        NoPeers.call(peer, call)
     }
 
-    fn query_terms(&self, ask: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
-        let none = || FetchError::NotYet("it is not there".to_owned());
-        *self.asked.lock() = ask.others.iter().map(|(id, _)| *id).collect();
-        let answer = |id| self.reports.get(id).cloned().ok_or_else(none);
-        ask.others.iter().map(|(id, _)| (*id, answer(id))).collect()
+    fn query_terms(&self, query: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
+        let unavailable_error = || FetchError::NotYet("it is not there".to_owned());
+        *self.queried_peers.lock() = query.others.iter().map(|(id, _)| *id).collect();
+        let report_from = |id| self.reports.get(id).cloned().ok_or_else(unavailable_error);
+        query.others.iter().map(|(id, _)| (*id, report_from(id))).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Queue of events in simulated time.
+//! The queue of future events, ordered by simulated time.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -9,83 +9,87 @@ use crate::node::NodeEvent;
 use crate::ops::{OpId, Reply};
 use crate::plan::Time;
 
-/// Event of the simulation.
+/// Addresses an event to whichever process is running on a node. Real incarnations start at 1.
+pub(crate) const ANY_INCARNATION: u32 = 0;
+
+/// Something that happens at one instant of simulated time.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// Event for a node. `incarnation` is the number of the process that may handle it, or 0 for
-    /// any.
-    Node { id: MemberId, incarnation: u32, what: NodeEvent },
-    /// Start of a node's machine.
+    /// An event for the process with this incarnation number, or for [`ANY_INCARNATION`].
+    Node { id: MemberId, incarnation: u32, event: NodeEvent },
+    /// Starts the member on this node.
     Boot(MemberId),
-    /// End of a node's pause.
+    /// Resumes a paused node.
     Resume(MemberId),
-    /// End of a node's process, with `power` by a power failure.
-    Kill { id: MemberId, power: bool },
-    /// Requests to a node whose pause will soon end.
-    AskPaused(MemberId),
-    /// Reply to a client.
-    Answer { op: OpId, from: MemberId, reply: Box<Reply> },
-    /// Next action of a client.
+    /// Kills a node's process, by a power failure if `is_power_loss` is set.
+    Kill { id: MemberId, is_power_loss: bool },
+    /// Sends requests to a paused node that is about to resume.
+    SendToPaused(MemberId),
+    /// Delivers a reply to a client.
+    Reply { op: OpId, from: MemberId, reply: Box<Reply> },
+    /// The client with this index sends its next request.
     Client(usize),
-    /// Timeout of a client's request.
+    /// A client's request times out.
     Timeout(OpId),
-    /// Read of a client's watch stream.
+    /// The watcher with this index reads from its stream.
     Watcher(usize),
-    /// Injection of a fault.
+    /// Injects a random fault.
     Fault,
-    /// Isolation of a member whose applier is stalled, and a further change of a new learner.
-    LeaveBehind { stalled: MemberId, learner: MemberId },
-    /// Isolation of a member for up to 20 s.
+    /// Isolates a member whose applier is stalled, and promotes or removes a new learner.
+    IsolateStalled { stalled_id: MemberId, learner: MemberId },
+    /// Isolates a member for up to 20 s.
     Isolate(MemberId),
-    /// Stall of threads.
+    /// Stalls threads of a random member.
     Stall,
-    /// Next action of a client that keeps a lease alive.
+    /// The lease holder with this index renews its lease.
     LeaseHolder(usize),
-    /// Repair of a fault.
+    /// Undoes an earlier fault.
     Repair(crate::faults::Repair),
-    /// Next action of the operator.
+    /// The operator requests the next membership change.
     Operator,
-    /// End of a phase in the scenario of figure 8.
+    /// A phase of the figure 8 scenario times out.
+    // RENAME Figure8=Figure8Timeout
     Figure8(u64),
-    /// Comparison of this member's hash with others.
+    /// Compares this member's hash with a peer's.
+    // RENAME Compare=CorruptionCheck
     Compare(MemberId),
 }
 
 #[derive(Debug)]
-struct Scheduled {
-    at: Time,
-    number: u64,
+struct ScheduledEvent {
+    due_time: Time,
+    sequence: u64,
     event: Event,
 }
 
-impl PartialEq for Scheduled {
+impl PartialEq for ScheduledEvent {
     fn eq(&self, other: &Self) -> bool {
-        self.number == other.number
+        self.sequence == other.sequence
     }
 }
 
-impl Eq for Scheduled {}
+impl Eq for ScheduledEvent {}
 
-impl PartialOrd for Scheduled {
+impl PartialOrd for ScheduledEvent {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Scheduled {
+impl Ord for ScheduledEvent {
     /// A `BinaryHeap` returns the greatest event, so the earliest counts as greatest. For equal
     /// times, the first scheduled event comes first.
     fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.number).cmp(&(self.at, self.number))
+        (other.due_time, other.sequence).cmp(&(self.due_time, self.sequence))
     }
 }
 
-/// Queue of events, and the current time.
+/// The event queue, which also keeps the current simulated time.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
     now: Time,
-    numbers: u64,
-    queue: BinaryHeap<Scheduled>,
+    last_sequence: u64,
+    queue: BinaryHeap<ScheduledEvent>,
 }
 
 impl Schedule {
@@ -93,16 +97,18 @@ impl Schedule {
         self.now
     }
 
+    // RENAME after=push_after
     pub(crate) fn after(&mut self, delay: Time, event: Event) {
-        self.numbers += 1;
-        let at = self.now + delay;
-        self.queue.push(Scheduled { at, number: self.numbers, event });
+        self.last_sequence += 1;
+        let due_time = self.now + delay;
+        self.queue.push(ScheduledEvent { due_time, sequence: self.last_sequence, event });
     }
 
-    /// Returns the next event, and advances the time to it.
+    /// Removes the earliest event and advances the simulated time to it.
+    // RENAME next=pop_next
     pub(crate) fn next(&mut self) -> Option<Event> {
-        let next = self.queue.pop()?;
-        self.now = next.at;
-        Some(next.event)
+        let entry = self.queue.pop()?;
+        self.now = entry.due_time;
+        Some(entry.event)
     }
 }

@@ -3,54 +3,57 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Counters by name.
+/// Named counters that record what happened in one or more simulation runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
+pub struct SimStats {
     counts: BTreeMap<&'static str, u64>,
-    /// Number of events.
+    /// Total number of events handled, messages sent and entries applied.
     pub events: u64,
     /// Simulated time in microseconds.
+    // RENAME time=simulated_micros
     pub time: u64,
 }
 
-impl Stats {
-    /// Adds one to a counter.
-    pub fn count(&mut self, what: &'static str) {
-        self.add(what, 1);
+impl SimStats {
+    /// Adds one to the named counter.
+    // RENAME count=increment
+    pub fn count(&mut self, name: &'static str) {
+        self.add(name, 1);
     }
 
-    /// Adds `n` to a counter.
-    pub fn add(&mut self, what: &'static str, n: u64) {
-        *self.counts.entry(what).or_default() += n;
+    /// Adds `amount` to the named counter, creating it if necessary.
+    pub fn add(&mut self, name: &'static str, amount: u64) {
+        *self.counts.entry(name).or_default() += amount;
     }
 
-    /// Returns a counter.
-    pub fn of(&self, what: &str) -> u64 {
-        self.counts.get(what).copied().unwrap_or_default()
+    /// Returns the value of the named counter, or 0 if it does not exist.
+    pub fn get(&self, name: &str) -> u64 {
+        self.counts.get(name).copied().unwrap_or_default()
     }
 
     /// Returns the sum of all counters whose names begin with `prefix`.
+    // RENAME sum=sum_with_prefix
     pub fn sum(&self, prefix: &str) -> u64 {
-        let all = self.counts.iter().filter(|(name, _)| name.starts_with(prefix));
-        all.map(|(_, n)| n).sum()
+        let matching_counters = self.counts.iter().filter(|(name, _)| name.starts_with(prefix));
+        matching_counters.map(|(_, amount)| amount).sum()
     }
 
     /// Adds the counters of another run.
-    pub fn merge(&mut self, other: &Stats) {
-        for (name, n) in &other.counts {
-            self.add(name, *n);
+    pub fn merge(&mut self, other: &SimStats) {
+        for (name, amount) in &other.counts {
+            self.add(name, *amount);
         }
         self.events += other.events;
         self.time += other.time;
     }
 }
 
-impl fmt::Display for Stats {
+impl fmt::Display for SimStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "simulated minutes: {}", self.time / 60_000_000)?;
         writeln!(f, "events: {}", self.events)?;
-        for (name, n) in &self.counts {
-            writeln!(f, "{name}: {n}")?;
+        for (name, amount) in &self.counts {
+            writeln!(f, "{name}: {amount}")?;
         }
         Ok(())
     }

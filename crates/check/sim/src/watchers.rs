@@ -1,4 +1,4 @@
-//! Simulated clients that watch keys through any member, and request progress.
+//! Simulated clients that watch keys through any member and request progress notifications.
 
 use mainstay_env::Rng as _;
 use mainstay_member_runtime::simulation::PartName;
@@ -7,127 +7,145 @@ use mainstay_watch::{Body, Create, Filters};
 
 use crate::checkers::progress::ProgressChecker;
 use crate::checkers::watch::{StreamState, WatchChecker};
-use crate::client_state::Watcher;
+use crate::client_state::{WatchConnection, Watcher};
 use crate::node::NodeEvent;
 use crate::plan::{MS, SECOND};
-use crate::schedule::Event;
+use crate::schedule::{ANY_INCARNATION, Event};
 use crate::world::World;
 
 impl World {
     pub(crate) fn start_watchers(&mut self) {
-        for n in 0..self.ctx.plan.watchers {
-            let is_quiet = self.ctx.rng.one_in(4);
-            let range = match n {
-                _ if is_quiet => KeyRange::single("quiet".into()),
+        for index in 0..self.ctx.plan.watchers {
+            let watches_idle_key = self.ctx.rng.one_in(4);
+            let range = match index {
+                _ if watches_idle_key => KeyRange::single("quiet".into()),
                 0 => KeyRange::from_wire("\0".into(), "\0".into()),
                 1 => KeyRange::from_wire("k00".into(), "k04".into()),
                 _ => KeyRange::single("k01".into()),
             };
+
             let prev_kv = self.ctx.rng.one_in(2);
             let checker = WatchChecker { range, prev_kv, next: 0, events: 0 };
             self.watchers.push(Watcher {
                 checker,
-                at: None,
-                progress: is_quiet.then(ProgressChecker::default),
+                connection: None,
+                progress: watches_idle_key.then(ProgressChecker::default),
             });
-            self.ctx.schedule.after(2 * SECOND, Event::Watcher(n));
+            self.ctx.schedule.after(2 * SECOND, Event::Watcher(index));
         }
     }
 
-    pub(crate) fn run_watcher(&mut self, n: usize) {
-        let longest = if self.faults_ended || self.watchers[n].progress.is_some() {
+    /// Checks the responses that a watcher has received, or reconnects it if it has no stream.
+    pub(crate) fn run_watcher(&mut self, index: usize) {
+        let max_delay = if self.is_recovering || self.watchers[index].progress.is_some() {
             SECOND / 2
         } else {
             2 * SECOND
         };
-        let delay = 20 * MS + self.ctx.rng.below(longest);
-        self.ctx.schedule.after(delay, Event::Watcher(n));
-        let watcher = &mut self.watchers[n];
-        let Some((id, number, stream)) = watcher.at else { return self.watch_somewhere(n) };
-        let node = self.nodes.get_mut(&id);
-        let incarnation = node.and_then(|node| {
-            let paused = node.faults.paused;
-            node.running
-                .as_mut()
-                .filter(|incarnation| incarnation.number == number)
-                .map(|incarnation| (incarnation, paused))
-        });
-        let Some((incarnation, paused)) = incarnation else {
-            watcher.at = None;
+        let delay = 20 * MS + self.ctx.rng.below(max_delay);
+        self.ctx.schedule.after(delay, Event::Watcher(index));
+
+        let watcher = &mut self.watchers[index];
+        let Some(WatchConnection { node_id, incarnation, stream }) = watcher.connection else {
+            return self.connect_watcher(index);
+        };
+        let node = self.nodes.get_mut(&node_id);
+        let is_paused = node.as_ref().is_some_and(|node| node.faults.is_paused);
+        let process = node.and_then(|node| node.running.as_mut());
+        let Some(process) = process.filter(|process| process.number == incarnation) else {
+            watcher.connection = None;
             return;
         };
-        if paused {
+        if is_paused {
             // Some clients give up on a paused member.
             if self.ctx.rng.one_in(10) {
-                self.ctx.log(|| format!("watcher {n} leaves {id}"));
-                // The simulator has no rule for stalled clients, which would free the stream's memory.
-                incarnation.watch_close(stream);
-                watcher.at = None;
+                self.ctx.log(|| format!("watcher {index} leaves {node_id}"));
+                // Close the stream to free its memory, because the simulator does not evict
+                // stalled clients.
+                process.close_watch(stream);
+                watcher.connection = None;
             }
             return;
         }
-        for response in incarnation.watch_take(&mut self.ctx, stream) {
-            self.ctx.log(|| format!("watcher {n} gets {response:?}"));
-            let goes = watcher.checker.check_response(&self.ctx.checkers.kv, id, &response);
+
+        for response in process.take_watch_responses(&mut self.ctx, stream) {
+            self.ctx.log(|| format!("watcher {index} gets {response:?}"));
+            let stream_state =
+                watcher.checker.check_response(&self.ctx.checkers.kv, node_id, &response);
             if let (Body::Progress, Some(progress)) = (&response.body, &mut watcher.progress) {
                 *progress = ProgressChecker::default();
             }
-            // Every revision that a client has seen is a floor for later linearizable reads.
-            self.ctx.checkers.acked = self.ctx.checkers.acked.max(response.revision);
-            if goes == StreamState::Ended {
+            // Later linearizable reads must return at least this revision.
+            self.ctx.checkers.max_seen_revision =
+                self.ctx.checkers.max_seen_revision.max(response.revision);
+            if stream_state == StreamState::Canceled {
                 self.ctx.stats.count("watchers overtaken by compactions");
-                incarnation.watch_close(stream);
-                watcher.at = None;
+                process.close_watch(stream);
+                watcher.connection = None;
                 return;
             }
         }
+
         if let Some(progress) = &mut watcher.progress {
-            let member = &incarnation.member;
-            progress.check_unanswered(member.handle.view().revision(), member.watched_revision());
-            if incarnation.watch_progress(&mut self.ctx, stream) {
-                progress.requested();
+            let member = &process.member;
+            progress.check_not_overdue(member.handle.view().revision(), member.watched_revision());
+            let is_sent = process.request_watch_progress(&mut self.ctx, stream);
+            if is_sent {
+                progress.record_request();
             }
         }
+
         match self.ctx.rng.below(if watcher.progress.is_some() { 400 } else { 40 }) {
-            0 | 1 => _ = incarnation.watch_progress(&mut self.ctx, stream),
-            // A new stream would hide that this one gets no events any more.
-            2 if !self.faults_ended => {
-                incarnation.watch_close(stream);
-                watcher.at = None;
+            0 | 1 => _ = process.request_watch_progress(&mut self.ctx, stream),
+            // Do not reconnect during recovery, because that would mask a stuck stream.
+            2 if !self.is_recovering => {
+                process.close_watch(stream);
+                watcher.connection = None;
             }
             _ => {}
         }
     }
 
-    fn watch_somewhere(&mut self, n: usize) {
-        let id = self.any_node();
+    /// Opens a watch stream on a random member, resuming at the watcher's next revision.
+    fn connect_watcher(&mut self, index: usize) {
+        let id = self.draw_node();
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         if node.faults.may_be_damaged {
             return;
         }
-        let Some(incarnation) = &mut node.running else { return };
-        let Watcher { checker, progress, .. } = &mut self.watchers[n];
+        let Some(process) = &mut node.running else { return };
+
+        let Watcher { checker, progress, .. } = &mut self.watchers[index];
         if let Some(progress) = progress {
-            // A watcher that starts in the member's future would get no progress notification.
-            (*progress, checker.next) = (ProgressChecker::default(), 0);
+            // Start at the current revision, because a watcher that is ahead of the member would
+            // get no progress notification.
+            checker.next = 0;
+            *progress = ProgressChecker::default();
             if self.ctx.plan.stalling_parts.contains(&PartName::Watch) && self.ctx.rng.one_in(2) {
                 let part = PartName::Watch;
-                let time = self.ctx.jittered(60 * SECOND);
-                self.ctx.at_node(0, id, 0, NodeEvent::Stall { part, time, is_slow: true });
+                let duration = self.ctx.jitter(60 * SECOND);
+                self.ctx.schedule_on_node(
+                    0,
+                    id,
+                    ANY_INCARNATION,
+                    NodeEvent::Stall { part, duration, is_slow: true },
+                );
             }
         }
+
         let create = Create {
             range: checker.range.clone(),
             start_revision: checker.next,
             filters: Filters::default(),
             prev_kv: checker.prev_kv,
-            progress_notify: n == 0 && progress.is_none(),
+            progress_notify: index == 0 && progress.is_none(),
             fragment: false,
             watch_id: 0,
         };
         self.ctx.stats.count("watches begun");
-        let number = incarnation.number;
-        let stream = incarnation.watch(&mut self.ctx, create);
-        self.watchers[n].at = Some((id, number, stream));
+        let incarnation = process.number;
+        let stream = process.watch(&mut self.ctx, create);
+        self.watchers[index].connection =
+            Some(WatchConnection { node_id: id, incarnation, stream });
     }
 }

@@ -1,5 +1,5 @@
-//! Model of the key space, independent of `mvcc` and `apply`. The model executes the committed
-//! entries once, and computes the correct reply to every request.
+//! A reference model of the key space, implemented independently of `mvcc` and `apply`. It executes
+//! each committed entry once and computes the correct reply to every request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,49 +16,53 @@ use pb::response_op::Response;
 
 use crate::ops::{OpId, PendingOperation, ReadError};
 
-/// Change of one key.
+/// A put or deletion of a single key.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Change {
+pub(crate) struct KeyChange {
     pub(crate) key: Bytes,
+    // RENAME deleted=is_delete
     pub(crate) deleted: bool,
-    /// Key-value after the change; for a deletion only key and revision.
+    /// The key-value after the change. For a deletion, only the key and revision are set.
     pub(crate) kv: KeyValue,
     /// Key-value before the change.
     pub(crate) prev: Option<KeyValue>,
 }
 
-/// Result of an entry.
-pub(crate) struct Done {
-    /// Id of the request; 0 if no client waits.
+/// The effects of an applied entry that the other checkers need to know.
+pub(crate) struct EntryEffects {
+    /// ID of the request, or 0 if no client is waiting for it.
     pub(crate) id: OpId,
-    /// Lease that the entry has revoked.
-    pub(crate) revoked: Option<i64>,
-    /// Checkpoints of leases in the entry.
+    /// The lease that the entry revoked, if any.
+    pub(crate) revoked_lease: Option<i64>,
+    /// The lease checkpoints that the entry contains.
     pub(crate) checkpoints: Vec<pb::LeaseCheckpoint>,
 }
 
-type Outcome = Result<Reply, ApplyError>;
+type ApplyResult = Result<Reply, ApplyError>;
 
-/// Key space with its history.
-pub(crate) struct Model {
+/// The expected state of the key space, including its full history.
+pub(crate) struct KvModel {
     revision: i64,
-    compacted: i64,
+    compact_revision: i64,
     /// All values of each key, by revision; `None` for a deletion.
     keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
-    /// Changes of each revision, from 2 on.
-    changes: Vec<Vec<Change>>,
+    /// The changes made by each revision, starting with revision 2.
+    changes: Vec<Vec<KeyChange>>,
+    /// The keys attached to each lease.
     leases: BTreeMap<i64, BTreeSet<Bytes>>,
+    /// Minimum TTL in seconds. Shorter grants are raised to it.
     pub(crate) lease_ttl_min: i64,
     /// Members with a NOSPACE alarm.
     alarms: BTreeSet<u64>,
-    outcomes: BTreeMap<OpId, Outcome>,
+    /// The expected result of each applied request, until its reply has been checked.
+    outcomes: BTreeMap<OpId, ApplyResult>,
 }
 
-impl Default for Model {
-    fn default() -> Model {
-        Model {
+impl Default for KvModel {
+    fn default() -> KvModel {
+        KvModel {
             revision: 1,
-            compacted: -1,
+            compact_revision: -1,
             keys: BTreeMap::new(),
             changes: Vec::new(),
             leases: BTreeMap::new(),
@@ -69,13 +73,13 @@ impl Default for Model {
     }
 }
 
-impl Model {
+impl KvModel {
     pub(crate) fn revision(&self) -> i64 {
         self.revision
     }
 
-    pub(crate) fn compacted(&self) -> i64 {
-        self.compacted
+    pub(crate) fn compact_revision(&self) -> i64 {
+        self.compact_revision
     }
 
     pub(crate) fn leases(&self) -> impl Iterator<Item = i64> {
@@ -87,25 +91,32 @@ impl Model {
         self.alarms.iter().copied()
     }
 
-    pub(crate) fn changes(&self, revision: i64) -> &[Change] {
+    pub(crate) fn changes(&self, revision: i64) -> &[KeyChange] {
         self.changes.get((revision - 2) as usize).map_or(&[], Vec::as_slice)
     }
 
-    /// Executes the next committed entry.
-    pub(crate) fn apply(&mut self, entry: &Entry) -> Option<Done> {
+    /// Executes the next committed entry. Returns `None` for an empty entry.
+    pub(crate) fn apply(&mut self, entry: &Entry) -> Option<EntryEffects> {
         if entry.kind != EntryKind::Normal {
-            let change = mainstay_raft::ConfChange::decode(&entry.data).expect("it was proposed");
-            return Some(Done { id: change.id, revoked: None, checkpoints: Vec::new() });
+            let change = mainstay_raft::ConfChange::decode(&entry.data)
+                .expect("committed entries are well-formed");
+            return Some(EntryEffects {
+                id: change.id,
+                revoked_lease: None,
+                checkpoints: Vec::new(),
+            });
         }
         if entry.data.is_empty() {
             return None;
         }
-        let request = pb::InternalRaftRequest::decode(entry.data.clone()).expect("it was proposed");
+
+        let request = pb::InternalRaftRequest::decode(entry.data.clone())
+            .expect("committed entries are well-formed");
         let id = request.id;
-        let mut txn = Txn { changes: Vec::new(), main: self.revision + 1 };
-        let mut revoked = None;
+        let mut txn = PendingRevision { changes: Vec::new(), revision: self.revision + 1 };
+        let mut revoked_lease = None;
         let outcome = if !self.alarms.is_empty() && needs_space(&request) {
-            // Simulated dbs never reach their quota.
+            // Simulated databases never reach their quota, so the alarm means a full disk.
             Err(ApplyError::DiskFull)
         } else if let Some(alarm) = request.alarm {
             match alarm.action() {
@@ -118,72 +129,84 @@ impl Model {
         } else if let Some(delete) = request.delete_range {
             Ok(Reply::DeleteRange(self.delete(&mut txn, &delete)))
         } else if let Some(request) = request.txn {
-            self.txn(&mut txn, &request).map(Reply::Txn)
+            self.execute_txn(&mut txn, &request).map(Reply::Txn)
         } else if let Some(request) = request.compaction {
             self.compact(request.revision).map(Reply::Compaction)
         } else if let Some(grant) = request.lease_grant {
             self.grant(grant).map(Reply::LeaseGrant)
         } else if let Some(revoke) = request.lease_revoke {
-            let done = self.revoke(&mut txn, revoke.id);
-            revoked = done.is_ok().then_some(revoke.id);
-            done.map(Reply::LeaseRevoke)
+            let result = self.revoke(&mut txn, revoke.id);
+            revoked_lease = result.is_ok().then_some(revoke.id);
+            result.map(Reply::LeaseRevoke)
         } else {
             Ok(Reply::Done)
         };
+
         if !txn.changes.is_empty() {
-            self.revision = txn.main;
+            self.revision = txn.revision;
             self.changes.push(txn.changes);
         }
+
         let outcome = outcome.map(|reply| with_header(reply, self.revision));
         self.outcomes.insert(id, outcome);
         let checkpoints = request.lease_checkpoint.unwrap_or_default().checkpoints;
-        Some(Done { id, revoked, checkpoints })
+        Some(EntryEffects { id, revoked_lease, checkpoints })
     }
 
-    fn put(&mut self, txn: &mut Txn, put: &pb::PutRequest) -> Result<pb::PutResponse, ApplyError> {
+    fn put(
+        &mut self,
+        txn: &mut PendingRevision,
+        put: &pb::PutRequest,
+    ) -> Result<pb::PutResponse, ApplyError> {
         if put.lease != 0 && !self.leases.contains_key(&put.lease) {
             return Err(ApplyError::LeaseNotFound);
         }
-        let prev = self.now(&put.key);
+
+        let prev = self.current_kv(&put.key);
         let kv = KeyValue {
             key: put.key.clone(),
-            create_revision: prev.as_ref().map_or(txn.main, |prev| prev.create_revision),
-            mod_revision: txn.main,
+            create_revision: prev.as_ref().map_or(txn.revision, |prev| prev.create_revision),
+            mod_revision: txn.revision,
             version: prev.as_ref().map_or(1, |prev| prev.version + 1),
             value: put.value.clone(),
             lease: put.lease,
         };
-        self.detach(prev.as_ref());
+
+        self.detach_from_lease(prev.as_ref());
         if let Some(keys) = self.leases.get_mut(&put.lease) {
             keys.insert(put.key.clone());
         }
+
         self.write(txn, put.key.clone(), Some(kv), prev.clone());
         Ok(pb::PutResponse { header: None, prev_kv: prev.filter(|_| put.prev_kv) })
     }
 
     fn delete(
         &mut self,
-        txn: &mut Txn,
+        txn: &mut PendingRevision,
         delete: &pb::DeleteRangeRequest,
     ) -> pb::DeleteRangeResponse {
         let range = KeyRange::from_wire(delete.key.clone(), delete.range_end.clone());
-        let found = self.range_at(&range, txn.main);
-        for kv in &found {
-            self.detach(Some(kv));
+        let deleted_kvs = self.range_at(&range, txn.revision);
+        for kv in &deleted_kvs {
+            self.detach_from_lease(Some(kv));
             self.write(txn, kv.key.clone(), None, Some(kv.clone()));
         }
-        let deleted = found.len() as i64;
-        let prev_kvs = if delete.prev_kv { found } else { Vec::new() };
-        pb::DeleteRangeResponse { header: None, deleted, prev_kvs }
+
+        let deleted_count = deleted_kvs.len() as i64;
+        let prev_kvs = if delete.prev_kv { deleted_kvs } else { Vec::new() };
+        pb::DeleteRangeResponse { header: None, deleted: deleted_count, prev_kvs }
     }
 
-    fn txn(
+    fn execute_txn(
         &mut self,
-        txn: &mut Txn,
+        txn: &mut PendingRevision,
         request: &pb::TxnRequest,
     ) -> Result<pb::TxnResponse, ApplyError> {
-        let succeeded = request.compare.iter().all(|compare| self.holds(compare));
+        let succeeded = request.compare.iter().all(|compare| self.evaluate_compare(compare));
         let actions = if succeeded { &request.success } else { &request.failure };
+
+        // Validate all puts first, so that a failed transaction changes nothing.
         for action in actions {
             if let Some(Action::RequestPut(put)) = &action.request
                 && put.lease != 0
@@ -192,14 +215,18 @@ impl Model {
                 return Err(ApplyError::LeaseNotFound);
             }
         }
+
         let mut responses = Vec::new();
         for action in actions {
-            let response = match action.request.as_ref().expect("clients send whole requests") {
+            let response = match action.request.as_ref().expect("every txn operation has a request")
+            {
                 Action::RequestPut(put) => Response::ResponsePut(self.put(txn, put)?),
                 Action::RequestDeleteRange(delete) => {
                     Response::ResponseDeleteRange(self.delete(txn, delete))
                 }
-                Action::RequestRange(range) => Response::ResponseRange(self.read(range, txn.main)),
+                Action::RequestRange(range) => {
+                    Response::ResponseRange(self.read(range, txn.revision))
+                }
                 Action::RequestTxn(_) => unreachable!("clients send no nested transactions"),
             };
             responses.push(pb::ResponseOp { response: Some(response) });
@@ -207,16 +234,20 @@ impl Model {
         Ok(pb::TxnResponse { header: None, succeeded, responses })
     }
 
-    fn holds(&self, compare: &pb::Compare) -> bool {
-        let kv = self.now(&compare.key);
-        let kv = kv.unwrap_or_default();
-        let order = match (compare.target(), compare.target_union.as_ref()) {
-            (CompareTarget::Version, Some(TargetUnion::Version(n))) => kv.version.cmp(n),
-            (CompareTarget::Create, Some(TargetUnion::CreateRevision(n))) => {
-                kv.create_revision.cmp(n)
+    fn evaluate_compare(&self, compare: &pb::Compare) -> bool {
+        let kv = self.current_kv(&compare.key).unwrap_or_default();
+        let ordering = match (compare.target(), compare.target_union.as_ref()) {
+            (CompareTarget::Version, Some(TargetUnion::Version(operand))) => {
+                kv.version.cmp(operand)
             }
-            (CompareTarget::Mod, Some(TargetUnion::ModRevision(n))) => kv.mod_revision.cmp(n),
+            (CompareTarget::Create, Some(TargetUnion::CreateRevision(operand))) => {
+                kv.create_revision.cmp(operand)
+            }
+            (CompareTarget::Mod, Some(TargetUnion::ModRevision(operand))) => {
+                kv.mod_revision.cmp(operand)
+            }
             (CompareTarget::Value, Some(TargetUnion::Value(value))) => {
+                // A value comparison on a missing key is always false.
                 if kv.version == 0 {
                     return false;
                 }
@@ -224,22 +255,24 @@ impl Model {
             }
             other => unreachable!("clients do not compare {other:?}"),
         };
+
         match compare.result() {
-            CompareResult::Equal => order.is_eq(),
-            CompareResult::NotEqual => order.is_ne(),
-            CompareResult::Less => order.is_lt(),
-            CompareResult::Greater => order.is_gt(),
+            CompareResult::Equal => ordering.is_eq(),
+            CompareResult::NotEqual => ordering.is_ne(),
+            CompareResult::Less => ordering.is_lt(),
+            CompareResult::Greater => ordering.is_gt(),
         }
     }
 
     fn compact(&mut self, revision: i64) -> Result<pb::CompactionResponse, ApplyError> {
-        if revision <= self.compacted {
+        if revision <= self.compact_revision {
             return Err(ApplyError::Compacted);
         }
         if revision > self.revision {
             return Err(ApplyError::FutureRevision);
         }
-        self.compacted = revision;
+
+        self.compact_revision = revision;
         Ok(pb::CompactionResponse { header: None })
     }
 
@@ -250,21 +283,26 @@ impl Model {
         if self.leases.contains_key(&grant.id) {
             return Err(ApplyError::LeaseExists);
         }
+
         self.leases.insert(grant.id, BTreeSet::new());
         let ttl = grant.ttl.max(self.lease_ttl_min);
         Ok(pb::LeaseGrantResponse { id: grant.id, ttl, ..Default::default() })
     }
 
-    fn revoke(&mut self, txn: &mut Txn, lease: i64) -> Result<pb::LeaseRevokeResponse, ApplyError> {
+    fn revoke(
+        &mut self,
+        txn: &mut PendingRevision,
+        lease: i64,
+    ) -> Result<pb::LeaseRevokeResponse, ApplyError> {
         let keys = self.leases.remove(&lease).ok_or(ApplyError::LeaseNotFound)?;
         for key in keys {
-            let prev = self.now(&key);
+            let prev = self.current_kv(&key);
             self.write(txn, key, None, prev);
         }
         Ok(pb::LeaseRevokeResponse { header: None })
     }
 
-    fn detach(&mut self, kv: Option<&KeyValue>) {
+    fn detach_from_lease(&mut self, kv: Option<&KeyValue>) {
         if let Some(kv) = kv
             && let Some(keys) = self.leases.get_mut(&kv.lease)
         {
@@ -272,43 +310,59 @@ impl Model {
         }
     }
 
-    fn write(&mut self, txn: &mut Txn, key: Bytes, kv: Option<KeyValue>, prev: Option<KeyValue>) {
-        self.keys.entry(key.clone()).or_default().push((txn.main, kv.clone()));
-        let deleted = kv.is_none();
-        let mod_revision = txn.main;
+    fn write(
+        &mut self,
+        txn: &mut PendingRevision,
+        key: Bytes,
+        kv: Option<KeyValue>,
+        prev: Option<KeyValue>,
+    ) {
+        self.keys.entry(key.clone()).or_default().push((txn.revision, kv.clone()));
+
+        let is_delete = kv.is_none();
+        let mod_revision = txn.revision;
         let kv = kv.unwrap_or_else(|| KeyValue {
             key: key.clone(),
             mod_revision,
             ..KeyValue::default()
         });
-        txn.changes.push(Change { key, deleted, kv, prev });
+        txn.changes.push(KeyChange { key, deleted: is_delete, kv, prev });
     }
 
-    fn now(&self, key: &Bytes) -> Option<KeyValue> {
-        self.keys.get(key)?.last()?.1.clone()
+    fn current_kv(&self, key: &Bytes) -> Option<KeyValue> {
+        let (_, kv) = self.keys.get(key)?.last()?;
+        kv.clone()
     }
 
     /// Returns the key-values of a range at a revision.
-    fn range_at(&self, range: &KeyRange, at: i64) -> Vec<KeyValue> {
-        let within = self.keys.range(range.start.clone()..).filter(|(key, _)| range.contains(key));
-        let state = |(_, pairs): (&Bytes, &Vec<(i64, Option<KeyValue>)>)| {
-            pairs.iter().rev().find(|(revision, _)| *revision <= at)?.1.clone()
-        };
-        within.filter_map(state).collect()
+    fn range_at(&self, range: &KeyRange, revision: i64) -> Vec<KeyValue> {
+        self.keys
+            .range(range.start.clone()..)
+            .filter(|(key, _)| range.contains(key))
+            .filter_map(|(_, versions)| {
+                let (_, kv) =
+                    versions.iter().rfind(|(mod_revision, _)| *mod_revision <= revision)?;
+                kv.clone()
+            })
+            .collect()
     }
 
-    fn read(&self, request: &pb::RangeRequest, at: i64) -> pb::RangeResponse {
+    fn read(&self, request: &pb::RangeRequest, revision: i64) -> pb::RangeResponse {
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
-        let mut kvs = self.range_at(&range, at);
+        let mut kvs = self.range_at(&range, revision);
         let count = kvs.len() as i64;
+
         let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
-        let more = kvs.len() > limit;
+        let has_more = kvs.len() > limit;
         kvs.truncate(limit);
         if request.keys_only {
-            // etcd 3.7 answers from its index, which has no leases.
-            kvs.iter_mut().for_each(|kv| (kv.value, kv.lease) = (Bytes::new(), 0));
+            // etcd 3.7 serves `keys_only` from its key index, which does not store leases.
+            for kv in &mut kvs {
+                kv.value = Bytes::new();
+                kv.lease = 0;
+            }
         }
-        pb::RangeResponse { header: None, kvs, more, count }
+        pb::RangeResponse { header: None, kvs, more: has_more, count }
     }
 
     /// Checks the reply to an applied request, and returns its revision.
@@ -316,12 +370,13 @@ impl Model {
         &mut self,
         id: OpId,
         op: &PendingOperation,
-        got: &Outcome,
+        actual: &ApplyResult,
     ) -> Option<i64> {
-        let known = self.outcomes.remove(&id).expect("an answered request was applied");
-        let got = got.clone().map(without_inner_headers);
-        assert_eq!(got, known, "{} answers request {id} otherwise than it must", op.node);
-        let revision = got.as_ref().ok().and_then(revision_of)?;
+        let expected = self.outcomes.remove(&id).expect("an acknowledged request was applied");
+        let actual = actual.clone().map(without_inner_headers);
+        assert_eq!(actual, expected, "{} answers request {id} otherwise than it must", op.node);
+
+        let revision = actual.as_ref().ok().and_then(reply_revision)?;
         assert!(
             revision >= op.revision_min,
             "request {id} is answered with revision {revision}; before it was asked, {} was seen",
@@ -333,72 +388,86 @@ impl Model {
     /// Checks the reply to a read, and returns its revision.
     pub(crate) fn check_range(
         &self,
-        from: MemberId,
+        member: MemberId,
         op: &PendingOperation,
         request: &pb::RangeRequest,
         serializable: bool,
-        got: &Result<RangeReply, ReadError>,
+        result: &Result<RangeReply, ReadError>,
     ) -> Option<i64> {
-        let got = match got {
-            Ok(got) => got,
+        let reply = match result {
+            Ok(reply) => reply,
             Err(ReadError::Compacted) => {
-                assert!(request.revision < self.compacted, "{from} takes a revision for compacted");
+                assert!(
+                    request.revision < self.compact_revision,
+                    "{member} takes a revision for compacted"
+                );
                 return None;
             }
             Err(ReadError::Future) => {
-                let known = request.revision <= op.revision_min;
-                assert!(serializable || !known, "{from} takes a revision for the future");
+                let is_known_revision = request.revision <= op.revision_min;
+                assert!(
+                    serializable || !is_known_revision,
+                    "{member} takes a revision for the future"
+                );
                 return None;
             }
         };
-        assert!(got.revision <= self.revision, "{from} answers from the future");
+
+        assert!(reply.revision <= self.revision, "{member} answers from the future");
         assert!(
-            serializable || got.revision >= op.revision_min,
-            "stale: {from} answers a linearizable read at {}; before it was asked, {} was seen",
-            got.revision,
+            serializable || reply.revision >= op.revision_min,
+            "stale: {member} answers a linearizable read at {}; before it was asked, {} was seen",
+            reply.revision,
             op.revision_min
         );
-        self.check_content(from, request, got);
-        Some(got.revision)
+        self.check_range_content(member, request, reply);
+        Some(reply.revision)
     }
 
-    /// Checks that a response has the pairs of the revision that it was read at.
-    pub(crate) fn check_content(
+    /// Checks that a range reply has exactly the key-values of the revision it was read at.
+    pub(crate) fn check_range_content(
         &self,
-        from: MemberId,
+        member: MemberId,
         request: &pb::RangeRequest,
-        got: &RangeReply,
+        reply: &RangeReply,
     ) {
-        let at = if request.revision > 0 { request.revision } else { got.revision };
-        let must = self.read(request, at);
-        let kvs: Vec<KeyValue> = got
+        let revision = if request.revision > 0 { request.revision } else { reply.revision };
+        let expected = self.read(request, revision);
+        let kvs: Vec<KeyValue> = reply
             .kvs
             .iter()
-            .map(|raw| KeyValue::decode(raw.clone()).expect("a stored pair"))
+            .map(|bytes| {
+                KeyValue::decode(bytes.clone()).expect("stored key-values are well-formed")
+            })
             .collect();
-        assert_eq!(kvs, must.kvs, "{from} answers a read at {at} otherwise than it must");
+
         assert_eq!(
-            (got.count, got.more),
-            (must.count, must.more),
-            "{from}: count of a read at {at}"
+            kvs, expected.kvs,
+            "{member} answers a read at {revision} otherwise than it must"
+        );
+        assert_eq!(
+            (reply.count, reply.more),
+            (expected.count, expected.more),
+            "{member}: count of a read at {revision}"
         );
     }
 }
 
-/// Changes of the request that is being executed.
-struct Txn {
-    main: i64,
-    changes: Vec<Change>,
+/// The revision that the current request will create if it changes any key.
+struct PendingRevision {
+    revision: i64,
+    changes: Vec<KeyChange>,
 }
 
-/// Returns whether the model computes the reply to a request.
-pub(crate) fn knows_reply(request: &pb::InternalRaftRequest) -> bool {
+/// Returns whether the model can predict the reply to this kind of request.
+pub(crate) fn predicts_reply(request: &pb::InternalRaftRequest) -> bool {
     let pb::InternalRaftRequest { put, delete_range, txn, compaction, .. } = request;
-    let of_keys = put.is_some() || delete_range.is_some() || txn.is_some() || compaction.is_some();
-    of_keys || request.lease_grant.is_some() || request.lease_revoke.is_some()
+    let is_kv_request =
+        put.is_some() || delete_range.is_some() || txn.is_some() || compaction.is_some();
+    is_kv_request || request.lease_grant.is_some() || request.lease_revoke.is_some()
 }
 
-/// Returns whether a NOSPACE alarm refuses the request (semantics 9.5).
+/// Returns whether the request is rejected while a NOSPACE alarm is active (semantics 9.5).
 fn needs_space(request: &pb::InternalRaftRequest) -> bool {
     let mut actions = request.txn.iter().flat_map(|txn| txn.success.iter().chain(&txn.failure));
     request.put.is_some()
@@ -409,24 +478,28 @@ fn needs_space(request: &pb::InternalRaftRequest) -> bool {
 fn with_header(reply: Reply, revision: i64) -> Reply {
     let header = Some(pb::ResponseHeader { revision, ..Default::default() });
     match reply {
-        Reply::Put(r) => Reply::Put(pb::PutResponse { header, ..r }),
-        Reply::DeleteRange(r) => Reply::DeleteRange(pb::DeleteRangeResponse { header, ..r }),
-        Reply::Txn(r) => Reply::Txn(pb::TxnResponse { header, ..r }),
+        Reply::Put(response) => Reply::Put(pb::PutResponse { header, ..response }),
+        Reply::DeleteRange(response) => {
+            Reply::DeleteRange(pb::DeleteRangeResponse { header, ..response })
+        }
+        Reply::Txn(response) => Reply::Txn(pb::TxnResponse { header, ..response }),
         Reply::Compaction(_) => Reply::Compaction(pb::CompactionResponse { header }),
-        Reply::LeaseGrant(r) => Reply::LeaseGrant(pb::LeaseGrantResponse { header, ..r }),
+        Reply::LeaseGrant(response) => {
+            Reply::LeaseGrant(pb::LeaseGrantResponse { header, ..response })
+        }
         Reply::LeaseRevoke(_) => Reply::LeaseRevoke(pb::LeaseRevokeResponse { header }),
         other => other,
     }
 }
 
-fn revision_of(reply: &Reply) -> Option<i64> {
+fn reply_revision(reply: &Reply) -> Option<i64> {
     let header = match reply {
-        Reply::Put(r) => &r.header,
-        Reply::DeleteRange(r) => &r.header,
-        Reply::Txn(r) => &r.header,
-        Reply::Compaction(r) => &r.header,
-        Reply::LeaseGrant(r) => &r.header,
-        Reply::LeaseRevoke(r) => &r.header,
+        Reply::Put(response) => &response.header,
+        Reply::DeleteRange(response) => &response.header,
+        Reply::Txn(response) => &response.header,
+        Reply::Compaction(response) => &response.header,
+        Reply::LeaseGrant(response) => &response.header,
+        Reply::LeaseRevoke(response) => &response.header,
         _ => return None,
     };
     header.as_ref().map(|header| header.revision)
@@ -437,10 +510,10 @@ fn without_inner_headers(mut reply: Reply) -> Reply {
     if let Reply::Txn(txn) = &mut reply {
         for response in &mut txn.responses {
             match &mut response.response {
-                Some(Response::ResponsePut(r)) => r.header = None,
-                Some(Response::ResponseDeleteRange(r)) => r.header = None,
-                Some(Response::ResponseRange(r)) => r.header = None,
-                Some(Response::ResponseTxn(r)) => r.header = None,
+                Some(Response::ResponsePut(response)) => response.header = None,
+                Some(Response::ResponseDeleteRange(response)) => response.header = None,
+                Some(Response::ResponseRange(response)) => response.header = None,
+                Some(Response::ResponseTxn(response)) => response.header = None,
                 None => {}
             }
         }

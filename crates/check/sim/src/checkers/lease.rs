@@ -1,5 +1,5 @@
-//! Checker for leases: none ends before its promised time, or while its leader could have renewed
-//! it, and all expire.
+//! Checks that no lease expires before its promised time, or while its leader could have renewed
+//! it. The recovery check in `world.rs` verifies that all leases expire eventually.
 
 use std::collections::BTreeMap;
 
@@ -9,40 +9,44 @@ use mainstay_types::Index;
 use crate::ops::{Operation, PendingOperation};
 use crate::plan::{MS, SECOND, Time};
 
+/// How long the holder of a lease may rely on it.
 #[derive(Debug)]
-struct Promise {
+struct LeasePromise {
     ttl: Time,
-    /// Time at which the client got the response to its grant.
+    /// Time at which the client received the response to its grant request.
     granted_at: Time,
-    until: Time,
+    valid_until: Time,
     /// Whether a client has requested the revocation.
+    // RENAME revoked=is_revoke_requested
     revoked: bool,
 }
 
-impl Promise {
-    /// Returns by how much the lease may end early. Clock rates differ by up to a twentieth.
+impl LeasePromise {
+    /// Returns how much too early the lease may expire, given that clocks drift by up to 5%.
     fn margin(&self) -> Time {
         self.ttl / 15 + 100 * MS
     }
 }
 
-/// Times to live that clients were promised.
+/// Tracks the lifetime that clients were promised for each lease.
 #[derive(Default)]
 pub(crate) struct LeaseChecker {
-    promises: BTreeMap<i64, Promise>,
+    promises: BTreeMap<i64, LeasePromise>,
     /// Leases whose checkpoint is shorter than their promise, with the commit index at that time.
     short_checkpoints: BTreeMap<i64, Index>,
-    /// Number of leases that have ended without a request.
+    /// Number of leases that expired, as opposed to being revoked by a client.
+    // RENAME expired=expired_count
     pub(crate) expired: u64,
 }
 
 impl LeaseChecker {
-    /// Records the request for a revocation. From now on the lease may end at any time.
-    pub(crate) fn revocation_requested(&mut self, lease: i64) {
-        let gone = Promise { ttl: 0, granted_at: 0, until: 0, revoked: true };
-        self.promises.entry(lease).or_insert(gone).revoked = true;
+    /// Records that a client requested a revocation, after which the lease may vanish at any time.
+    pub(crate) fn record_revoke_request(&mut self, lease: i64) {
+        let placeholder = LeasePromise { ttl: 0, granted_at: 0, valid_until: 0, revoked: true };
+        self.promises.entry(lease).or_insert(placeholder).revoked = true;
     }
 
+    /// Records the promise that a successful grant makes. Ignores all other replies.
     pub(crate) fn handle_reply(
         &mut self,
         op: &PendingOperation,
@@ -52,84 +56,94 @@ impl LeaseChecker {
         let Operation::Propose(request) = &op.operation else { return };
         if let (Some(grant), Ok(Reply::LeaseGrant(response))) = (&request.lease_grant, outcome) {
             let ttl = response.ttl as Time * SECOND;
-            let until = op.invoked + ttl;
-            self.promises.entry(grant.id).or_insert(Promise {
+            let valid_until = op.invoked_at + ttl;
+            self.promises.entry(grant.id).or_insert(LeasePromise {
                 ttl,
                 granted_at: now,
-                until,
+                valid_until,
                 revoked: false,
             });
         }
     }
 
-    /// Records a renewal. The lease must last for its whole time to live, counted from the client's
-    /// request.
-    pub(crate) fn renewed(&mut self, lease: i64, ttl: i64, invoked: Time) {
+    /// Records a renewal. The lease must last for its full TTL, counted from when the client sent
+    /// the request.
+    pub(crate) fn record_renewal(&mut self, lease: i64, ttl: i64, invoked_at: Time) {
         if let Some(promise) = self.promises.get_mut(&lease) {
             assert_eq!(promise.ttl, ttl as Time * SECOND, "lease {lease} changes its time to live");
-            promise.until = promise.until.max(invoked + promise.ttl);
+            promise.valid_until = promise.valid_until.max(invoked_at + promise.ttl);
         }
     }
 
-    /// Records that a renewal has reached the newest leader. If it came in time, the lease must
-    /// last for its time to live, even if a stalled thread keeps the leader from answering.
-    pub(crate) fn reached_leader(&mut self, lease: i64, now: Time) {
+    /// Records that a renewal reached the newest leader. If it arrived in time, the lease must last
+    /// for its full TTL, even if a stalled thread keeps the leader from responding.
+    pub(crate) fn record_renewal_at_leader(&mut self, lease: i64, now: Time) {
         if let Some(promise) = self.promises.get_mut(&lease)
-            && now + promise.margin() < promise.until
+            && now + promise.margin() < promise.valid_until
         {
-            promise.until = promise.until.max(now + promise.ttl);
+            promise.valid_until = promise.valid_until.max(now + promise.ttl);
         }
     }
 
-    /// Records that the newest leader has accepted no client from `since` until `now`. That time
-    /// must not count against a lease, because its holder may have found no other member either.
-    pub(crate) fn leader_was_closed(&mut self, since: Time, now: Time) {
+    /// Records that the newest leader accepted no clients from `start` until `now`. That time must
+    /// not count against a lease, because its holder may not have reached any other member either.
+    pub(crate) fn record_leader_unavailable(&mut self, start: Time, now: Time) {
         for promise in self.promises.values_mut() {
-            if since + promise.margin() < promise.until {
-                let extended = (promise.until + now - since).min(now + promise.ttl);
-                promise.until = promise.until.max(extended);
+            if start + promise.margin() < promise.valid_until {
+                let extended_expiry = (promise.valid_until + now - start).min(now + promise.ttl);
+                promise.valid_until = promise.valid_until.max(extended_expiry);
             }
         }
     }
 
-    /// Records an applied checkpoint, while the log is committed up to `commit`. A leader that was
-    /// elected now would apply that much, and count down from the last checkpoint.
-    pub(crate) fn checkpointed(&mut self, lease: i64, remaining: i64, now: Time, commit: Index) {
+    /// Records an applied checkpoint while the log is committed up to `commit`. A leader elected
+    /// now would apply all of those entries and count down from the last checkpoint among them.
+    pub(crate) fn record_checkpoint(
+        &mut self,
+        lease: i64,
+        remaining_secs: i64,
+        now: Time,
+        commit: Index,
+    ) {
         self.short_checkpoints.remove(&lease);
-        let Some(promise) = self.promises.get(&lease).filter(|_| remaining > 0) else { return };
-        if promise.until > now + remaining as Time * SECOND + promise.margin() {
+        let Some(promise) = self.promises.get(&lease).filter(|_| remaining_secs > 0) else {
+            return;
+        };
+        if promise.valid_until > now + remaining_secs as Time * SECOND + promise.margin() {
             self.short_checkpoints.insert(lease, commit);
         }
     }
 
-    /// Checks that every checkpoint that breaks a promise was cleared by an entry which was
-    /// committed before the promise.
-    pub(crate) fn applied(&self, index: Index) {
+    /// Checks, after the entry at `index`, that every checkpoint that would break a promise is
+    /// superseded by an entry that was already committed when the checkpoint was applied.
+    pub(crate) fn check_short_checkpoints(&self, index: Index) {
         for (lease, commit) in &self.short_checkpoints {
             assert!(index < *commit, "a checkpoint would end lease {lease} before its time");
         }
     }
 
-    /// Checks the response that a lease does not exist, to a renewal that began at `invoked`.
-    pub(crate) fn not_found(&self, lease: i64, invoked: Time, now: Time) {
+    /// Checks that "lease not found" is a valid response to a renewal sent at `invoked_at`.
+    pub(crate) fn check_not_found(&self, lease: i64, invoked_at: Time, now: Time) {
         let Some(promise) = self.promises.get(&lease) else { return };
-        let lives = promise.granted_at <= invoked && now + promise.margin() < promise.until;
-        assert!(!lives || promise.revoked, "lease {lease} is not found before its time");
+        let must_exist =
+            promise.granted_at <= invoked_at && now + promise.margin() < promise.valid_until;
+        assert!(!must_exist || promise.revoked, "lease {lease} is not found before its time");
     }
 
-    /// Returns the time to live of a lease whose grant was answered.
+    /// Returns the TTL of a lease whose grant was acknowledged.
     pub(crate) fn ttl(&self, lease: i64) -> Option<Time> {
         self.promises.get(&lease).map(|promise| promise.ttl)
     }
 
-    /// Checks that the lease has not ended early.
-    pub(crate) fn revoked(&mut self, lease: i64, now: Time) {
+    /// Checks that a lease that has just been revoked did not expire too early.
+    pub(crate) fn check_revocation(&mut self, lease: i64, now: Time) {
         let Some(promise) = self.promises.get(&lease) else { return };
         self.expired += u64::from(!promise.revoked);
-        let early = promise.until.saturating_sub(now);
+
+        let remaining_time = promise.valid_until.saturating_sub(now);
         assert!(
-            promise.revoked || early <= promise.margin(),
-            "lease {lease} ends {early} us before its time ({} us)",
+            promise.revoked || remaining_time <= promise.margin(),
+            "lease {lease} ends {remaining_time} us before its time ({} us)",
             promise.ttl
         );
     }

@@ -1,5 +1,5 @@
-//! Linearizability checker for single registers, which knows only the clients' view. The checker
-//! searches for an order in which each operation takes effect between its request and its reply.
+//! A linearizability checker for single registers that uses only what clients observe. It searches
+//! for an order in which each operation takes effect between its request and its reply.
 //!
 //! The algorithm is Wing and Gong's search with Lowe's cache of visited states. An operation
 //! without a reply may take effect at any time after its request, or never. The search has a step
@@ -14,20 +14,20 @@ use crate::plan::Time;
 pub(crate) enum RegisterOperation {
     Put(u64),
     Delete,
-    /// Read of this value.
+    /// A read that returned this value, or `None` if the key did not exist.
     Get(Option<u64>),
 }
 
-/// One operation.
+/// An operation on a register, with the times of its request and its reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
-    pub(crate) invoked: Time,
-    /// Time of the reply; `None` without a reply.
-    pub(crate) completed: Option<Time>,
+pub(crate) struct RegisterCall {
+    pub(crate) invoked_at: Time,
+    /// Time of the reply, or `None` if the client received none.
+    pub(crate) completed_at: Option<Time>,
     pub(crate) operation: RegisterOperation,
 }
 
-/// Result of the search.
+/// Result of the linearizability search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Linearizable,
@@ -35,99 +35,143 @@ pub(crate) enum Verdict {
     StepLimit,
 }
 
-/// Returns the register after an operation; `None` if the operation is impossible in this state.
-fn after(state: Option<u64>, does: RegisterOperation) -> Option<Option<u64>> {
-    match does {
+/// Returns the register's value after an operation, or `None` if the operation is a read that
+/// contradicts the current value.
+fn apply_operation(
+    current_value: Option<u64>,
+    operation: RegisterOperation,
+) -> Option<Option<u64>> {
+    match operation {
         RegisterOperation::Put(value) => Some(Some(value)),
         RegisterOperation::Delete => Some(None),
-        RegisterOperation::Get(found) => (found == state).then_some(state),
+        RegisterOperation::Get(read_value) => {
+            (read_value == current_value).then_some(current_value)
+        }
     }
 }
 
-/// State of the search: all operations before the index are placed, and these behind it, with the
-/// register's value.
-type SearchState = (usize, Vec<usize>, Option<u64>);
+/// A partial linearization: the calls that are placed in the order so far, and the resulting value.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct SearchState {
+    /// Index of the first call that is not placed yet.
+    first_unplaced: usize,
+    /// Sorted indexes of the placed calls after `first_unplaced`.
+    placed_indexes: Vec<usize>,
+    value: Option<u64>,
+}
 
-/// Checks the operations on one register, which is empty at first.
-pub(crate) fn check(mut calls: Vec<Call>, steps_max: usize) -> Verdict {
+impl SearchState {
+    /// Returns the state after placing the call at `index`, which leaves `value` in the register.
+    fn place_call(&self, index: usize, value: Option<u64>) -> SearchState {
+        let mut placed_indexes = self.placed_indexes.clone();
+        let position = placed_indexes.partition_point(|other| *other < index);
+        placed_indexes.insert(position, index);
+
+        // Fold the gapless prefix into `first_unplaced`, so that equivalent states are equal.
+        let prefix_len = placed_indexes
+            .iter()
+            .enumerate()
+            .take_while(|(offset, index)| **index == self.first_unplaced + offset)
+            .count();
+        placed_indexes.drain(..prefix_len);
+        SearchState { first_unplaced: self.first_unplaced + prefix_len, placed_indexes, value }
+    }
+}
+
+/// Checks whether the calls on one initially empty register are linearizable.
+pub(crate) fn check_linearizable(mut calls: Vec<RegisterCall>, steps_max: usize) -> Verdict {
     // A read without a reply proves nothing.
     calls.retain(|call| {
-        call.completed.is_some() || !matches!(call.operation, RegisterOperation::Get(_))
+        call.completed_at.is_some() || !matches!(call.operation, RegisterOperation::Get(_))
     });
-    calls.sort_by_key(|call| call.invoked);
-    let mut seen: BTreeSet<SearchState> = BTreeSet::new();
-    let mut todo: Vec<SearchState> = vec![(0, Vec::new(), None)];
+    calls.sort_by_key(|call| call.invoked_at);
+
+    let mut visited_states = BTreeSet::new();
+    let mut stack = vec![SearchState::default()];
     let mut steps = 0;
-    while let Some((first, placed, state)) = todo.pop() {
+    while let Some(state) = stack.pop() {
         steps += 1;
         if steps > steps_max {
             return Verdict::StepLimit;
         }
-        let open = |at: &usize| !placed.contains(at);
-        // An operation cannot come next if its request follows the reply of another unplaced
-        // operation.
-        let deadline = (first..calls.len()).filter(open).filter_map(|at| calls[at].completed).min();
+
+        let unplaced_indexes = (state.first_unplaced..calls.len())
+            .filter(|index| !state.placed_indexes.contains(index));
+        // A call cannot come next if it was invoked after another unplaced call had completed.
+        let deadline = unplaced_indexes.clone().filter_map(|index| calls[index].completed_at).min();
         let Some(deadline) = deadline else { return Verdict::Linearizable };
-        for at in (first..calls.len()).filter(open) {
-            let call = calls[at];
-            if call.invoked > deadline {
+
+        for index in unplaced_indexes {
+            let call = calls[index];
+            if call.invoked_at > deadline {
                 break;
             }
-            let Some(next) = after(state, call.operation) else { continue };
-            let visited = search_state(first, &placed, at, next);
-            if seen.insert(visited.clone()) {
-                todo.push(visited);
+            let Some(new_value) = apply_operation(state.value, call.operation) else { continue };
+            let next_state = state.place_call(index, new_value);
+            if visited_states.insert(next_state.clone()) {
+                stack.push(next_state);
             }
         }
     }
-    Verdict::Violation
-}
 
-fn search_state(first: usize, placed: &[usize], at: usize, state: Option<u64>) -> SearchState {
-    let mut placed = placed.to_vec();
-    let position = placed.partition_point(|other| *other < at);
-    placed.insert(position, at);
-    let run = placed.iter().enumerate().take_while(|(n, at)| **at == first + n).count();
-    placed.drain(..run);
-    (first + run, placed, state)
+    Verdict::Violation
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn call(asked: Time, answered: Time, does: RegisterOperation) -> Call {
-        let answered = (answered > 0).then_some(answered);
-        Call { invoked: asked, completed: answered, operation: does }
+    /// Builds a call. A `completed_at` of 0 means that the call got no reply.
+    fn call(invoked_at: Time, completed_at: Time, operation: RegisterOperation) -> RegisterCall {
+        let completed_at = (completed_at > 0).then_some(completed_at);
+        RegisterCall { invoked_at, completed_at, operation }
     }
 
     #[test]
-    fn later_reads_must_see_earlier_writes() {
+    fn linearizability_check_rejects_stale_read_after_put() {
         let put = call(1, 2, RegisterOperation::Put(7));
-        let fine = vec![put, call(3, 4, RegisterOperation::Get(Some(7)))];
-        assert_eq!(check(fine, 1000), Verdict::Linearizable);
-        let stale = vec![put, call(3, 4, RegisterOperation::Get(None))];
-        assert_eq!(check(stale, 1000), Verdict::Violation);
+        let valid_history = vec![put, call(3, 4, RegisterOperation::Get(Some(7)))];
+        assert_eq!(check_linearizable(valid_history, 1000), Verdict::Linearizable);
+
+        let stale_history = vec![put, call(3, 4, RegisterOperation::Get(None))];
+        assert_eq!(check_linearizable(stale_history, 1000), Verdict::Violation);
     }
 
     #[test]
-    fn concurrent_operations_have_one_order_for_all_reads() {
+    fn linearizability_check_rejects_old_value_after_concurrent_put_was_read() {
         let put = call(1, 9, RegisterOperation::Put(7));
-        let before = call(2, 3, RegisterOperation::Get(None));
-        let behind = call(4, 5, RegisterOperation::Get(Some(7)));
-        assert_eq!(check(vec![put, before, behind], 1000), Verdict::Linearizable);
-        let back = call(6, 7, RegisterOperation::Get(None));
-        assert_eq!(check(vec![put, before, behind, back], 1000), Verdict::Violation);
+        let old_value_read = call(2, 3, RegisterOperation::Get(None));
+        let new_value_read = call(4, 5, RegisterOperation::Get(Some(7)));
+        assert_eq!(
+            check_linearizable(vec![put, old_value_read, new_value_read], 1000),
+            Verdict::Linearizable
+        );
+
+        let stale_read = call(6, 7, RegisterOperation::Get(None));
+        assert_eq!(
+            check_linearizable(vec![put, old_value_read, new_value_read, stale_read], 1000),
+            Verdict::Violation
+        );
     }
 
     #[test]
-    fn operations_without_a_reply_may_take_effect_later() {
-        let unknown = call(1, 0, RegisterOperation::Put(7));
-        let late = call(50, 51, RegisterOperation::Get(Some(7)));
-        let never = call(50, 51, RegisterOperation::Get(None));
-        assert_eq!(check(vec![unknown, late], 1000), Verdict::Linearizable);
-        assert_eq!(check(vec![unknown, never], 1000), Verdict::Linearizable);
-        let undone = call(60, 61, RegisterOperation::Get(None));
-        assert_eq!(check(vec![unknown, late, undone], 1000), Verdict::Violation);
+    fn linearizability_check_allows_timed_out_put_to_apply_late_or_never() {
+        let timed_out_put = call(1, 0, RegisterOperation::Put(7));
+        let new_value_read = call(50, 51, RegisterOperation::Get(Some(7)));
+        let empty_read = call(50, 51, RegisterOperation::Get(None));
+        assert_eq!(
+            check_linearizable(vec![timed_out_put, new_value_read], 1000),
+            Verdict::Linearizable
+        );
+        assert_eq!(
+            check_linearizable(vec![timed_out_put, empty_read], 1000),
+            Verdict::Linearizable
+        );
+
+        let stale_read = call(60, 61, RegisterOperation::Get(None));
+        assert_eq!(
+            check_linearizable(vec![timed_out_put, new_value_read, stale_read], 1000),
+            Verdict::Violation
+        );
     }
 }

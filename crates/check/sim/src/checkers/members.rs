@@ -1,5 +1,5 @@
-//! Checker for the membership: raft counts the voters that the log defines, and a member never
-//! forgets that a change, or the last write before a pause, is committed.
+//! Checks that Raft uses the voters that the log defines, and that a restarted member still knows
+//! that its applied configuration changes and its last write before a pause are committed.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -7,89 +7,104 @@ use std::ops::RangeInclusive;
 use mainstay_raft::ConfState;
 use mainstay_types::{Index, MemberId};
 
-/// History of the configurations.
+/// Tracks the cluster's configurations and the commits that each member must remember.
 #[derive(Default)]
-pub(crate) struct MemberChecker {
+pub(crate) struct MembershipChecker {
     /// Configuration after each change, by the index of its entry.
     configurations: BTreeMap<Index, ConfState>,
-    /// Newest change that each member has applied, in any of its incarnations.
-    newest_applied: BTreeMap<MemberId, Index>,
-    /// Newest write of each member after which the writes have paused, while its log could sync.
-    last_before_pause: BTreeMap<MemberId, Index>,
+    /// Index of the last configuration change that each member has applied.
+    last_applied_change: BTreeMap<MemberId, Index>,
+    /// Index of each member's last write before a pause that was long enough to sync its commit.
+    last_write_before_pause: BTreeMap<MemberId, Index>,
     /// Entries that each member has committed as a leader.
-    committed_by: BTreeMap<MemberId, Vec<RangeInclusive<Index>>>,
+    commits_by_leader: BTreeMap<MemberId, Vec<RangeInclusive<Index>>>,
 }
 
-impl MemberChecker {
-    /// Records the configuration that the state machine of `by` has after the change at `index`.
-    pub(crate) fn applied(&mut self, by: MemberId, index: Index, conf: ConfState) {
+/// A configuration change in which a leader removed itself and left a single voter.
+pub(crate) struct LeaderRemoval {
+    pub(crate) index: Index,
+    pub(crate) leader: MemberId,
+    pub(crate) remaining_voter: MemberId,
+}
+
+impl MembershipChecker {
+    /// Records the configuration of a member's state machine after the change at `index`.
+    pub(crate) fn record_conf_change(&mut self, id: MemberId, index: Index, conf: ConfState) {
         self.configurations.entry(index).or_insert(conf);
-        let newest = self.newest_applied.entry(by).or_default();
-        *newest = index.max(*newest);
+        let last_index = self.last_applied_change.entry(id).or_default();
+        *last_index = index.max(*last_index);
     }
 
-    /// Records that the writes of a member have paused behind the one at `index`.
-    pub(crate) fn writes_paused(&mut self, id: MemberId, index: Index) {
-        self.last_before_pause.insert(id, index);
+    /// Records that a member has seen no writes for a while after the one at `index`.
+    pub(crate) fn record_write_pause(&mut self, id: MemberId, index: Index) {
+        self.last_write_before_pause.insert(id, index);
     }
 
     /// Records that a leader has committed these entries.
-    pub(crate) fn committed(&mut self, leader: MemberId, entries: RangeInclusive<Index>) {
-        self.committed_by.entry(leader).or_default().push(entries);
+    pub(crate) fn record_commit(&mut self, leader: MemberId, entries: RangeInclusive<Index>) {
+        self.commits_by_leader.entry(leader).or_default().push(entries);
     }
 
-    /// Checks that raft's configuration is the one at `index`, up to which raft knows the log to be
-    /// applied or replaced by a snapshot.
-    pub(crate) fn check_raft(&self, id: MemberId, index: Index, counted: &ConfState) {
-        let Some((_, members)) = self.configurations.range(..=index).next_back() else { return };
+    /// Checks Raft's configuration against the one at `index`, the last index that Raft knows to be
+    /// applied or covered by a snapshot.
+    // RENAME check_raft=check_raft_conf
+    pub(crate) fn check_raft(&self, id: MemberId, index: Index, raft_conf: &ConfState) {
+        let Some((_, expected)) = self.configurations.range(..=index).next_back() else { return };
         assert!(
-            counted.is_equivalent(members),
-            "{id} counts {counted:?} at {index}, where the members are {members:?}"
+            raft_conf.is_equivalent(expected),
+            "{id} counts {raft_conf:?} at {index}, where the members are {expected:?}"
         );
     }
 
-    /// Checks that the row `confState` of a db that is applied up to `index` has the configuration
-    /// at that index. etcd 3.6 and later start from this row.
-    pub(crate) fn check_row(&self, id: MemberId, index: Index, row: &ConfState) {
-        let Some((_, members)) = self.configurations.range(..=index).next_back() else { return };
+    /// Checks the `confState` row of a database against the configuration at its applied `index`.
+    /// etcd 3.6 and later read their configuration from this row at startup.
+    pub(crate) fn check_conf_state_row(&self, id: MemberId, index: Index, row: &ConfState) {
+        let Some((_, expected)) = self.configurations.range(..=index).next_back() else { return };
         assert!(
-            row.is_equivalent(members),
+            row.is_equivalent(expected),
             "{id} stores the voters {:?} at {index}, where they are {:?}",
             row.voters,
-            members.voters
+            expected.voters
         );
     }
 
-    /// Checks that a starting member knows every change that it has applied to be committed. A
-    /// removed member may be gone, and the old configuration may have no quorum any more.
+    /// Checks that a member's commit index at startup covers every configuration change it has
+    /// applied. Otherwise it would fall back to an old configuration, which may have no quorum
+    /// because a removed member is gone.
     ///
     /// The same holds for the writes before a pause, which `--force-new-cluster` would drop.
-    pub(crate) fn check_start(&mut self, id: MemberId, commit: Index, is_intact: bool) {
-        let applied = self.newest_applied.remove(&id).unwrap_or_default();
+    pub(crate) fn check_commit_at_startup(&mut self, id: MemberId, commit: Index, is_intact: bool) {
+        let change_index = self.last_applied_change.remove(&id).unwrap_or_default();
         assert!(
-            commit >= applied || !is_intact,
-            "{id} has applied the change at {applied}, and starts with the commit index {commit}"
+            commit >= change_index || !is_intact,
+            "{id} has applied the change at {change_index}, and starts with the commit index {commit}"
         );
-        let written = self.last_before_pause.remove(&id).unwrap_or_default();
+
+        let write_index = self.last_write_before_pause.remove(&id).unwrap_or_default();
         assert!(
-            commit >= written || !is_intact,
-            "{id} has paused behind the write at {written}, and starts with the commit index {commit}"
+            commit >= write_index || !is_intact,
+            "{id} has paused behind the write at {write_index}, and starts with the commit index {commit}"
         );
     }
 
-    /// Returns the index of the change, the removed member and the remaining voter, if the newest
-    /// change of the voters has left one voter, and the removed member has committed it.
-    pub(crate) fn last_voter_left_by_leader(&self) -> Option<(Index, MemberId, MemberId)> {
+    /// Returns the latest change of the voters if it left a single voter and was committed by the
+    /// member that it removed.
+    pub(crate) fn find_leader_removal(&self) -> Option<LeaderRemoval> {
         let mut configurations = self.configurations.iter().rev();
-        let (mut index, newest) = configurations.next()?;
-        let [voter] = newest.voters[..] else { return None };
-        for (earlier, conf) in configurations {
-            if let Some(removed) = conf.voters.iter().find(|id| **id != voter) {
-                let ranges = self.committed_by.get(removed)?;
+        let (mut index, newest_conf) = configurations.next()?;
+        let [voter] = newest_conf.voters[..] else { return None };
+
+        for (earlier_index, conf) in configurations {
+            if let Some(removed_id) = conf.voters.iter().find(|id| **id != voter) {
+                let ranges = self.commits_by_leader.get(removed_id)?;
                 let has_committed = ranges.iter().any(|range| range.contains(index));
-                return has_committed.then_some((*index, *removed, voter));
+                return has_committed.then_some(LeaderRemoval {
+                    index: *index,
+                    leader: *removed_id,
+                    remaining_voter: voter,
+                });
             }
-            index = earlier;
+            index = earlier_index;
         }
         None
     }

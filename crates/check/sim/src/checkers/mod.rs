@@ -16,87 +16,104 @@ use mainstay_types::{Index, MemberId};
 use crate::ops::{OpId, Operation, PendingOperation, Reply};
 use crate::plan::Time;
 
-/// All checkers.
+/// The checkers of a run, and the request bookkeeping that they share.
 #[derive(Default)]
 pub(crate) struct Checkers {
     pub(crate) raft: raft::RaftChecker,
-    pub(crate) members: members::MemberChecker,
-    pub(crate) kv: kv::Model,
+    pub(crate) members: members::MembershipChecker,
+    pub(crate) kv: kv::KvModel,
     pub(crate) leases: lease::LeaseChecker,
-    /// Highest revision that any client has seen, also in a serializable read or a watch.
-    pub(crate) acked: i64,
-    /// The id that a member has given to the proposal of each operation.
+    /// Highest revision that any client has seen, including in serializable reads and watches.
+    pub(crate) max_seen_revision: i64,
+    /// The request ID that the member assigned to each operation's proposal.
     pub(crate) request_ids: BTreeMap<OpId, u64>,
-    refused: BTreeSet<u64>,
-    abandoned: BTreeSet<u64>,
-    proposed: BTreeSet<u64>,
+    refused_ids: BTreeSet<u64>,
+    abandoned_ids: BTreeSet<u64>,
+    applied_ids: BTreeSet<u64>,
 }
 
 impl Checkers {
-    /// Records that a member has refused a proposal, which then must never be applied.
+    /// Records that a member refused a proposal, which must therefore never be applied.
     pub(crate) fn record_refused(&mut self, op: OpId) {
         let Some(&id) = self.request_ids.get(&op) else { return };
-        assert!(!self.proposed.contains(&id), "request {op} is refused and was applied");
-        self.refused.insert(id);
+        assert!(!self.applied_ids.contains(&id), "request {op} is refused and was applied");
+        self.refused_ids.insert(id);
     }
 
-    /// Records that a proposal has lost its caller while it waited for a leader. It then must
-    /// never be applied.
+    /// Records that the caller of a proposal gave up while it was waiting for a leader. Such a
+    /// proposal must never be applied.
     pub(crate) fn record_abandoned(&mut self, id: u64) {
-        self.abandoned.insert(id);
+        self.abandoned_ids.insert(id);
     }
 
-    /// Checks an entry that a member applies, whose commit index is `commit`.
-    pub(crate) fn check_applying(&mut self, by: MemberId, entry: &Entry, commit: Index, now: Time) {
-        if !self.raft.check_applying(by, entry) {
+    /// Checks an entry that a member is applying, and feeds it to the model the first time it is
+    /// seen. `commit` is the member's commit index.
+    pub(crate) fn check_applied_entry(
+        &mut self,
+        member: MemberId,
+        entry: &Entry,
+        commit: Index,
+        now: Time,
+    ) {
+        if !self.raft.check_applied_entry(member, entry) {
             return;
         }
-        let Some(done) = self.kv.apply(entry) else { return };
-        if done.id != 0 {
-            assert!(self.proposed.insert(done.id), "request {} is applied twice", done.id);
-            assert!(!self.refused.contains(&done.id), "request {} was refused", done.id);
-            assert!(!self.abandoned.contains(&done.id), "request {} outlives its caller", done.id);
+
+        let Some(effects) = self.kv.apply(entry) else { return };
+        if effects.id != 0 {
+            let is_new = self.applied_ids.insert(effects.id);
+            assert!(is_new, "request {} is applied twice", effects.id);
+            assert!(!self.refused_ids.contains(&effects.id), "request {} was refused", effects.id);
+            assert!(
+                !self.abandoned_ids.contains(&effects.id),
+                "request {} outlives its caller",
+                effects.id
+            );
         }
+
         let commit = self.raft.commit_index().max(commit);
-        for checkpoint in done.checkpoints {
-            self.leases.checkpointed(checkpoint.id, checkpoint.remaining_ttl, now, commit);
+        for checkpoint in effects.checkpoints {
+            self.leases.record_checkpoint(checkpoint.id, checkpoint.remaining_ttl, now, commit);
         }
-        self.leases.applied(entry.index);
-        if let Some(lease) = done.revoked {
-            self.leases.revoked(lease, now);
+        self.leases.check_short_checkpoints(entry.index);
+        if let Some(lease) = effects.revoked_lease {
+            self.leases.check_revocation(lease, now);
         }
     }
 
-    /// Checks a reply to a client.
+    /// Checks a reply that a client received against the model and the lease promises.
     pub(crate) fn check_reply(
         &mut self,
         id: OpId,
         op: &PendingOperation,
-        from: MemberId,
+        member: MemberId,
         reply: &Reply,
         now: Time,
     ) {
         let revision = match (reply, &op.operation) {
-            (Reply::Applied(outcome), Operation::Propose(request)) if kv::knows_reply(request) => {
+            (Reply::Applied(outcome), Operation::Propose(request))
+                if kv::predicts_reply(request) =>
+            {
                 let revision = self.kv.check_outcome(self.request_ids[&id], op, outcome);
                 self.leases.handle_reply(op, outcome, now);
                 revision
             }
-            (Reply::Range(found), Operation::Range { request, serializable }) => {
-                self.kv.check_range(from, op, request, *serializable, found)
+            (Reply::Range(result), Operation::Range { request, serializable }) => {
+                self.kv.check_range(member, op, request, *serializable, result)
             }
-            (Reply::Alive(ttl), Operation::KeepAlive(lease)) => {
-                self.leases.renewed(*lease, *ttl, op.invoked);
+            (Reply::LeaseRenewed(ttl), Operation::KeepAlive(lease)) => {
+                self.leases.record_renewal(*lease, *ttl, op.invoked_at);
                 None
             }
             (Reply::LeaseNotFound, Operation::KeepAlive(lease)) => {
-                self.leases.not_found(*lease, op.invoked, now);
+                self.leases.check_not_found(*lease, op.invoked_at, now);
                 None
             }
             _ => None,
         };
+
         if let Some(revision) = revision {
-            self.acked = self.acked.max(revision);
+            self.max_seen_revision = self.max_seen_revision.max(revision);
         }
     }
 }

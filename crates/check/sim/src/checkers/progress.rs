@@ -1,42 +1,50 @@
-//! Checker for the progress requests of a watcher without events: they are answered however far the
-//! watch thread lags, and however often the client asks.
+//! Checks that an idle watcher gets a response to its progress requests, no matter how far the
+//! watch thread lags or how often the client repeats the request.
 
 use mainstay_types::limits::WATCH_COMMANDS_WAITING_MAX;
 
-/// Revisions beyond the due one that the hub may reach while the response is on its way.
+/// Maximum number of times that the hub may advance while a progress notification is overdue.
 const LATE_REVISIONS_MAX: usize = 3;
 
-/// State of the requests since the last progress notification.
+/// Tracks the progress requests sent since the last progress notification.
 #[derive(Debug, Default)]
 pub(crate) struct ProgressChecker {
-    requests: usize,
-    /// A revision at or after that of a request which the hub has taken from its queue.
-    due_at: Option<i64>,
-    /// Number of times that the hub was seen at a new revision, from `due_at` on.
-    late: usize,
+    request_count: usize,
+    /// Once the hub reaches this revision, it owes a response to a request that it has dequeued.
+    due_revision: Option<i64>,
+    /// Number of new revisions at which the hub was observed since the response became due.
+    late_revisions: usize,
 }
 
 impl ProgressChecker {
-    /// Records a request.
-    pub(crate) fn requested(&mut self) {
-        self.requests += 1;
+    pub(crate) fn record_request(&mut self) {
+        self.request_count += 1;
     }
 
-    /// Checks a stream without a response. `store` is the member's revision, and `hub` that of its
-    /// watch hub if no watcher lags.
-    pub(crate) fn check_unanswered(&mut self, store: i64, hub: Option<i64>) {
-        let Some(hub) = hub else {
+    /// Checks that a progress notification is not overdue. `hub_revision` is the revision of the
+    /// member's watch hub, or `None` if a watcher is unsynced.
+    pub(crate) fn check_not_overdue(&mut self, store_revision: i64, hub_revision: Option<i64>) {
+        let Some(hub_revision) = hub_revision else {
             // A watcher that reads history gets no notification, and may end up ahead of the hub.
-            (self.due_at, self.late) = (None, 0);
+            self.due_revision = None;
+            self.late_revisions = 0;
             return;
         };
-        if self.requests <= WATCH_COMMANDS_WAITING_MAX {
+
+        // Only more requests than the queue can hold prove that the hub has dequeued one.
+        if self.request_count <= WATCH_COMMANDS_WAITING_MAX {
             return;
         }
-        if *self.due_at.get_or_insert(store) <= hub {
-            (self.due_at, self.late) = (Some(hub + 1), self.late + 1);
+
+        let due_revision = *self.due_revision.get_or_insert(store_revision);
+        if due_revision <= hub_revision {
+            self.due_revision = Some(hub_revision + 1);
+            self.late_revisions += 1;
         }
-        let requests = self.requests;
-        assert!(self.late <= LATE_REVISIONS_MAX, "{requests} progress requests get no answer");
+        let request_count = self.request_count;
+        assert!(
+            self.late_revisions <= LATE_REVISIONS_MAX,
+            "{request_count} progress requests get no answer"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Checker for raft's invariants (paper, figure 3).
+//! Checks Raft's safety properties (Raft paper, figure 3).
 
 use std::collections::BTreeMap;
 
@@ -7,51 +7,54 @@ use mainstay_raft::{Entry, NodeStatus};
 use mainstay_raft_node::MemberCore;
 use mainstay_types::{Index, MemberId, Term};
 
-/// Entry that was in the log of any member.
+/// An entry that appeared in some member's log.
 #[derive(Debug)]
-struct Logged {
+struct LoggedEntry {
     entry: Entry,
     /// Term of the previous entry, if known.
-    before: Option<Term>,
-    by: MemberId,
+    prev_term: Option<Term>,
+    /// The first member that logged the entry.
+    member: MemberId,
 }
 
-/// Term of a committed entry.
+/// The term of a committed entry, and when its commit became known.
 #[derive(Clone, Copy, Debug)]
-struct Committed {
+struct CommitRecord {
     term: Term,
-    /// Term in which a member first reported the commit. The real commit was in this term or
-    /// earlier.
-    seen_in: Term,
+    /// Lowest term in which a member reported the commit. The entry was committed in this term or
+    /// an earlier one.
+    reported_in_term: Term,
 }
 
-/// History of the run.
+/// Everything that members have logged, committed and applied. Vectors have one slot per log index.
 #[derive(Default)]
 pub(crate) struct RaftChecker {
     leaders: BTreeMap<Term, MemberId>,
-    logged: Vec<Vec<Logged>>,
-    committed: Vec<Option<Committed>>,
-    applied: Vec<Entry>,
+    logged_entries: Vec<Vec<LoggedEntry>>,
+    // RENAME committed=commit_records
+    committed: Vec<Option<CommitRecord>>,
+    applied_entries: Vec<Entry>,
     batches: Vec<Option<Batch>>,
     digests: BTreeMap<Index, (MemberId, u64)>,
 }
 
-fn position(index: Index) -> usize {
+/// Converts a log index, which starts at 1, to a position in a vector.
+fn slot_of(index: Index) -> usize {
     (index.0 - 1) as usize
 }
 
 impl RaftChecker {
     /// Checks a new leader. Election safety: each term has at most one leader. Leader completeness:
     /// its log has all entries that were committed in earlier terms.
-    pub(crate) fn check_elected(&mut self, core: &MemberCore, status: &NodeStatus) {
-        let before = self.leaders.insert(status.term, status.id);
-        if let Some(other) = before {
-            assert_eq!(other, status.id, "two leaders in term {}", status.term);
+    pub(crate) fn check_new_leader(&mut self, raft: &MemberCore, status: &NodeStatus) {
+        let previous_leader = self.leaders.insert(status.term, status.id);
+        if let Some(previous_leader) = previous_leader {
+            assert_eq!(previous_leader, status.id, "two leaders in term {}", status.term);
         }
-        for (at, committed) in self.committed.iter().enumerate() {
-            let index = Index(at as u64 + 1);
-            let Some(committed) = committed.filter(|committed| committed.seen_in < status.term)
-            else {
+
+        for (slot, record) in self.committed.iter().enumerate() {
+            let index = Index(slot as u64 + 1);
+            let Some(record) = record.filter(|record| record.reported_in_term < status.term) else {
                 continue;
             };
             assert!(
@@ -62,103 +65,135 @@ impl RaftChecker {
                 status.last
             );
             if index.next() < status.first {
+                // The entry has been compacted, so its term is no longer available.
                 continue;
             }
-            let term = core.entry_term(index);
+
+            let term = raft.entry_term(index);
             assert!(
-                term == Some(committed.term),
+                term == Some(record.term),
                 "{} leads term {} with entry {index} of term {term:?}; committed is that of {}",
                 status.id,
                 status.term,
-                committed.term
+                record.term
             );
         }
     }
 
     /// Checks log matching: entries with equal index and term are equal, and so are all entries
     /// before them.
-    pub(crate) fn check_logged(&mut self, by: MemberId, before: Option<Term>, entries: &[Entry]) {
-        let mut before = before;
+    pub(crate) fn check_log_matching(
+        &mut self,
+        member: MemberId,
+        mut prev_term: Option<Term>,
+        entries: &[Entry],
+    ) {
         for entry in entries {
-            let at = position(entry.index);
-            if self.logged.len() <= at {
-                self.logged.resize_with(at + 1, Vec::new);
+            let slot = slot_of(entry.index);
+            if self.logged_entries.len() <= slot {
+                self.logged_entries.resize_with(slot + 1, Vec::new);
             }
-            let known = self.logged[at].iter_mut().find(|known| known.entry.term == entry.term);
-            match known {
-                Some(known) => {
-                    let one = known.by;
-                    let other = by;
-                    assert_eq!(known.entry, *entry, "{one} and {other} have different entries");
-                    if let (Some(theirs), Some(ours)) = (known.before, before) {
+
+            let record =
+                self.logged_entries[slot].iter_mut().find(|record| record.entry.term == entry.term);
+            match record {
+                Some(record) => {
+                    let first_member = record.member;
+                    assert_eq!(
+                        record.entry, *entry,
+                        "{first_member} and {member} have different entries"
+                    );
+                    if let (Some(expected), Some(actual)) = (record.prev_term, prev_term) {
                         assert_eq!(
-                            theirs, ours,
-                            "{one} and {other} part before entry {} of term {}",
+                            expected, actual,
+                            "{first_member} and {member} part before entry {} of term {}",
                             entry.index, entry.term
                         );
                     }
                 }
-                None => self.logged[at].push(Logged { entry: entry.clone(), before, by }),
+                None => self.logged_entries[slot].push(LoggedEntry {
+                    entry: entry.clone(),
+                    prev_term,
+                    member,
+                }),
             }
-            before = Some(entry.term);
+            prev_term = Some(entry.term);
         }
     }
 
-    /// Checks that a commit index never falls, and that committed entries never change.
-    pub(crate) fn check_committed(&mut self, core: &MemberCore, status: &NodeStatus, seen: Index) {
-        assert!(seen <= status.commit, "the commit index of {} falls from {seen}", status.id);
+    /// Checks that a member's commit index never decreases and that committed entries never change.
+    pub(crate) fn check_committed(
+        &mut self,
+        raft: &MemberCore,
+        status: &NodeStatus,
+        previous_commit: Index,
+    ) {
+        assert!(
+            previous_commit <= status.commit,
+            "the commit index of {} falls from {previous_commit}",
+            status.id
+        );
+
         if self.committed.len() < status.commit.0 as usize {
             self.committed.resize(status.commit.0 as usize, None);
         }
-        for at in seen.0 + 1..=status.commit.0 {
-            let index = Index(at);
-            let Some(term) = core.entry_term(index) else { continue };
-            match &mut self.committed[position(index)] {
-                Some(known) => {
+
+        for index in (previous_commit.0 + 1..=status.commit.0).map(Index) {
+            let Some(term) = raft.entry_term(index) else { continue };
+            match &mut self.committed[slot_of(index)] {
+                Some(record) => {
                     assert!(
-                        known.term == term,
+                        record.term == term,
                         "{} commits entry {index} of term {term}; another committed that of {}",
                         status.id,
-                        known.term
+                        record.term
                     );
-                    known.seen_in = known.seen_in.min(status.term);
+                    record.reported_in_term = record.reported_in_term.min(status.term);
                 }
-                free => *free = Some(Committed { term, seen_in: status.term }),
+                empty_slot => {
+                    *empty_slot = Some(CommitRecord { term, reported_in_term: status.term })
+                }
             }
         }
     }
 
     /// Checks state machine safety: all members apply the same entry at an index. Returns whether
-    /// this is the first one.
-    pub(crate) fn check_applying(&mut self, by: MemberId, entry: &Entry) -> bool {
-        let at = position(entry.index);
-        if let Some(known) = self.applied.get(at) {
-            assert_eq!(known, entry, "{by} applies another entry than the others");
+    /// this member is the first to apply it.
+    pub(crate) fn check_applied_entry(&mut self, member: MemberId, entry: &Entry) -> bool {
+        let slot = slot_of(entry.index);
+        if let Some(expected) = self.applied_entries.get(slot) {
+            assert_eq!(expected, entry, "{member} applies another entry than the others");
             return false;
         }
-        assert_eq!(at, self.applied.len(), "{by} applies {} too early", entry.index);
-        self.applied.push(entry.clone());
+
+        assert_eq!(slot, self.applied_entries.len(), "{member} applies {} too early", entry.index);
+        self.applied_entries.push(entry.clone());
         self.batches.push(None);
         true
     }
 
-    /// Checks that an entry writes equal rows on all members.
-    pub(crate) fn check_batch(&mut self, by: MemberId, index: Index, batch: &Batch) {
-        match &mut self.batches[position(index)] {
-            Some(known) => assert_eq!(known, batch, "{by} writes other rows for entry {index}"),
-            free => *free = Some(batch.clone()),
+    /// Checks that an entry writes the same rows on all members.
+    pub(crate) fn check_batch(&mut self, member: MemberId, index: Index, batch: &Batch) {
+        match &mut self.batches[slot_of(index)] {
+            Some(expected) => {
+                assert_eq!(expected, batch, "{member} writes other rows for entry {index}")
+            }
+            empty_slot => *empty_slot = Some(batch.clone()),
         }
     }
 
-    /// Checks that members have equal states at equal indexes.
-    pub(crate) fn check_digest(&mut self, by: MemberId, index: Index, digest: u64) {
-        let (first, known) = *self.digests.entry(index).or_insert((by, digest));
-        assert_eq!(known, digest, "{first} and {by} differ in their state at {index}");
+    /// Checks that all members have the same state at the same applied index.
+    pub(crate) fn check_digest(&mut self, member: MemberId, index: Index, digest: u64) {
+        let (first_member, expected) = *self.digests.entry(index).or_insert((member, digest));
+        assert_eq!(
+            expected, digest,
+            "{first_member} and {member} differ in their state at {index}"
+        );
     }
 
     /// Returns whether no leader was elected in a term after `term`.
     pub(crate) fn is_newest_term(&self, term: Term) -> bool {
-        self.leaders.last_key_value().is_none_or(|(newest, _)| *newest <= term)
+        self.leaders.last_key_value().is_none_or(|(newest_term, _)| *newest_term <= term)
     }
 
     /// Returns the last index that any member knows to be committed.
@@ -168,6 +203,6 @@ impl RaftChecker {
 
     /// Returns the last index that any member has applied.
     pub(crate) fn applied_index(&self) -> Index {
-        Index(self.applied.len() as u64)
+        Index(self.applied_entries.len() as u64)
     }
 }

@@ -1,19 +1,20 @@
-//! Checker for watches, with etcd's guarantees: ordered, unique, reliable, atomic, resumable,
-//! bookmarkable.
+//! Checks etcd's watch guarantees: ordered, unique, reliable, atomic, resumable and bookmarkable.
 
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 use mainstay_types::{KeyRange, MemberId};
 use mainstay_watch::{Body, Response};
 
-use crate::checkers::kv::{Change, Model};
+use crate::checkers::kv::{KeyChange, KvModel};
 
-/// State of a client's watch.
+/// Tracks which events one client has received, across all of its successive watch streams.
 #[derive(Debug)]
 pub(crate) struct WatchChecker {
     pub(crate) range: KeyRange,
     pub(crate) prev_kv: bool,
     /// The client has received all events before this revision; 0 before the first response.
+    // RENAME next=next_revision
     pub(crate) next: i64,
+    // RENAME events=event_count
     pub(crate) events: u64,
 }
 
@@ -22,14 +23,14 @@ pub(crate) struct WatchChecker {
 pub(crate) enum StreamState {
     Open,
     /// The watch was canceled and must be created again.
-    Ended,
+    Canceled,
 }
 
 impl WatchChecker {
     pub(crate) fn check_response(
         &mut self,
-        model: &Model,
-        from: MemberId,
+        model: &KvModel,
+        member: MemberId,
         response: &Response,
     ) -> StreamState {
         match &response.body {
@@ -40,14 +41,15 @@ impl WatchChecker {
                 StreamState::Open
             }
             Body::Events(events) => {
-                let events: Vec<mvccpb::Event> = events.as_slice().iter().map(decode).collect();
-                self.check_events(model, from, response.revision, &events);
+                let events: Vec<mvccpb::Event> =
+                    events.as_slice().iter().map(decode_event).collect();
+                self.check_events(model, member, response.revision, &events);
                 StreamState::Open
             }
             Body::Progress => {
                 self.check_nothing_missed(
                     model,
-                    from,
+                    member,
                     response.revision,
                     "a progress notification",
                 );
@@ -55,87 +57,107 @@ impl WatchChecker {
                 StreamState::Open
             }
             Body::Compacted(revision) => {
-                let next = self.next;
+                let next_revision = self.next;
                 assert!(
-                    next < *revision,
-                    "{from} cancels a watcher at {next}, compacted is {revision}"
+                    next_revision < *revision,
+                    "{member} cancels a watcher at {next_revision}, compacted is {revision}"
                 );
-                assert!(*revision <= model.compacted(), "nobody compacted at {revision}");
+                assert!(*revision <= model.compact_revision(), "nobody compacted at {revision}");
                 self.next = *revision;
-                StreamState::Ended
+                StreamState::Canceled
             }
             Body::Canceled | Body::Refused(_) | Body::Failed(_) => {
-                panic!("{from} answers a watcher with {:?}", response.body)
+                panic!("{member} answers a watcher with {:?}", response.body)
             }
         }
     }
 
-    /// Checks that events are complete revisions, without gaps or repetitions.
-    fn check_events(&mut self, model: &Model, from: MemberId, header: i64, got: &[mvccpb::Event]) {
-        let mut got = got.iter().peekable();
-        while let Some(first) = got.peek() {
-            let revision = first.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+    /// Checks that the events form complete revisions, without gaps or duplicates.
+    fn check_events(
+        &mut self,
+        model: &KvModel,
+        member: MemberId,
+        header_revision: i64,
+        events: &[mvccpb::Event],
+    ) {
+        let mut events = events.iter().peekable();
+        while let Some(first_event) = events.peek() {
+            let revision = first_event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             assert!(
                 revision >= self.next,
-                "{from} sends revision {revision} to a watcher that has seen it (next {})",
+                "{member} sends revision {revision} to a watcher that has seen it (next {})",
                 self.next
             );
-            assert!(revision <= header, "{from} sends {revision} under a header of {header}");
-            self.check_nothing_missed(model, from, revision - 1, "an event");
-            for change in model.changes(revision).iter().filter(|c| self.range.contains(&c.key)) {
-                let event = got.next();
-                let event = event.unwrap_or_else(|| {
-                    panic!("{from} sends a part of revision {revision}, without {:?}", change.key)
+            assert!(
+                revision <= header_revision,
+                "{member} sends {revision} under a header of {header_revision}"
+            );
+            self.check_nothing_missed(model, member, revision - 1, "an event");
+
+            for change in
+                model.changes(revision).iter().filter(|change| self.range.contains(&change.key))
+            {
+                let event = events.next().unwrap_or_else(|| {
+                    panic!("{member} sends a part of revision {revision}, without {:?}", change.key)
                 });
-                self.check_event(from, change, event);
+                self.check_event(member, change, event);
                 self.events += 1;
             }
             self.next = revision + 1;
-            let more = got.peek().and_then(|event| event.kv.as_ref());
-            let again = more.is_some_and(|kv| kv.mod_revision == revision);
-            assert!(!again, "{from} sends more than there is of revision {revision}");
+
+            let next_kv = events.peek().and_then(|event| event.kv.as_ref());
+            let has_extra_event = next_kv.is_some_and(|kv| kv.mod_revision == revision);
+            assert!(!has_extra_event, "{member} sends more than there is of revision {revision}");
         }
     }
 
-    fn check_event(&self, from: MemberId, change: &Change, event: &mvccpb::Event) {
-        assert_eq!(event.kv.as_ref(), Some(&change.kv), "{from} sends another event");
-        let deletes = event.r#type == mvccpb::event::EventType::Delete as i32;
-        assert_eq!(deletes, change.deleted, "{from} sends another event");
+    fn check_event(&self, member: MemberId, change: &KeyChange, event: &mvccpb::Event) {
+        assert_eq!(event.kv.as_ref(), Some(&change.kv), "{member} sends another event");
+        let is_delete = event.r#type == mvccpb::event::EventType::Delete as i32;
+        assert_eq!(is_delete, change.deleted, "{member} sends another event");
+
         // The previous value is missing if it was compacted.
-        if let Some(prev) = &event.prev_kv {
-            assert!(self.prev_kv, "{from} sends a value that nobody asked for");
-            assert_eq!(Some(prev), change.prev.as_ref(), "{from} sends another value before");
+        if let Some(prev_kv) = &event.prev_kv {
+            assert!(self.prev_kv, "{member} sends a value that nobody asked for");
+            assert_eq!(Some(prev_kv), change.prev.as_ref(), "{member} sends another value before");
         }
     }
 
     /// Checks that the client has received all events of its range up to `revision`.
     pub(crate) fn check_nothing_missed(
         &self,
-        model: &Model,
-        from: MemberId,
+        model: &KvModel,
+        member: MemberId,
         revision: i64,
-        what: &str,
+        response_kind: &str,
     ) {
-        assert!(revision <= model.revision(), "{from} sends {what} of the future");
-        for at in self.next.max(2)..=revision {
-            let missed = model.changes(at).iter().find(|c| self.range.contains(&c.key));
+        assert!(revision <= model.revision(), "{member} sends {response_kind} of the future");
+        for skipped_revision in self.next.max(2)..=revision {
+            let missed_change = model
+                .changes(skipped_revision)
+                .iter()
+                .find(|change| self.range.contains(&change.key));
             assert!(
-                missed.is_none(),
-                "{from} sends {what} at {revision} without the change of {:?} at {at}",
-                missed.map(|change| &change.key)
+                missed_change.is_none(),
+                "{member} sends {response_kind} at {revision} without the change of {:?} at {skipped_revision}",
+                missed_change.map(|change| &change.key)
             );
         }
     }
 
     /// Returns whether the client has received all events of its range.
-    pub(crate) fn is_up_to_date(&self, model: &Model) -> bool {
-        let concerns = |at| model.changes(at).iter().any(|c| self.range.contains(&c.key));
-        self.next != 0 && !(self.next.max(2)..=model.revision()).any(concerns)
+    pub(crate) fn is_up_to_date(&self, model: &KvModel) -> bool {
+        let has_matching_change = |revision| {
+            model.changes(revision).iter().any(|change| self.range.contains(&change.key))
+        };
+        self.next != 0 && !(self.next.max(2)..=model.revision()).any(has_matching_change)
     }
 }
 
-fn decode(bytes: &bytes::Bytes) -> mvccpb::Event {
+/// Decodes an event, which the hub encodes as one `events` field of a `WatchResponse`.
+fn decode_event(bytes: &bytes::Bytes) -> mvccpb::Event {
     let response = pb::WatchResponse::decode(bytes.clone()).expect("the hub encodes events");
-    let [event] = <[mvccpb::Event; 1]>::try_from(response.events).expect("one event a field");
+    let [event] =
+        <[mvccpb::Event; 1]>::try_from(response.events).expect("each field holds one event");
     event
 }

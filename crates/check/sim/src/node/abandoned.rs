@@ -1,43 +1,44 @@
-//! Follows the proposals that have not left their member, whose callers may give up.
+//! Tracks proposals that have not left their member yet, in case their callers give up.
 //!
-//! As in etcd, a proposal that waits for a leader ends with its caller. It could otherwise take a
-//! lock for a call that has failed.
+//! As in etcd, a proposal that is waiting for a leader must be dropped when its caller gives up.
+//! Otherwise it could, for example, acquire a lock for a call that has already failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 
-/// Proposals of a member that no log has yet, by their ids.
+/// The IDs of a member's proposals that are not in any log yet.
 #[derive(Default)]
 pub(super) struct WaitingProposals {
-    /// Proposals that the driver has accepted, but not given to raft.
+    /// Proposals that the runtime has accepted but not yet passed to Raft.
     pub(super) queued: BTreeSet<u64>,
-    /// Proposals that wait for a leader, with the member's time at which their caller has left.
+    /// Proposals that are waiting for a leader, with the local time at which the caller gave up.
     leaderless: BTreeMap<u64, Option<Duration>>,
 }
 
 impl WaitingProposals {
-    /// Records that raft has got a proposal.
-    pub(super) fn taken(&mut self, id: u64, has_leader: bool) {
+    /// Records that Raft has received a proposal.
+    pub(super) fn record_proposed(&mut self, id: u64, has_leader: bool) {
         if self.queued.remove(&id) && !has_leader {
             self.leaderless.insert(id, None);
         }
     }
 
-    /// Records that the caller of a proposal has left at the member's time `now`. A proposal that is
-    /// still queued may take effect, as in etcd behind a sync that hangs.
+    /// Records that the caller of a proposal gave up at the local time `now`. A proposal that is
+    /// still queued may take effect anyway, as it can in etcd when a sync hangs.
     pub(super) fn abandon(&mut self, id: u64, now: Duration) {
-        if let Some(left_at) = self.leaderless.get_mut(&id) {
-            *left_at = Some(now);
+        if let Some(abandoned_at) = self.leaderless.get_mut(&id) {
+            *abandoned_at = Some(now);
         }
     }
 
-    /// Records that raft knows a leader. The member has had one tick to notice that a caller is gone.
-    pub(super) fn leader_known(&mut self, ctx: &mut Ctx, now: Duration) {
+    /// Records that Raft has found a leader. Proposals abandoned at least one tick ago must never
+    /// be applied, because the member has had time to notice.
+    pub(super) fn record_leader_known(&mut self, ctx: &mut SimContext, now: Duration) {
         let tick = Duration::from_micros(ctx.plan.tick);
-        for (id, left_at) in std::mem::take(&mut self.leaderless) {
-            if left_at.is_some_and(|left_at| left_at + tick <= now) {
+        for (id, abandoned_at) in std::mem::take(&mut self.leaderless) {
+            if abandoned_at.is_some_and(|abandoned_at| abandoned_at + tick <= now) {
                 ctx.stats.count("proposals abandoned without a leader");
                 ctx.checkers.record_abandoned(id);
             }

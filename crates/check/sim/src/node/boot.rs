@@ -1,4 +1,4 @@
-//! Boot of a member: runs the driver's real boot on a simulated disk.
+//! Starts a member by running the production boot sequence on a simulated disk.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -17,19 +17,19 @@ use mainstay_types::{Index, MemberId};
 use mainstay_wal::{Replay, WalOptions};
 use parking_lot::Mutex;
 
-use super::clock::DriverClock;
-use super::observer::Observer;
+use super::clock::RuntimeClock;
+use super::observer::RuntimeObserver;
 use super::paths::{DATA_DIR, snap_dir, wal_dir};
 use super::planted::{self, PlantedBug};
-use super::scheduler::Thread;
-use super::service::Service;
-use super::{Node, NodeEnd, NodeEvent, RunningNode, defrag, lists};
+use super::scheduler::SimThread;
+use super::service::ServerState;
+use super::{ExitReason, Node, NodeEvent, RunningNode, defrag, lists};
 use crate::bug::Bug;
-use crate::ctx::Ctx;
-use crate::plan::{Plan, SECOND};
+use crate::ctx::SimContext;
+use crate::plan::{RunPlan, SECOND};
 
-/// Returns the options of a member.
-pub(super) fn options(plan: &Plan, id: MemberId, bootstrap: Bootstrap) -> Options {
+/// Builds the runtime options of a member from the plan.
+pub(super) fn member_options(plan: &RunPlan, id: MemberId, bootstrap: Bootstrap) -> Options {
     Options {
         data_dir: PathBuf::from(DATA_DIR),
         bootstrap,
@@ -57,71 +57,78 @@ pub(super) fn options(plan: &Plan, id: MemberId, bootstrap: Bootstrap) -> Option
     }
 }
 
-/// Callbacks of the simulator during the driver's boot.
-struct SimHooks<'a> {
-    ctx: &'a mut Ctx,
+/// The simulator's callbacks during the runtime's boot sequence.
+struct SimBootHooks<'a> {
+    ctx: &'a mut SimContext,
     disk: &'a Arc<dyn Disk>,
-    /// Configuration changes that a reintroduced bug regards as applied.
-    changes: Vec<Entry>,
-    /// Whether no fault has damaged the member's files.
+    /// Configuration changes that [`Bug::ConfAtAppend`] treats as already applied.
+    premature_changes: Vec<Entry>,
+    /// Whether the member's files are free of injected damage.
     is_intact: bool,
 }
 
 /// Checks that the snapshot from which the log continues has its `.snap` file. Mainstay starts
 /// without the file, but etcd 3.5 and 3.6 do not (disk.md 3).
-fn check_snap_file(disk: &dyn Disk, from: Index) {
+fn check_snap_file(disk: &dyn Disk, snapshot_index: Index) {
     // The power may fail during the boot.
     let Ok(names) = disk.list(&snap_dir()) else { return };
-    let suffix = format!("-{:016x}.snap", from.0);
+    let suffix = format!("-{:016x}.snap", snapshot_index.0);
     let was_written = names.iter().any(|name| name.ends_with(&suffix) || name.contains(".broken"));
-    assert!(was_written, "the log continues from snapshot {from}, which has no .snap file");
+    assert!(
+        was_written,
+        "the log continues from snapshot {snapshot_index}, which has no .snap file"
+    );
 }
 
-/// Checks that a checkpoint has given the index and the free pages that reading the whole db gives.
-fn check_resumed(machine: &Machine) -> anyhow::Result<()> {
+/// Checks that the key index and free pages loaded from a checkpoint match a full database scan.
+fn check_index_checkpoint(machine: &Machine) -> anyhow::Result<()> {
     let view = machine.view();
     let mut loader = StoreLoader::default();
-    view.rows()
-        .for_each_row(i64::MAX, &mut |at, tombstone, value| loader.row(at, tombstone, value))?;
+    view.rows().for_each_row(i64::MAX, &mut |revision, is_tombstone, value| {
+        loader.row(revision, is_tombstone, value)
+    })?;
+
     let problems = view.rows().reader().check()?;
     assert!(problems.is_empty(), "the page checksums give wrong free pages: {problems:?}");
-    let loaded = loader.finish(machine.backend())?.store.view();
-    let records = |view: &View| {
-        let mut all = Vec::new();
+
+    let scanned_view = loader.finish(machine.backend())?.store.view();
+    let encode_index = |view: &View| {
+        let mut bytes = Vec::new();
         let Ok(()) = view.key_index().encode::<Infallible>(usize::MAX, &mut |block| {
-            all.extend_from_slice(block);
+            bytes.extend_from_slice(block);
             Ok(())
         });
-        (view.revision(), all)
+        (view.revision(), bytes)
     };
+
     // The checkpoint still has the rows that an unfinished compaction has deleted.
     if !machine.is_compacting() {
         assert!(
-            records(&view) == records(&loaded),
+            encode_index(&view) == encode_index(&scanned_view),
             "the checkpoint gives another index than the db"
         );
     }
     Ok(())
 }
 
-impl BootHooks for SimHooks<'_> {
+impl BootHooks for SimBootHooks<'_> {
     fn resumed(&mut self, machine: &Machine) {
         self.ctx.stats.count("starts from a checkpoint of the index");
-        // The power may fail during the boot, and a flipped bit is an error too.
-        let _ = check_resumed(machine);
+        // Ignore read errors, which a power failure during boot or a flipped bit can cause.
+        let _ = check_index_checkpoint(machine);
     }
 
     fn wal_options(&mut self, options: &mut WalOptions) {
         options.segment_bytes = self.ctx.plan.segment_bytes;
-        options.sync = !self.ctx.has(Bug::AnswerBeforeSync);
+        options.sync = !self.ctx.has_bug(Bug::RespondBeforeSync);
     }
 
     fn member_config(&mut self, config: &mut MemberConfig) {
         config.raft.max_size_per_message = self.ctx.plan.message_bytes;
-        if self.ctx.has(Bug::BacklogUnbounded) {
+        if self.ctx.has_bug(Bug::BacklogUnbounded) {
             config.raft.max_unapplied_bytes = u64::MAX;
         }
-        config.raft.sync_change_commits = !self.ctx.has(Bug::ChangeCommitUnsynced);
+        config.raft.sync_change_commits = !self.ctx.has_bug(Bug::ChangeCommitUnsynced);
     }
 
     fn defrag_threshold(&mut self, _: u64) -> u64 {
@@ -133,99 +140,123 @@ impl BootHooks for SimHooks<'_> {
         4096
     }
 
-    fn log_read(&mut self, from: Index, damaged: usize, replay: &mut Replay) {
-        if damaged > 0 {
+    fn log_read(&mut self, snapshot_index: Index, damaged_snap_count: usize, replay: &mut Replay) {
+        if damaged_snap_count > 0 {
             self.ctx.stats.count("damaged .snap put aside");
         }
         if replay.torn_tail.is_some() {
             self.ctx.stats.count("torn tails");
         }
-        if self.is_intact && from > Index(0) {
-            check_snap_file(&**self.disk, from);
+
+        if self.is_intact && snapshot_index > Index(0) {
+            check_snap_file(&**self.disk, snapshot_index);
         }
-        planted::at_boot(self.disk, self.ctx, from, replay);
-        self.changes = planted::changes_at_boot(self.ctx, &replay.entries);
+
+        planted::corrupt_boot_state(self.disk, self.ctx, snapshot_index, replay);
+        self.premature_changes = planted::premature_conf_changes(self.ctx, &replay.entries);
     }
 }
 
 impl Node {
-    /// Starts the member, if possible.
-    pub(crate) fn boot(&mut self, ctx: &mut Ctx) {
+    /// Starts the member unless it is already running. Injected faults may make the startup fail.
+    pub(crate) fn boot(&mut self, ctx: &mut SimContext) {
         if self.running.is_some() {
             return;
         }
-        // After a failed sync, a supervisor restarts only the process. The disk's cache then shows
-        // writes that a later power failure loses.
-        if self.disk.is_cut() || self.faults.sync_fails && (!ctx.faults || ctx.rng.one_in(2)) {
+
+        // After a failed sync, a supervisor may restart only the process. The page cache then
+        // still shows writes that a later power failure will lose.
+        if self.disk.is_cut() || self.faults.has_sync_failure && (!ctx.faults || ctx.rng.one_in(2))
+        {
             self.disk = self.disk.crash();
-            self.faults.sync_fails = false;
+            self.faults.has_sync_failure = false;
         }
-        if self.faults.full {
+        if self.faults.is_disk_full {
             self.disk.set_capacity(Some(1));
         }
-        let sim = self.disk.clone();
+
+        let sim_disk = self.disk.clone();
         if ctx.faults && ctx.rng.one_in(30) {
             ctx.stats.count("fault: power cut while booting");
-            sim.cut_at(sim.steps() + 1 + ctx.rng.below(25));
+            sim_disk.cut_at(sim_disk.steps() + 1 + ctx.rng.below(25));
         }
-        let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+
+        let disk: Arc<dyn Disk> = Arc::new(sim_disk.clone());
         let faults = &self.faults;
-        let is_intact = faults.flipped.is_none() && !faults.lost_log_end && !faults.may_be_damaged;
-        match boot(&disk, &self.options, ctx, is_intact) {
-            Ok(booted) => {
-                let commit = booted.member.status().commit;
+        let is_intact =
+            faults.flipped_bit.is_none() && !faults.lost_log_end && !faults.may_be_damaged;
+        match boot_runtime(&disk, &self.options, ctx, is_intact) {
+            Ok(boot_state) => {
+                let commit = boot_state.member.status().commit;
                 if !ctx.may_fork {
-                    ctx.checkers.members.check_start(self.id, commit, is_intact);
+                    ctx.checkers.members.check_commit_at_startup(self.id, commit, is_intact);
                 }
-                self.start_node(ctx, booted);
+                self.start_process(ctx, boot_state);
             }
-            Err(why) => self.handle_failed_boot(ctx, &why.to_string()),
+            Err(error) => self.handle_failed_boot(ctx, &error.to_string()),
         }
     }
 
-    fn handle_failed_boot(&mut self, ctx: &mut Ctx, why: &str) {
+    /// Checks that an injected fault explains the failed startup, and arranges for a retry.
+    fn handle_failed_boot(&mut self, ctx: &mut SimContext, message: &str) {
         ctx.log(|| {
-            let marks = mainstay_wal::valid_snapshots(&self.disk, &wal_dir()).map(|marks| {
-                marks.iter().map(|mark| (mark.term.0, mark.index.0)).collect::<Vec<_>>()
-            });
-            format!("{} has {:?}; its log knows {marks:?}", self.id, self.disk.paths())
+            let snapshot_records =
+                mainstay_wal::valid_snapshots(&self.disk, &wal_dir()).map(|snapshot_records| {
+                    snapshot_records
+                        .iter()
+                        .map(|record| (record.term.0, record.index.0))
+                        .collect::<Vec<_>>()
+                });
+            format!("{} has {:?}; its log knows {snapshot_records:?}", self.id, self.disk.paths())
         });
-        ctx.log(|| format!("{} does not start: {why}", self.id));
-        let troubles = &self.faults;
-        let has_failed = self.disk.is_cut() || troubles.sync_fails && why.contains("sync");
-        let expected = has_failed || troubles.flipped.is_some() || troubles.lost_log_end;
-        if troubles.may_be_damaged && !expected {
+        ctx.log(|| format!("{} does not start: {message}", self.id));
+
+        let faults = &self.faults;
+        let has_disk_failed =
+            self.disk.is_cut() || faults.has_sync_failure && message.contains("sync");
+        let is_expected = has_disk_failed || faults.flipped_bit.is_some() || faults.lost_log_end;
+        if faults.may_be_damaged && !is_expected {
             // The member reports the damage itself.
             ctx.stats.count("flipped bits refused later");
-            self.faults.damage_found = true;
+            self.faults.is_damage_confirmed = true;
         }
-        let troubles = &self.faults;
-        assert!(expected || troubles.may_be_damaged, "member {} does not start: {why}", self.id);
-        if !self.disk.is_cut() && troubles.flipped.is_some() {
+        let faults = &self.faults;
+        assert!(
+            is_expected || faults.may_be_damaged,
+            "member {} does not start: {message}",
+            self.id
+        );
+
+        if !self.disk.is_cut() && faults.flipped_bit.is_some() {
             ctx.stats.count("flipped bits refused");
         }
         // The operator sees that the member is down, and starts it again.
-        ctx.ended.push((self.id, NodeEnd::Disk(why.to_owned())));
+        ctx.exited_nodes.push((self.id, ExitReason::Disk(message.to_owned())));
     }
 
-    fn start_node(&mut self, ctx: &mut Ctx, booted: Booted) {
-        self.incarnations += 1;
+    fn start_process(&mut self, ctx: &mut SimContext, boot_state: Booted) {
+        self.boot_count += 1;
         ctx.stats.count("boots");
-        ctx.stats.add("starts on the cache of a failed sync", self.faults.sync_fails.into());
-        let node = self.assemble(ctx, booted);
-        ctx.log(|| format!("{} starts: applied {}, {:?}", self.id, node.applied, node.status));
-        let pause = ctx.rng.below(defrag::PAUSE_MAX);
-        node.after(ctx, pause, NodeEvent::Defrag);
-        let pause = ctx.rng.below(lists::PAUSE_MAX);
-        node.after(ctx, pause, NodeEvent::List);
-        node.after(ctx, 0, NodeEvent::SetVersion);
-        if let Err(death) = self.running.insert(node).check_digest(ctx) {
-            self.end_with(ctx, death);
+        ctx.stats.add("starts on the cache of a failed sync", self.faults.has_sync_failure.into());
+        let process = self.build_process(ctx, boot_state);
+        ctx.log(|| {
+            format!("{} starts: applied {}, {:?}", self.id, process.applied, process.status)
+        });
+
+        let defrag_delay = ctx.rng.below(defrag::INTERVAL_MAX);
+        process.after(ctx, defrag_delay, NodeEvent::Defrag);
+        let list_delay = ctx.rng.below(lists::INTERVAL_MAX);
+        process.after(ctx, list_delay, NodeEvent::List);
+        process.after(ctx, 0, NodeEvent::SetVersion);
+
+        let process = self.running.insert(process);
+        if let Err(reason) = process.check_digest(ctx) {
+            self.exit_with(ctx, reason);
         }
     }
 
-    fn assemble(&self, ctx: &mut Ctx, booted: Booted) -> RunningNode {
-        let observer = Arc::new(Observer {
+    fn build_process(&self, ctx: &mut SimContext, boot_state: Booted) -> RunningNode {
+        let observer = Arc::new(RuntimeObserver {
             observations: Mutex::default(),
             planted: PlantedBug::new(ctx, &self.disk).map(Mutex::new),
             rng: Mutex::new(ctx.rng.fork()),
@@ -233,12 +264,13 @@ impl Node {
             locked_parts: Mutex::default(),
             round_interval: ctx.plan.round_interval,
             handle: Mutex::default(),
-            changed_users: Mutex::default(),
+            last_auth_change: Mutex::default(),
             awaits_leader: false.into(),
         });
-        let clock = Arc::new(DriverClock::default());
-        self.clocks.show(ctx.now(), &clock, ctx.has(Bug::LeasesByTheDay));
-        // Request ids begin with the time of day, and the checkers need them to be unique.
+
+        let clock = Arc::new(RuntimeClock::default());
+        self.clocks.copy_to(ctx.now(), &clock, ctx.has_bug(Bug::LeasesUseWallClock));
+        // Request IDs are seeded from the wall clock, and the checkers need them to be unique.
         clock.wall.store(ctx.next_id() * SECOND, Ordering::Relaxed);
         let environment = Environment {
             disk: Arc::new(self.disk.clone()),
@@ -247,82 +279,88 @@ impl Node {
             hooks: observer.clone(),
             seed: self.id.0,
         };
-        // The simulated network carries no db for a repair, so the operator replaces the member.
+
+        // The simulated network carries no database for a repair, so the operator replaces the
+        // member.
         let mut options = Options { repair_from_peers: false, ..self.options.clone() };
-        options.defers_lease_countdown = !ctx.has(Bug::CountdownDuringStart);
-        let status = booted.member.status();
-        let applied = booted.applied;
-        let unapplied_bytes = booted.member.memory().unapplied;
-        let (member, parts) = SimulatedMember::new(options, environment, booted);
+        options.defers_lease_countdown = !ctx.has_bug(Bug::CountdownDuringStart);
+        let status = boot_state.member.status();
+        let applied_index = boot_state.applied;
+        let unapplied_bytes = boot_state.member.memory().unapplied;
+
+        let (member, parts) = SimulatedMember::new(options, environment, boot_state);
         *observer.handle.lock() = Some(member.handle.clone());
-        if ctx.has(Bug::CountdownDuringStart) {
+        if ctx.has_bug(Bug::CountdownDuringStart) {
             member.handle.start_lease_countdown();
         }
+
         RunningNode {
             id: self.id,
-            number: self.incarnations,
-            threads: parts.into_iter().map(Thread::new).collect(),
+            number: self.boot_count,
+            threads: parts.into_iter().map(|(name, part)| SimThread::new(name, part)).collect(),
             observer,
             disk: self.disk.clone(),
             clock,
             clocks: self.clocks,
-            slow_disk: self.faults.slow_disk,
+            disk_slowdown: self.faults.disk_slowdown,
             may_be_damaged: self.faults.may_be_damaged,
-            connected: member.handle.membership(),
+            transport_members: member.handle.membership(),
             remotes: Default::default(),
             tasks: Vec::new(),
-            woken: Arc::default(),
+            woken_flag: Arc::default(),
             streams: Default::default(),
             defrag: None,
             list: None,
             status,
-            applied,
+            applied: applied_index,
             membership: member.handle.membership(),
             space: member.space(),
-            last_commit_complete: false,
+            is_last_commit_complete: false,
             pause: Default::default(),
-            service: Service::default(),
+            service: ServerState::default(),
             snapshots: Default::default(),
             proposals: Default::default(),
-            check_conf: true,
+            needs_conf_check: true,
             unapplied_bytes,
             log_bytes: 0,
-            overlay: (0, false),
-            seen_commit: Index(0),
-            seen_lead: Default::default(),
+            overlay_bytes: 0,
+            was_db_full: false,
+            checked_commit: Index(0),
+            last_leader_term: Default::default(),
             member,
         }
     }
 }
 
-/// Runs the driver's boot.
-fn boot(
+/// Runs the runtime's boot sequence, including log repair if the peers' term reports are available.
+fn boot_runtime(
     disk: &Arc<dyn Disk>,
     options: &Options,
-    ctx: &mut Ctx,
+    ctx: &mut SimContext,
     is_intact: bool,
 ) -> anyhow::Result<Booted> {
     let seed = ctx.rng.below(u64::MAX);
     let replies = std::mem::take(&mut ctx.term_reports);
-    let kept_conf_state = planted::kept_conf_state(&**disk, ctx);
-    let mut hooks = SimHooks { ctx, disk, changes: Vec::new(), is_intact };
-    let booted = if replies.reports.is_empty() {
-        mainstay_member_runtime::boot(disk, options, seed, &mut hooks)
+    let outdated_row = planted::read_outdated_conf_state(&**disk, ctx);
+    let mut hooks = SimBootHooks { ctx, disk, premature_changes: Vec::new(), is_intact };
+
+    let mut boot_state = if replies.reports.is_empty() {
+        mainstay_member_runtime::boot(disk, options, seed, &mut hooks)?
     } else {
-        mainstay_member_runtime::boot_with_repair(disk, options, &*replies, seed, &mut hooks).map(
-            |(booted, repairs)| {
-                hooks.ctx.stats.add("logs begun anew without their end", repairs.logs);
-                booted
-            },
-        )
+        let (boot_state, repairs) =
+            mainstay_member_runtime::boot_with_repair(disk, options, &*replies, seed, &mut hooks)?;
+        hooks.ctx.stats.add("logs begun anew without their end", repairs.logs);
+        boot_state
     };
-    let mut booted = booted?;
-    if let Some(row) = kept_conf_state {
-        planted::put_back_conf_state(&booted, row);
+
+    if let Some(row) = outdated_row {
+        planted::revert_conf_state(&boot_state, row);
     }
-    let unapplied = hooks.changes.iter().filter(|entry| entry.index > booted.applied);
-    for change in unapplied.filter_map(planted::change_of) {
-        booted.member.feed(change);
+
+    let unapplied_changes =
+        hooks.premature_changes.iter().filter(|entry| entry.index > boot_state.applied);
+    for change in unapplied_changes.filter_map(planted::conf_change_input) {
+        boot_state.member.feed(change);
     }
-    Ok(booted)
+    Ok(boot_state)
 }

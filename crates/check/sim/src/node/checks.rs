@@ -1,4 +1,4 @@
-//! Passes the actions and the state of a member to the checkers, after every event.
+//! Passes a member's actions and state to the checkers after every event.
 
 use mainstay_apply::parse_conf_state;
 use mainstay_env::Clock as _;
@@ -6,66 +6,74 @@ use mainstay_raft::{EntryKind, Role, StepError};
 use mainstay_types::{Index, MemberId};
 
 use super::observer::{Observation, digest};
-use super::{NodeEnd, RunningNode};
-use crate::ctx::Ctx;
+use super::{ExitReason, RunningNode};
+use crate::ctx::SimContext;
 
 impl RunningNode {
-    /// Handles everything that the driver has done since the last call.
-    pub(super) fn handle_observations(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
+    /// Handles everything that the runtime has done since the last call.
+    pub(super) fn handle_observations(&mut self, ctx: &mut SimContext) -> Result<(), ExitReason> {
         let observations = std::mem::take(&mut *self.observer.observations.lock());
-        // An error ends the node, but later actions have happened all the same.
+        // An error stops the member, but the remaining actions have already happened, so they
+        // must still be handled.
         let mut result = Ok(());
         for observation in observations {
-            result = result.and(self.handle_observation(ctx, observation));
+            let outcome = self.handle_observation(ctx, observation);
+            result = result.and(outcome);
         }
         result
     }
 
     fn handle_observation(
         &mut self,
-        ctx: &mut Ctx,
+        ctx: &mut SimContext,
         observation: Observation,
-    ) -> Result<(), NodeEnd> {
+    ) -> Result<(), ExitReason> {
         match observation {
             Observation::Sent(messages) => {
-                messages.into_iter().for_each(|message| self.send(ctx, message, None));
+                for message in messages {
+                    self.send(ctx, message, None);
+                }
             }
             Observation::SentSnapshot(message, db) => self.send_snapshot(ctx, *message, &*db)?,
             Observation::Connected(members) => {
-                self.connected = members;
+                self.transport_members = members;
                 self.membership = self.handle().membership();
             }
+            // The remaining checks assume a single history.
             _ if ctx.may_fork => {}
-            Observation::Proposed { id, has_leader } => self.proposals.taken(id, has_leader),
-            Observation::LeaderKnown => self.proposals.leader_known(ctx, self.clock.now()),
+            Observation::Proposed { id, has_leader } => {
+                self.proposals.record_proposed(id, has_leader)
+            }
+            Observation::LeaderKnown => self.proposals.record_leader_known(ctx, self.clock.now()),
             Observation::LogRead => ctx.stats.count("reads of the log files for a follower"),
             Observation::Ticked => self.pause.tick(self.clock.now()),
-            Observation::Logged(before, entries) => {
-                ctx.checkers.raft.check_logged(self.id, before, &entries);
-                self.check_conf |= entries.iter().any(|entry| entry.kind != EntryKind::Normal);
-                if self.is_installing() {
+            Observation::Logged(prev_term, entries) => {
+                ctx.checkers.raft.check_log_matching(self.id, prev_term, &entries);
+                self.needs_conf_check |=
+                    entries.iter().any(|entry| entry.kind != EntryKind::Normal);
+                if self.is_installing_snapshot() {
                     ctx.stats.count("entries written right behind a snapshot");
                 }
             }
             Observation::Reconfigured { is_late } => {
-                self.check_conf = true;
+                self.needs_conf_check = true;
                 ctx.stats.add("changes applied behind a snapshot", is_late.into());
             }
             Observation::ReceivedSnapshot(index, term) => {
-                self.check_conf = true;
+                self.needs_conf_check = true;
                 self.check_received_snapshot(ctx, index, term);
             }
-            Observation::SnapshotWanted(index) => self.snapshot_wanted(ctx, index),
+            Observation::SnapshotRequested(index) => self.handle_snapshot_request(ctx, index),
             Observation::SnapshotTaken => {
-                self.snapshots.wanted = None;
+                self.snapshots.requested_index = None;
                 ctx.stats.count("snapshots taken");
             }
-            Observation::Ignored(from, error) => self.check_ignored(ctx, from, &error),
+            Observation::Ignored(from, error) => self.check_ignored_message(ctx, from, &error),
             Observation::Applied(entry, batch) => {
                 ctx.stats.events += 1;
                 ctx.log(|| format!("{} applies {} of term {}", self.id, entry.index, entry.term));
                 let commit = self.handle().raft_status().committed;
-                ctx.checkers.check_applying(self.id, &entry, commit, ctx.schedule.now());
+                ctx.checkers.check_applied_entry(self.id, &entry, commit, ctx.schedule.now());
                 if let Some(batch) = batch.filter(|_| !self.may_be_damaged) {
                     self.pause.applied(entry.index, &batch);
                     ctx.checkers.raft.check_batch(self.id, entry.index, &batch);
@@ -73,20 +81,22 @@ impl RunningNode {
             }
             Observation::MemberAdded(member) => ctx.new_members.push(*member),
             Observation::Configured(index, conf) => {
-                ctx.checkers.members.applied(self.id, index, conf)
+                ctx.checkers.members.record_conf_change(self.id, index, conf)
             }
             Observation::Digest(..) if self.may_be_damaged => {}
             Observation::Digest(index, digest) => {
-                ctx.checkers.raft.check_digest(self.id, index, digest.map_err(NodeEnd::disk)?);
+                ctx.checkers.raft.check_digest(self.id, index, digest.map_err(ExitReason::disk)?);
             }
         }
         Ok(())
     }
 
-    fn check_ignored(&self, ctx: &mut Ctx, from: MemberId, error: &StepError) {
+    /// Checks that Raft ignored a message for a reason that can occur in a correct cluster.
+    fn check_ignored_message(&self, ctx: &mut SimContext, sender: MemberId, error: &StepError) {
         use StepError as E;
         ctx.stats.count("messages ignored");
-        ctx.log(|| format!("{} ignores a message of {from}: {error}", self.id));
+        ctx.log(|| format!("{} ignores a message of {sender}: {error}", self.id));
+
         match error {
             // A late message, a message from a removed member, or a proposal without a leader.
             E::UnknownPeer(_) | E::Dropped(_) => {}
@@ -96,95 +106,115 @@ impl RunningNode {
             | E::TwoLeaders(..)
             | E::CommitBeyondLog { .. }
             | E::Diverged { .. }
-            | E::FollowerDiverged(_) => panic!("{} gets nonsense from {from}: {error}", self.id),
+            | E::FollowerDiverged(_) => panic!("{} gets nonsense from {sender}: {error}", self.id),
         }
     }
 
-    /// Checks raft's state.
-    pub(super) fn check_raft(&mut self, ctx: &mut Ctx) {
-        let core = self.member.core();
-        let before = self.status;
-        let status = core.status();
+    /// Refreshes the cached Raft status, and checks new commits, configurations and elections.
+    pub(super) fn check_raft(&mut self, ctx: &mut SimContext) {
+        let raft = self.member.core();
+        let previous_status = self.status;
+        let status = raft.status();
         self.status = status;
         if ctx.may_fork {
             return;
         }
-        super::planted::report_commit(ctx, &core);
-        if status.commit != self.seen_commit {
-            ctx.checkers.raft.check_committed(&core, &status, self.seen_commit);
+
+        super::planted::report_premature_commit(ctx, &raft);
+        if status.commit != self.checked_commit {
+            ctx.checkers.raft.check_committed(&raft, &status, self.checked_commit);
             if status.role == Role::Leader {
-                ctx.checkers.members.committed(self.id, self.seen_commit.next()..=status.commit);
+                ctx.checkers
+                    .members
+                    .record_commit(self.id, self.checked_commit.next()..=status.commit);
             }
-            self.seen_commit = status.commit;
+            self.checked_commit = status.commit;
         }
+
         // Raft uses the initial members before they are applied.
         let index = status.applied.max(Index(status.first.0 - 1));
-        if std::mem::take(&mut self.check_conf) && index.0 >= ctx.plan.initial_members as u64 {
-            ctx.checkers.members.check_raft(self.id, index, &core.conf_state());
+        let needs_conf_check = std::mem::take(&mut self.needs_conf_check);
+        if needs_conf_check && index.0 >= ctx.plan.initial_members as u64 {
+            ctx.checkers.members.check_raft(self.id, index, &raft.conf_state());
         }
-        if (before.leader, before.term) != (status.leader, status.term) {
+
+        if (previous_status.leader, previous_status.term) != (status.leader, status.term) {
             ctx.log(|| format!("{} has changed to {status:?}", self.id));
         }
-        if status.role == Role::Leader && status.term != self.seen_lead {
-            self.seen_lead = status.term;
+        if status.role == Role::Leader && status.term != self.last_leader_term {
+            self.last_leader_term = status.term;
             ctx.stats.count("elections");
             ctx.new_leaders.push(self.id);
-            ctx.checkers.raft.check_elected(&core, &status);
+            ctx.checkers.raft.check_new_leader(&raft, &status);
         }
-        drop(core);
-        if status.transferee.is_some() && before.transferee.is_none() {
-            let lags = status.applied < status.commit.min(status.durable);
-            ctx.stats.add("transfers by leaders whose appliers lag", lags.into());
+        drop(raft);
+
+        if status.transferee.is_some() && previous_status.transferee.is_none() {
+            let is_applier_lagging = status.applied < status.commit.min(status.durable);
+            ctx.stats.add("transfers by leaders whose appliers lag", is_applier_lagging.into());
         }
-        let is_deposed = before.role == Role::Leader && status.role != Role::Leader;
-        if is_deposed && self.member.next_round().1 > 0 {
-            ctx.stats.count("leaders deposed with kept proposals");
-            self.planted_with_kept_proposals();
+
+        let is_deposed = previous_status.role == Role::Leader && status.role != Role::Leader;
+        if is_deposed {
+            let (_, deferred_proposals) = self.member.next_round();
+            if deferred_proposals > 0 {
+                ctx.stats.count("leaders deposed with kept proposals");
+                self.notify_bug_of_step_down();
+            }
         }
     }
 
     /// Checks the replicated state, and counts the effects of a full disk.
-    pub(super) fn check_state(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
+    pub(super) fn check_state(&mut self, ctx: &mut SimContext) -> Result<(), ExitReason> {
         let features = self.handle().features();
         self.applied = self.handle().raft_status().applied;
         ctx.features.lock().insert(self.id, features);
-        let installed = self.snapshots.received.extract_if(.., |index| *index <= self.applied);
-        if let Some(index) = installed.last() {
+
+        let installed_snapshots =
+            self.snapshots.received.extract_if(.., |index| *index <= self.applied);
+        if let Some(index) = installed_snapshots.last() {
             ctx.log(|| format!("{} installs the snapshot at {index}", self.id));
             ctx.stats.count("snapshots installed");
-            self.snapshots.installs += 1;
-            self.last_commit_complete = false;
+            self.snapshots.install_count += 1;
+            self.is_last_commit_complete = false;
             self.check_digest(ctx)?;
         }
-        let before = std::mem::replace(&mut self.space, self.member.space());
-        self.last_commit_complete &= !self.space.db_full;
-        if before != self.space {
-            let now = self.space;
-            ctx.stats.add("logs without room", u64::from(now.log_waits && !before.log_waits));
-            ctx.stats.add("commits without room", u64::from(now.db_full && !before.db_full));
-            let is_refilled = before.reserve_used_up && !now.reserve_used_up;
+
+        let old_space = std::mem::replace(&mut self.space, self.member.space());
+        self.is_last_commit_complete &= !self.space.db_full;
+        if old_space != self.space {
+            let new_space = self.space;
+            ctx.stats
+                .add("logs without room", u64::from(new_space.log_waits && !old_space.log_waits));
+            ctx.stats
+                .add("commits without room", u64::from(new_space.db_full && !old_space.db_full));
+            let is_refilled = old_space.reserve_used_up && !new_space.reserve_used_up;
             ctx.stats.add("reserves taken back", u64::from(is_refilled));
-            self.planted_at_full_disk();
+            self.notify_bug_of_full_disk();
         }
         Ok(())
     }
 
-    /// Sends the row `confState` of the db file to the checker. Call after a complete commit.
-    pub(super) fn check_conf_state_row(&self, ctx: &mut Ctx) {
+    /// Checks the `confState` row in the database file. Must be called after a complete commit.
+    pub(super) fn check_conf_state_row(&self, ctx: &mut SimContext) {
         // The power may have failed.
         if let Ok(meta) = self.handle().backend().meta()
             && !self.may_be_damaged
             && !ctx.may_fork
         {
             let row = meta.conf_state.and_then(|json| parse_conf_state(&json));
-            ctx.checkers.members.check_row(self.id, meta.applied, &row.unwrap_or_default());
+            ctx.checkers.members.check_conf_state_row(
+                self.id,
+                meta.applied,
+                &row.unwrap_or_default(),
+            );
         }
     }
 
     /// Sends a digest of the whole state to the checker.
-    pub(super) fn check_digest(&self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
+    pub(super) fn check_digest(&self, ctx: &mut SimContext) -> Result<(), ExitReason> {
         if !self.may_be_damaged && !ctx.may_fork && self.applied > Index(0) {
-            let digest = digest(&self.member.machine()).map_err(NodeEnd::disk)?;
+            let digest = digest(&self.member.machine()).map_err(ExitReason::disk)?;
             ctx.checkers.raft.check_digest(self.id, self.applied, digest);
         }
         Ok(())

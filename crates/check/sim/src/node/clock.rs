@@ -1,5 +1,5 @@
-//! Clocks of a machine: a monotonic one with an inexact rate, which stops while the machine is
-//! suspended, and the time of day, which may jump.
+//! The two clocks of a simulated machine. The monotonic clock drifts and stops while the machine is
+//! suspended. The wall clock can also jump.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,90 +8,103 @@ use mainstay_env::Clock;
 
 use crate::plan::{SECOND, Time};
 
-/// Rate of an exact clock, in millionths.
+/// Rate of an exact clock, in parts per million.
 const EXACT_RATE: u64 = 1_000_000;
-/// Maximum error of a rate, in millionths.
+/// Maximum clock drift, in parts per million.
 pub(crate) const RATE_ERROR_MAX: u64 = 50_000;
 /// Monotonic time at the start of a run: each machine has been up for an hour.
 const INITIAL_UPTIME: Time = 3600 * SECOND;
-/// Time of day at the start of a run, in microseconds since 1970.
-const INITIAL_TIME_OF_DAY: i64 = 1_800_000_000 * 1_000_000;
+/// Initial offset of the wall clock from the monotonic clock, in microseconds.
+const INITIAL_WALL_OFFSET: i64 = 1_800_000_000 * 1_000_000;
 
 /// Both clocks of a machine, computed from the simulated time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clocks {
-    /// Simulated time at which the current rate began, and the clock's value then.
-    since: Time,
+    /// Simulated time at which the current rate took effect.
+    rate_start: Time,
+    /// Value of the monotonic clock at `rate_start`.
     value_at_start: Time,
     rate: u64,
-    /// Difference between the time of day and the monotonic clock.
-    day: i64,
-    /// Sum of the forward jumps of the time of day (for a reintroduced bug).
-    jumps: Time,
+    /// Offset of the wall clock from the monotonic clock, in microseconds.
+    wall_offset: i64,
+    /// Sum of the wall clock's forward jumps. Used only by a planted bug.
+    forward_jumps: Time,
 }
 
 impl Clocks {
-    /// Returns clocks with an error in their rate. `rate` is between `0` and twice [`RATE_ERROR_MAX`],
-    /// which stands for the fastest.
-    pub(crate) fn new(now: Time, rate: u64) -> Clocks {
+    /// Creates drifting clocks. `rate_offset` ranges from 0 (slowest) to twice [`RATE_ERROR_MAX`]
+    /// (fastest).
+    pub(crate) fn new(now: Time, rate_offset: u64) -> Clocks {
         let clocks = Clocks {
-            since: now,
+            rate_start: now,
             value_at_start: INITIAL_UPTIME + now,
             rate: EXACT_RATE,
-            day: INITIAL_TIME_OF_DAY,
-            jumps: 0,
+            wall_offset: INITIAL_WALL_OFFSET,
+            forward_jumps: 0,
         };
-        clocks.with_rate(now, rate)
+        clocks.with_rate(now, rate_offset)
     }
 
-    /// Changes the rate from now on.
-    pub(crate) fn with_rate(self, now: Time, rate: u64) -> Clocks {
-        assert!(rate <= 2 * RATE_ERROR_MAX, "clocks are nearly right");
+    /// Returns the clocks with a new rate that takes effect at `now`.
+    pub(crate) fn with_rate(self, now: Time, rate_offset: u64) -> Clocks {
+        assert!(rate_offset <= 2 * RATE_ERROR_MAX, "clocks are nearly right");
         Clocks {
-            since: now,
-            value_at_start: self.at(now),
-            rate: EXACT_RATE - RATE_ERROR_MAX + rate,
+            rate_start: now,
+            value_at_start: self.monotonic_time(now),
+            rate: EXACT_RATE - RATE_ERROR_MAX + rate_offset,
             ..self
         }
     }
 
-    /// Resumes the clocks after a suspension of the length `time`. The rate may have changed
-    /// meanwhile. The time of day includes the suspension.
-    pub(crate) fn resumed(self, now: Time, time: Time) -> Clocks {
-        let value_at_start = self.at((now - time).max(self.since));
-        Clocks { since: now, value_at_start, day: self.day + time as i64, ..self }
+    /// Returns the clocks after the machine was suspended for `duration`, which advances only the
+    /// wall clock. The rate may have changed during the suspension.
+    // RENAME resumed=after_suspension
+    pub(crate) fn resumed(self, now: Time, duration: Time) -> Clocks {
+        let value_at_start = self.monotonic_time((now - duration).max(self.rate_start));
+        Clocks {
+            rate_start: now,
+            value_at_start,
+            wall_offset: self.wall_offset + duration as i64,
+            ..self
+        }
     }
 
-    /// Lets the time of day jump by `by` microseconds.
-    pub(crate) fn jumped(self, by: i64) -> Clocks {
-        Clocks { day: self.day + by, jumps: self.jumps + by.max(0) as Time, ..self }
+    /// Returns the clocks with the wall clock moved by `jump_micros`.
+    pub(crate) fn with_wall_jump(self, jump_micros: i64) -> Clocks {
+        Clocks {
+            wall_offset: self.wall_offset + jump_micros,
+            forward_jumps: self.forward_jumps + jump_micros.max(0) as Time,
+            ..self
+        }
     }
 
-    fn at(&self, now: Time) -> Time {
-        self.value_at_start + (now - self.since) * self.rate / EXACT_RATE
+    fn monotonic_time(&self, now: Time) -> Time {
+        self.value_at_start + (now - self.rate_start) * self.rate / EXACT_RATE
     }
 
-    /// Sets the clock of a driver. With `jumps`, its monotonic time jumps with the time of day.
-    pub(crate) fn show(&self, now: Time, clock: &DriverClock, jumps: bool) {
-        let at = self.at(now);
-        clock.now.store(at + if jumps { self.jumps } else { 0 }, Ordering::Relaxed);
-        clock.wall.store(at.saturating_add_signed(self.day), Ordering::Relaxed);
+    /// Copies the current time to the runtime's clock. If `includes_jumps` is set, forward jumps of
+    /// the wall clock leak into the monotonic time.
+    pub(crate) fn copy_to(&self, now: Time, clock: &RuntimeClock, includes_jumps: bool) {
+        let monotonic_time = self.monotonic_time(now);
+        let jump_offset = if includes_jumps { self.forward_jumps } else { 0 };
+        clock.now.store(monotonic_time + jump_offset, Ordering::Relaxed);
+        clock.wall.store(monotonic_time.saturating_add_signed(self.wall_offset), Ordering::Relaxed);
     }
 
-    /// Returns the simulated time in which this clock advances by `time`.
-    pub(crate) fn simulated_duration(&self, time: Time) -> Time {
-        time * EXACT_RATE / self.rate
+    /// Returns how much simulated time passes while this clock advances by `duration`.
+    pub(crate) fn simulated_duration(&self, duration: Time) -> Time {
+        duration * EXACT_RATE / self.rate
     }
 }
 
-/// The times that a driver reads during an event, in microseconds.
+/// The clock values that the runtime reads during an event, in microseconds.
 #[derive(Default)]
-pub(crate) struct DriverClock {
+pub(crate) struct RuntimeClock {
     now: AtomicU64,
     pub(super) wall: AtomicU64,
 }
 
-impl Clock for DriverClock {
+impl Clock for RuntimeClock {
     fn now(&self) -> Duration {
         Duration::from_micros(self.now.load(Ordering::Relaxed))
     }

@@ -1,5 +1,5 @@
-//! Requests defragmentations, reads old views meanwhile, and compares the pages of the db with
-//! their checksums afterwards.
+//! Requests defragmentations, checks that old views stay readable while one runs, and verifies the
+//! page checksums afterwards.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -8,61 +8,74 @@ use mainstay_env::Rng as _;
 use mainstay_mvcc::{HashKv, View};
 
 use super::requests::BoxFuture;
-use super::{NodeEnd, NodeEvent, RunningNode};
-use crate::ctx::Ctx;
+use super::{ExitReason, NodeEvent, RunningNode};
+use crate::ctx::SimContext;
 use crate::plan::{SECOND, Time};
 
-/// Maximum pause between two requests.
-pub(super) const PAUSE_MAX: Time = 60 * SECOND;
+/// Maximum time between two defragmentation requests.
+pub(super) const INTERVAL_MAX: Time = 60 * SECOND;
 
-/// A requested defragmentation.
-pub(super) struct Defrag {
+/// A defragmentation that has been requested and has not finished yet.
+pub(super) struct PendingDefrag {
     request: BoxFuture<()>,
-    /// Size of the file before the request.
-    size: u64,
-    /// View from before the request that is still in use, and its hash.
-    read: Option<(Arc<View>, HashKv)>,
+    /// Size of the database file before the request, in bytes.
+    original_size: u64,
+    /// A view that was opened before the request, and its hash at that time.
+    old_view: Option<(Arc<View>, HashKv)>,
 }
 
 impl RunningNode {
-    /// Sends a request, or checks whether the last one is answered.
-    pub(super) fn poll_defrag(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
-        let mut defrag = self.defrag.take().map_or_else(|| self.request_defrag(ctx), Ok)?;
-        let answer = defrag.request.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        if let Some((view, before)) =
-            defrag.read.take_if(|_| answer.is_ready() || ctx.rng.one_in(4))
+    /// Polls the pending defragmentation, starting one first if there is none.
+    pub(super) fn poll_defrag(&mut self, ctx: &mut SimContext) -> Result<(), ExitReason> {
+        let mut defrag = match self.defrag.take() {
+            Some(defrag) => defrag,
+            None => self.request_defrag(ctx)?,
+        };
+        let poll = defrag.request.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+
+        if let Some((view, old_hash)) =
+            defrag.old_view.take_if(|_| poll.is_ready() || ctx.rng.one_in(4))
         {
-            let after = view.hash_kv(0).map_err(NodeEnd::disk)?;
+            let new_hash = view.hash_kv(0).map_err(ExitReason::disk)?;
             assert!(
-                after == before || self.may_be_damaged,
-                "{} reads {after:?} where it read {before:?} before its file was made smaller",
+                new_hash == old_hash || self.may_be_damaged,
+                "{} reads {new_hash:?} where it read {old_hash:?} before its file was made smaller",
                 self.id
             );
             ctx.stats.count("views read while the db was made smaller");
         }
-        let Poll::Ready(result) = answer else {
+
+        let Poll::Ready(result) = poll else {
             self.defrag = Some(defrag);
             self.after(ctx, SECOND / 5, NodeEvent::Defrag);
             return Ok(());
         };
-        // A full disk fails a request. The scrub finds a page that cannot be read.
+
+        // The request may fail on a full disk. If it hit an unreadable page, so will the scrub.
         ctx.stats.add("passes through the db", u64::from(result.is_ok()));
         let backend = self.handle().backend();
-        ctx.stats.add("dbs made smaller", u64::from(backend.size() < defrag.size));
-        let scrubbed = backend.scrub(0, u64::MAX).map_err(NodeEnd::disk)?;
-        ctx.stats.add("pages compared with their checksums", scrubbed.pages);
-        let pause = ctx.rng.below(PAUSE_MAX);
-        self.after(ctx, pause, NodeEvent::Defrag);
+        ctx.stats.add("dbs made smaller", u64::from(backend.size() < defrag.original_size));
+        let scrub_report = backend.scrub(0, u64::MAX).map_err(ExitReason::disk)?;
+        ctx.stats.add("pages compared with their checksums", scrub_report.pages);
+
+        let delay = ctx.rng.below(INTERVAL_MAX);
+        self.after(ctx, delay, NodeEvent::Defrag);
         Ok(())
     }
 
-    fn request_defrag(&self, ctx: &mut Ctx) -> Result<Defrag, NodeEnd> {
+    fn request_defrag(&self, ctx: &mut SimContext) -> Result<PendingDefrag, ExitReason> {
         let handle = self.handle().clone();
-        let view = (!self.may_be_damaged && ctx.rng.one_in(2)).then(|| handle.view());
-        let read = view.map(|view| view.hash_kv(0).map(|hash| (view, hash)));
-        Ok(Defrag {
-            read: read.transpose().map_err(NodeEnd::disk)?,
-            size: handle.backend().size(),
+        let old_view = if !self.may_be_damaged && ctx.rng.one_in(2) {
+            let view = handle.view();
+            let hash = view.hash_kv(0).map_err(ExitReason::disk)?;
+            Some((view, hash))
+        } else {
+            None
+        };
+
+        Ok(PendingDefrag {
+            old_view,
+            original_size: handle.backend().size(),
             request: Box::pin(async move { handle.defragment().await }),
         })
     }

@@ -1,63 +1,82 @@
-//! Checks that the queues between a client and the db file stay within their limits.
+//! Checks that the queues between a client and the database file stay within their limits.
 
 use mainstay_raft::{NodeStatus, Role};
 
 use super::RunningNode;
 use super::observer::WATCH_QUEUE_BYTES;
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 
-/// Most bytes of one entry or its rows, with a slice of a compaction. Limits hold give or take so
-/// many.
+/// Maximum size of one entry, or of its rows plus one compaction batch. A queue may exceed its
+/// limit by this much.
 const ITEM_BYTES_MAX: u64 = 6_000;
-/// Kinds of orders for the apply thread that have neither entries nor a snapshot.
-const OTHER_APPLY_ORDERS: usize = 4;
+/// Number of kinds of applier commands that carry neither entries nor a snapshot.
+const APPLY_CONTROL_COMMANDS_MAX: usize = 4;
 
 impl RunningNode {
-    /// Checks the limits after an event, before which raft had the status `before`.
-    pub(super) fn check_limits(&mut self, ctx: &mut Ctx, before: &NodeStatus) {
+    /// Checks all queue limits after an event. `old_status` is Raft's status before the event.
+    pub(super) fn check_limits(&mut self, ctx: &mut SimContext, old_status: &NodeStatus) {
         let id = self.id;
         let status = self.status;
         let limits = ctx.plan.limits;
         let memory = self.member.core().memory();
         let queues = self.member.queues();
-        let overlay = self.handle().backend().pending_bytes();
-        let backlog = std::mem::replace(&mut self.unapplied_bytes, memory.unapplied);
-        let log_bytes = std::mem::replace(&mut self.log_bytes, queues.log_bytes);
-        // One message may bring all that a follower lacks, so the rule is that a full queue does
-        // not grow. A leader still appends its first entry, revocations and checkpoints.
-        let lags = before.applied < before.commit && status.applied == before.applied;
-        let has_taken = status.last > before.last && status.first == before.first;
-        if lags && has_taken && status.role != Role::Leader && before.role != Role::Leader {
+        let overlay_bytes = self.handle().backend().pending_bytes();
+        let old_backlog_bytes = std::mem::replace(&mut self.unapplied_bytes, memory.unapplied);
+        let old_log_bytes = std::mem::replace(&mut self.log_bytes, queues.log_bytes);
+
+        // A single message may carry everything that a follower lacks, so the rule is only that a
+        // full queue must not grow. Leaders are exempt, because they still append their first
+        // entry, lease revocations and lease checkpoints.
+        let is_applier_stuck =
+            old_status.applied < old_status.commit && status.applied == old_status.applied;
+        let has_appended = status.last > old_status.last && status.first == old_status.first;
+        if is_applier_stuck
+            && has_appended
+            && status.role != Role::Leader
+            && old_status.role != Role::Leader
+        {
             assert!(
-                backlog <= limits.backlog,
-                "{id} takes entries behind {backlog} unapplied bytes"
+                old_backlog_bytes <= limits.backlog,
+                "{id} takes entries behind {old_backlog_bytes} unapplied bytes"
             );
         }
-        if queues.log_bytes > log_bytes && status.durable == before.durable && self.is_log_stalled()
+        if queues.log_bytes > old_log_bytes
+            && status.durable == old_status.durable
+            && self.is_log_stalled()
         {
-            assert!(log_bytes <= 2 * limits.backlog, "{id} adds to {log_bytes} bytes for its log");
+            assert!(
+                old_log_bytes <= 2 * limits.backlog,
+                "{id} adds to {old_log_bytes} bytes for its log"
+            );
         }
-        let check = |what: &str, bytes: u64, limit: u64| {
-            assert!(bytes <= limit + ITEM_BYTES_MAX, "{id} holds {bytes} bytes of {what}");
+
+        let check_limit = |queue_name: &str, bytes: u64, limit: u64| {
+            assert!(bytes <= limit + ITEM_BYTES_MAX, "{id} holds {bytes} bytes of {queue_name}");
         };
-        check("proposals for raft", queues.proposal_bytes, 2 * limits.proposals);
-        check("waiting proposals", memory.proposals, 2 * limits.proposals);
+        check_limit("proposals for raft", queues.proposal_bytes, 2 * limits.proposals);
+        check_limit("waiting proposals", memory.proposals, 2 * limits.proposals);
+
         let is_db_full = self.member.space().db_full;
-        let (old_overlay, was_db_full) =
-            std::mem::replace(&mut self.overlay, (overlay, is_db_full));
-        if overlay > old_overlay && !was_db_full && !is_db_full {
-            check("rows for the db", overlay, 2 * limits.overlay);
+        let old_overlay_bytes = std::mem::replace(&mut self.overlay_bytes, overlay_bytes);
+        let was_db_full = std::mem::replace(&mut self.was_db_full, is_db_full);
+        if overlay_bytes > old_overlay_bytes && !was_db_full && !is_db_full {
+            check_limit("rows for the db", overlay_bytes, 2 * limits.overlay);
         }
-        check("rows for a full disk", overlay, limits.overlay_on_full_disk());
-        if status.applied > before.applied {
-            check("applied entries", memory.applied, limits.catchup);
+        check_limit("rows for a full disk", overlay_bytes, limits.overlay_on_full_disk());
+
+        if status.applied > old_status.applied {
+            check_limit("applied entries", memory.applied, limits.catchup);
         }
         assert!(queues.watch_bytes <= WATCH_QUEUE_BYTES, "{id} queues too many events");
-        let orders = queues.other_apply_orders;
-        assert!(orders <= OTHER_APPLY_ORDERS, "{id} has {orders} orders without entries queued");
-        if status.last > before.last {
+        let command_count = queues.other_apply_orders;
+        assert!(
+            command_count <= APPLY_CONTROL_COMMANDS_MAX,
+            "{id} has {command_count} orders without entries queued"
+        );
+
+        if status.last > old_status.last {
             ctx.stats.add("full backlogs", u64::from(memory.unapplied > limits.backlog));
-            ctx.stats.add("full overlays", u64::from(overlay >= limits.overlay));
+            ctx.stats.add("full overlays", u64::from(overlay_bytes >= limits.overlay));
         }
     }
 }

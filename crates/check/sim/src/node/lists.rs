@@ -1,6 +1,6 @@
-//! Reads range responses in pieces, as the server does for large lists, and checks them.
+//! Reads range responses in chunks, as the server does for large lists, and checks them.
 //!
-//! Minutes may pass between two pieces, because the client is slow or the read pool stalls.
+//! Minutes may pass between two chunks if the client is slow or the read pool stalls.
 //! Meanwhile the member compacts, commits, moves pages and installs snapshots.
 
 use bytes::Bytes;
@@ -8,98 +8,114 @@ use mainstay_env::Rng as _;
 use mainstay_mvcc::{MvccError, RangePieces, RangeReply};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 
-use super::{NodeEnd, NodeEvent, RunningNode};
+use super::{ExitReason, NodeEvent, RunningNode};
 use crate::bug::Bug;
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 use crate::plan::{SECOND, Time, pick};
 
-/// Maximum pause between two lists.
-pub(super) const PAUSE_MAX: Time = 10 * SECOND;
+/// Maximum time between two list requests.
+pub(super) const INTERVAL_MAX: Time = 10 * SECOND;
 
-/// A response whose pieces are being read.
-pub(super) struct List {
+/// A range response that is being read chunk by chunk.
+pub(super) struct ChunkedList {
     request: pb::RangeRequest,
-    /// The response with the pieces that are read.
+    /// The response, containing the chunks read so far.
     reply: RangeReply,
-    pieces: RangePieces,
-    /// The length of all pairs, which the client is told before the first piece.
+    chunks: RangePieces,
+    /// Encoded length of all key-values, which is announced to the client before the first chunk.
     announced_bytes: usize,
-    /// The member's number of installed snapshots when the list began.
-    installs: u64,
+    /// Number of snapshots that the member had installed when the list started.
+    install_count: u64,
 }
 
 impl RunningNode {
-    /// Begins a list, or reads the next piece of the current one.
-    pub(super) fn continue_list(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
+    /// Starts a list, or reads the next chunk of the current one.
+    pub(super) fn continue_list(&mut self, ctx: &mut SimContext) -> Result<(), ExitReason> {
         self.list = match self.list.take() {
             _ if self.may_be_damaged => None,
-            Some(list) => self.read_piece(ctx, list).map_err(NodeEnd::disk)?,
-            None => self.begin_list(ctx),
+            Some(list) => self.read_chunk(ctx, list).map_err(ExitReason::disk)?,
+            None => self.start_list(ctx),
         };
-        let longest = match self.list {
+
+        let max_delay = match self.list {
             Some(_) => pick(&mut ctx.rng, &[SECOND / 10, SECOND, SECOND, ctx.plan.stall_max]),
-            None => PAUSE_MAX,
+            None => INTERVAL_MAX,
         };
-        let pause = ctx.rng.below(longest);
-        self.after(ctx, pause, NodeEvent::List);
+        let delay = ctx.rng.below(max_delay);
+        self.after(ctx, delay, NodeEvent::List);
         Ok(())
     }
 
-    fn begin_list(&self, ctx: &mut Ctx) -> Option<List> {
+    fn start_list(&self, ctx: &mut SimContext) -> Option<ChunkedList> {
         let view = self.handle().view();
-        let oldest = view.compact_revision().max(1);
-        let past = oldest + ctx.rng.below((view.revision() - oldest + 1) as u64) as i64;
+        let oldest_revision = view.compact_revision().max(1);
+        let past_revision =
+            oldest_revision + ctx.rng.below((view.revision() - oldest_revision + 1) as u64) as i64;
         let request = pb::RangeRequest {
             key: Bytes::from_static(b"k"),
             range_end: Bytes::from_static(b"\0"),
             limit: pick(&mut ctx.rng, &[0, 0, 3]),
-            revision: pick(&mut ctx.rng, &[0, 0, past]),
+            revision: pick(&mut ctx.rng, &[0, 0, past_revision]),
             keys_only: ctx.rng.one_in(5),
             ..Default::default()
         };
+
         let plan = RangePieces::plan(view, &request).expect("the view has the revision");
-        let (reply, pieces) = plan.expect("the index has the length of each small row");
-        let announced_bytes = pieces.bytes_left();
-        let installs = self.snapshots.installs;
-        Some(List { request, reply, pieces, announced_bytes, installs })
+        let (reply, chunks) = plan.expect("the index has the length of each small row");
+        let announced_bytes = chunks.bytes_left();
+        let install_count = self.snapshots.install_count;
+        Some(ChunkedList { request, reply, chunks, announced_bytes, install_count })
     }
 
-    /// Reads a piece. Returns the list if it has further ones, and checks it otherwise.
-    fn read_piece(&self, ctx: &mut Ctx, mut list: List) -> Result<Option<List>, MvccError> {
-        // A piece that waits for the read pool stays in its view.
-        if !ctx.rng.one_in(3) && !list.pieces.move_to(self.handle().view()) {
-            ctx.stats.count("pieces read behind a compaction");
-            if ctx.has(Bug::PiecesOfTwoRevisions) {
-                self.planted_in_list(&mut list)?;
+    /// Reads one chunk and returns the list if more remain. After the last chunk, checks the reply.
+    fn read_chunk(
+        &self,
+        ctx: &mut SimContext,
+        mut list: ChunkedList,
+    ) -> Result<Option<ChunkedList>, MvccError> {
+        // Sometimes keep the old view, as happens when a chunk has to wait for the read pool.
+        if !ctx.rng.one_in(3) {
+            let has_moved = list.chunks.move_to(self.handle().view());
+            if !has_moved {
+                ctx.stats.count("pieces read behind a compaction");
+                if ctx.has_bug(Bug::ListMixesRevisions) {
+                    self.restart_at_newest_revision(&mut list)?;
+                }
             }
         }
-        ctx.stats
-            .add("pieces read behind a snapshot", (self.snapshots.installs > list.installs).into());
-        list.reply.kvs.extend(list.pieces.read(pick(&mut ctx.rng, &[1, 100]))?);
-        if list.pieces.keys_left() > 0 {
+        let spans_snapshot = self.snapshots.install_count > list.install_count;
+        ctx.stats.add("pieces read behind a snapshot", spans_snapshot.into());
+
+        let chunk_size = pick(&mut ctx.rng, &[1, 100]);
+        list.reply.kvs.extend(list.chunks.read(chunk_size)?);
+        if list.chunks.keys_left() > 0 {
             return Ok(Some(list));
         }
-        ctx.checkers.kv.check_content(self.id, &list.request, &list.reply);
-        let sent = pb::RangeResponse { kvs: decoded(&list.reply), ..Default::default() };
-        assert_eq!(sent.encoded_len(), list.announced_bytes, "{} announces a length", self.id);
+
+        ctx.checkers.kv.check_range_content(self.id, &list.request, &list.reply);
+        let response = pb::RangeResponse { kvs: decode_kvs(&list.reply), ..Default::default() };
+        assert_eq!(response.encoded_len(), list.announced_bytes, "{} announces a length", self.id);
         Ok(None)
     }
 
-    /// Continues a list at the newest revision.
-    fn planted_in_list(&self, list: &mut List) -> Result<(), MvccError> {
-        let mut rest = pb::RangeRequest { revision: 0, ..list.request.clone() };
-        if let Some(last) = decoded(&list.reply).pop() {
-            rest.key = [&last.key[..], b"\0"].concat().into();
+    /// Implements [`Bug::ListMixesRevisions`]: reads the remaining keys at the newest revision.
+    fn restart_at_newest_revision(&self, list: &mut ChunkedList) -> Result<(), MvccError> {
+        let mut request = pb::RangeRequest { revision: 0, ..list.request.clone() };
+        if let Some(last_kv) = decode_kvs(&list.reply).pop() {
+            request.key = [&last_kv.key[..], b"\0"].concat().into();
         }
-        rest.limit = list.pieces.keys_left() as i64;
-        if let Some((_, pieces)) = RangePieces::plan(self.handle().view(), &rest)? {
-            list.pieces = pieces;
+        request.limit = list.chunks.keys_left() as i64;
+
+        if let Some((_, chunks)) = RangePieces::plan(self.handle().view(), &request)? {
+            list.chunks = chunks;
         }
         Ok(())
     }
 }
 
-fn decoded(reply: &RangeReply) -> Vec<mvccpb::KeyValue> {
-    let decode = |raw: &Bytes| mvccpb::KeyValue::decode(raw.clone()).expect("a stored pair");
+fn decode_kvs(reply: &RangeReply) -> Vec<mvccpb::KeyValue> {
+    let decode = |bytes: &Bytes| {
+        mvccpb::KeyValue::decode(bytes.clone()).expect("stored key-values are well-formed")
+    };
     reply.kvs.iter().map(decode).collect()
 }

@@ -1,7 +1,7 @@
-//! Simulated node: the real driver on a simulated disk, network and clock.
+//! A simulated node, which runs the production runtime on a simulated disk, network and clock.
 //!
-//! Each turn of a part of the driver is an event. Between two events any other event may happen.
-//! The power may also fail within a turn, at any step of the disk.
+//! Each turn of one of the runtime's parts is an event, and any other event may happen between two
+//! turns. The power may also fail within a turn, at any disk operation.
 
 mod abandoned;
 mod boot;
@@ -35,69 +35,70 @@ use mainstay_types::{Index, MemberId, Term};
 use mainstay_watch::StreamId;
 
 use crate::bug::Bug;
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 use crate::net::Packet;
 use crate::ops::{Reply, Request};
 use crate::plan::{MS, Time};
+use crate::schedule::ANY_INCARNATION;
 use abandoned::WaitingProposals;
 pub(crate) use clock::RATE_ERROR_MAX;
-use clock::{Clocks, DriverClock};
-use defrag::Defrag;
-use lists::List;
-use observer::Observer;
+use clock::{Clocks, RuntimeClock};
+use defrag::PendingDefrag;
+use lists::ChunkedList;
+use observer::RuntimeObserver;
 pub(crate) use observer::digest;
 pub(crate) use paths::snap_dir;
-use pauses::Pause;
-use requests::{Task, WokenFlag};
-use scheduler::Thread;
-use service::Service;
-use snapshots::Snapshots;
+use pauses::WritePause;
+use requests::{RequestTask, WokenFlag};
+use scheduler::SimThread;
+use service::ServerState;
+use snapshots::SnapshotTracker;
 
-/// Event for a node.
+/// An event that is addressed to one node.
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
-    /// Turn of the thread with this number.
+    /// Gives a turn to the thread with this index.
     Turn(usize),
-    /// Deadline of the thread with this number, by the node's clock.
+    /// Fires the timer of the thread with this index. The deadline is in the node's local time.
     Timer(usize, Duration),
-    /// For `time`, the thread of `part` gets no turn, or only slow ones.
-    Stall { part: PartName, time: Time, is_slow: bool },
-    /// End of the stall of the thread with this number.
+    /// Suspends the thread of `part` for `duration`, or only slows it down if `is_slow` is set.
+    Stall { part: PartName, duration: Time, is_slow: bool },
+    /// Ends the stall of the thread with this index.
     EndStall(usize),
-    /// End of all stalls.
+    /// Ends the stalls of all threads.
     EndStalls,
-    /// Next step of a requested defragmentation.
+    /// Starts or polls a defragmentation.
     Defrag,
-    /// Next step of a list that is read in pieces.
+    /// Starts a chunked list or reads its next chunk.
     List,
-    /// Check whether the cluster has a version.
+    /// Proposes a cluster version if the cluster has none yet.
     SetVersion,
-    /// The server of a ready member begins to accept clients.
+    /// The member's server starts accepting clients.
     Listen,
     /// The deadline of a request has passed.
     Deadline,
     /// A message from another member.
     Packet(Box<Packet>),
     /// Result of sending a snapshot.
-    SnapshotOutcome { to: MemberId, ok: bool },
+    SnapshotOutcome { to: MemberId, is_delivered: bool },
     /// Messages to this member were lost.
     Unreachable(MemberId),
-    /// The host of this member reports that its process has ended.
+    /// This peer's host reports that the peer's process has exited.
     PeerExited(MemberId),
-    /// The receiver's host has refused the connection for these proposals.
+    /// Returns forwarded proposals to their sender, because the connection was refused.
     ReturnUnsent(Box<Message>),
     /// A client's request.
     Request(Box<Request>),
-    /// Request of the operator for another leader.
+    /// The operator requests a leadership transfer to this member.
     Transfer(MemberId),
 }
 
-/// Reason for the end of a member.
+/// The reason why a member's process exited.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum NodeEnd {
+pub(crate) enum ExitReason {
     /// The disk failed, or its files are invalid.
     Disk(String),
-    /// The disk is full, and the others have gone on.
+    /// The disk is full, so the member cannot keep up with the cluster.
     LeftBehind,
     /// The log lacks entries that the member has acknowledged.
     LostEntries,
@@ -107,191 +108,224 @@ pub(crate) enum NodeEnd {
     Removed,
 }
 
-impl NodeEnd {
-    pub(crate) fn disk(error: impl std::fmt::Display) -> NodeEnd {
-        NodeEnd::Disk(error.to_string())
+impl ExitReason {
+    pub(crate) fn disk(error: impl std::fmt::Display) -> ExitReason {
+        ExitReason::Disk(error.to_string())
     }
 }
 
-/// Active faults of a node.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Faults {
-    /// The process is paused, and its events wait.
-    pub(crate) paused: bool,
-    /// Factor by which syncs are slower.
-    pub(crate) slow_disk: u64,
-    /// A sync has failed, so the disk's cache may have lost writes.
-    pub(crate) sync_fails: bool,
-    /// The disk is full.
-    pub(crate) full: bool,
-    /// Flipped bit: file, offset and bit.
-    pub(crate) flipped: Option<(String, u64, u8)>,
-    /// The end of the log was overwritten, and the member has not caught up since.
-    pub(crate) lost_log_end: bool,
-    /// Start of the machine's suspension during a pause.
-    pub(crate) asleep_since: Option<Time>,
-    /// The db may be damaged, so the checkers ignore this member.
-    pub(crate) may_be_damaged: bool,
-    /// The damage of the db was found.
-    pub(crate) damage_found: bool,
+/// The location of an injected bit flip.
+#[derive(Clone, Debug)]
+pub(crate) struct FlippedBit {
+    pub(crate) path: String,
+    /// Byte offset within the file.
+    pub(crate) offset: u64,
+    pub(crate) bit: u8,
 }
 
-/// Machine with a disk, on which a member may run.
+/// The faults that currently affect a node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeFaults {
+    /// The process is paused, and its events are queued until it resumes.
+    pub(crate) is_paused: bool,
+    /// Factor by which syncs are slower.
+    pub(crate) disk_slowdown: u64,
+    /// A sync has failed, so the disk's cache may have lost writes.
+    pub(crate) has_sync_failure: bool,
+    /// The disk is full.
+    pub(crate) is_disk_full: bool,
+    /// The bit that was flipped since the last successful startup, if any.
+    pub(crate) flipped_bit: Option<FlippedBit>,
+    /// The end of the log was overwritten, and the member has not caught up since.
+    // RENAME lost_log_end=has_lost_log_end
+    pub(crate) lost_log_end: bool,
+    /// Time at which the machine was suspended, if the pause also stops its monotonic clock.
+    pub(crate) suspended_at: Option<Time>,
+    /// The database may be damaged, so the checkers ignore this member.
+    pub(crate) may_be_damaged: bool,
+    /// The database is known to be damaged.
+    pub(crate) is_damage_confirmed: bool,
+}
+
+/// A simulated machine. Its disk and clocks outlive the member processes that run on it.
 pub(crate) struct Node {
     pub(crate) id: MemberId,
     pub(crate) disk: SimDisk,
+    /// The member's process, or `None` while it is down.
+    // RENAME running=process
     pub(crate) running: Option<RunningNode>,
-    pub(crate) faults: Faults,
+    pub(crate) faults: NodeFaults,
     pub(crate) options: Options,
-    incarnations: u32,
+    /// Number of times that the member has been started.
+    boot_count: u32,
     clocks: Clocks,
-    /// Events that wait for the end of a pause.
+    /// Events that arrived while the process was paused.
     paused_events: Vec<NodeEvent>,
 }
 
-/// Running member.
+/// One process (incarnation) of a member, with all the state that a crash loses.
 pub(crate) struct RunningNode {
     id: MemberId,
+    /// Distinguishes the successive processes of a node, starting at 1.
+    // RENAME number=incarnation
     pub(crate) number: u32,
     pub(crate) member: SimulatedMember,
-    threads: Vec<Thread>,
-    observer: Arc<Observer>,
+    threads: Vec<SimThread>,
+    observer: Arc<RuntimeObserver>,
     disk: SimDisk,
-    clock: Arc<DriverClock>,
+    clock: Arc<RuntimeClock>,
     clocks: Clocks,
-    slow_disk: u64,
-    /// Copy of [`Faults::may_be_damaged`].
+    disk_slowdown: u64,
+    /// Copy of [`NodeFaults::may_be_damaged`].
     may_be_damaged: bool,
 
-    /// Members that the driver has named to the transport.
-    connected: Arc<Membership>,
-    /// Other members that have sent a message.
+    /// The membership that the runtime last passed to the transport.
+    transport_members: Arc<Membership>,
+    /// Members outside of that membership that have sent a message to this one.
     remotes: BTreeSet<MemberId>,
-    tasks: Vec<Task>,
-    woken: Arc<WokenFlag>,
+    tasks: Vec<RequestTask>,
+    woken_flag: Arc<WokenFlag>,
     streams: BTreeMap<StreamId, WatchStream>,
-    defrag: Option<Defrag>,
-    list: Option<List>,
+    defrag: Option<PendingDefrag>,
+    list: Option<ChunkedList>,
 
     // The member's state after the last event.
     pub(crate) status: NodeStatus,
+    // RENAME applied=applied_index
     pub(crate) applied: Index,
     pub(crate) membership: Arc<Membership>,
     space: SpaceStatus,
-    /// Whether the last commit of the db was complete.
-    pub(crate) last_commit_complete: bool,
-    pause: Pause,
-    service: Service,
-    snapshots: Snapshots,
+    /// Whether the last commit of the database was complete.
+    pub(crate) is_last_commit_complete: bool,
+    // RENAME pause=write_pause
+    pause: WritePause,
+    service: ServerState,
+    snapshots: SnapshotTracker,
     proposals: WaitingProposals,
-    /// Whether raft's configuration may have changed since the last check.
-    check_conf: bool,
-    /// Bytes of raft's unapplied entries, and of the log's queue, at the last check.
+    /// Whether Raft's configuration may have changed since the last check.
+    needs_conf_check: bool,
+    /// Size of Raft's unapplied entries at the last check.
     unapplied_bytes: u64,
+    /// Size of the log thread's queue at the last check.
     log_bytes: u64,
-    /// Bytes of the overlay after the last event, and whether the db's disk was full.
-    overlay: (u64, bool),
-    /// Commit index and leader's term at the last check.
-    seen_commit: Index,
-    seen_lead: Term,
+    /// Size of the overlay at the last check.
+    overlay_bytes: u64,
+    /// Whether the database was out of disk space at the last check.
+    was_db_full: bool,
+    /// Commit index at the last check.
+    checked_commit: Index,
+    /// The last term in which this process was the leader.
+    last_leader_term: Term,
 }
 
 impl Node {
-    pub(crate) fn new(id: MemberId, bootstrap: Bootstrap, ctx: &mut Ctx) -> Node {
+    pub(crate) fn new(id: MemberId, bootstrap: Bootstrap, ctx: &mut SimContext) -> Node {
         Node {
             id,
             disk: SimDisk::new(ctx.rng.below(u64::MAX)),
             running: None,
-            faults: Faults::default(),
-            options: boot::options(&ctx.plan, id, bootstrap),
-            incarnations: 0,
+            faults: NodeFaults::default(),
+            options: boot::member_options(&ctx.plan, id, bootstrap),
+            boot_count: 0,
             clocks: Clocks::new(ctx.now(), ctx.rng.below(2 * RATE_ERROR_MAX + 1)),
             paused_events: Vec::new(),
         }
     }
 
-    /// Handles an event.
-    pub(crate) fn handle_event(&mut self, ctx: &mut Ctx, incarnation: u32, what: NodeEvent) {
-        let Some(running) = &mut self.running else {
-            return handle_while_down(ctx, self.id, what);
+    /// Delivers an event to the member's process, and stops the process if it fails.
+    pub(crate) fn handle_event(
+        &mut self,
+        ctx: &mut SimContext,
+        incarnation: u32,
+        event: NodeEvent,
+    ) {
+        let Some(process) = &mut self.running else {
+            return handle_while_down(ctx, self.id, event);
         };
-        if incarnation != 0 && incarnation != running.number {
+        if incarnation != ANY_INCARNATION && incarnation != process.number {
             return;
         }
-        if self.faults.paused {
-            return self.paused_events.push(what);
+        if self.faults.is_paused {
+            self.paused_events.push(event);
+            return;
         }
-        running.slow_disk = self.faults.slow_disk;
-        let snapshot_of = match &what {
+
+        process.disk_slowdown = self.faults.disk_slowdown;
+        let snapshot_sender = match &event {
             NodeEvent::Packet(packet) => {
                 packet.message.snapshot.as_ref().map(|_| (packet.message.from, packet.incarnation))
             }
             _ => None,
         };
-        let mut done = running.handle_event(ctx, what);
-        if done.is_ok() && self.disk.is_cut() {
+
+        let mut result = process.handle_event(ctx, event);
+        if result.is_ok() && self.disk.is_cut() {
             // The power failed during an operation whose error was ignored.
-            done = Err(NodeEnd::Disk("the power is cut".into()));
+            result = Err(ExitReason::Disk("the power is cut".into()));
         }
-        if let Err(death) = done {
-            if let Some((sender, incarnation)) = snapshot_of {
-                let what = NodeEvent::SnapshotOutcome { to: self.id, ok: false };
-                ctx.at_node(100 * MS, sender, incarnation, what);
+
+        if let Err(reason) = result {
+            if let Some((sender, incarnation)) = snapshot_sender {
+                let outcome = NodeEvent::SnapshotOutcome { to: self.id, is_delivered: false };
+                ctx.schedule_on_node(100 * MS, sender, incarnation, outcome);
             }
-            self.end_with(ctx, death);
+            self.exit_with(ctx, reason);
         }
     }
 
-    /// Ends the member, which loses its memory.
-    pub(crate) fn end_with(&mut self, ctx: &mut Ctx, death: NodeEnd) {
-        ctx.log(|| format!("{} ends: {death:?}", self.id));
-        if let NodeEnd::Disk(why) = &death {
-            let troubles = &self.faults;
-            let expected = self.disk.is_cut() || troubles.sync_fails;
+    /// Stops the process and reports its exit. A disk error must be explained by an injected fault.
+    pub(crate) fn exit_with(&mut self, ctx: &mut SimContext, reason: ExitReason) {
+        ctx.log(|| format!("{} ends: {reason:?}", self.id));
+        if let ExitReason::Disk(message) = &reason {
+            let faults = &self.faults;
+            let is_expected = self.disk.is_cut() || faults.has_sync_failure;
             assert!(
-                expected || troubles.may_be_damaged,
-                "member {} stops without a fault of its disk: {why}",
+                is_expected || faults.may_be_damaged,
+                "member {} stops without a fault of its disk: {message}",
                 self.id
             );
         }
+
         self.stop(ctx);
-        ctx.ended.push((self.id, death));
+        ctx.exited_nodes.push((self.id, reason));
     }
 
-    /// Ends the process.
-    pub(crate) fn stop(&mut self, ctx: &mut Ctx) {
+    /// Kills the process. Unsynced writes survive in the page cache.
+    pub(crate) fn stop(&mut self, ctx: &mut SimContext) {
         self.running = None;
         ctx.features.lock().remove(&self.id);
-        self.faults.paused = false;
-        self.faults.asleep_since = None;
-        for what in std::mem::take(&mut self.paused_events) {
-            handle_while_down(ctx, self.id, what);
+        self.faults.is_paused = false;
+        self.faults.suspended_at = None;
+        for event in std::mem::take(&mut self.paused_events) {
+            handle_while_down(ctx, self.id, event);
         }
     }
 
-    /// Cuts the power.
-    pub(crate) fn power_off(&mut self, ctx: &mut Ctx) {
+    /// Cuts the power, which kills the process and may lose unsynced writes.
+    pub(crate) fn power_off(&mut self, ctx: &mut SimContext) {
         self.stop(ctx);
         self.disk = self.disk.crash();
     }
 
-    /// Resumes a paused node. The waiting events are handled now, in nearly the original order.
-    pub(crate) fn resume(&mut self, ctx: &mut Ctx) {
-        if !std::mem::take(&mut self.faults.paused) {
+    /// Resumes a paused node. Its queued events are delivered within a few milliseconds, in random
+    /// order.
+    pub(crate) fn resume(&mut self, ctx: &mut SimContext) {
+        if !std::mem::take(&mut self.faults.is_paused) {
             return;
         }
-        if let Some(since) = self.faults.asleep_since.take() {
+        if let Some(suspended_at) = self.faults.suspended_at.take() {
             let now = ctx.now();
-            self.set_clocks(self.clocks.resumed(now, now - since));
+            self.set_clocks(self.clocks.resumed(now, now - suspended_at));
         }
-        let Some(incarnation) = &self.running else { return };
+
+        let Some(process) = &self.running else { return };
         // After a pause, the node may handle its own events and its clients' requests before
         // messages from peers.
-        let deaf = if ctx.rng.one_in(2) { 2 * MS } else { 0 };
-        for what in std::mem::take(&mut self.paused_events) {
-            let hears = matches!(what, NodeEvent::Packet(_));
-            let delay = ctx.rng.below(2 * MS) + if hears { deaf } else { 0 };
-            ctx.at_node(delay, self.id, incarnation.number, what);
+        let packet_delay = if ctx.rng.one_in(2) { 2 * MS } else { 0 };
+        for event in std::mem::take(&mut self.paused_events) {
+            let is_packet = matches!(event, NodeEvent::Packet(_));
+            let delay = ctx.rng.below(2 * MS) + if is_packet { packet_delay } else { 0 };
+            ctx.schedule_on_node(delay, self.id, process.number, event);
         }
     }
 
@@ -301,44 +335,59 @@ impl Node {
 
     pub(crate) fn set_clocks(&mut self, clocks: Clocks) {
         self.clocks = clocks;
-        if let Some(incarnation) = &mut self.running {
-            incarnation.clocks = clocks;
+        if let Some(process) = &mut self.running {
+            process.clocks = clocks;
         }
     }
 
-    /// Marks the db as undamaged.
+    /// Marks the database as undamaged.
     pub(crate) fn clear_damage(&mut self) {
         self.faults.may_be_damaged = false;
-        if let Some(incarnation) = &mut self.running {
-            incarnation.may_be_damaged = false;
+        if let Some(process) = &mut self.running {
+            process.may_be_damaged = false;
         }
     }
 
     pub(crate) fn is_up(&self) -> bool {
-        self.running.is_some() && !self.faults.paused
+        self.running.is_some() && !self.faults.is_paused
     }
 }
 
 /// Handles an event for a node without a running member.
-fn handle_while_down(ctx: &mut Ctx, id: MemberId, what: NodeEvent) {
-    match what {
+fn handle_while_down(ctx: &mut SimContext, id: MemberId, event: NodeEvent) {
+    match event {
         NodeEvent::Request(request) => ctx.reply(request.op, id, Reply::Refused),
         NodeEvent::Packet(packet) if packet.message.snapshot.is_some() => {
-            let what = NodeEvent::SnapshotOutcome { to: id, ok: false };
-            ctx.at_node(100 * MS, packet.message.from, packet.incarnation, what);
+            let outcome = NodeEvent::SnapshotOutcome { to: id, is_delivered: false };
+            ctx.schedule_on_node(100 * MS, packet.message.from, packet.incarnation, outcome);
         }
         NodeEvent::Packet(packet)
             if packet.message.kind == MessageKind::Prop && ctx.rng.one_in(2) =>
         {
             ctx.stats.count("proposals given back unsent");
             let message = packet.message;
-            ctx.at_node(10 * MS, message.from, 0, NodeEvent::ReturnUnsent(Box::new(message)));
+            ctx.schedule_on_node(
+                10 * MS,
+                message.from,
+                ANY_INCARNATION,
+                NodeEvent::ReturnUnsent(Box::new(message)),
+            );
         }
         NodeEvent::Packet(packet) if ctx.rng.one_in(8) => {
-            ctx.at_node(10 * MS, packet.message.from, 0, NodeEvent::Unreachable(id));
-            // The host refuses the connection. By the time the sender learns this, the member may
-            // run again.
-            ctx.at_node(20 * MS, packet.message.from, 0, NodeEvent::PeerExited(id));
+            ctx.schedule_on_node(
+                10 * MS,
+                packet.message.from,
+                ANY_INCARNATION,
+                NodeEvent::Unreachable(id),
+            );
+            // The host refuses the connection. By the time the sender learns this, the member
+            // may be running again.
+            ctx.schedule_on_node(
+                20 * MS,
+                packet.message.from,
+                ANY_INCARNATION,
+                NodeEvent::PeerExited(id),
+            );
         }
         _ => {}
     }
@@ -346,80 +395,93 @@ fn handle_while_down(ctx: &mut Ctx, id: MemberId, what: NodeEvent) {
 
 impl Drop for RunningNode {
     fn drop(&mut self) {
-        // The member and its hooks refer to each other.
+        // Break the reference cycle between the member and its hooks.
         self.observer.handle.lock().take();
     }
 }
 
 impl RunningNode {
-    fn handle_event(&mut self, ctx: &mut Ctx, what: NodeEvent) -> Result<(), NodeEnd> {
-        self.clocks.show(ctx.now(), &self.clock, ctx.has(Bug::LeasesByTheDay));
-        // Most events are ticks and heartbeats, which hand nothing over.
-        let hands_over = matches!(what, NodeEvent::Turn(_) | NodeEvent::Request(_));
-        let before = self.status;
-        let executed = self.execute(ctx, what);
-        let stop = self.member.stop_reason();
-        if stop == Some(StopReason::Removed) {
+    fn handle_event(&mut self, ctx: &mut SimContext, event: NodeEvent) -> Result<(), ExitReason> {
+        self.clocks.copy_to(ctx.now(), &self.clock, ctx.has_bug(Bug::LeasesUseWallClock));
+        // Most events are ticks and heartbeats, which pass no work between threads.
+        let may_hand_over = matches!(event, NodeEvent::Turn(_) | NodeEvent::Request(_));
+        let old_status = self.status;
+        let event_result = self.dispatch_event(ctx, event);
+        let stop_reason = self.member.stop_reason();
+        if stop_reason == Some(StopReason::Removed) {
             // The last messages of the removed member are still sent.
             self.member.run_on_shard();
         }
-        let observed = self.handle_observations(ctx);
+
+        let observation_result = self.handle_observations(ctx);
         self.check_raft(ctx);
-        if let Some(StopReason::Failed(why)) = stop {
-            if why.contains("cannot keep up") {
-                self.check_exit_for_space(ctx);
-                return Err(NodeEnd::LeftBehind);
+        if let Some(StopReason::Failed(message)) = stop_reason {
+            if message.contains("cannot keep up") {
+                self.check_full_disk_exit(ctx);
+                return Err(ExitReason::LeftBehind);
             }
-            return Err(NodeEnd::Disk(why));
+            return Err(ExitReason::Disk(message));
         }
-        executed.and(observed)?;
+
+        event_result.and(observation_result)?;
         self.check_state(ctx)?;
+
         if ctx.may_fork {
             self.poll_tasks(ctx)?;
             self.schedule_threads(ctx);
-            return match stop {
-                Some(StopReason::LostEntries { .. }) => Err(NodeEnd::LostEntries),
-                Some(StopReason::Diverged { .. }) => Err(NodeEnd::Diverged),
+            return match stop_reason {
+                Some(StopReason::LostEntries { .. }) => Err(ExitReason::LostEntries),
+                Some(StopReason::Diverged { .. }) => Err(ExitReason::Diverged),
                 _ => Ok(()),
             };
         }
-        self.check_pause(ctx, &before);
-        self.check_service(ctx);
-        self.check_limits(ctx, &before);
+
+        self.check_write_pause(ctx, &old_status);
+        self.update_server_state(ctx);
+        self.check_limits(ctx, &old_status);
         self.poll_tasks(ctx)?;
-        if stop.is_some() {
+        if stop_reason.is_some() {
             ctx.stats.count("members removed");
-            return Err(NodeEnd::Removed);
+            return Err(ExitReason::Removed);
         }
+
         self.schedule_threads(ctx);
-        if hands_over || (before.last, before.commit) != (self.status.last, self.status.commit) {
-            self.check_hand_overs(ctx);
+        let has_log_changed =
+            old_status.last != self.status.last || old_status.commit != self.status.commit;
+        if may_hand_over || has_log_changed {
+            self.check_no_lost_wakeups(ctx);
         }
         Ok(())
     }
 
-    fn execute(&mut self, ctx: &mut Ctx, what: NodeEvent) -> Result<(), NodeEnd> {
-        match what {
+    fn dispatch_event(&mut self, ctx: &mut SimContext, event: NodeEvent) -> Result<(), ExitReason> {
+        match event {
             NodeEvent::Turn(thread) => self.run_turn(ctx, thread),
-            NodeEvent::Timer(thread, deadline) => self.timer_expired(ctx, thread, deadline),
-            NodeEvent::Stall { part, time, is_slow } => self.stall(ctx, part, time, is_slow),
+            NodeEvent::Timer(thread, deadline) => self.handle_timer(ctx, thread, deadline),
+            NodeEvent::Stall { part, duration, is_slow } => {
+                self.stall(ctx, part, duration, is_slow)
+            }
             NodeEvent::EndStall(thread) => self.end_stall(ctx, thread),
-            NodeEvent::EndStalls => (0..self.threads.len()).for_each(|n| self.end_stall(ctx, n)),
+            NodeEvent::EndStalls => {
+                for thread in 0..self.threads.len() {
+                    self.end_stall(ctx, thread);
+                }
+            }
             NodeEvent::Defrag => self.poll_defrag(ctx)?,
             NodeEvent::List => self.continue_list(ctx)?,
-            NodeEvent::SetVersion => self.set_version(ctx),
-            NodeEvent::Listen => self.listen(),
+            NodeEvent::SetVersion => self.set_cluster_version(ctx),
+            NodeEvent::Listen => self.start_listening(),
             NodeEvent::Deadline => self.drop_expired_tasks(ctx),
             NodeEvent::Packet(packet) => self.receive(ctx, *packet)?,
-            NodeEvent::SnapshotOutcome { to, ok } => {
-                ctx.log(|| format!("{} has sent a snapshot to {to} (ok: {ok})", self.id));
-                self.handle().snapshot_sent(to, ok);
+            NodeEvent::SnapshotOutcome { to, is_delivered } => {
+                ctx.log(|| format!("{} has sent a snapshot to {to} (ok: {is_delivered})", self.id));
+                self.handle().snapshot_sent(to, is_delivered);
             }
             NodeEvent::ReturnUnsent(message) => self.handle().return_unsent(*message),
             NodeEvent::Unreachable(peer) => self.handle().unreachable(peer),
             NodeEvent::PeerExited(peer) => self.handle().peer_exited(peer),
-            NodeEvent::Request(request) => self.request(ctx, *request)?,
-            NodeEvent::Transfer(to) => self.transfer(ctx, to),
+            NodeEvent::Request(request) => self.handle_request(ctx, *request)?,
+            NodeEvent::Transfer(transferee) => self.transfer_leadership(ctx, transferee),
         }
         Ok(())
     }
@@ -428,18 +490,18 @@ impl RunningNode {
         &self.member.handle
     }
 
-    fn is_installing(&self) -> bool {
+    fn is_installing_snapshot(&self) -> bool {
         !self.snapshots.received.is_empty()
     }
 
     /// Schedules an event for this process.
-    fn after(&self, ctx: &mut Ctx, delay: Time, what: NodeEvent) {
-        ctx.at_node(delay, self.id, self.number, what);
+    // RENAME after=schedule_after
+    fn after(&self, ctx: &mut SimContext, delay: Time, event: NodeEvent) {
+        ctx.schedule_on_node(delay, self.id, self.number, event);
     }
 
-    /// Cuts the power within the next `steps` disk operations, with a probability of one in
-    /// `one_in`.
-    fn maybe_cut_power(&self, ctx: &mut Ctx, one_in: u64, steps: u64) {
+    /// With a probability of 1 in `one_in`, cuts the power within the next `steps` disk operations.
+    fn maybe_cut_power(&self, ctx: &mut SimContext, one_in: u64, steps: u64) {
         if ctx.faults && ctx.rng.one_in(one_in) {
             ctx.stats.count("fault: power cut at a chosen step");
             self.disk.cut_at(self.disk.steps() + 1 + ctx.rng.below(steps));

@@ -1,5 +1,5 @@
-//! Hooks and transport of a simulated member. Both record what the driver does during an event,
-//! and the node handles the records afterwards.
+//! The hooks and transport of a simulated member. Both record what the runtime does during an
+//! event, and the node handles those observations afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,38 +26,38 @@ use super::planted::PlantedBug;
 use crate::plan::Time;
 
 /// Number of applied entries between two checks of the whole state.
-const DIGEST_EVERY: u64 = 64;
+const DIGEST_INTERVAL_ENTRIES: u64 = 64;
 
-/// Limit of the events that wait for the watch thread, in bytes.
+/// Maximum size of the events queued for the watch thread.
 pub(super) const WATCH_QUEUE_BYTES: u64 = 4 << 10;
 
-/// An action of the driver.
+/// Something that the runtime did during an event.
 pub(super) enum Observation {
     Sent(Vec<Message>),
     SentSnapshot(Box<Message>, Arc<dyn DbCopy>),
-    /// The transport got a list of members.
+    /// The runtime passed a new membership to the transport.
     Connected(Arc<Membership>),
-    /// Raft got the proposal with this id.
+    /// Raft received the proposal with this ID.
     Proposed {
         id: u64,
         has_leader: bool,
     },
-    /// Raft knows a leader, for which proposals have waited.
+    /// Raft found a leader while proposals were waiting for one.
     LeaderKnown,
     Ticked,
-    /// Entries went to the log, behind one of this term.
+    /// Entries were passed to the log. The term belongs to the entry that precedes them.
     Logged(Option<Term>, Vec<Entry>),
-    /// A snapshot of the leader of this term went to the log.
+    /// A snapshot from the leader of this term was passed to the log.
     ReceivedSnapshot(Index, Term),
-    /// Raft was told that a change of the configuration is applied. A late one is older than
-    /// raft's snapshot.
+    /// Raft was notified that a configuration change has been applied. The change is late if Raft
+    /// already has a newer snapshot.
     Reconfigured {
         is_late: bool,
     },
-    /// The member is to take a snapshot at this index or later.
-    SnapshotWanted(Index),
+    /// Raft requested a local snapshot at this index or later.
+    SnapshotRequested(Index),
     SnapshotTaken,
-    /// Raft got entries for a follower from the log files.
+    /// Raft received entries that were read from the WAL for a lagging follower.
     LogRead,
     Ignored(MemberId, StepError),
     Applied(Entry, Option<Batch>),
@@ -67,63 +67,71 @@ pub(super) enum Observation {
     Digest(Index, Result<u64, MvccError>),
 }
 
-/// The simulator as one member's driver sees it.
-pub(super) struct Observer {
+/// Connects one member's runtime to the simulator by implementing its hooks and its transport.
+pub(super) struct RuntimeObserver {
     pub(super) observations: Mutex<Vec<Observation>>,
+    // RENAME planted=planted_bug
     pub(super) planted: Option<Mutex<PlantedBug>>,
     pub(super) rng: Mutex<SimRng>,
-    /// The response of each running member about itself.
+    /// The features that each running member advertises to its peers.
     pub(super) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Parts whose stalled threads hold their locks.
     pub(super) locked_parts: Mutex<Vec<PartName>>,
-    /// Longest interval between two rounds.
+    /// Maximum interval between two replication rounds.
     pub(super) round_interval: Time,
-    /// The member, for reads within a turn of its applier.
+    /// The member's handle, used to read its published state in the middle of an applier turn.
     pub(super) handle: Mutex<Option<Handle>>,
-    /// Revisions of the users and of the keys, if the previous entry has changed users or roles.
-    pub(super) changed_users: Mutex<Option<(u64, i64)>>,
-    /// Whether raft has got a proposal since it last knew a leader.
+    /// The auth revision and the key revision, if the previous entry changed users or roles.
+    pub(super) last_auth_change: Mutex<Option<(u64, i64)>>,
+    /// Whether Raft has received a proposal since it last had a leader.
     pub(super) awaits_leader: AtomicBool,
 }
 
-impl Observer {
+impl RuntimeObserver {
     fn record(&self, observation: Observation) {
         self.observations.lock().push(observation);
     }
 
-    /// Reads users and view between two entries, as a shard may. A new right must not open a view
-    /// from before its grant.
-    fn check_view_of_users(&self, machine: &Machine, applied: &Applied) {
-        let revisions = || (machine.auth().revision(), machine.view().revision());
-        let changed = applied.effects.auth_changed.then(revisions);
-        if let Some((users, keys)) = std::mem::replace(&mut *self.changed_users.lock(), changed)
+    /// Reads the published auth state and view between two entries, as a shard might. A newly
+    /// granted permission must not give access to a view from before the grant.
+    fn check_view_covers_auth_change(&self, machine: &Machine, applied: &Applied) {
+        let read_revisions = || (machine.auth().revision(), machine.view().revision());
+        let current_change = applied.effects.auth_changed.then(read_revisions);
+        let previous_change = std::mem::replace(&mut *self.last_auth_change.lock(), current_change);
+
+        if let Some((auth_revision, key_revision)) = previous_change
             && let Some(handle) = &*self.handle.lock()
-            && handle.auth().revision() >= users
+            && handle.auth().revision() >= auth_revision
         {
             let id = handle.identity().member;
-            let shown = handle.view().revision();
-            assert!(shown >= keys, "{id} shows revision {shown} to the users of revision {keys}");
+            let view_revision = handle.view().revision();
+            assert!(
+                view_revision >= key_revision,
+                "{id} shows revision {view_revision} to the users of revision {key_revision}"
+            );
         }
     }
 }
 
-impl Hooks for Observer {
-    fn input(&self, member: &mut MemberCore, input: Input) -> Option<Input> {
+impl Hooks for RuntimeObserver {
+    fn input(&self, raft: &mut MemberCore, input: Input) -> Option<Input> {
         if let Input::ConfChangeApplied { index, .. } = input {
-            self.record(Observation::Reconfigured { is_late: index < member.status().first });
+            self.record(Observation::Reconfigured { is_late: index < raft.status().first });
         }
+
         let input = match &self.planted {
-            Some(planted) => planted.lock().input(member, input)?,
+            Some(bug) => bug.lock().intercept_input(raft, input)?,
             None => input,
         };
+
         match input {
             Input::Propose { id, .. } | Input::ProposeConfChange { id, .. } => {
-                let has_leader = member.status().leader.is_some();
+                let has_leader = raft.status().leader.is_some();
                 self.awaits_leader.fetch_or(!has_leader, Ordering::Relaxed);
                 self.record(Observation::Proposed { id, has_leader });
             }
-            // Half of the members keep no segments, as on a disk with little room.
-            Input::LogRead(read, _) if member.status().id.0.is_multiple_of(2) => {
+            // Half of the members act as if they kept no old segments, as on a nearly full disk.
+            Input::LogRead(read, _) if raft.status().id.0.is_multiple_of(2) => {
                 return Some(Input::LogRead(read, Vec::new()));
             }
             Input::LogRead(..) => self.record(Observation::LogRead),
@@ -134,38 +142,43 @@ impl Hooks for Observer {
         Some(input)
     }
 
-    fn effects(&self, member: &mut MemberCore, effects: &mut Vec<Effect>) {
-        if self.awaits_leader.load(Ordering::Relaxed) && member.status().leader.is_some() {
+    fn effects(&self, raft: &mut MemberCore, effects: &mut Vec<Effect>) {
+        if self.awaits_leader.load(Ordering::Relaxed) && raft.status().leader.is_some() {
             self.awaits_leader.store(false, Ordering::Relaxed);
             self.record(Observation::LeaderKnown);
         }
+
         for effect in effects.iter() {
             match effect {
                 Effect::Persist { snapshot, entries, .. } => {
                     if let Some(snapshot) = snapshot {
-                        let term = member.status().term;
+                        let term = raft.status().term;
                         self.record(Observation::ReceivedSnapshot(snapshot.index, term));
                     }
-                    if let Some(first) = entries.first() {
-                        let before = member.entry_term(Index(first.index.0 - 1));
-                        self.record(Observation::Logged(before, entries.clone()));
+                    if let Some(first_entry) = entries.first() {
+                        let prev_term = raft.entry_term(Index(first_entry.index.0 - 1));
+                        self.record(Observation::Logged(prev_term, entries.clone()));
                     }
                 }
-                Effect::TakeSnapshot { index } => self.record(Observation::SnapshotWanted(*index)),
+                Effect::TakeSnapshot { index } => {
+                    self.record(Observation::SnapshotRequested(*index))
+                }
                 Effect::Ignored { from, error } => {
                     self.record(Observation::Ignored(*from, error.clone()));
                 }
                 _ => {}
             }
         }
-        if let Some(planted) = &self.planted {
-            planted.lock().effects(member, effects);
+
+        if let Some(bug) = &self.planted {
+            bug.lock().intercept_effects(raft, effects);
         }
     }
 
     fn before_rows(&self, machine: &Machine, entry: &Entry, applied: &Applied) {
         self.record(Observation::Applied(entry.clone(), applied.batch.clone()));
-        self.check_view_of_users(machine, applied);
+        self.check_view_covers_auth_change(machine, applied);
+
         if applied.effects.conf_change.is_some() {
             self.record(Observation::Configured(entry.index, machine.conf_state()));
         }
@@ -174,50 +187,51 @@ impl Hooks for Observer {
         {
             self.record(Observation::MemberAdded(Box::new(member.clone())));
         }
-        if let (Some(planted), Some(batch)) = (&self.planted, &applied.batch) {
-            planted.lock().before_rows(machine, batch);
+
+        if let (Some(bug), Some(batch)) = (&self.planted, &applied.batch) {
+            bug.lock().before_rows(machine, batch);
         }
     }
 
     fn after_rows(&self, machine: &Machine) {
         let (index, _) = machine.applied();
-        if index.0.is_multiple_of(DIGEST_EVERY) {
+        if index.0.is_multiple_of(DIGEST_INTERVAL_ENTRIES) {
             self.record(Observation::Digest(index, digest(machine)));
         }
     }
 
     fn history(&self, result: &mut Result<HistorySlice, HistoryError>) {
-        if let Some(planted) = &self.planted {
-            planted.lock().history(result);
+        if let Some(bug) = &self.planted {
+            bug.lock().intercept_history(result);
         }
     }
 
-    fn tune(&self, setting: Setting, usual: u64) -> u64 {
+    fn tune(&self, setting: Setting, default_value: u64) -> u64 {
         let mut rng = self.rng.lock();
         match setting {
             Setting::RoundIntervalMicros if rng.one_in(4) => 0,
             Setting::RoundIntervalMicros => rng.below(self.round_interval + 1),
             Setting::OutboxResponses => 1,
             Setting::WatchQueueBytes => WATCH_QUEUE_BYTES,
-            Setting::WatchResponseBytes => [400, 4_000, usual][rng.below(3) as usize],
+            Setting::WatchResponseBytes => [400, 4_000, default_value][rng.below(3) as usize],
             Setting::SmallWatchResponseBytes => rng.below(400),
             Setting::WatchInputs if self.locked_parts.lock().contains(&PartName::Watch) => 2,
-            Setting::WatchInputs => usual,
+            Setting::WatchInputs => default_value,
             Setting::HistoryRevisions => 3,
             Setting::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
             Setting::DefragSlackBytes => 4 << 10,
             Setting::CheckpointRows => 1 + rng.below(40),
-            Setting::Revocations => [1, usual][rng.below(2) as usize],
-            Setting::LogReadBytes => [1, 600, usual][rng.below(3) as usize],
+            Setting::Revocations => [1, default_value][rng.below(2) as usize],
+            Setting::LogReadBytes => [1, 600, default_value][rng.below(3) as usize],
         }
     }
 
     fn leaves_out(&self, step: Step) -> bool {
-        self.planted.as_ref().is_some_and(|planted| planted.lock().skips(step))
+        self.planted.as_ref().is_some_and(|bug| bug.lock().skips_step(step))
     }
 }
 
-impl Transport for Observer {
+impl Transport for RuntimeObserver {
     fn send(&self, messages: Vec<Message>) {
         self.record(Observation::Sent(messages));
     }
@@ -234,31 +248,35 @@ impl Transport for Observer {
         self.features.lock().contains_key(&member).then_some(Duration::MAX)
     }
 
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
-        let features = self.features.lock().get(&to).copied();
+    fn call(&self, peer: MemberId, call: PeerCall) -> PendingAnswer {
+        let features = self.features.lock().get(&peer).copied();
         let Some(features) = features.filter(|_| call == PeerCall::Features) else {
-            return NoPeers.call(to, call);
+            return NoPeers.call(peer, call);
         };
-        let (slot, answer) = tokio::sync::oneshot::channel();
-        let _ = slot.send(Ok(PeerAnswer::Features(features)));
-        answer
+
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let _ = sender.send(Ok(PeerAnswer::Features(features)));
+        receiver
     }
 }
 
-/// Returns a digest of all state that must be equal on members at one applied index.
+/// Computes a digest of all state that must be identical on members with the same applied index.
+// RENAME digest=state_digest
 pub(crate) fn digest(machine: &Machine) -> Result<u64, MvccError> {
     let view = machine.view();
-    let kv = view.hash_kv(0)?;
-    let mut sum = crc32c::crc32c(&machine.snapshot_v2_json());
+    let kv_hash = view.hash_kv(0)?;
+
+    let mut checksum = crc32c::crc32c(&machine.snapshot_v2_json());
     for lease in machine.leases().leases() {
-        sum = crc32c::crc32c_append(sum, &lease.id.0.to_le_bytes());
-        sum = crc32c::crc32c_append(sum, &lease.ttl.to_le_bytes());
+        checksum = crc32c::crc32c_append(checksum, &lease.id.0.to_le_bytes());
+        checksum = crc32c::crc32c_append(checksum, &lease.ttl.to_le_bytes());
         for key in machine.leases().keys(lease.id) {
-            sum = crc32c::crc32c_append(sum, key);
+            checksum = crc32c::crc32c_append(checksum, key);
         }
     }
-    for number in [kv.revision, kv.compact_revision, view.len() as i64] {
-        sum = crc32c::crc32c_append(sum, &number.to_le_bytes());
+    for value in [kv_hash.revision, kv_hash.compact_revision, view.len() as i64] {
+        checksum = crc32c::crc32c_append(checksum, &value.to_le_bytes());
     }
-    Ok(u64::from(kv.hash) << 32 | u64::from(sum))
+
+    Ok(u64::from(kv_hash.hash) << 32 | u64::from(checksum))
 }

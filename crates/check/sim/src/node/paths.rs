@@ -1,4 +1,4 @@
-//! Paths on the disk of every node.
+//! The layout of the data directory, which is the same on every simulated node.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ pub(super) fn wal_dir() -> PathBuf {
     PathBuf::from("/m/member/wal")
 }
 
-/// Returns the directory of the `.snap` files and the db.
+/// Returns the directory of the `.snap` files and the database.
 pub(crate) fn snap_dir() -> PathBuf {
     PathBuf::from("/m/member/snap")
 }
@@ -19,7 +19,7 @@ pub(super) fn db_path() -> PathBuf {
     snap_dir().join("db")
 }
 
-/// Returns the path of a db that was received with a snapshot.
-pub(super) fn received_db(index: Index) -> PathBuf {
+/// Returns the path of a database that was received with a snapshot.
+pub(super) fn received_db_path(index: Index) -> PathBuf {
     mainstay_member_runtime::received_db_path(&snap_dir(), index)
 }

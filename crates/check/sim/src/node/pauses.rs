@@ -1,4 +1,5 @@
-//! Finds the pauses in a member's writes, after which its disk must know the last one as committed.
+//! Detects pauses in a member's writes. After a pause, the commit index on disk must cover the last
+//! write.
 
 use std::time::Duration;
 
@@ -7,51 +8,59 @@ use mainstay_raft::NodeStatus;
 use mainstay_types::Index;
 
 use super::RunningNode;
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 use crate::plan::{MS, Time};
 
-/// Time beyond the interval of the db's commits, after which a tick has the commit index synced.
-const MARGIN: Time = 100 * MS;
+/// Grace period after the database commit interval, within which the commit index must be synced.
+const SYNC_MARGIN: Time = 100 * MS;
 
-/// The current pause of a member.
+/// Measures how long a member has gone without writes.
 #[derive(Default)]
-pub(super) struct Pause {
-    /// The last applied entry that has written rows, until the checker knows of it.
+pub(super) struct WritePause {
+    /// Index of the last applied entry that wrote rows, until it is reported to the checker.
     last_write: Option<Index>,
-    /// Raft's ticks since the log has got its last committed entry.
-    ticks: u64,
-    /// The member's time of the last tick. A start feeds several ticks at once.
-    ticked_at: Duration,
+    /// Number of Raft ticks since an entry last became both committed and durable.
+    idle_ticks: u64,
+    /// Local time of the last tick. Startup feeds Raft a burst of ticks, which counts as one.
+    last_tick_time: Duration,
 }
 
-impl Pause {
+impl WritePause {
+    // RENAME applied=record_applied
     pub(super) fn applied(&mut self, index: Index, batch: &Batch) {
         if !batch.is_empty() {
             self.last_write = Some(index);
         }
     }
 
+    // RENAME tick=record_tick
     pub(super) fn tick(&mut self, now: Duration) {
-        self.ticks += u64::from(std::mem::replace(&mut self.ticked_at, now) != now);
+        if now != self.last_tick_time {
+            self.last_tick_time = now;
+            self.idle_ticks += 1;
+        }
     }
 }
 
 impl RunningNode {
-    /// Tells the checker of the last write, once the pause is long enough and the log is idle. Any
-    /// other part may lag. Raft had the status `before` ahead of this event.
-    pub(super) fn check_pause(&mut self, ctx: &mut Ctx, before: &NodeStatus) {
-        let committed = |status: &NodeStatus| status.commit.min(status.durable);
-        if committed(before) != committed(&self.status) {
-            self.pause.ticks = 0;
+    /// Reports the last write to the checker once the pause is long enough and the log is idle. Any
+    /// other part may lag. `old_status` is Raft's status before the current event.
+    pub(super) fn check_write_pause(&mut self, ctx: &mut SimContext, old_status: &NodeStatus) {
+        let durable_commit = |status: &NodeStatus| status.commit.min(status.durable);
+        if durable_commit(old_status) != durable_commit(&self.status) {
+            self.pause.idle_ticks = 0;
         }
-        // The first tick may belong to the turn with the commit, and the second one notices it.
-        if self.pause.ticks >= 2 + (ctx.plan.commit + MARGIN).div_ceil(ctx.plan.tick)
+
+        // Allow two extra ticks: the first may share a turn with the commit, and only the second
+        // notices it.
+        let required_ticks = 2 + (ctx.plan.commit + SYNC_MARGIN).div_ceil(ctx.plan.tick);
+        if self.pause.idle_ticks >= required_ticks
             && self.pause.last_write.is_some()
             && self.is_log_idle()
             && let Some(index) = self.pause.last_write.take()
         {
             ctx.stats.count("pauses of the writes");
-            ctx.checkers.members.writes_paused(self.id, index);
+            ctx.checkers.members.record_write_pause(self.id, index);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reintroduced bugs. Without one, the functions here have no effect.
+//! Implements the planted bugs. If no bug is planted, the functions here have no effect.
 
 use std::sync::Arc;
 
@@ -22,53 +22,56 @@ use mainstay_watch::{HistoryError, HistorySlice};
 
 use super::RunningNode;
 use super::outdated_rows::CONF_STATE_BEFORE_RESTORE;
-use super::paths::{db_path, received_db, snap_dir};
+use super::paths::{db_path, received_db_path, snap_dir};
 use crate::bug::Bug;
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 
-/// A bug in a running member, which acts through the hooks of the driver.
+/// A bug planted in a running member. It acts through the runtime's hooks.
 pub(super) struct PlantedBug {
     bug: Bug,
     rng: SimRng,
     disk: SimDisk,
     election_ticks: u64,
-    seen: Seen,
+    state: BugState,
 }
 
-/// State of the member, as far as any bug needs it.
+/// What the planted bugs remember about the member between calls.
 #[derive(Default)]
-struct Seen {
+struct BugState {
     ticks: u64,
     /// Term and tick of the last read that a quorum confirmed.
-    confirmed: Option<(Term, u64)>,
-    /// Effects for the next flush.
+    last_confirmed_read: Option<(Term, u64)>,
+    /// Effects to append to Raft's next batch of effects.
+    // RENAME effects=extra_effects
     effects: Vec<Effect>,
-    /// Inputs, each with the tick at which raft gets it.
-    delayed: Vec<(u64, Input)>,
+    /// Inputs that are held back, each with the tick at which to feed it to Raft.
+    delayed_inputs: Vec<(u64, Input)>,
     /// Ticks for which this member has been a candidate.
     candidate_ticks: u64,
-    /// The newest change of the configuration that went to the applier.
+    /// The last configuration change that was passed to the applier.
     last_change: Option<(Index, ConfChange)>,
-    last_mark: Mark,
+    last_write_id: Mark,
+    // RENAME log_waits=is_log_out_of_space
     log_waits: bool,
-    was_full: bool,
+    was_disk_full: bool,
     has_led: bool,
     has_snapshot: bool,
     was_deposed_with_proposals: bool,
 }
 
 impl PlantedBug {
-    pub(super) fn new(ctx: &mut Ctx, disk: &SimDisk) -> Option<PlantedBug> {
+    pub(super) fn new(ctx: &mut SimContext, disk: &SimDisk) -> Option<PlantedBug> {
         Some(PlantedBug {
             bug: ctx.bug?,
             rng: ctx.rng.fork(),
             disk: disk.clone(),
             election_ticks: u64::from(ctx.plan.election_ticks),
-            seen: Seen::default(),
+            state: BugState::default(),
         })
     }
 
-    pub(super) fn skips(&mut self, step: Step) -> bool {
+    /// Returns whether the bug makes the runtime skip this safety step.
+    pub(super) fn skips_step(&mut self, step: Step) -> bool {
         match (self.bug, step) {
             (Bug::LostHandOver, Step::HandOverRoundTimer)
             | (Bug::StateWithEntries, Step::CommitReceivedSnapshot)
@@ -76,7 +79,7 @@ impl PlantedBug {
             | (Bug::WatchLostAtCompaction, Step::ReportCompaction)
             | (Bug::WatchNeverResumed, Step::ResumeWaitingStream)
             | (Bug::WatchLostWhenFull, Step::ReportFullOutbox)
-            | (Bug::ReadBesideLearner, Step::CountLearners)
+            | (Bug::ReadIgnoresLearner, Step::CountLearners)
             | (Bug::OverlayUnbounded, Step::WaitForDb)
             | (Bug::ApplyQueueFlooded, Step::MergePublishView)
             | (Bug::ProgressStarved, Step::KeepOldestProgressRequest)
@@ -94,32 +97,44 @@ impl PlantedBug {
             | (Bug::CorrectionsUncommitted, Step::ReportCorrectedRows)
             | (Bug::LastCommitUnsynced, Step::SyncCommitAfterPause)
             | (Bug::LateCheckpoint, Step::ClearProposedCheckpoint) => true,
-            (Bug::DiskAlarmStays, Step::DisarmFullDisk) => !self.seen.was_full,
-            (Bug::LeaseNotExtended, Step::RestartCountdown) => self.seen.has_led,
+            (Bug::DiskAlarmStays, Step::DisarmFullDisk) => !self.state.was_disk_full,
+            (Bug::LeaseNotExtended, Step::RestartCountdown) => self.state.has_led,
             (Bug::RecordBeforeSnap, Step::SaveSnapFile) => self.rng.one_in(2),
             _ => false,
         }
     }
 
-    pub(super) fn input(&mut self, member: &mut MemberCore, mut input: Input) -> Option<Input> {
-        let status = member.status();
+    /// Lets the bug alter an input before Raft sees it. Returns `None` to drop the input.
+    pub(super) fn intercept_input(
+        &mut self,
+        raft: &mut MemberCore,
+        mut input: Input,
+    ) -> Option<Input> {
+        let status = raft.status();
         match (self.bug, &mut input) {
             (_, Input::Tick) => {
-                self.seen.ticks += 1;
-                let due = self.seen.delayed.extract_if(.., |(tick, _)| *tick <= self.seen.ticks);
-                due.for_each(|(_, input)| member.feed(input));
-                self.campaign_impatiently(member);
+                self.state.ticks += 1;
+                let due_inputs =
+                    self.state.delayed_inputs.extract_if(.., |(tick, _)| *tick <= self.state.ticks);
+                for (_, input) in due_inputs {
+                    raft.feed(input);
+                }
+                self.maybe_campaign_early(raft);
             }
-            (_, Input::ReadIndex(ctx)) if self.takes_read_for_confirmed(member) => {
-                self.seen.effects.push(Effect::ReadReady { ctx: *ctx, index: status.commit });
+            (_, Input::ReadIndex(ctx)) if self.skips_read_confirmation(raft) => {
+                self.state.effects.push(Effect::ReadReady { ctx: *ctx, index: status.commit });
                 return None;
             }
-            (_, Input::Propose { id, data }) => return self.proposal(member, *id, data.clone()),
+            (_, Input::Propose { id, data }) => {
+                return self.intercept_proposal(raft, *id, data.clone());
+            }
             (Bug::RevokeByDeposed, Input::ProposeAsLeader { id, data, .. })
                 if is_revocation(data) =>
             {
-                let later = self.seen.ticks + self.rng.below(50);
-                self.seen.delayed.push((later, Input::Propose { id: *id, data: data.clone() }));
+                let due_tick = self.state.ticks + self.rng.below(50);
+                self.state
+                    .delayed_inputs
+                    .push((due_tick, Input::Propose { id: *id, data: data.clone() }));
                 return None;
             }
             (Bug::SplitVotesRepeated, Input::Peer(message))
@@ -127,7 +142,7 @@ impl PlantedBug {
                     && message.reject
                     && (status.role, status.term) == (Role::Candidate, message.term) =>
             {
-                self.seen.delayed.push((self.seen.ticks + 1, Input::Campaign));
+                self.state.delayed_inputs.push((self.state.ticks + 1, Input::Campaign));
             }
             (Bug::DivergenceOverwritten, Input::Peer(message))
                 if message.kind == MessageKind::Heartbeat =>
@@ -139,122 +154,135 @@ impl PlantedBug {
                 *index = status.first.max(*index);
             }
             (Bug::LastVoterRemoved, Input::ConfChangeApplied { index, change }) => {
-                if let Some((_, asked)) = self.seen.last_change.take_if(|(at, _)| at == index)
-                    && asked.kind == ConfChangeKind::RemoveNode
-                    && member.conf_state().voters == [asked.node]
+                if let Some((_, proposed_change)) =
+                    self.state.last_change.take_if(|(change_index, _)| change_index == index)
+                    && proposed_change.kind == ConfChangeKind::RemoveNode
+                    && raft.conf_state().voters == [proposed_change.node]
                 {
-                    *change = asked;
+                    *change = proposed_change;
                 }
             }
             (Bug::LogReadWithoutData, Input::LogRead(_, entries)) => {
-                let normal = entries.iter_mut().filter(|entry| entry.kind == EntryKind::Normal);
-                normal.for_each(|entry| entry.data.clear());
+                for entry in entries.iter_mut().filter(|entry| entry.kind == EntryKind::Normal) {
+                    entry.data.clear();
+                }
             }
             (Bug::SnapshotAhead, Input::SnapshotReady { snapshot, .. }) => {
                 snapshot.index = status.applied;
-                snapshot.term = member.entry_term(status.applied).unwrap_or(snapshot.term);
+                snapshot.term = raft.entry_term(status.applied).unwrap_or(snapshot.term);
             }
             _ => {}
         }
         Some(input)
     }
 
-    fn campaign_impatiently(&mut self, member: &mut MemberCore) {
-        let waits = self.bug == Bug::ImpatientCandidate && member.status().role == Role::Candidate;
-        self.seen.candidate_ticks = if waits { self.seen.candidate_ticks + 1 } else { 0 };
-        if self.seen.candidate_ticks > self.election_ticks {
-            member.feed(Input::Campaign);
+    fn maybe_campaign_early(&mut self, raft: &mut MemberCore) {
+        let is_awaiting_votes =
+            self.bug == Bug::ImpatientCandidate && raft.status().role == Role::Candidate;
+        self.state.candidate_ticks =
+            if is_awaiting_votes { self.state.candidate_ticks + 1 } else { 0 };
+        if self.state.candidate_ticks > self.election_ticks {
+            raft.feed(Input::Campaign);
         }
     }
 
-    fn takes_read_for_confirmed(&self, member: &MemberCore) -> bool {
-        let status = member.status();
+    fn skips_read_confirmation(&self, raft: &MemberCore) -> bool {
+        let status = raft.status();
         let is_recent =
-            |(term, at)| term == status.term && self.seen.ticks < at + self.election_ticks;
+            |(term, tick)| term == status.term && self.state.ticks < tick + self.election_ticks;
         status.role == Role::Leader
             && match self.bug {
                 Bug::ReadWithoutRound => true,
-                Bug::ReadAfterPause => self.seen.confirmed.is_some_and(is_recent),
-                Bug::ReadBeforeTermCommit => member.entry_term(status.commit) != Some(status.term),
+                Bug::ReadAfterPause => self.state.last_confirmed_read.is_some_and(is_recent),
+                Bug::ReadBeforeTermCommit => raft.entry_term(status.commit) != Some(status.term),
                 _ => false,
             }
     }
 
-    fn proposal(&mut self, member: &mut MemberCore, id: u64, data: Bytes) -> Option<Input> {
-        let input = || Input::Propose { id, data: data.clone() };
-        let was_kept = std::mem::take(&mut self.seen.was_deposed_with_proposals);
-        let later = self.seen.ticks + self.rng.below(50);
+    fn intercept_proposal(&mut self, raft: &mut MemberCore, id: u64, data: Bytes) -> Option<Input> {
+        let make_input = || Input::Propose { id, data: data.clone() };
+        let was_deferred = std::mem::take(&mut self.state.was_deposed_with_proposals);
+        let due_tick = self.state.ticks + self.rng.below(50);
+
         match self.bug {
-            Bug::KeptForgotten if was_kept => return None,
-            Bug::KeptProposedTwice if was_kept => member.feed(input()),
-            Bug::ProposedTwice if member.status().leader.is_none() => {
-                self.seen.delayed.push((later, input()))
+            Bug::DeferredProposalLost if was_deferred => return None,
+            Bug::DeferredProposalDuplicated if was_deferred => raft.feed(make_input()),
+            Bug::ProposedTwice if raft.status().leader.is_none() => {
+                self.state.delayed_inputs.push((due_tick, make_input()))
             }
             _ => {}
         }
-        Some(input())
+        Some(make_input())
     }
 
-    pub(super) fn effects(&mut self, member: &mut MemberCore, effects: &mut Vec<Effect>) {
+    /// Lets the bug alter Raft's effects before the runtime executes them.
+    pub(super) fn intercept_effects(&mut self, raft: &mut MemberCore, effects: &mut Vec<Effect>) {
         if self.bug == Bug::DivergenceIgnored {
             effects.retain(|effect| {
                 !matches!(effect, Effect::Ignored { error: StepError::Diverged { .. }, .. })
             });
         }
+
         for effect in effects.iter_mut() {
             match effect {
-                Effect::Persist { .. } => self.persist(member, effect),
+                Effect::Persist { .. } => self.intercept_persist(raft, effect),
                 Effect::Send(messages) => {
-                    messages.iter_mut().for_each(|message| raise_commit(self.bug, member, message));
+                    for message in messages {
+                        inflate_message_commit(self.bug, raft, message);
+                    }
                 }
                 Effect::Apply(entries) => {
-                    self.seen.has_led |= member.status().role == Role::Leader;
+                    self.state.has_led |= raft.status().role == Role::Leader;
                     for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange)
                     {
                         let change = ConfChange::decode(&entry.data).ok();
-                        self.seen.last_change = change.map(|change| (entry.index, change));
+                        self.state.last_change = change.map(|change| (entry.index, change));
                     }
                 }
                 Effect::ReadReady { index, .. } if self.bug == Bug::ReadUnapplied => {
                     *index = Index(0)
                 }
                 Effect::ReadReady { .. } => {
-                    self.seen.confirmed = Some((member.status().term, self.seen.ticks))
+                    self.state.last_confirmed_read = Some((raft.status().term, self.state.ticks))
                 }
                 _ => {}
             }
         }
-        if self.bug == Bug::AckWithoutRoom && self.seen.log_waits && !self.seen.has_snapshot {
-            member.feed(Input::Persisted(self.seen.last_mark));
+
+        if self.bug == Bug::AckOnFullDisk && self.state.log_waits && !self.state.has_snapshot {
+            raft.feed(Input::Persisted(self.state.last_write_id));
         }
-        effects.append(&mut self.seen.effects);
+        effects.append(&mut self.state.effects);
     }
 
-    fn persist(&mut self, member: &mut MemberCore, effect: &mut Effect) {
+    fn intercept_persist(&mut self, raft: &mut MemberCore, effect: &mut Effect) {
         let Effect::Persist { snapshot, entries, hard_state, mark, then_send, .. } = effect else {
             return;
         };
-        self.seen.last_mark = *mark;
-        self.seen.has_snapshot |= snapshot.is_some();
+        self.state.last_write_id = *mark;
+        self.state.has_snapshot |= snapshot.is_some();
+
         match (self.bug, snapshot) {
             (Bug::AckBeforeSync | Bug::SendBeforePersist, _) => {
-                self.seen.effects.push(Effect::Send(std::mem::take(then_send)));
-                if self.bug == Bug::AckBeforeSync && !self.seen.has_snapshot {
-                    member.feed(Input::Persisted(*mark));
+                self.state.effects.push(Effect::Send(std::mem::take(then_send)));
+                if self.bug == Bug::AckBeforeSync && !self.state.has_snapshot {
+                    raft.feed(Input::Persisted(*mark));
                 }
             }
             (Bug::TermForgotten, None) if entries.is_empty() => *hard_state = None,
             (Bug::ConfAtAppend, _) => {
                 let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
-                changes.filter_map(change_of).for_each(|change| member.feed(change));
+                for change in changes.filter_map(conf_change_input) {
+                    raft.feed(change);
+                }
             }
             (Bug::RenameBeforeRecord, Some(snapshot)) => {
-                // A copy, because the driver renames the received file later.
-                let db = self.disk.contents(received_db(snapshot.index));
-                let copy = snap_dir().join("tmp.copy");
-                self.disk.install(&copy, &db.unwrap_or_default());
+                // Rename a copy, because the runtime renames the received file itself later.
+                let db = self.disk.contents(received_db_path(snapshot.index));
+                let copy_path = snap_dir().join("tmp.copy");
+                self.disk.install(&copy_path, &db.unwrap_or_default());
                 // If the disk fails here, the next operation reports the error.
-                let _ = self.disk.rename(&copy, &db_path());
+                let _ = self.disk.rename(&copy_path, &db_path());
             }
             _ => {}
         }
@@ -263,20 +291,24 @@ impl PlantedBug {
     pub(super) fn before_rows(&mut self, machine: &Machine, batch: &Batch) {
         if self.bug == Bug::IndexBeforeRows && self.rng.one_in(100) {
             machine.backend().append(Batch::new(batch.applied()));
-            // The power goes in any case.
+            // The result does not matter, because the power is cut next.
             let _ = machine.backend().commit();
             self.disk.cut();
         }
     }
 
-    pub(super) fn history(&mut self, result: &mut Result<HistorySlice, HistoryError>) {
+    /// Lets the bug alter the history that was read for an unsynced watcher.
+    pub(super) fn intercept_history(&mut self, result: &mut Result<HistorySlice, HistoryError>) {
         match (self.bug, &mut *result) {
-            (Bug::WatchLostAtCompaction, &mut Err(HistoryError::Compacted(at))) => {
-                *result =
-                    Ok(HistorySlice { batches: Vec::new(), next_revision: at, at_revision: at });
+            (Bug::WatchLostAtCompaction, &mut Err(HistoryError::Compacted(revision))) => {
+                *result = Ok(HistorySlice {
+                    batches: Vec::new(),
+                    next_revision: revision,
+                    at_revision: revision,
+                });
             }
-            (Bug::WatchLostAtInstall, Ok(slice)) if self.seen.has_snapshot => {
-                self.seen.has_snapshot = false;
+            (Bug::WatchLostAtInstall, Ok(slice)) if self.state.has_snapshot => {
+                self.state.has_snapshot = false;
                 slice.batches.clear();
             }
             _ => {}
@@ -285,29 +317,31 @@ impl PlantedBug {
 }
 
 impl RunningNode {
-    pub(super) fn planted_with_kept_proposals(&self) {
-        if let Some(planted) = &self.observer.planted {
-            planted.lock().seen.was_deposed_with_proposals = true;
+    pub(super) fn notify_bug_of_step_down(&self) {
+        if let Some(bug) = &self.observer.planted {
+            bug.lock().state.was_deposed_with_proposals = true;
         }
     }
 
-    pub(super) fn planted_at_full_disk(&self) {
-        if let Some(planted) = &self.observer.planted {
-            let seen = &mut planted.lock().seen;
-            (seen.log_waits, seen.was_full) = (self.space.log_waits, true);
+    pub(super) fn notify_bug_of_full_disk(&self) {
+        if let Some(bug) = &self.observer.planted {
+            let state = &mut bug.lock().state;
+            state.log_waits = self.space.log_waits;
+            state.was_disk_full = true;
         }
     }
 
-    /// Truncates the db file before a commit records the new end.
-    pub(super) fn planted_before_commit(&self, ctx: &Ctx) {
+    /// Implements [`Bug::TruncateBeforeCommit`]: truncates the database before a commit records its
+    /// new size.
+    pub(super) fn maybe_truncate_db_early(&self, ctx: &SimContext) {
         let backend = self.handle().backend();
-        if ctx.has(Bug::CutBeforeMeta)
+        if ctx.has_bug(Bug::TruncateBeforeCommit)
             && matches!(backend.shrink_progress(), Ok(ShrinkProgress::Finishing))
         {
-            let goal = (backend.size_in_use() + 4096).min(backend.size());
+            let new_len = (backend.size_in_use() + 4096).min(backend.size());
             let file = self.disk.open(&db_path(), OpenMode::ReadWrite);
             // If the disk fails here, the next operation reports the error.
-            let _ = file.and_then(|file| file.set_len(goal).and_then(|()| file.sync()));
+            let _ = file.and_then(|file| file.set_len(new_len).and_then(|()| file.sync()));
         }
     }
 }
@@ -318,120 +352,133 @@ fn is_revocation(data: &Bytes) -> bool {
 }
 
 /// Reports a wrong commit index to a follower, for bugs that commit entries too early.
-fn raise_commit(bug: Bug, member: &MemberCore, message: &mut Message) {
-    let Some(reached) = early_commit(bug, member) else { return };
-    let matched = member.peers().iter().find(|peer| peer.id == message.to).map(|peer| peer.matched);
+fn inflate_message_commit(bug: Bug, raft: &MemberCore, message: &mut Message) {
+    let Some(commit_index) = premature_commit_index(bug, raft) else { return };
+    let match_index =
+        raft.peers().iter().find(|peer| peer.id == message.to).map(|peer| peer.matched);
     match message.kind {
-        MessageKind::App => message.commit = message.commit.max(reached),
+        MessageKind::App => message.commit = message.commit.max(commit_index),
         MessageKind::Heartbeat => {
-            message.commit = message.commit.max(matched.unwrap_or_default().min(reached))
+            message.commit = message.commit.max(match_index.unwrap_or_default().min(commit_index))
         }
         _ => {}
     }
 }
 
-/// Reports a wrong commit index of the leader to the checker, for the bug that counts entries of
-/// older terms.
-pub(super) fn report_commit(ctx: &mut Ctx, member: &MemberCore) {
-    if ctx.has(Bug::CommitOfOldTerm)
-        && let Some(commit) = early_commit(Bug::CommitOfOldTerm, member)
+/// Reports to the checker the premature commit index of a leader with [`Bug::CommitOfOldTerm`].
+pub(super) fn report_premature_commit(ctx: &mut SimContext, raft: &MemberCore) {
+    if ctx.has_bug(Bug::CommitOfOldTerm)
+        && let Some(commit) = premature_commit_index(Bug::CommitOfOldTerm, raft)
     {
-        let status = member.status();
-        ctx.checkers.raft.check_committed(member, &NodeStatus { commit, ..status }, status.commit);
+        let status = raft.status();
+        ctx.checkers.raft.check_committed(raft, &NodeStatus { commit, ..status }, status.commit);
     }
 }
 
-/// Returns the commit index that a leader with the bug computes, if that is too high.
-fn early_commit(bug: Bug, member: &MemberCore) -> Option<Index> {
-    let status = member.status();
-    let counts_wrongly =
+/// Returns the commit index that a leader with this bug computes, if it exceeds the correct one.
+fn premature_commit_index(bug: Bug, raft: &MemberCore) -> Option<Index> {
+    let status = raft.status();
+    let is_quorum_bug =
         matches!(bug, Bug::CommitOfOldTerm | Bug::LearnerCounts | Bug::HalfIsEnough);
-    if !counts_wrongly || status.role != Role::Leader {
+    if !is_quorum_bug || status.role != Role::Leader {
         return None;
     }
-    let peers = member.peers();
-    let voters = peers.iter().filter(|peer| !peer.is_learner).count();
-    let learners_count = bug == Bug::LearnerCounts;
-    let counted = peers.iter().filter(|peer| learners_count || !peer.is_learner);
-    let mut matched: Vec<Index> = counted.map(|peer| peer.matched).collect();
-    matched.sort_unstable_by(|a, b| b.cmp(a));
-    let quorum = voters / 2 + 1;
-    let enough = if bug == Bug::HalfIsEnough { quorum - 1 } else { quorum };
-    let reached = matched.get(enough.max(1) - 1).copied().unwrap_or_default();
-    let own_term = member.entry_term(reached) == Some(status.term);
-    ((own_term || bug == Bug::CommitOfOldTerm) && reached > status.commit).then_some(reached)
+
+    let peers = raft.peers();
+    let voter_count = peers.iter().filter(|peer| !peer.is_learner).count();
+    let includes_learners = bug == Bug::LearnerCounts;
+    let counted_peers = peers.iter().filter(|peer| includes_learners || !peer.is_learner);
+    let mut match_indexes: Vec<Index> = counted_peers.map(|peer| peer.matched).collect();
+    match_indexes.sort_unstable_by(|a, b| b.cmp(a));
+
+    let quorum = voter_count / 2 + 1;
+    let required_acks = if bug == Bug::HalfIsEnough { quorum - 1 } else { quorum };
+    let commit_index = match_indexes.get(required_acks.max(1) - 1).copied().unwrap_or_default();
+    let is_current_term = raft.entry_term(commit_index) == Some(status.term);
+    let may_commit = is_current_term || bug == Bug::CommitOfOldTerm;
+    (may_commit && commit_index > status.commit).then_some(commit_index)
 }
 
-/// Changes the state that is read at a start.
-pub(super) fn at_boot(disk: &Arc<dyn Disk>, ctx: &Ctx, from: Index, replay: &mut Replay) {
-    if ctx.has(Bug::VoteForgotten) {
+/// Lets the planted bug corrupt the state that a member reads at startup.
+pub(super) fn corrupt_boot_state(
+    disk: &Arc<dyn Disk>,
+    ctx: &SimContext,
+    snapshot_index: Index,
+    replay: &mut Replay,
+) {
+    if ctx.has_bug(Bug::VoteForgotten) {
         replay.hard_state.vote = MemberId::NONE;
     }
-    if ctx.has(Bug::TailCut) && replay.entries.len() > 1 {
+    if ctx.has_bug(Bug::TailCut) && replay.entries.len() > 1 {
         replay.entries.pop();
-        let last = replay.entries.last().map_or(from, |entry| entry.index);
-        replay.hard_state.commit = replay.hard_state.commit.min(last);
+        let last_index = replay.entries.last().map_or(snapshot_index, |entry| entry.index);
+        replay.hard_state.commit = replay.hard_state.commit.min(last_index);
     }
-    if ctx.has(Bug::AppliedTwice) {
-        lower_applied(&**disk, from);
+    if ctx.has_bug(Bug::AppliedTwice) {
+        decrement_applied_index(&**disk, snapshot_index);
     }
-    if ctx.has(Bug::PromisesForgotten) {
-        // The file rarely exists.
+    if ctx.has_bug(Bug::PromisesForgotten) {
+        // The marker file usually does not exist, so the error is ignored.
         let _ = disk.remove_file("/m/member/mainstay/forgotten".as_ref());
     }
 }
 
-/// Returns the row `confState` of a member that is down, if the bug keeps it.
-pub(super) fn kept_conf_state(disk: &dyn Disk, ctx: &Ctx) -> Option<Bytes> {
-    let reader = ctx.has(Bug::ConfStateOutdated).then(|| Reader::open(disk, &db_path()))?.ok()?;
+/// Returns the stale `confState` row of a stopped member, if [`Bug::ConfStateOutdated`] is planted.
+pub(super) fn read_outdated_conf_state(disk: &dyn Disk, ctx: &SimContext) -> Option<Bytes> {
+    if !ctx.has_bug(Bug::ConfStateOutdated) {
+        return None;
+    }
+
+    let reader = Reader::open(disk, &db_path()).ok()?;
     let row = reader.get(Bucket::Meta.name(), meta::CONF_STATE).ok()??;
     (row == CONF_STATE_BEFORE_RESTORE).then_some(row)
 }
 
-/// Takes back the correction of the row `confState` that a start has made.
-pub(super) fn put_back_conf_state(booted: &Booted, row: Bytes) {
-    let mut batch = Batch::new(booted.machine.applied());
+/// Undoes the correction that startup made to the `confState` row.
+pub(super) fn revert_conf_state(boot_state: &Booted, row: Bytes) {
+    let mut batch = Batch::new(boot_state.machine.applied());
     batch.put(Bucket::Meta, meta::CONF_STATE, row);
-    booted.backend.append(batch);
+    boot_state.backend.append(batch);
 }
 
-/// Lowers the applied index in the db, which then lags behind its rows.
-fn lower_applied(disk: &dyn Disk, from: Index) {
+/// Lowers the applied index in the database, which then lags behind its rows.
+fn decrement_applied_index(disk: &dyn Disk, snapshot_index: Index) {
     let Ok(mut bolt) = Bolt::open(disk, &db_path(), Options::default()) else { return };
-    let name = Bucket::Meta.name();
-    let Ok(Some(value)) = bolt.reader().get(name, meta::CONSISTENT_INDEX) else { return };
+    let meta_bucket = Bucket::Meta.name();
+    let Ok(Some(value)) = bolt.reader().get(meta_bucket, meta::CONSISTENT_INDEX) else { return };
     let Ok(bytes) = <[u8; 8]>::try_from(value.as_ref()) else { return };
-    let applied = u64::from_be_bytes(bytes);
-    if applied <= from.0 + 8 {
+    let applied_index = u64::from_be_bytes(bytes);
+    if applied_index <= snapshot_index.0 + 8 {
         return;
     }
+
     let mut batch = WriteBatch::new();
-    let lower = Bytes::copy_from_slice(&(applied - 1).to_be_bytes());
-    batch.put(name, Bytes::from_static(meta::CONSISTENT_INDEX), lower);
+    let new_value = Bytes::copy_from_slice(&(applied_index - 1).to_be_bytes());
+    batch.put(meta_bucket, Bytes::from_static(meta::CONSISTENT_INDEX), new_value);
     // If the disk fails here, the next operation reports the error.
     let _ = bolt.commit(batch);
 }
 
-/// Returns the logged configuration changes, which the bug applies before they are committed.
-pub(super) fn changes_at_boot(ctx: &Ctx, entries: &[Entry]) -> Vec<Entry> {
-    if !ctx.has(Bug::ConfAtAppend) {
+/// Returns the logged configuration changes that [`Bug::ConfAtAppend`] applies before they commit.
+pub(super) fn premature_conf_changes(ctx: &SimContext, entries: &[Entry]) -> Vec<Entry> {
+    if !ctx.has_bug(Bug::ConfAtAppend) {
         return Vec::new();
     }
     entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange).cloned().collect()
 }
 
 /// Returns the input that applies the configuration change in an entry.
-pub(super) fn change_of(entry: &Entry) -> Option<Input> {
+pub(super) fn conf_change_input(entry: &Entry) -> Option<Input> {
     let change = ConfChange::decode(&entry.data).ok()?;
     Some(Input::ConfChangeApplied { index: entry.index, change })
 }
 
-/// Writes a received db without a sync.
+/// Implements [`Bug::UnsyncedReceive`]: writes a received database without syncing it.
 pub(super) fn receive_unsynced(disk: &dyn Disk, index: Index, db: &[u8]) -> std::io::Result<()> {
-    let temporary = snap_dir().join("tmp.received");
+    let temp_path = snap_dir().join("tmp.received");
     // Remove the file that an earlier transfer may have left.
-    let _ = disk.remove_file(&temporary);
-    disk.open(&temporary, OpenMode::CreateNew)?.write_at(0, db)?;
-    disk.rename(&temporary, &received_db(index))?;
+    let _ = disk.remove_file(&temp_path);
+    disk.open(&temp_path, OpenMode::CreateNew)?.write_at(0, db)?;
+    disk.rename(&temp_path, &received_db_path(index))?;
     disk.sync_dir(&snap_dir())
 }

@@ -1,4 +1,4 @@
-//! Runs the requests of clients through the member's real `Handle`, as the tasks of a shard.
+//! Runs client requests through the member's production `Handle`, like the tasks of a shard.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,31 +12,32 @@ use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::{LeaseId, MemberId};
 use mainstay_watch::{Create, Response, StreamId};
 
-use super::{NodeEnd, NodeEvent, RunningNode};
+use super::{ExitReason, NodeEvent, RunningNode};
 use crate::auth;
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 use crate::ops::{OpId, Operation, ReadError, Reply, Request};
 use crate::plan::{MS, SECOND, Time};
+use crate::schedule::ANY_INCARNATION;
 
-/// Time after which a task is dropped. The timers of tokio never expire here.
+/// Time after which a task is dropped. Needed because tokio's timers never fire in the simulator.
 const TASK_TIMEOUT: Time = 8 * SECOND;
-/// Probability that the client of a write gives up sooner: one in this number.
+/// One in this many writes has a client that gives up before the normal timeout.
 const IMPATIENT_ONE_IN: u64 = 8;
 
 pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = Result<T, RequestError>>>>;
 
-/// A request that waits for the member.
-pub(super) struct Task {
-    /// The operation that gets the reply, if a client waits.
+/// An in-flight request on a member.
+pub(super) struct RequestTask {
+    /// The operation that receives the reply, or `None` if no client is waiting.
     op: Option<OpId>,
     future: BoxFuture<Reply>,
-    expires: Time,
-    /// Id of the newest proposal of the task.
-    proposal: Option<u64>,
+    deadline: Time,
+    /// ID of the task's most recent proposal.
+    proposal_id: Option<u64>,
     is_renewal: bool,
 }
 
-/// Whether any task of a node was woken.
+/// A waker that records whether any task of a node was woken.
 #[derive(Default)]
 pub(super) struct WokenFlag(AtomicBool);
 
@@ -47,11 +48,17 @@ impl Wake for WokenFlag {
 }
 
 impl RunningNode {
-    pub(super) fn request(&mut self, ctx: &mut Ctx, request: Request) -> Result<(), NodeEnd> {
-        let Request { op, operation, forwarded } = request;
+    /// Starts a task for a client request, unless the request is refused or forwarded.
+    pub(super) fn handle_request(
+        &mut self,
+        ctx: &mut SimContext,
+        request: Request,
+    ) -> Result<(), ExitReason> {
+        let Request { op, operation, is_forwarded } = request;
         let handle = self.handle().clone();
         let is_renewal = matches!(operation, Operation::KeepAlive(_));
         let is_write = matches!(operation, Operation::Propose(_) | Operation::Change(_));
+
         let future: BoxFuture<Reply> = match operation {
             Operation::Propose(request) => {
                 Box::pin(async move { Ok(Reply::Applied(Ok(propose(&handle, *request).await?))) })
@@ -61,29 +68,35 @@ impl RunningNode {
                 Ok(Reply::Applied(Ok(mainstay_apply::Reply::Members(members))))
             }),
             Operation::Range { request, serializable } => {
-                Box::pin(range(handle, request, serializable))
+                Box::pin(read_range(handle, request, serializable))
             }
-            Operation::KeepAlive(_) if !forwarded && !self.service.accepts_clients() => {
+            Operation::KeepAlive(_) if !is_forwarded && !self.service.accepts_clients() => {
                 ctx.reply(op, self.id, Reply::Refused);
                 return Ok(());
             }
             Operation::KeepAlive(lease) if handle.leads() => {
-                // The next leader may count from a checkpoint until the renewal is answered.
+                // Until the renewal is acknowledged, a new leader may count down from a
+                // checkpoint, so with checkpoints its mere arrival promises nothing.
                 if ctx.checkers.raft.is_newest_term(self.status.term) && !ctx.plan.checkpoints {
-                    ctx.checkers.leases.reached_leader(lease, ctx.now());
+                    ctx.checkers.leases.record_renewal_at_leader(lease, ctx.now());
                 }
                 ctx.stats.add("renewals by a user who is not root", handle.auth_enabled().into());
-                Box::pin(renew(handle, LeaseId(lease)))
+                Box::pin(renew_lease(handle, LeaseId(lease)))
             }
             Operation::KeepAlive(lease) => {
-                self.forward_renewal(ctx, op, lease, forwarded);
+                self.forward_renewal(ctx, op, lease, is_forwarded);
                 return Ok(());
             }
         };
+
         let is_impatient = is_write && ctx.faults && ctx.rng.one_in(IMPATIENT_ONE_IN);
         let timeout = if is_impatient { MS + ctx.rng.below(2 * SECOND) } else { TASK_TIMEOUT };
-        let expires = ctx.now() + timeout;
-        self.spawn(ctx, Task { op: Some(op), future, expires, proposal: None, is_renewal });
+        let deadline = ctx.now() + timeout;
+        self.spawn(
+            ctx,
+            RequestTask { op: Some(op), future, deadline, proposal_id: None, is_renewal },
+        );
+
         self.poll_tasks(ctx)?;
         if ctx.rng.one_in(2) {
             self.member.run_on_shard();
@@ -92,95 +105,110 @@ impl RunningNode {
     }
 
     /// Forwards a renewal to the leader, because only the leader counts leases down.
-    fn forward_renewal(&self, ctx: &mut Ctx, op: OpId, lease: i64, forwarded: bool) {
+    fn forward_renewal(&self, ctx: &mut SimContext, op: OpId, lease: i64, is_forwarded: bool) {
         match self.status.leader {
-            Some(leader) if !forwarded && !ctx.net.is_cut(self.id, leader) => {
-                let what = Operation::KeepAlive(lease);
+            Some(leader) if !is_forwarded && !ctx.net.is_cut(self.id, leader) => {
                 let request =
-                    NodeEvent::Request(Box::new(Request { op, operation: what, forwarded: true }));
+                    Request { op, operation: Operation::KeepAlive(lease), is_forwarded: true };
                 let delay = MS + ctx.rng.below(ctx.plan.delay);
-                ctx.at_node(delay, leader, 0, request);
+                ctx.schedule_on_node(
+                    delay,
+                    leader,
+                    ANY_INCARNATION,
+                    NodeEvent::Request(Box::new(request)),
+                );
             }
             _ => ctx.reply(op, self.id, Reply::Refused),
         }
     }
 
-    pub(super) fn transfer(&mut self, ctx: &mut Ctx, to: MemberId) {
+    pub(super) fn transfer_leadership(&mut self, ctx: &mut SimContext, transferee: MemberId) {
         let handle = self.handle().clone();
-        let moving = async move { handle.move_leader(to).await.map(|()| Reply::Refused) };
-        let future = Box::pin(moving);
-        let expires = ctx.now() + TASK_TIMEOUT;
-        self.spawn(ctx, Task { op: None, future, expires, proposal: None, is_renewal: false });
+        // No client waits for this task, so the reply is only a placeholder.
+        let future =
+            Box::pin(async move { handle.move_leader(transferee).await.map(|()| Reply::Refused) });
+        let deadline = ctx.now() + TASK_TIMEOUT;
+        self.spawn(
+            ctx,
+            RequestTask { op: None, future, deadline, proposal_id: None, is_renewal: false },
+        );
     }
 
-    /// Gives a new cluster its version, which the real monitor gets by asking the other members.
-    pub(super) fn set_version(&mut self, ctx: &mut Ctx) {
+    /// Sets the version of a new cluster. In production, the version monitor does this after
+    /// querying the other members.
+    pub(super) fn set_cluster_version(&mut self, ctx: &mut SimContext) {
         if self.handle().membership().version().is_some() {
             return;
         }
+
         self.after(ctx, SECOND, NodeEvent::SetVersion);
         if self.handle().leads() {
-            let ver = if ctx.plan.is_version_3_5 { "3.5.0" } else { "3.7.0" }.into();
-            let request = membershippb::ClusterVersionSetRequest { ver };
+            let version = if ctx.plan.is_version_3_5 { "3.5.0" } else { "3.7.0" }.into();
+            let request = membershippb::ClusterVersionSetRequest { ver: version };
             drop(self.handle().propose(RequestField::ClusterVersionSet, &request));
         }
     }
 
-    fn spawn(&mut self, ctx: &mut Ctx, task: Task) {
-        self.after(ctx, task.expires - ctx.now(), NodeEvent::Deadline);
+    fn spawn(&mut self, ctx: &mut SimContext, task: RequestTask) {
+        self.after(ctx, task.deadline - ctx.now(), NodeEvent::Deadline);
         self.tasks.push(task);
-        self.woken.0.store(true, Ordering::Relaxed);
+        self.woken_flag.0.store(true, Ordering::Relaxed);
     }
 
     /// Drops the tasks whose clients have given up, as a server does.
-    pub(super) fn drop_expired_tasks(&mut self, ctx: &Ctx) {
+    pub(super) fn drop_expired_tasks(&mut self, ctx: &SimContext) {
         let now = ctx.now();
-        for task in self.tasks.extract_if(.., |task| task.expires <= now) {
-            if let Some(id) = task.proposal {
+        for task in self.tasks.extract_if(.., |task| task.deadline <= now) {
+            if let Some(id) = task.proposal_id {
                 self.proposals.abandon(id, self.clock.now());
             }
         }
     }
 
     /// Polls the tasks if one was woken, and sends the replies.
-    pub(super) fn poll_tasks(&mut self, ctx: &mut Ctx) -> Result<(), NodeEnd> {
-        if !self.woken.0.swap(false, Ordering::Relaxed) {
+    pub(super) fn poll_tasks(&mut self, ctx: &mut SimContext) -> Result<(), ExitReason> {
+        if !self.woken_flag.0.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
-        let waker = Waker::from(Arc::clone(&self.woken));
+
+        let waker = Waker::from(Arc::clone(&self.woken_flag));
         for mut task in std::mem::take(&mut self.tasks) {
-            let before = (self.member.last_request_id(), self.handle().proposals_pending());
-            let polled = task.future.as_mut().poll(&mut Context::from_waker(&waker));
+            let old_request_id = self.member.last_request_id();
+            let old_pending_count = self.handle().proposals_pending();
+            let poll = task.future.as_mut().poll(&mut Context::from_waker(&waker));
             let id = self.member.last_request_id();
-            // A renewal may clear a checkpoint, and be refused all the same.
-            if id != before.0 && !task.is_renewal {
-                task.proposal = Some(id);
+            // Ignore the proposals of renewals: one may clear a checkpoint and still be refused.
+            if id != old_request_id && !task.is_renewal {
+                task.proposal_id = Some(id);
             }
-            // A proposal is queued at once, or when the window has room.
-            let is_queued = polled.is_pending() && self.handle().proposals_pending() > before.1;
-            if let (Some(op), Some(id)) = (task.op, task.proposal) {
+
+            // A proposal is queued either immediately or once the window has capacity.
+            let is_queued =
+                poll.is_pending() && self.handle().proposals_pending() > old_pending_count;
+            if let (Some(op), Some(id)) = (task.op, task.proposal_id) {
                 ctx.checkers.request_ids.insert(op, id);
                 if is_queued {
                     self.proposals.queued.insert(id);
-                } else if id != before.0 && polled.is_pending() {
+                } else if id != old_request_id && poll.is_pending() {
                     ctx.stats.count("proposals that waited for the window");
                 }
             }
-            match (polled, task.op) {
+
+            match (poll, task.op) {
                 (Poll::Pending, _) => self.tasks.push(task),
-                (Poll::Ready(result), Some(op)) => self.reply(ctx, op, result)?,
+                (Poll::Ready(result), Some(op)) => self.send_reply(ctx, op, result)?,
                 (Poll::Ready(_), None) => {}
             }
         }
         Ok(())
     }
 
-    fn reply(
+    fn send_reply(
         &self,
-        ctx: &mut Ctx,
+        ctx: &mut SimContext,
         op: OpId,
         result: Result<Reply, RequestError>,
-    ) -> Result<(), NodeEnd> {
+    ) -> Result<(), ExitReason> {
         let reply = match result {
             Ok(reply) => reply,
             Err(RequestError::Apply(error)) => Reply::Applied(Err(error)),
@@ -190,14 +218,16 @@ impl RunningNode {
                 Reply::Refused
             }
             Err(RequestError::Storage(_)) if self.may_be_damaged => Reply::Refused,
-            Err(error) => return Err(NodeEnd::disk(error)),
+            Err(error) => return Err(ExitReason::disk(error)),
         };
+
         ctx.reply(op, self.id, reply);
         Ok(())
     }
 
     /// Opens a stream with one watch.
-    pub(crate) fn watch(&mut self, ctx: &mut Ctx, create: Create) -> StreamId {
+    // RENAME watch=open_watch
+    pub(crate) fn watch(&mut self, ctx: &mut SimContext, create: Create) -> StreamId {
         let id = StreamId(ctx.next_id());
         let stream = self.handle().watch_stream(None);
         stream.send(WatchCommand::Create(create));
@@ -206,69 +236,97 @@ impl RunningNode {
         id
     }
 
-    /// Requests progress for a stream. Returns `false` if too many of its requests wait.
-    pub(crate) fn watch_progress(&mut self, ctx: &mut Ctx, stream: StreamId) -> bool {
+    /// Requests a progress notification. Returns `false` if the stream's command queue is full.
+    pub(crate) fn request_watch_progress(
+        &mut self,
+        ctx: &mut SimContext,
+        stream: StreamId,
+    ) -> bool {
         let stream = &self.streams[&stream];
-        let has_room = stream.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
-        if has_room {
+        let has_capacity = stream.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
+        if has_capacity {
             stream.send(WatchCommand::Progress);
             self.schedule_threads(ctx);
         }
-        has_room
+        has_capacity
     }
 
-    /// Returns the responses that wait for a client.
-    pub(crate) fn watch_take(&mut self, ctx: &mut Ctx, stream: StreamId) -> Vec<Response> {
+    /// Takes all responses that are queued on a watch stream.
+    pub(crate) fn take_watch_responses(
+        &mut self,
+        ctx: &mut SimContext,
+        stream: StreamId,
+    ) -> Vec<Response> {
         let stream = self.streams.get_mut(&stream).expect("the client has not closed the stream");
-        let mut taken = Vec::new();
+        let mut responses = Vec::new();
         let mut cx = Context::from_waker(Waker::noop());
         while let Poll::Ready(Some(response)) = stream.poll_next(&mut cx) {
-            taken.push(response);
+            responses.push(response);
         }
         self.schedule_threads(ctx);
-        taken
+        responses
     }
 
-    /// Closes a stream.
-    pub(crate) fn watch_close(&mut self, stream: StreamId) {
+    pub(crate) fn close_watch(&mut self, stream: StreamId) {
         self.streams.remove(&stream);
     }
 }
 
+/// Proposes a request with root's credentials.
 fn propose(handle: &Handle, request: pb::InternalRaftRequest) -> BoxFuture<mainstay_apply::Reply> {
-    use RequestField as F;
-    use pb::InternalRaftRequest as R;
-    let root = &auth::user(auth::ROOT);
+    let root = &auth::credentials(auth::ROOT);
     match request {
-        R { put: Some(r), .. } => Box::pin(handle.propose_as(root, F::Put, &r)),
-        R { delete_range: Some(r), .. } => Box::pin(handle.propose_as(root, F::DeleteRange, &r)),
-        R { txn: Some(r), .. } => Box::pin(handle.propose_as(root, F::Txn, &r)),
-        R { compaction: Some(r), .. } => Box::pin(handle.propose_as(root, F::Compaction, &r)),
-        R { lease_grant: Some(r), .. } => Box::pin(handle.propose_as(root, F::LeaseGrant, &r)),
-        R { lease_revoke: Some(r), .. } => Box::pin(handle.propose_as(root, F::LeaseRevoke, &r)),
-        R { alarm: Some(r), .. } => Box::pin(handle.propose_as(root, F::Alarm, &r)),
-        R { auth_user_add: Some(r), .. } => Box::pin(handle.propose_as(root, F::AuthUserAdd, &r)),
-        R { auth_role_add: Some(r), .. } => Box::pin(handle.propose_as(root, F::AuthRoleAdd, &r)),
-        R { auth_user_grant_role: Some(r), .. } => {
-            Box::pin(handle.propose_as(root, F::AuthUserGrantRole, &r))
+        pb::InternalRaftRequest { put: Some(put), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::Put, &put))
         }
-        R { auth_role_grant_permission: Some(r), .. } => {
-            Box::pin(handle.propose_as(root, F::AuthRoleGrantPermission, &r))
+        pb::InternalRaftRequest { delete_range: Some(delete), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::DeleteRange, &delete))
         }
-        R { auth_enable: Some(r), .. } => Box::pin(handle.propose_as(root, F::AuthEnable, &r)),
+        pb::InternalRaftRequest { txn: Some(txn), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::Txn, &txn))
+        }
+        pb::InternalRaftRequest { compaction: Some(compaction), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::Compaction, &compaction))
+        }
+        pb::InternalRaftRequest { lease_grant: Some(grant), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::LeaseGrant, &grant))
+        }
+        pb::InternalRaftRequest { lease_revoke: Some(revoke), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::LeaseRevoke, &revoke))
+        }
+        pb::InternalRaftRequest { alarm: Some(alarm), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::Alarm, &alarm))
+        }
+        pb::InternalRaftRequest { auth_user_add: Some(user), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::AuthUserAdd, &user))
+        }
+        pb::InternalRaftRequest { auth_role_add: Some(role), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::AuthRoleAdd, &role))
+        }
+        pb::InternalRaftRequest { auth_user_grant_role: Some(grant), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::AuthUserGrantRole, &grant))
+        }
+        pb::InternalRaftRequest { auth_role_grant_permission: Some(grant), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::AuthRoleGrantPermission, &grant))
+        }
+        pb::InternalRaftRequest { auth_enable: Some(enable), .. } => {
+            Box::pin(handle.propose_as(root, RequestField::AuthEnable, &enable))
+        }
         other => unreachable!("clients do not send {other:?}"),
     }
 }
 
-/// Renews a lease as the server does, which catches up before it refuses a user.
-async fn renew(handle: Handle, lease: LeaseId) -> Result<Reply, RequestError> {
-    if handle.auth_enabled() && handle.may_renew(&auth::user(auth::HOLDER), lease) != Some(true) {
+/// Renews a lease. Like the server, first waits for the applier if the user seems to lack access.
+async fn renew_lease(handle: Handle, lease: LeaseId) -> Result<Reply, RequestError> {
+    if handle.auth_enabled()
+        && handle.may_renew(&auth::credentials(auth::LEASE_HOLDER), lease) != Some(true)
+    {
         handle.linearizable().await?;
     }
-    handle.lease_renew(lease).await.map(Reply::Alive)
+    handle.lease_renew(lease).await.map(Reply::LeaseRenewed)
 }
 
-async fn range(
+async fn read_range(
     handle: Handle,
     request: pb::RangeRequest,
     serializable: bool,
@@ -277,7 +335,7 @@ async fn range(
         handle.linearizable().await?;
     }
     match handle.view().range(&request) {
-        Ok(found) => Ok(Reply::Range(Ok(found))),
+        Ok(reply) => Ok(Reply::Range(Ok(reply))),
         Err(MvccError::Compacted) => Ok(Reply::Range(Err(ReadError::Compacted))),
         Err(MvccError::FutureRevision) => Ok(Reply::Range(Err(ReadError::Future))),
         Err(error) => Err(RequestError::Storage(error.to_string())),

@@ -1,8 +1,8 @@
-//! Runs the parts of the real driver as an operating system would run their threads.
+//! Schedules the runtime's parts the way an operating system would schedule their threads.
 //!
-//! A part gets a turn only after a wake-up or at its deadline, and some time later. So a missing
-//! wake-up stalls a simulated member as it would stall a real one. Any thread may also stall for
-//! minutes, with or without the lock of its part.
+//! A part gets a turn only when it is woken or its deadline passes, and then after a random delay.
+//! A missing wake-up therefore stalls a simulated member just as it would in production. Any thread
+//! may also stall for minutes, with or without holding the lock of its part.
 
 use std::time::Duration;
 
@@ -11,65 +11,75 @@ use mainstay_member_runtime::simulation::{NextTurn, Part, PartName};
 
 use super::{NodeEvent, RunningNode};
 use crate::bug::Bug;
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 use crate::plan::{MS, SECOND, Time, pick};
 
 /// The simulated thread of a part.
-pub(super) struct Thread {
+pub(super) struct SimThread {
     name: PartName,
     part: Box<dyn Part>,
-    next: NextTurn,
+    next_turn: NextTurn,
     /// Whether an event for the next turn is scheduled.
     is_runnable: bool,
     /// Deadline for which a timer is scheduled.
     timer: Option<Duration>,
-    /// Whether the thread gets no turn, and whether it has missed one.
+    /// Whether the thread is suspended and gets no turns.
     is_stalled: bool,
+    /// Whether a turn became due during the stall.
     has_missed_turn: bool,
-    /// Most additional time of each turn, while the thread is slow.
-    slowness: Time,
+    /// Maximum additional latency of each turn. Nonzero only while the thread is slowed down.
+    max_extra_latency: Time,
 }
 
-impl Thread {
-    pub(super) fn new((name, part): (PartName, Box<dyn Part>)) -> Thread {
-        let is_runnable = false;
-        let is_stalled = false;
-        let has_missed_turn = false;
-        let next = NextTurn::Now;
-        let timer = None;
-        Thread { name, part, next, is_runnable, timer, is_stalled, has_missed_turn, slowness: 0 }
+impl SimThread {
+    pub(super) fn new(name: PartName, part: Box<dyn Part>) -> SimThread {
+        SimThread {
+            name,
+            part,
+            next_turn: NextTurn::Now,
+            is_runnable: false,
+            timer: None,
+            is_stalled: false,
+            has_missed_turn: false,
+            max_extra_latency: 0,
+        }
     }
 
     fn waits_for_input(&self) -> bool {
-        !self.is_runnable && matches!(self.next, NextTurn::OnInput(_))
+        !self.is_runnable && matches!(self.next_turn, NextTurn::OnInput(_))
     }
 }
 
 impl RunningNode {
-    /// Schedules a turn for each thread that was woken, or that has more to do.
-    pub(super) fn schedule_threads(&mut self, ctx: &mut Ctx) {
-        for n in 0..self.threads.len() {
-            let thread = &self.threads[n];
+    /// Schedules a turn for each thread that was woken or still has work to do.
+    pub(super) fn schedule_threads(&mut self, ctx: &mut SimContext) {
+        for thread_index in 0..self.threads.len() {
+            let thread = &self.threads[thread_index];
             let is_woken = thread.waits_for_input() && thread.part.inbox().take_wakeup();
-            if is_woken || !thread.is_runnable && matches!(thread.next, NextTurn::Now) {
-                let delay = self.latency(ctx, thread.name) + ctx.jittered(thread.slowness);
-                self.threads[n].is_runnable = true;
-                self.after(ctx, delay, NodeEvent::Turn(n));
+            if is_woken || !thread.is_runnable && matches!(thread.next_turn, NextTurn::Now) {
+                let delay =
+                    self.draw_latency(ctx, thread.name) + ctx.jitter(thread.max_extra_latency);
+                self.threads[thread_index].is_runnable = true;
+                self.after(ctx, delay, NodeEvent::Turn(thread_index));
             }
         }
     }
 
     /// Returns the time from a wake-up to the end of the turn.
-    fn latency(&self, ctx: &mut Ctx, name: PartName) -> Time {
+    fn draw_latency(&self, ctx: &mut SimContext, name: PartName) -> Time {
         match name {
-            // Sometimes more input arrives first.
+            // An occasional delay lets more input accumulate before the turn.
             PartName::Consensus if ctx.rng.one_in(8) => ctx.rng.below(2 * MS),
             PartName::Consensus => 0,
-            PartName::Log if ctx.sync_min > 0 => ctx.sync_min + ctx.rng.below(ctx.plan.sync),
-            // The disk is busy after it has received a whole db, so entries join the snapshot's
-            // write.
-            PartName::Log if self.is_installing() && ctx.rng.one_in(2) => ctx.rng.below(2 * SECOND),
-            PartName::Log => (MS / 5 + ctx.rng.below(ctx.plan.sync)) * self.slow_disk.max(1),
+            PartName::Log if ctx.sync_time_min > 0 => {
+                ctx.sync_time_min + ctx.rng.below(ctx.plan.sync)
+            }
+            // The disk is busy after receiving a whole database, so later entries may be batched
+            // into the same write as the snapshot.
+            PartName::Log if self.is_installing_snapshot() && ctx.rng.one_in(2) => {
+                ctx.rng.below(2 * SECOND)
+            }
+            PartName::Log => (MS / 5 + ctx.rng.below(ctx.plan.sync)) * self.disk_slowdown.max(1),
             PartName::Apply | PartName::Watch => MS / 20 + ctx.rng.below(ctx.plan.apply),
             PartName::Committer | PartName::LogRead | PartName::CompactHash | PartName::Index => {
                 ctx.rng.below(20 * MS)
@@ -78,97 +88,126 @@ impl RunningNode {
         }
     }
 
-    /// Gives the thread of a part no turn for `time`, or only slow ones. In most cases the
-    /// consensus thread holds raft's lock meanwhile.
-    pub(super) fn stall(&mut self, ctx: &mut Ctx, name: PartName, time: Time, is_slow: bool) {
-        let n = self.threads.iter().position(|thread| thread.name == name).expect("a part");
-        let thread = &mut self.threads[n];
-        if !ctx.faults || thread.is_stalled || thread.slowness > 0 {
+    /// Suspends a part's thread for `duration`, or only slows it down if `is_slow` is set. Usually
+    /// the thread holds its lock meanwhile, which for the consensus thread is the Raft lock.
+    pub(super) fn stall(
+        &mut self,
+        ctx: &mut SimContext,
+        name: PartName,
+        duration: Time,
+        is_slow: bool,
+    ) {
+        let thread_index = self
+            .threads
+            .iter()
+            .position(|thread| thread.name == name)
+            .expect("every part has a thread");
+        let thread = &mut self.threads[thread_index];
+        if !ctx.faults || thread.is_stalled || thread.max_extra_latency > 0 {
             return;
         }
-        thread.slowness = if is_slow { pick(&mut ctx.rng, &[400, 1_500]) * MS } else { 0 };
+
+        thread.max_extra_latency = if is_slow { pick(&mut ctx.rng, &[400, 1_500]) * MS } else { 0 };
         thread.is_stalled = !is_slow;
         let holds_lock = !ctx.rng.one_in(4);
+
         ctx.stats.count(if thread.is_stalled {
             "fault: thread stalled"
         } else {
             "fault: thread slow"
         });
-        let how = (thread.slowness / MS, holds_lock);
-        ctx.log(|| format!("{name:?} of {} stalls for {} ms {how:?}", self.id, time / MS));
+        let details = (thread.max_extra_latency / MS, holds_lock);
+        ctx.log(|| format!("{name:?} of {} stalls for {} ms {details:?}", self.id, duration / MS));
+
         if holds_lock {
             self.observer.locked_parts.lock().push(name);
             if name == PartName::Consensus {
                 self.member.hold_raft();
             }
         }
-        self.after(ctx, time, NodeEvent::EndStall(n));
+        self.after(ctx, duration, NodeEvent::EndStall(thread_index));
     }
 
     pub(super) fn is_log_stalled(&self) -> bool {
         self.threads.iter().any(|thread| thread.name == PartName::Log && thread.is_stalled)
     }
 
-    /// Returns whether the log has done all that it was asked for.
+    /// Returns whether the log thread has finished all of its queued work.
     pub(super) fn is_log_idle(&self) -> bool {
-        let is_idle = |thread: &Thread| thread.waits_for_input() && thread.part.inbox().is_empty();
+        let is_idle =
+            |thread: &SimThread| thread.waits_for_input() && thread.part.inbox().is_empty();
         self.threads.iter().any(|thread| thread.name == PartName::Log && is_idle(thread))
     }
 
-    pub(super) fn end_stall(&mut self, ctx: &mut Ctx, n: usize) {
-        let thread = &mut self.threads[n];
-        if !std::mem::take(&mut thread.is_stalled) && std::mem::take(&mut thread.slowness) == 0 {
+    pub(super) fn end_stall(&mut self, ctx: &mut SimContext, thread_index: usize) {
+        let thread = &mut self.threads[thread_index];
+        if thread.is_stalled {
+            thread.is_stalled = false;
+        } else if thread.max_extra_latency > 0 {
+            thread.max_extra_latency = 0;
+        } else {
             return;
         }
+
         ctx.log(|| format!("{:?} of {} goes on", thread.name, self.id));
         self.observer.locked_parts.lock().retain(|name| *name != thread.name);
         if std::mem::take(&mut thread.has_missed_turn) {
-            self.after(ctx, 0, NodeEvent::Turn(n));
+            self.after(ctx, 0, NodeEvent::Turn(thread_index));
         }
     }
 
-    pub(super) fn run_turn(&mut self, ctx: &mut Ctx, n: usize) {
-        let thread = &mut self.threads[n];
+    pub(super) fn run_turn(&mut self, ctx: &mut SimContext, thread_index: usize) {
+        let thread = &mut self.threads[thread_index];
         if thread.is_stalled {
-            (thread.is_runnable, thread.has_missed_turn) = (true, true);
+            thread.is_runnable = true;
+            thread.has_missed_turn = true;
             return;
         }
-        let name = self.threads[n].name;
-        self.before_turn(ctx, name);
-        let had_rows = name == PartName::Committer && self.handle().backend().pending_ops() > 0;
-        let records = (name == PartName::Log).then(|| self.records_before_late_one()).flatten();
-        let thread = &mut self.threads[n];
+
+        let name = self.threads[thread_index].name;
+        self.inject_faults_before_turn(ctx, name);
+        let had_pending_rows =
+            name == PartName::Committer && self.handle().backend().pending_ops() > 0;
+        let old_records =
+            if name == PartName::Log { self.records_if_snapshot_overtaken() } else { None };
+
+        let thread = &mut self.threads[thread_index];
         thread.is_runnable = false;
-        thread.next = thread.part.turn();
-        // A thread checks its inbox before it sleeps, and earlier wake-ups are lost.
+        thread.next_turn = thread.part.turn();
+
+        // Like a real thread, discard earlier wake-ups and recheck the inbox before sleeping.
         thread.part.inbox().take_wakeup();
         if thread.waits_for_input() && !thread.part.inbox().is_empty() {
-            thread.next = NextTurn::Now;
+            thread.next_turn = NextTurn::Now;
         }
-        match thread.next {
-            NextTurn::OnInput(Some(at)) | NextTurn::At(at) if thread.timer == Some(at) => {}
-            NextTurn::OnInput(Some(at)) | NextTurn::At(at) => self.set_timer(ctx, n, at),
+        match thread.next_turn {
+            NextTurn::OnInput(Some(deadline)) | NextTurn::At(deadline)
+                if thread.timer == Some(deadline) => {}
+            NextTurn::OnInput(Some(deadline)) | NextTurn::At(deadline) => {
+                self.set_timer(ctx, thread_index, deadline)
+            }
             NextTurn::OnInput(None) | NextTurn::Now | NextTurn::Never => thread.timer = None,
         }
-        if had_rows && self.handle().backend().pending_ops() == 0 {
-            self.last_commit_complete = true;
+
+        if had_pending_rows && self.handle().backend().pending_ops() == 0 {
+            self.is_last_commit_complete = true;
             self.check_conf_state_row(ctx);
         }
         if name == PartName::Log {
-            self.check_log_turn(ctx, records);
+            self.check_log_turn(ctx, old_records);
         }
     }
 
-    /// Makes power failures likely in the rare turns whose steps need a certain order.
-    fn before_turn(&mut self, ctx: &mut Ctx, name: PartName) {
+    /// Makes power failures more likely during the rare turns in which the order of writes matters.
+    fn inject_faults_before_turn(&mut self, ctx: &mut SimContext, name: PartName) {
         match name {
-            PartName::Log if self.is_installing() => self.maybe_cut_power(ctx, 3, 14),
-            PartName::Apply if self.is_installing() => self.maybe_cut_power(ctx, 5, 6),
+            PartName::Log if self.is_installing_snapshot() => self.maybe_cut_power(ctx, 3, 14),
+            PartName::Apply if self.is_installing_snapshot() => self.maybe_cut_power(ctx, 5, 6),
             PartName::Committer if self.defrag.is_some() => {
-                self.planted_before_commit(ctx);
+                self.maybe_truncate_db_early(ctx);
                 self.maybe_cut_power(ctx, 150, 12);
             }
-            PartName::Committer if self.snapshots.wanted.is_some() => {
+            PartName::Committer if self.snapshots.requested_index.is_some() => {
                 self.maybe_cut_power(ctx, 40, 25)
             }
             PartName::Committer => self.maybe_cut_power(ctx, 800, 12),
@@ -176,54 +215,76 @@ impl RunningNode {
         }
     }
 
-    fn set_timer(&mut self, ctx: &mut Ctx, n: usize, deadline: Duration) {
-        self.threads[n].timer = Some(deadline);
-        let left = deadline.saturating_sub(self.clock.now()).as_micros() as Time;
-        // Rounded up, so that the node's clock has reached the deadline.
-        self.after(ctx, self.clocks.simulated_duration(left) + 3, NodeEvent::Timer(n, deadline));
+    fn set_timer(&mut self, ctx: &mut SimContext, thread_index: usize, deadline: Duration) {
+        self.threads[thread_index].timer = Some(deadline);
+        let remaining_time = deadline.saturating_sub(self.clock.now()).as_micros() as Time;
+        // Add a few microseconds, so that rounding cannot make the timer fire early.
+        let delay = self.clocks.simulated_duration(remaining_time) + 3;
+        self.after(ctx, delay, NodeEvent::Timer(thread_index, deadline));
     }
 
-    pub(super) fn timer_expired(&mut self, ctx: &mut Ctx, n: usize, deadline: Duration) {
-        let thread = &mut self.threads[n];
-        if thread.timer.take_if(|timer| *timer == deadline).is_none() || thread.is_runnable {
+    pub(super) fn handle_timer(
+        &mut self,
+        ctx: &mut SimContext,
+        thread_index: usize,
+        deadline: Duration,
+    ) {
+        let thread = &mut self.threads[thread_index];
+        let expired_timer = thread.timer.take_if(|timer| *timer == deadline);
+        if expired_timer.is_none() || thread.is_runnable {
             return;
         }
+
         if self.clock.now() < deadline {
             // The machine was suspended, or its clock has slowed down.
-            self.set_timer(ctx, n, deadline);
-        } else if thread.name == PartName::Consensus && thread.slowness == 0 {
-            self.run_turn(ctx, n);
+            self.set_timer(ctx, thread_index, deadline);
+        } else if thread.name == PartName::Consensus && thread.max_extra_latency == 0 {
+            self.run_turn(ctx, thread_index);
         } else {
-            thread.next = NextTurn::Now;
+            thread.next_turn = NextTurn::Now;
         }
     }
 
-    /// Checks that no work waits for a thread that sleeps. The next tick would hide such a fault,
-    /// and only the latency would show it.
-    pub(super) fn check_hand_overs(&self, ctx: &Ctx) {
+    /// Checks that no work is waiting for a sleeping thread. The next tick would mask such a lost
+    /// wake-up, so it would otherwise show only as higher latency.
+    pub(super) fn check_no_lost_wakeups(&self, ctx: &SimContext) {
         let id = self.id;
-        let (round, kept) = self.member.next_round();
-        let mut has_timer = false;
+        let (next_round, deferred_proposals) = self.member.next_round();
+        let mut wakes_for_round = false;
+
         for thread in &self.threads {
             let name = thread.name;
-            let sleeps = thread.waits_for_input();
-            let is_idle = thread.part.inbox().is_empty();
-            let awaits_round = name == PartName::Consensus && round.is_some();
-            assert!(!sleeps || is_idle || awaits_round, "{name:?} of {id} sleeps with work queued");
+            let is_sleeping = thread.waits_for_input();
+            let is_inbox_empty = thread.part.inbox().is_empty();
+            let awaits_round = name == PartName::Consensus && next_round.is_some();
+            assert!(
+                !is_sleeping || is_inbox_empty || awaits_round,
+                "{name:?} of {id} sleeps with work queued"
+            );
             if matches!(name, PartName::Consensus | PartName::Log) {
-                has_timer |= !sleeps || thread.timer.is_some() && thread.timer <= round;
+                wakes_for_round |=
+                    !is_sleeping || thread.timer.is_some() && thread.timer <= next_round;
             }
-            // That bug leaves a commit out, but is to be caught by what its snapshot does.
-            let is_forever = sleeps && thread.timer.is_none() && !ctx.has(Bug::SnapshotAhead);
-            if name == PartName::Committer && is_forever {
-                let rows = self.handle().backend().pending_ops();
-                assert!(rows == 0, "the committer of {id} sleeps while rows wait for it");
+
+            // `SnapshotAhead` skips a commit, but should be caught through its bad snapshot.
+            let sleeps_forever =
+                is_sleeping && thread.timer.is_none() && !ctx.has_bug(Bug::SnapshotAhead);
+            if name == PartName::Committer && sleeps_forever {
+                let pending_rows = self.handle().backend().pending_ops();
+                assert!(pending_rows == 0, "the committer of {id} sleeps while rows wait for it");
             }
-            if name == PartName::Consensus && is_idle && kept == 0 {
+            if name == PartName::Consensus && is_inbox_empty && deferred_proposals == 0 {
                 assert!(self.proposals.queued.is_empty(), "{id} has forgotten a proposal");
             }
         }
-        assert!(has_timer || round.is_none(), "no thread of {id} wakes up for the next round");
-        assert!(kept == 0 || round.is_some(), "{id} keeps proposals without a next round");
+
+        assert!(
+            wakes_for_round || next_round.is_none(),
+            "no thread of {id} wakes up for the next round"
+        );
+        assert!(
+            deferred_proposals == 0 || next_round.is_some(),
+            "{id} keeps proposals without a next round"
+        );
     }
 }

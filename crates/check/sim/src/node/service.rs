@@ -1,67 +1,78 @@
-//! Follows whether a member's server would accept clients, which it does not during the start.
+//! Tracks whether a member's server would accept clients, which it does not during startup.
 //!
-//! Such a member refuses the renewals of clients. Other requests reach it all the same, like those
-//! that other members forward.
+//! Until it does, the member refuses lease renewals that come directly from clients. Other
+//! requests still reach it, as if another member had forwarded them.
 
 use mainstay_env::Rng as _;
 use mainstay_raft::Role;
 use mainstay_types::Term;
 
 use super::{NodeEvent, RunningNode};
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 use crate::plan::{MS, SECOND, Time, pick};
 
-/// State of the server above a member.
+/// The state of the client-facing server that would wrap the member in production.
 #[derive(Default)]
-pub(super) struct Service {
+pub(super) struct ServerState {
     is_ready: bool,
     is_listening: bool,
-    /// Term and time of the last event, if this member has led then without accepting clients.
-    closed_leader: Option<(Term, Time)>,
+    /// Term and time of the last event, if the member was then a leader that accepted no clients.
+    unavailable_leader_since: Option<(Term, Time)>,
 }
 
-impl Service {
+impl ServerState {
     pub(super) fn accepts_clients(&self) -> bool {
         self.is_listening
     }
 }
 
 impl RunningNode {
-    /// Begins to accept clients.
-    pub(super) fn listen(&mut self) {
+    /// Starts accepting clients and counting down leases.
+    pub(super) fn start_listening(&mut self) {
         self.service.is_listening = true;
         self.handle().start_lease_countdown();
     }
 
-    /// Tells the checker of leases for how long the newest leader has accepted no client.
-    pub(super) fn check_service(&mut self, ctx: &mut Ctx) {
+    /// Schedules the listeners to open once the member is ready. Until they do, reports to the
+    /// lease checker how long the newest leader has been unavailable to clients.
+    pub(super) fn update_server_state(&mut self, ctx: &mut SimContext) {
         if !self.service.is_ready && self.member.is_ready() {
             self.service.is_ready = true;
             // The thread that opens the listeners may stall too.
-            let longest = pick(&mut ctx.rng, &[MS, MS, 10 * SECOND]);
-            let delay = ctx.rng.below(longest);
+            let max_delay = pick(&mut ctx.rng, &[MS, MS, 10 * SECOND]);
+            let delay = ctx.rng.below(max_delay);
             self.after(ctx, delay, NodeEvent::Listen);
         }
+
         let term = self.status.term;
         let now = ctx.now();
-        let leads = self.status.role == Role::Leader && ctx.checkers.raft.is_newest_term(term);
-        let is_closed = leads && !self.service.accepts_clients();
-        let before = self.service.closed_leader.take().filter(|(led, _)| leads && *led == term);
-        if let Some((_, since)) = before {
-            ctx.checkers.leases.leader_was_closed(since, now);
+        let is_newest_leader =
+            self.status.role == Role::Leader && ctx.checkers.raft.is_newest_term(term);
+        let is_unavailable = is_newest_leader && !self.service.accepts_clients();
+        if let Some((old_term, start)) = self.service.unavailable_leader_since
+            && is_newest_leader
+            && old_term == term
+        {
+            ctx.checkers.leases.record_leader_unavailable(start, now);
         }
-        self.service.closed_leader = is_closed.then_some((term, now));
+        self.service.unavailable_leader_since = is_unavailable.then_some((term, now));
     }
 
-    /// Checks that a member exits for a full disk only if a committed entry lacks space. If all
-    /// members exited for a slow entry or sync, nobody could delete keys.
-    pub(super) fn check_exit_for_space(&self, ctx: &mut Ctx) {
+    /// Checks that a member exits on a full disk only if it has no space for a committed entry. If
+    /// a slow apply or sync were enough, all members might exit and nobody could delete keys.
+    pub(super) fn check_full_disk_exit(&self, ctx: &mut SimContext) {
         ctx.stats.count("exits for a full disk");
+
         let space = self.member.space();
         let status = self.handle().raft_status();
         let overlay_max = ctx.plan.limits.overlay_on_full_disk();
-        let lacks_room = space.log_waits || self.handle().backend().pending_bytes() >= overlay_max;
-        let is_behind = status.applied < status.committed;
-        assert!(lacks_room && is_behind, "{} exits, although it keeps up or has room", self.id);
+        let is_out_of_space =
+            space.log_waits || self.handle().backend().pending_bytes() >= overlay_max;
+        let is_lagging = status.applied < status.committed;
+        assert!(
+            is_out_of_space && is_lagging,
+            "{} exits, although it keeps up or has room",
+            self.id
+        );
     }
 }

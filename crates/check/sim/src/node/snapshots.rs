@@ -1,4 +1,4 @@
-//! Follows the snapshots that a member takes and receives, while its log or its committer lags.
+//! Checks the snapshots that a member takes and receives while its log or its committer lags.
 
 use mainstay_member_runtime::simulation::PartName;
 use mainstay_raft::Role;
@@ -6,63 +6,81 @@ use mainstay_types::{Index, Term};
 
 use super::RunningNode;
 use super::paths::wal_dir;
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 use crate::plan::{SECOND, Time};
 use crate::schedule::Event;
 
-/// Most snapshots of one leader that may wait for a stalled log. A late response to a heartbeat may
-/// ask for the second one.
+/// Maximum number of snapshots from one leader that may queue up for a stalled log. A delayed
+/// heartbeat response can trigger the second one.
 const UNSAVED_SNAPSHOTS_MAX: usize = 2;
-/// Time after the first snapshot within which others do not count. The network delays responses from
-/// before that snapshot by up to 5 s, and each may ask for a transfer of up to 10 s.
-const IN_FLIGHT: Time = 15 * SECOND;
+/// Period after the first snapshot in which further ones are not counted. The network can delay
+/// earlier responses by up to 5 s, and each may trigger a transfer that takes up to 10 s.
+const IN_FLIGHT_GRACE_PERIOD: Time = 15 * SECOND;
 
-/// Snapshots of one process.
+/// Tracks the snapshots that one process takes and receives.
 #[derive(Default)]
-pub(super) struct Snapshots {
-    /// Indexes of a leader's snapshots that are not installed yet.
+pub(super) struct SnapshotTracker {
+    /// Indexes of the snapshots that were received from a leader but are not installed yet.
+    // RENAME received=received_indexes
     pub(super) received: Vec<Index>,
-    /// Number of snapshots that are installed.
-    pub(super) installs: u64,
-    /// Least index of the own snapshot that is being taken.
-    pub(super) wanted: Option<Index>,
-    newest_received: Index,
-    /// Leader's term and time of arrival of each snapshot since the last turn of the log.
-    unsaved: Vec<(Term, Time)>,
+    /// Number of snapshots that this process has installed.
+    pub(super) install_count: u64,
+    /// Minimum index of the local snapshot that is being taken, if any.
+    pub(super) requested_index: Option<Index>,
+    last_received_index: Index,
+    /// The leader's term and the arrival time of each snapshot since the log thread's last turn.
+    unsaved_arrivals: Vec<(Term, Time)>,
 }
 
 impl RunningNode {
-    /// Stalls the log of some members that receive a snapshot, as the sync of a large db may.
-    pub(super) fn maybe_stall_log(&mut self, ctx: &mut Ctx) {
+    /// Sometimes stalls the log thread when a snapshot arrives, as syncing a large database can.
+    pub(super) fn maybe_stall_log(&mut self, ctx: &mut SimContext) {
         if ctx.plan.stalling_parts.contains(&PartName::Log) && ctx.rng.one_in(3) {
-            let time = ctx.jittered(150 * SECOND);
-            self.stall(ctx, PartName::Log, time, false);
+            let duration = ctx.jitter(150 * SECOND);
+            self.stall(ctx, PartName::Log, duration, false);
         }
     }
 
-    /// Records that the member is to take a snapshot. Some members then fall behind while their
-    /// committer stalls, so that a snapshot of the leader overtakes their own.
-    pub(super) fn snapshot_wanted(&mut self, ctx: &mut Ctx, index: Index) {
-        self.snapshots.wanted = Some(index);
+    /// Records that Raft requested a local snapshot. Sometimes stalls the committer and isolates
+    /// the member, so that a snapshot from the leader overtakes the local one.
+    pub(super) fn handle_snapshot_request(&mut self, ctx: &mut SimContext, index: Index) {
+        self.snapshots.requested_index = Some(index);
+
         let may_stall = ctx.faults && ctx.plan.stalling_parts.contains(&PartName::Committer);
         if may_stall && self.status.role == Role::Follower && ctx.rng.one_in(4) {
             // The stall has to outlast the isolation, and then the transfer of the snapshot.
-            let time = ctx.jittered(100 * SECOND);
-            self.stall(ctx, PartName::Committer, time, false);
+            let duration = ctx.jitter(100 * SECOND);
+            self.stall(ctx, PartName::Committer, duration, false);
             ctx.schedule.after(0, Event::Isolate(self.id));
         }
     }
 
-    /// Checks that a follower whose log hangs does not collect copies of the db.
-    pub(super) fn check_received_snapshot(&mut self, ctx: &mut Ctx, index: Index, term: Term) {
+    /// Checks that a follower whose log hangs does not collect copies of the database.
+    pub(super) fn check_received_snapshot(
+        &mut self,
+        ctx: &mut SimContext,
+        index: Index,
+        term: Term,
+    ) {
         ctx.stats.add("snapshots for a stalled log", self.is_log_stalled().into());
-        let Snapshots { received, newest_received, unsaved, .. } = &mut self.snapshots;
-        received.push(index);
-        *newest_received = index;
-        unsaved.push((term, ctx.now()));
-        let mut times = unsaved.iter().filter(|(sent_in, _)| *sent_in == term).map(|(_, at)| *at);
-        let first = times.next().expect("one was just added");
-        let count = 1 + times.filter(|at| *at > first + IN_FLIGHT).count();
+        let SnapshotTracker {
+            received: received_indexes,
+            last_received_index,
+            unsaved_arrivals,
+            ..
+        } = &mut self.snapshots;
+        received_indexes.push(index);
+        *last_received_index = index;
+        unsaved_arrivals.push((term, ctx.now()));
+
+        let mut arrival_times = unsaved_arrivals
+            .iter()
+            .filter(|(leader_term, _)| *leader_term == term)
+            .map(|(_, arrival)| *arrival);
+        let first_arrival = arrival_times.next().expect("an arrival was just recorded");
+        let count = 1 + arrival_times
+            .filter(|arrival| *arrival > first_arrival + IN_FLIGHT_GRACE_PERIOD)
+            .count();
         assert!(
             count <= UNSAVED_SNAPSHOTS_MAX,
             "{count} snapshots wait for the log of {}",
@@ -70,31 +88,38 @@ impl RunningNode {
         );
     }
 
-    /// Returns the snapshot records of the log, if it has a leader's snapshot while an older own one
-    /// may still come.
-    pub(super) fn records_before_late_one(&self) -> Option<Vec<Index>> {
-        let newest = self.snapshots.newest_received;
-        self.snapshots.wanted.filter(|wanted| *wanted < newest)?;
-        self.snapshot_records().filter(|records| records.contains(&newest))
+    /// Returns the WAL's snapshot records if they include a leader's snapshot while an older local
+    /// snapshot is still being taken.
+    pub(super) fn records_if_snapshot_overtaken(&self) -> Option<Vec<Index>> {
+        let received_index = self.snapshots.last_received_index;
+        if self.snapshots.requested_index? >= received_index {
+            return None;
+        }
+        self.read_snapshot_records().filter(|records| records.contains(&received_index))
     }
 
-    /// Checks that a turn of the log has recorded no snapshot behind a newer one, because etcd starts
-    /// from the last record. `before` is from [`RunningNode::records_before_late_one`].
-    pub(super) fn check_log_turn(&mut self, ctx: &mut Ctx, before: Option<Vec<Index>>) {
-        self.snapshots.unsaved.clear();
-        let Some(before) = before else { return };
+    /// Checks that the log thread did not record a snapshot after a newer one, because etcd starts
+    /// from the last record. `old_records` is what [`RunningNode::records_if_snapshot_overtaken`]
+    /// returned before the turn.
+    pub(super) fn check_log_turn(&mut self, ctx: &mut SimContext, old_records: Option<Vec<Index>>) {
+        self.snapshots.unsaved_arrivals.clear();
+        let Some(old_records) = old_records else { return };
+
         ctx.stats.count("writes of the log beside a late snapshot");
         let id = self.id;
-        let newest = self.snapshots.newest_received;
-        for index in self.snapshot_records().unwrap_or_default() {
-            let is_late = index < newest && !before.contains(&index);
-            assert!(!is_late, "{id} records the snapshot at {index} behind that at {newest}");
+        let received_index = self.snapshots.last_received_index;
+        for index in self.read_snapshot_records().unwrap_or_default() {
+            let is_late = index < received_index && !old_records.contains(&index);
+            assert!(
+                !is_late,
+                "{id} records the snapshot at {index} behind that at {received_index}"
+            );
         }
     }
 
-    /// Returns `None` when the power has failed.
-    fn snapshot_records(&self) -> Option<Vec<Index>> {
-        let marks = mainstay_wal::valid_snapshots(&self.disk, &wal_dir()).ok()?;
-        Some(marks.iter().map(|mark| mark.index).collect())
+    /// Returns the indexes of the WAL's snapshot records, or `None` if the power has failed.
+    fn read_snapshot_records(&self) -> Option<Vec<Index>> {
+        let records = mainstay_wal::valid_snapshots(&self.disk, &wal_dir()).ok()?;
+        Some(records.iter().map(|record| record.index).collect())
     }
 }

@@ -8,157 +8,188 @@ use mainstay_raft::{Message, MessageKind};
 use mainstay_types::MemberId;
 
 use super::paths::snap_dir;
-use super::{NodeEnd, NodeEvent, RunningNode};
+use super::{ExitReason, NodeEvent, RunningNode};
 use crate::bug::Bug;
-use crate::ctx::Ctx;
+use crate::ctx::SimContext;
 use crate::net::{Delivery, Packet};
 use crate::plan::{MS, SECOND};
+use crate::schedule::ANY_INCARNATION;
 
-/// Size of the pieces in which a db is received.
-const PIECE: usize = 16 * 1024;
+/// Size of the chunks in which a database is received.
+const CHUNK_BYTES: usize = 16 * 1024;
 
 impl RunningNode {
-    pub(super) fn send(&self, ctx: &mut Ctx, message: Message, db: Option<Arc<[u8]>>) {
+    pub(super) fn send(&self, ctx: &mut SimContext, message: Message, db: Option<Arc<[u8]>>) {
         ctx.stats.events += 1;
         if message.kind == MessageKind::VoteResp && !message.reject {
             ctx.maybe_kill(10, self.id, "fault: killed after a vote");
         }
-        let to = message.to;
+
+        let peer = message.to;
         let incarnation = self.number;
-        if !self.knows(to) {
+        if !self.is_connected_to(peer) {
             if db.is_some() {
-                self.after(ctx, MS, NodeEvent::SnapshotOutcome { to, ok: false });
+                self.after(ctx, MS, NodeEvent::SnapshotOutcome { to: peer, is_delivered: false });
             }
             return;
         }
-        match ctx.net.deliver(&ctx.plan, &mut ctx.rng, &message) {
-            Delivery::Lost => self.lost(ctx, to, db.is_some()),
-            Delivery::Arrives(delay, again) => {
-                if let Some(later) = again {
+
+        match ctx.net.draw_delivery(&ctx.plan, &mut ctx.rng, &message) {
+            Delivery::Lost => self.report_send_failure(ctx, peer, db.is_some()),
+            Delivery::Arrives { delay, duplicate_delay } => {
+                if let Some(duplicate_delay) = duplicate_delay {
                     let packet = Packet { message: message.clone(), db: None, incarnation };
-                    ctx.at_node(later, to, 0, NodeEvent::Packet(Box::new(packet)));
+                    ctx.schedule_on_node(
+                        duplicate_delay,
+                        peer,
+                        ANY_INCARNATION,
+                        NodeEvent::Packet(Box::new(packet)),
+                    );
                 }
                 let packet = NodeEvent::Packet(Box::new(Packet { message, db, incarnation }));
-                ctx.at_node(delay, to, 0, packet);
+                ctx.schedule_on_node(delay, peer, ANY_INCARNATION, packet);
             }
         }
     }
 
     pub(super) fn send_snapshot(
         &self,
-        ctx: &mut Ctx,
+        ctx: &mut SimContext,
         message: Message,
         db: &dyn DbCopy,
-    ) -> Result<(), NodeEnd> {
+    ) -> Result<(), ExitReason> {
         if self.may_be_damaged {
-            self.lost(ctx, message.to, true);
+            // The receiver could not detect the damage, so drop the snapshot (see `bit_flips`).
+            self.report_send_failure(ctx, message.to, true);
             return Ok(());
         }
+
         ctx.log(|| {
             format!("{} sends a snapshot to {} in term {}", self.id, message.to, message.term)
         });
         let mut bytes = vec![0; db.len() as usize];
-        db.read_at(0, &mut bytes).map_err(NodeEnd::disk)?;
+        db.read_at(0, &mut bytes).map_err(ExitReason::disk)?;
         self.send(ctx, message, Some(Arc::from(bytes)));
         Ok(())
     }
 
-    fn lost(&self, ctx: &mut Ctx, to: MemberId, snapshot: bool) {
+    fn report_send_failure(&self, ctx: &mut SimContext, peer: MemberId, is_snapshot: bool) {
         let delay = ctx.rng.below(SECOND);
-        if snapshot {
-            self.after(ctx, 5 * delay, NodeEvent::SnapshotOutcome { to, ok: false });
+        if is_snapshot {
+            self.after(
+                ctx,
+                5 * delay,
+                NodeEvent::SnapshotOutcome { to: peer, is_delivered: false },
+            );
         } else if ctx.rng.one_in(4) {
-            self.after(ctx, delay, NodeEvent::Unreachable(to));
+            self.after(ctx, delay, NodeEvent::Unreachable(peer));
         }
     }
 
-    /// Returns whether there is a connection to `to`: the driver has named that member, or the
-    /// member has sent a message. The latter are etcd's remotes, which a member that lags behind
-    /// does not know yet.
-    fn knows(&self, to: MemberId) -> bool {
-        self.connected.member(to).is_some()
-            || (self.remotes.contains(&to) && !self.membership.is_removed(to))
+    /// Returns whether there is a connection to `peer`, either because it is in the transport's
+    /// membership or because it has sent a message. The latter models etcd's remotes: peers that a
+    /// lagging member does not know about yet.
+    fn is_connected_to(&self, peer: MemberId) -> bool {
+        self.transport_members.member(peer).is_some()
+            || (self.remotes.contains(&peer) && !self.membership.is_removed(peer))
     }
 
-    pub(super) fn receive(&mut self, ctx: &mut Ctx, packet: Packet) -> Result<(), NodeEnd> {
+    pub(super) fn receive(
+        &mut self,
+        ctx: &mut SimContext,
+        packet: Packet,
+    ) -> Result<(), ExitReason> {
         let Packet { message, db, incarnation } = packet;
         // The transport refuses removed members. Messages in transit are lost when a link is cut.
-        let refused = self.membership.is_removed(message.from);
-        if refused || ctx.net.is_cut(message.from, self.id) {
+        let is_sender_removed = self.membership.is_removed(message.from);
+        if is_sender_removed || ctx.net.is_cut(message.from, self.id) {
             if message.kind == MessageKind::Snap {
-                let what = NodeEvent::SnapshotOutcome { to: self.id, ok: false };
-                ctx.at_node(MS, message.from, incarnation, what);
+                let outcome = NodeEvent::SnapshotOutcome { to: self.id, is_delivered: false };
+                ctx.schedule_on_node(MS, message.from, incarnation, outcome);
             }
             return Ok(());
         }
-        if ctx.net.withheld == Some(message.from) && self.would_append_new(&message) {
+        if ctx.net.withheld_leader == Some(message.from) && self.would_append_current_term(&message)
+        {
             return Ok(());
         }
-        if !self.knows(message.from) {
+
+        if !self.is_connected_to(message.from) {
             self.remotes.insert(message.from);
         }
         ctx.log(|| format!("{} hears {message:?}", self.id));
         if message.kind == MessageKind::Snap {
             let Some(db) = db else { return Ok(()) };
-            if !self.receive_db(ctx, &message, incarnation, &db)? {
+            let is_stored = self.receive_db(ctx, &message, incarnation, &db)?;
+            if !is_stored {
                 return Ok(());
             }
         }
-        // A write on the peer thread takes no simulated time. The other way leads through the
-        // consensus thread and the log thread, as with a slow disk or a taken lock.
+
+        // Processing a message inline on the peer thread takes no simulated time. Otherwise it
+        // goes through the consensus and log threads, as with a slow disk or a contended lock.
         let is_append = !message.entries.is_empty();
-        let received = if self.slow_disk > 1
-            || ctx.sync_min > 0
-            || ctx.rng.one_in(if is_append { 2 } else { 16 })
-        {
+        let uses_consensus_thread = self.disk_slowdown > 1
+            || ctx.sync_time_min > 0
+            || ctx.rng.one_in(if is_append { 2 } else { 16 });
+        let result = if uses_consensus_thread {
             self.handle().receive(message)
         } else {
-            self.handle().enqueue_message(message).map(|()| self.handle().process_enqueued())
+            let result = self.handle().enqueue_message(message);
+            if result.is_ok() {
+                self.handle().process_enqueued();
+            }
+            result
         };
-        if received == Err(RequestError::TooManyRequests) {
+
+        if result == Err(RequestError::TooManyRequests) {
             ctx.stats.count("messages dropped at a full queue");
             return Ok(());
         }
-        received.map_err(NodeEnd::disk)
+        result.map_err(ExitReason::disk)
     }
 
     /// Returns whether this message would add entries of its leader's own term to the log.
-    fn would_append_new(&self, message: &Message) -> bool {
+    fn would_append_current_term(&self, message: &Message) -> bool {
         message.entries.iter().any(|entry| entry.term == message.term)
             && self.member.core().entry_term(message.index) == Some(message.log_term)
     }
 
-    /// Receives the db of a snapshot. The file is synced and has its final name before raft gets
-    /// the message. Returns `false` when the disk is full.
+    /// Stores the database of a snapshot. The file is synced and has its final name before Raft
+    /// receives the message. Returns `false` if the disk is full.
     fn receive_db(
         &mut self,
-        ctx: &mut Ctx,
+        ctx: &mut SimContext,
         message: &Message,
         incarnation: u32,
         db: &[u8],
-    ) -> Result<bool, NodeEnd> {
+    ) -> Result<bool, ExitReason> {
         let Some(snapshot) = &message.snapshot else { return Ok(false) };
         self.maybe_cut_power(ctx, 4, 30);
         self.maybe_stall_log(ctx);
+
         let disk = Arc::new(self.disk.clone());
         let index = snapshot.index;
-        let written = if ctx.has(Bug::UnsyncedReceive) {
+        let write_result = if ctx.has_bug(Bug::UnsyncedReceive) {
             super::planted::receive_unsynced(&*disk, index, db)
         } else {
             let serial = ctx.next_id();
             SnapshotReceiver::create(disk, snap_dir(), index, serial).and_then(|mut file| {
-                db.chunks(PIECE).try_for_each(|piece| file.write(piece))?;
+                for chunk in db.chunks(CHUNK_BYTES) {
+                    file.write(chunk)?;
+                }
                 file.finish()
             })
         };
-        let ok = match written {
+        let is_delivered = match write_result {
             Ok(()) => true,
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => false,
-            Err(error) => return Err(NodeEnd::disk(error)),
+            Err(error) => return Err(ExitReason::disk(error)),
         };
-        let outcome = NodeEvent::SnapshotOutcome { to: self.id, ok };
+
+        let outcome = NodeEvent::SnapshotOutcome { to: self.id, is_delivered };
         let delay = MS + ctx.rng.below(ctx.plan.delay);
-        ctx.at_node(delay, message.from, incarnation, outcome);
-        Ok(ok)
+        ctx.schedule_on_node(delay, message.from, incarnation, outcome);
+        Ok(is_delivered)
     }
 }

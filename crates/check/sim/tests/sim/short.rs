@@ -1,15 +1,15 @@
-//! Runs of a fixed set of seeds, and tests that all reintroduced bugs are caught.
+//! Simulates a fixed set of seeds, and verifies that every planted bug is caught.
 
 use std::collections::BTreeMap;
 
-use mainstay_sim::{Bug, Options, Stats, run};
+use mainstay_sim::{Bug, SimOptions, SimStats, run};
 use mainstay_testing::gate_or_soak;
 
-/// Seeds of a soak run. The gate takes at least the first ten.
+/// The seeds of a soak run. The CI gate runs at least the first ten.
 const SEEDS: std::ops::Range<u64> = 210..250;
-/// Maximum number of further seeds, until each event in [`REQUIRED_EVENTS`] has occurred. The rarest needs
-/// hundreds of seeds, so [`SEEDS`] begins near one that has it.
-const MORE_SEEDS_MAX: u64 = 260;
+/// Maximum number of extra seeds to run until every event in [`REQUIRED_EVENTS`] has occurred. The
+/// rarest event takes hundreds of seeds, so [`SEEDS`] starts near a seed that triggers it.
+const EXTRA_SEEDS_MAX: u64 = 260;
 
 /// Events that must occur, because a run without them proves nothing.
 const REQUIRED_EVENTS: [&str; 42] = [
@@ -57,68 +57,75 @@ const REQUIRED_EVENTS: [&str; 42] = [
     "views read while the db was made smaller",
 ];
 
-fn options(seed: u64) -> Options {
-    Options { seed, minutes: 5, bug: None, trace: false }
+fn options_for_seed(seed: u64) -> SimOptions {
+    SimOptions { seed, minutes: 5, bug: None, trace: false }
 }
 
 #[test]
-fn a_handful_of_clusters_keeps_every_promise() {
-    let mut total = Stats::default();
-    for seed in SEEDS.start..SEEDS.end + MORE_SEEDS_MAX {
-        let whole = REQUIRED_EVENTS.iter().all(|what| total.of(what) > 0);
-        if seed >= gate_or_soak(SEEDS.start + 10, SEEDS.end) && whole {
+fn simulation_passes_fixed_seeds_and_covers_required_events() {
+    let mut totals = SimStats::default();
+    for seed in SEEDS.start..SEEDS.end + EXTRA_SEEDS_MAX {
+        let has_all_events = REQUIRED_EVENTS.iter().all(|event| totals.get(event) > 0);
+        if seed >= gate_or_soak(SEEDS.start + 10, SEEDS.end) && has_all_events {
             break;
         }
-        match run(options(seed)) {
-            Ok(stats) => total.merge(&stats),
-            Err(failure) => panic!("seed {seed}: {}", failure.story),
+        match run(options_for_seed(seed)) {
+            Ok(stats) => totals.merge(&stats),
+            Err(failure) => panic!("seed {seed}: {}", failure.message),
         }
     }
-    let seeds = total.of("seeds");
-    assert!(total.time >= seeds * 300_000_000, "five simulated minutes each");
-    assert!(total.of("operations answered") >= 200 * seeds, "{total}");
-    assert!(total.sum("fault: ") >= 3 * seeds, "{total}");
-    for what in REQUIRED_EVENTS {
-        assert!(total.of(what) > 0, "{what} never happened in {seeds} seeds:\n{total}");
+
+    let seed_count = totals.get("seeds");
+    assert!(totals.time >= seed_count * 300_000_000, "five simulated minutes each");
+    assert!(totals.get("operations answered") >= 200 * seed_count, "{totals}");
+    assert!(totals.sum("fault: ") >= 3 * seed_count, "{totals}");
+    for event in REQUIRED_EVENTS {
+        assert!(totals.get(event) > 0, "{event} never happened in {seed_count} seeds:\n{totals}");
     }
-    eprintln!("{seeds} seeds");
+    eprintln!("{seed_count} seeds");
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
+fn simulation_is_deterministic_for_same_seed() {
     for seed in [3, 17, 42] {
-        assert_eq!(run(options(seed)), run(options(seed)), "seed {seed}");
+        assert_eq!(run(options_for_seed(seed)), run(options_for_seed(seed)), "seed {seed}");
     }
 }
 
-/// Maximum number of seeds until a bug must be caught. Each change in how a member uses its disk
-/// changes the runs of all seeds. So a bug that took a dozen seeds may then take hundreds.
-const SEEDS_OF_A_BUG_MAX: u64 = 1000;
+/// Maximum number of seeds within which a bug must be caught. Any change in a member's disk access
+/// alters every run, so a bug that took a dozen seeds to catch may then take hundreds.
+const SEEDS_PER_BUG_MAX: u64 = 1000;
 
-/// Returns the seed at which the search for a bug begins. An outdated number only costs time.
+/// Returns the seed that caught this bug according to `BUGS.md`. The search starts there, so a
+/// stale number only costs time.
 fn first_seed(bug: Bug) -> u64 {
-    let list = include_str!("../../BUGS.md");
-    let row = list.lines().find(|row| row.starts_with(&format!("| `{}` |", bug.name())));
-    let seeds = row.and_then(|row| row.split('|').nth(4)?.trim().parse::<u64>().ok());
-    seeds.unwrap_or_else(|| panic!("BUGS.md has no number of seeds for {}", bug.name())) - 1
+    let bug_table = include_str!("../../BUGS.md");
+    let row = bug_table.lines().find(|row| row.starts_with(&format!("| `{}` |", bug.name())));
+    let seed_count = row.and_then(|row| row.split('|').nth(4)?.trim().parse::<u64>().ok());
+    seed_count.unwrap_or_else(|| panic!("BUGS.md has no number of seeds for {}", bug.name())) - 1
 }
 
 #[test]
-fn bugs_that_are_put_back_are_caught() {
-    let mut needed = BTreeMap::new();
+fn simulation_catches_every_planted_bug() {
+    let mut failing_seeds = BTreeMap::new();
     for bug in Bug::ALL.iter().copied() {
-        let caught = (first_seed(bug)..first_seed(bug) + SEEDS_OF_A_BUG_MAX)
-            .find(|seed| run(Options { bug: Some(bug), ..options(*seed) }).is_err());
-        needed.insert(bug.name(), caught);
+        let failing_seed = (first_seed(bug)..first_seed(bug) + SEEDS_PER_BUG_MAX)
+            .find(|seed| run(SimOptions { bug: Some(bug), ..options_for_seed(*seed) }).is_err());
+        failing_seeds.insert(bug.name(), failing_seed);
     }
-    eprintln!("failing seeds: {needed:?}");
-    assert!(needed.values().all(Option::is_some), "not caught: see above");
+
+    eprintln!("failing seeds: {failing_seeds:?}");
+    assert!(failing_seeds.values().all(Option::is_some), "not caught: see above");
 }
 
 #[test]
-fn every_bug_has_its_line_in_the_list() {
-    let list = include_str!("../../BUGS.md");
+fn bugs_md_lists_every_planted_bug() {
+    let bug_table = include_str!("../../BUGS.md");
     for bug in Bug::ALL {
-        assert!(list.contains(&format!("| `{}` |", bug.name())), "{} is not listed", bug.name());
+        assert!(
+            bug_table.contains(&format!("| `{}` |", bug.name())),
+            "{} is not listed",
+            bug.name()
+        );
     }
 }
