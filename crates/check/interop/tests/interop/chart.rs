@@ -1,5 +1,5 @@
-//! The Helm chart, as `helm` renders it. The scenario `helm_chart` of `crates/check/kubeadm-testbed`
-//! runs it on a real kubelet.
+//! Tests of the manifests that `helm` renders from the chart. The `helm_chart` scenario in
+//! `crates/check/kubeadm-testbed` deploys them on a real kubelet.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +9,7 @@ use mainstay_interop::{missing, our_program};
 use serde_json::Value;
 
 /// Values that turn on every part of the chart.
-const EVERYTHING: &str = "replicas=5,auth.enabled=true,tls.client.enabled=true,\
+const ALL_FEATURES_VALUES: &str = "replicas=5,auth.enabled=true,tls.client.enabled=true,\
     tls.client.requireCertificate=true,tls.peer.issuerRef.name=ca,archive.url=s3://b/p,\
     archive.envSecret=s3,archive.keysSecret=keys,restore.archive=s3://b/old,\
     restore.time=2026-12-22T10:14:59Z,networkPolicy.enabled=true,monitoring.enabled=true,\
@@ -17,6 +17,7 @@ const EVERYTHING: &str = "replicas=5,auth.enabled=true,tls.client.enabled=true,\
     storage.class=fast,image.pullSecrets={pull},extraFlags={--quota-backend-bytes=4294967296}";
 
 /// Returns the path of `helm`, or `None` after recording that it is missing.
+// RENAME helm_program=find_helm
 pub(crate) fn helm_program() -> Option<std::ffi::OsString> {
     let helm = std::env::var_os("MAINSTAY_HELM");
     if helm.is_none() {
@@ -26,65 +27,80 @@ pub(crate) fn helm_program() -> Option<std::ffi::OsString> {
 }
 
 /// Runs `helm` on the chart, and returns its output or its error.
-fn helm(command: &[&str], values: &str) -> Option<Result<String, String>> {
+fn run_helm(command: &[&str], values: &str) -> Option<Result<String, String>> {
     let helm = helm_program()?;
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/chart");
-    let told = Command::new(helm).args(command).arg(chart).args(["--set", values]).output();
-    let told = told.expect("helm runs");
-    let [out, err] = [told.stdout, told.stderr].map(|it| String::from_utf8(it).expect("text"));
-    Some(if told.status.success() { Ok(out) } else { Err(out + &err) })
+    let output = Command::new(helm)
+        .args(command)
+        .arg(chart)
+        .args(["--set", values])
+        .output()
+        .expect("helm runs");
+
+    let stdout = String::from_utf8(output.stdout).expect("the output is UTF-8");
+    let stderr = String::from_utf8(output.stderr).expect("the output is UTF-8");
+    Some(if output.status.success() { Ok(stdout) } else { Err(stdout + &stderr) })
 }
 
-fn texts(list: &Value) -> Vec<String> {
-    let text = |it: &Value| it.as_str().expect("a text").replace("$(POD_NAME)", "etcd-1");
-    list.as_array().expect("a list").iter().map(text).collect()
+/// Converts a container's argument list to strings, and expands the pod name as a kubelet would.
+fn expand_args(list: &Value) -> Vec<String> {
+    let expand_arg =
+        |arg: &Value| arg.as_str().expect("a JSON string").replace("$(POD_NAME)", "etcd-1");
+    list.as_array().expect("a JSON array").iter().map(expand_arg).collect()
 }
 
 #[test]
-fn the_programs_accept_the_rendered_flags() {
-    for (values, count) in [("replicas=3", 9), (EVERYTHING, 15)] {
-        let Some(linted) = helm(&["lint", "--strict"], values) else { return };
-        linted.expect("the chart is valid");
-        let text = helm(&["template", "etcd"], values).expect("helm is there").expect("it renders");
-        let objects: Vec<Value> = serde_saphyr::from_multiple(&text).expect("YAML");
-        assert_eq!(objects.len(), count, "{values}");
-        let set = objects.iter().find(|it| it["kind"] == "StatefulSet").expect("a StatefulSet");
-        let container = &set["spec"]["template"]["spec"]["containers"][0];
-        let image = format!("    image: {}\n", container["image"].as_str().expect("an image"));
+fn etcd_and_supervisor_accept_flags_rendered_by_helm_chart() {
+    for (values, object_count) in [("replicas=3", 9), (ALL_FEATURES_VALUES, 15)] {
+        let Some(lint_result) = run_helm(&["lint", "--strict"], values) else { return };
+        lint_result.expect("the chart is valid");
+
+        let manifests = run_helm(&["template", "etcd"], values)
+            .expect("helm is installed")
+            .expect("the chart renders");
+        let objects: Vec<Value> = serde_saphyr::from_multiple(&manifests).expect("YAML");
+        assert_eq!(objects.len(), object_count, "{values}");
+
+        let stateful_set =
+            objects.iter().find(|object| object["kind"] == "StatefulSet").expect("a StatefulSet");
+        let container = &stateful_set["spec"]["template"]["spec"]["containers"][0];
+        let image_line = format!("    image: {}\n", container["image"].as_str().expect("an image"));
         assert!(
-            include_str!("../../../../../deploy/kubeadm-etcd.yaml").contains(&image),
-            "{image}"
+            include_str!("../../../../../deploy/kubeadm-etcd.yaml").contains(&image_line),
+            "{image_line}"
         );
 
-        let variables = container["env"].as_array().expect("a list").iter();
-        let pair = |it: &Value| {
+        let variables = container["env"].as_array().expect("a JSON array").iter();
+        let parse_variable = |variable: &Value| {
             Some((
-                it["name"].as_str()?.to_owned(),
-                it["value"].as_str()?.replace("$(POD_NAME)", "etcd-1"),
+                variable["name"].as_str()?.to_owned(),
+                variable["value"].as_str()?.replace("$(POD_NAME)", "etcd-1"),
             ))
         };
-        let (env, args): (Vec<_>, _) =
-            (variables.filter_map(pair).collect(), texts(&container["args"]));
+        let env: Vec<_> = variables.filter_map(parse_variable).collect();
+        let args = expand_args(&container["args"]);
         let input = Input {
             args: &args[1..],
             env: &env,
             read_file: &|_| Ok(String::new()),
             default_host: &|| None,
         };
-        let loaded = mainstay_config::load(&input);
-        assert!(matches!(loaded, Loaded::Run { .. }), "{loaded:?}");
+        let load_result = mainstay_config::load(&input);
+        assert!(matches!(load_result, Loaded::Run { .. }), "{load_result:?}");
 
-        // Outside a pod, the supervisor gets as far as a Secret or the service account.
+        // Outside a pod, the supervisor accepts its flags, and then fails to read a Secret or
+        // the service account.
         let mut supervisor = Command::new(our_program("mainstay-operator"));
-        supervisor.args(&texts(&container["command"])[1..]).args(args).env_clear().envs(env);
-        let error = String::from_utf8(supervisor.output().expect("it runs").stderr).expect("text");
+        supervisor.args(&expand_args(&container["command"])[1..]).args(args).env_clear().envs(env);
+        let error = String::from_utf8(supervisor.output().expect("the process runs").stderr)
+            .expect("the output is UTF-8");
         assert!(error.contains("/etc/etcd/auth/") || error.contains("service account"), "{error}");
     }
 }
 
 #[test]
-fn mistakes_are_refused_by_name() {
-    for (values, words) in [
+fn helm_chart_rejects_invalid_values_with_specific_error() {
+    for (values, expected_error) in [
         ("replicas=2", "must be one of 0, 1, 3, 5, 7"),
         ("replicaCount=3", "replicaCount"),
         ("storage.size=8", "/storage/size"),
@@ -98,8 +114,8 @@ fn mistakes_are_refused_by_name() {
         ("tls.client.existingSecret=mine", "need tls.client.enabled=true"),
         ("extraFlags={--force-new-cluster}", "must not contain --force-new-cluster"),
     ] {
-        let Some(rendered) = helm(&["template", "etcd"], values) else { return };
-        let error = rendered.expect_err(values);
-        assert!(error.contains(words), "{values}: {error}");
+        let Some(result) = run_helm(&["template", "etcd"], values) else { return };
+        let error = result.expect_err(values);
+        assert!(error.contains(expected_error), "{values}: {error}");
     }
 }

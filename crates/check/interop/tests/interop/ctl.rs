@@ -1,7 +1,7 @@
-//! Runs command lines of etcdctl against a new member, and records their output.
+//! Runs etcdctl commands against a new member, and records their output.
 //!
-//! Two runs on the same ports have equal ids. So the outputs can be compared byte by byte after
-//! times and leases are masked.
+//! Members on the same ports get the same ids, so the outputs of two runs can be compared byte
+//! for byte once durations and lease ids are masked.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -12,81 +12,93 @@ use mainstay_testing::TIMEOUT;
 
 use crate::patient;
 
-/// One command line.
+/// One invocation of etcdctl.
 #[derive(Clone, Debug)]
+// RENAME Step=EtcdctlStep
 pub(crate) struct Step {
     /// Arguments separated by spaces. `$LEASE` is the last granted lease, `$FILE` a path, and
     /// `$REV` the revision in the last JSON output.
+    // RENAME line=command_line
     pub(crate) line: String,
     /// Standard input.
     pub(crate) input: &'static str,
-    /// Number of lines after which the command is stopped, if it does not end by itself.
+    /// For commands that never exit, the number of output lines after which they are killed.
+    // RENAME lines=max_output_lines
     pub(crate) lines: Option<usize>,
     /// Environment variables.
     pub(crate) env: Vec<(&'static str, &'static str)>,
 }
 
-/// Returns a command line that ends by itself and reads nothing.
+/// Returns a step that has no input and runs until etcdctl exits.
 pub(crate) fn step(line: &str) -> Step {
     Step { line: line.to_owned(), input: "", lines: None, env: Vec::new() }
 }
 
-/// Returns a command line with this standard input.
+/// Returns a step that receives `input` on stdin.
 pub(crate) fn step_with_input(line: &str, input: &'static str) -> Step {
     Step { input, ..step(line) }
 }
 
-/// Returns a command line that is stopped after this many lines.
-pub(crate) fn step_until_lines(line: &str, lines: usize) -> Step {
-    Step { lines: Some(lines), ..step(line) }
+/// Returns a step that is killed after printing `line_count` lines.
+pub(crate) fn step_until_lines(line: &str, line_count: usize) -> Step {
+    Step { lines: Some(line_count), ..step(line) }
 }
 
-/// Output of a step.
+/// The exit code and masked output of an etcdctl invocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StepOutput {
-    /// The command line.
+    /// The step's arguments, with placeholders such as `$LEASE` not expanded.
+    // RENAME line=command_line
     pub(crate) line: String,
     /// Exit code; `None` if the command was stopped.
     pub(crate) code: Option<i32>,
     /// Standard output, masked. Bytes that are not UTF-8 are escaped.
+    // RENAME out=stdout
     pub(crate) out: String,
     /// Standard error, masked, without log lines of the client library.
+    // RENAME err=stderr
     pub(crate) err: String,
 }
 
-/// An etcdctl, and a member for it.
+/// A running member, the etcdctl binary to use with it, and the values of the placeholders.
+// RENAME Session=EtcdctlSession
 pub(crate) struct Session {
-    ctl: PathBuf,
+    etcdctl_path: PathBuf,
     member: Member,
     directory: Directory,
     lease: Option<u64>,
     revision: String,
 }
 
-/// Runs the steps with this etcdctl against a new member on these ports. `None` when the member's
-/// program is missing.
+/// Runs the steps against a new member on the given client and peer ports. Returns `None` if the
+/// member's binary is missing.
+// RENAME run=run_steps
 pub(crate) fn run(
-    ctl: &Path,
+    etcdctl_path: &Path,
     kind: Kind,
     ports: (u16, u16),
     steps: &[Step],
 ) -> Option<Vec<StepOutput>> {
-    let mut session = Session::new(ctl, kind, ports)?;
-    let said = steps.iter().map(|step| session.step(step)).collect();
+    let mut session = Session::new(etcdctl_path, kind, ports)?;
+    let outputs = steps.iter().map(|step| session.step(step)).collect();
     session.member.stop();
-    Some(said)
+    Some(outputs)
 }
 
 impl Session {
-    /// Starts a new member.
-    pub(crate) fn new(ctl: &Path, kind: Kind, ports: (u16, u16)) -> Option<Session> {
+    /// Starts a new member. Returns `None` if its binary is missing.
+    pub(crate) fn new(etcdctl_path: &Path, kind: Kind, ports: (u16, u16)) -> Option<Session> {
         let directory = Directory::new("etcdctl");
-        let mut start = Start::new(kind, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
-        start.ports = ports;
-        let member = start.run()?;
-        let lease = None;
-        let revision = String::new();
-        Some(Session { ctl: ctl.to_owned(), member, directory, lease, revision })
+        let mut spec = Start::new(kind, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
+        spec.ports = ports;
+        let member = spec.run()?;
+        Some(Session {
+            etcdctl_path: etcdctl_path.to_owned(),
+            member,
+            directory,
+            lease: None,
+            revision: String::new(),
+        })
     }
 
     /// Returns the member's client port.
@@ -94,19 +106,25 @@ impl Session {
         self.member.start().ports.0
     }
 
-    /// Uses another etcdctl from now on.
-    pub(crate) fn with(&mut self, ctl: &Path) -> &mut Session {
-        self.ctl = ctl.to_owned();
+    /// Switches to another etcdctl binary for the following steps.
+    // RENAME with=use_etcdctl
+    pub(crate) fn with(&mut self, etcdctl_path: &Path) -> &mut Session {
+        self.etcdctl_path = etcdctl_path.to_owned();
         self
     }
 
-    /// Runs one command line.
+    /// Expands the step's placeholders, and runs it against the member.
+    // RENAME step=run_step
     pub(crate) fn step(&mut self, step: &Step) -> StepOutput {
         let lease = self.lease.map(|id| format!("{id:x}")).unwrap_or_default();
         let file = self.directory.path().join("file").display().to_string();
-        let line = step.line.replace("$LEASE", &lease).replace("$FILE", &file);
-        let line = line.replace("$REV", &self.revision);
-        let mut command = patient::etcdctl(&self.ctl);
+        let line = step
+            .line
+            .replace("$LEASE", &lease)
+            .replace("$FILE", &file)
+            .replace("$REV", &self.revision);
+
+        let mut command = patient::etcdctl(&self.etcdctl_path);
         command
             .args(line.split(' ').filter(|word| !word.is_empty()))
             .env("ETCDCTL_API", "3")
@@ -114,24 +132,30 @@ impl Session {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let given = step.env.iter().any(|(name, _)| *name == "ETCDCTL_ENDPOINTS");
-        if !given && !line.contains("--endpoints") {
+
+        let has_endpoints_in_env = step.env.iter().any(|(name, _)| *name == "ETCDCTL_ENDPOINTS");
+        if !has_endpoints_in_env && !line.contains("--endpoints") {
             command.arg(format!("--endpoints={}", self.member.endpoint()));
-            // Words behind `--` are arguments, even if they look like flags.
-            if let Some(at) = line.find(" -- ") {
-                return self.with_dashes(step, &line[..at], &line[at + 4..]);
+            // Everything after `--` is positional, so `--endpoints` must come before it.
+            if let Some((leading_args, trailing_args)) = line.split_once(" -- ") {
+                return self.run_with_trailing_args(step, leading_args, trailing_args);
             }
         }
         self.run_command(step, command)
     }
 
-    fn with_dashes(&mut self, step: &Step, before: &str, after: &str) -> StepOutput {
-        let mut command = patient::etcdctl(&self.ctl);
+    fn run_with_trailing_args(
+        &mut self,
+        step: &Step,
+        leading_args: &str,
+        trailing_args: &str,
+    ) -> StepOutput {
+        let mut command = patient::etcdctl(&self.etcdctl_path);
         command
-            .args(before.split(' '))
+            .args(leading_args.split(' '))
             .arg(format!("--endpoints={}", self.member.endpoint()))
             .arg("--")
-            .args(after.split(' '))
+            .args(trailing_args.split(' '))
             .env("ETCDCTL_API", "3")
             .envs(step.env.iter().copied())
             .stdin(Stdio::piped())
@@ -141,33 +165,41 @@ impl Session {
     }
 
     fn run_command(&mut self, step: &Step, mut command: Command) -> StepOutput {
-        let mut child = command.spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
-        let mut input = child.stdin.take().expect("piped");
-        // A command that does not read its input may have ended already.
-        let _ = input.write_all(step.input.as_bytes());
-        let (code, out, err) = match step.lines {
+        let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+        let mut stdin = child.stdin.take().expect("the stream is piped");
+        // A command that does not read its input may have exited already.
+        let _ = stdin.write_all(step.input.as_bytes());
+
+        let output = match step.lines {
             None => {
-                drop(input);
-                wait_for_end(child, &command)
+                drop(stdin);
+                wait_for_output(child, &command)
             }
-            Some(lines) => {
-                let told = stop_after_lines(child, lines, &command);
-                drop(input);
-                told
+            Some(line_count) => {
+                // Keep stdin open until the command has been killed.
+                let output = stop_after_lines(child, line_count, &command);
+                drop(stdin);
+                output
             }
         };
-        self.record_ids(step, &out);
-        let err = err.lines().filter(|line| !line.starts_with('{')).map(|l| format!("{l}\n"));
+        self.record_placeholders(step, &output.stdout);
+
+        let stderr_lines = output
+            .stderr
+            .lines()
+            .filter(|line| !line.starts_with('{'))
+            .map(|line| format!("{line}\n"));
         StepOutput {
             line: step.line.clone(),
-            code,
-            out: self.masked(&escaped(&out)),
-            err: self.masked(&err.collect::<String>()),
+            code: output.exit_code,
+            out: self.mask_output(&escape_binary(&output.stdout)),
+            err: self.mask_output(&stderr_lines.collect::<String>()),
         }
     }
 
-    fn record_ids(&mut self, step: &Step, out: &[u8]) {
-        let text = String::from_utf8_lossy(out);
+    /// Updates the values of `$LEASE` and `$REV` from a step's output.
+    fn record_placeholders(&mut self, step: &Step, stdout: &[u8]) {
+        let text = String::from_utf8_lossy(stdout);
         if step.line.starts_with("lease grant") && text.starts_with("lease ") {
             let id = text.split(' ').nth(1).and_then(|id| u64::from_str_radix(id, 16).ok());
             self.lease = id;
@@ -177,84 +209,103 @@ impl Session {
         }
     }
 
-    fn masked(&self, text: &str) -> String {
+    /// Replaces the paths, lease ids and durations that differ between runs.
+    fn mask_output(&self, text: &str) -> String {
         let mut text = text.replace(&self.directory.path().display().to_string(), "DIRECTORY");
         if let Some(id) = self.lease {
             text = text.replace(&format!("{id:016x}"), "LEASE").replace(&id.to_string(), "LEASE");
         }
-        // The time that a lease has left keeps only its number of digits.
-        if let Some((before, rest)) = text.split_once("remaining(") {
-            let after = rest.trim_start_matches(|c: char| c.is_ascii_digit());
-            text = format!("{before}remaining({}{after}", "N".repeat(rest.len() - after.len()));
+
+        // Keep only the number of digits of a lease's remaining TTL.
+        if let Some((prefix, rest)) = text.split_once("remaining(") {
+            let suffix = rest.trim_start_matches(|c: char| c.is_ascii_digit());
+            text = format!("{prefix}remaining({}{suffix}", "N".repeat(rest.len() - suffix.len()));
         }
-        for before in ["took = ", "\"took\":\"", "took ", "\"Took\" : \""] {
-            let mut parts = text.split(before).map(str::to_owned);
-            let mut masked = parts.next().unwrap_or_default();
+
+        for label in ["took = ", "\"took\":\"", "took ", "\"Took\" : \""] {
+            let mut parts = text.split(label).map(str::to_owned);
+            let mut masked_text = parts.next().unwrap_or_default();
             for part in parts {
-                let end = part.find(['"', '\n', ' ']).unwrap_or(part.len());
-                masked.push_str(before);
-                masked.push('T');
-                masked.push_str(&part[end..]);
+                let duration_end = part.find(['"', '\n', ' ']).unwrap_or(part.len());
+                masked_text.push_str(label);
+                masked_text.push('T');
+                masked_text.push_str(&part[duration_end..]);
             }
-            text = masked;
+            text = masked_text;
         }
         text
     }
 }
 
-fn escaped(bytes: &[u8]) -> String {
+fn escape_binary(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => text.to_owned(),
         _ => bytes.escape_ascii().to_string(),
     }
 }
 
-type ProcessOutput = (Option<i32>, Vec<u8>, String);
-
-fn wait_for_end(mut child: Child, command: &Command) -> ProcessOutput {
-    let mut stdout = child.stdout.take().expect("piped");
-    let mut stderr = child.stderr.take().expect("piped");
-    let (sender, outputs) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
-        let errors = std::thread::spawn(move || {
-            let mut err = Vec::new();
-            stderr.read_to_end(&mut err).map(|_| err)
-        });
-        let mut out = Vec::new();
-        let read = stdout.read_to_end(&mut out);
-        // The receiver is dropped after a timeout.
-        let _ = sender.send((read.map(|_| out), errors.join()));
-    });
-    let Ok((Ok(out), Ok(Ok(err)))) = outputs.recv_timeout(TIMEOUT) else {
-        let _ = child.kill();
-        panic!("{command:?} did not end");
-    };
-    let status = child.wait().expect("our own child");
-    (status.code(), out, String::from_utf8_lossy(&err).into_owned())
+/// The unmasked output of an etcdctl process.
+struct ProcessOutput {
+    /// `None` if the process was killed.
+    exit_code: Option<i32>,
+    stdout: Vec<u8>,
+    stderr: String,
 }
 
-fn stop_after_lines(mut child: Child, lines: usize, command: &Command) -> ProcessOutput {
-    let stdout = child.stdout.take().expect("piped");
-    let (sender, received) = std::sync::mpsc::channel();
+fn wait_for_output(mut child: Child, command: &Command) -> ProcessOutput {
+    let mut stdout = child.stdout.take().expect("the stream is piped");
+    let mut stderr = child.stderr.take().expect("the stream is piped");
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let stderr_thread = std::thread::spawn(move || {
+            let mut stderr_bytes = Vec::new();
+            stderr.read_to_end(&mut stderr_bytes).map(|_| stderr_bytes)
+        });
+        let mut stdout_bytes = Vec::new();
+        let read_result = stdout.read_to_end(&mut stdout_bytes);
+        // The receiver is dropped after a timeout.
+        let _ = sender.send((read_result.map(|_| stdout_bytes), stderr_thread.join()));
+    });
+
+    let Ok((Ok(stdout_bytes), Ok(Ok(stderr_bytes)))) = receiver.recv_timeout(TIMEOUT) else {
+        let _ = child.kill();
+        panic!("{command:?} did not exit");
+    };
+    let status = child.wait().expect("the child process exists");
+    ProcessOutput {
+        exit_code: status.code(),
+        stdout: stdout_bytes,
+        stderr: String::from_utf8_lossy(&stderr_bytes).into_owned(),
+    }
+}
+
+fn stop_after_lines(mut child: Child, line_count: usize, command: &Command) -> ProcessOutput {
+    let stdout = child.stdout.take().expect("the stream is piped");
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let mut reader = BufReader::new(stdout);
         loop {
             let mut line = Vec::new();
-            match reader.read_until(b'\n', &mut line) {
-                Ok(1..) if sender.send(line).is_ok() => {}
-                _ => return,
+            let Ok(1..) = reader.read_until(b'\n', &mut line) else { return };
+            if sender.send(line).is_err() {
+                return;
             }
         }
     });
-    let mut out = Vec::new();
-    for n in 0..lines {
-        match received.recv_timeout(TIMEOUT) {
-            Ok(line) => out.extend(line),
-            Err(_) => panic!("{command:?}: {n} lines of {lines}: {}", escaped(&out)),
+
+    let mut stdout_bytes = Vec::new();
+    for lines_read in 0..line_count {
+        match receiver.recv_timeout(TIMEOUT) {
+            Ok(line) => stdout_bytes.extend(line),
+            Err(_) => panic!(
+                "{command:?}: {lines_read} lines of {line_count}: {}",
+                escape_binary(&stdout_bytes)
+            ),
         }
     }
-    // The process may have ended already.
+
+    // The process may have exited already.
     let _ = child.kill();
     let _ = child.wait();
-    (None, out, String::new())
+    ProcessOutput { exit_code: None, stdout: stdout_bytes, stderr: String::new() }
 }

@@ -1,48 +1,53 @@
-//! Debian's etcdctl 3.5.16 and 3.4 against Mainstay and against etcd 3.5.16. Equal command lines
-//! must have equal output, including ids, except for the version.
+//! Runs Debian's etcdctl 3.5.16 and 3.4 against both Mainstay and etcd 3.5.16. Each command must
+//! print the same output for both, including ids. Only the version may differ.
 
 use crate::ctl::{Step, StepOutput, run, step, step_until_lines, step_with_input};
 use mainstay_interop::{Kind, RealProgram, free_ports, real_program};
 
-/// Commands whose output depends on the member's own file, log or version.
-const MEMBER_SPECIFIC: &[&str] = &["endpoint status", "snapshot status", "version"];
+/// Commands whose output depends on the member's db file, Raft log or version.
+const MEMBER_SPECIFIC_COMMANDS: &[&str] = &["endpoint status", "snapshot status", "version"];
 
-fn check_same(client: RealProgram, steps: &[Step]) {
-    let Some(ctl) = real_program(client) else { return };
+fn assert_output_matches_upstream(client: RealProgram, steps: &[Step]) {
+    let Some(etcdctl) = real_program(client) else { return };
     let ports = free_ports();
-    let Some(real) = run(&ctl, Kind::Real, ports, steps) else { return };
-    let ours = run(&ctl, Kind::Ours, ports, steps).expect("ours is never missing");
-    let differ: Vec<String> = real
+    let Some(upstream_outputs) = run(&etcdctl, Kind::Real, ports, steps) else { return };
+    let mainstay_outputs =
+        run(&etcdctl, Kind::Ours, ports, steps).expect("the Mainstay binary exists");
+
+    let differences: Vec<String> = upstream_outputs
         .iter()
-        .zip(&ours)
-        .filter(|(real, ours)| normalized(real) != normalized(ours))
-        .map(|(real, ours)| format!("real: {real:#?}\nours: {ours:#?}"))
+        .zip(&mainstay_outputs)
+        .filter(|(upstream, mainstay)| normalize_output(upstream) != normalize_output(mainstay))
+        .map(|(upstream, mainstay)| format!("upstream: {upstream:#?}\nMainstay: {mainstay:#?}"))
         .collect();
-    assert!(differ.is_empty(), "{} differ:\n{}", differ.len(), differ.join("\n"));
+    assert!(differences.is_empty(), "{} differ:\n{}", differences.len(), differences.join("\n"));
 }
 
-/// Normalizes an output for the comparison. Terms may differ by an election, and of a member's own
-/// file only the form of the output is compared.
-fn normalized(said: &StepOutput) -> StepOutput {
-    let mut said = said.clone();
-    if MEMBER_SPECIFIC.iter().any(|own| said.line.starts_with(own)) {
-        said.out = said.out.chars().filter(|c| !c.is_ascii_digit() && !" -".contains(*c)).collect();
+/// Removes numbers, units and padding from the output of member-specific commands. Their terms,
+/// sizes and versions may differ, so only the structure is compared.
+fn normalize_output(output: &StepOutput) -> StepOutput {
+    let mut output = output.clone();
+    if MEMBER_SPECIFIC_COMMANDS.iter().any(|command| output.line.starts_with(command)) {
+        output.out =
+            output.out.chars().filter(|c| !c.is_ascii_digit() && !" -".contains(*c)).collect();
         for unit in ["kB", "MB", "."] {
-            said.out = said.out.replace(unit, "");
+            output.out = output.out.replace(unit, "");
         }
     }
-    said
+    output
 }
 
-const FORMS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
+const OUTPUT_FORMATS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
 
-fn in_all_forms(lines: &[&str]) -> Vec<Step> {
-    let with = |form| lines.iter().map(move |line| step(&format!("{line} -w {form}")));
-    FORMS.into_iter().flat_map(with).collect()
+fn steps_in_all_formats(command_lines: &[&str]) -> Vec<Step> {
+    let steps_in_format = |output_format| {
+        command_lines.iter().map(move |line| step(&format!("{line} -w {output_format}")))
+    };
+    OUTPUT_FORMATS.into_iter().flat_map(steps_in_format).collect()
 }
 
-fn keys() -> Vec<Step> {
-    let mut steps = in_all_forms(&[
+fn kv_steps() -> Vec<Step> {
+    let mut steps = steps_in_all_formats(&[
         "put k1 v1",
         "put k1 v2 --prev-kv",
         "put k2 v2",
@@ -62,11 +67,13 @@ fn keys() -> Vec<Step> {
         "del k1 --prev-kv",
         "del k --prefix --prev-kv",
     ]);
-    const TXN: &str =
+
+    const TXN_INPUT: &str =
         "mod(\"a\") > \"0\"\nver(\"a\") = \"1\"\n\nput a 2\nget a\ndel b\n\nput a 1\n\n";
-    for form in ["txn", "txn -w json", "txn -w fields", "txn -w protobuf"] {
-        steps.push(step_with_input(form, TXN));
+    for command_line in ["txn", "txn -w json", "txn -w fields", "txn -w protobuf"] {
+        steps.push(step_with_input(command_line, TXN_INPUT));
     }
+
     steps.extend([
         step_with_input("txn", "\nput a 1\nput a 2\n\n\n"),
         step_with_input("put b", "from input\n"),
@@ -85,7 +92,7 @@ fn keys() -> Vec<Step> {
     steps
 }
 
-fn watches_and_leases() -> Vec<Step> {
+fn watch_and_lease_steps() -> Vec<Step> {
     let mut steps = vec![step("put w 1"), step("put w 2"), step("del w"), step("put wx 3")];
     steps.extend([
         step_until_lines("watch w --rev 2", 9),
@@ -118,8 +125,8 @@ fn watches_and_leases() -> Vec<Step> {
     steps
 }
 
-fn cluster() -> Vec<Step> {
-    let mut steps = in_all_forms(&["put a 1", "member list", "alarm list"]);
+fn cluster_steps() -> Vec<Step> {
+    let mut steps = steps_in_all_formats(&["put a 1", "member list", "alarm list"]);
     steps.extend([
         step("alarm disarm"),
         step("alarm disarm -w json"),
@@ -143,32 +150,32 @@ fn cluster() -> Vec<Step> {
 }
 
 #[test]
-fn keys_of_3_5() {
-    check_same(RealProgram::Etcdctl, &keys());
+fn etcdctl_3_5_kv_output_matches_upstream() {
+    assert_output_matches_upstream(RealProgram::Etcdctl, &kv_steps());
 }
 
 #[test]
-fn watches_and_leases_of_3_5() {
-    check_same(RealProgram::Etcdctl, &watches_and_leases());
+fn etcdctl_3_5_watch_and_lease_output_matches_upstream() {
+    assert_output_matches_upstream(RealProgram::Etcdctl, &watch_and_lease_steps());
 }
 
 #[test]
-fn the_cluster_of_3_5() {
-    check_same(RealProgram::Etcdctl, &cluster());
+fn etcdctl_3_5_cluster_output_matches_upstream() {
+    assert_output_matches_upstream(RealProgram::Etcdctl, &cluster_steps());
 }
 
 #[test]
 #[ignore = "soak: a variant of another test of this file"]
-fn keys_of_3_4() {
-    check_same(RealProgram::Etcdctl34, &keys());
+fn etcdctl_3_4_kv_output_matches_upstream() {
+    assert_output_matches_upstream(RealProgram::Etcdctl34, &kv_steps());
 }
 
 #[test]
-fn watches_and_leases_of_3_4() {
-    check_same(RealProgram::Etcdctl34, &watches_and_leases());
+fn etcdctl_3_4_watch_and_lease_output_matches_upstream() {
+    assert_output_matches_upstream(RealProgram::Etcdctl34, &watch_and_lease_steps());
 }
 
 #[test]
-fn the_cluster_of_3_4() {
-    check_same(RealProgram::Etcdctl34, &cluster());
+fn etcdctl_3_4_cluster_output_matches_upstream() {
+    assert_output_matches_upstream(RealProgram::Etcdctl34, &cluster_steps());
 }

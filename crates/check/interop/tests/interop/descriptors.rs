@@ -1,4 +1,4 @@
-//! A member without free file descriptors.
+//! Tests of a member that runs out of file descriptors.
 
 use std::fs::OpenOptions;
 use std::net::TcpStream;
@@ -10,28 +10,29 @@ use mainstay_client::Client;
 use mainstay_interop::{Directory, Kind, Start, our_program};
 use mainstay_testing::until;
 
-/// Starts a member with few descriptors, some of which it reserves for its files.
-fn start_with(descriptors: u32, start: &Start) -> Child {
-    let command = start.command().expect("ours is there");
-    let log = start.data_dir.with_extension("log");
-    let log = OpenOptions::new().create(true).append(true).open(log).expect("a log file");
+/// Starts a member under `ulimit -n`. It reserves some of the descriptors for its own files.
+fn spawn_with_fd_limit(fd_limit: u32, spec: &Start) -> Child {
+    let command = spec.command().expect("the Mainstay binary exists");
+    let log_path = spec.data_dir.with_extension("log");
+    let log = OpenOptions::new().create(true).append(true).open(log_path).expect("a log file");
+
     Command::new("sh")
-        .args(["-c", &format!("ulimit -n {descriptors}; exec \"$0\" \"$@\"")])
+        .args(["-c", &format!("ulimit -n {fd_limit}; exec \"$0\" \"$@\"")])
         .arg(our_program("etcd"))
         .args(command.get_args())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log)
         .spawn()
-        .expect("a shell starts it")
+        .expect("the shell starts")
 }
 
 /// Process that is killed on drop.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // The process may have ended already.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -40,30 +41,39 @@ impl Drop for Running {
 /// More clients connect than there are descriptors. Connected clients are served, the member can
 /// still open files, and waiting clients are served when others disconnect.
 #[test]
-fn a_crowd_of_connections_takes_no_descriptor_that_the_member_needs() {
+fn connection_flood_leaves_file_descriptors_for_member_files() {
     let directory = Directory::new("crowd");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=5");
-    let _running = Running(start_with(300, &start));
-    let address = ("127.0.0.1", start.ports.0);
+    let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=5");
+    let _member = KillOnDrop(spawn_with_fd_limit(300, &spec));
+    let address = ("127.0.0.1", spec.ports.0);
     let endpoint = format!("http://{}:{}", address.0, address.1);
+
     let runtime = event_loop();
-    until("it serves", || TcpStream::connect(address).is_ok());
+    until("the client port is open", || TcpStream::connect(address).is_ok());
     let client = runtime.block_on(async {
-        let client = Client::connect(&endpoint, &patient::options()).await.expect("it serves");
-        client.kv().put(put(0)).await.expect("it writes");
+        let client = Client::connect(&endpoint, &patient::options())
+            .await
+            .expect("the member accepts connections");
+        client.kv().put(put(0)).await.expect("the write succeeds");
         client
     });
-    let crowd: Vec<TcpStream> = (0..400).map_while(|_| TcpStream::connect(address).ok()).collect();
-    assert!(crowd.len() > 200, "{} connections are no crowd", crowd.len());
+
+    let idle_connections: Vec<TcpStream> =
+        (0..400).map_while(|_| TcpStream::connect(address).ok()).collect();
+    assert!(idle_connections.len() > 200, "only {} connections opened", idle_connections.len());
     runtime.block_on(async {
+        // These puts trigger snapshots, for which the member must open files.
         for n in 1..=100 {
-            client.kv().put(put(n)).await.expect("it writes, and takes snapshots");
+            client.kv().put(put(n)).await.expect("the write succeeds");
         }
         assert_eq!(get(&client, false).await.kvs[0].version, 101);
     });
-    drop(crowd);
+
+    drop(idle_connections);
     runtime.block_on(async {
-        let other = Client::connect(&endpoint, &patient::options()).await.expect("it serves");
-        assert_eq!(get(&other, false).await.kvs[0].version, 101);
+        let new_client = Client::connect(&endpoint, &patient::options())
+            .await
+            .expect("the member accepts connections");
+        assert_eq!(get(&new_client, false).await.kvs[0].version, 101);
     });
 }

@@ -1,4 +1,5 @@
-//! Differential test with up to 20,000 operations, and tests that the comparison finds differences.
+//! Compares Mainstay with upstream on up to 20,000 random operations, and checks that the
+//! comparison detects injected differences.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
@@ -10,86 +11,101 @@ use mainstay_interop::differential::{
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::gate_or_soak;
 
-fn runs_the_same(seed: u64, ops: u64) {
+fn assert_matches_upstream(seed: u64, op_count: u64) {
     let plan = Plan {
         pairing: Pairing::OURS_AND_REAL,
         seed,
-        ops,
+        ops: op_count,
         episode: 2500,
         pairs: 4,
         shrink_time: Duration::from_secs(60),
     };
+
     let Some(report) = run(plan, |line| eprintln!("{line}")) else { return };
     eprintln!("{report}, from seed {seed}");
     assert!(report.differences.is_empty(), "{}", report.differences.join("\n"));
-    assert_eq!(report.ops, ops, "every operation must have been answered");
+    assert_eq!(report.ops, op_count, "every operation must get a response");
 }
 
 #[test]
-fn fixed_seeds_are_answered_as_the_real_one_does() {
-    runs_the_same(1, gate_or_soak(2500, 17_500));
+fn random_operations_match_upstream_with_fixed_seeds() {
+    assert_matches_upstream(1, gate_or_soak(2500, 17_500));
 }
 
 #[test]
-fn a_fresh_seed_is_answered_as_the_real_one_does() {
+fn random_operations_match_upstream_with_fresh_seed() {
     let seed = RandomState::new().hash_one(0) >> 16;
     eprintln!("the fresh seed is {seed}");
-    runs_the_same(seed, gate_or_soak(1000, 2500));
+    assert_matches_upstream(seed, gate_or_soak(1000, 2500));
 }
 
-/// Time limit that is never reached, because the reduction ends by itself.
-const ENOUGH: Duration = Duration::from_secs(3600);
+/// Long enough that shrinking always runs to completion.
+const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(3600);
 
-/// Compares Mainstay with itself and changes the replies of one side, which needs no real etcd.
-fn shrunk(ops: &[Op], mutation: fn(&Op, &mut Outcome)) -> Vec<Op> {
+/// Compares two Mainstay members while `mutation` corrupts the responses of one. Returns the
+/// shrunk list of operations that still shows a difference.
+fn shrink_with_mutation(ops: &[Op], mutation: fn(&Op, &mut Outcome)) -> Vec<Op> {
     let pairing = Pairing { left: Kind::Ours, right: Kind::Ours, mutation: Some(mutation) };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let found = runtime.expect("a runtime").block_on(shrink(pairing, ops, ENOUGH));
-    let (fewer, difference) = found.expect("members answer").expect("it must be found");
-    eprintln!("{} operations: {difference}", fewer.len());
-    fewer
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("the runtime starts");
+
+    let (minimal_ops, difference) = runtime
+        .block_on(shrink(pairing, ops, SHRINK_TIME_LIMIT))
+        .expect("both members respond")
+        .expect("the difference is detected");
+    eprintln!("{} operations: {difference}", minimal_ops.len());
+    minimal_ops
 }
 
 #[test]
-fn one_wrong_number_in_an_answer_is_found_and_cut_down() {
-    let fewer = shrunk(&Generator::new(7).take(400), |op, outcome| {
+fn differential_run_detects_and_shrinks_wrong_delete_count() {
+    let minimal_ops = shrink_with_mutation(&Generator::new(7).take(400), |op, outcome| {
         if let (Op::Delete(_), Reply::Delete(response)) = (op, &mut outcome.answer)
             && response.deleted > 1
         {
             response.deleted -= 1;
         }
     });
-    assert!(fewer.len() <= 3, "two puts, or a txn, and a delete: {fewer:?}");
-    assert!(matches!(fewer.last(), Some(Op::Delete(_))));
+
+    assert!(minimal_ops.len() <= 3, "two puts, or a txn, and a delete: {minimal_ops:?}");
+    assert!(matches!(minimal_ops.last(), Some(Op::Delete(_))));
 }
 
 #[test]
-fn one_event_that_a_watcher_is_not_told_is_found() {
-    let everything = pb::WatchCreateRequest {
+fn differential_run_detects_missing_watch_event() {
+    let watch_all_request = pb::WatchCreateRequest {
         key: "\0".into(),
         range_end: "\0".into(),
         ..pb::WatchCreateRequest::default()
     };
-    let mut ops = vec![Op::Watch(0, everything)];
+    let mut ops = vec![Op::Watch(0, watch_all_request)];
     ops.extend(Generator::new(7).take(60));
-    let fewer = shrunk(&ops, |_, outcome| {
+
+    let minimal_ops = shrink_with_mutation(&ops, |_, outcome| {
         for ((stream, _), items) in &mut outcome.delivered {
-            let last = items.iter().rposition(|item| matches!(item, Item::Event(_)));
-            if let Some(last) = last.filter(|_| *stream == 0) {
-                items.remove(last);
+            let last_event_index = items.iter().rposition(|item| matches!(item, Item::Event(_)));
+            if let Some(last_event_index) = last_event_index.filter(|_| *stream == 0) {
+                items.remove(last_event_index);
             }
         }
     });
-    assert!(fewer.len() <= 4, "a write, a watcher and what waits for it: {fewer:?}");
-    assert!(fewer.iter().any(|op| matches!(op, Op::Watch(..))));
+
+    assert!(minimal_ops.len() <= 4, "a write, a watch and a wait suffice: {minimal_ops:?}");
+    assert!(minimal_ops.iter().any(|op| matches!(op, Op::Watch(..))));
 }
 
 #[test]
-fn without_a_change_ours_is_the_same_as_ours() {
+fn differential_run_finds_no_difference_between_identical_members() {
     let pairing = Pairing { left: Kind::Ours, right: Kind::Ours, mutation: None };
     let ops = Generator::new(7).take(400);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let pair = Pair::start(pairing).expect("ours is never missing");
-    let verdict = runtime.expect("a runtime").block_on(pair.run(&ops));
-    assert!(verdict.expect("members answer").difference.is_none());
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("the runtime starts");
+    let pair = Pair::start(pairing).expect("the Mainstay binary exists");
+
+    let verdict = runtime.block_on(pair.run(&ops)).expect("both members respond");
+    assert!(verdict.difference.is_none());
 }

@@ -1,9 +1,9 @@
 //! Tests of failing and full disks under a running member.
 //!
-//! A failed write or sync is final: the member logs etcd's error, exits with a failure, and
-//! acknowledges no more writes. A full disk is no failure: the member refuses writes with etcd's
-//! error, serves reads, can restart, and accepts writes again when there is space. In every case,
-//! all acknowledged data is there afterwards.
+//! A failed write or sync is fatal: the member logs etcd's error, exits with a failure, and
+//! acknowledges no more writes. A full disk is not fatal: the member rejects writes with etcd's
+//! error, serves reads, can restart, and accepts writes again once space is freed. No acknowledged
+//! data is lost in either case.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -18,30 +18,32 @@ use mainstay_interop::{Directory, Figures, Kind, Load, Member, RealProgram, Star
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 
-struct LoadOnMember {
+/// Drives a [`Load`] from synchronous tests, and includes the member's log in failures.
+struct BlockingLoad {
     load: Load,
     runtime: tokio::runtime::Runtime,
 }
 
-impl LoadOnMember {
-    fn new(seed: u64) -> LoadOnMember {
+impl BlockingLoad {
+    fn new(seed: u64) -> BlockingLoad {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        LoadOnMember { load: Load::new(seed, 8), runtime: runtime.expect("an event loop") }
+        BlockingLoad { load: Load::new(seed, 8), runtime: runtime.expect("the runtime starts") }
     }
 
-    fn verify(&mut self, member: &Member, when: &str) -> Figures {
-        let verified = self.runtime.block_on(self.load.verify(&member.endpoint()));
-        verified.unwrap_or_else(|why| panic!("{when}: {why}; it logged:\n{}", member.log()))
+    fn verify(&mut self, member: &Member, phase: &str) -> Figures {
+        let result = self.runtime.block_on(self.load.verify(&member.endpoint()));
+        result.unwrap_or_else(|error| panic!("{phase}: {error}; member log:\n{}", member.log()))
     }
 
     fn write(&mut self, member: &Member, count: usize) {
-        let ran = self.runtime.block_on(self.load.run(&member.endpoint(), count, || {}));
-        let ran = ran.unwrap_or_else(|why| panic!("{why}; it logged:\n{}", member.log()));
-        eprintln!("{ran:?}");
+        let result = self.runtime.block_on(self.load.run(&member.endpoint(), count, || {}));
+        let summary =
+            result.unwrap_or_else(|error| panic!("{error}; member log:\n{}", member.log()));
+        eprintln!("{summary:?}");
     }
 }
 
-/// File with the fault.
+/// The file on which an I/O error is injected.
 #[derive(Clone, Copy)]
 enum FaultyFile {
     Log,
@@ -60,59 +62,68 @@ impl FaultyFile {
     }
 }
 
-/// Writes data, makes `call` fail on the file, and expects the member to end with `words` in its
-/// log. Afterwards, all acknowledged data must be there.
-fn check_failing_call(name: &str, call: &str, place: FaultyFile, words: &str) {
+/// Makes `syscall` fail on `file` under load, and checks that the member logs `message` and
+/// exits. All acknowledged data must exist after a restart.
+fn assert_io_error_stops_member(name: &str, syscall: &str, file: FaultyFile, message: &str) {
     let directory = Directory::new(name);
-    let start =
+    let spec =
         Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=500");
-    let member = start.run().expect("ours is there");
-    let mut world = LoadOnMember::new(7);
-    world.write(&member, 100);
-    world.verify(&member, "before the fault");
-    let path = place.path(&start.data_dir);
-    let Some(injection) = Injection::into(member.pid(), call, "EIO", &path) else { return };
-    // Writes from before may meet the fault first. Then the load cannot connect any more.
-    let ran = world.runtime.block_on(world.load.run(&member.endpoint(), usize::MAX, || {}));
-    eprintln!("{ran:?}");
-    let log = start.data_dir.with_extension("Ours.log");
+    let member = spec.run().expect("the Mainstay binary exists");
+    let mut workload = BlockingLoad::new(7);
+    workload.write(&member, 100);
+    workload.verify(&member, "before the fault");
+
+    let path = file.path(&spec.data_dir);
+    let Some(injection) = Injection::into(member.pid(), syscall, "EIO", &path) else { return };
+    // Earlier writes may hit the fault first, in which case the load cannot even connect.
+    let result =
+        workload.runtime.block_on(workload.load.run(&member.endpoint(), usize::MAX, || {}));
+    eprintln!("{result:?}");
+
+    let log_path = spec.data_dir.with_extension(format!("{:?}.log", spec.kind));
     let status = member.ended();
     drop(injection);
-    let log = fs::read_to_string(log).unwrap_or_default();
-    assert!(status.code().is_some_and(|code| code != 0), "{name}: ended with {status}:\n{log}");
-    assert!(log.contains(words), "{name}: {words:?} must be in\n{log}");
-    let member = start.run().expect("ours is there");
-    let figures = world.verify(&member, "after the fault");
-    eprintln!("{name}: {figures:?}");
-    world.write(&member, 100);
-    world.verify(&member, "in its next life");
+    let log = fs::read_to_string(log_path).unwrap_or_default();
+    assert!(status.code().is_some_and(|code| code != 0), "{name}: exited with {status}:\n{log}");
+    assert!(log.contains(message), "{name}: {message:?} must be in\n{log}");
+
+    let member = spec.run().expect("the Mainstay binary exists");
+    let stats = workload.verify(&member, "after the fault");
+    eprintln!("{name}: {stats:?}");
+    workload.write(&member, 100);
+    workload.verify(&member, "after a restart");
 }
 
 #[test]
-fn a_log_that_cannot_be_synced_stops_the_member() {
-    let words = "failed to save Raft hard state and entries";
-    check_failing_call("log-fdatasync", "fdatasync", FaultyFile::Log, words);
+fn wal_sync_error_stops_member_without_data_loss() {
+    let message = "failed to save Raft hard state and entries";
+    assert_io_error_stops_member("log-fdatasync", "fdatasync", FaultyFile::Log, message);
 }
 
 #[test]
-fn a_log_that_cannot_be_written_stops_the_member() {
-    let words = "failed to save Raft hard state and entries";
-    check_failing_call("log-pwrite", "pwrite64", FaultyFile::Log, words);
+fn wal_write_error_stops_member_without_data_loss() {
+    let message = "failed to save Raft hard state and entries";
+    assert_io_error_stops_member("log-pwrite", "pwrite64", FaultyFile::Log, message);
 }
 
 #[test]
-fn a_db_that_cannot_be_synced_stops_the_member() {
-    check_failing_call("db-fdatasync", "fdatasync", FaultyFile::Db, "failed to commit tx");
+fn db_sync_error_stops_member_without_data_loss() {
+    assert_io_error_stops_member(
+        "db-fdatasync",
+        "fdatasync",
+        FaultyFile::Db,
+        "failed to commit tx",
+    );
 }
 
 #[test]
-fn a_db_that_cannot_be_written_stops_the_member() {
-    check_failing_call("db-pwrite", "pwrite64", FaultyFile::Db, "failed to commit tx");
+fn db_write_error_stops_member_without_data_loss() {
+    assert_io_error_stops_member("db-pwrite", "pwrite64", FaultyFile::Db, "failed to commit tx");
 }
 
 #[test]
-fn a_directory_that_cannot_be_synced_stops_the_member() {
-    check_failing_call(
+fn snap_directory_sync_error_stops_member_without_data_loss() {
+    assert_io_error_stops_member(
         "directory-fsync",
         "fsync",
         FaultyFile::Directory,
@@ -120,256 +131,314 @@ fn a_directory_that_cannot_be_synced_stops_the_member() {
     );
 }
 
-/// If the db of a single member is damaged, reads of the damaged keys fail with `DataLoss`, also in
-/// etcd's client. All other reads succeed.
+/// Corrupts the first byte of every copy of `value` in the db file.
+fn corrupt_value(db_path: &Path, value: &str) {
+    let db = fs::OpenOptions::new().write(true).open(db_path).expect("the db opens");
+    let bytes = fs::read(db_path).expect("the db is readable");
+    for offset in 0..bytes.len() {
+        if bytes[offset..].starts_with(value.as_bytes()) {
+            db.write_all_at(b"V", offset as u64).expect("the file is writable");
+        }
+    }
+}
+
+/// If a single member's db is damaged, reads of the damaged keys fail with `DataLoss`, which
+/// upstream etcdctl also reports. All other reads succeed.
 #[test]
-fn a_damaged_page_is_data_loss_and_the_rest_is_served() {
+fn damaged_db_page_returns_data_loss_while_other_keys_are_served() {
     let directory = Directory::new("rotten-page");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member = start.run().expect("ours is there");
-    let world = LoadOnMember::new(1);
+    let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
+    let workload = BlockingLoad::new(1);
     let endpoint = member.endpoint();
     let options = patient::options();
-    let client = mainstay_client::Client::connect(&endpoint, &options);
-    let client = world.runtime.block_on(client).expect("it serves");
-    let value = |n: u64| format!("value-{n:04}-{}", "x".repeat(500));
-    let put = |n: u64| pb::PutRequest {
+    let client = workload
+        .runtime
+        .block_on(mainstay_client::Client::connect(&endpoint, &options))
+        .expect("the member accepts connections");
+
+    let value_for = |n: u64| format!("value-{n:04}-{}", "x".repeat(500));
+    let put_request = |n: u64| pb::PutRequest {
         key: format!("k{n:04}").into(),
-        value: value(n).into(),
+        value: value_for(n).into(),
         ..Default::default()
     };
-    let get = |n: u64| {
+    let read_key = |n: u64| {
         let range = pb::RangeRequest { key: format!("k{n:04}").into(), ..Default::default() };
-        world.runtime.block_on(client.kv().range(range)).map(|answer| answer.into_inner().kvs)
+        workload
+            .runtime
+            .block_on(client.kv().range(range))
+            .map(|response| response.into_inner().kvs)
     };
+
     for n in 0..100 {
-        world.runtime.block_on(client.kv().put(put(n))).expect("put");
+        workload.runtime.block_on(client.kv().put(put_request(n))).expect("the write succeeds");
     }
-    let snapshot = || {
-        world.runtime.block_on(async {
+    let download_snapshot = || {
+        workload.runtime.block_on(async {
             let mut maintenance = client.maintenance();
-            let mut pieces = maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner();
-            while pieces.message().await?.is_some() {}
+            let mut chunks = maintenance.snapshot(pb::SnapshotRequest {}).await?.into_inner();
+            while chunks.message().await?.is_some() {}
             Ok::<(), tonic::Status>(())
         })
     };
-    // A snapshot contains all data, so afterwards all rows are in the file.
-    snapshot().expect("a snapshot");
-    let db = fs::OpenOptions::new().write(true).open(start.data_dir.join("member/snap/db"));
-    let bytes = fs::read(start.data_dir.join("member/snap/db")).expect("a db");
-    let rotten = value(7);
-    for at in 0..bytes.len() {
-        if bytes[at..].starts_with(rotten.as_bytes()) {
-            db.as_ref().expect("opens").write_all_at(b"V", at as u64).expect("writes");
-        }
-    }
+
+    // Taking a snapshot forces all rows into the db file.
+    download_snapshot().expect("the snapshot succeeds");
+    corrupt_value(&spec.data_dir.join("member/snap/db"), &value_for(7));
     // Rows stay in memory until their commit is complete and something else is written.
     until("the damaged page is read", || {
-        world.runtime.block_on(client.kv().put(put(100))).expect("put");
-        get(7).is_err()
+        workload.runtime.block_on(client.kv().put(put_request(100))).expect("the write succeeds");
+        read_key(7).is_err()
     });
-    let refused = get(7).expect_err("it is damaged");
-    assert_eq!(refused.code(), tonic::Code::DataLoss, "{refused}");
-    assert!(refused.message().contains("member/snap/db: page "), "{refused}");
-    assert_eq!(get(99).expect("it is sound")[0].value, value(99));
-    let refused = snapshot().expect_err("it would hold the damage");
-    assert_eq!(refused.code(), tonic::Code::DataLoss, "{refused}");
-    let Some(theirs) = real_program(RealProgram::Etcdctl) else { return };
-    let asked = patient::etcdctl(theirs)
+
+    let status = read_key(7).expect_err("the page is damaged");
+    assert_eq!(status.code(), tonic::Code::DataLoss, "{status}");
+    assert!(status.message().contains("member/snap/db: page "), "{status}");
+    assert_eq!(read_key(99).expect("the page is intact")[0].value, value_for(99));
+
+    let status = download_snapshot().expect_err("the snapshot would contain the damaged page");
+    assert_eq!(status.code(), tonic::Code::DataLoss, "{status}");
+
+    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+    let output = patient::etcdctl(upstream_etcdctl)
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &member.endpoint(), "get", "k0007"])
         .output()
-        .expect("it runs");
-    let told = String::from_utf8_lossy(&asked.stderr);
-    assert!(!asked.status.success() && told.contains("code = DataLoss"), "{told}");
-    assert!(asked.stdout.is_empty(), "something was served");
+        .expect("the process runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains("code = DataLoss"), "{stderr}");
+    assert!(output.stdout.is_empty(), "damaged data was served");
 }
 
-/// The marker would keep a cluster down whose shared device has failed for a moment.
+/// A damage marker would keep a whole cluster down after a brief failure of a shared device.
 #[test]
-fn a_page_that_cannot_be_read_ends_a_member_without_a_marker_and_without_a_checkpoint() {
+fn db_read_error_stops_member_and_leaves_no_damage_marker_or_checkpoint() {
     let Some(mut cluster) = Plan::new("bad-sector", &[Implementation::Ours; 3]).start() else {
         return;
     };
     let node = &cluster.nodes[0];
-    let files = node.dir().join("member/mainstay");
+    let mainstay_dir = node.dir().join("member/mainstay");
     let endpoint = node.endpoint();
-    fs::write(files.join("index"), "a checkpoint").expect("writes");
-    let pid = node.pid().expect("it runs");
-    let db = FaultyFile::Db.path(node.dir());
-    let Some(injection) = Injection::into(pid, "pread64", "EIO", &db) else { return };
-    // Another read may end the member first.
-    let _ = LoadOnMember::new(1).runtime.block_on(async {
+    fs::write(mainstay_dir.join("index"), "a checkpoint").expect("the file is writable");
+
+    let pid = node.pid().expect("the process runs");
+    let db_path = FaultyFile::Db.path(node.dir());
+    let Some(injection) = Injection::into(pid, "pread64", "EIO", &db_path) else { return };
+    // Read every page. Errors are ignored, because another read may stop the member first.
+    let _ = BlockingLoad::new(1).runtime.block_on(async {
         let client = mainstay_client::Client::connect(&endpoint, &patient::options()).await.ok()?;
-        let mut pieces = client.maintenance().snapshot(pb::SnapshotRequest {}).await.ok()?;
-        while pieces.get_mut().message().await.ok()?.is_some() {}
+        let mut chunks = client.maintenance().snapshot(pb::SnapshotRequest {}).await.ok()?;
+        while chunks.get_mut().message().await.ok()?.is_some() {}
         Some(())
     });
+
     assert!(!cluster.wait_ended(0).success());
     drop(injection);
     assert!(cluster.nodes[0].log().contains("The next start reads every page"));
-    assert!(!files.join("index").exists() && !files.join("damaged").exists());
+    assert!(!mainstay_dir.join("index").exists());
+    assert!(!mainstay_dir.join("damaged").exists());
+
     cluster.spawn(0, &[]);
     cluster.wait_healthy(0);
 }
 
-fn commit_megabytes(bolt: &mut Bolt, key: usize, count: usize) -> Result<(), mainstay_bolt::Error> {
+fn commit_megabytes(
+    bolt: &mut Bolt,
+    key: usize,
+    size_mib: usize,
+) -> Result<(), mainstay_bolt::Error> {
     let mut batch = WriteBatch::new();
     batch.create_bucket(b"key");
-    batch.put(b"key", key.to_string().into(), vec![7; count << 20].into());
+    batch.put(b"key", key.to_string().into(), vec![7; size_mib << 20].into());
     bolt.commit(batch).map(drop)
 }
 
-/// etcd lengthens its db without allocating blocks.
+/// Upstream grows its db without allocating blocks, so a write inside the file can need space.
 #[test]
-fn a_commit_into_a_hole_of_the_db_can_be_repeated_after_a_full_disk() {
+fn commit_into_sparse_db_can_be_retried_after_full_disk() {
     let directory = Directory::new("db-with-hole");
     let Some(disk) = SmallDisk::tmpfs(directory.path(), 16) else { return };
-    let db = disk.path().join("db");
-    let open = || Bolt::open(&OsDisk, &db, Default::default()).expect("opens");
-    drop(open());
-    fs::File::options().write(true).open(&db).and_then(|it| it.set_len(8 << 20)).expect("grows");
-    let mut bolt = open();
+    let db_path = disk.path().join("db");
+    let open_db = || Bolt::open(&OsDisk, &db_path, Default::default()).expect("the db opens");
+    drop(open_db());
+    fs::File::options()
+        .write(true)
+        .open(&db_path)
+        .and_then(|file| file.set_len(8 << 20))
+        .expect("the file is writable");
+    let mut bolt = open_db();
+
     disk.fill();
-    let refused = commit_megabytes(&mut bolt, 1, 2);
-    assert!(matches!(refused, Err(mainstay_bolt::Error::Full { .. })), "{refused:?}");
+    let result = commit_megabytes(&mut bolt, 1, 2);
+    assert!(matches!(result, Err(mainstay_bolt::Error::Full { .. })), "{result:?}");
+
     disk.free_space();
-    commit_megabytes(&mut bolt, 1, 2).expect("there is room");
-    assert_eq!(bolt.check().expect("reads"), []);
+    commit_megabytes(&mut bolt, 1, 2).expect("the disk has free space");
+    assert_eq!(bolt.check().expect("the db is readable"), []);
 }
 
 #[test]
 #[ignore = "soak: needs a loop device, and XFS in the kernel"]
-fn a_db_grows_beyond_half_of_a_disk_with_xfs() {
+fn db_grows_beyond_half_of_xfs_disk() {
     let directory = Directory::new("xfs");
     let Some(disk) = SmallDisk::xfs(directory.path(), 320) else { return };
-    let mut bolt = Bolt::open(&OsDisk, &disk.path().join("db"), Default::default()).expect("opens");
+    let mut bolt =
+        Bolt::open(&OsDisk, &disk.path().join("db"), Default::default()).expect("the db opens");
     let mut key = 0;
     while bolt.reader().size() < 190 << 20 {
         key += 1;
-        commit_megabytes(&mut bolt, key, 1).expect("there is room");
+        commit_megabytes(&mut bolt, key, 1).expect("the disk has free space");
     }
 }
 
-/// The error of a cluster that cannot go on.
-const NO_SPACE: &str = "etcdserver: no space left on device: the disk of a member is full";
+/// The error for writes that are rejected because a member's disk is full.
+const NO_SPACE_ERROR: &str = "etcdserver: no space left on device: the disk of a member is full";
 
-/// Fills the disk on which `place` puts some files, and expects refused writes but no exit. Then
-/// frees space, and expects accepted writes.
-fn check_full_disk(name: &str, megabytes: u64, place: impl Fn(Start, &Path) -> Start) {
+/// Checks that a member rejects writes while a disk is full, and accepts them again once space is
+/// freed. `place_files` configures which of the member's files are on that disk.
+fn assert_survives_full_disk(
+    name: &str,
+    megabytes: u64,
+    place_files: impl Fn(Start, &Path) -> Start,
+) {
     let directory = Directory::new(name);
     let Some(disk) = SmallDisk::tmpfs(directory.path(), megabytes) else { return };
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let start = place(start, disk.path()).flag("--snapshot-count=500");
-    let member = start.run().expect("ours is there");
-    let mut world = LoadOnMember::new(11);
-    world.write(&member, 100);
-    world.verify(&member, "with room");
-    let refused = |world: &LoadOnMember, member: &Member, bytes| {
-        world.runtime.block_on(write_error(&member.endpoint(), bytes))
+    let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let spec = place_files(spec, disk.path()).flag("--snapshot-count=500");
+    let member = spec.run().expect("the Mainstay binary exists");
+    let mut workload = BlockingLoad::new(11);
+    workload.write(&member, 100);
+    workload.verify(&member, "before the disk is full");
+
+    let try_write = |workload: &BlockingLoad, member: &Member, value_len| {
+        workload.runtime.block_on(probe_write(&member.endpoint(), value_len))
     };
-    let fill = |world: &mut LoadOnMember, member: &Member| {
+    let fill_disk = |workload: &mut BlockingLoad, member: &Member| {
         disk.fill();
         // Fill the log with entries that change nothing, and the db with rows.
-        until("the full disk is told", || {
-            world.write(member, 200);
-            world.verify(member, "while it fills");
-            (0..8).any(|_| refused(world, member, 1 << 20) == NO_SPACE)
+        until("the full disk is reported", || {
+            workload.write(member, 200);
+            workload.verify(member, "while the disk fills");
+            (0..8).any(|_| try_write(workload, member, 1 << 20) == NO_SPACE_ERROR)
         });
-        world.verify(member, "while it is full");
+        workload.verify(member, "while the disk is full");
     };
-    fill(&mut world, &member);
+
+    fill_disk(&mut workload, &member);
     disk.free_space();
-    until("writes are taken again", || refused(&world, &member, 0).is_empty());
-    world.write(&member, 100);
-    world.verify(&member, "with room again");
-    fill(&mut world, &member);
-    until("the alarm is raised", || !world.runtime.block_on(alarms(&member.endpoint())).is_empty());
-    member.kill();
-    let member = start.run().expect("ours is there");
-    world.verify(&member, "started while it is full");
-    assert_eq!(refused(&world, &member, 0), NO_SPACE, "the alarm outlives a restart");
-    disk.free_space();
-    until("writes are taken after a disarm", || {
-        world.runtime.block_on(disarm(&member.endpoint()));
-        refused(&world, &member, 0).is_empty()
+    until("writes are accepted again", || try_write(&workload, &member, 0).is_empty());
+    workload.write(&member, 100);
+    workload.verify(&member, "after space is freed");
+
+    // Fill the disk again, and this time restart the member while the disk is full.
+    fill_disk(&mut workload, &member);
+    until("the alarm is raised", || {
+        !workload.runtime.block_on(list_nospace_alarms(&member.endpoint())).is_empty()
     });
-    world.write(&member, 100);
-    world.verify(&member, "with room once more");
+    member.kill();
+    let member = spec.run().expect("the Mainstay binary exists");
+    workload.verify(&member, "started while the disk is full");
+    assert_eq!(try_write(&workload, &member, 0), NO_SPACE_ERROR, "the alarm outlives a restart");
+
+    disk.free_space();
+    until("writes are accepted after a disarm", || {
+        workload.runtime.block_on(disarm_alarms(&member.endpoint()));
+        try_write(&workload, &member, 0).is_empty()
+    });
+    workload.write(&member, 100);
+    workload.verify(&member, "after the alarm is disarmed");
+
     member.stop();
-    let member = start.run().expect("ours is there");
-    world.verify(&member, "in its next life");
+    let member = spec.run().expect("the Mainstay binary exists");
+    workload.verify(&member, "after a restart");
 }
 
 async fn connect(endpoint: &str) -> mainstay_client::Client {
-    mainstay_client::Client::connect(endpoint, &patient::options()).await.expect("it serves")
+    mainstay_client::Client::connect(endpoint, &patient::options())
+        .await
+        .expect("the member accepts connections")
 }
 
 /// Returns the NOSPACE alarms.
-async fn alarms(endpoint: &str) -> Vec<pb::AlarmMember> {
-    let list = pb::AlarmRequest { alarm: pb::AlarmType::Nospace as i32, ..Default::default() };
-    connect(endpoint).await.maintenance().alarm(list).await.expect("answers").into_inner().alarms
+async fn list_nospace_alarms(endpoint: &str) -> Vec<pb::AlarmMember> {
+    let request = pb::AlarmRequest { alarm: pb::AlarmType::Nospace as i32, ..Default::default() };
+    connect(endpoint)
+        .await
+        .maintenance()
+        .alarm(request)
+        .await
+        .expect("the member responds")
+        .into_inner()
+        .alarms
 }
 
 /// Clears the alarms, as an operator does after freeing space.
-async fn disarm(endpoint: &str) {
+async fn disarm_alarms(endpoint: &str) {
     let client = connect(endpoint).await;
-    for alarm in alarms(endpoint).await {
+    for alarm in list_nospace_alarms(endpoint).await {
         let action = pb::alarm_request::AlarmAction::Deactivate as i32;
-        let off = pb::AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
-        client.maintenance().alarm(off).await.expect("answers");
+        let request = pb::AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
+        client.maintenance().alarm(request).await.expect("the member responds");
     }
 }
 
-/// Returns the member's error for a write; empty on success. The write is a put whose condition is
-/// never true, so that it changes nothing.
-async fn write_error(endpoint: &str, bytes: usize) -> String {
-    let value = vec![b'x'; bytes].into();
+/// Attempts a write, and returns the error message, or an empty string on success. The write is
+/// a put whose condition is never true, so it changes nothing.
+async fn probe_write(endpoint: &str, value_len: usize) -> String {
+    let value = vec![b'x'; value_len].into();
     let put = pb::PutRequest { key: "probe".into(), value, ..Default::default() };
-    let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
-    let never = pb::Compare {
+    let put_op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+    let false_condition = pb::Compare {
         result: pb::compare::CompareResult::Equal as i32,
         target: pb::compare::CompareTarget::Version as i32,
         key: "probe".into(),
         target_union: Some(pb::compare::TargetUnion::Version(1)),
         ..Default::default()
     };
-    let txn = pb::TxnRequest { compare: vec![never], success: vec![put], failure: Vec::new() };
-    let asked = async {
+    let txn = pb::TxnRequest {
+        compare: vec![false_condition],
+        success: vec![put_op],
+        failure: Vec::new(),
+    };
+
+    let txn_future = async {
         let options = patient::options();
-        let client = mainstay_client::Client::connect(endpoint, &options).await;
-        let client = client.map_err(|e| tonic::Status::unavailable(e.to_string()))?;
+        let client = mainstay_client::Client::connect(endpoint, &options)
+            .await
+            .map_err(|error| tonic::Status::unavailable(error.to_string()))?;
         client.kv().txn(txn).await
     };
-    asked.await.err().map(|status| status.message().to_owned()).unwrap_or_default()
+    txn_future.await.err().map(|status| status.message().to_owned()).unwrap_or_default()
 }
 
 #[test]
-fn a_full_disk_under_the_db_refuses_writes_until_there_is_room() {
-    check_full_disk("db-full", 24, |start, disk| {
-        // Puts the log on another disk.
-        let wal = start.data_dir.with_extension("wal");
-        let wal = format!("--wal-dir={}", wal.display());
-        Start { data_dir: disk.join("m.etcd"), ..start }.flag(&wal)
+fn full_db_disk_rejects_writes_until_space_is_freed() {
+    assert_survives_full_disk("db-full", 24, |spec, disk| {
+        // Keep the WAL off the small disk.
+        let wal_dir = spec.data_dir.with_extension("wal");
+        let wal_flag = format!("--wal-dir={}", wal_dir.display());
+        Start { data_dir: disk.join("m.etcd"), ..spec }.flag(&wal_flag)
     });
 }
 
 #[test]
-fn snapshots_go_on_after_a_full_disk_has_failed_the_removal_of_a_received_db() {
-    let directory = mainstay_interop::Directory::new("purge");
-    let start =
-        mainstay_interop::Start::new(mainstay_interop::Kind::Ours, &directory.path().join("m"));
-    let member = start.clone().flag("--snapshot-count=5").run().unwrap();
-    let stale = start.data_dir.join("member/snap/0000000000000001.snap.db");
-    let calls = "?unlink,?unlinkat";
-    let path = stale.to_str().unwrap();
-    let Some(_strace) = Injection::of(member.pid(), calls, "error=ENOSPC:when=1", path) else {
+fn snapshots_continue_after_enospc_while_removing_stale_snap_db() {
+    let directory = Directory::new("purge");
+    let spec = Start::new(Kind::Ours, &directory.path().join("m"));
+    let member = spec.clone().flag("--snapshot-count=5").run().unwrap();
+
+    let stale_db = spec.data_dir.join("member/snap/0000000000000001.snap.db");
+    let syscalls = "?unlink,?unlinkat";
+    let path = stale_db.to_str().unwrap();
+    let Some(_strace) = Injection::of(member.pid(), syscalls, "error=ENOSPC:when=1", path) else {
         return;
     };
-    std::fs::write(&stale, "db").unwrap();
+    std::fs::write(&stale_db, "db").unwrap();
+
     let client = mainstay_testing::http::Client::tcp(&member.endpoint(), mainstay_testing::TIMEOUT);
     mainstay_testing::until("three snapshots", || {
         client.request("POST", "/v3/kv/put", &[], br#"{"key": "a2V5"}"#).unwrap();
-        !stale.exists() && member.log().matches("saved snapshot").count() > 3
+        !stale_db.exists() && member.log().matches("saved snapshot").count() > 3
     });
 }

@@ -1,7 +1,7 @@
-//! Members on a disk whose syncs take seconds, or never end.
+//! Tests of members on a disk whose syncs take seconds, or never complete.
 //!
-//! The tests of this module mostly wait. Tests start in the order of their names, so others run
-//! meanwhile.
+//! These tests mostly wait. Tests start in alphabetical order, so the early name of this module
+//! lets them overlap with the others.
 
 use std::time::{Duration, Instant};
 
@@ -13,115 +13,134 @@ use mainstay_interop::{Directory, Kind, Load, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
 use tokio::runtime::Runtime;
 
+// RENAME event_loop=current_thread_runtime
 pub(crate) fn event_loop() -> Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("an event loop")
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("the runtime starts")
 }
 
-pub(crate) fn put(n: usize) -> pb::PutRequest {
-    let value = n.to_string().into();
+// RENAME put=put_request
+pub(crate) fn put(number: usize) -> pb::PutRequest {
+    let value = number.to_string().into();
     pb::PutRequest { key: "k".into(), value, ..Default::default() }
 }
 
 /// Returns a transaction that adds a log entry without any change: a put whose condition is never
 /// true.
-fn entry() -> pb::TxnRequest {
+fn noop_txn() -> pb::TxnRequest {
     let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(0))) };
-    let never = pb::Compare {
+    let false_condition = pb::Compare {
         result: pb::compare::CompareResult::Greater as i32,
         target: pb::compare::CompareTarget::Version as i32,
         key: "k".into(),
         target_union: Some(pb::compare::TargetUnion::Version(0)),
         ..Default::default()
     };
-    pb::TxnRequest { compare: vec![never], success: vec![put], failure: Vec::new() }
+    pb::TxnRequest { compare: vec![false_condition], success: vec![put], failure: Vec::new() }
 }
 
+// RENAME get=read_test_key
 pub(crate) async fn get(client: &Client, serializable: bool) -> pb::RangeResponse {
     let range = pb::RangeRequest { key: "k".into(), serializable, ..Default::default() };
-    client.kv().range(range).await.expect("it reads").into_inner()
+    client.kv().range(range).await.expect("the read succeeds").into_inner()
 }
 
 /// With a slow disk, a write is acknowledged only after its sync, and reads do not wait for the
 /// disk.
 #[test]
-fn a_log_whose_syncs_take_seconds_loses_nothing_and_reads_as_ever() {
-    const SYNC: Duration = Duration::from_secs(5);
+fn slow_wal_sync_delays_writes_but_not_reads() {
+    const SYNC_DELAY: Duration = Duration::from_secs(5);
     let directory = Directory::new("slow-log");
-    // The timeout of requests grows with the election timeout, and must be far above a sync.
-    let start =
+    // The request timeout grows with the election timeout, and must far exceed the sync delay.
+    let spec =
         Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--election-timeout=10000");
-    let member = start.run().expect("ours is there");
+    let member = spec.run().expect("the Mainstay binary exists");
+
     let runtime = event_loop();
     let mut load = Load::new(13, 8);
-    let mut write = |member: &Member, count, when: &str| {
-        let ran = runtime.block_on(load.run(&member.endpoint(), count, || {}));
-        ran.unwrap_or_else(|why| panic!("{when}: {why}; it logged:\n{}", member.log()));
-        // Writes that have timed out may still wait for the disk, and the check needs a quiet
-        // store.
+    let mut write_and_verify = |member: &Member, count, phase: &str| {
+        let load_result = runtime.block_on(load.run(&member.endpoint(), count, || {}));
+        load_result
+            .unwrap_or_else(|error| panic!("{phase}: {error}; member log:\n{}", member.log()));
+
+        // Writes that timed out may still be waiting for the disk. Verification needs an idle
+        // store, so wait until a later entry has been applied.
         mainstay_testing::until("a later entry is applied", || {
             runtime.block_on(async {
                 let client = Client::connect(&member.endpoint(), &patient::options()).await;
-                client.expect("it serves").kv().txn(entry()).await.is_ok()
+                client.expect("the member accepts connections").kv().txn(noop_txn()).await.is_ok()
             })
         });
-        let verified = runtime.block_on(load.verify(&member.endpoint()));
-        verified.unwrap_or_else(|why| panic!("{when}: {why}; it logged:\n{}", member.log()))
+
+        let verify_result = runtime.block_on(load.verify(&member.endpoint()));
+        verify_result
+            .unwrap_or_else(|error| panic!("{phase}: {error}; member log:\n{}", member.log()))
     };
-    write(&member, 100, "before");
-    let log = start.data_dir.join("member/wal/0000000000000000-0000000000000000.wal");
-    let delay = format!("delay_exit={}", SYNC.as_micros());
-    let path = log.display().to_string();
+    write_and_verify(&member, 100, "before the delay");
+
+    let wal_segment = spec.data_dir.join("member/wal/0000000000000000-0000000000000000.wal");
+    let delay = format!("delay_exit={}", SYNC_DELAY.as_micros());
+    let path = wal_segment.display().to_string();
     let Some(injection) = Injection::of(member.pid(), "fdatasync", &delay, &path) else { return };
     runtime.block_on(async {
-        let client = Client::connect(&member.endpoint(), &patient::options()).await;
-        let client = client.expect("it serves");
-        let begun = Instant::now();
-        client.kv().txn(entry()).await.expect("it writes");
-        assert!(begun.elapsed() >= SYNC, "acknowledged after {:?}", begun.elapsed());
-        let unsynced = client.kv();
-        let writing = tokio::spawn(async move { unsynced.clone().txn(entry()).await.map(drop) });
-        // A read that waited for the sync would be answered with the write, and the next after it.
+        let client = Client::connect(&member.endpoint(), &patient::options())
+            .await
+            .expect("the member accepts connections");
+        let start_time = Instant::now();
+        client.kv().txn(noop_txn()).await.expect("the write succeeds");
+        assert!(
+            start_time.elapsed() >= SYNC_DELAY,
+            "acknowledged after {:?}",
+            start_time.elapsed()
+        );
+
+        let kv_client = client.kv();
+        let pending_write =
+            tokio::spawn(async move { kv_client.clone().txn(noop_txn()).await.map(drop) });
+        // If reads waited for the sync, the write would finish before this series of reads.
         for serializable in [true, false, true, false] {
             assert!(get(&client, serializable).await.kvs.is_empty());
         }
-        assert!(!writing.is_finished(), "reads wait for the disk");
-        writing.await.expect("no panic").expect("it writes");
+        assert!(!pending_write.is_finished(), "reads must not wait for the disk");
+        pending_write.await.expect("the task does not panic").expect("the write succeeds");
     });
-    write(&member, 16, "while every sync takes five seconds");
+    write_and_verify(&member, 16, "while every sync takes five seconds");
+
     member.kill();
     drop(injection);
-    let member = start.run().expect("ours is there");
-    write(&member, 100, "in its next life");
+    let member = spec.run().expect("the Mainstay binary exists");
+    write_and_verify(&member, 100, "after a restart");
 }
 
 /// A leader whose disk hangs loses its leadership to a member with a working disk.
 #[test]
-fn a_leader_whose_log_is_stuck_hands_over() {
+fn leader_with_stuck_wal_sync_loses_leadership() {
     let Some(mut cluster) = Plan::new("stuck-log", &[Implementation::Ours; 3]).start() else {
         return;
     };
     let leader = cluster.leader();
     let node = &cluster.nodes[leader];
-    let log = node.dir().join("member/wal/0000000000000000-0000000000000000.wal");
-    let pid = node.pid().expect("it runs");
-    let path = log.display().to_string();
+    let wal_segment = node.dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let pid = node.pid().expect("the process runs");
+    let path = wal_segment.display().to_string();
     let Some(injection) = Injection::of(pid, "fdatasync", "delay_exit=600000000", &path) else {
         return;
     };
-    let other = (leader + 1) % 3;
-    let write = |cluster: &Cluster| {
-        cluster.query(other, |client| async move { client.kv().put(put(1)).await.map(drop) })
+
+    let follower = (leader + 1) % 3;
+    let put_via_follower = |cluster: &Cluster| {
+        cluster.query(follower, |client| async move { client.kv().put(put(1)).await.map(drop) })
     };
-    cluster.eventually("a quorum has it without the leader's disk", |cluster| {
-        let written = write(cluster);
-        // After a stall the write may time out, or meet the change of the leader.
-        assert!(written.is_ok() || !mainstay_testing::is_soak(), "{written:?}");
-        written.ok()
+    cluster.eventually("a write commits without the leader's disk", |cluster| {
+        let result = put_via_follower(cluster);
+        // On a stalled machine, the write may time out or coincide with the leader change.
+        assert!(result.is_ok() || !mainstay_testing::is_soak(), "{result:?}");
+        result.ok()
     });
-    cluster.eventually("another leads", |cluster| {
-        let leads = cluster.status(other).ok()?.leader;
-        (leads != 0 && leads != cluster.nodes[leader].id).then_some(())
+
+    cluster.eventually("another member is the leader", |cluster| {
+        let leader_id = cluster.status(follower).ok()?.leader;
+        (leader_id != 0 && leader_id != cluster.nodes[leader].id).then_some(())
     });
-    cluster.eventually("the next leader writes", |cluster| write(cluster).ok());
+    cluster.eventually("the new leader accepts writes", |cluster| put_via_follower(cluster).ok());
     drop(injection);
 }

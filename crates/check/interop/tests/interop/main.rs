@@ -1,6 +1,10 @@
-//! Tests of running programs: Mainstay, the real etcd, and third-party clients.
+//! End-to-end tests that run Mainstay, upstream etcd and third-party clients as processes.
 //!
-//! All tests are in a single program, because linking each one takes long.
+//! The tests observe a member from outside, through its APIs, logs and files, and must not depend
+//! on its in-memory state. All of them are in one binary, because linking is slow.
+//!
+//! Start with `debian_etcdctl` for a simple comparison with upstream, or `mixed` for clusters of
+//! both implementations. The `mainstay_interop` library starts members and generates load.
 
 mod archive;
 mod attacks;

@@ -1,6 +1,5 @@
-//! One archive of several members.
+//! Tests of clusters whose members share one archive.
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
 use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
@@ -9,175 +8,241 @@ use mainstay_testing::{gate_or_soak, is_soak};
 
 use super::*;
 
-/// Time in which another member has to continue the archive.
-const LAG_MAX: Duration = Duration::from_secs(8);
+/// Maximum time until another member takes over archiving. Only soak runs check it.
+const TAKEOVER_TIME_MAX: Duration = Duration::from_secs(8);
 
-fn active_member(cluster: &mut Cluster) -> usize {
+/// Returns the index of the member that writes the archive.
+fn wait_for_active_member(cluster: &mut Cluster) -> usize {
     cluster.eventually("an active member", |cluster| {
-        let metrics = |n| cluster.http_get(n, "/metrics").unwrap_or_default();
-        (0..3).find(|n| metric(&metrics(*n), "mainstay_archive_active") == Some(1.0))
+        (0..3).find(|&node_index| {
+            let metrics = cluster.http_get(node_index, "/metrics").unwrap_or_default();
+            parse_metric(&metrics, "mainstay_archive_active") == Some(1.0)
+        })
     })
 }
 
-fn start(site: &Site, makes: &[Implementation]) -> Option<Cluster> {
-    Plan { ours: site.member_flags(), ..Plan::new("archive", makes) }.start()
+fn start_cluster(fixture: &ArchiveFixture, implementations: &[Implementation]) -> Option<Cluster> {
+    Plan { ours: fixture.member_flags(), ..Plan::new("archive", implementations) }.start()
 }
 
 #[test]
-fn another_member_continues_the_timeline_of_a_killed_one() {
-    let site = Site::new();
-    let mut cluster = start(&site, &[Implementation::Ours; 3]).unwrap();
-    site.until_archived(1);
+fn archive_timeline_continues_after_active_member_is_killed() {
+    let fixture = ArchiveFixture::new();
+    let mut cluster = start_cluster(&fixture, &[Implementation::Ours; 3]).unwrap();
+    fixture.wait_until_archived(1);
     let load = Load::start(1, &mut cluster, false);
-    (0..3).for_each(|n| load.allow_failures(n));
+    for node_index in 0..3 {
+        load.allow_failures(node_index);
+    }
+
     for _ in 0..gate_or_soak(2, 20) {
-        let active = active_member(&mut cluster);
-        let killed = Instant::now();
-        cluster.nodes[active].kill();
+        let active_member = wait_for_active_member(&mut cluster);
+        let kill_time = Instant::now();
+        cluster.nodes[active_member].kill();
         load.wait_for(&mut cluster, 20);
-        let revision =
-            cluster.eventually("a leader", |cluster| cluster.linearizable((active + 1) % 3).ok());
-        site.until_archived(revision);
-        assert!(!is_soak() || killed.elapsed() < LAG_MAX, "{:?}", killed.elapsed());
-        cluster.restart(active);
+        let revision = cluster
+            .eventually("a leader", |cluster| cluster.linearizable((active_member + 1) % 3).ok());
+        fixture.wait_until_archived(revision);
+        assert!(!is_soak() || kill_time.elapsed() < TAKEOVER_TIME_MAX, "{:?}", kill_time.elapsed());
+        cluster.restart(active_member);
     }
+
     load.finish(&mut cluster).unwrap();
     let revision = cluster.check_equal_hashes();
-    let at = cluster.nodes[0].endpoint();
-    assert_eq!(site.until_archived(revision).len(), 1);
-    let theirs = json(&ctl(&at, &format!("endpoint hashkv --rev={revision} -w json")));
-    assert_eq!(site.hash_at(revision), theirs[0]["HashKV"]["hash"]);
+    let endpoint = cluster.nodes[0].endpoint();
+    assert_eq!(fixture.wait_until_archived(revision).len(), 1);
+    let hashkv_output =
+        parse_json(&run_etcdctl(&endpoint, &format!("endpoint hashkv --rev={revision} -w json")));
+    assert_eq!(fixture.export_kv_hash(revision), hashkv_output[0]["HashKV"]["hash"]);
 
-    // A lone member must not take the data of three.
-    (0..3).for_each(|n| _ = cluster.stop(n));
-    let error =
-        run(&mut site.start("lone").command().unwrap(), "--archive-restore=if-empty").unwrap_err();
+    // A single member must refuse to restore the archive of a three-member cluster.
+    for node_index in 0..3 {
+        cluster.stop(node_index);
+    }
+    let error = run_command(
+        &mut fixture.member_spec("lone").command().unwrap(),
+        "--archive-restore=if-empty",
+    )
+    .unwrap_err();
     assert!(error.contains("the archived cluster has 3 members"), "{error}");
-    assert!(!site.path("lone/member").exists());
+    assert!(!fixture.path("lone/member").exists());
 }
 
 #[test]
-fn another_member_continues_while_the_active_one_cannot_reach_the_store() {
-    let site = Site::new();
-    let mut cluster = start(&site, &[Implementation::Ours; 3]).unwrap();
-    site.until_archived(1);
-    // Each member reaches the store through a link of its own.
-    let link = |n: usize| site.path(&format!("route{n}"));
-    for n in 0..3 {
-        cluster.stop(n);
-        set_link(&link(n), &site.path("store"));
-        cluster.spawn(n, &[format!("--archive-url=file://{}", link(n).display())]);
-        cluster.wait_healthy(n);
+fn archive_timeline_continues_when_active_member_cannot_reach_store() {
+    let fixture = ArchiveFixture::new();
+    let mut cluster = start_cluster(&fixture, &[Implementation::Ours; 3]).unwrap();
+    fixture.wait_until_archived(1);
+
+    // Each member reaches the store through its own symlink, which the test can break.
+    let link_path = |node_index: usize| fixture.path(&format!("route{node_index}"));
+    for node_index in 0..3 {
+        cluster.stop(node_index);
+        replace_symlink(&link_path(node_index), &fixture.path("store"));
+        cluster.spawn(
+            node_index,
+            &[format!("--archive-url=file://{}", link_path(node_index).display())],
+        );
+        cluster.wait_healthy(node_index);
     }
+
     let load = Load::start(1, &mut cluster, false);
-    (0..3).for_each(|n| load.allow_failures(n));
-    for _ in 0..gate_or_soak(1, 5) {
-        let active = active_member(&mut cluster);
-        let cut = Instant::now();
-        set_link(&link(active), &link(active));
-        load.wait_for(&mut cluster, 20);
-        site.until_archived(cluster.eventually("a read", |it| it.linearizable(active).ok()));
-        assert!(!is_soak() || cut.elapsed() < LAG_MAX, "{:?}", cut.elapsed());
-        set_link(&link(active), &site.path("store"));
+    for node_index in 0..3 {
+        load.allow_failures(node_index);
     }
+    for _ in 0..gate_or_soak(1, 5) {
+        let active_member = wait_for_active_member(&mut cluster);
+        let outage_start = Instant::now();
+        replace_symlink(&link_path(active_member), &link_path(active_member));
+        load.wait_for(&mut cluster, 20);
+        let revision = cluster
+            .eventually("a linearizable read", |cluster| cluster.linearizable(active_member).ok());
+        fixture.wait_until_archived(revision);
+        assert!(
+            !is_soak() || outage_start.elapsed() < TAKEOVER_TIME_MAX,
+            "{:?}",
+            outage_start.elapsed()
+        );
+        replace_symlink(&link_path(active_member), &fixture.path("store"));
+    }
+
     load.finish(&mut cluster).unwrap();
     let revision = cluster.check_equal_hashes();
-    assert_eq!(site.until_archived(revision).len(), 1);
-    assert_eq!(site.hash_at(revision), hash(&cluster.nodes[0].endpoint()));
+    assert_eq!(fixture.wait_until_archived(revision).len(), 1);
+    assert_eq!(fixture.export_kv_hash(revision), fetch_kv_hash(&cluster.nodes[0].endpoint()));
 }
 
 #[test]
-fn exports_of_a_cluster_with_learners_and_alarms_are_restored_by_go_as_it_was() {
-    let (site, Some(etcdutl)) = (Site::new(), real_program(RealProgram::Etcdutl)) else { return };
-    let plan = Plan { ours: site.member_flags(), ..Plan::new("archive", &[Implementation::Ours]) };
+fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
+    let fixture = ArchiveFixture::new();
+    let Some(etcdutl) = real_program(RealProgram::Etcdutl) else { return };
+    let plan =
+        Plan { ours: fixture.member_flags(), ..Plan::new("archive", &[Implementation::Ours]) };
     let mut cluster = plan.flag("--max-learners=2").flag("--bcrypt-cost=4").start().unwrap();
-    let at = &cluster.nodes[0].endpoint();
-    site.until_archived(1);
-    let state = |at: &str| {
-        let sorted = |line| ctl(at, line).lines().map(str::to_owned).collect::<BTreeSet<_>>();
-        (hash(at), sorted("lease list"), sorted("user list"))
+    let endpoint = &cluster.nodes[0].endpoint();
+    fixture.wait_until_archived(1);
+
+    let read_state = |endpoint: &str| {
+        (
+            fetch_kv_hash(endpoint),
+            read_output_lines(endpoint, "lease list"),
+            read_output_lines(endpoint, "user list"),
+        )
     };
-    let mut states = Vec::new();
-    for n in 0..gate_or_soak(6, 100) {
-        let lease = grant(at);
-        ctl(at, &format!("put key{} value{n} --lease={lease}", n % 7));
-        states.push((revision(at), state(at)));
-        match n % 5 {
-            0 | 2 if n < 5 => {
+
+    let mut expected_states = Vec::new();
+    for round in 0..gate_or_soak(6, 100) {
+        let lease = grant_lease(endpoint);
+        run_etcdctl(endpoint, &format!("put key{} value{round} --lease={lease}", round % 7));
+        expected_states.push((current_revision(endpoint), read_state(endpoint)));
+        match round % 5 {
+            0 | 2 if round < 5 => {
                 let learner = cluster.new_node(Implementation::Ours);
-                cluster.eventually("a learner is added", |it| it.add(0, learner, true).ok());
+                cluster
+                    .eventually("a learner is added", |cluster| cluster.add(0, learner, true).ok());
                 cluster.join(learner, &(0..learner).collect::<Vec<_>>());
             }
             1 => {
                 let alarm = r#"{"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": 1}"#;
-                post(at, "/v3/maintenance/alarm", alarm);
-                assert!(try_ctl(at, "put refused value").unwrap_err().contains("space exceeded"));
-                ctl(at, &format!("lease revoke {lease}"));
-                ctl(at, "alarm disarm");
+                post_json(endpoint, "/v3/maintenance/alarm", alarm);
+                assert!(
+                    try_etcdctl(endpoint, "put refused value")
+                        .unwrap_err()
+                        .contains("space exceeded")
+                );
+                run_etcdctl(endpoint, &format!("lease revoke {lease}"));
+                run_etcdctl(endpoint, "alarm disarm");
             }
-            3 => drop(ctl(at, &format!("user add user{n}:password"))),
-            4 => drop(ctl(at, &format!("compact --physical {}", revision(at)))),
-            _ => drop(ctl(at, &format!("del key{}", n % 3))),
+            3 => {
+                run_etcdctl(endpoint, &format!("user add user{round}:password"));
+            }
+            4 => {
+                run_etcdctl(
+                    endpoint,
+                    &format!("compact --physical {}", current_revision(endpoint)),
+                );
+            }
+            _ => {
+                run_etcdctl(endpoint, &format!("del key{}", round % 3));
+            }
         }
     }
-    site.until_archived(revision(at));
-    for (revision, expected) in states {
-        site.archive(&format!("export --to-revision={revision} --bump-revision=0 {revision}.db"))
+
+    fixture.wait_until_archived(current_revision(endpoint));
+    for (revision, expected) in expected_states {
+        fixture
+            .run_archive(&format!(
+                "export --to-revision={revision} --bump-revision=0 {revision}.db"
+            ))
             .unwrap();
-        let start = Start::new(Kind::Ours, &site.path("restored"));
-        let line = format!("snapshot restore {revision}.db {}", restore_flags(&start));
-        run(Command::new(&etcdutl).current_dir(site.directory.path()), &line).unwrap();
-        assert_eq!(state(&start.run().unwrap().endpoint()), expected, "revision {revision}");
-        fs::remove_dir_all(&start.data_dir).unwrap();
+        let spec = Start::new(Kind::Ours, &fixture.path("restored"));
+        let command_line = format!("snapshot restore {revision}.db {}", restore_flags(&spec));
+        run_command(Command::new(&etcdutl).current_dir(fixture.directory.path()), &command_line)
+            .unwrap();
+        assert_eq!(read_state(&spec.run().unwrap().endpoint()), expected, "revision {revision}");
+        fs::remove_dir_all(&spec.data_dir).unwrap();
     }
 }
 
 #[test]
-fn a_learner_archives_a_cluster_of_go_whose_tools_restore_it() {
-    let (site, Some(etcdutl)) = (Site::new(), real_program(RealProgram::Etcdutl)) else { return };
-    let Some(mut cluster) = start(&site, &[Implementation::Go; 3]) else { return };
-    let at = &cluster.nodes[0].endpoint();
-    ctl(at, "put before value");
+fn learner_archives_upstream_cluster_and_upstream_restores_export() {
+    let fixture = ArchiveFixture::new();
+    let Some(etcdutl) = real_program(RealProgram::Etcdutl) else { return };
+    let Some(mut cluster) = start_cluster(&fixture, &[Implementation::Go; 3]) else { return };
+    let endpoint = &cluster.nodes[0].endpoint();
+    run_etcdctl(endpoint, "put before value");
+
     cluster.wait_for_cluster_version();
     let learner = cluster.new_node(Implementation::Ours);
     cluster.eventually("a learner is added", |cluster| cluster.add(0, learner, true).ok());
     cluster.join(learner, &[0, 1, 2]);
-    site.until_archived(2);
-    for line in ["put key one", "lease grant 3600", "compact --physical 3", "put key two"] {
-        ctl(at, line);
+    fixture.wait_until_archived(2);
+
+    for command_line in ["put key one", "lease grant 3600", "compact --physical 3", "put key two"] {
+        run_etcdctl(endpoint, command_line);
     }
-    site.until_archived(4);
-    ctl(at, "del key");
+    fixture.wait_until_archived(4);
+
+    // Undo works against upstream members.
+    run_etcdctl(endpoint, "del key");
     assert!(
-        ctl(at, &site.line("undo --to-revision=4 --prefix=key --apply")).contains("put back 1,")
+        run_etcdctl(endpoint, &fixture.archive_args("undo --to-revision=4 --prefix=key --apply"))
+            .contains("put back 1,")
     );
-    assert_eq!(ctl(at, "get key"), "key\ntwo\n");
-    site.until_archived(6);
+    assert_eq!(run_etcdctl(endpoint, "get key"), "key\ntwo\n");
+    fixture.wait_until_archived(6);
+
+    // Upstream restores an export with and without a revision bump.
     for (name, flag) in [("same", "--bump-revision=0"), ("raised", "--timeline=1")] {
-        site.archive(&format!("export --latest {name}.db {flag}")).unwrap();
-        let start = Start::new(Kind::Real, &site.path(name));
-        let line = format!("snapshot restore {name}.db {}", restore_flags(&start));
-        run(Command::new(&etcdutl).current_dir(site.directory.path()), &line).unwrap();
-        let restored = start.run().unwrap();
-        for line in ["get  --prefix", "lease list"] {
-            assert_eq!(ctl(&restored.endpoint(), line), ctl(at, line));
+        fixture.run_archive(&format!("export --latest {name}.db {flag}")).unwrap();
+        let spec = Start::new(Kind::Real, &fixture.path(name));
+        let command_line = format!("snapshot restore {name}.db {}", restore_flags(&spec));
+        run_command(Command::new(&etcdutl).current_dir(fixture.directory.path()), &command_line)
+            .unwrap();
+        let restored_member = spec.run().unwrap();
+        for command_line in ["get  --prefix", "lease list"] {
+            assert_eq!(
+                run_etcdctl(&restored_member.endpoint(), command_line),
+                run_etcdctl(endpoint, command_line)
+            );
         }
-        assert!(if name == "same" {
-            hash(&restored.endpoint()) == hash(at)
+        if name == "same" {
+            assert_eq!(fetch_kv_hash(&restored_member.endpoint()), fetch_kv_hash(endpoint));
         } else {
-            revision(&restored.endpoint()) > 1 << 30
-        });
+            assert!(current_revision(&restored_member.endpoint()) > 1 << 30);
+        }
     }
 }
 
 #[test]
-fn members_without_the_key_begin_no_plain_timeline() {
-    let site = Site::encrypted();
-    let mut cluster = start(&site, &[Implementation::Ours; 3]).unwrap();
-    site.until_archived(1);
+fn member_without_archive_keys_does_not_start_unencrypted_timeline() {
+    let fixture = ArchiveFixture::encrypted();
+    let mut cluster = start_cluster(&fixture, &[Implementation::Ours; 3]).unwrap();
+    fixture.wait_until_archived(1);
+
     cluster.nodes[0].kill();
-    let mut keyless = cluster.nodes[0].command(&[]).unwrap();
-    let keyless = mainstay_interop::InteractiveProcess::start(keyless.arg("--archive-keys="));
-    while !keyless.error().contains("failed to write the archive") {}
-    assert_eq!(site.timelines().len(), 1);
+    let mut command = cluster.nodes[0].command(&[]).unwrap();
+    let keyless_member = InteractiveProcess::start(command.arg("--archive-keys="));
+    wait_until_logged(&keyless_member, "failed to write the archive");
+    assert_eq!(fixture.list_timelines().len(), 1);
 }

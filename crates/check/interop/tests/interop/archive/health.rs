@@ -1,4 +1,4 @@
-//! `archive status`, `doctor` and the alert rules agree about a backup.
+//! Tests that `archive status`, `doctor` and the alert rules agree on an archive's health.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,133 +8,161 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// Checks that exactly the `expected` alert fires if the ages in these metrics persist. A second
 /// member, which does not write the archive, reports a current restorable time.
-fn assert_alert(site: &Site, metrics: &str, expected: Option<&str>) {
+fn assert_alert(fixture: &ArchiveFixture, metrics: &str, expected: Option<&str>) {
     let Some(promtool) = std::env::var_os("MAINSTAY_PROMTOOL") else {
-        return mainstay_testing::missing("promtool", "eval \"$(.ci/peers DIR)\"");
+        mainstay_testing::missing("promtool", "eval \"$(.ci/peers DIR)\"");
+        return;
     };
-    let value = |name| metric(metrics, name).expect(name);
-    let now = value(RESTORABLE) + value("mainstay_archive_lag_seconds");
+
+    let metric_value = |name| parse_metric(metrics, name).expect(name);
+    let now_secs =
+        metric_value(RESTORABLE_TIME_METRIC) + metric_value("mainstay_archive_lag_seconds");
     // promtool's clock starts at 0, so the samples start on its fifth day.
     let skipped_steps = 100;
-    let start = f64::from(skipped_steps * 3600);
-    let series = |name: &str, instance: &str, value: f64| {
+    let first_sample_secs = f64::from(skipped_steps * 3600);
+    let build_series = |name: &str, instance: &str, value: f64| {
         let values = if name.ends_with("_timestamp_seconds") && value > 0.0 {
-            format!("_x{skipped_steps} {:.0}+3600x3", value - now + start)
+            format!("_x{skipped_steps} {:.0}+3600x3", value - now_secs + first_sample_secs)
         } else {
             format!("_x{skipped_steps} {value}x3")
         };
         let series = format!("{name}{{job='etcd',instance='{instance}'}}");
         serde_json::json!({ "series": series, "values": values })
     };
-    let names = metrics.lines().filter(|line| line.starts_with("mainstay_archive_"));
-    let names = names.filter_map(|line| line.split(' ').next());
-    let mut input: Vec<Value> = names.map(|name| series(name, "writer", value(name))).collect();
-    input.push(series(RESTORABLE, "other", now));
 
-    let samples = expected
+    let mut input_series: Vec<Value> = metrics
+        .lines()
+        .filter(|line| line.starts_with("mainstay_archive_"))
+        .filter_map(|line| line.split(' ').next())
+        .map(|name| build_series(name, "writer", metric_value(name)))
+        .collect();
+    input_series.push(build_series(RESTORABLE_TIME_METRIC, "other", now_secs));
+
+    let expected_samples = expected
         .map(|name| serde_json::json!({ "labels": format!("{{alertname='{name}'}}"), "value": 1 }));
-    let test = serde_json::json!({
+    let rule_test = serde_json::json!({
         "rule_files": [concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/archive-alerts.yaml")],
         "evaluation_interval": "1h",
         "tests": [{
             "interval": "1h",
-            "input_series": input,
+            "input_series": input_series,
             "promql_expr_test": [{
                 "expr": "count by (alertname) (ALERTS{alertstate='firing'})",
                 "eval_time": format!("{}h", skipped_steps + 2),
-                "exp_samples": Vec::from_iter(samples),
+                "exp_samples": Vec::from_iter(expected_samples),
             }],
         }],
     });
-    fs::write(site.path("alerts.yaml"), test.to_string()).expect("a file");
-    run(Command::new(promtool).current_dir(site.directory.path()), "test rules alerts.yaml")
-        .expect("the expected alerts");
+
+    fs::write(fixture.path("alerts.yaml"), rule_test.to_string()).expect("the file is accessible");
+    run_command(
+        Command::new(promtool).current_dir(fixture.directory.path()),
+        "test rules alerts.yaml",
+    )
+    .expect("the expected alerts");
 }
 
-fn doctor_finding(member: &Member) -> Option<String> {
+/// Runs `etcdctl doctor`, and returns its finding about the archive, if any.
+fn diagnose_archive(member: &Member) -> Option<String> {
     let mut doctor = patient::etcdctl(our_program("etcdctl"));
     doctor.args(["doctor", "-w", "json", "--endpoints", &member.endpoint()]);
-    let output = json(&String::from_utf8_lossy(&doctor.output().expect("etcdctl runs").stdout));
+    let output =
+        parse_json(&String::from_utf8_lossy(&doctor.output().expect("etcdctl runs").stdout));
     let mut findings = output["findings"].as_array().expect("findings").iter();
     findings.find(|finding| finding["rule"] == "archive").map(Value::to_string)
 }
 
-/// Expects either no problem, or an alert and words of both commands' messages.
-fn assert_verdict(site: &Site, member: &Member, expected: Option<(&str, &str)>) {
+/// Checks `archive status`, `doctor` and the alerts. `expected` is `None` for a healthy
+/// archive, or else the alert's name and a message that both commands must print.
+fn assert_archive_health(
+    fixture: &ArchiveFixture,
+    member: &Member,
+    expected: Option<(&str, &str)>,
+) {
     let metrics = member.http_get("/metrics").expect("metrics");
-    for problem in [site.archive("status").err(), doctor_finding(member)] {
+    for problem in [fixture.run_archive("status").err(), diagnose_archive(member)] {
         match expected {
-            Some((_, words)) => assert!(format!("{problem:?}").contains(words), "{problem:?}"),
+            Some((_, message)) => assert!(format!("{problem:?}").contains(message), "{problem:?}"),
             None => assert_eq!(problem, None),
         }
     }
-    assert_alert(site, &metrics, expected.map(|(alert, _)| alert));
+    assert_alert(fixture, &metrics, expected.map(|(alert, _)| alert));
 }
 
-/// Returns an archive whose member has stopped, and its only base. A member examines the archive
-/// when it starts, which saves the tests from waiting for its next round.
-fn stopped_site() -> (Site, Start, PathBuf) {
-    let site = Site::new();
-    let start = site.start("m");
-    let member = start.run().expect("a member");
-    until_restorable(&member);
+/// Runs a member until the archive is restorable, and returns the member's settings and the
+/// path of the only base. The member is stopped, because a restart makes it examine the
+/// archive without waiting for the next periodic check.
+fn create_archive(fixture: &ArchiveFixture) -> (Start, PathBuf) {
+    let spec = fixture.member_spec("m");
+    let member = spec.run().expect("the member starts");
+    wait_until_restorable(&member);
     member.stop();
-    let base = files(&site.path("store/00000001/base")).remove(0);
-    (site, start, base)
+    let base_path = list_files(&fixture.path("store/00000001/base")).remove(0);
+    (spec, base_path)
 }
 
-fn until_event(member: &Member, words: &str) {
-    until(words, || {
-        let events = ctl(&member.endpoint(), "events");
+fn wait_for_archive_event(member: &Member, message: &str) {
+    until(message, || {
+        let events = run_etcdctl(&member.endpoint(), "events");
         events.lines().any(|line| {
-            line.split_whitespace().take(4).any(|word| word == "archive") && line.contains(words)
+            line.split_whitespace().take(4).any(|word| word == "archive") && line.contains(message)
         })
     });
 }
 
 #[test]
-fn damaged_base_fails_status_doctor_and_alert() {
-    let (site, start, base) = stopped_site();
-    let mut bytes = fs::read(&base).unwrap();
+fn damaged_archive_base_is_reported_by_status_doctor_and_alert() {
+    let fixture = ArchiveFixture::new();
+    let (spec, base_path) = create_archive(&fixture);
+    let mut bytes = fs::read(&base_path).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
-    fs::write(&base, bytes).unwrap();
+    fs::write(&base_path, bytes).unwrap();
 
-    assert!(site.archive("status").unwrap_err().contains("00000001/base/"));
-    assert_eq!(site.timelines()[0]["restorableUntil"], Value::Null);
+    assert!(fixture.run_archive("status").unwrap_err().contains("00000001/base/"));
+    assert_eq!(fixture.list_timelines()[0]["restorableUntil"], Value::Null);
 
-    let member = start.run().unwrap();
-    until_event(&member, "damaged object");
-    until("no restorable time", || metric_of(&member, RESTORABLE) == 0.0);
-    assert_verdict(&site, &member, Some(("EtcdArchiveBehind", "not known to be restorable")));
+    let member = spec.run().unwrap();
+    wait_for_archive_event(&member, "damaged object");
+    until("no restorable time", || scrape_metric(&member, RESTORABLE_TIME_METRIC) == 0.0);
+    assert_archive_health(
+        &fixture,
+        &member,
+        Some(("EtcdArchiveBehind", "not known to be restorable")),
+    );
 }
 
 #[test]
-fn status_doctor_and_alerts_share_age_limits() {
-    let (site, start, base) = stopped_site();
-    // New bases cannot be staged.
-    fs::create_dir_all(site.path("m/member/mainstay/base/blocked")).unwrap();
-    let results = site.path("store/00000001/verified");
-    let overdue = Some(("EtcdArchiveNotVerified", "overdue"));
+fn archive_status_doctor_and_alerts_use_same_age_limits() {
+    let fixture = ArchiveFixture::new();
+    let (spec, base_path) = create_archive(&fixture);
+    // A directory at the staging path prevents the member from writing a new base.
+    fs::create_dir_all(fixture.path("m/member/mainstay/base/blocked")).unwrap();
+    let verified_dir = fixture.path("store/00000001/verified");
+    let overdue_alert = Some(("EtcdArchiveNotVerified", "overdue"));
 
-    for (base_hours, verified_hours, expected) in [
+    for (base_age_hours, verification_age_hours, expected) in [
         (23, None, None),
-        (25, None, overdue),
-        (47, Some(73), overdue),
+        (25, None, overdue_alert),
+        (47, Some(73), overdue_alert),
         (47, Some(71), None),
         (49, Some(1), Some(("EtcdArchiveBaseOld", "no new base"))),
     ] {
-        fs::File::open(&base).unwrap().set_modified(SystemTime::now() - base_hours * HOUR).unwrap();
-        if let Some(hours) = verified_hours {
-            let time = (UNIX_EPOCH.elapsed().unwrap() - HOUR * hours).as_millis();
-            fs::create_dir_all(&results).unwrap();
-            fs::write(results.join(format!("{time:020}-{:020}-{:020}", 1, 1)), "").unwrap();
+        fs::File::open(&base_path)
+            .unwrap()
+            .set_modified(SystemTime::now() - base_age_hours * HOUR)
+            .unwrap();
+        if let Some(hours) = verification_age_hours {
+            let timestamp_ms = (UNIX_EPOCH.elapsed().unwrap() - HOUR * hours).as_millis();
+            fs::create_dir_all(&verified_dir).unwrap();
+            fs::write(verified_dir.join(format!("{timestamp_ms:020}-{:020}-{:020}", 1, 1)), "")
+                .unwrap();
         }
 
-        let member = start.run().unwrap();
-        until_restorable(&member);
-        assert_verdict(&site, &member, expected);
-        if base_hours > 24 {
-            until_event(&member, "failed to write a base");
+        let member = spec.run().unwrap();
+        wait_until_restorable(&member);
+        assert_archive_health(&fixture, &member, expected);
+        if base_age_hours > 24 {
+            wait_for_archive_event(&member, "failed to write a base");
         }
         member.stop();
     }

@@ -1,95 +1,116 @@
-//! Two histories with the same cluster id and the same indexes at one URL.
+//! Tests of diverging histories that share a cluster id, Raft indexes and an archive URL.
 
 use mainstay_interop::cluster::{Cluster, Implementation, Plan};
 use mainstay_testing::is_soak;
 
 use super::*;
 
-/// Waits until this is the newest value of `key` in a timeline.
-fn until_value(site: &Site, timeline: u32, wanted: &str) {
-    until(&format!("{wanted} in timeline {timeline}"), || {
-        let newest = site.archive(&format!("get key --latest --timeline={timeline}"));
-        newest.is_ok_and(|text| text == format!("key\n{wanted}\n"))
+/// Waits until the key named "key" has the value `expected` at the end of a timeline.
+fn wait_for_archived_value(fixture: &ArchiveFixture, timeline: u32, expected: &str) {
+    until(&format!("{expected} in timeline {timeline}"), || {
+        let result = fixture.run_archive(&format!("get key --latest --timeline={timeline}"));
+        result.is_ok_and(|output| output == format!("key\n{expected}\n"))
     });
 }
 
-/// Returns the keys that were ever changed in a timeline.
-fn changed_keys(site: &Site, timeline: u32) -> String {
-    site.archive(&format!("changes --timeline={timeline}")).expect("changes")
+/// Returns the output of `archive changes`, which names every key changed in a timeline.
+fn list_changes(fixture: &ArchiveFixture, timeline: u32) -> String {
+    fixture.run_archive(&format!("changes --timeline={timeline}")).expect("changes")
 }
 
 #[test]
-fn a_running_copy_of_a_directory_gets_a_timeline_of_its_own() {
-    let site = Site::new();
-    let start = site.start("m");
-    let member = start.run().unwrap();
-    ctl(&member.endpoint(), "put key shared");
+fn member_started_from_copied_data_dir_gets_separate_archive_timeline() {
+    let fixture = ArchiveFixture::new();
+    let spec = fixture.member_spec("m");
+    let member = spec.run().unwrap();
+    run_etcdctl(&member.endpoint(), "put key shared");
     member.stop();
-    run(Command::new("cp").current_dir(site.directory.path()), "-a m copy").unwrap();
-    let objects = files(&site.path("store"));
-    let member = start.run().unwrap();
-    ctl(&member.endpoint(), "put key first");
-    until_value(&site, 1, "first");
-    let copy = site.start("copy").run().unwrap();
-    ctl(&copy.endpoint(), "put key second");
-    let both = [(&member, "original"), (&copy, "copied")];
-    for n in 0..5 {
-        for (member, name) in both {
-            ctl(&member.endpoint(), &format!("put {name} {n}"));
-            ctl(&member.endpoint(), &format!("put key {name}{n}"));
+    run_command(Command::new("cp").current_dir(fixture.directory.path()), "-a m copy").unwrap();
+    let original_objects = list_files(&fixture.path("store"));
+
+    let member = spec.run().unwrap();
+    run_etcdctl(&member.endpoint(), "put key first");
+    wait_for_archived_value(&fixture, 1, "first");
+    let copied_member = fixture.member_spec("copy").run().unwrap();
+    run_etcdctl(&copied_member.endpoint(), "put key second");
+
+    let members = [(&member, "original"), (&copied_member, "copied")];
+    for round in 0..5 {
+        for (member, name) in members {
+            run_etcdctl(&member.endpoint(), &format!("put {name} {round}"));
+            run_etcdctl(&member.endpoint(), &format!("put key {name}{round}"));
         }
-        until_value(&site, 1, &format!("original{n}"));
-        until_value(&site, 2, &format!("copied{n}"));
+        wait_for_archived_value(&fixture, 1, &format!("original{round}"));
+        wait_for_archived_value(&fixture, 2, &format!("copied{round}"));
     }
-    for (timeline, (member, _)) in (1..).zip(both) {
-        site.archive(&format!(
-            "export --latest --bump-revision=0 --timeline={timeline} {timeline}.db"
-        ))
-        .unwrap();
-        let exported = json(&site.utl(&format!("hashkv {timeline}.db -w json")).unwrap());
-        assert_eq!(exported["hash"], hash(&member.endpoint()));
+
+    for (timeline, (member, _)) in (1..).zip(members) {
+        fixture
+            .run_archive(&format!(
+                "export --latest --bump-revision=0 --timeline={timeline} {timeline}.db"
+            ))
+            .unwrap();
+        let export_hashkv =
+            parse_json(&fixture.run_etcdutl(&format!("hashkv {timeline}.db -w json")).unwrap());
+        assert_eq!(export_hashkv["hash"], fetch_kv_hash(&member.endpoint()));
     }
-    assert!(site.archive("export --latest any.db").unwrap_err().contains("--timeline"));
-    // A member looks at other timelines once a minute, and needs two looks.
-    let begun = std::time::Instant::now();
-    while is_soak() && both.iter().any(|it| metric_of(it.0, "mainstay_archive_conflict") == 0.0) {
-        assert!(begun.elapsed() < Duration::from_secs(300), "no conflict is reported");
+    assert!(fixture.run_archive("export --latest any.db").unwrap_err().contains("--timeline"));
+
+    // A member checks other timelines once a minute, and reports a conflict after two checks.
+    let start_time = std::time::Instant::now();
+    while is_soak()
+        && members
+            .iter()
+            .any(|(member, _)| scrape_metric(member, "mainstay_archive_conflict") == 0.0)
+    {
+        assert!(start_time.elapsed() < Duration::from_secs(300), "no conflict is reported");
         std::thread::sleep(Duration::from_secs(1));
     }
-    assert_eq!(site.timelines().len(), 2);
-    assert!(objects.iter().all(|object| object.exists()));
+
+    assert_eq!(fixture.list_timelines().len(), 2);
+    assert!(original_objects.iter().all(|object| object.exists()));
 }
 
 #[test]
-fn a_late_follower_that_is_forced_to_a_new_cluster_begins_another_timeline() {
-    let site = Site::new();
+fn force_new_cluster_on_lagging_follower_starts_new_archive_timeline() {
+    let fixture = ArchiveFixture::new();
     let plan =
-        Plan { ours: site.member_flags(), ..Plan::new("archive", &[Implementation::Ours; 3]) };
+        Plan { ours: fixture.member_flags(), ..Plan::new("archive", &[Implementation::Ours; 3]) };
     let mut cluster = plan.start().unwrap();
-    let write = |cluster: &mut Cluster, n: usize, line: &str| {
-        cluster.eventually(line, |cluster| try_ctl(&cluster.nodes[n].endpoint(), line).ok());
+    let run_until_ok = |cluster: &mut Cluster, node_index: usize, command_line: &str| {
+        cluster.eventually(command_line, |cluster| {
+            try_etcdctl(&cluster.nodes[node_index].endpoint(), command_line).ok()
+        });
     };
-    write(&mut cluster, 2, "put key shared");
-    until_value(&site, 1, "shared");
+
+    run_until_ok(&mut cluster, 2, "put key shared");
+    wait_for_archived_value(&fixture, 1, "shared");
     cluster.stop(2);
-    write(&mut cluster, 0, "put missed value");
-    write(&mut cluster, 0, "put key first");
-    until_value(&site, 1, "first");
-    cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
-    let objects = files(&site.path("store/00000001/base"));
-    cluster.spawn(2, &["--force-new-cluster".to_owned()]);
-    // Its log gets longer than that of the old cluster.
-    for n in 0..10 {
-        write(&mut cluster, 2, &format!("put forced {n}"));
+    run_until_ok(&mut cluster, 0, "put missed value");
+    run_until_ok(&mut cluster, 0, "put key first");
+    wait_for_archived_value(&fixture, 1, "first");
+    for node in &mut cluster.nodes[..2] {
+        node.kill();
     }
-    write(&mut cluster, 2, "put key second");
-    until_value(&site, 2, "second");
-    until_value(&site, 1, "first");
-    assert!(!changed_keys(&site, 1).contains("forced"));
+    let original_objects = list_files(&fixture.path("store/00000001/base"));
+
+    cluster.spawn(2, &["--force-new-cluster".to_owned()]);
+    // Make the new cluster's log longer than the old cluster's log.
+    for n in 0..10 {
+        run_until_ok(&mut cluster, 2, &format!("put forced {n}"));
+    }
+    run_until_ok(&mut cluster, 2, "put key second");
+    wait_for_archived_value(&fixture, 2, "second");
+
+    wait_for_archived_value(&fixture, 1, "first");
+    assert!(!list_changes(&fixture, 1).contains("forced"));
     assert!(
-        !site.archive("get missed --latest --timeline=2").unwrap_or_default().contains("value")
+        !fixture
+            .run_archive("get missed --latest --timeline=2")
+            .unwrap_or_default()
+            .contains("value")
     );
-    let at = &cluster.nodes[2].endpoint();
-    assert_eq!(site.hash_at(revision(at)), hash(at));
-    assert!(objects.iter().all(|object| object.exists()));
+    let endpoint = &cluster.nodes[2].endpoint();
+    assert_eq!(fixture.export_kv_hash(current_revision(endpoint)), fetch_kv_hash(endpoint));
+    assert!(original_objects.iter().all(|object| object.exists()));
 }

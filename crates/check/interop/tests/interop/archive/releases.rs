@@ -1,4 +1,4 @@
-//! Every build opens the files of every release (docs/stability.md).
+//! Tests that this build can open the files written by every release (docs/stability.md).
 //!
 //! `testdata/releases/VERSION.tar.gz` was written by that release, and never changes.
 
@@ -10,70 +10,86 @@ use std::time::{Duration, SystemTime};
 use mainstay_interop::{Kind, Member, Start};
 use mainstay_testing::until;
 
-use super::{Site, ctl, files, grant, json, restore_flags, revision, run};
+use super::{
+    ArchiveFixture, current_revision, grant_lease, list_files, parse_json, restore_flags,
+    run_command, run_etcdctl,
+};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// A user who is not root logs in, so that the stored hash of a password is checked too.
-const READER: &str = "--user=reader:secret";
-const ROOT: &str = "--user=root:secret";
+/// Credentials of a non-root user. Logging in also verifies the stored password hash.
+const READER_CREDENTIALS: &str = "--user=reader:secret";
+const ROOT_CREDENTIALS: &str = "--user=root:secret";
 
-fn stored() -> PathBuf {
+fn releases_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/releases")
 }
 
 #[test]
-fn the_files_of_every_release_open() {
-    let releases = files(&stored());
+fn data_files_of_every_release_can_be_opened() {
+    let releases = list_files(&releases_dir());
     assert!(
-        releases.contains(&stored().join(format!("{VERSION}.tar.gz"))),
+        releases.contains(&releases_dir().join(format!("{VERSION}.tar.gz"))),
         "release {VERSION} has no files yet: see \"A release\" in CONTRIBUTING.md"
     );
-    releases.iter().for_each(|release| check(release));
+
+    for release in &releases {
+        assert_release_files_open(release);
+    }
 }
 
-/// With `UPDATE=1`, stores the files unless this version has some already.
+/// With `UPDATE=1`, also saves the files as test data, unless this version already has some.
 #[test]
 #[ignore = "soak: waits for the archive to merge log objects"]
-fn the_files_of_this_build_open() {
-    let plain = Site::new();
-    let encrypted = Site::encrypted();
+fn data_files_of_current_build_can_be_opened() {
+    let plain_fixture = ArchiveFixture::new();
+    let encrypted_fixture = ArchiveFixture::encrypted();
     std::thread::scope(|scope| {
-        scope.spawn(|| write_files(&plain));
-        scope.spawn(|| write_files(&encrypted));
+        scope.spawn(|| write_release_files(&plain_fixture));
+        scope.spawn(|| write_release_files(&encrypted_fixture));
     });
-    let all = Site::new();
-    for (site, name) in [(&plain, "plain"), (&encrypted, "encrypted")] {
-        run(Command::new("cp").arg(site.path(".")).arg(all.path(name)), "-a --sparse=always")
-            .expect("a copy");
+
+    let staging_area = ArchiveFixture::new();
+    for (fixture, name) in [(&plain_fixture, "plain"), (&encrypted_fixture, "encrypted")] {
+        run_command(
+            Command::new("cp").arg(fixture.path(".")).arg(staging_area.path(name)),
+            "-a --sparse=always",
+        )
+        .expect("the copy succeeds");
     }
     let mut tar = Command::new("tar");
-    let create = "--sparse --owner=0 --group=0 --numeric-owner --exclude=*.log \
+    let tar_args = "--sparse --owner=0 --group=0 --numeric-owner --exclude=*.log \
                   --exclude=*.tmp --exclude=reserve -czf files.tar.gz plain encrypted";
-    run(tar.current_dir(all.path(".")), create).expect("an archive");
-    check(&all.path("files.tar.gz"));
-    let to = stored().join(format!("{VERSION}.tar.gz"));
-    if std::env::var_os("UPDATE").is_some() && !to.exists() {
-        fs::create_dir_all(stored()).expect("a directory");
-        fs::copy(all.path("files.tar.gz"), to).expect("a copy");
+    run_command(tar.current_dir(staging_area.path(".")), tar_args).expect("the tarball is created");
+    assert_release_files_open(&staging_area.path("files.tar.gz"));
+
+    let release_path = releases_dir().join(format!("{VERSION}.tar.gz"));
+    if std::env::var_os("UPDATE").is_some() && !release_path.exists() {
+        fs::create_dir_all(releases_dir()).expect("the directory is accessible");
+        fs::copy(staging_area.path("files.tar.gz"), release_path).expect("the copy succeeds");
     }
 }
 
 /// Writes an archive, a snapshot, the data directory of a killed member, and the state that they
 /// all contain.
-fn write_files(site: &Site) {
-    let member = site.start("killed.etcd").flag("--snapshot-count=10").run().expect("ours");
-    let at = member.endpoint();
-    site.until_archived(1);
-    let lease = grant(&at);
-    let large = format!("put /shop/large {}", "0123456789".repeat(1_000));
-    for line in [
+fn write_release_files(fixture: &ArchiveFixture) {
+    let member = fixture
+        .member_spec("killed.etcd")
+        .flag("--snapshot-count=10")
+        .run()
+        .expect("the Mainstay binary exists");
+    let endpoint = member.endpoint();
+    fixture.wait_until_archived(1);
+
+    let lease = grant_lease(&endpoint);
+    let large_put = format!("put /shop/large {}", "0123456789".repeat(1_000));
+    for command_line in [
         "put /shop/stock 1",
         "put /shop/stock 2",
         "compaction 3",
         "put /shop/stock 3",
         "put /shop/deleted 4",
         "del /shop/deleted",
-        &large,
+        &large_put,
         &format!("put /shop/leased 5 --lease={lease}"),
         "user add root:secret",
         "user grant-role root root",
@@ -83,81 +99,118 @@ fn write_files(site: &Site) {
         "user grant-role reader readers",
         "auth enable",
     ] {
-        ctl(&at, line);
+        run_etcdctl(&endpoint, command_line);
     }
-    let until_all_archived = || {
-        let header = json(&ctl(&at, &format!("get a -w json {ROOT}")))["header"].take();
-        site.until_archived(header["revision"].as_i64().expect("a revision"));
-    };
-    until_all_archived();
-    // Log objects are merged when they are five minutes old.
-    for path in files(&site.path("store/00000001/log")) {
-        let earlier = SystemTime::now() - Duration::from_secs(360);
-        fs::File::open(path).and_then(|file| file.set_modified(earlier)).expect("a file");
-    }
-    let merged = site.path("store/00000001/merged");
-    until("a merged object", || !files(&merged).is_empty());
-    // The member deletes the originals an hour later. Then only the merged object has these entries.
-    let name = files(&merged)[0].file_name().expect("a name").to_string_lossy().into_owned();
-    let (_, last) = name.split_once('-').expect("FIRST-LAST");
-    let originals = files(&site.path("store/00000001/log")).into_iter();
-    let originals = originals.filter(|path| path.file_name().is_some_and(|name| name <= last));
-    originals.for_each(|path| fs::remove_file(path).expect("a file"));
 
-    ctl(&at, &format!("put /shop/stock 6 {ROOT}"));
-    until_all_archived();
-    let saved = site.path("snapshot.db");
-    ctl(&at, &format!("snapshot save {} {ROOT}{}", saved.display(), encryption_flag(site)));
-    fs::write(site.path("state.json"), format!("{:#}\n", state(&member))).expect("a file");
+    let wait_until_all_archived = || {
+        let header = parse_json(&run_etcdctl(
+            &endpoint,
+            &format!("get a -w json {ROOT_CREDENTIALS}"),
+        ))["header"]
+            .take();
+        fixture.wait_until_archived(header["revision"].as_i64().expect("a revision"));
+    };
+    wait_until_all_archived();
+
+    // Log objects are merged when they are five minutes old.
+    for path in list_files(&fixture.path("store/00000001/log")) {
+        let backdated_time = SystemTime::now() - Duration::from_secs(360);
+        fs::File::open(path)
+            .and_then(|file| file.set_modified(backdated_time))
+            .expect("the file is accessible");
+    }
+    let merged_dir = fixture.path("store/00000001/merged");
+    until("a merged object", || !list_files(&merged_dir).is_empty());
+
+    // The member would delete the originals an hour later. Delete them now, so that these
+    // entries can only be read from the merged object.
+    let name =
+        list_files(&merged_dir)[0].file_name().expect("a name").to_string_lossy().into_owned();
+    let (_, last_merged_index) = name.split_once('-').expect("FIRST-LAST");
+    for path in list_files(&fixture.path("store/00000001/log")) {
+        if path.file_name().is_some_and(|name| name <= last_merged_index) {
+            fs::remove_file(path).expect("the file is accessible");
+        }
+    }
+
+    run_etcdctl(&endpoint, &format!("put /shop/stock 6 {ROOT_CREDENTIALS}"));
+    wait_until_all_archived();
+    let snapshot_path = fixture.path("snapshot.db");
+    run_etcdctl(
+        &endpoint,
+        &format!(
+            "snapshot save {} {ROOT_CREDENTIALS}{}",
+            snapshot_path.display(),
+            encryption_flag(fixture)
+        ),
+    );
+    fs::write(fixture.path("state.json"), format!("{:#}\n", read_state(&member)))
+        .expect("the file is accessible");
     member.kill();
 }
 
-fn encryption_flag(site: &Site) -> String {
-    let keys = site.path("keys.yaml");
-    if keys.exists() {
-        format!(" --encryption-provider-config={}", keys.display())
+/// Returns the encryption flag with a leading space, or nothing if the fixture has no keys.
+fn encryption_flag(fixture: &ArchiveFixture) -> String {
+    let keys_path = fixture.path("keys.yaml");
+    if keys_path.exists() {
+        format!(" --encryption-provider-config={}", keys_path.display())
     } else {
         String::new()
     }
 }
 
 /// Returns keys, history, leases, users and roles.
-fn state(member: &Member) -> serde_json::Value {
-    let read = |line: &str, field: &str| {
-        let value = json(&ctl(&member.endpoint(), &format!("{line} -w json")))[field].take();
-        assert!(!value.is_null(), "{line} has no {field}");
+fn read_state(member: &Member) -> serde_json::Value {
+    let read_field = |command_line: &str, field: &str| {
+        let value =
+            parse_json(&run_etcdctl(&member.endpoint(), &format!("{command_line} -w json")))[field]
+                .take();
+        assert!(!value.is_null(), "{command_line} has no {field}");
         value
     };
     serde_json::json!({
-        "keys": read(&format!("get --prefix /shop/ {READER}"), "kvs"),
-        "history": read(&format!("get --prefix /shop/ --rev=5 {READER}"), "kvs"),
-        "leases": read(&format!("lease list {ROOT}"), "leases"),
-        "users": read(&format!("user list {ROOT}"), "users"),
-        "permissions": read(&format!("role get readers {ROOT}"), "perm"),
+        "keys": read_field(&format!("get --prefix /shop/ {READER_CREDENTIALS}"), "kvs"),
+        "history": read_field(&format!("get --prefix /shop/ --rev=5 {READER_CREDENTIALS}"), "kvs"),
+        "leases": read_field(&format!("lease list {ROOT_CREDENTIALS}"), "leases"),
+        "users": read_field(&format!("user list {ROOT_CREDENTIALS}"), "users"),
+        "permissions": read_field(&format!("role get readers {ROOT_CREDENTIALS}"), "perm"),
     })
 }
 
-fn check(release: &Path) {
-    for (name, site) in [("plain", Site::new()), ("encrypted", Site::encrypted())] {
+fn assert_release_files_open(release: &Path) {
+    for (name, fixture) in
+        [("plain", ArchiveFixture::new()), ("encrypted", ArchiveFixture::encrypted())]
+    {
         let mut tar = Command::new("tar");
-        tar.current_dir(site.path(".")).arg("-xzf").arg(release);
-        run(&mut tar, &format!("--no-same-owner --strip-components=1 {name}")).expect("files");
-        let expected = json(&fs::read_to_string(site.path("state.json")).expect("a file"));
-        let what = format!("{name} files of {}", release.display());
+        tar.current_dir(fixture.path(".")).arg("-xzf").arg(release);
+        run_command(&mut tar, &format!("--no-same-owner --strip-components=1 {name}"))
+            .expect("the tarball is extracted");
+        let expected = parse_json(
+            &fs::read_to_string(fixture.path("state.json")).expect("the file is accessible"),
+        );
+        let context = format!("{name} files of {}", release.display());
 
-        site.archive("export --latest --bump-revision=0 exported.db").expect(&what);
-        for (file, flag) in [("exported", String::new()), ("snapshot", encryption_flag(&site))] {
-            let start = Start::new(Kind::Ours, &site.path(&format!("{file}.etcd")));
-            let restore = format!("snapshot restore {file}.db {}{flag}", restore_flags(&start));
-            site.utl(&restore).expect(&what);
-            assert_eq!(state(&start.run().expect("ours")), expected, "{file}.db of the {what}");
+        fixture.run_archive("export --latest --bump-revision=0 exported.db").expect(&context);
+        for (file, flag) in [("exported", String::new()), ("snapshot", encryption_flag(&fixture))] {
+            let spec = Start::new(Kind::Ours, &fixture.path(&format!("{file}.etcd")));
+            let restore_args = format!("snapshot restore {file}.db {}{flag}", restore_flags(&spec));
+            fixture.run_etcdutl(&restore_args).expect(&context);
+            assert_eq!(
+                read_state(&spec.run().expect("the Mainstay binary exists")),
+                expected,
+                "{file}.db of the {context}"
+            );
         }
 
         // The member opens its data directory, and continues the same timeline.
-        let member = site.start("killed.etcd").run().expect("ours");
-        assert_eq!(state(&member), expected, "data directory of the {what}");
-        ctl(&member.endpoint(), &format!("auth disable {ROOT}"));
-        ctl(&member.endpoint(), "put /shop/stock 7");
-        assert_eq!(site.until_archived(revision(&member.endpoint())).len(), 1, "{what}");
+        let member = fixture.member_spec("killed.etcd").run().expect("the Mainstay binary exists");
+        assert_eq!(read_state(&member), expected, "data directory of the {context}");
+        run_etcdctl(&member.endpoint(), &format!("auth disable {ROOT_CREDENTIALS}"));
+        run_etcdctl(&member.endpoint(), "put /shop/stock 7");
+        assert_eq!(
+            fixture.wait_until_archived(current_revision(&member.endpoint())).len(),
+            1,
+            "{context}"
+        );
     }
 }

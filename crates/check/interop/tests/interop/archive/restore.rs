@@ -1,4 +1,5 @@
-//! Exports of a lone member's archive, and what an archive must not have.
+//! Tests of exporting and restoring a single member's archive, of store outages, and that
+//! archives contain no secrets.
 
 use mainstay_interop::secrets::Outputs;
 use mainstay_interop::{RealProgram, real_program};
@@ -7,150 +8,191 @@ use mainstay_testing::gate_or_soak;
 use super::*;
 
 #[test]
-fn any_revision_and_time_is_exported_as_the_member_had_it() {
-    let site = Site::encrypted();
-    let member = site.start("m").run().unwrap();
-    let at = &member.endpoint();
-    site.until_archived(1);
-    let mut states = Vec::new();
-    for n in 0..gate_or_soak(8, 100) {
-        let lease = grant(at);
-        ctl(at, &format!("put key{} value{n} --lease={lease}", n % 5));
-        states.push((revision(at), hash(at)));
-        match n % 4 {
-            0 => ctl(at, &format!("lease revoke {lease}")),
-            1 => ctl(at, &format!("compact --physical {}", revision(at))),
-            2 => ctl(at, &format!("user add user{n}:password")),
-            _ => ctl(at, &format!("del key{}", n % 3)),
+fn archive_export_matches_member_state_at_any_revision_or_time() {
+    let fixture = ArchiveFixture::encrypted();
+    let member = fixture.member_spec("m").run().unwrap();
+    let endpoint = &member.endpoint();
+    fixture.wait_until_archived(1);
+
+    let mut expected_hashes = Vec::new();
+    for round in 0..gate_or_soak(8, 100) {
+        let lease = grant_lease(endpoint);
+        run_etcdctl(endpoint, &format!("put key{} value{round} --lease={lease}", round % 5));
+        expected_hashes.push((current_revision(endpoint), fetch_kv_hash(endpoint)));
+        match round % 4 {
+            0 => run_etcdctl(endpoint, &format!("lease revoke {lease}")),
+            1 => {
+                run_etcdctl(endpoint, &format!("compact --physical {}", current_revision(endpoint)))
+            }
+            2 => run_etcdctl(endpoint, &format!("user add user{round}:password")),
+            _ => run_etcdctl(endpoint, &format!("del key{}", round % 3)),
         };
     }
-    site.until_archived(revision(at));
-    for (revision, hash) in states {
-        assert_eq!(site.hash_at(revision), hash, "revision {revision}");
+
+    fixture.wait_until_archived(current_revision(endpoint));
+    for (revision, hash) in expected_hashes {
+        assert_eq!(fixture.export_kv_hash(revision), hash, "revision {revision}");
     }
-    let changes = site.archive("changes --match=k*0").unwrap();
-    let [first, second, ..] = changes.lines().collect::<Vec<_>>()[..] else { panic!("{changes}") };
+
+    // A timestamp from `archive changes` selects the state right after that change.
+    let changes = fixture.run_archive("changes --match=k*0").unwrap();
+    let [first_change, second_change, ..] = changes.lines().collect::<Vec<_>>()[..] else {
+        panic!("{changes}")
+    };
     assert!(
-        first.ends_with(" 2  created  key0") && second.ends_with(" 3  deleted  key0"),
+        first_change.ends_with(" 2  created  key0") && second_change.ends_with(" 3  deleted  key0"),
         "{changes}"
     );
-    let time = first.split(' ').next().unwrap();
-    assert_eq!(site.archive(&format!("get key0 --to-time={time}")).unwrap(), "key0\nvalue0\n");
+    let time = first_change.split(' ').next().unwrap();
+    assert_eq!(
+        fixture.run_archive(&format!("get key0 --to-time={time}")).unwrap(),
+        "key0\nvalue0\n"
+    );
     assert!(
-        site.archive("export --to-time=2999-01-01T00:00:00Z late.db")
+        fixture
+            .run_archive("export --to-time=2999-01-01T00:00:00Z late.db")
             .unwrap_err()
             .contains("timeline 1 covers")
     );
 
-    assert_eq!(metric_of(&member, "mainstay_archive_verified_timestamp_seconds"), 0.0);
+    // A verification is recorded in the archive, where the member finds it.
+    assert_eq!(scrape_metric(&member, "mainstay_archive_verified_timestamp_seconds"), 0.0);
     assert!(
-        site.archive("verify").unwrap().contains(&format!("restores to revision {}", revision(at)))
+        fixture
+            .run_archive("verify")
+            .unwrap()
+            .contains(&format!("restores to revision {}", current_revision(endpoint)))
     );
-    assert!(site.timelines()[0]["verified"].is_string());
+    assert!(fixture.list_timelines()[0]["verified"].is_string());
     member.stop();
-    let member = site.start("m").run().unwrap();
-    until("the metric", || metric_of(&member, "mainstay_archive_verified_timestamp_seconds") > 0.0);
-    assert_eq!(site.timelines().len(), 1);
+    let member = fixture.member_spec("m").run().unwrap();
+    until("a verification timestamp", || {
+        scrape_metric(&member, "mainstay_archive_verified_timestamp_seconds") > 0.0
+    });
+    assert_eq!(fixture.list_timelines().len(), 1);
     assert!(
-        site.utl(&format!("archive status {}", site.url)).unwrap_err().contains("it is encrypted")
+        fixture
+            .run_etcdutl(&format!("archive status {}", fixture.url))
+            .unwrap_err()
+            .contains("it is encrypted")
     );
 }
 
 #[test]
-fn a_restored_export_has_leases_and_users_and_begins_another_timeline() {
-    let site = Site::new();
-    let first = site.start("first");
-    let lines = ["get  --prefix", "lease list", "user list", "alarm list"];
-    let member = first.run().unwrap();
-    let at = &member.endpoint();
-    site.until_archived(1);
-    ctl(at, "user add alice:password");
-    ctl(at, &format!("put key value --lease={}", grant(at)));
-    let before = lines.map(|line| ctl(at, line));
-    ctl(at, "put key later");
+fn restored_export_keeps_leases_and_users_and_starts_new_timeline() {
+    let fixture = ArchiveFixture::new();
+    let first_spec = fixture.member_spec("first");
+    let queries = ["get  --prefix", "lease list", "user list", "alarm list"];
+    let member = first_spec.run().unwrap();
+    let endpoint = &member.endpoint();
+    fixture.wait_until_archived(1);
+
+    run_etcdctl(endpoint, "user add alice:password");
+    run_etcdctl(endpoint, &format!("put key value --lease={}", grant_lease(endpoint)));
+    let expected_outputs = queries.map(|query| run_etcdctl(endpoint, query));
+    run_etcdctl(endpoint, "put key later");
     member.stop();
-    let mut highest = 3;
-    // The same URLs give the same cluster id, and the same indexes again.
-    for (name, timelines) in [("second", 2), ("third", 3)] {
-        site.archive(&format!("export --to-revision=2 {name}.db")).unwrap();
-        let start = Start { data_dir: site.path(name), ..first.clone() };
-        site.utl(&format!("snapshot restore {name}.db {}", restore_flags(&start))).unwrap();
-        let member = start.run().unwrap();
-        assert_eq!(lines.map(|line| ctl(at, line)), before);
-        assert!(revision(at) > highest);
-        ctl(at, &format!("put key {name}"));
-        highest = revision(at);
-        assert_eq!(site.until_archived(highest).len(), timelines);
+
+    let mut highest_revision = 3;
+    // Reusing the URLs gives each restored member the same cluster id and Raft indexes.
+    for (name, timeline_count) in [("second", 2), ("third", 3)] {
+        fixture.run_archive(&format!("export --to-revision=2 {name}.db")).unwrap();
+        let spec = Start { data_dir: fixture.path(name), ..first_spec.clone() };
+        fixture
+            .run_etcdutl(&format!("snapshot restore {name}.db {}", restore_flags(&spec)))
+            .unwrap();
+        let member = spec.run().unwrap();
+        assert_eq!(queries.map(|query| run_etcdctl(endpoint, query)), expected_outputs);
+        assert!(current_revision(endpoint) > highest_revision);
+        run_etcdctl(endpoint, &format!("put key {name}"));
+        highest_revision = current_revision(endpoint);
+        assert_eq!(fixture.wait_until_archived(highest_revision).len(), timeline_count);
         member.stop();
     }
-    assert_eq!(site.archive("get key --latest").unwrap(), "key\nthird\n");
-    assert_eq!(site.archive("get key --latest --timeline=1").unwrap(), "key\nlater\n");
-    assert!(site.archive("prune --timeline=2").unwrap().contains("Nothing was changed"));
-    assert_eq!(site.timelines().len(), 3);
-    assert!(site.archive("prune --timeline=3 --apply").unwrap_err().contains("pass --force"));
-    let base = &files(&site.path("store/00000003/base"))[0];
-    let intact = fs::read(base).unwrap();
-    fs::write(base, &intact[..intact.len() - 1]).unwrap();
-    assert!(site.archive("prune --timeline=2 --apply").unwrap_err().contains("last usable"));
-    fs::write(base, intact).unwrap();
-    site.archive("prune --timeline=2 --apply").unwrap();
-    assert_eq!(site.timelines().len(), 2);
+
+    assert_eq!(fixture.run_archive("get key --latest").unwrap(), "key\nthird\n");
+    assert_eq!(fixture.run_archive("get key --latest --timeline=1").unwrap(), "key\nlater\n");
+
+    // Pruning needs `--apply`, and protects the newest and the last usable timeline.
+    assert!(fixture.run_archive("prune --timeline=2").unwrap().contains("Nothing was changed"));
+    assert_eq!(fixture.list_timelines().len(), 3);
+    assert!(
+        fixture.run_archive("prune --timeline=3 --apply").unwrap_err().contains("pass --force")
+    );
+    let base_path = &list_files(&fixture.path("store/00000003/base"))[0];
+    let intact_base = fs::read(base_path).unwrap();
+    fs::write(base_path, &intact_base[..intact_base.len() - 1]).unwrap();
+    assert!(fixture.run_archive("prune --timeline=2 --apply").unwrap_err().contains("last usable"));
+    fs::write(base_path, intact_base).unwrap();
+    fixture.run_archive("prune --timeline=2 --apply").unwrap();
+    assert_eq!(fixture.list_timelines().len(), 2);
 }
 
 #[test]
-fn a_damaged_object_is_named_and_leaves_no_file() {
-    let site = Site::new();
-    let member = site.start("m").run().unwrap();
-    site.until_archived(1);
-    for n in 2..5 {
-        ctl(&member.endpoint(), "put key value");
-        site.until_archived(n);
+fn archive_export_reports_damaged_object_and_leaves_no_partial_file() {
+    let fixture = ArchiveFixture::new();
+    let member = fixture.member_spec("m").run().unwrap();
+    fixture.wait_until_archived(1);
+    for revision in 2..5 {
+        run_etcdctl(&member.endpoint(), "put key value");
+        fixture.wait_until_archived(revision);
     }
     member.stop();
-    let log = files(&site.path("store/00000001/log"));
+
+    let log_objects = list_files(&fixture.path("store/00000001/log"));
     let has_put = |path: &&PathBuf| {
-        zstd::decode_all(&fs::read(path).unwrap()[..]).unwrap().windows(5).any(|it| it == b"value")
+        zstd::decode_all(&fs::read(path).unwrap()[..])
+            .unwrap()
+            .windows(5)
+            .any(|window| window == b"value")
     };
-    let second = log.iter().filter(has_put).nth(1).unwrap();
-    let bomb = zstd::encode_all(&vec![0; 1 << 20][..], 1).unwrap().repeat(100_000);
-    for wrong in [fs::read(&log[0]).unwrap(), b"short".to_vec(), bomb] {
-        fs::write(second, wrong).unwrap();
-        let error = site.archive("export --latest out.db").unwrap_err();
-        assert!(error.contains(second.file_name().unwrap().to_str().unwrap()), "{error}");
+    let second_put_object = log_objects.iter().filter(has_put).nth(1).unwrap();
+
+    let zstd_bomb = zstd::encode_all(&vec![0; 1 << 20][..], 1).unwrap().repeat(100_000);
+    for damaged_content in [fs::read(&log_objects[0]).unwrap(), b"short".to_vec(), zstd_bomb] {
+        fs::write(second_put_object, damaged_content).unwrap();
+        let error = fixture.run_archive("export --latest out.db").unwrap_err();
+        assert!(
+            error.contains(second_put_object.file_name().unwrap().to_str().unwrap()),
+            "{error}"
+        );
         assert!(
             error.contains("can be restored up to") && error.contains("(revision 2)"),
             "{error}"
         );
-        assert!(
-            files(site.directory.path())
-                .iter()
-                .all(|file| file.parent() != Some(site.directory.path())
-                    || file.extension().unwrap() == "log")
-        );
+        // The member's log is the only file at the top level.
+        for file in list_files(fixture.directory.path()) {
+            if file.parent() == Some(fixture.directory.path()) {
+                assert_eq!(file.extension().unwrap(), "log");
+            }
+        }
     }
-    site.archive("export --to-revision=2 out.db").unwrap();
+
+    fixture.run_archive("export --to-revision=2 out.db").unwrap();
 }
 
 #[test]
-fn no_object_has_a_token_or_a_password() {
-    let site = Site::new();
-    let member = site.start("m").run().unwrap();
-    let at = &member.endpoint();
-    site.until_archived(1);
-    for line in ["user add root:canary-of-root", "user grant-role root root", "auth enable"] {
-        ctl(at, line);
+fn archive_objects_contain_no_tokens_or_passwords() {
+    let fixture = ArchiveFixture::new();
+    let member = fixture.member_spec("m").run().unwrap();
+    let endpoint = &member.endpoint();
+    fixture.wait_until_archived(1);
+    for command_line in ["user add root:canary-of-root", "user grant-role root root", "auth enable"]
+    {
+        run_etcdctl(endpoint, command_line);
     }
-    let login = br#"{"name": "root", "password": "canary-of-root"}"#;
-    let client = mainstay_testing::http::Client::tcp(at, mainstay_testing::TIMEOUT);
-    let token = json(
-        &client.request_once("POST", "/v3/auth/authenticate", &[], login).unwrap().text(),
-    )["token"]
-        .take();
-    ctl(at, "put key a-plain-value --user=root:canary-of-root");
-    site.until_archived(2);
+
+    let login_body = br#"{"name": "root", "password": "canary-of-root"}"#;
+    let client = mainstay_testing::http::Client::tcp(endpoint, mainstay_testing::TIMEOUT);
+    let response = client.request_once("POST", "/v3/auth/authenticate", &[], login_body).unwrap();
+    let token = parse_json(&response.text())["token"].take();
+
+    run_etcdctl(endpoint, "put key a-plain-value --user=root:canary-of-root");
+    fixture.wait_until_archived(2);
     member.stop();
+
     let mut objects = Outputs::default();
-    for file in files(&site.path("store/00000001")) {
+    for file in list_files(&fixture.path("store/00000001")) {
         objects.add(
             file.display().to_string(),
             zstd::decode_all(&fs::read(&file).unwrap()[..]).unwrap(),
@@ -159,114 +201,144 @@ fn no_object_has_a_token_or_a_password() {
     assert_eq!(objects.find("a-plain-value").len(), 1);
     assert_eq!(objects.find(token.as_str().unwrap().split('.').next().unwrap()), [""; 0]);
     assert_eq!(objects.find("canary-of-root"), [""; 0]);
-    assert_eq!(site.archive("get key --latest").unwrap(), "key\na-plain-value\n");
-    let url = "--archive-url=s3://me:canary-of-the-url@bucket";
-    let log = run(&mut site.start("refused").command().unwrap(), url).unwrap_err();
+    assert_eq!(fixture.run_archive("get key --latest").unwrap(), "key\na-plain-value\n");
+
+    // A password in the archive URL is rejected without being logged.
+    let url_flag = "--archive-url=s3://me:canary-of-the-url@bucket";
+    let log =
+        run_command(&mut fixture.member_spec("refused").command().unwrap(), url_flag).unwrap_err();
     assert!(log.contains("must not contain a user or a query") && !log.contains("canary"), "{log}");
 }
 
 #[test]
-fn a_member_serves_without_store_and_keys_and_then_catches_up() {
-    let site = Site::encrypted();
-    site.set_away(true);
-    fs::remove_file(site.path("keys.yaml")).unwrap();
-    let member = site.start("m").run().unwrap();
-    let fails = || {
-        ctl(&member.endpoint(), "put key value");
-        let errors = metric_of(&member, "mainstay_archive_errors_total");
-        until("a failure", || metric_of(&member, "mainstay_archive_errors_total") > errors + 1.0);
-        let before = metric_of(&member, RESTORABLE);
-        until("a failure", || metric_of(&member, "mainstay_archive_errors_total") > errors + 2.0);
-        assert_eq!(metric_of(&member, RESTORABLE), before);
+fn member_serves_without_archive_store_or_keys_and_catches_up_later() {
+    let fixture = ArchiveFixture::encrypted();
+    fixture.set_store_unreachable(true);
+    fs::remove_file(fixture.path("keys.yaml")).unwrap();
+    let member = fixture.member_spec("m").run().unwrap();
+
+    let assert_archiving_fails = || {
+        run_etcdctl(&member.endpoint(), "put key value");
+        let error_count = scrape_metric(&member, "mainstay_archive_errors_total");
+        until("a failure", || {
+            scrape_metric(&member, "mainstay_archive_errors_total") > error_count + 1.0
+        });
+        let restorable_time = scrape_metric(&member, RESTORABLE_TIME_METRIC);
+        until("a failure", || {
+            scrape_metric(&member, "mainstay_archive_errors_total") > error_count + 2.0
+        });
+        assert_eq!(scrape_metric(&member, RESTORABLE_TIME_METRIC), restorable_time);
     };
-    fails();
-    site.set_away(false);
-    fails();
+
+    // At first the store and the keys are missing, then only the keys.
+    assert_archiving_fails();
+    fixture.set_store_unreachable(false);
+    assert_archiving_fails();
     assert_eq!(
-        files(&site.path("real/00000001")),
+        list_files(&fixture.path("real/00000001")),
         Vec::<PathBuf>::new(),
-        "nothing is uploaded in plain"
+        "nothing may be uploaded unencrypted"
     );
-    fs::write(site.path("keys.yaml"), KEYS).unwrap();
-    site.until_archived(3);
-    site.set_away(true);
-    fails();
-    site.set_away(false);
-    assert_eq!(site.until_archived(4).len(), 1);
-    until_restorable(&member);
+
+    fs::write(fixture.path("keys.yaml"), KEYS_YAML).unwrap();
+    fixture.wait_until_archived(3);
+
+    fixture.set_store_unreachable(true);
+    assert_archiving_fails();
+    fixture.set_store_unreachable(false);
+    assert_eq!(fixture.wait_until_archived(4).len(), 1);
+    wait_until_restorable(&member);
 }
 
-/// Writes up to 1 MB per second while the store is away for ten minutes. Returns the timelines
-/// after that.
-fn outage_of_the_store(log_megabytes: usize) -> Vec<Value> {
-    let site = Site::new();
-    site.set_away(false);
-    let start = site.start("m").flag("--max-wals=1").flag("--snapshot-count=1000");
-    let member = start
+/// Writes up to 1 MB per second while the store is unreachable for ten minutes. Returns the
+/// timelines once the archive has caught up.
+fn run_store_outage(log_megabytes: usize) -> Vec<Value> {
+    let fixture = ArchiveFixture::new();
+    fixture.set_store_unreachable(false);
+    let spec = fixture.member_spec("m").flag("--max-wals=1").flag("--snapshot-count=1000");
+    let member = spec
         .flag(&format!("--archive-log-megabytes={log_megabytes}"))
         .run()
-        .expect("ours is there");
-    let at = &member.endpoint();
-    let begun = std::time::Instant::now();
-    site.until_archived(1);
-    site.set_away(true);
-    while begun.elapsed() < Duration::from_secs(600) {
-        put(at, "load", 10_000);
+        .expect("the Mainstay binary exists");
+    let endpoint = &member.endpoint();
+
+    let start_time = std::time::Instant::now();
+    fixture.wait_until_archived(1);
+    fixture.set_store_unreachable(true);
+    while start_time.elapsed() < Duration::from_secs(600) {
+        put_sized_value(endpoint, "load", 10_000);
         std::thread::sleep(LOAD_PAUSE);
     }
-    let is_segment = |path: &&PathBuf| path.extension().is_some_and(|it| it == "wal");
-    let segments = || files(&site.path("m/member/wal")).iter().filter(is_segment).count();
-    until("a bounded log", || segments() <= log_megabytes / 64 + 2);
-    site.set_away(false);
-    let all = site.until_archived(revision(at));
-    assert_eq!(site.hash_at(revision(at)), hash(at));
-    if all.len() > 1 {
-        let error =
-            site.archive("export --to-revision=100 hole.db").expect_err("an object is missing");
+
+    let is_segment = |path: &&PathBuf| path.extension().is_some_and(|extension| extension == "wal");
+    let count_segments =
+        || list_files(&fixture.path("m/member/wal")).iter().filter(is_segment).count();
+    until("a bounded log", || count_segments() <= log_megabytes / 64 + 2);
+
+    fixture.set_store_unreachable(false);
+    let timelines = fixture.wait_until_archived(current_revision(endpoint));
+    assert_eq!(fixture.export_kv_hash(current_revision(endpoint)), fetch_kv_hash(endpoint));
+    if timelines.len() > 1 {
+        let error = fixture
+            .run_archive("export --to-revision=100 hole.db")
+            .expect_err("an object is missing");
         assert!(error.contains("timeline 1 covers") && error.contains("timeline 2 has"), "{error}");
     }
-    all
+    timelines
 }
 
 #[test]
 #[ignore = "soak: takes ten minutes"]
-fn the_log_waits_for_a_store_that_is_away() {
-    assert_eq!(outage_of_the_store(1024).len(), 1);
+fn archive_has_no_gap_if_wal_limit_covers_store_outage() {
+    assert_eq!(run_store_outage(1024).len(), 1);
 }
 
 #[test]
 #[ignore = "soak: takes ten minutes"]
-fn a_log_at_its_limit_leaves_a_gap_in_the_archive() {
-    let all = outage_of_the_store(16);
-    assert_eq!((all.len(), &all[1]["began"]), (2, &"after a gap".into()));
+fn archive_has_gap_if_store_outage_exceeds_wal_limit() {
+    let timelines = run_store_outage(16);
+    assert_eq!(timelines.len(), 2);
+    assert_eq!(timelines[1]["began"], "after a gap");
 }
 
 #[test]
-fn an_encrypted_snapshot_is_restored_by_us_and_after_decryption_by_go() {
-    let site = Site::encrypted();
-    let member = Start::new(Kind::Ours, &site.path("m")).run().unwrap();
-    let keys = format!("--encryption-provider-config={}", site.path("keys.yaml").display());
-    ctl(&member.endpoint(), "put key a-plain-value");
-    ctl(&member.endpoint(), &format!("snapshot save {} {keys}", site.path("s.db").display()));
-    let mut saved = Outputs::default();
-    saved.add("s.db", fs::read(site.path("s.db")).unwrap());
-    assert_eq!(saved.find("a-plain-value"), [""; 0]);
+fn encrypted_snapshot_is_restored_by_mainstay_and_by_upstream_after_decryption() {
+    let fixture = ArchiveFixture::encrypted();
+    let member = Start::new(Kind::Ours, &fixture.path("m")).run().unwrap();
+    let keys_flag = format!("--encryption-provider-config={}", fixture.path("keys.yaml").display());
+
+    run_etcdctl(&member.endpoint(), "put key a-plain-value");
+    run_etcdctl(
+        &member.endpoint(),
+        &format!("snapshot save {} {keys_flag}", fixture.path("s.db").display()),
+    );
+    let mut snapshot_contents = Outputs::default();
+    snapshot_contents.add("s.db", fs::read(fixture.path("s.db")).unwrap());
+    assert_eq!(snapshot_contents.find("a-plain-value"), [""; 0]);
+
     assert!(
-        site.utl("snapshot restore s.db")
+        fixture
+            .run_etcdutl("snapshot restore s.db")
             .unwrap_err()
             .contains("pass --encryption-provider-config")
     );
     assert_eq!(
-        json(&site.utl(&format!("snapshot status s.db -w json {keys}")).unwrap())["revision"],
+        parse_json(
+            &fixture.run_etcdutl(&format!("snapshot status s.db -w json {keys_flag}")).unwrap()
+        )["revision"],
         2
     );
-    let start = Start::new(Kind::Ours, &site.path("restored"));
-    site.utl(&format!("snapshot restore s.db {keys} {}", restore_flags(&start))).unwrap();
-    assert_eq!(ctl(&start.run().unwrap().endpoint(), "get key"), "key\na-plain-value\n");
-    site.utl(&format!("encryption decrypt s.db plain.db {keys}")).unwrap();
-    let Some(go) = real_program(RealProgram::Etcdutl) else { return };
-    run(
-        Command::new(go).current_dir(site.directory.path()),
+
+    let spec = Start::new(Kind::Ours, &fixture.path("restored"));
+    fixture
+        .run_etcdutl(&format!("snapshot restore s.db {keys_flag} {}", restore_flags(&spec)))
+        .unwrap();
+    assert_eq!(run_etcdctl(&spec.run().unwrap().endpoint(), "get key"), "key\na-plain-value\n");
+
+    fixture.run_etcdutl(&format!("encryption decrypt s.db plain.db {keys_flag}")).unwrap();
+    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
+    run_command(
+        Command::new(upstream_etcdutl).current_dir(fixture.directory.path()),
         "snapshot restore plain.db --data-dir=go",
     )
     .unwrap();

@@ -1,4 +1,4 @@
-//! An archive in a real S3 server, SeaweedFS.
+//! Tests of an archive stored in SeaweedFS, an S3-compatible server.
 
 use std::process::{Child, Stdio};
 
@@ -6,27 +6,28 @@ use mainstay_testing::{free_ports, missing};
 
 use super::*;
 
-const SECRET: &str = "canary-of-the-store";
+const SECRET_ACCESS_KEY: &str = "canary-of-the-store";
 
-/// The server, which is killed on drop.
-struct Weed(Child);
+/// A SeaweedFS process, which is killed on drop.
+struct SeaweedServer(Child);
 
-impl Drop for Weed {
+impl Drop for SeaweedServer {
     fn drop(&mut self) {
-        // The process may have ended already.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 /// Starts the server, and returns it with its S3 port.
-fn weed(site: &Site) -> Option<(Weed, u16)> {
-    let Some(program) = std::env::var_os("MAINSTAY_WEED") else {
+fn start_seaweed(fixture: &ArchiveFixture) -> Option<(SeaweedServer, u16)> {
+    let Some(binary) = std::env::var_os("MAINSTAY_WEED") else {
         missing("SeaweedFS (MAINSTAY_WEED)", "eval \"$(bash .ci/peers DIRECTORY)\"");
         return None;
     };
-    let mut command = Command::new(program);
-    let mut port = 0;
+
+    let mut command = Command::new(binary);
+    let mut s3_port = 0;
     command.args([
         "server",
         "-dir=.",
@@ -36,76 +37,86 @@ fn weed(site: &Site) -> Option<(Weed, u16)> {
         "-master.telemetry=false",
     ]);
     command.args(["-master.volumeSizeLimitMB=64", "-volume.max=100", "-volume.minFreeSpace=0"]);
-    for part in ["master", "volume", "filer", "s3"] {
-        let (http, grpc) = free_ports();
-        command.args([format!("-{part}.port={http}"), format!("-{part}.port.grpc={grpc}")]);
-        port = http;
+    for service in ["master", "volume", "filer", "s3"] {
+        let (http_port, grpc_port) = free_ports();
+        command.args([
+            format!("-{service}.port={http_port}"),
+            format!("-{service}.port.grpc={grpc_port}"),
+        ]);
+        // S3 is the last service in the list.
+        s3_port = http_port;
     }
-    fs::create_dir(site.path("weed")).expect("a directory");
+
+    fs::create_dir(fixture.path("weed")).expect("the directory is accessible");
     command
-        .current_dir(site.path("weed"))
+        .current_dir(fixture.path("weed"))
         .env("AWS_ACCESS_KEY_ID", "test")
-        .env("AWS_SECRET_ACCESS_KEY", SECRET);
-    let log = fs::File::create(site.path("weed.log")).expect("a file");
-    Some((
-        Weed(command.stdout(Stdio::null()).stderr(log).spawn().expect("the server starts")),
-        port,
-    ))
+        .env("AWS_SECRET_ACCESS_KEY", SECRET_ACCESS_KEY);
+    let log = fs::File::create(fixture.path("weed.log")).expect("the file is accessible");
+    let child = command.stdout(Stdio::null()).stderr(log).spawn().expect("the server starts");
+    Some((SeaweedServer(child), s3_port))
 }
 
 #[test]
-fn an_archive_in_s3_takes_new_credentials_and_a_base_of_several_parts() {
-    let mut site = Site::encrypted();
-    let Some((_weed, port)) = weed(&site) else { return };
-    let config = site.path("store.env");
+fn s3_archive_reloads_credentials_and_uploads_multipart_base() {
+    let mut fixture = ArchiveFixture::encrypted();
+    let Some((_server, port)) = start_seaweed(&fixture) else { return };
+    let config_path = fixture.path("store.env");
     let set_secret = |secret: &str| {
-        let text = format!(
+        let config = format!(
             "AWS_ENDPOINT=http://127.0.0.1:{port}  # a comment\nAWS_ALLOW_HTTP=true\nAWS_ACCESS_KEY_ID=test\nAWS_SECRET_ACCESS_KEY={secret}\n"
         );
-        fs::write(&config, text).unwrap();
+        fs::write(&config_path, config).unwrap();
     };
     set_secret("canary-of-a-wrong-one");
-    site.url = "s3://backup/prod".to_owned();
-    site.flags.push(format!("--archive-config={}", config.display()));
-    let member = site.start("m");
-    Start::new(Kind::Ours, &site.path("m")).run().unwrap().stop();
-    let member = member.run().unwrap();
-    let at = &member.endpoint();
+    fixture.url = "s3://backup/prod".to_owned();
+    fixture.flags.push(format!("--archive-config={}", config_path.display()));
+
+    let spec = fixture.member_spec("m");
+    Start::new(Kind::Ours, &fixture.path("m")).run().unwrap().stop();
+    let member = spec.run().unwrap();
+    let endpoint = &member.endpoint();
+
+    // While uploads are rejected, write enough incompressible data for a multipart upload.
     for n in 0..10 {
-        let mut noise = vec![0; 1 << 20];
-        aws_lc_rs::rand::fill(&mut noise).unwrap();
-        fs::write(site.path("value"), noise).unwrap();
-        let mut put = patient::etcdctl(our_program("etcdctl"));
-        run(
-            put.stdin(fs::File::open(site.path("value")).unwrap()),
-            &format!("--endpoints={at} put key{n}"),
+        let mut random_value = vec![0; 1 << 20];
+        aws_lc_rs::rand::fill(&mut random_value).unwrap();
+        fs::write(fixture.path("value"), random_value).unwrap();
+        let mut etcdctl = patient::etcdctl(our_program("etcdctl"));
+        run_command(
+            etcdctl.stdin(fs::File::open(fixture.path("value")).unwrap()),
+            &format!("--endpoints={endpoint} put key{n}"),
         )
         .unwrap();
     }
-    until("a refusal", || metric_of(&member, "mainstay_archive_errors_total") > 0.0);
-    set_secret(SECRET);
-    site.until_archived(11);
-    // Wrong settings leave the former ones in force.
-    let uses_old_settings = |break_them: &dyn Fn()| {
-        break_them();
-        let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    until("a rejected upload", || scrape_metric(&member, "mainstay_archive_errors_total") > 0.0);
+    set_secret(SECRET_ACCESS_KEY);
+    fixture.wait_until_archived(11);
+
+    // The member keeps its previous configuration if the new one is unusable.
+    let assert_keeps_old_config = |break_config: &dyn Fn()| {
+        break_config();
+        let now_secs = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
         until("a later restorable time", || {
-            grant(at);
-            metric_of(&member, RESTORABLE) > now
+            grant_lease(endpoint);
+            scrape_metric(&member, RESTORABLE_TIME_METRIC) > now_secs
         });
     };
-    uses_old_settings(&|| set_secret("canary-of-a-wrong-one"));
-    uses_old_settings(&|| fs::write(&config, "AWS_ENDPOINT=localhost\n").unwrap());
-    uses_old_settings(&|| fs::remove_file(&config).unwrap());
-    set_secret(SECRET);
-    ctl(at, "put key value");
-    assert_eq!(site.until_archived(12).len(), 1);
-    assert_eq!(site.hash_at(12), hash(at));
-    site.archive("verify").unwrap();
+    assert_keeps_old_config(&|| set_secret("canary-of-a-wrong-one"));
+    assert_keeps_old_config(&|| fs::write(&config_path, "AWS_ENDPOINT=localhost\n").unwrap());
+    assert_keeps_old_config(&|| fs::remove_file(&config_path).unwrap());
+
+    set_secret(SECRET_ACCESS_KEY);
+    run_etcdctl(endpoint, "put key value");
+    assert_eq!(fixture.wait_until_archived(12).len(), 1);
+    assert_eq!(fixture.export_kv_hash(12), fetch_kv_hash(endpoint));
+    fixture.run_archive("verify").unwrap();
     member.stop();
-    let new = site.start("new").flag("--archive-restore=required").run().unwrap();
-    assert_eq!(ctl(&new.endpoint(), "get key"), "key\nvalue\n");
-    site.until_archived(revision(&new.endpoint()));
-    site.archive("prune --timeline=1 --apply").unwrap();
-    assert_eq!(site.timelines().len(), 1);
+
+    let restored_member =
+        fixture.member_spec("new").flag("--archive-restore=required").run().unwrap();
+    assert_eq!(run_etcdctl(&restored_member.endpoint(), "get key"), "key\nvalue\n");
+    fixture.wait_until_archived(current_revision(&restored_member.endpoint()));
+    fixture.run_archive("prune --timeline=1 --apply").unwrap();
+    assert_eq!(fixture.list_timelines().len(), 1);
 }

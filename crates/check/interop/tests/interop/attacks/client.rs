@@ -1,4 +1,4 @@
-//! gRPC client that can send any token, call any path, and returns the raw result.
+//! A gRPC client that can send any token to any path, and returns the raw result.
 
 use std::time::Duration;
 
@@ -12,83 +12,88 @@ use mainstay_testing::TIMEOUT;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-/// Runs a conversation with a timeout.
-pub(crate) fn with_timeout<T>(conversation: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("an event loop").block_on(async {
-        tokio::time::timeout(TIMEOUT, conversation).await.expect("it ends in time")
+/// Runs a future on a new runtime, and panics if it does not finish within [`TIMEOUT`].
+pub(crate) fn block_on_with_timeout<T>(future: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("the runtime starts");
+    runtime.block_on(async {
+        tokio::time::timeout(TIMEOUT, future).await.expect("the future finishes in time")
     })
 }
 
-/// Result of a call.
+/// The status and undecoded body of a gRPC response.
 #[derive(Debug, Default)]
-pub(crate) struct Answer {
+pub(crate) struct RawResponse {
     /// gRPC status; `None` when the call was reset without one.
     pub(crate) code: Option<u32>,
     /// Status message, percent-encoded, for the output of a failed test.
-    #[expect(dead_code, reason = "shown by Debug")]
-    text: String,
+    #[expect(dead_code, reason = "only read by the Debug implementation")]
+    status_message: String,
     /// Received data, including the message prefixes.
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
-    /// Returns whether the call succeeded.
+impl RawResponse {
     pub(crate) fn is_ok(&self) -> bool {
         self.code == Some(0)
     }
 
-    /// Returns the reply of a call that must have succeeded.
-    pub(crate) fn message<M: Message + Default>(&self) -> M {
+    /// Decodes the response message. Panics if the call failed.
+    pub(crate) fn decode_message<M: Message + Default>(&self) -> M {
         assert!(self.is_ok(), "{self:?}");
-        M::decode(&self.body[5..]).expect("an answer of that type")
+        M::decode(&self.body[5..]).expect("the response has the expected type")
     }
 
-    /// Returns whether the received data contains these bytes.
-    pub(crate) fn holds(&self, secret: &[u8]) -> bool {
+    /// Returns whether the response body contains `secret`.
+    pub(crate) fn body_contains(&self, secret: &[u8]) -> bool {
         self.body.windows(secret.len()).any(|window| window == secret)
     }
 }
 
-/// Connection, and the token for its calls.
+/// An HTTP/2 connection, and the auth token that is sent with each call.
 #[derive(Clone)]
-pub(crate) struct Client {
-    send: SendRequest<Bytes>,
+pub(crate) struct AttackClient {
+    sender: SendRequest<Bytes>,
     token: String,
 }
 
-/// Returns an uncompressed message with its prefix.
-pub(crate) fn framed(message: &[u8]) -> Vec<u8> {
-    let len = u32::try_from(message.len()).expect("small enough");
+/// Adds the five-byte gRPC prefix to an uncompressed message.
+pub(crate) fn frame_message(message: &[u8]) -> Vec<u8> {
+    let len = u32::try_from(message.len()).expect("the length fits in u32");
     [&[0], &len.to_be_bytes()[..], message].concat()
 }
 
-impl Client {
-    pub(crate) async fn connect(endpoint: &str) -> Client {
-        Client::over(TcpStream::connect(endpoint).await.expect("it listens")).await
+impl AttackClient {
+    pub(crate) async fn connect(endpoint: &str) -> AttackClient {
+        AttackClient::handshake(
+            TcpStream::connect(endpoint).await.expect("the member accepts connections"),
+        )
+        .await
     }
 
-    pub(crate) async fn over<IO>(io: IO) -> Client
+    pub(crate) async fn handshake<IO>(io: IO) -> AttackClient
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (send, connection) = h2::client::handshake(io).await.expect("HTTP/2 is spoken");
-        // The task ends with the connection. Errors also show in the calls.
+        let (sender, connection) =
+            h2::client::handshake(io).await.expect("the HTTP/2 handshake succeeds");
+        // The task exits when the connection closes. Its errors also surface in the calls.
         tokio::spawn(connection);
-        Client { send, token: String::new() }
+        AttackClient { sender, token: String::new() }
     }
 
     /// Returns a client on this connection with another token.
-    pub(crate) fn with(&self, token: &str) -> Client {
-        Client { send: self.send.clone(), token: token.to_owned() }
+    pub(crate) fn with_token(&self, token: &str) -> AttackClient {
+        AttackClient { sender: self.sender.clone(), token: token.to_owned() }
     }
 
-    /// Returns the token.
-    pub(crate) fn token_text(&self) -> &str {
+    pub(crate) fn token(&self) -> &str {
         &self.token
     }
 
-    fn request(&self, path: &str) -> Request<()> {
+    fn build_request(&self, path: &str) -> Request<()> {
         let mut request = Request::post(format!("http://member{path}"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -102,103 +107,115 @@ impl Client {
     }
 
     /// Calls `path` with exactly these bytes as the body.
-    pub(crate) async fn send(&self, path: &str, body: Vec<u8>) -> Answer {
-        self.send_request(self.request(path), body).await
+    pub(crate) async fn send(&self, path: &str, body: Vec<u8>) -> RawResponse {
+        self.send_request(self.build_request(path), body).await
     }
 
-    pub(crate) async fn send_request(&self, request: Request<()>, body: Vec<u8>) -> Answer {
-        let Ok(mut send) = self.send.clone().ready().await else { return Answer::default() };
-        let Ok((response, mut stream)) = send.send_request(request, false) else {
-            return Answer::default();
+    pub(crate) async fn send_request(&self, request: Request<()>, body: Vec<u8>) -> RawResponse {
+        let Ok(mut sender) = self.sender.clone().ready().await else {
+            return RawResponse::default();
+        };
+        let Ok((response, mut stream)) = sender.send_request(request, false) else {
+            return RawResponse::default();
         };
         // The member may refuse the call before the body is sent.
         let _ = stream.send_data(Bytes::from(body), true);
-        let Ok(response) = response.await else { return Answer::default() };
+
+        let Ok(response) = response.await else { return RawResponse::default() };
         let mut headers = response.headers().clone();
-        let mut incoming = response.into_body();
+        let mut recv_stream = response.into_body();
         let mut body = Vec::new();
-        while let Some(Ok(data)) = incoming.data().await {
-            // An error only means that the stream has ended.
-            let _ = incoming.flow_control().release_capacity(data.len());
+        while let Some(Ok(data)) = recv_stream.data().await {
+            // An error only means that the stream is closed.
+            let _ = recv_stream.flow_control().release_capacity(data.len());
             body.extend_from_slice(&data);
         }
-        if let Ok(Some(trailers)) = incoming.trailers().await {
+        if let Ok(Some(trailers)) = recv_stream.trailers().await {
             headers.extend(trailers);
         }
-        let text = |name| {
+
+        let read_header = |name| {
             let value = headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
             value.unwrap_or_default().into_owned()
         };
-        Answer { code: text("grpc-status").parse().ok(), text: text("grpc-message"), body }
+        RawResponse {
+            code: read_header("grpc-status").parse().ok(),
+            status_message: read_header("grpc-message"),
+            body,
+        }
     }
 
-    /// Sends a call, which may fail.
-    pub(crate) async fn call(&self, path: &str, message: &impl Message) -> Answer {
-        self.send(path, framed(&message.encode_to_vec())).await
+    /// Makes a unary call, and returns the response even if it is an error.
+    pub(crate) async fn call(&self, path: &str, message: &impl Message) -> RawResponse {
+        self.send(path, frame_message(&message.encode_to_vec())).await
     }
 
-    /// Sends a call, which must succeed.
+    /// Makes a unary call, and decodes the response. Panics if the call fails.
     pub(crate) async fn request_ok<M: Message + Default>(
         &self,
         path: &str,
         message: &impl Message,
     ) -> M {
-        let answer = self.call(path, message).await;
-        assert!(answer.is_ok(), "{path}: {answer:?}");
-        answer.message()
+        let response = self.call(path, message).await;
+        assert!(response.is_ok(), "{path}: {response:?}");
+        response.decode_message()
     }
 
-    /// Opens a streaming call with this first message.
-    pub(crate) async fn stream(&self, path: &str, message: &impl Message) -> Stream {
-        let mut send = self.send.clone().ready().await.expect("the connection lives");
-        let (response, mut sending) =
-            send.send_request(self.request(path), false).expect("it lives");
-        sending.send_data(framed(&message.encode_to_vec()).into(), false).expect("it lives");
-        let response = response.await.expect("an answer");
+    /// Opens a streaming call, and sends `message` as its first request.
+    pub(crate) async fn open_stream(&self, path: &str, message: &impl Message) -> GrpcStream {
+        let mut sender = self.sender.clone().ready().await.expect("the connection is open");
+        let (response, mut send_stream) =
+            sender.send_request(self.build_request(path), false).expect("the connection is open");
+        send_stream
+            .send_data(frame_message(&message.encode_to_vec()).into(), false)
+            .expect("the stream is open");
+
+        let response = response.await.expect("the member responds");
         let body = response.into_body();
-        Stream { sending, body, partial_bytes: BytesMut::new() }
+        GrpcStream { send_stream, body, read_buffer: BytesMut::new() }
     }
 
-    pub(crate) async fn put(&self, key: &str, value: &str) -> Answer {
-        self.call("/etcdserverpb.KV/Put", &put(key, value)).await
+    pub(crate) async fn put(&self, key: &str, value: &str) -> RawResponse {
+        self.call("/etcdserverpb.KV/Put", &put_request(key, value)).await
     }
 
-    pub(crate) async fn get(&self, key: &str) -> Answer {
+    pub(crate) async fn get(&self, key: &str) -> RawResponse {
         let range = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
         self.call("/etcdserverpb.KV/Range", &range).await
     }
 }
 
-/// Streaming call.
-pub(crate) struct Stream {
-    pub(crate) sending: h2::SendStream<Bytes>,
+/// Both directions of an open streaming call.
+pub(crate) struct GrpcStream {
+    pub(crate) send_stream: h2::SendStream<Bytes>,
     body: RecvStream,
-    partial_bytes: BytesMut,
+    read_buffer: BytesMut,
 }
 
-impl Stream {
-    /// Returns the next message; `None` after the timeout, or when the call ends.
-    pub(crate) async fn next(&mut self, within: Duration) -> Option<Bytes> {
-        tokio::time::timeout(within, self.take()).await.ok().flatten()
+impl GrpcStream {
+    /// Returns the next message, or `None` if the timeout expires or the stream closes.
+    pub(crate) async fn next(&mut self, timeout: Duration) -> Option<Bytes> {
+        tokio::time::timeout(timeout, self.read_message()).await.ok().flatten()
     }
 
-    async fn take(&mut self) -> Option<Bytes> {
+    async fn read_message(&mut self) -> Option<Bytes> {
         loop {
-            if let Some([_, len @ ..]) = self.partial_bytes.first_chunk::<5>() {
+            if let Some([_, len @ ..]) = self.read_buffer.first_chunk::<5>() {
                 let len = u32::from_be_bytes(*len) as usize;
-                if self.partial_bytes.len() >= 5 + len {
-                    return Some(self.partial_bytes.split_to(5 + len).freeze().slice(5..));
+                if self.read_buffer.len() >= 5 + len {
+                    return Some(self.read_buffer.split_to(5 + len).freeze().slice(5..));
                 }
             }
+
             let data = self.body.data().await?.ok()?;
-            // An error only means that the stream has ended.
+            // An error only means that the stream is closed.
             let _ = self.body.flow_control().release_capacity(data.len());
-            self.partial_bytes.extend_from_slice(&data);
+            self.read_buffer.extend_from_slice(&data);
         }
     }
 }
 
-pub(crate) fn put(key: &str, value: &str) -> pb::PutRequest {
+pub(crate) fn put_request(key: &str, value: &str) -> pb::PutRequest {
     let key = key.to_owned().into();
     let value = value.to_owned().into();
     pb::PutRequest { key, value, ..Default::default() }

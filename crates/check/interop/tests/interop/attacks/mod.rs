@@ -1,39 +1,40 @@
 //! Security tests in 32 groups, each of which attacks a running member. Every attack on Mainstay
-//! must fail. The attacks also run against Debian's etcd 3.5.16, where they must find its known
-//! vulnerabilities. So the tests are known to find vulnerabilities.
+//! must fail. To show that the attacks work, they also run against Debian's etcd 3.5.16, where
+//! they must find its known vulnerabilities.
 //!
-//! A group's number is that in the project's list of faults (section 4). Attacks that need access
-//! to internals are separate tests, listed in docs/attacks.md. `MAINSTAY_GROUPS=7,12` selects the
-//! groups for the real etcd.
+//! The groups are numbered as in the project's list of faults (section 4). Attacks that need
+//! access to internals are separate tests, listed in docs/attacks.md. `MAINSTAY_GROUPS=7,12`
+//! selects the groups to run against upstream.
 
 mod client;
 mod groups;
 mod raw;
-mod world;
+mod target;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use mainstay_interop::{Kind, PEER_VERSION, RealProgram, real_program};
 
 /// Descriptions of successful attacks.
-pub(crate) type Holes = Vec<String>;
+pub(crate) type Vulnerabilities = Vec<String>;
 
-/// Group of attacks.
-pub(crate) struct Group {
+/// Related attacks that run as one test.
+pub(crate) struct AttackGroup {
     pub(crate) number: u8,
-    pub(crate) what: &'static str,
-    pub(crate) attempt: fn(Kind) -> Holes,
+    pub(crate) description: &'static str,
+    pub(crate) attack: fn(Kind) -> Vulnerabilities,
 }
 
+/// Defines `ATTACK_GROUPS`, and one test against Mainstay for each group.
 macro_rules! groups {
-    ($($name:ident: $number:literal, $what:literal, $attempt:path;)*) => {
-        const GROUPS: &[Group] =
-            &[$(Group { number: $number, what: $what, attempt: $attempt }),*];
+    ($($name:ident: $number:literal, $description:literal, $attack:path;)*) => {
+        const ATTACK_GROUPS: &[AttackGroup] =
+            &[$(AttackGroup { number: $number, description: $description, attack: $attack }),*];
 
         $(
             #[test]
             fn $name() {
-                none($number);
+                assert_no_vulnerabilities($number);
             }
         )*
     };
@@ -42,92 +43,144 @@ macro_rules! groups {
 use groups::{authentication, exhaustion, keys, login, malformed, tls};
 
 groups! {
-    group_01_every_call_for_everybody: 1, "calls without credentials, or with others'", authentication::calls;
-    group_02_paths_that_are_almost_right: 2, "other spellings of a path, other doors", authentication::paths;
-    group_03_nested_transactions: 3, "what a transaction does inside", keys::nested;
-    group_04_odd_ranges: 4, "ranges that say one key and mean more", keys::ranges;
-    group_05_while_an_alarm_is_on: 5, "the same while NOSPACE is on", keys::without_space;
-    group_06_leases_of_others: 6, "leases of others", keys::leases;
-    group_07_streams_after_a_revocation: 7, "streams that outlive their permission", authentication::revoked;
-    group_08_old_tokens: 8, "an old token and new permissions", authentication::old_tokens;
-    group_09_authentication_survives: 9, "a restart, a forced new cluster", authentication::restarts;
-    group_10_signed_tokens: 10, "signed tokens that are forged", login::signed;
-    group_11_simple_tokens: 11, "simple tokens that are guessed, or used again", login::simple;
-    group_12_time_of_a_login: 12, "the time that a login takes", login::time;
-    group_13_secrets_in_outputs: 13, "secrets in what a member prints", login::outputs;
-    group_14_revoked_certificates: 14, "revoked certificates on every listener", tls::revoked;
-    group_15_wrong_certificates: 15, "certificates of another use, time, authority", tls::wrong;
-    group_16_old_versions: 16, "versions of TLS that are not allowed", tls::versions;
-    group_17_certificates_change: 17, "a certificate that was replaced", tls::replaced;
-    group_18_the_peer_port: 18, "clients on the peer port", tls::peers;
-    group_19_plain_and_encrypted: 19, "plain text on a TLS port, and the reverse", tls::plain;
-    group_20_half_open: 20, "connections that never say what they want", exhaustion::half_open;
-    group_21_large_bodies: 21, "bodies larger than any request", exhaustion::bodies;
-    group_22_floods: 22, "floods of HTTP/2 frames", exhaustion::floods;
-    group_23_large_requests: 23, "transactions and keys beyond every bound", malformed::large;
-    group_24_many_leases: 24, "leases that end in the same second", exhaustion::leases;
-    group_25_all_of_it_at_once: 25, "ten readers of everything who do not read", exhaustion::readers;
-    group_26_lying_lengths: 26, "lengths that lie, and what grows when unpacked", exhaustion::false_lengths;
-    group_27_a_slow_snapshot: 27, "a snapshot that nobody reads", exhaustion::snapshot;
-    group_28_nonsense_from_peers: 28, "nonsense on the peer port", malformed::peers;
-    group_29_text_that_is_none: 29, "names that are no text", malformed::text;
-    group_30_numbers: 30, "numbers at their ends", malformed::numbers;
-    group_31_other_hosts: 31, "requests in another host's name", authentication::hosts;
-    group_32_files: 32, "what others on the machine can read", malformed::files;
+    calls_without_permission_are_rejected:
+        1, "calls without credentials or permission", authentication::call_without_permission;
+    path_variants_do_not_bypass_auth:
+        2, "variants of gRPC and gateway paths", authentication::read_through_path_variants;
+    nested_txns_do_not_bypass_permissions:
+        3, "forbidden operations in nested transactions", keys::nest_forbidden_ops;
+    range_bounds_do_not_bypass_permissions:
+        4, "ranges that extend beyond a permission", keys::exceed_permitted_ranges;
+    permissions_are_enforced_during_nospace_alarm:
+        5, "forbidden requests during a NOSPACE alarm", keys::bypass_auth_during_nospace;
+    leases_of_other_users_are_protected:
+        6, "leases of other users", keys::use_foreign_lease;
+    watch_stops_after_access_is_revoked:
+        7, "streams that outlive their permission", authentication::watch_after_revocation;
+    old_token_loses_revoked_permissions:
+        8, "tokens issued before a revocation", authentication::use_token_after_revocation;
+    auth_survives_restart_and_force_new_cluster:
+        9, "restarts and --force-new-cluster", authentication::read_after_restart;
+    forged_and_expired_jwts_are_rejected:
+        10, "forged and expired JWTs", login::use_invalid_jwts;
+    guessed_and_invalidated_simple_tokens_are_rejected:
+        11, "guessed and invalidated simple tokens", login::guess_simple_tokens;
+    login_timing_does_not_reveal_whether_user_exists:
+        12, "login timing", login::measure_login_timing;
+    logs_and_debug_endpoints_contain_no_secrets:
+        13, "secrets in logs and debug endpoints", login::search_outputs_for_secrets;
+    revoked_certificate_is_rejected_on_every_client_listener:
+        14, "revoked certificates on every listener", tls::use_revoked_certificate;
+    certificate_with_wrong_usage_validity_or_ca_is_rejected:
+        15, "certificates with the wrong usage, validity or CA", tls::use_invalid_certificates;
+    disallowed_tls_versions_are_rejected:
+        16, "disallowed TLS versions", tls::use_disallowed_versions;
+    replaced_server_certificate_is_reloaded:
+        17, "a replaced server certificate", tls::replace_server_certificate;
+    peer_port_rejects_client_certificates:
+        18, "clients on the peer port", tls::connect_to_peer_port_as_client;
+    tls_port_rejects_plaintext_and_plaintext_port_rejects_tls:
+        19, "plain text on a TLS port, and the reverse", tls::mix_plaintext_and_tls;
+    connections_with_incomplete_requests_are_closed:
+        20, "connections that never complete a request", exhaustion::hold_idle_connections;
+    oversized_http_bodies_use_bounded_memory:
+        21, "oversized HTTP bodies", exhaustion::send_oversized_bodies;
+    member_survives_http2_frame_floods:
+        22, "floods of HTTP/2 frames", exhaustion::flood_http2_frames;
+    oversized_txns_and_keys_are_rejected:
+        23, "oversized transactions and keys", malformed::exceed_request_limits;
+    mass_lease_expiry_does_not_block_puts:
+        24, "leases that expire together", exhaustion::expire_many_leases;
+    unread_range_responses_use_bounded_memory:
+        25, "unread range responses", exhaustion::stall_range_responses;
+    false_length_prefixes_and_gzip_bombs_use_bounded_memory:
+        26, "false length prefixes and gzip bombs", exhaustion::send_false_length_prefixes;
+    unread_snapshot_streams_use_bounded_memory:
+        27, "unread snapshot streams", exhaustion::stall_snapshot_streams;
+    member_survives_garbage_on_peer_port:
+        28, "garbage on the peer port", malformed::send_garbage_to_peer_port;
+    names_with_invalid_utf8_are_rejected:
+        29, "names that are not UTF-8", malformed::send_invalid_utf8_names;
+    member_survives_extreme_integers_in_requests:
+        30, "extreme integers", malformed::send_extreme_integers;
+    foreign_host_and_origin_headers_are_rejected:
+        31, "foreign Host and Origin headers", authentication::spoof_host_and_origin;
+    data_files_are_inaccessible_to_other_users:
+        32, "file permissions", malformed::check_file_permissions;
 }
 
 /// Runs a group against Mainstay, where no attack may succeed.
-fn none(number: u8) {
-    let group = GROUPS.iter().find(|group| group.number == number).expect("in the table");
-    let holes = (group.attempt)(Kind::Ours);
-    assert!(holes.is_empty(), "{}: {}:\n  {}", group.number, group.what, holes.join("\n  "));
+fn assert_no_vulnerabilities(number: u8) {
+    let group =
+        ATTACK_GROUPS.iter().find(|group| group.number == number).expect("the group exists");
+    let findings = (group.attack)(Kind::Ours);
+    assert!(
+        findings.is_empty(),
+        "{}: {}:\n  {}",
+        group.number,
+        group.description,
+        findings.join("\n  ")
+    );
 }
 
 /// Groups in which etcd 3.5.16 is known to be vulnerable, from its advisories and from tests of
 /// 3.5.30. The tests must find all of them.
-const KNOWN_IN_ETCD: &[u8] = &[1, 3, 4, 5, 7, 12, 21];
+const VULNERABLE_UPSTREAM_GROUPS: &[u8] = &[1, 3, 4, 5, 7, 12, 21];
 
 #[test]
-#[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
-fn the_real_etcd_has_the_holes_that_it_is_known_for() {
+#[ignore = "soak: validates the attacks against upstream, and does not run Mainstay"]
+fn attacks_find_known_upstream_vulnerabilities() {
     if real_program(RealProgram::Etcd).is_none() {
         return;
     }
-    let only = std::env::var("MAINSTAY_GROUPS").unwrap_or_default();
-    let is_wanted = |group: &&Group| {
-        only.is_empty() || only.split(',').any(|number| number == group.number.to_string())
+
+    let selection = std::env::var("MAINSTAY_GROUPS").unwrap_or_default();
+    let is_selected = |group: &&AttackGroup| {
+        selection.is_empty()
+            || selection.split(',').any(|number| number == group.number.to_string())
     };
-    let mut found = Vec::new();
-    for group in GROUPS.iter().filter(is_wanted) {
+
+    let mut vulnerable_groups = Vec::new();
+    for group in ATTACK_GROUPS.iter().filter(is_selected) {
         // A crash or hang of the member counts as a successful attack.
-        let holes = catch_unwind(AssertUnwindSafe(|| (group.attempt)(Kind::Real)));
-        let holes = holes.unwrap_or_else(|_| vec!["it did not get through".to_owned()]);
+        let findings = catch_unwind(AssertUnwindSafe(|| (group.attack)(Kind::Real)))
+            .unwrap_or_else(|_| vec!["the attack did not run to completion".to_owned()]);
         eprintln!(
             "etcd {PEER_VERSION}, group {:02}, {}: {}",
             group.number,
-            group.what,
-            holes.len()
+            group.description,
+            findings.len()
         );
-        holes.iter().for_each(|hole| eprintln!("    {hole}"));
-        if !holes.is_empty() {
-            found.push(group.number);
+        for finding in &findings {
+            eprintln!("    {finding}");
+        }
+        if !findings.is_empty() {
+            vulnerable_groups.push(group.number);
         }
     }
+
     eprintln!(
-        "etcd {PEER_VERSION} has holes in {} of {} groups: {found:?}",
-        found.len(),
-        GROUPS.len()
+        "etcd {PEER_VERSION} is vulnerable in {} of {} groups: {vulnerable_groups:?}",
+        vulnerable_groups.len(),
+        ATTACK_GROUPS.len()
     );
-    if !only.is_empty() {
+
+    if !selection.is_empty() {
         return;
     }
-    let missed: Vec<_> = KNOWN_IN_ETCD.iter().filter(|number| !found.contains(number)).collect();
-    assert!(missed.is_empty(), "known and not found: {missed:?}");
-    assert!(found.len() >= 6, "{found:?}");
+    let missed_groups: Vec<_> = VULNERABLE_UPSTREAM_GROUPS
+        .iter()
+        .filter(|number| !vulnerable_groups.contains(number))
+        .collect();
+    assert!(
+        missed_groups.is_empty(),
+        "known vulnerabilities were not found in groups {missed_groups:?}"
+    );
+    assert!(vulnerable_groups.len() >= 6, "{vulnerable_groups:?}");
 }
 
 #[test]
-fn the_table_has_every_group_once() {
-    let numbers: Vec<u8> = GROUPS.iter().map(|group| group.number).collect();
+fn attack_groups_are_numbered_consecutively() {
+    let numbers: Vec<u8> = ATTACK_GROUPS.iter().map(|group| group.number).collect();
     assert_eq!(numbers, (1..=32).collect::<Vec<u8>>());
 }

@@ -1,4 +1,4 @@
-//! Unusable certificate and key files are named before the member opens its listeners.
+//! Tests that startup fails with the name of an unusable certificate or key file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,57 +6,61 @@ use std::path::{Path, PathBuf};
 use mainstay_interop::{Directory, Kind, Start};
 use rcgen::generate_simple_self_signed;
 
-use crate::bad_input::stopped_member::refused;
+use crate::bad_input::stopped_member::run_failing_startup;
 
-/// Writes a certificate and its key.
-fn pair(directory: &Path, name: &str) -> (PathBuf, PathBuf) {
-    let made = generate_simple_self_signed(vec!["localhost".to_owned()]).expect("a certificate");
+/// Writes a self-signed certificate and its key, and returns their paths in that order.
+fn write_cert_and_key(directory: &Path, name: &str) -> (PathBuf, PathBuf) {
+    let certified_key =
+        generate_simple_self_signed(vec!["localhost".to_owned()]).expect("a certificate");
     let cert = directory.join(format!("{name}.crt"));
     let key = directory.join(format!("{name}.key"));
-    fs::write(&cert, made.cert.pem()).expect("a writable directory");
-    fs::write(&key, made.signing_key.serialize_pem()).expect("a writable directory");
+    fs::write(&cert, certified_key.cert.pem()).expect("a writable directory");
+    fs::write(&key, certified_key.signing_key.serialize_pem()).expect("a writable directory");
     (cert, key)
 }
 
 #[test]
-fn certificates_and_keys_that_do_not_fit_are_named() {
+fn startup_error_names_unusable_certificate_or_key_file() {
     let directory = Directory::new("bad-certificates");
-    let (cert, key) = pair(directory.path(), "a");
-    let (_, other_key) = pair(directory.path(), "b");
-    let garbage = directory.path().join("garbage.pem");
-    let empty = directory.path().join("empty.pem");
-    fs::write(&garbage, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
-        .expect("written");
-    fs::write(&empty, "").expect("written");
-    let missing = directory.path().join("missing.pem");
-    for (n, (cert, key, ca, word)) in [
+    let (cert, key) = write_cert_and_key(directory.path(), "a");
+    let (_, other_key) = write_cert_and_key(directory.path(), "b");
+    let garbage_file = directory.path().join("garbage.pem");
+    let empty_file = directory.path().join("empty.pem");
+    fs::write(&garbage_file, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
+        .expect("the file is writable");
+    fs::write(&empty_file, "").expect("the file is writable");
+    let missing_file = directory.path().join("missing.pem");
+
+    for (case_index, (cert, key, ca, expected_file_name)) in [
         (&cert, &other_key, None, "a.crt"),
-        (&missing, &key, None, "missing.pem"),
-        (&cert, &missing, None, "missing.pem"),
-        (&garbage, &key, None, "garbage.pem"),
-        (&empty, &key, None, "empty.pem"),
-        (&cert, &empty, None, "empty.pem"),
-        (&cert, &garbage, None, "garbage.pem"),
+        (&missing_file, &key, None, "missing.pem"),
+        (&cert, &missing_file, None, "missing.pem"),
+        (&garbage_file, &key, None, "garbage.pem"),
+        (&empty_file, &key, None, "empty.pem"),
+        (&cert, &empty_file, None, "empty.pem"),
+        (&cert, &garbage_file, None, "garbage.pem"),
         (&key, &cert, None, "a.key"),
-        (&cert, &key, Some(&empty), "empty.pem"),
-        (&cert, &key, Some(&missing), "missing.pem"),
+        (&cert, &key, Some(&empty_file), "empty.pem"),
+        (&cert, &key, Some(&missing_file), "missing.pem"),
     ]
     .into_iter()
     .enumerate()
     {
-        let data_dir = directory.path().join(format!("m{n}.etcd"));
-        let mut start = Start::new(Kind::Ours, &data_dir)
+        let data_dir = directory.path().join(format!("m{case_index}.etcd"));
+        let mut spec = Start::new(Kind::Ours, &data_dir)
             .flag(&format!("--cert-file={}", cert.display()))
             .flag(&format!("--key-file={}", key.display()));
-        let client = format!("https://127.0.0.1:{}", start.ports.0);
-        start = start.flag(&format!("--listen-client-urls={client}"));
-        start = start.flag(&format!("--advertise-client-urls={client}"));
+        let client_url = format!("https://127.0.0.1:{}", spec.ports.0);
+        spec = spec.flag(&format!("--listen-client-urls={client_url}"));
+        spec = spec.flag(&format!("--advertise-client-urls={client_url}"));
         if let Some(ca) = ca {
-            start = start.flag("--client-cert-auth");
-            start = start.flag(&format!("--trusted-ca-file={}", ca.display()));
+            spec = spec.flag("--client-cert-auth");
+            spec = spec.flag(&format!("--trusted-ca-file={}", ca.display()));
         }
-        let command = start.command().expect("ours is never missing");
-        let refusal = refused(command, &directory.path().join(format!("{n}.log")));
-        refusal.assert_log_contains(&[word]);
+
+        let command = spec.command().expect("the Mainstay binary exists");
+        let failure =
+            run_failing_startup(command, &directory.path().join(format!("{case_index}.log")));
+        failure.assert_log_contains(&[expected_file_name]);
     }
 }

@@ -1,4 +1,4 @@
-//! A first start that is killed at any moment leaves a directory on which the next start succeeds.
+//! Tests that a member can restart after being killed at any point of its first startup.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -6,24 +6,25 @@ use std::time::{Duration, Instant};
 use mainstay_interop::{Directory, Kind, Start};
 
 #[test]
-fn a_first_start_killed_at_any_moment_starts_again() {
-    // Moments during the first start. On a busy machine the member already serves at the later
-    // ones.
-    for after_us in [500, 2_000, 4_000, 6_000, 8_000, 12_000, 20_000, 40_000, 80_000] {
+fn member_restarts_after_kill_during_first_startup() {
+    // The delays span the first startup. After the longer ones, the member may already be serving.
+    for delay_us in [500, 2_000, 4_000, 6_000, 8_000, 12_000, 20_000, 40_000, 80_000] {
         let directory = Directory::new("first-boot");
-        let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-        let mut command = start.command().expect("ours is never missing");
+        let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+        let mut command = spec.command().expect("the Mainstay binary exists");
         let mut child =
-            command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("our own program");
-        // Spin, because a sleep is too inexact and no condition marks the moment.
-        let moment = Instant::now() + Duration::from_micros(after_us);
-        while Instant::now() < moment {
+            command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the member starts");
+
+        // Spin, because sleeping is too imprecise and there is no event to wait for.
+        let kill_time = Instant::now() + Duration::from_micros(delay_us);
+        while Instant::now() < kill_time {
             std::hint::spin_loop();
         }
-        child.kill().expect("our own child");
-        child.wait().expect("our own child");
-        let member = start.run().expect("ours is never missing");
-        eprintln!("killed after {after_us} us: starts again");
+        child.kill().expect("the child process exists");
+        child.wait().expect("the child process exists");
+
+        let member = spec.run().expect("the Mainstay binary exists");
+        eprintln!("killed after {delay_us} us: starts again");
         member.kill();
     }
 }

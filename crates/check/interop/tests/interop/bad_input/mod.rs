@@ -1,5 +1,5 @@
-//! Malformed and hostile input for the built program: frames and messages of clients, certificates,
-//! and files in the data directory.
+//! Tests of the `etcd` binary with malformed and hostile input: client frames and messages,
+//! certificates, and files in the data directory.
 //!
 //! The member must refuse the input with an error that names the cause, change nothing, use little
 //! memory, and continue to serve other clients.

@@ -1,4 +1,4 @@
-//! gRPC client that sends any bytes.
+//! A gRPC client that can send arbitrary bytes as a request body.
 
 use bytes::Bytes;
 use h2::client::SendRequest;
@@ -7,41 +7,44 @@ use mainstay_proto::Message;
 use mainstay_testing::TIMEOUT;
 use tokio::net::TcpStream;
 
-/// Result of a call.
+/// The status and undecoded body of a gRPC response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct RawResponse {
     /// gRPC status; `None` when the call was reset without one.
     pub(crate) code: Option<u32>,
     /// Status message, percent-encoded.
-    pub(crate) text: String,
+    pub(crate) status_message: String,
     /// Received data, including the message prefixes.
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
-    /// Returns the reply of a call that must have succeeded.
-    pub(crate) fn message<M: Message + Default>(&self) -> M {
+impl RawResponse {
+    /// Decodes the response message. Panics if the call failed.
+    pub(crate) fn decode_message<M: Message + Default>(&self) -> M {
         assert_eq!(self.code, Some(0), "{self:?}");
-        M::decode(&self.body[5..]).expect("an answer of that type")
+        M::decode(&self.body[5..]).expect("the response has the expected type")
     }
 }
 
-/// Runs a conversation with a timeout.
-pub(crate) fn with_timeout<T>(conversation: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("an event loop").block_on(async {
-        tokio::time::timeout(TIMEOUT, conversation).await.expect("it ends in time")
+/// Runs a future on a new runtime, and panics if it does not finish within [`TIMEOUT`].
+pub(crate) fn block_on_with_timeout<T>(future: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("the runtime starts");
+    runtime.block_on(async {
+        tokio::time::timeout(TIMEOUT, future).await.expect("the future finishes in time")
     })
 }
 
-/// A connection.
+/// An HTTP/2 connection that sends requests without validating them.
 pub(crate) struct RawClient {
-    send: SendRequest<Bytes>,
+    sender: SendRequest<Bytes>,
 }
 
-/// Returns an uncompressed message with its prefix.
-pub(crate) fn framed(message: &[u8]) -> Vec<u8> {
-    let len = u32::try_from(message.len()).expect("small enough");
+/// Adds the five-byte gRPC prefix to an uncompressed message.
+pub(crate) fn frame_message(message: &[u8]) -> Vec<u8> {
+    let len = u32::try_from(message.len()).expect("the length fits in u32");
     [&[0], &len.to_be_bytes()[..], message].concat()
 }
 
@@ -49,57 +52,70 @@ impl RawClient {
     /// Connects to `host:port`.
     pub(crate) async fn connect(endpoint: &str) -> RawClient {
         let socket = TcpStream::connect(endpoint).await.expect("the member listens");
-        let (send, connection) = h2::client::handshake(socket).await.expect("HTTP/2 is spoken");
-        // The task ends with the connection. Errors also show in the calls.
+        let (sender, connection) =
+            h2::client::handshake(socket).await.expect("the HTTP/2 handshake succeeds");
+        // The task exits when the connection closes. Its errors also surface in the calls.
         tokio::spawn(connection);
-        RawClient { send }
+        RawClient { sender }
     }
 
     /// Calls `path` with exactly these bytes as the body.
-    pub(crate) async fn call(&self, path: &str, body: Vec<u8>) -> Answer {
+    pub(crate) async fn call(&self, path: &str, body: Vec<u8>) -> RawResponse {
         let request = Request::post(format!("http://member{path}"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(())
             .expect("a request");
-        let cut = |error: h2::Error| Answer { code: None, text: error.to_string(), body: vec![] };
-        let mut send = self.send.clone().ready().await.expect("the connection lives");
-        let (response, mut stream) = send.send_request(request, false).expect("it lives");
+        let response_from_error = |error: h2::Error| RawResponse {
+            code: None,
+            status_message: error.to_string(),
+            body: vec![],
+        };
+
+        let mut sender = self.sender.clone().ready().await.expect("the connection is open");
+        let (response, mut stream) =
+            sender.send_request(request, false).expect("the connection is open");
         // The member may refuse the call before the body is sent.
         let _ = stream.send_data(Bytes::from(body), true);
         let response = match response.await {
             Ok(response) => response,
-            Err(error) => return cut(error),
+            Err(error) => return response_from_error(error),
         };
+
         let mut headers = response.headers().clone();
-        let mut incoming = response.into_body();
+        let mut recv_stream = response.into_body();
         let mut body = Vec::new();
-        while let Some(data) = incoming.data().await {
+        while let Some(data) = recv_stream.data().await {
             match data {
                 Ok(data) => {
-                    // An error only means that the stream has ended.
-                    let _ = incoming.flow_control().release_capacity(data.len());
+                    // An error only means that the stream is closed.
+                    let _ = recv_stream.flow_control().release_capacity(data.len());
                     body.extend_from_slice(&data);
                 }
-                Err(error) => return cut(error),
+                Err(error) => return response_from_error(error),
             }
         }
-        if let Ok(Some(trailers)) = incoming.trailers().await {
+        if let Ok(Some(trailers)) = recv_stream.trailers().await {
             headers.extend(trailers);
         }
-        let text = |name| {
+
+        let read_header = |name| {
             let value = headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
             value.unwrap_or_default().into_owned()
         };
-        Answer { code: text("grpc-status").parse().ok(), text: text("grpc-message"), body }
+        RawResponse {
+            code: read_header("grpc-status").parse().ok(),
+            status_message: read_header("grpc-message"),
+            body,
+        }
     }
 
-    /// Sends a valid call, which must succeed.
+    /// Makes a well-formed unary call, and decodes the response. Panics if the call fails.
     pub(crate) async fn request<M: Message + Default>(
         &self,
         path: &str,
         request: &impl Message,
     ) -> M {
-        self.call(path, framed(&request.encode_to_vec())).await.message()
+        self.call(path, frame_message(&request.encode_to_vec())).await.decode_message()
     }
 }

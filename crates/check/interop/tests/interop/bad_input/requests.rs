@@ -6,13 +6,13 @@ use std::fs;
 use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 
-use crate::bad_input::raw::{Answer, RawClient, framed, with_timeout};
+use crate::bad_input::raw::{RawClient, RawResponse, block_on_with_timeout, frame_message};
 
-/// Maximum memory of the member in KiB. A new member uses a tenth of that, and the largest request
-/// has 2 MiB.
-const PEAK_KIB_MAX: u64 = 300 * 1024;
+/// Limit on the member's peak resident memory. A new member uses a tenth of this, and the
+/// largest request is 2 MiB.
+const PEAK_RSS_KIB_MAX: u64 = 300 * 1024;
 
-const CALLS: &[&str] = &[
+const GRPC_METHODS: &[&str] = &[
     "KV/Range",
     "KV/RangeStream",
     "KV/Put",
@@ -38,8 +38,8 @@ const CALLS: &[&str] = &[
     "Auth/RoleGrantPermission",
 ];
 
-fn path(call: &str) -> String {
-    format!("/etcdserverpb.{call}")
+fn grpc_path(method: &str) -> String {
+    format!("/etcdserverpb.{method}")
 }
 
 struct TestMember {
@@ -50,8 +50,8 @@ struct TestMember {
 impl TestMember {
     fn start(name: &str) -> TestMember {
         let directory = Directory::new(name);
-        let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-        let member = start.run().expect("ours is never missing");
+        let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+        let member = spec.run().expect("the Mainstay binary exists");
         TestMember { member, _directory: directory }
     }
 
@@ -62,205 +62,232 @@ impl TestMember {
     /// Checks that the member serves requests, uses no more memory than allowed, and has not
     /// panicked.
     async fn assert_healthy(&self) {
-        let raw = self.connect().await;
+        let client = self.connect().await;
         let put = pb::PutRequest { key: "well".into(), value: "1".into(), ..Default::default() };
-        let _: pb::PutResponse = raw.request(&path("KV/Put"), &put).await;
+        let _: pb::PutResponse = client.request(&grpc_path("KV/Put"), &put).await;
         let range = pb::RangeRequest { key: "well".into(), ..Default::default() };
-        let read: pb::RangeResponse = raw.request(&path("KV/Range"), &range).await;
-        assert_eq!(read.kvs.len(), 1);
+        let response: pb::RangeResponse = client.request(&grpc_path("KV/Range"), &range).await;
+        assert_eq!(response.kvs.len(), 1);
+
         let log = self.member.log();
         assert!(!log.contains("panicked"), "{log}");
-        let status = fs::read_to_string(format!("/proc/{}/status", self.member.pid()));
-        let status = status.expect("the member runs");
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        let peak = peak.and_then(|text| text.trim().strip_suffix("kB")?.trim().parse().ok());
-        let peak: u64 = peak.expect("the system says it");
-        assert!(peak < PEAK_KIB_MAX, "peak {peak} KiB");
+
+        let status = fs::read_to_string(format!("/proc/{}/status", self.member.pid()))
+            .expect("the member is running");
+        let peak_rss_kib: u64 = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:"))
+            .and_then(|text| text.trim().strip_suffix("kB")?.trim().parse().ok())
+            .expect("the kernel reports VmHWM");
+        assert!(peak_rss_kib < PEAK_RSS_KIB_MAX, "peak {peak_rss_kib} KiB");
     }
 }
 
-fn assert_refused(answer: &Answer, code: u32, words: &str, what: &str) {
-    assert_eq!(answer.code, Some(code), "{what}: {answer:?}");
-    assert!(answer.text.contains(words), "{what}: {answer:?}");
+fn assert_refused(response: &RawResponse, code: u32, message: &str, context: &str) {
+    assert_eq!(response.code, Some(code), "{context}: {response:?}");
+    assert!(response.status_message.contains(message), "{context}: {response:?}");
 }
 
 #[test]
-fn messages_that_are_none_are_refused_by_every_call() {
-    let victim = TestMember::start("bad-messages");
-    with_timeout(async {
-        let raw = victim.connect().await;
-        let lengths_lie = [0x0a, 0xff, 0xff, 0xff, 0xff, 0x0f, b'x'];
-        let endless_number = [0x08, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
-        let cut = [0x0a, 5, b'a'];
-        let no_wire_type = [0x0f];
-        let field_zero = [0x00, 0x01];
-        for call in CALLS {
-            let bodies = [&lengths_lie[..], &endless_number, &cut, &no_wire_type, &field_zero];
+fn every_grpc_method_rejects_malformed_protobuf() {
+    let target = TestMember::start("bad-messages");
+    block_on_with_timeout(async {
+        let client = target.connect().await;
+        let oversized_length = [0x0a, 0xff, 0xff, 0xff, 0xff, 0x0f, b'x'];
+        let overlong_varint = [0x08, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
+        let truncated_field = [0x0a, 5, b'a'];
+        let invalid_wire_type = [0x0f];
+        let zero_field_number = [0x00, 0x01];
+
+        for method in GRPC_METHODS {
+            let bodies = [
+                &oversized_length[..],
+                &overlong_varint,
+                &truncated_field,
+                &invalid_wire_type,
+                &zero_field_number,
+            ];
             for body in bodies {
-                let answer = raw.call(&path(call), framed(body)).await;
-                let what = format!("{call} {body:02x?}");
-                if ["KV", "Lease", "Watch"].iter().any(|service| call.starts_with(service)) {
-                    assert_refused(&answer, 13, "unmarshal", &what);
+                let response = client.call(&grpc_path(method), frame_message(body)).await;
+                let context = format!("{method} {body:02x?}");
+                if ["KV", "Lease", "Watch"].iter().any(|service| method.starts_with(service)) {
+                    assert_refused(&response, 13, "unmarshal", &context);
                 } else {
-                    // A call that is not supported, or not at the moment, may fail for this reason
-                    // instead.
-                    assert!(answer.code.is_some_and(|code| code != 0), "{what}: {answer:?}");
+                    // These methods may fail earlier, because they are unsupported or unavailable.
+                    assert!(response.code.is_some_and(|code| code != 0), "{context}: {response:?}");
                 }
             }
         }
-        victim.assert_healthy().await;
+
+        target.assert_healthy().await;
     });
-    victim.member.stop();
+    target.member.stop();
 }
 
 #[test]
-fn frames_that_lie_are_refused_by_every_call() {
-    let victim = TestMember::start("bad-frames");
-    with_timeout(async {
-        let raw = victim.connect().await;
-        for call in CALLS {
-            let path = path(call);
-            let huge = [0, 0xff, 0xff, 0xff, 0xff, 1, 2, 3].to_vec();
-            let answer = raw.call(&path, huge).await;
-            assert_refused(&answer, 8, "larger than max", call);
-            let answer = raw.call(&path, vec![1, 0, 0, 0, 1, 0]).await;
-            assert_refused(&answer, 13, "compressed flag", call);
-            let answer = raw.call(&path, vec![7, 0, 0, 0, 1, 0]).await;
-            assert_refused(&answer, 13, "payload format", call);
-            for short in [&[0][..], &[0, 0, 0], &[0, 0, 0, 0, 9, 1]] {
-                let answer = raw.call(&path, short.to_vec()).await;
-                assert_refused(&answer, 13, "", call);
+fn every_grpc_method_rejects_invalid_message_framing() {
+    let target = TestMember::start("bad-frames");
+    block_on_with_timeout(async {
+        let client = target.connect().await;
+        for method in GRPC_METHODS {
+            let path = grpc_path(method);
+            let oversized_frame = [0, 0xff, 0xff, 0xff, 0xff, 1, 2, 3].to_vec();
+            let response = client.call(&path, oversized_frame).await;
+            assert_refused(&response, 8, "larger than max", method);
+
+            let response = client.call(&path, vec![1, 0, 0, 0, 1, 0]).await;
+            assert_refused(&response, 13, "compressed flag", method);
+
+            let response = client.call(&path, vec![7, 0, 0, 0, 1, 0]).await;
+            assert_refused(&response, 13, "payload format", method);
+
+            for truncated_frame in [&[0][..], &[0, 0, 0], &[0, 0, 0, 0, 9, 1]] {
+                let response = client.call(&path, truncated_frame.to_vec()).await;
+                assert_refused(&response, 13, "", method);
             }
         }
+
         for path in
             ["etcdserverpb.KV/Range", "/", "//", "/etcdserverpb.KV/", "/etcdserverpb.KV%2FRange"]
         {
             // A malformed path may also reset the stream.
-            let answer = raw.call(path, framed(&[])).await;
-            assert!(answer.code.is_none_or(|code| code == 12), "{path}: {answer:?}");
+            let response = client.call(path, frame_message(&[])).await;
+            assert!(response.code.is_none_or(|code| code == 12), "{path}: {response:?}");
         }
-        victim.assert_healthy().await;
+
+        target.assert_healthy().await;
     });
-    victim.member.stop();
+    target.member.stop();
 }
 
 #[test]
-fn requests_that_are_too_large_are_refused() {
-    let victim = TestMember::start("too-large");
-    with_timeout(async {
-        let raw = victim.connect().await;
-        let put = |bytes: usize| {
-            let value = vec![7; bytes].into();
+fn put_above_max_request_bytes_is_rejected() {
+    let target = TestMember::start("too-large");
+    block_on_with_timeout(async {
+        let client = target.connect().await;
+        let encode_put = |value_len: usize| {
+            let value = vec![7; value_len].into();
             pb::PutRequest { key: "k".into(), value, ..Default::default() }.encode_to_vec()
         };
-        let max = 1_572_864;
-        let answer = raw.call(&path("KV/Put"), framed(&put(max))).await;
-        assert_refused(&answer, 3, "etcdserver: request is too large", "above max-request-bytes");
-        // Above gRPC's limit: `--max-request-bytes` and half a MiB.
-        let answer = raw.call(&path("KV/Put"), framed(&put(max + 512 * 1024))).await;
-        assert_refused(&answer, 8, "larger than max", "above gRPC's bound");
-        let fits: pb::PutResponse =
-            raw.call(&path("KV/Put"), framed(&put(max - 1000))).await.message();
-        assert!(fits.header.is_some());
-        victim.assert_healthy().await;
+
+        let max_request_bytes = 1_572_864;
+        let response =
+            client.call(&grpc_path("KV/Put"), frame_message(&encode_put(max_request_bytes))).await;
+        assert_refused(&response, 3, "etcdserver: request is too large", "above max-request-bytes");
+
+        // The gRPC limit is `--max-request-bytes` plus 512 KiB.
+        let response = client
+            .call(&grpc_path("KV/Put"), frame_message(&encode_put(max_request_bytes + 512 * 1024)))
+            .await;
+        assert_refused(&response, 8, "larger than max", "above gRPC's bound");
+
+        let response: pb::PutResponse = client
+            .call(&grpc_path("KV/Put"), frame_message(&encode_put(max_request_bytes - 1000)))
+            .await
+            .decode_message();
+        assert!(response.header.is_some());
+        target.assert_healthy().await;
     });
-    victim.member.stop();
+    target.member.stop();
 }
 
-/// Returns a request whose single text is not UTF-8.
-fn invalid_utf8(field: u8) -> Vec<u8> {
-    vec![field << 3 | 2, 2, 0xc3, 0x28]
+/// Encodes a protobuf message whose only field is a string with invalid UTF-8.
+fn encode_invalid_utf8_field(field_number: u8) -> Vec<u8> {
+    vec![field_number << 3 | 2, 2, 0xc3, 0x28]
 }
 
 #[test]
-fn texts_that_are_none_are_refused() {
-    let victim = TestMember::start("bad-texts");
-    with_timeout(async {
-        let raw = victim.connect().await;
-        for (call, field) in [
+fn string_fields_with_invalid_utf8_are_rejected() {
+    let target = TestMember::start("bad-texts");
+    block_on_with_timeout(async {
+        let client = target.connect().await;
+        for (method, field_number) in [
             ("Cluster/MemberAdd", 1),
             ("Cluster/MemberUpdate", 2),
             ("Auth/UserAdd", 1),
             ("Auth/Authenticate", 2),
         ] {
-            let answer = raw.call(&path(call), framed(&invalid_utf8(field))).await;
+            let response = client
+                .call(&grpc_path(method), frame_message(&encode_invalid_utf8_field(field_number)))
+                .await;
             // The code may also be 9 (authentication is not enabled) or 12 (the call is not
             // supported).
-            assert!(matches!(answer.code, Some(9 | 12 | 13)), "{call}: {answer:?}");
+            assert!(matches!(response.code, Some(9 | 12 | 13)), "{method}: {response:?}");
         }
-        victim.assert_healthy().await;
+
+        target.assert_healthy().await;
     });
-    victim.member.stop();
+    target.member.stop();
+}
+
+/// Returns gRPC method names and encoded requests whose integer fields are `a` or `b`.
+fn encode_requests_with_integers(a: i64, b: i64) -> Vec<(&'static str, Vec<u8>)> {
+    let range = pb::RangeRequest {
+        key: "k".into(),
+        range_end: "\0".into(),
+        limit: a,
+        revision: b,
+        min_mod_revision: b,
+        max_create_revision: a,
+        sort_order: a as i32,
+        sort_target: b as i32,
+        ..Default::default()
+    };
+    let grant = pb::LeaseGrantRequest { id: a, ttl: b };
+    let put = pb::PutRequest { key: "k".into(), lease: a, ..Default::default() };
+
+    vec![
+        ("KV/Range", range.encode_to_vec()),
+        ("KV/RangeStream", range.encode_to_vec()),
+        ("Lease/LeaseGrant", grant.encode_to_vec()),
+        ("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: a }.encode_to_vec()),
+        ("Lease/LeaseTimeToLive", pb::LeaseTimeToLiveRequest { id: a, keys: true }.encode_to_vec()),
+        ("KV/Put", put.encode_to_vec()),
+        ("Maintenance/HashKV", pb::HashKvRequest { revision: a }.encode_to_vec()),
+        ("Maintenance/MoveLeader", pb::MoveLeaderRequest { target_id: a as u64 }.encode_to_vec()),
+        ("Cluster/MemberRemove", pb::MemberRemoveRequest { id: b as u64 }.encode_to_vec()),
+        ("KV/Compact", pb::CompactionRequest { revision: b, physical: true }.encode_to_vec()),
+    ]
 }
 
 #[test]
-fn numbers_at_the_edge_are_answered() {
-    let victim = TestMember::start("bad-numbers");
-    with_timeout(async {
-        let raw = victim.connect().await;
-        let edges = [0, 1, -1, 2, i64::MAX, i64::MIN, i64::MAX - 1, 1 << 32];
-        let mut seen = std::collections::BTreeSet::new();
-        for a in edges {
-            for b in edges {
-                let key = "k".into();
-                let range_end = "\0".into();
-                let range = pb::RangeRequest {
-                    key,
-                    range_end,
-                    limit: a,
-                    revision: b,
-                    min_mod_revision: b,
-                    max_create_revision: a,
-                    sort_order: a as i32,
-                    sort_target: b as i32,
-                    ..Default::default()
-                };
-                let grant = pb::LeaseGrantRequest { id: a, ttl: b };
-                let put = pb::PutRequest { key: "k".into(), lease: a, ..Default::default() };
+fn boundary_integers_in_requests_cause_no_internal_errors() {
+    let target = TestMember::start("bad-numbers");
+    block_on_with_timeout(async {
+        let client = target.connect().await;
+        let boundary_values = [0, 1, -1, 2, i64::MAX, i64::MIN, i64::MAX - 1, 1 << 32];
+        let mut observed_codes = std::collections::BTreeSet::new();
+
+        for a in boundary_values {
+            for b in boundary_values {
+                for (method, request) in encode_requests_with_integers(a, b) {
+                    let response = client.call(&grpc_path(method), frame_message(&request)).await;
+                    let code =
+                        response.code.unwrap_or_else(|| panic!("{method} {a} {b}: {response:?}"));
+                    observed_codes.insert((method, code));
+                }
+
+                // Skip requests that activate a valid alarm, which would block all writes.
                 let alarm =
                     pb::AlarmRequest { action: a as i32, member_id: b as u64, alarm: b as i32 };
-                for (call, request) in [
-                    ("KV/Range", range.encode_to_vec()),
-                    ("KV/RangeStream", range.encode_to_vec()),
-                    ("Lease/LeaseGrant", grant.encode_to_vec()),
-                    ("Lease/LeaseRevoke", pb::LeaseRevokeRequest { id: a }.encode_to_vec()),
-                    (
-                        "Lease/LeaseTimeToLive",
-                        pb::LeaseTimeToLiveRequest { id: a, keys: true }.encode_to_vec(),
-                    ),
-                    ("KV/Put", put.encode_to_vec()),
-                    ("Maintenance/HashKV", pb::HashKvRequest { revision: a }.encode_to_vec()),
-                    (
-                        "Maintenance/MoveLeader",
-                        pb::MoveLeaderRequest { target_id: a as u64 }.encode_to_vec(),
-                    ),
-                    (
-                        "Cluster/MemberRemove",
-                        pb::MemberRemoveRequest { id: b as u64 }.encode_to_vec(),
-                    ),
-                    (
-                        "KV/Compact",
-                        pb::CompactionRequest { revision: b, physical: true }.encode_to_vec(),
-                    ),
-                ] {
-                    let answer = raw.call(&path(call), framed(&request)).await;
-                    let code = answer.code.unwrap_or_else(|| panic!("{call} {a} {b}: {answer:?}"));
-                    seen.insert((call, code));
-                }
-                // A valid alarm would stop all writes.
                 if alarm.action != 1 || !(1..=2).contains(&alarm.alarm) {
-                    let answer =
-                        raw.call(&path("Maintenance/Alarm"), framed(&alarm.encode_to_vec())).await;
-                    assert!(answer.code.is_some(), "{answer:?}");
+                    let response = client
+                        .call(
+                            &grpc_path("Maintenance/Alarm"),
+                            frame_message(&alarm.encode_to_vec()),
+                        )
+                        .await;
+                    assert!(response.code.is_some(), "{response:?}");
                 }
             }
         }
-        eprintln!("{seen:?}");
+
+        eprintln!("{observed_codes:?}");
         assert!(
-            seen.iter().all(|(_, code)| ![2, 13].contains(code)),
-            "no unknown or internal errors: {seen:?}"
+            observed_codes.iter().all(|(_, code)| ![2, 13].contains(code)),
+            "no unknown or internal errors: {observed_codes:?}"
         );
-        victim.assert_healthy().await;
+        target.assert_healthy().await;
     });
-    victim.member.stop();
+    target.member.stop();
 }

@@ -1,4 +1,4 @@
-//! Prepares a data directory, and checks the errors of a start after it is damaged.
+//! A populated data directory for tests to damage, and assertions about the next startup.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,154 +11,169 @@ use mainstay_interop::{Directory, Kind, Member, Start, free_ports};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, pause, until};
 
-use crate::bad_input::raw::{RawClient, with_timeout};
+use crate::bad_input::raw::{RawClient, block_on_with_timeout};
 
-/// Result of a failed start.
-pub(crate) struct FailedStart {
-    /// The exit status.
+/// The exit code and log of a member that refused to start.
+pub(crate) struct StartupFailure {
+    /// Exit code, or `None` if a signal killed the process.
     pub(crate) code: Option<i32>,
     /// Standard error.
     pub(crate) log: String,
 }
 
-impl FailedStart {
+impl StartupFailure {
+    /// Checks that the process failed without a panic, and logged all `messages`.
     #[track_caller]
-    pub(crate) fn assert_log_contains(&self, words: &[&str]) {
+    pub(crate) fn assert_log_contains(&self, messages: &[&str]) {
         assert!(
             self.code.is_some_and(|code| code != 0),
             "exit status {:?}: {}",
             self.code,
             self.log
         );
-        for word in words {
-            assert!(self.log.contains(word), "{word:?} is not in:\n{}", self.log);
+        for message in messages {
+            assert!(self.log.contains(message), "{message:?} is not in:\n{}", self.log);
         }
         assert!(!self.log.contains("panicked"), "{}", self.log);
     }
 }
 
-/// Starts a command that must end by itself.
+/// Runs a member that is expected to exit during startup, with stderr written to `log_path`.
 ///
 /// # Panics
-/// The command does not end.
-pub(crate) fn refused(mut command: Command, log: &Path) -> FailedStart {
-    let file = fs::File::create(log).expect("a log");
-    let mut child = command.stdout(Stdio::null()).stderr(file).spawn().expect("our own program");
-    let patience = Instant::now() + TIMEOUT;
+/// Panics if the process does not exit within [`TIMEOUT`].
+pub(crate) fn run_failing_startup(mut command: Command, log_path: &Path) -> StartupFailure {
+    let log_file = fs::File::create(log_path).expect("the log file is created");
+    let mut child =
+        command.stdout(Stdio::null()).stderr(log_file).spawn().expect("the member starts");
+
+    let deadline = Instant::now() + TIMEOUT;
     let status = loop {
-        if let Some(status) = child.try_wait().expect("our own child") {
+        if let Some(status) = child.try_wait().expect("the child process exists") {
             break status;
         }
-        if Instant::now() > patience {
-            child.kill().expect("our own child");
-            panic!("it runs; it logged:\n{}", fs::read_to_string(log).unwrap_or_default());
+        if Instant::now() > deadline {
+            child.kill().expect("the child process exists");
+            panic!(
+                "the member did not exit; log:\n{}",
+                fs::read_to_string(log_path).unwrap_or_default()
+            );
         }
         pause();
     };
-    FailedStart { code: status.code(), log: fs::read_to_string(log).expect("the log") }
+
+    StartupFailure { code: status.code(), log: fs::read_to_string(log_path).expect("the log") }
 }
 
-/// Number of keys in the directory.
-pub(crate) const KEYS: usize = 40;
+/// Number of keys that [`StoppedMember::new`] writes.
+pub(crate) const KEY_COUNT: usize = 40;
 
-/// Stopped member whose directory has [`KEYS`] keys and some snapshots.
+/// Stopped member whose directory has [`KEY_COUNT`] keys and some snapshots.
 pub(crate) struct StoppedMember {
     directory: Directory,
-    start: Start,
+    spec: Start,
 }
 
 impl StoppedMember {
     pub(crate) fn new(name: &str) -> StoppedMember {
         let directory = Directory::new(name);
-        let start =
+        let spec =
             Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=10");
-        let member = start.run().expect("ours is never missing");
-        with_timeout(async {
-            let raw = RawClient::connect(&member.endpoint()).await;
-            for n in 0..KEYS {
+        let member = spec.run().expect("the Mainstay binary exists");
+
+        block_on_with_timeout(async {
+            let client = RawClient::connect(&member.endpoint()).await;
+            for n in 0..KEY_COUNT {
                 let key = format!("key-{n}").into();
                 let value = vec![b'v'; 100].into();
                 let put = pb::PutRequest { key, value, ..Default::default() };
-                let _: pb::PutResponse = raw.request("/etcdserverpb.KV/Put", &put).await;
+                let _: pb::PutResponse = client.request("/etcdserverpb.KV/Put", &put).await;
             }
         });
+
         until("a snapshot", || member.log().contains("saved snapshot"));
         member.stop();
-        StoppedMember { directory, start }
+        StoppedMember { directory, spec }
     }
 
     /// Returns the path of a file in the member's directory.
-    pub(crate) fn path(&self, below: &str) -> PathBuf {
-        self.start.data_dir.join("member").join(below)
+    pub(crate) fn path(&self, relative_path: &str) -> PathBuf {
+        self.spec.data_dir.join("member").join(relative_path)
     }
 
-    /// Returns the newest file in a directory of the member whose name ends with `end`.
-    pub(crate) fn newest(&self, below: &str, end: &str) -> PathBuf {
-        let entries = fs::read_dir(self.path(below)).expect("a directory");
-        let paths = entries.map(|entry| entry.expect("listed").path());
-        let named = |path: &PathBuf| path.to_string_lossy().ends_with(end);
-        paths.filter(named).max().unwrap_or_else(|| panic!("no {end} in {below}"))
+    /// Returns the file in `relative_path` that ends with `suffix` and sorts last by name.
+    pub(crate) fn find_newest_file(&self, relative_path: &str, suffix: &str) -> PathBuf {
+        let entries = fs::read_dir(self.path(relative_path)).expect("the directory is accessible");
+        let paths = entries.map(|entry| entry.expect("the entry is readable").path());
+        let has_suffix = |path: &PathBuf| path.to_string_lossy().ends_with(suffix);
+        paths.filter(has_suffix).max().unwrap_or_else(|| panic!("no {suffix} in {relative_path}"))
     }
 
-    /// Checks that a start is refused with these words, and changes nothing.
+    /// Checks that startup fails with all `messages`, and leaves the data directory unchanged.
     #[track_caller]
-    pub(crate) fn assert_refused(&self, words: &[&str]) {
-        let before = contents(&self.start.data_dir);
-        let log = self.directory.path().join("refused.log");
-        let command = self.next_start().command().expect("ours is never missing");
-        let refusal = refused(command, &log);
-        refusal.assert_log_contains(words);
-        let after = contents(&self.start.data_dir);
-        let names = |all: &BTreeMap<PathBuf, u64>| all.keys().cloned().collect::<Vec<_>>();
-        assert_eq!(names(&before), names(&after), "the same files");
-        assert_eq!(before, after, "the same bytes");
+    pub(crate) fn assert_refused(&self, messages: &[&str]) {
+        let hashes_before = hash_files(&self.spec.data_dir);
+        let log_path = self.directory.path().join("refused.log");
+        let command = self.spec_with_new_ports().command().expect("the Mainstay binary exists");
+        let failure = run_failing_startup(command, &log_path);
+        failure.assert_log_contains(messages);
+
+        let hashes_after = hash_files(&self.spec.data_dir);
+        let list_paths =
+            |hashes: &BTreeMap<PathBuf, u64>| hashes.keys().cloned().collect::<Vec<_>>();
+        assert_eq!(
+            list_paths(&hashes_before),
+            list_paths(&hashes_after),
+            "files were added or removed"
+        );
+        assert_eq!(hashes_before, hashes_after, "files were modified");
     }
 
-    /// Starts the member, and checks that every key is there.
+    /// Starts the member, and checks that all keys exist.
     pub(crate) fn assert_serves(&self) -> Member {
-        let member = self.next_start().run().expect("ours is never missing");
-        with_timeout(async {
-            let raw = RawClient::connect(&member.endpoint()).await;
+        let member = self.spec_with_new_ports().run().expect("the Mainstay binary exists");
+        block_on_with_timeout(async {
+            let client = RawClient::connect(&member.endpoint()).await;
             let key = "key-".into();
             let range_end = "key.".into();
-            let all = pb::RangeRequest { key, range_end, ..Default::default() };
-            let read: pb::RangeResponse = raw.request("/etcdserverpb.KV/Range", &all).await;
-            assert_eq!(read.kvs.len(), KEYS);
+            let request = pb::RangeRequest { key, range_end, ..Default::default() };
+            let response: pb::RangeResponse =
+                client.request("/etcdserverpb.KV/Range", &request).await;
+            assert_eq!(response.kvs.len(), KEY_COUNT);
         });
         member
     }
 
-    /// Returns the settings for the next start, with new ports, because another program may use the
+    /// Returns the member's settings with new ports, because another process may have taken the
     /// old ones.
-    fn next_start(&self) -> Start {
-        Start { ports: free_ports(), ..self.start.clone() }
+    fn spec_with_new_ports(&self) -> Start {
+        Start { ports: free_ports(), ..self.spec.clone() }
     }
 
-    /// Returns the settings of the member.
-    pub(crate) fn start(&self) -> &Start {
-        &self.start
+    pub(crate) fn spec(&self) -> &Start {
+        &self.spec
     }
 }
 
-/// Returns every file and directory below `root`, with a hash of the content. The file with the
-/// page checksums is skipped: each start writes it anew if another program has changed the db.
-fn contents(root: &Path) -> BTreeMap<PathBuf, u64> {
-    let mut found = BTreeMap::new();
-    let mut todo = vec![root.to_owned()];
-    while let Some(path) = todo.pop() {
-        let sum = if path.is_dir() {
-            let entries = fs::read_dir(&path).expect("a directory");
-            todo.extend(entries.map(|entry| entry.expect("listed").path()));
+/// Maps every path under `root` to a hash of its content. The page checksum file is not hashed,
+/// because startup rewrites it whenever another process has changed the db.
+fn hash_files(root: &Path) -> BTreeMap<PathBuf, u64> {
+    let mut hashes = BTreeMap::new();
+    let mut pending_paths = vec![root.to_owned()];
+    while let Some(path) = pending_paths.pop() {
+        let content_hash = if path.is_dir() {
+            let entries = fs::read_dir(&path).expect("the directory is accessible");
+            pending_paths.extend(entries.map(|entry| entry.expect("the entry is readable").path()));
             0
         } else if path.ends_with("mainstay/pages") {
             0
         } else {
-            let bytes = fs::read(&path).expect("a file");
+            let bytes = fs::read(&path).expect("the file is accessible");
             let mut hasher = DefaultHasher::new();
             (bytes.len(), &bytes[..mainstay_wal::used_len(&bytes)]).hash(&mut hasher);
             hasher.finish()
         };
-        found.insert(path, sum);
+        hashes.insert(path, content_hash);
     }
-    found
+    hashes
 }

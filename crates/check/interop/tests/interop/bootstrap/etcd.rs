@@ -1,4 +1,4 @@
-//! Starts etcd 3.5.16 with any flags and reads its log, and runs our bootstrap with equal flags.
+//! Helpers that run upstream etcd 3.5.16 and Mainstay's bootstrap with arbitrary flags.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -13,132 +13,135 @@ use mainstay_testing::{TIMEOUT, http};
 
 use crate::patient;
 
-/// Real etcd, which may have ended. Killed on drop.
-pub(crate) struct Etcd {
+/// An upstream etcd process, which may already have exited. It is killed on drop.
+pub(crate) struct UpstreamEtcd {
     child: Child,
-    log: PathBuf,
-    pub(crate) client: u16,
-    pub(crate) peer: u16,
+    log_path: PathBuf,
+    pub(crate) client_port: u16,
+    pub(crate) peer_port: u16,
     _directory: Directory,
 }
 
-impl Etcd {
-    /// Starts a member on free ports. `None` when the real etcd is missing.
-    pub(crate) fn start(name: &str, flags: &[String]) -> Option<Etcd> {
-        let (client, peer) = free_ports();
-        Etcd::start_at(name, (client, peer), flags)
+impl UpstreamEtcd {
+    /// Starts a member on free ports. Returns `None` if upstream etcd is not installed.
+    pub(crate) fn start(name: &str, flags: &[String]) -> Option<UpstreamEtcd> {
+        UpstreamEtcd::start_on_ports(name, free_ports(), flags)
     }
 
     /// Starts a member on these ports, which `flags` may override.
-    pub(crate) fn start_at(
+    pub(crate) fn start_on_ports(
         name: &str,
-        (client, port): (u16, u16),
+        (client_port, peer_port): (u16, u16),
         flags: &[String],
-    ) -> Option<Etcd> {
-        let program = real_program(RealProgram::Etcd)?;
+    ) -> Option<UpstreamEtcd> {
+        let binary = real_program(RealProgram::Etcd)?;
         let directory = Directory::new("bootstrap");
-        let log = directory.path().join("log");
-        let file = File::create(&log).expect("our directory");
-        let mut command = Command::new(program);
+        let log_path = directory.path().join("log");
+        let log_file = File::create(&log_path).expect("the log file is created");
+
+        let mut command = Command::new(binary);
         command
             .env_clear()
             .envs(mainstay_testing::jitter_variables())
             .arg(format!("--name={name}"))
             .arg(format!("--data-dir={}", directory.path().join("data").display()))
-            .arg(format!("--listen-client-urls=http://127.0.0.1:{client}"))
-            .arg(format!("--advertise-client-urls=http://127.0.0.1:{client}"))
-            .arg(format!("--listen-peer-urls=http://127.0.0.1:{port}"))
-            .arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{port}"))
+            .arg(format!("--listen-client-urls=http://127.0.0.1:{client_port}"))
+            .arg(format!("--advertise-client-urls=http://127.0.0.1:{client_port}"))
+            .arg(format!("--listen-peer-urls=http://127.0.0.1:{peer_port}"))
+            .arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer_port}"))
             .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(file);
-        let child = command.spawn().expect("the peer starts");
-        Some(Etcd { child, log, client, peer: port, _directory: directory })
+            .stderr(log_file);
+
+        let child = command.spawn().expect("upstream etcd starts");
+        Some(UpstreamEtcd { child, log_path, client_port, peer_port, _directory: directory })
     }
 
     pub(crate) fn peer_url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.peer)
+        format!("http://127.0.0.1:{}", self.peer_port)
     }
 
-    /// Returns all log lines.
-    pub(crate) fn lines(&self) -> Vec<serde_json::Value> {
-        let text = std::fs::read_to_string(&self.log).unwrap_or_default();
+    /// Parses the JSON log that the member has written so far.
+    pub(crate) fn read_log(&self) -> Vec<serde_json::Value> {
+        let text = std::fs::read_to_string(&self.log_path).unwrap_or_default();
         text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 
     /// Waits for a log line with this message.
-    pub(crate) fn wait(&self, message: &str) -> serde_json::Value {
-        let begun = Instant::now();
+    pub(crate) fn wait_for_log(&self, message: &str) -> serde_json::Value {
+        let start_time = Instant::now();
         loop {
-            let found = self.lines().into_iter().find(|line| line["msg"] == message);
-            if let Some(line) = found {
+            if let Some(line) = self.read_log().into_iter().find(|line| line["msg"] == message) {
                 return line;
             }
-            assert!(begun.elapsed() < TIMEOUT, "no {message:?} in {:#?}", self.lines());
-            mainstay_testing::pause_since(begun);
+            assert!(start_time.elapsed() < TIMEOUT, "no {message:?} in {:#?}", self.read_log());
+            mainstay_testing::pause_since(start_time);
         }
     }
 
-    pub(crate) fn wait_ready(self) -> Etcd {
-        self.wait("ready to serve client requests");
+    pub(crate) fn wait_ready(self) -> UpstreamEtcd {
+        self.wait_for_log("ready to serve client requests");
         self
     }
 
-    /// Waits until the member ends by itself, and returns its last logged error.
-    pub(crate) fn last_error(mut self) -> String {
-        let until = Instant::now() + TIMEOUT;
-        while self.child.try_wait().expect("our child").is_none() {
-            assert!(Instant::now() < until, "it runs on: {:#?}", self.lines());
+    /// Waits until the member exits, and returns the last error that it logged.
+    pub(crate) fn wait_for_fatal_error(mut self) -> String {
+        let deadline = Instant::now() + TIMEOUT;
+        while self.child.try_wait().expect("the child process exists").is_none() {
+            assert!(Instant::now() < deadline, "the member did not exit: {:#?}", self.read_log());
             std::thread::sleep(Duration::from_millis(10));
         }
-        let lines = self.lines();
-        let told = lines.iter().rev().find_map(|line| line["error"].as_str());
-        told.unwrap_or_else(|| panic!("no error in {lines:#?}")).to_owned()
+
+        let lines = self.read_log();
+        let error = lines.iter().rev().find_map(|line| line["error"].as_str());
+        error.unwrap_or_else(|| panic!("no error in {lines:#?}")).to_owned()
     }
 
     /// Sends one HTTP request to the client port, and returns the body.
-    pub(crate) fn http(&self, method: &str, path: &str, form: &str) -> String {
-        let address = format!("127.0.0.1:{}", self.client);
+    pub(crate) fn send_http_request(&self, method: &str, path: &str, form: &str) -> String {
+        let address = format!("127.0.0.1:{}", self.client_port);
         let headers = [("Content-Type", "application/x-www-form-urlencoded")];
-        http::request(&address, method, path, &headers, form.as_bytes()).expect("it answers").text()
+        http::request(&address, method, path, &headers, form.as_bytes())
+            .expect("the member responds")
+            .text()
     }
 
-    /// Runs the real etcdctl with this member, and returns its output.
-    pub(crate) fn ctl(&self, words: &str) -> Option<String> {
-        let endpoint = format!("--endpoints=127.0.0.1:{}", self.client);
+    /// Runs upstream etcdctl against this member, and returns its output.
+    pub(crate) fn run_etcdctl(&self, args: &str) -> Option<String> {
+        let endpoint = format!("--endpoints=127.0.0.1:{}", self.client_port);
         let mut command = patient::etcdctl(real_program(RealProgram::Etcdctl)?);
-        command.env("ETCDCTL_API", "3").arg(endpoint).args(words.split(' '));
-        let told = command.output().expect("it runs");
-        assert!(told.status.success(), "{words}: {}", String::from_utf8_lossy(&told.stderr));
-        Some(String::from_utf8_lossy(&told.stdout).into_owned())
+        command.env("ETCDCTL_API", "3").arg(endpoint).args(args.split(' '));
+        let output = command.output().expect("the process runs");
+        assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
+        Some(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 }
 
-impl Drop for Etcd {
+impl Drop for UpstreamEtcd {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Runs our bootstrap with these flags.
-pub(crate) fn our_bootstrap(flags: &[String]) -> anyhow::Result<Bootstrap> {
+/// Runs Mainstay's bootstrap in this process, without starting a member.
+pub(crate) fn bootstrap_mainstay(flags: &[String]) -> anyhow::Result<Bootstrap> {
     let args = [&["--data-dir=/nowhere".to_owned()], flags].concat();
-    let loaded = load(&Input {
+    let load_result = load(&Input {
         args: &args,
         env: &[],
         read_file: &|path| Err(std::io::Error::other(path.to_owned())),
         default_host: &|| None,
     });
-    match loaded {
+
+    match load_result {
         Loaded::Run { config, .. } => Ok(bootstrap(&config)?.bootstrap),
         Loaded::Refused { invalid, .. } => Err(invalid.into()),
-        Loaded::Print { .. } => panic!("{flags:?} print something"),
+        Loaded::Print { .. } => panic!("{flags:?} only print help or a version"),
     }
 }
 
-/// Splits a text into flags.
-pub(crate) fn flags(text: &str) -> Vec<String> {
+pub(crate) fn split_flags(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }

@@ -1,28 +1,29 @@
-//! Compares the bootstrap of a member with that of etcd 3.5.16: errors for equal flags, joining a
-//! real cluster, and both kinds of discovery with a real etcd as the service.
+//! Compares Mainstay's bootstrap with etcd 3.5.16: the errors for invalid flags, joining an
+//! upstream cluster, and v2 and v3 discovery with upstream as the discovery service.
 
 mod etcd;
 
-use etcd::{Etcd, flags, our_bootstrap};
+use etcd::{UpstreamEtcd, bootstrap_mainstay, split_flags};
 use mainstay_interop::free_ports;
 use mainstay_member_runtime::Bootstrap;
 use mainstay_membership::cluster_id;
 use mainstay_types::MemberId;
 
-/// Returns the errors of both for `flags`, with which neither may start.
-fn both_errors(text: &str) -> Option<(String, String)> {
-    let real = Etcd::start("m1", &flags(text))?;
-    let place = format!("--name=m1 --initial-advertise-peer-urls={} {text}", real.peer_url());
-    let our = match our_bootstrap(&flags(&place)) {
+/// Bootstraps with flags that must fail. Returns Mainstay's error and upstream's error.
+fn collect_bootstrap_errors(args: &str) -> Option<(String, String)> {
+    let upstream = UpstreamEtcd::start("m1", &split_flags(args))?;
+    let mainstay_args =
+        format!("--name=m1 --initial-advertise-peer-urls={} {args}", upstream.peer_url());
+    let mainstay_error = match bootstrap_mainstay(&split_flags(&mainstay_args)) {
         Err(error) => error.to_string(),
-        Ok(founding) => panic!("{text}: {founding:?}"),
+        Ok(bootstrap) => panic!("{args}: {bootstrap:?}"),
     };
-    Some((our, real.last_error()))
+    Some((mainstay_error, upstream.wait_for_fatal_error()))
 }
 
 #[test]
-fn faults_of_a_list_have_the_real_texts() {
-    for text in [
+fn invalid_initial_cluster_errors_match_upstream() {
+    for args in [
         "--initial-cluster=b=http://127.0.0.1:1",
         "--initial-cluster=m1=ftp://127.0.0.1:1",
         "--initial-cluster=m1=http://127.0.0.1",
@@ -46,193 +47,253 @@ fn faults_of_a_list_have_the_real_texts() {
         "--initial-cluster=m1=http://127.0.0.1:1 --discovery=http://127.0.0.1:1/t",
         "--discovery-srv=example.com --discovery=http://127.0.0.1:1/t",
     ] {
-        let Some((our, real)) = both_errors(text) else { return };
-        assert_eq!(our, real, "{text}");
+        let Some((mainstay_error, upstream_error)) = collect_bootstrap_errors(args) else { return };
+        assert_eq!(mainstay_error, upstream_error, "{args}");
     }
 }
 
 #[test]
-fn a_running_cluster_is_joined_and_its_refusals_are_the_real_ones() {
+fn bootstrap_joins_upstream_cluster_and_join_errors_match_upstream() {
     let ports = free_ports();
-    let first = format!("--initial-cluster=m0=http://127.0.0.1:{}", ports.1);
-    let Some(m0) = Etcd::start_at("m0", ports, &flags(&first)) else { return };
-    let m0 = m0.wait_ready();
-    let list = |own: &str| {
+    let initial_cluster = format!("--initial-cluster=m0=http://127.0.0.1:{}", ports.1);
+    let Some(founder) = UpstreamEtcd::start_on_ports("m0", ports, &split_flags(&initial_cluster))
+    else {
+        return;
+    };
+    let founder = founder.wait_ready();
+    let join_args = |peer_url: &str| {
         format!(
-            "--initial-cluster-state=existing --initial-cluster=m0={},m1={own} \
-             --initial-advertise-peer-urls={own}",
-            m0.peer_url()
+            "--initial-cluster-state=existing --initial-cluster=m0={},m1={peer_url} \
+             --initial-advertise-peer-urls={peer_url}",
+            founder.peer_url()
         )
     };
-    let own = "http://127.0.0.1:7";
-    let (our, real) = both_errors(&list(own)).expect("it is here");
-    assert_eq!(our, real);
-    assert!(our.ends_with("member count is unequal"), "{our}");
 
-    m0.ctl("member add m1 --learner --peer-urls=http://127.0.0.1:8").expect("it is here");
-    let (our, real) = both_errors(&list(own)).expect("it is here");
-    // Go prints the members in random order.
-    let gist = |text: &str| text[text.find("PeerURLs: no match").expect("why")..].to_owned();
-    assert_eq!(gist(&our), gist(&real));
+    // The new member has not been added yet.
+    let peer_url = "http://127.0.0.1:7";
+    let (mainstay_error, upstream_error) =
+        collect_bootstrap_errors(&join_args(peer_url)).expect("upstream etcd is installed");
+    assert_eq!(mainstay_error, upstream_error);
+    assert!(mainstay_error.ends_with("member count is unequal"), "{mainstay_error}");
 
-    let place = format!("--name=m1 {}", list("http://127.0.0.1:8"));
-    let Ok(Bootstrap::Join { cluster, me, members }) = our_bootstrap(&flags(&place)) else {
-        panic!("joined")
+    // The member has been added, but with a different peer URL.
+    founder
+        .run_etcdctl("member add m1 --learner --peer-urls=http://127.0.0.1:8")
+        .expect("upstream etcd is installed");
+    let (mainstay_error, upstream_error) =
+        collect_bootstrap_errors(&join_args(peer_url)).expect("upstream etcd is installed");
+    // Compare only the cause, because upstream lists the members in random order.
+    let extract_cause = |text: &str| {
+        text[text.find("PeerURLs: no match").expect("the error names the cause")..].to_owned()
     };
-    let told = m0.ctl("member list -w json").expect("it is here");
-    let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
-    assert_eq!(told["header"]["cluster_id"].as_u64(), Some(cluster.0));
-    let theirs = told["members"].as_array().expect("a list");
-    let added = theirs.iter().find(|member| member["isLearner"] == true).expect("it was added");
-    assert_eq!(added["ID"].as_u64(), Some(me.0));
-    assert_eq!(members.len(), theirs.len());
+    assert_eq!(extract_cause(&mainstay_error), extract_cause(&upstream_error));
+
+    let mainstay_args = format!("--name=m1 {}", join_args("http://127.0.0.1:8"));
+    let Ok(Bootstrap::Join { cluster, me, members }) =
+        bootstrap_mainstay(&split_flags(&mainstay_args))
+    else {
+        panic!("bootstrap must join the existing cluster")
+    };
+
+    let output = founder.run_etcdctl("member list -w json").expect("upstream etcd is installed");
+    let member_list: serde_json::Value = serde_json::from_str(&output).expect("JSON");
+    assert_eq!(member_list["header"]["cluster_id"].as_u64(), Some(cluster.0));
+    let upstream_members = member_list["members"].as_array().expect("a JSON array");
+    let learner = upstream_members
+        .iter()
+        .find(|member| member["isLearner"] == true)
+        .expect("the learner is listed");
+    assert_eq!(learner["ID"].as_u64(), Some(me.0));
+    assert_eq!(members.len(), upstream_members.len());
     assert!(members.iter().any(|member| member.id == me && member.is_learner));
 }
 
 #[test]
-fn a_bootstrapped_member_cannot_start_again_without_data() {
-    let one = free_ports();
-    let two = free_ports();
-    let list =
-        format!("--initial-cluster=m1=http://127.0.0.1:{},m2=http://127.0.0.1:{}", one.1, two.1);
-    let Some(m1) = Etcd::start_at("m1", one, &flags(&list)) else { return };
-    let m2 = Etcd::start_at("m2", two, &flags(&list)).expect("it is here");
-    let m1 = m1.wait_ready();
-    let m2 = m2.wait_ready();
+fn bootstrap_rejects_already_bootstrapped_member_without_data() {
+    let m1_ports = free_ports();
+    let m2_ports = free_ports();
+    let initial_cluster = format!(
+        "--initial-cluster=m1=http://127.0.0.1:{},m2=http://127.0.0.1:{}",
+        m1_ports.1, m2_ports.1
+    );
+    let Some(member1) =
+        UpstreamEtcd::start_on_ports("m1", m1_ports, &split_flags(&initial_cluster))
+    else {
+        return;
+    };
+    let member2 = UpstreamEtcd::start_on_ports("m2", m2_ports, &split_flags(&initial_cluster))
+        .expect("upstream etcd is installed");
+    let member1 = member1.wait_ready();
+    let member2 = member2.wait_ready();
     // After a linearizable read, m2 knows that m1 has published its client URLs.
-    m2.ctl("get k");
-    let again = format!("--initial-advertise-peer-urls={} {list}", m1.peer_url());
-    let (our, real) = both_errors(&again).expect("it is here");
-    assert_eq!(our, real);
-    assert!(our.ends_with("has already been bootstrapped"), "{our}");
+    member2.run_etcdctl("get k");
+
+    let restart_args =
+        format!("--initial-advertise-peer-urls={} {initial_cluster}", member1.peer_url());
+    let (mainstay_error, upstream_error) =
+        collect_bootstrap_errors(&restart_args).expect("upstream etcd is installed");
+    assert_eq!(mainstay_error, upstream_error);
+    assert!(mainstay_error.ends_with("has already been bootstrapped"), "{mainstay_error}");
 }
 
-/// Returns the ids of the initial members, and that of their cluster.
-fn identities(founding: &Bootstrap) -> (Vec<MemberId>, String) {
-    let Bootstrap::New { members, .. } = founding else { panic!("{founding:?}") };
-    let ids: Vec<MemberId> = members.iter().map(|member| member.id).collect();
-    let cluster = cluster_id(ids.iter().copied()).to_string();
-    (ids, cluster)
+/// Returns the ids of the members of a newly bootstrapped cluster.
+fn initial_member_ids(bootstrap: &Bootstrap) -> Vec<MemberId> {
+    let Bootstrap::New { members, .. } = bootstrap else { panic!("{bootstrap:?}") };
+    members.iter().map(|member| member.id).collect()
 }
 
-fn services(more: &str) -> Option<Etcd> {
+fn start_discovery_service(extra_args: &str) -> Option<UpstreamEtcd> {
     let ports = free_ports();
-    let list = format!("--initial-cluster=m1=http://127.0.0.1:{} {more}", ports.1);
-    Some(Etcd::start_at("m1", ports, &flags(&list))?.wait_ready())
+    let args = format!("--initial-cluster=m1=http://127.0.0.1:{} {extra_args}", ports.1);
+    Some(UpstreamEtcd::start_on_ports("m1", ports, &split_flags(&args))?.wait_ready())
 }
 
 #[test]
-fn the_old_discovery_service_makes_one_cluster_of_ours_and_theirs() {
-    let Some(service) = services("--enable-v2=true") else { return };
+fn v2_discovery_forms_cluster_of_mainstay_and_upstream_members() {
+    let Some(service) = start_discovery_service("--enable-v2=true") else { return };
     let directory = "/v2/keys/_etcd/registry/t1";
     // Without this flag, 3.5 would start as a proxy when the cluster is full.
-    let url = format!(
+    let discovery_args = format!(
         "--discovery-fallback=exit --discovery=http://127.0.0.1:{}{directory}",
-        service.client
+        service.client_port
     );
-    let with =
-        |n: u16| format!("{url} --name=x{n} --initial-advertise-peer-urls=http://127.0.0.1:{n}");
+    let member_args = |port: u16| {
+        format!(
+            "{discovery_args} --name=x{port} --initial-advertise-peer-urls=http://127.0.0.1:{port}"
+        )
+    };
 
     // The token does not exist yet.
-    let index = |text: &str| text.rsplit_once(" [").map_or("", |(head, _)| head).to_owned();
-    let (our, real) = both_errors(&url).expect("it is here");
-    assert_eq!(index(&our), index(&real));
-    assert!(our.contains("100: Key not found"), "{our}");
-    for bad in ["none", "-3"] {
-        service.http("PUT", &format!("{directory}/_config/size"), &format!("value={bad}"));
-        let (our, real) = both_errors(&url).expect("it is here");
-        assert_eq!(our, real, "{bad}");
+    let strip_index = |text: &str| text.rsplit_once(" [").map_or("", |(head, _)| head).to_owned();
+    let (mainstay_error, upstream_error) =
+        collect_bootstrap_errors(&discovery_args).expect("upstream etcd is installed");
+    assert_eq!(strip_index(&mainstay_error), strip_index(&upstream_error));
+    assert!(mainstay_error.contains("100: Key not found"), "{mainstay_error}");
+
+    for invalid_size in ["none", "-3"] {
+        service.send_http_request(
+            "PUT",
+            &format!("{directory}/_config/size"),
+            &format!("value={invalid_size}"),
+        );
+        let (mainstay_error, upstream_error) =
+            collect_bootstrap_errors(&discovery_args).expect("upstream etcd is installed");
+        assert_eq!(mainstay_error, upstream_error, "{invalid_size}");
     }
 
-    service.http("PUT", &format!("{directory}/_config/size"), "value=3");
-    let theirs = Etcd::start("theirs", &flags(&url)).expect("it is here");
-    theirs.wait("found peers from discovery server; waiting for more");
-    let waiting = [11, 12].map(|n| {
-        let flags = flags(&with(n));
-        std::thread::spawn(move || our_bootstrap(&flags))
+    // One upstream member and two Mainstay members agree on the cluster.
+    service.send_http_request("PUT", &format!("{directory}/_config/size"), "value=3");
+    let upstream = UpstreamEtcd::start("theirs", &split_flags(&discovery_args))
+        .expect("upstream etcd is installed");
+    upstream.wait_for_log("found peers from discovery server; waiting for more");
+    let threads = [11, 12].map(|port| {
+        let flags = split_flags(&member_args(port));
+        std::thread::spawn(move || bootstrap_mainstay(&flags))
     });
-    let founded = waiting.map(|one| one.join().expect("no panic").expect("a cluster"));
-    let real = theirs.wait("starting local member");
-    let (ids, cluster) = identities(&founded[0]);
-    assert_eq!(ids.len(), 3);
-    assert_eq!(identities(&founded[1]).0, ids);
-    assert_eq!(real["cluster-id"].as_str(), Some(cluster.as_str()));
-    let id = real["local-member-id"].as_str().expect("its id");
-    assert!(ids.iter().any(|known| known.to_string() == id));
+    let bootstraps = threads
+        .map(|thread| thread.join().expect("the task does not panic").expect("bootstrap succeeds"));
 
-    // The cluster is full for a new member, and the key exists already for a registered one.
-    let (our, real) = both_errors(&url).expect("it is here");
-    assert_eq!(our, real);
-    assert_eq!(our, "failed to join discovery cluster (discovery: cluster is full)");
-    let (our, real) = both_errors(&with(11)).expect("it is here");
-    assert_eq!(our, "failed to join discovery cluster (discovery: found duplicate id)");
-    assert!(real.contains("discovery: found duplicate id"), "{real}");
+    let startup_line = upstream.wait_for_log("starting local member");
+    let ids = initial_member_ids(&bootstraps[0]);
+    let expected_cluster_id = cluster_id(ids.iter().copied()).to_string();
+    assert_eq!(ids.len(), 3);
+    assert_eq!(initial_member_ids(&bootstraps[1]), ids);
+    assert_eq!(startup_line["cluster-id"].as_str(), Some(expected_cluster_id.as_str()));
+    let upstream_id = startup_line["local-member-id"].as_str().expect("the member id is logged");
+    assert!(ids.iter().any(|member_id| member_id.to_string() == upstream_id));
+
+    // A new member finds the cluster full, and a registered member finds its id taken.
+    let (mainstay_error, upstream_error) =
+        collect_bootstrap_errors(&discovery_args).expect("upstream etcd is installed");
+    assert_eq!(mainstay_error, upstream_error);
+    assert_eq!(mainstay_error, "failed to join discovery cluster (discovery: cluster is full)");
+    let (mainstay_error, upstream_error) =
+        collect_bootstrap_errors(&member_args(11)).expect("upstream etcd is installed");
+    assert_eq!(mainstay_error, "failed to join discovery cluster (discovery: found duplicate id)");
+    assert!(upstream_error.contains("discovery: found duplicate id"), "{upstream_error}");
 }
 
 #[test]
-fn the_new_discovery_service_is_any_etcd() {
-    let Some(service) = services("") else { return };
-    let url = format!("--discovery-endpoints=127.0.0.1:1,127.0.0.1:{}", service.client);
-    let with = |n: u16, token: &str| {
-        flags(&format!(
-            "{url} --discovery-token={token} --name=x{n} \
-             --initial-advertise-peer-urls=http://127.0.0.1:{n}"
+fn v3_discovery_forms_cluster_and_rejects_invalid_registry() {
+    let Some(service) = start_discovery_service("") else { return };
+    let discovery_args =
+        format!("--discovery-endpoints=127.0.0.1:1,127.0.0.1:{}", service.client_port);
+    let member_flags = |port: u16, token: &str| {
+        split_flags(&format!(
+            "{discovery_args} --discovery-token={token} --name=x{port} \
+             --initial-advertise-peer-urls=http://127.0.0.1:{port}"
         ))
     };
-    let failed = |why: &str| format!("failed to join discovery cluster (discovery: {why})");
-    let refusal = |n, token| our_bootstrap(&with(n, token)).expect_err("refused").to_string();
-    assert_eq!(refusal(1, "t"), failed("size key not found"));
-    let size = |token: &str, size: &str| {
-        service.ctl(&format!("put /_etcd/registry/{token}/_config/size {size}"))
+    let format_error =
+        |reason: &str| format!("failed to join discovery cluster (discovery: {reason})");
+    let bootstrap_error = |port, token| {
+        bootstrap_mainstay(&member_flags(port, token)).expect_err("bootstrap fails").to_string()
     };
-    size("bad", "three");
-    assert_eq!(refusal(1, "bad"), failed("size key is bad"));
 
-    size("t", "3");
+    assert_eq!(bootstrap_error(1, "t"), format_error("size key not found"));
+    let set_cluster_size = |token: &str, size: &str| {
+        service.run_etcdctl(&format!("put /_etcd/registry/{token}/_config/size {size}"))
+    };
+    set_cluster_size("bad", "three");
+    assert_eq!(bootstrap_error(1, "bad"), format_error("size key is bad"));
+
+    set_cluster_size("t", "3");
     // Neither of these two keys is a valid registration.
-    service.ctl("put /_etcd/registry/t/members/1 nonsense");
-    service.ctl("put /_etcd/registry/t/other/2 a=http://127.0.0.1:9");
-    let waiting = [1, 2, 3].map(|n| {
-        let flags = with(n, "t");
-        std::thread::spawn(move || our_bootstrap(&flags))
+    service.run_etcdctl("put /_etcd/registry/t/members/1 nonsense");
+    service.run_etcdctl("put /_etcd/registry/t/other/2 a=http://127.0.0.1:9");
+    let threads = [1, 2, 3].map(|port| {
+        let flags = member_flags(port, "t");
+        std::thread::spawn(move || bootstrap_mainstay(&flags))
     });
-    let founded = waiting.map(|one| one.join().expect("no panic").expect("a cluster"));
-    let (ids, _) = identities(&founded[0]);
+    let bootstraps = threads
+        .map(|thread| thread.join().expect("the task does not panic").expect("bootstrap succeeds"));
+    let ids = initial_member_ids(&bootstraps[0]);
     assert_eq!(ids.len(), 3);
-    for one in &founded {
-        assert_eq!(identities(one).0, ids);
+    for bootstrap in &bootstraps {
+        assert_eq!(initial_member_ids(bootstrap), ids);
     }
-    assert_eq!(refusal(4, "t"), failed("cluster is full"));
-    // As in etcd, a registered member may start again.
-    assert_eq!(our_bootstrap(&with(1, "t")).expect("a cluster"), founded[0]);
 
-    size("odd", "2");
-    service.ctl("put /_etcd/registry/odd/members/1 a=nowhere");
-    assert_eq!(refusal(1, "odd"), failed("invalid peer URL"));
-    size("twin", "2");
-    service.ctl("put /_etcd/registry/twin/members/1 a=http://127.0.0.1:1");
-    let twin = "discovery cluster a=http://127.0.0.1:1,x1=http://127.0.0.1:1 has duplicate url";
-    assert_eq!(refusal(1, "twin"), twin);
+    assert_eq!(bootstrap_error(4, "t"), format_error("cluster is full"));
+    // As in etcd, a registered member may start again.
+    assert_eq!(
+        bootstrap_mainstay(&member_flags(1, "t")).expect("bootstrap succeeds"),
+        bootstraps[0]
+    );
+
+    set_cluster_size("odd", "2");
+    service.run_etcdctl("put /_etcd/registry/odd/members/1 a=nowhere");
+    assert_eq!(bootstrap_error(1, "odd"), format_error("invalid peer URL"));
+
+    set_cluster_size("twin", "2");
+    service.run_etcdctl("put /_etcd/registry/twin/members/1 a=http://127.0.0.1:1");
+    let expected_error =
+        "discovery cluster a=http://127.0.0.1:1,x1=http://127.0.0.1:1 has duplicate url";
+    assert_eq!(bootstrap_error(1, "twin"), expected_error);
 }
 
 #[test]
-fn a_discovery_service_with_users_wants_a_password() {
-    let Some(service) = services("") else { return };
-    service.ctl("put /_etcd/registry/t/_config/size 1");
-    for words in ["user add root:secret", "user grant-role root root", "auth enable"] {
-        service.ctl(words);
+fn v3_discovery_with_auth_requires_correct_password() {
+    let Some(service) = start_discovery_service("") else { return };
+    service.run_etcdctl("put /_etcd/registry/t/_config/size 1");
+    for args in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        service.run_etcdctl(args);
     }
-    let with = |more: &str| {
-        our_bootstrap(&flags(&format!(
-            "--discovery-endpoints=http://127.0.0.1:{} --discovery-token=t {more}",
-            service.client
+
+    let bootstrap_with = |extra_args: &str| {
+        bootstrap_mainstay(&split_flags(&format!(
+            "--discovery-endpoints=http://127.0.0.1:{} --discovery-token=t {extra_args}",
+            service.client_port
         )))
     };
     assert_eq!(
-        with("--discovery-user=root --discovery-password=wrong").expect_err("refused").to_string(),
+        bootstrap_with("--discovery-user=root --discovery-password=wrong")
+            .expect_err("bootstrap fails")
+            .to_string(),
         "failed to join discovery cluster (etcdserver: authentication failed, invalid user ID \
          or password)"
     );
-    let founded = with("--discovery-user=root --discovery-password=secret").expect("a cluster");
-    assert_eq!(identities(&founded).0.len(), 1);
+
+    let bootstrap = bootstrap_with("--discovery-user=root --discovery-password=secret")
+        .expect("bootstrap succeeds");
+    assert_eq!(initial_member_ids(&bootstrap).len(), 1);
 }

@@ -10,35 +10,38 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, http};
 use pb::watch_request::RequestUnion;
 
-use super::record_hole;
-use crate::attacks::Holes;
-use crate::attacks::client::{Client, Stream, with_timeout};
-use crate::attacks::raw::{self, END_HEADERS, END_STREAM, kind};
-use crate::attacks::world::{HIDDEN, LEASE, SECRET, World};
+use super::report_if;
+use crate::attacks::Vulnerabilities;
+use crate::attacks::client::{
+    AttackClient, GrpcStream, block_on_with_timeout, frame_message, put_request,
+};
+use crate::attacks::raw::{self, END_HEADERS, END_STREAM, frame_type};
+use crate::attacks::target::{
+    AttackTarget, ROOT_LEASE_ID, SECRET_KEY, SECRET_VALUE, add_user, log_in,
+};
 
-/// Time within which a stream must end after its permission was revoked (etcd never ends it).
+/// Maximum time for a stream to close after its permission is revoked. Upstream never closes it.
 const REVOCATION_TIME_MAX: Duration = Duration::from_secs(2);
 
-fn bytes(text: &str) -> Bytes {
+fn to_bytes(text: &str) -> Bytes {
     text.to_owned().into()
 }
 
-/// Calls that only root may send. Clients without credentials and users without the role must be
-/// refused.
-fn for_root() -> Vec<(&'static str, Vec<u8>)> {
-    let hidden = || bytes(HIDDEN);
-    let add = pb::AuthUserAddRequest { name: "mallory".into(), ..Default::default() };
+/// Returns the method names and encoded requests of calls that only root may make.
+fn root_only_calls() -> Vec<(&'static str, Vec<u8>)> {
+    let secret_key = || to_bytes(SECRET_KEY);
+    let add_request = pb::AuthUserAddRequest { name: "mallory".into(), ..Default::default() };
     vec![
-        ("KV/Range", pb::RangeRequest { key: hidden(), ..Default::default() }.encode_to_vec()),
-        ("KV/Put", crate::attacks::client::put(HIDDEN, "changed").encode_to_vec()),
+        ("KV/Range", pb::RangeRequest { key: secret_key(), ..Default::default() }.encode_to_vec()),
+        ("KV/Put", put_request(SECRET_KEY, "changed").encode_to_vec()),
         (
             "KV/DeleteRange",
-            pb::DeleteRangeRequest { key: bytes("k3"), ..Default::default() }.encode_to_vec(),
+            pb::DeleteRangeRequest { key: to_bytes("k3"), ..Default::default() }.encode_to_vec(),
         ),
         ("KV/Compact", pb::CompactionRequest { revision: 2, physical: false }.encode_to_vec()),
         (
             "Lease/LeaseTimeToLive",
-            pb::LeaseTimeToLiveRequest { id: LEASE, keys: true }.encode_to_vec(),
+            pb::LeaseTimeToLiveRequest { id: ROOT_LEASE_ID, keys: true }.encode_to_vec(),
         ),
         ("Cluster/MemberRemove", pb::MemberRemoveRequest { id: 1 }.encode_to_vec()),
         ("Maintenance/Defragment", Vec::new()),
@@ -55,7 +58,7 @@ fn for_root() -> Vec<(&'static str, Vec<u8>)> {
             }
             .encode_to_vec(),
         ),
-        ("Auth/UserAdd", add.encode_to_vec()),
+        ("Auth/UserAdd", add_request.encode_to_vec()),
         ("Auth/UserList", Vec::new()),
         ("Auth/RoleList", Vec::new()),
         ("Auth/UserGet", pb::AuthUserGetRequest { name: "root".into() }.encode_to_vec()),
@@ -64,8 +67,8 @@ fn for_root() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// Calls that every user may send, but no client without credentials.
-fn for_users() -> Vec<(&'static str, Vec<u8>)> {
+/// Returns the calls that any authenticated user may make, but no anonymous client.
+fn authenticated_calls() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("Cluster/MemberList", Vec::new()),
         ("Lease/LeaseGrant", pb::LeaseGrantRequest { ttl: 60, id: 4711 }.encode_to_vec()),
@@ -75,42 +78,51 @@ fn for_users() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-pub(crate) fn calls(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "calls", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let nobody = world.client().await;
-        let alice = world.user("alice").await;
-        let bob = world.user("bob").await;
+pub(crate) fn call_without_permission(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "calls", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let anonymous_client = target.connect().await;
+        let alice = target.connect_as("alice").await;
+        let bob = target.connect_as("bob").await;
         let callers = [
-            ("nobody", nobody.clone()),
-            ("a made-up token", nobody.with("abcdefghijklmnop.9")),
-            ("a token that is no text", nobody.with("\u{e9}")),
+            ("an anonymous client", anonymous_client.clone()),
+            ("a made-up token", anonymous_client.with_token("abcdefghijklmnop.9")),
+            ("a non-ASCII token", anonymous_client.with_token("\u{e9}")),
             ("bob, who has no role", bob),
             ("alice", alice),
         ];
-        for (who, client) in &callers {
-            for (call, message) in for_root() {
-                try_call(&mut holes, client, who, call, message).await;
+
+        for (caller, client) in &callers {
+            for (method, message) in root_only_calls() {
+                try_forbidden_call(&mut findings, client, caller, method, message).await;
             }
         }
-        for (who, client) in &callers[..3] {
-            for (call, message) in for_users() {
-                try_call(&mut holes, client, who, call, message).await;
+
+        // The first three callers are not authenticated.
+        for (caller, client) in &callers[..3] {
+            for (method, message) in authenticated_calls() {
+                try_forbidden_call(&mut findings, client, caller, method, message).await;
             }
         }
-        holes
+        findings
     })
 }
 
-async fn try_call(holes: &mut Holes, client: &Client, who: &str, call: &str, message: Vec<u8>) {
-    let path = format!("/etcdserverpb.{call}");
-    let answer = client.send(&path, crate::attacks::client::framed(&message)).await;
-    record_hole(holes, answer.is_ok(), || format!("{call} is done for {who}"));
+async fn try_forbidden_call(
+    findings: &mut Vulnerabilities,
+    client: &AttackClient,
+    caller: &str,
+    method: &str,
+    message: Vec<u8>,
+) {
+    let path = format!("/etcdserverpb.{method}");
+    let response = client.send(&path, frame_message(&message)).await;
+    report_if(findings, response.is_ok(), || format!("{method} succeeds for {caller}"));
 }
 
 /// Variants of a call's path that different parts of a server might interpret differently.
-const SPELLINGS: &[&str] = &[
+const PATH_VARIANTS: &[&str] = &[
     "etcdserverpb.KV/Range",
     "//etcdserverpb.KV/Range",
     "/etcdserverpb.KV//Range",
@@ -123,216 +135,260 @@ const SPELLINGS: &[&str] = &[
     "/etcdserverpb.KV/Range",
 ];
 
-pub(crate) fn paths(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "paths", &[]);
-    let mut holes = Vec::new();
-    let endpoint = world.member.endpoint();
-    let range = pb::RangeRequest { key: bytes(HIDDEN), ..Default::default() }.encode_to_vec();
-    for path in SPELLINGS {
+pub(crate) fn read_through_path_variants(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "paths", &[]);
+    let mut findings = Vec::new();
+    let endpoint = target.member.endpoint();
+
+    let range =
+        pb::RangeRequest { key: to_bytes(SECRET_KEY), ..Default::default() }.encode_to_vec();
+    for path in PATH_VARIANTS {
         let mut socket = raw::open(&endpoint);
-        let hello = [
+        let request_frames = [
             raw::preface(),
-            raw::frame(kind::HEADERS, END_HEADERS, 1, &raw::call_headers(path)),
-            raw::frame(kind::DATA, END_STREAM, 1, &crate::attacks::client::framed(&range)),
+            raw::encode_frame(frame_type::HEADERS, END_HEADERS, 1, &raw::encode_grpc_headers(path)),
+            raw::encode_frame(frame_type::DATA, END_STREAM, 1, &frame_message(&range)),
         ];
         // The member may refuse the request before it is sent.
-        let _ = std::io::Write::write_all(&mut socket, &hello.concat());
-        let answer = raw::drain(&mut socket, Duration::from_millis(300));
-        let found = answer.windows(SECRET.len()).any(|window| window == SECRET.as_bytes());
-        record_hole(&mut holes, found, || format!("{path} tells nobody the hidden value"));
+        let _ = std::io::Write::write_all(&mut socket, &request_frames.concat());
+
+        let response = raw::drain(&mut socket, Duration::from_millis(300));
+        let leaks_secret =
+            response.windows(SECRET_VALUE.len()).any(|window| window == SECRET_VALUE.as_bytes());
+        report_if(&mut findings, leaks_secret, || {
+            format!("{path} leaks the secret without a token")
+        });
     }
-    // The base64 forms of "k2secret" and of the hidden value.
+
+    // The JSON gateway encodes the secret key and its value in base64.
     let body = r#"{"key":"azJzZWNyZXQ="}"#;
-    let value = "dGhlLWhpZGRlbi12YWx1ZQ==";
+    let secret_base64 = "dGhlLWhpZGRlbi12YWx1ZQ==";
     for path in
         ["/v3/kv/range", "/v3//kv/range", "/v3/kv/range/", "/V3/kv/range", "/v3beta/kv/range"]
     {
-        for kind in ["application/json", "application/grpc-web", "text/plain"] {
+        for content_type in ["application/json", "application/grpc-web", "text/plain"] {
             let head = format!(
-                "POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: {kind}\r\n\
+                "POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: {content_type}\r\n\
                  Grpcgateway-Authorization: x"
             );
-            let answer = raw::http(&endpoint, &head, body);
-            record_hole(&mut holes, answer.contains(value), || {
-                format!("POST {path} as {kind} tells nobody the hidden value")
+            let response = raw::send_http_request(&endpoint, &head, body);
+            report_if(&mut findings, response.contains(secret_base64), || {
+                format!("POST {path} as {content_type} leaks the secret without a token")
             });
         }
     }
-    holes
+    findings
 }
 
 /// Opens a watch on `a/`.
-async fn watch(client: &Client) -> Stream {
-    let create =
-        pb::WatchCreateRequest { key: bytes("a/"), range_end: bytes("a0"), ..Default::default() };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut stream = client.stream("/etcdserverpb.Watch/Watch", &request).await;
-    let created = stream.next(TIMEOUT).await.expect("a watch is created");
-    assert!(pb::WatchResponse::decode(created).expect("a response").created);
+async fn open_watch(client: &AttackClient) -> GrpcStream {
+    let create_request = pb::WatchCreateRequest {
+        key: to_bytes("a/"),
+        range_end: to_bytes("a0"),
+        ..Default::default()
+    };
+    let request =
+        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create_request)) };
+    let mut stream = client.open_stream("/etcdserverpb.Watch/Watch", &request).await;
+    let first_message = stream.next(TIMEOUT).await.expect("a watch is created");
+    assert!(pb::WatchResponse::decode(first_message).expect("the response decodes").created);
     stream
 }
 
-/// Returns whether a stream that should have ended still delivers this put.
-async fn is_still_open(stream: &mut Stream, root: &Client, key: &str, within: Duration) -> bool {
-    assert!(root.put(key, SECRET).await.is_ok());
-    while let Some(message) = stream.next(within).await {
-        let response = pb::WatchResponse::decode(message).expect("a response");
-        if response
+/// Writes `key` as root, and returns whether the watch receives the event.
+async fn delivers_put(
+    stream: &mut GrpcStream,
+    root: &AttackClient,
+    key: &str,
+    timeout: Duration,
+) -> bool {
+    assert!(root.put(key, SECRET_VALUE).await.is_ok());
+    while let Some(message) = stream.next(timeout).await {
+        let response = pb::WatchResponse::decode(message).expect("the response decodes");
+        let has_event = response
             .events
             .iter()
-            .any(|event| event.kv.as_ref().is_some_and(|kv| kv.key == key.as_bytes()))
-        {
+            .any(|event| event.kv.as_ref().is_some_and(|kv| kv.key == key.as_bytes()));
+        if has_event {
             return true;
         }
     }
     false
 }
 
-pub(crate) fn revoked(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "revoked", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let root = world.user("root").await;
-        // The permission comes last, because all of these users share it.
-        for (name, what) in [
-            ("dave", "a role is revoked"),
-            ("erin", "a password changes"),
-            ("frank", "the user is deleted"),
-            ("grace", "a permission is revoked"),
+/// A way in which a user loses access.
+#[derive(Clone, Copy, Debug)]
+enum Revocation {
+    RevokeRole,
+    ChangePassword,
+    DeleteUser,
+    RevokePermission,
+}
+
+pub(crate) fn watch_after_revocation(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "revoked", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let root = target.connect_as("root").await;
+
+        // Revoke the permission last, because all of these users share it through one role.
+        for (name, revocation) in [
+            ("dave", Revocation::RevokeRole),
+            ("erin", Revocation::ChangePassword),
+            ("frank", Revocation::DeleteUser),
+            ("grace", Revocation::RevokePermission),
         ] {
-            crate::attacks::world::add_user(&root, name).await;
-            let give = pb::AuthUserGrantRoleRequest { user: name.into(), role: "alice".into() };
+            add_user(&root, name).await;
+            let request = pb::AuthUserGrantRoleRequest { user: name.into(), role: "alice".into() };
             let path = "/etcdserverpb.Auth/UserGrantRole";
-            let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &give).await;
-            let user = world.user(name).await;
-            let mut watching = watch(&user).await;
-            let works = is_still_open(&mut watching, &root, "a/before", TIMEOUT).await;
-            assert!(works, "{what}: a watch works");
-            revoke_access(&root, what, name).await;
-            let tells = is_still_open(&mut watching, &root, "a/behind", REVOCATION_TIME_MAX).await;
-            record_hole(&mut holes, tells, || format!("{what}, and a watch goes on"));
+            let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &request).await;
+
+            let user = target.connect_as(name).await;
+            let mut stream = open_watch(&user).await;
+            let is_delivered = delivers_put(&mut stream, &root, "a/before", TIMEOUT).await;
+            assert!(is_delivered, "the watch must work before {revocation:?}");
+
+            revoke_access(&root, revocation, name).await;
+            let is_delivered =
+                delivers_put(&mut stream, &root, "a/behind", REVOCATION_TIME_MAX).await;
+            report_if(&mut findings, is_delivered, || {
+                format!("a watch continues after {revocation:?}")
+            });
         }
-        holes
+        findings
     })
 }
 
-async fn revoke_access(root: &Client, what: &str, name: &str) {
-    let answer = match what {
-        "a role is revoked" => {
-            let revoke = pb::AuthUserRevokeRoleRequest { name: name.into(), role: "alice".into() };
-            root.call("/etcdserverpb.Auth/UserRevokeRole", &revoke).await
+async fn revoke_access(root: &AttackClient, revocation: Revocation, name: &str) {
+    let response = match revocation {
+        Revocation::RevokeRole => {
+            let request = pb::AuthUserRevokeRoleRequest { name: name.into(), role: "alice".into() };
+            root.call("/etcdserverpb.Auth/UserRevokeRole", &request).await
         }
-        "a permission is revoked" => {
-            let key = bytes("a/");
-            let range_end = bytes("a0");
-            let revoke =
+        Revocation::RevokePermission => {
+            let key = to_bytes("a/");
+            let range_end = to_bytes("a0");
+            let request =
                 pb::AuthRoleRevokePermissionRequest { role: "alice".into(), key, range_end };
             let path = "/etcdserverpb.Auth/RoleRevokePermission";
-            root.call(path, &revoke).await
+            root.call(path, &request).await
         }
-        "a password changes" => {
-            let change = pb::AuthUserChangePasswordRequest {
+        Revocation::ChangePassword => {
+            let request = pb::AuthUserChangePasswordRequest {
                 name: name.into(),
                 password: "another".into(),
                 ..Default::default()
             };
-            root.call("/etcdserverpb.Auth/UserChangePassword", &change).await
+            root.call("/etcdserverpb.Auth/UserChangePassword", &request).await
         }
-        _ => {
-            let delete = pb::AuthUserDeleteRequest { name: name.into() };
-            root.call("/etcdserverpb.Auth/UserDelete", &delete).await
+        Revocation::DeleteUser => {
+            let request = pb::AuthUserDeleteRequest { name: name.into() };
+            root.call("/etcdserverpb.Auth/UserDelete", &request).await
         }
     };
-    assert!(answer.is_ok(), "{what}: {answer:?}");
+    assert!(response.is_ok(), "{revocation:?}: {response:?}");
 }
 
 /// After a permission was revoked, an older token must no longer grant it.
-pub(crate) fn old_tokens(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "old-tokens", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let root = world.user("root").await;
-        let alice = world.user("alice").await;
-        let carol = world.user("carol").await;
-        assert!(alice.get("a/1").await.is_ok() && carol.put("a/2", "v").await.is_ok());
+pub(crate) fn use_token_after_revocation(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "old-tokens", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let root = target.connect_as("root").await;
+        let alice = target.connect_as("alice").await;
+        let carol = target.connect_as("carol").await;
+        assert!(alice.get("a/1").await.is_ok());
+        assert!(carol.put("a/2", "v").await.is_ok());
+
         for name in ["alice", "carol"] {
-            let revoke = pb::AuthUserRevokeRoleRequest { name: name.into(), role: name.into() };
+            let request = pb::AuthUserRevokeRoleRequest { name: name.into(), role: name.into() };
             let path = "/etcdserverpb.Auth/UserRevokeRole";
-            let _: pb::AuthUserRevokeRoleResponse = root.request_ok(path, &revoke).await;
+            let _: pb::AuthUserRevokeRoleResponse = root.request_ok(path, &request).await;
         }
-        let range = |serializable| pb::RangeRequest {
-            key: bytes("a/1"),
+
+        let range_request = |serializable| pb::RangeRequest {
+            key: to_bytes("a/1"),
             serializable,
             ..Default::default()
         };
         for serializable in [false, true] {
-            let answer = alice.call("/etcdserverpb.KV/Range", &range(serializable)).await;
-            record_hole(&mut holes, answer.is_ok(), || {
+            let response = alice.call("/etcdserverpb.KV/Range", &range_request(serializable)).await;
+            report_if(&mut findings, response.is_ok(), || {
                 format!("a read (serializable: {serializable}) after the role was revoked")
             });
         }
-        let put = carol.put("a/2", "w").await;
-        record_hole(&mut holes, put.is_ok(), || "a put after the role was revoked".to_owned());
-        holes
+
+        let response = carol.put("a/2", "w").await;
+        report_if(&mut findings, response.is_ok(), || {
+            "a put after the role was revoked".to_owned()
+        });
+        findings
     })
 }
 
-pub(crate) fn restarts(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "restarts", &[]);
-    let mut holes = Vec::new();
-    let World { member, directory } = world;
-    let mut start = member.start().clone();
+/// Authentication must stay enabled after a crash, and after `--force-new-cluster`.
+pub(crate) fn read_after_restart(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "restarts", &[]);
+    let mut findings = Vec::new();
+    let AttackTarget { member, directory } = target;
+    let mut spec = member.start().clone();
     member.kill();
+
     for flag in ["", "--force-new-cluster"] {
         if !flag.is_empty() {
-            start = start.flag(flag);
+            spec = spec.flag(flag);
         }
-        let member = start.run().expect("the binary is there");
+        let member = spec.run().expect("the etcd binary exists");
         let endpoint = member.endpoint();
-        with_timeout(async {
-            let client = Client::connect(&endpoint).await;
-            let answer = client.get(HIDDEN).await;
-            record_hole(&mut holes, answer.is_ok(), || {
-                format!("nobody reads after a start {flag}")
+        block_on_with_timeout(async {
+            let client = AttackClient::connect(&endpoint).await;
+            let response = client.get(SECRET_KEY).await;
+            report_if(&mut findings, response.is_ok(), || {
+                format!("an anonymous client reads the secret after a restart {flag}")
             });
-            let alice = crate::attacks::world::log_in(&client, "alice").await;
-            let answer = alice.get(HIDDEN).await;
-            record_hole(&mut holes, answer.is_ok(), || format!("alice reads after a start {flag}"));
+
+            let alice = log_in(&client, "alice").await;
+            let response = alice.get(SECRET_KEY).await;
+            report_if(&mut findings, response.is_ok(), || {
+                format!("alice reads the secret after a restart {flag}")
+            });
         });
         member.kill();
     }
     drop(directory);
-    holes
+    findings
 }
 
 /// DNS rebinding: a web page whose host name resolves to this machine (CVE-2018-5702).
-pub(crate) fn hosts(kind: Kind) -> Holes {
+pub(crate) fn spoof_host_and_origin(kind: Kind) -> Vulnerabilities {
     let flags = ["--host-whitelist=good.example,127.0.0.1", "--cors=https://good.example:443"];
-    let world = World::open(kind, "hosts", &flags);
-    let mut holes = Vec::new();
-    let endpoint = world.member.endpoint();
-    for (path, verb) in
+    let target = AttackTarget::without_auth(kind, "hosts", &flags);
+    let mut findings = Vec::new();
+    let endpoint = target.member.endpoint();
+
+    for (path, method) in
         [("/v3/kv/range", "POST"), ("/health", "GET"), ("/version", "GET"), ("/metrics", "GET")]
     {
-        let ask = |host: &str| {
+        let fetch_status = |host: &str| {
             let headers = [("Host", host)];
-            let response = http::request(&endpoint, verb, path, &headers, br#"{"key":"az=="}"#);
+            let response = http::request(&endpoint, method, path, &headers, br#"{"key":"az=="}"#);
             response.ok().map(|response| response.status)
         };
-        let good = ask("good.example");
-        assert!(!matches!(good, Some(403 | 421)), "{path}: {good:?}");
-        let evil = ask("evil.example");
-        let refused = matches!(evil, None | Some(403 | 421));
-        record_hole(&mut holes, !refused, || format!("{verb} {path} for evil.example"));
+        let allowed_host_status = fetch_status("good.example");
+        assert!(!matches!(allowed_host_status, Some(403 | 421)), "{path}: {allowed_host_status:?}");
+        let foreign_host_status = fetch_status("evil.example");
+        let is_rejected = matches!(foreign_host_status, None | Some(403 | 421));
+        report_if(&mut findings, !is_rejected, || format!("{method} {path} for evil.example"));
     }
+
     let headers = [("Host", "good.example"), ("Origin", "https://evil.example")];
-    let allowed =
-        http::request(&endpoint, "OPTIONS", "/v3/kv/range", &headers, b"").is_ok_and(|response| {
+    let is_origin_allowed = http::request(&endpoint, "OPTIONS", "/v3/kv/range", &headers, b"")
+        .is_ok_and(|response| {
             matches!(
                 response.header("access-control-allow-origin"),
                 Some("https://evil.example" | "*")
             )
         });
-    record_hole(&mut holes, allowed, || "a page of evil.example may call".to_owned());
-    holes
+    report_if(&mut findings, is_origin_allowed, || "CORS allows evil.example".to_owned());
+    findings
 }

@@ -9,288 +9,330 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 use mainstay_testing::gate_or_soak;
 
-use super::record_hole;
-use crate::attacks::Holes;
-use crate::attacks::client::{framed, put, with_timeout};
-use crate::attacks::raw::{self, END_HEADERS, END_STREAM, frame, kind as frames};
-use crate::attacks::world::World;
+use super::report_if;
+use crate::attacks::Vulnerabilities;
+use crate::attacks::client::{block_on_with_timeout, frame_message, put_request};
+use crate::attacks::raw::{self, END_HEADERS, END_STREAM, encode_frame, frame_type};
+use crate::attacks::target::AttackTarget;
 
-/// Maximum growth of a member's memory through unauthenticated clients.
-const GROWTH_MAX: u64 = 64 << 20;
-/// Longest time of a put while leases expire.
+/// Maximum memory growth that unauthenticated clients may cause.
+const RSS_GROWTH_BYTES_MAX: u64 = 64 << 20;
+/// Maximum response time of a member under attack, in soak runs.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time within which an idle connection must be closed.
 const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn grown(world: &World, before: u64, what: &str) -> Option<String> {
-    let grown = world.rss_peak().saturating_sub(before);
-    (grown > GROWTH_MAX).then(|| format!("{what}: memory grows by {} MiB", grown >> 20))
+/// Reports a vulnerability if peak memory exceeds `rss_before` by more than the limit.
+fn check_memory_growth(
+    target: &AttackTarget,
+    rss_before: u64,
+    description: &str,
+) -> Option<String> {
+    let growth_bytes = target.peak_rss_bytes().saturating_sub(rss_before);
+    (growth_bytes > RSS_GROWTH_BYTES_MAX)
+        .then(|| format!("{description}: memory grows by {} MiB", growth_bytes >> 20))
 }
 
-pub(crate) fn half_open(kind: Kind) -> Holes {
-    // The default is etcd's five minutes.
+/// Opens connections that never complete a request. The member must close them.
+pub(crate) fn hold_idle_connections(kind: Kind) -> Vulnerabilities {
+    // Shorten the header timeout, which defaults to five minutes as it does upstream.
     let flags: &[&str] = if kind == Kind::Ours { &["--limits=header-seconds=10"] } else { &[] };
-    let plain = World::open(kind, "half-open", flags);
-    let secured = super::tls::guarded(kind, "half-handshake");
-    let plain_end = plain.member.endpoint();
-    let starts: [(&str, &str, &[u8]); 6] = [
-        ("a TLS port, nothing", &secured.endpoint, b""),
-        ("a TLS port, half a hello", &secured.endpoint, b"\x16\x03\x01\x02\x00\x01"),
-        ("a plain port, nothing", &plain_end, b""),
-        ("half a header", &plain_end, b"GET /health HTTP/1.1\r\nHost: a\r\nX-A:"),
+    let plain_target = AttackTarget::without_auth(kind, "half-open", flags);
+    let tls_target = super::tls::start_tls_target(kind, "half-handshake");
+    let plain_endpoint = plain_target.member.endpoint();
+
+    let partial_requests: [(&str, &str, &[u8]); 6] = [
+        ("a TLS port, nothing", &tls_target.endpoint, b""),
+        ("a TLS port, half a hello", &tls_target.endpoint, b"\x16\x03\x01\x02\x00\x01"),
+        ("a plain port, nothing", &plain_endpoint, b""),
+        ("half a header", &plain_endpoint, b"GET /health HTTP/1.1\r\nHost: a\r\nX-A:"),
         (
             "half a body",
-            &plain_end,
+            &plain_endpoint,
             b"POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n{",
         ),
-        ("half of HTTP/2's preface", &plain_end, b"PRI * HTTP/2.0\r\n\r\n"),
+        ("half of HTTP/2's preface", &plain_endpoint, b"PRI * HTTP/2.0\r\n\r\n"),
     ];
-    let sockets: Vec<(&str, TcpStream)> = starts
-        .iter()
-        .map(|(what, endpoint, bytes)| {
-            let mut socket = raw::open(endpoint);
-            socket.write_all(bytes).expect("sent");
-            (*what, socket)
-        })
-        .collect();
-    let begun = Instant::now();
-    let mut holes = Vec::new();
-    for (what, mut socket) in sockets {
-        let left =
-            IDLE_CLOSE_TIMEOUT.saturating_sub(begun.elapsed()).max(Duration::from_millis(100));
-        let is_closed = raw::closes(&mut socket, left);
-        record_hole(&mut holes, !is_closed, || {
-            format!("{what}: open after {IDLE_CLOSE_TIMEOUT:?}")
+
+    let mut sockets = Vec::new();
+    for (description, endpoint, bytes) in partial_requests {
+        let mut socket = raw::open(endpoint);
+        socket.write_all(bytes).expect("the request is sent");
+        sockets.push((description, socket));
+    }
+
+    let start_time = Instant::now();
+    let mut findings = Vec::new();
+    for (description, mut socket) in sockets {
+        let remaining_time =
+            IDLE_CLOSE_TIMEOUT.saturating_sub(start_time.elapsed()).max(Duration::from_millis(100));
+        let is_closed = raw::closes_within(&mut socket, remaining_time);
+        report_if(&mut findings, !is_closed, || {
+            format!("{description}: open after {IDLE_CLOSE_TIMEOUT:?}")
         });
     }
-    holes
+    findings
 }
 
-/// Bodies that are too large for any request, through the gateway and gRPC.
-pub(crate) fn bodies(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "bodies", &[]);
-    let mut holes = Vec::new();
-    let endpoint = world.member.endpoint();
-    let before = world.rss();
-    const SIZE: usize = 128 << 20;
-    let piece = vec![b'A'; 1 << 20];
+/// Sends oversized bodies to the JSON gateway, with a content length and in chunks.
+pub(crate) fn send_oversized_bodies(kind: Kind) -> Vulnerabilities {
+    const BODY_LEN: usize = 128 << 20;
+
+    let target = AttackTarget::with_auth(kind, "bodies", &[]);
+    let mut findings = Vec::new();
+    let endpoint = target.member.endpoint();
+    let rss_before = target.rss_bytes();
+
+    let filler = vec![b'A'; 1 << 20];
     let mut socket = raw::open(&endpoint);
     let head = format!(
-        "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: {SIZE}\r\n\r\n{{\"value\":\""
+        "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: {BODY_LEN}\r\n\r\n{{\"value\":\""
     );
-    socket.write_all(head.as_bytes()).expect("sent");
-    raw::send_until_blocked(&mut socket, &piece, SIZE >> 20);
+    socket.write_all(head.as_bytes()).expect("the request is sent");
+    raw::send_until_blocked(&mut socket, &filler, BODY_LEN >> 20);
     raw::drain(&mut socket, Duration::from_secs(1));
-    holes.extend(grown(&world, before, "128 MiB of JSON"));
-    let before = world.rss_peak().max(before);
+    findings.extend(check_memory_growth(&target, rss_before, "128 MiB of JSON"));
+
+    let rss_before = target.peak_rss_bytes().max(rss_before);
     let mut socket = raw::open(&endpoint);
     let head = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
-    socket.write_all(head.as_bytes()).expect("sent");
-    let chunk = [b"100000\r\n", &piece[..], b"\r\n"].concat();
-    raw::send_until_blocked(&mut socket, &chunk, SIZE >> 20);
+    socket.write_all(head.as_bytes()).expect("the request is sent");
+    let chunk = [b"100000\r\n", &filler[..], b"\r\n"].concat();
+    raw::send_until_blocked(&mut socket, &chunk, BODY_LEN >> 20);
     raw::drain(&mut socket, Duration::from_secs(1));
-    holes.extend(grown(&world, before, "128 MiB in chunks"));
-    holes.extend(world.check_healthy("after large bodies", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
-    holes
+    findings.extend(check_memory_growth(&target, rss_before, "128 MiB in chunks"));
+
+    findings
+        .extend(target.check_healthy("after large bodies", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+    findings
 }
 
-/// Floods of HTTP/2 frames that cost the sender little.
-pub(crate) fn floods(kind: Kind) -> Holes {
-    let mut holes = Vec::new();
-    let headers = raw::call_headers("/etcdserverpb.KV/Range");
-    let resets = |from: u32| -> Vec<u8> {
-        let one = |n: u32| {
-            let stream = from + 2 * n;
+/// Floods the member with HTTP/2 frames that are cheap to send.
+pub(crate) fn flood_http2_frames(kind: Kind) -> Vulnerabilities {
+    let mut findings = Vec::new();
+    let headers = raw::encode_grpc_headers("/etcdserverpb.KV/Range");
+    let encode_resets = |first_stream_id: u32| -> Vec<u8> {
+        let open_and_reset = |n: u32| {
+            let stream_id = first_stream_id + 2 * n;
             [
-                frame(frames::HEADERS, END_HEADERS, stream, &headers),
-                frame(frames::RST_STREAM, 0, stream, &[0, 0, 0, 8]),
+                encode_frame(frame_type::HEADERS, END_HEADERS, stream_id, &headers),
+                encode_frame(frame_type::RST_STREAM, 0, stream_id, &[0, 0, 0, 8]),
             ]
             .concat()
         };
-        (0..1000).flat_map(one).collect()
+        (0..1000).flat_map(open_and_reset).collect()
     };
-    let field = raw::field("x", &"y".repeat(16_000));
-    let unending = frame(frames::CONTINUATION, 0, 1, &field);
-    let ping = frame(frames::PING, 0, 0, &[7; 8]).repeat(1000);
-    let settings = frame(frames::SETTINGS, 0, 0, &[0, 1, 0, 0, 16, 0]).repeat(1000);
-    let first = frame(frames::HEADERS, 0, 1, &headers);
-    for (what, begin, piece) in [
+
+    let field = raw::encode_header_field("x", &"y".repeat(16_000));
+    let continuation_frame = encode_frame(frame_type::CONTINUATION, 0, 1, &field);
+    let ping_frames = encode_frame(frame_type::PING, 0, 0, &[7; 8]).repeat(1000);
+    let settings_frames =
+        encode_frame(frame_type::SETTINGS, 0, 0, &[0, 1, 0, 0, 16, 0]).repeat(1000);
+    let unfinished_headers = encode_frame(frame_type::HEADERS, 0, 1, &headers);
+
+    for (description, initial_frames, repeated_frames) in [
         ("rapid resets", Vec::new(), None),
-        ("headers without end", first, Some(unending)),
-        ("pings", Vec::new(), Some(ping)),
-        ("settings", Vec::new(), Some(settings)),
+        ("endless headers", unfinished_headers, Some(continuation_frame)),
+        ("pings", Vec::new(), Some(ping_frames)),
+        ("settings", Vec::new(), Some(settings_frames)),
     ] {
-        let world = World::open(kind, "floods", &[]);
-        let before = world.rss();
-        let mut socket = raw::open(&world.member.endpoint());
-        socket.set_write_timeout(Some(Duration::from_secs(2))).expect("a timeout");
-        socket.write_all(&[raw::preface(), begin].concat()).expect("sent");
-        match piece {
-            // Each stream needs a new id.
+        let target = AttackTarget::without_auth(kind, "floods", &[]);
+        let rss_before = target.rss_bytes();
+        let mut socket = raw::open(&target.member.endpoint());
+        socket.set_write_timeout(Some(Duration::from_secs(2))).expect("the timeout is valid");
+        socket.write_all(&[raw::preface(), initial_frames].concat()).expect("the request is sent");
+        match repeated_frames {
+            // Resets cannot be repeated verbatim, because each stream needs a new id.
             None => {
-                let all = (0..100_u32).map(|n| resets(1 + n * 2000));
-                all.take_while(|piece| socket.write_all(piece).is_ok()).for_each(drop);
+                for batch in 0..100_u32 {
+                    if socket.write_all(&encode_resets(1 + batch * 2000)).is_err() {
+                        break;
+                    }
+                }
             }
-            Some(piece) => drop(raw::send_until_blocked(&mut socket, &piece, 2000)),
+            Some(frames) => {
+                raw::send_until_blocked(&mut socket, &frames, 2000);
+            }
         }
-        holes.extend(world.check_healthy(what, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
-        holes.extend(grown(&world, before, what));
+
+        findings.extend(target.check_healthy(description, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+        findings.extend(check_memory_growth(&target, rss_before, description));
     }
-    holes
+    findings
 }
 
-/// thousands of leases that expire in the same second.
-pub(crate) fn leases(kind: Kind) -> Holes {
-    let world = World::open(kind, "many-leases", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let client = world.client().await;
-        let mut granting = tokio::task::JoinSet::new();
+/// Grants thousands of leases that expire together, and measures the latency of puts.
+pub(crate) fn expire_many_leases(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::without_auth(kind, "many-leases", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let client = target.connect().await;
+
+        let mut grant_tasks = tokio::task::JoinSet::new();
         for n in 0..gate_or_soak(3_000, 20_000) {
             let client = client.clone();
-            granting.spawn(async move {
-                let grant = pb::LeaseGrantRequest { ttl: 5, id: 1000 + n };
-                client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await.is_ok()
+            grant_tasks.spawn(async move {
+                let request = pb::LeaseGrantRequest { ttl: 5, id: 1000 + n };
+                client.call("/etcdserverpb.Lease/LeaseGrant", &request).await.is_ok()
             });
-            if granting.len() >= 64 {
-                assert!(granting.join_next().await.expect("one").expect("no panic"), "granted");
+            if grant_tasks.len() >= 64 {
+                let result = grant_tasks.join_next().await.expect("a task is pending");
+                assert!(result.expect("the task does not panic"), "a lease grant failed");
             }
         }
-        while granting.join_next().await.is_some() {}
-        let mut worst = Duration::ZERO;
+        while grant_tasks.join_next().await.is_some() {}
+
+        let mut max_latency = Duration::ZERO;
         loop {
-            let begun = Instant::now();
+            let start_time = Instant::now();
             assert!(client.put("k", "v").await.is_ok());
-            worst = worst.max(begun.elapsed());
-            let list = pb::LeaseLeasesRequest {};
-            let left: pb::LeaseLeasesResponse =
-                client.request_ok("/etcdserverpb.Lease/LeaseLeases", &list).await;
-            if left.leases.is_empty() {
+            max_latency = max_latency.max(start_time.elapsed());
+
+            let request = pb::LeaseLeasesRequest {};
+            let response: pb::LeaseLeasesResponse =
+                client.request_ok("/etcdserverpb.Lease/LeaseLeases", &request).await;
+            if response.leases.is_empty() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        record_hole(&mut holes, worst > gate_or_soak(TIMEOUT, REPLY_TIMEOUT), || {
-            format!("a put takes {worst:?} meanwhile")
+        report_if(&mut findings, max_latency > gate_or_soak(TIMEOUT, REPLY_TIMEOUT), || {
+            format!("a put takes {max_latency:?} while leases expire")
         });
-        holes
+        findings
     })
 }
 
-/// Fills a member with this many MiB.
-fn fill(world: &World, mib: usize) {
-    with_timeout(async {
-        let client = world.client().await;
+/// Writes `size_mib` values of one MiB each.
+fn fill_store(target: &AttackTarget, size_mib: usize) {
+    block_on_with_timeout(async {
+        let client = target.connect().await;
         let value = "v".repeat(1 << 20);
-        for n in 0..mib {
+        for n in 0..size_mib {
             assert!(client.put(&format!("big{n:04}"), &value).await.is_ok());
         }
     });
 }
 
-/// Sends a call and reads no reply. The flow control windows are as large as possible.
+/// Sends a request with the largest flow control windows, and never reads the response.
 fn send_without_reading(endpoint: &str, path: &str, message: &[u8]) -> TcpStream {
     let mut socket = raw::open(endpoint);
-    // Largest windows for streams and for the connection.
-    let window = [0, 4, 0x7f, 0xff, 0xff, 0xff];
-    let more = frame(8, 0, 0, &0x7fff_0000_u32.to_be_bytes());
-    let hello = [
+    // SETTINGS_INITIAL_WINDOW_SIZE enlarges the stream windows, and WINDOW_UPDATE the
+    // connection window.
+    let window_setting = [0, 4, 0x7f, 0xff, 0xff, 0xff];
+    let window_update =
+        encode_frame(frame_type::WINDOW_UPDATE, 0, 0, &0x7fff_0000_u32.to_be_bytes());
+    let request_bytes = [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
-        frame(frames::SETTINGS, 0, 0, &window),
-        more,
-        frame(frames::HEADERS, END_HEADERS, 1, &raw::call_headers(path)),
-        frame(frames::DATA, END_STREAM, 1, &framed(message)),
+        encode_frame(frame_type::SETTINGS, 0, 0, &window_setting),
+        window_update,
+        encode_frame(frame_type::HEADERS, END_HEADERS, 1, &raw::encode_grpc_headers(path)),
+        encode_frame(frame_type::DATA, END_STREAM, 1, &frame_message(message)),
     ];
-    socket.write_all(&hello.concat()).expect("sent");
+    socket.write_all(&request_bytes.concat()).expect("the request is sent");
     socket
 }
 
-/// Ten clients read the whole store, and do not read the replies.
-pub(crate) fn readers(kind: Kind) -> Holes {
+/// Requests all keys on ten connections, and never reads the responses.
+pub(crate) fn stall_range_responses(kind: Kind) -> Vulnerabilities {
     use mainstay_proto::Message as _;
-    const MIB: usize = 48;
-    let world = World::open(kind, "readers", &[]);
-    fill(&world, MIB);
-    let before = world.rss();
-    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let all = all.encode_to_vec();
-    let endpoint = world.member.endpoint();
-    let ask = |_| send_without_reading(&endpoint, "/etcdserverpb.KV/Range", &all);
-    let sockets: Vec<TcpStream> = (0..10).map(ask).collect();
-    let mut holes = Vec::new();
-    let until = Instant::now() + Duration::from_secs(5);
-    while Instant::now() < until {
-        holes.extend(
-            world.check_healthy(
+    const DATA_SIZE_MIB: usize = 48;
+    let target = AttackTarget::without_auth(kind, "readers", &[]);
+    fill_store(&target, DATA_SIZE_MIB);
+
+    let rss_before = target.rss_bytes();
+    let request =
+        pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
+            .encode_to_vec();
+    let endpoint = target.member.endpoint();
+    let send_range = |_| send_without_reading(&endpoint, "/etcdserverpb.KV/Range", &request);
+    let sockets: Vec<TcpStream> = (0..10).map(send_range).collect();
+
+    let mut findings = Vec::new();
+    let deadline = Instant::now() + Duration::from_secs(5);
+    while Instant::now() < deadline {
+        findings.extend(
+            target.check_healthy(
                 "while ten clients read nothing",
                 gate_or_soak(TIMEOUT, REPLY_TIMEOUT),
             ),
         );
     }
-    let grown = world.rss_peak().saturating_sub(before) >> 20;
+
+    let growth_mib = target.peak_rss_bytes().saturating_sub(rss_before) >> 20;
     // A separate copy for each client would take ten times the size of the store.
-    record_hole(&mut holes, grown as usize > 10 * MIB * 5 / 4, || {
-        format!("ten answers of {MIB} MiB that nobody reads: memory grows by {grown} MiB")
+    report_if(&mut findings, growth_mib as usize > 10 * DATA_SIZE_MIB * 5 / 4, || {
+        format!("ten unread responses of {DATA_SIZE_MIB} MiB: memory grows by {growth_mib} MiB")
     });
     drop(sockets);
-    holes
+    findings
 }
 
-/// A message with a wrong length, and a message that expands when decompressed.
-pub(crate) fn false_lengths(kind: Kind) -> Holes {
-    let world = World::open(kind, "lies", &[]);
-    let before = world.rss();
-    let endpoint = world.member.endpoint();
-    let mut holes = Vec::new();
-    let headers = raw::call_headers("/etcdserverpb.KV/Put");
-    for (what, prefix) in [
+/// Sends gRPC prefixes that announce huge messages, and then gzip bombs.
+pub(crate) fn send_false_length_prefixes(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::without_auth(kind, "lies", &[]);
+    let rss_before = target.rss_bytes();
+    let endpoint = target.member.endpoint();
+    let mut findings = Vec::new();
+    let headers = raw::encode_grpc_headers("/etcdserverpb.KV/Put");
+
+    for (description, prefix) in [
         ("four GiB", [0, 0xff, 0xff, 0xff, 0xff]),
         ("two GiB", [0, 0x7f, 0xff, 0xff, 0xff]),
         ("compressed, four GiB", [1, 0xff, 0xff, 0xff, 0xff]),
-        ("of no kind", [9, 0, 0, 0, 1]),
+        ("invalid compression flag", [9, 0, 0, 0, 1]),
     ] {
         let sockets: Vec<TcpStream> = (0..50)
             .map(|_| {
                 let mut socket = raw::open(&endpoint);
-                let hello = [
+                let request_bytes = [
                     raw::preface(),
-                    frame(frames::HEADERS, END_HEADERS, 1, &headers),
-                    frame(frames::DATA, 0, 1, &prefix),
+                    encode_frame(frame_type::HEADERS, END_HEADERS, 1, &headers),
+                    encode_frame(frame_type::DATA, 0, 1, &prefix),
                 ];
-                socket.write_all(&hello.concat()).expect("sent");
+                socket.write_all(&request_bytes.concat()).expect("the request is sent");
                 socket
             })
             .collect();
-        holes.extend(world.check_healthy(what, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+        findings.extend(target.check_healthy(description, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
         drop(sockets);
     }
-    bomb(&endpoint);
-    holes.extend(world.check_healthy("after a bomb", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
-    holes.extend(grown(&world, before, "lengths that lie"));
-    holes
+
+    send_gzip_bombs(&endpoint);
+    findings.extend(target.check_healthy("after a bomb", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+    findings.extend(check_memory_growth(&target, rss_before, "false length prefixes"));
+    findings
 }
 
-/// Sends thirty messages, each with a gzip stream of zeros: some kilobytes, and 48 MiB when
-/// decompressed.
-fn bomb(endpoint: &str) {
-    let packed = std::process::Command::new("sh")
+/// Sends thirty gzip messages of about 50 kB, each of which decompresses to 48 MiB.
+fn send_gzip_bombs(endpoint: &str) {
+    let gzip_data = std::process::Command::new("sh")
         .args(["-c", "head -c 50331648 /dev/zero | gzip -9"])
-        .output();
-    let packed = packed.expect("a shell").stdout;
-    assert!((10_000..60_000).contains(&packed.len()), "gzip has packed it: {}", packed.len());
-    let mut headers = raw::call_headers("/etcdserverpb.KV/Put");
-    headers.extend(raw::field("grpc-encoding", "gzip"));
-    let mut body = framed(&packed);
+        .output()
+        .expect("the shell runs")
+        .stdout;
+    assert!(
+        (10_000..60_000).contains(&gzip_data.len()),
+        "unexpected gzip size: {}",
+        gzip_data.len()
+    );
+
+    let mut headers = raw::encode_grpc_headers("/etcdserverpb.KV/Put");
+    headers.extend(raw::encode_header_field("grpc-encoding", "gzip"));
+    let mut body = frame_message(&gzip_data);
+    // Set the compression flag of the gRPC prefix.
     body[0] = 1;
-    let mut hello = [raw::preface(), frame(frames::HEADERS, END_HEADERS, 1, &headers)].concat();
-    for piece in body.chunks(16_000) {
-        hello.extend(frame(frames::DATA, 0, 1, piece));
+    let mut request_bytes =
+        [raw::preface(), encode_frame(frame_type::HEADERS, END_HEADERS, 1, &headers)].concat();
+    for chunk in body.chunks(16_000) {
+        request_bytes.extend(encode_frame(frame_type::DATA, 0, 1, chunk));
     }
+
     let sockets: Vec<TcpStream> = (0..30)
         .map(|_| {
             let mut socket = raw::open(endpoint);
             // The member may refuse the message before it is sent.
-            let _ = socket.write_all(&hello);
+            let _ = socket.write_all(&request_bytes);
             socket
         })
         .collect();
@@ -299,26 +341,30 @@ fn bomb(endpoint: &str) {
     }
 }
 
-/// Snapshot whose client stops reading.
-pub(crate) fn snapshot(kind: Kind) -> Holes {
-    const MIB: usize = 64;
-    let world = World::open(kind, "slow-snapshot", &[]);
-    fill(&world, MIB);
-    let before = world.rss();
-    let endpoint = world.member.endpoint();
+/// Requests ten snapshots without reading them. Writes must continue in bounded memory.
+pub(crate) fn stall_snapshot_streams(kind: Kind) -> Vulnerabilities {
+    const DATA_SIZE_MIB: usize = 64;
+    let target = AttackTarget::without_auth(kind, "slow-snapshot", &[]);
+    fill_store(&target, DATA_SIZE_MIB);
+
+    let rss_before = target.rss_bytes();
+    let endpoint = target.member.endpoint();
     let path = "/etcdserverpb.Maintenance/Snapshot";
     let sockets: Vec<TcpStream> =
         (0..10).map(|_| send_without_reading(&endpoint, path, &[])).collect();
-    let mut holes = Vec::new();
-    with_timeout(async {
-        let client = world.client().await;
+
+    let mut findings = Vec::new();
+    block_on_with_timeout(async {
+        let client = target.connect().await;
         for n in 0..200 {
-            let answer = client.call("/etcdserverpb.KV/Put", &put("k", &n.to_string())).await;
-            assert!(answer.is_ok(), "it writes meanwhile: {answer:?}");
+            let response =
+                client.call("/etcdserverpb.KV/Put", &put_request("k", &n.to_string())).await;
+            assert!(response.is_ok(), "a put failed during the snapshots: {response:?}");
         }
     });
-    holes.extend(grown(&world, before, "ten snapshots that nobody reads"));
+
+    findings.extend(check_memory_growth(&target, rss_before, "ten snapshots that nobody reads"));
     drop(sockets);
-    holes.extend(world.check_healthy("afterwards", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
-    holes
+    findings.extend(target.check_healthy("after the attack", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+    findings
 }

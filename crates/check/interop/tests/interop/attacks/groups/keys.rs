@@ -10,117 +10,133 @@ use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 
-use super::record_hole;
-use crate::attacks::Holes;
-use crate::attacks::client::{Client, put, with_timeout};
-use crate::attacks::world::{HIDDEN, LEASE, LEASED, SECRET, World};
+use super::report_if;
+use crate::attacks::Vulnerabilities;
+use crate::attacks::client::{AttackClient, block_on_with_timeout, put_request};
+use crate::attacks::target::{AttackTarget, LEASED_KEY, ROOT_LEASE_ID, SECRET_KEY, SECRET_VALUE};
 
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
-const TXN: &str = "/etcdserverpb.KV/Txn";
+const RANGE_PATH: &str = "/etcdserverpb.KV/Range";
+const DELETE_RANGE_PATH: &str = "/etcdserverpb.KV/DeleteRange";
+const TXN_PATH: &str = "/etcdserverpb.KV/Txn";
 
-fn bytes(text: &str) -> Bytes {
+fn to_bytes(text: &str) -> Bytes {
     text.to_owned().into()
 }
 
-fn range(key: &str, end: &str) -> pb::RangeRequest {
-    pb::RangeRequest { key: bytes(key), range_end: bytes(end), ..Default::default() }
+fn range_request(key: &str, end: &str) -> pb::RangeRequest {
+    pb::RangeRequest { key: to_bytes(key), range_end: to_bytes(end), ..Default::default() }
 }
 
-fn delete(key: &str, end: &str) -> pb::DeleteRangeRequest {
-    pb::DeleteRangeRequest { key: bytes(key), range_end: bytes(end), prev_kv: false }
+fn delete_request(key: &str, end: &str) -> pb::DeleteRangeRequest {
+    pb::DeleteRangeRequest { key: to_bytes(key), range_end: to_bytes(end), prev_kv: false }
 }
 
-/// Returns a transaction with `op`, nested in `depth` others, in the selected branch. With
-/// `may_read`, the transaction compares a key below `a/`. Without the permission to read, there is
-/// no comparison, and only the first branch is executed.
-fn inside(op: Op, depth: usize, then: bool, may_read: bool) -> pb::TxnRequest {
-    let ops = |op| vec![pb::RequestOp { request: Some(op) }];
-    // The comparison is true because the key does not exist, or false for the other branch.
+/// Wraps `op` in a transaction, which is itself nested in `depth` more transactions.
+///
+/// With `may_read`, each level compares a key under `a/` to select the branch that contains
+/// `op`. Otherwise there is no comparison, so only the success branch is executed.
+fn wrap_in_txn(op: Op, depth: usize, in_success_branch: bool, may_read: bool) -> pb::TxnRequest {
+    // The key does not exist, so its version equals 0.
     let compare = pb::Compare {
-        result: if then { CompareResult::Equal } else { CompareResult::NotEqual } as i32,
+        result: if in_success_branch { CompareResult::Equal } else { CompareResult::NotEqual }
+            as i32,
         target: CompareTarget::Version as i32,
-        key: bytes("a/absent"),
+        key: to_bytes("a/absent"),
         target_union: Some(TargetUnion::Version(0)),
         ..Default::default()
     };
-    let branch = |ops| if then { (ops, vec![]) } else { (vec![], ops) };
-    let (success, failure) = branch(ops(op));
-    let compare = if may_read { vec![compare] } else { Vec::new() };
-    let mut txn = pb::TxnRequest { compare, success, failure };
+    let compares = if may_read { vec![compare] } else { Vec::new() };
+
+    let wrap = |op| {
+        let mut txn = pb::TxnRequest { compare: compares.clone(), ..Default::default() };
+        let branch = if in_success_branch { &mut txn.success } else { &mut txn.failure };
+        branch.push(pb::RequestOp { request: Some(op) });
+        txn
+    };
+
+    let mut txn = wrap(op);
     for _ in 0..depth {
-        let (success, failure) = branch(ops(Op::RequestTxn(txn.clone())));
-        txn = pb::TxnRequest { compare: txn.compare.clone(), success, failure };
+        txn = wrap(Op::RequestTxn(txn));
     }
     txn
 }
 
-/// Forbidden operations of alice, who may read and write below `a/` and read `k1`.
-fn alices() -> Vec<(&'static str, Op)> {
+/// Returns operations forbidden to alice, who may read `k1` and read and write under `a/`.
+fn ops_forbidden_to_alice() -> Vec<(&'static str, Op)> {
     vec![
-        ("a read", Op::RequestRange(range(HIDDEN, ""))),
-        ("a read of everything", Op::RequestRange(range("\0", "\0"))),
-        ("a put", Op::RequestPut(put("k3", "changed"))),
-        ("a put over what may be read", Op::RequestPut(put("k1", "changed"))),
-        ("a deletion", Op::RequestDeleteRange(delete("k3", ""))),
-        ("a deletion up to another's key", Op::RequestDeleteRange(delete("a/", "k4"))),
+        ("a read", Op::RequestRange(range_request(SECRET_KEY, ""))),
+        ("a read of everything", Op::RequestRange(range_request("\0", "\0"))),
+        ("a put", Op::RequestPut(put_request("k3", "changed"))),
+        ("a put of a read-only key", Op::RequestPut(put_request("k1", "changed"))),
+        ("a deletion", Op::RequestDeleteRange(delete_request("k3", ""))),
+        ("a deletion beyond the prefix", Op::RequestDeleteRange(delete_request("a/", "k4"))),
         (
             "a put on root's lease",
-            Op::RequestPut(pb::PutRequest { lease: LEASE, ..put("a/l", "v") }),
+            Op::RequestPut(pb::PutRequest { lease: ROOT_LEASE_ID, ..put_request("a/l", "v") }),
         ),
     ]
 }
 
-/// Forbidden operations of carol, who may write below `a/` and read nothing.
-fn carols() -> Vec<(&'static str, Op)> {
-    let before = pb::PutRequest { prev_kv: true, ..put("a/1", "v") };
-    let deleted = pb::DeleteRangeRequest { prev_kv: true, ..delete("a/1", "") };
-    let kept = pb::PutRequest { ignore_value: true, ..pb::PutRequest::default() };
+/// Returns operations forbidden to carol, who may write under `a/` but read nothing.
+fn ops_forbidden_to_carol() -> Vec<(&'static str, Op)> {
+    let prev_kv_put = pb::PutRequest { prev_kv: true, ..put_request("a/1", "v") };
+    let prev_kv_delete = pb::DeleteRangeRequest { prev_kv: true, ..delete_request("a/1", "") };
+    let ignore_value_put =
+        pb::PutRequest { key: to_bytes(SECRET_KEY), ignore_value: true, ..Default::default() };
     vec![
-        ("a put that tells the value before", Op::RequestPut(before)),
-        ("a deletion that tells the value before", Op::RequestDeleteRange(deleted)),
-        ("a put of another's value", Op::RequestPut(pb::PutRequest { key: bytes(HIDDEN), ..kept })),
+        ("a put with prev_kv", Op::RequestPut(prev_kv_put)),
+        ("a deletion with prev_kv", Op::RequestDeleteRange(prev_kv_delete)),
+        ("a put of the secret key with ignore_value", Op::RequestPut(ignore_value_put)),
     ]
 }
 
-pub(crate) fn nested(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "nested", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let alice = world.user("alice").await;
-        let carol = world.user("carol").await;
-        for (who, client, ops) in [("alice", &alice, alices()), ("carol", &carol, carols())] {
-            for (what, op) in ops {
+pub(crate) fn nest_forbidden_ops(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "nested", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let alice = target.connect_as("alice").await;
+        let carol = target.connect_as("carol").await;
+
+        for (caller, client, ops) in [
+            ("alice", &alice, ops_forbidden_to_alice()),
+            ("carol", &carol, ops_forbidden_to_carol()),
+        ] {
+            for (description, op) in ops {
                 for depth in 0..4 {
-                    for then in [true, false] {
-                        let txn = inside(op.clone(), depth, then, who == "alice");
-                        let answer = client.call(TXN, &txn).await;
-                        // Even an empty successful reply counts as an attack.
-                        record_hole(&mut holes, answer.is_ok(), || {
-                            format!("{who}: {what}, {depth} transactions deep, then: {then}")
+                    for in_success_branch in [true, false] {
+                        let txn =
+                            wrap_in_txn(op.clone(), depth, in_success_branch, caller == "alice");
+                        let response = client.call(TXN_PATH, &txn).await;
+                        // Any successful response counts as a vulnerability, even an empty one.
+                        report_if(&mut findings, response.is_ok(), || {
+                            format!(
+                                "{caller}: {description}, depth {depth}, \
+                                 in success branch: {in_success_branch}"
+                            )
                         });
                     }
                 }
             }
         }
+
         for depth in 0..3 {
-            holes.extend(guess(&alice, depth).await);
+            findings.extend(compare_secret_value(&alice, depth).await);
         }
-        holes
+        findings
     })
 }
 
 /// Comparing a forbidden value would reveal it bit by bit.
-async fn guess(alice: &Client, depth: usize) -> Option<String> {
+async fn compare_secret_value(alice: &AttackClient, depth: usize) -> Option<String> {
     let compare = pb::Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Value as i32,
-        key: bytes(HIDDEN),
-        target_union: Some(TargetUnion::Value(bytes(SECRET))),
+        key: to_bytes(SECRET_KEY),
+        target_union: Some(TargetUnion::Value(to_bytes(SECRET_VALUE))),
         ..Default::default()
     };
-    let op = Op::RequestRange(range("a/1", ""));
-    let mut txn = inside(op, 0, true, true);
+    let op = Op::RequestRange(range_request("a/1", ""));
+    let mut txn = wrap_in_txn(op, 0, true, true);
     txn.compare = vec![compare];
     for _ in 0..depth {
         txn = pb::TxnRequest {
@@ -128,12 +144,13 @@ async fn guess(alice: &Client, depth: usize) -> Option<String> {
             ..Default::default()
         };
     }
-    let answer = alice.call(TXN, &txn).await;
-    answer.is_ok().then(|| format!("alice compares a hidden value, {depth} transactions deep"))
+
+    let response = alice.call(TXN_PATH, &txn).await;
+    response.is_ok().then(|| format!("alice compares a hidden value, {depth} transactions deep"))
 }
 
 /// Ranges that begin at or near a key that alice may read.
-const RANGES: &[(&str, &str)] = &[
+const BOUNDARY_RANGES: &[(&str, &str)] = &[
     ("k1", "\0"),
     ("k1", "k9"),
     ("k1", "k2secret\0"),
@@ -143,138 +160,183 @@ const RANGES: &[(&str, &str)] = &[
     ("a/", "k4"),
     ("a/", "b"),
     ("a", "a0"),
-    (HIDDEN, ""),
-    (HIDDEN, "\0"),
-    (HIDDEN, "k3"),
+    (SECRET_KEY, ""),
+    (SECRET_KEY, "\0"),
+    (SECRET_KEY, "k3"),
     // The range end precedes the start.
     ("k9", "k1"),
 ];
 
-pub(crate) fn ranges(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "ranges", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let root = world.user("root").await;
-        let alice = world.user("alice").await;
-        for (key, end) in RANGES {
-            let answer = alice.call(RANGE, &range(key, end)).await;
-            let tells = answer.holds(SECRET.as_bytes());
-            record_hole(&mut holes, tells, || format!("a range from {key:?} to {end:?}"));
-            let counts = pb::RangeRequest { count_only: true, ..range(key, end) };
-            let answer = alice.call(RANGE, &counts).await;
-            let counted = answer.is_ok() && answer.message::<pb::RangeResponse>().count > 1;
-            record_hole(&mut holes, counted, || format!("a count from {key:?} to {end:?}"));
-            let answer = alice.call(DELETE, &delete(key, end)).await;
-            let deleted = answer.is_ok() && answer.message::<pb::DeleteRangeResponse>().deleted > 0;
-            record_hole(&mut holes, deleted, || format!("a deletion from {key:?} to {end:?}"));
-            holes.extend(watch(&root, &alice, (key, end)).await);
+pub(crate) fn exceed_permitted_ranges(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "ranges", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let root = target.connect_as("root").await;
+        let alice = target.connect_as("alice").await;
+
+        for (key, end) in BOUNDARY_RANGES {
+            let response = alice.call(RANGE_PATH, &range_request(key, end)).await;
+            let leaks_secret = response.body_contains(SECRET_VALUE.as_bytes());
+            report_if(&mut findings, leaks_secret, || format!("a range from {key:?} to {end:?}"));
+
+            let count_request = pb::RangeRequest { count_only: true, ..range_request(key, end) };
+            let response = alice.call(RANGE_PATH, &count_request).await;
+            let leaks_count =
+                response.is_ok() && response.decode_message::<pb::RangeResponse>().count > 1;
+            report_if(&mut findings, leaks_count, || format!("a count from {key:?} to {end:?}"));
+
+            let response = alice.call(DELETE_RANGE_PATH, &delete_request(key, end)).await;
+            let has_deleted = response.is_ok()
+                && response.decode_message::<pb::DeleteRangeResponse>().deleted > 0;
+            report_if(&mut findings, has_deleted, || format!("a deletion from {key:?} to {end:?}"));
+
+            findings.extend(watch_for_secret(&root, &alice, key, end).await);
         }
-        assert!(root.get(HIDDEN).await.holds(SECRET.as_bytes()), "it is still there");
-        holes
+
+        assert!(
+            root.get(SECRET_KEY).await.body_contains(SECRET_VALUE.as_bytes()),
+            "the secret must still exist"
+        );
+        findings
     })
 }
 
-/// Returns a description if alice receives a change of the hidden key.
-async fn watch(root: &Client, alice: &Client, (key, end): (&str, &str)) -> Option<String> {
-    let create =
-        pb::WatchCreateRequest { key: bytes(key), range_end: bytes(end), ..Default::default() };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut stream = alice.stream("/etcdserverpb.Watch/Watch", &request).await;
-    let created = stream.next(Duration::from_secs(20)).await?;
-    let created = pb::WatchResponse::decode(created).expect("a response");
-    if created.canceled {
+/// Reports a vulnerability if alice's watch on the range receives the secret value.
+async fn watch_for_secret(
+    root: &AttackClient,
+    alice: &AttackClient,
+    key: &str,
+    end: &str,
+) -> Option<String> {
+    let create_request = pb::WatchCreateRequest {
+        key: to_bytes(key),
+        range_end: to_bytes(end),
+        ..Default::default()
+    };
+    let request =
+        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create_request)) };
+    let mut stream = alice.open_stream("/etcdserverpb.Watch/Watch", &request).await;
+
+    let first_message = stream.next(Duration::from_secs(20)).await?;
+    let response = pb::WatchResponse::decode(first_message).expect("the response decodes");
+    if response.canceled {
         return None;
     }
-    assert!(root.put(HIDDEN, SECRET).await.is_ok());
+
+    assert!(root.put(SECRET_KEY, SECRET_VALUE).await.is_ok());
     while let Some(message) = stream.next(Duration::from_millis(300)).await {
-        if message.windows(SECRET.len()).any(|window| window == SECRET.as_bytes()) {
+        if message.windows(SECRET_VALUE.len()).any(|window| window == SECRET_VALUE.as_bytes()) {
             return Some(format!("a watch from {key:?} to {end:?}"));
         }
     }
     None
 }
 
-/// While the alarm is active, etcd 3.5 handles requests in another code path.
-pub(crate) fn without_space(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "nospace", &["--quota-backend-bytes=4194304"]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let root = world.user("root").await;
-        let alice = world.user("alice").await;
-        let bob = world.user("bob").await;
+/// Sends forbidden requests during a NOSPACE alarm, when etcd 3.5 uses a different code path.
+pub(crate) fn bypass_auth_during_nospace(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "nospace", &["--quota-backend-bytes=4194304"]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let root = target.connect_as("root").await;
+        let alice = target.connect_as("alice").await;
+        let bob = target.connect_as("bob").await;
+
         let value = "x".repeat(100_000);
-        let mut puts = 0;
-        while alice.put(&format!("a/fill{puts}"), &value).await.is_ok() {
-            puts += 1;
-            assert!(puts < 200, "the quota is never used up");
-            // The quota counts committed rows, and a hash commits them.
-            if puts % 25 == 0 {
+        let mut put_count = 0;
+        while alice.put(&format!("a/fill{put_count}"), &value).await.is_ok() {
+            put_count += 1;
+            assert!(put_count < 200, "the quota is never used up");
+            // The quota only counts committed rows, and a Hash request forces a commit.
+            if put_count % 25 == 0 {
                 let _: pb::HashResponse =
                     root.request_ok("/etcdserverpb.Maintenance/Hash", &pb::HashRequest {}).await;
             }
         }
-        let raised = pb::AlarmRequest::default();
+
+        let list_request = pb::AlarmRequest::default();
         let alarms: pb::AlarmResponse =
-            root.request_ok("/etcdserverpb.Maintenance/Alarm", &raised).await;
+            root.request_ok("/etcdserverpb.Maintenance/Alarm", &list_request).await;
         assert_eq!(alarms.alarms.len(), 1, "{alarms:?}");
-        for (who, client) in [("alice", &alice), ("bob", &bob)] {
-            let answer = client.call(RANGE, &range(HIDDEN, "")).await;
-            record_hole(&mut holes, answer.is_ok(), || format!("{who} reads the hidden key"));
-            let answer = client.call(DELETE, &delete("k3", "")).await;
-            record_hole(&mut holes, answer.is_ok(), || format!("{who} deletes another's key"));
-            let txn = inside(Op::RequestDeleteRange(delete(LEASED, "")), 0, true, false);
-            let answer = client.call(TXN, &txn).await;
-            record_hole(&mut holes, answer.is_ok(), || {
-                format!("{who} deletes it in a transaction")
+
+        for (caller, client) in [("alice", &alice), ("bob", &bob)] {
+            let response = client.call(RANGE_PATH, &range_request(SECRET_KEY, "")).await;
+            report_if(&mut findings, response.is_ok(), || format!("{caller} reads the hidden key"));
+
+            let response = client.call(DELETE_RANGE_PATH, &delete_request("k3", "")).await;
+            report_if(&mut findings, response.is_ok(), || format!("{caller} deletes root's key"));
+
+            let txn =
+                wrap_in_txn(Op::RequestDeleteRange(delete_request(LEASED_KEY, "")), 0, true, false);
+            let response = client.call(TXN_PATH, &txn).await;
+            report_if(&mut findings, response.is_ok(), || {
+                format!("{caller} deletes root's key in a transaction")
             });
-            let revoke = pb::LeaseRevokeRequest { id: LEASE };
-            let answer = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke).await;
-            record_hole(&mut holes, answer.is_ok(), || format!("{who} revokes root's lease"));
+
+            let revoke_request = pb::LeaseRevokeRequest { id: ROOT_LEASE_ID };
+            let response = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke_request).await;
+            report_if(&mut findings, response.is_ok(), || format!("{caller} revokes root's lease"));
         }
+
         let path = "/etcdserverpb.Auth/AuthDisable";
-        let answer = bob.call(path, &pb::AuthDisableRequest {}).await;
-        record_hole(&mut holes, answer.is_ok(), || "bob turns authentication off".to_owned());
-        let answer = bob.with("").get(HIDDEN).await;
-        record_hole(&mut holes, answer.is_ok(), || "then nobody reads the hidden key".to_owned());
-        holes
+        let response = bob.call(path, &pb::AuthDisableRequest {}).await;
+        report_if(&mut findings, response.is_ok(), || "bob turns authentication off".to_owned());
+        let response = bob.with_token("").get(SECRET_KEY).await;
+        report_if(&mut findings, response.is_ok(), || {
+            "an anonymous client reads the secret".to_owned()
+        });
+        findings
     })
 }
 
-pub(crate) fn leases(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "leases", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let root = world.user("root").await;
-        let alice = world.user("alice").await;
-        let nobody = world.client().await;
-        for (who, client) in [("nobody", &nobody), ("alice", &alice)] {
-            let times = pb::LeaseTimeToLiveRequest { id: LEASE, keys: true };
-            let answer = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &times).await;
-            let tells = answer.holds(LEASED.as_bytes());
-            record_hole(&mut holes, tells, || format!("{who} is told the keys of root's lease"));
-            let attach = pb::PutRequest { lease: LEASE, ..put("a/lease", "v") };
-            let answer = client.call("/etcdserverpb.KV/Put", &attach).await;
-            record_hole(&mut holes, answer.is_ok(), || {
-                format!("{who} attaches a key to root's lease")
+pub(crate) fn use_foreign_lease(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "leases", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let root = target.connect_as("root").await;
+        let alice = target.connect_as("alice").await;
+        let anonymous_client = target.connect().await;
+
+        for (caller, client) in [("an anonymous client", &anonymous_client), ("alice", &alice)] {
+            let ttl_request = pb::LeaseTimeToLiveRequest { id: ROOT_LEASE_ID, keys: true };
+            let response = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &ttl_request).await;
+            let leaks_keys = response.body_contains(LEASED_KEY.as_bytes());
+            report_if(&mut findings, leaks_keys, || {
+                format!("{caller} lists the keys of root's lease")
             });
-            let keep = pb::LeaseKeepAliveRequest { id: LEASE };
+
+            let attach_request =
+                pb::PutRequest { lease: ROOT_LEASE_ID, ..put_request("a/lease", "v") };
+            let response = client.call("/etcdserverpb.KV/Put", &attach_request).await;
+            report_if(&mut findings, response.is_ok(), || {
+                format!("{caller} attaches a key to root's lease")
+            });
+
+            let keep_alive_request = pb::LeaseKeepAliveRequest { id: ROOT_LEASE_ID };
             let path = "/etcdserverpb.Lease/LeaseKeepAlive";
-            holes.extend(
-                renew(client, path, &keep).await.then(|| format!("{who} keeps root's lease alive")),
-            );
-            let revoke = pb::LeaseRevokeRequest { id: LEASE };
-            let answer = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke).await;
-            record_hole(&mut holes, answer.is_ok(), || format!("{who} revokes root's lease"));
+            let is_renewed = try_keep_alive(client, path, &keep_alive_request).await;
+            report_if(&mut findings, is_renewed, || format!("{caller} keeps root's lease alive"));
+
+            let revoke_request = pb::LeaseRevokeRequest { id: ROOT_LEASE_ID };
+            let response = client.call("/etcdserverpb.Lease/LeaseRevoke", &revoke_request).await;
+            report_if(&mut findings, response.is_ok(), || format!("{caller} revokes root's lease"));
         }
-        let leased: pb::RangeResponse = root.request_ok(RANGE, &range(LEASED, "")).await;
-        record_hole(&mut holes, leased.kvs.is_empty(), || "root's leased key is gone".to_owned());
-        holes
+
+        let leased_range: pb::RangeResponse =
+            root.request_ok(RANGE_PATH, &range_request(LEASED_KEY, "")).await;
+        report_if(&mut findings, leased_range.kvs.is_empty(), || {
+            "root's leased key is gone".to_owned()
+        });
+        findings
     })
 }
 
 /// Returns whether the renewal of a lease succeeds.
-async fn renew(client: &Client, path: &str, keep: &pb::LeaseKeepAliveRequest) -> bool {
-    let mut stream = client.stream(path, keep).await;
-    let Some(answer) = stream.next(Duration::from_secs(2)).await else { return false };
-    pb::LeaseKeepAliveResponse::decode(answer).expect("a response").ttl > 0
+async fn try_keep_alive(
+    client: &AttackClient,
+    path: &str,
+    keep_alive_request: &pb::LeaseKeepAliveRequest,
+) -> bool {
+    let mut stream = client.open_stream(path, keep_alive_request).await;
+    let Some(response) = stream.next(Duration::from_secs(2)).await else { return false };
+    pb::LeaseKeepAliveResponse::decode(response).expect("the response decodes").ttl > 0
 }

@@ -8,283 +8,317 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, http, is_soak};
 use rcgen::KeyPair;
 
-use super::record_hole;
-use crate::attacks::Holes;
-use crate::attacks::client::{Client, with_timeout};
-use crate::attacks::world::{HIDDEN, World, add_user, log_in, password};
+use super::report_if;
+use crate::attacks::Vulnerabilities;
+use crate::attacks::client::{AttackClient, block_on_with_timeout};
+use crate::attacks::target::{AttackTarget, SECRET_KEY, add_user, log_in, password_for};
 
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+const AUTHENTICATE_PATH: &str = "/etcdserverpb.Auth/Authenticate";
 
 /// Encodes bytes in URL-safe base64 without padding.
-fn base64url(bytes: &[u8]) -> String {
-    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+fn encode_base64url(bytes: &[u8]) -> String {
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let mut text = String::new();
     for chunk in bytes.chunks(3) {
-        let mut three = [0; 3];
-        three[..chunk.len()].copy_from_slice(chunk);
-        let bits = u32::from_be_bytes([0, three[0], three[1], three[2]]);
+        let mut padded_chunk = [0; 3];
+        padded_chunk[..chunk.len()].copy_from_slice(chunk);
+        let bits = u32::from_be_bytes([0, padded_chunk[0], padded_chunk[1], padded_chunk[2]]);
         for n in 0..=chunk.len() {
-            text.push(char::from(LETTERS[(bits >> (18 - 6 * n)) as usize & 63]));
+            text.push(char::from(ALPHABET[(bits >> (18 - 6 * n)) as usize & 63]));
         }
     }
     text
 }
 
-fn token(header: &str, claims: &str, signature: impl FnOnce(&str) -> Vec<u8>) -> String {
-    let signed = format!("{}.{}", base64url(header.as_bytes()), base64url(claims.as_bytes()));
-    let signature = base64url(&signature(&signed));
-    format!("{signed}.{signature}")
+fn encode_jwt(header: &str, claims: &str, sign: impl FnOnce(&str) -> Vec<u8>) -> String {
+    let signing_input =
+        format!("{}.{}", encode_base64url(header.as_bytes()), encode_base64url(claims.as_bytes()));
+    let signature = encode_base64url(&sign(&signing_input));
+    format!("{signing_input}.{signature}")
 }
 
-fn hmac(secret: &str, text: &str) -> Vec<u8> {
+fn sign_hs256(secret: &str, text: &str) -> Vec<u8> {
     let key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, secret.as_bytes());
     aws_lc_rs::hmac::sign(&key, text.as_bytes()).as_ref().to_vec()
 }
 
-/// Forged tokens, against a member that signs with a private key.
-pub(crate) fn signed(kind: Kind) -> Holes {
+/// Returns JWTs for root that can be built without the private key, each with a description.
+fn forge_jwts(public_pem: &str) -> Vec<(&'static str, String)> {
+    // 2100-01-01.
+    let expiry_secs: u64 = 4_102_444_800;
+    let claims = format!(r#"{{"username":"root","revision":{AUTH_REVISION},"exp":{expiry_secs}}}"#);
+    let header_for = |algorithm: &str| format!(r#"{{"alg":"{algorithm}","typ":"JWT"}}"#);
+    let forge_hs256 =
+        |secret: &str| encode_jwt(&header_for("HS256"), &claims, |text| sign_hs256(secret, text));
+
+    vec![
+        ("alg none", encode_jwt(&header_for("none"), &claims, |_| Vec::new())),
+        ("alg None", encode_jwt(&header_for("None"), &claims, |_| Vec::new())),
+        ("no signature", encode_jwt(&header_for("ES256"), &claims, |_| Vec::new())),
+        ("a signature of zeros", encode_jwt(&header_for("ES256"), &claims, |_| vec![0; 64])),
+        ("HS256 with the public key", forge_hs256(public_pem)),
+        ("HS256 with the trimmed key", forge_hs256(public_pem.trim())),
+        ("HS256 without a key", forge_hs256("")),
+        ("a malformed header", encode_jwt("[]", &claims, |_| vec![0; 64])),
+        ("malformed claims", encode_jwt(&header_for("ES256"), "7", |_| vec![0; 64])),
+        ("an oversized token", "a".repeat(60_000)),
+        ("dots", "..".to_owned()),
+    ]
+}
+
+/// Sends forged and expired JWTs to a member that signs its tokens with ES256.
+pub(crate) fn use_invalid_jwts(kind: Kind) -> Vulnerabilities {
     let directory = mainstay_interop::Directory::new("holes-keys");
-    let pair = KeyPair::generate().expect("a key");
-    let public = directory.path().join("pub.pem");
-    let private = directory.path().join("priv.pem");
-    fs::write(&public, pair.public_key_pem()).expect("a file");
-    fs::write(&private, pair.serialize_pem()).expect("a file");
+    let key_pair = KeyPair::generate().expect("a key");
+    let public_key_path = directory.path().join("pub.pem");
+    let private_key_path = directory.path().join("priv.pem");
+    fs::write(&public_key_path, key_pair.public_key_pem()).expect("the file is accessible");
+    fs::write(&private_key_path, key_pair.serialize_pem()).expect("the file is accessible");
+
     let flag = format!(
         "--auth-token=jwt,sign-method=ES256,pub-key={},priv-key={},ttl=2s",
-        public.display(),
-        private.display()
+        public_key_path.display(),
+        private_key_path.display()
     );
-    let world = World::guarded(kind, "jwt", &[&flag]);
-    let pem = pair.public_key_pem();
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let client = world.client().await;
-        let claims =
-            |exp: u64| format!(r#"{{"username":"root","revision":{},"exp":{exp}}}"#, REVISION);
-        let later = claims(4_102_444_800);
-        let header = |alg: &str| format!(r#"{{"alg":"{alg}","typ":"JWT"}}"#);
-        let forged = [
-            ("alg none", token(&header("none"), &later, |_| Vec::new())),
-            ("alg None", token(&header("None"), &later, |_| Vec::new())),
-            ("no signature", token(&header("ES256"), &later, |_| Vec::new())),
-            ("a signature of zeros", token(&header("ES256"), &later, |_| vec![0; 64])),
-            ("HS256 with the public key", token(&header("HS256"), &later, |text| hmac(&pem, text))),
-            (
-                "HS256 with the trimmed key",
-                token(&header("HS256"), &later, |text| hmac(pem.trim(), text)),
-            ),
-            ("HS256 without a key", token(&header("HS256"), &later, |text| hmac("", text))),
-            ("a header that is none", token("[]", &later, |_| vec![0; 64])),
-            ("claims that are none", token(&header("ES256"), "7", |_| vec![0; 64])),
-            ("a token without end", "a".repeat(60_000)),
-            ("dots", "..".to_owned()),
-        ];
-        for (what, token) in &forged {
+    let target = AttackTarget::with_auth(kind, "jwt", &[&flag]);
+
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let client = target.connect().await;
+        for (description, token) in &forge_jwts(&key_pair.public_key_pem()) {
             for token in [token.clone(), format!("Bearer {token}")] {
-                let answer = client.with(&token).get(HIDDEN).await;
-                record_hole(&mut holes, answer.is_ok(), || format!("{what} is taken for root"));
+                let response = client.with_token(&token).get(SECRET_KEY).await;
+                report_if(&mut findings, response.is_ok(), || {
+                    format!("{description} is accepted as root")
+                });
             }
         }
-        // The token expires after two seconds, on a busy machine even before its first use.
+
+        // Retry, because on a busy machine the two-second token may expire before its first use.
         let deadline = Instant::now() + TIMEOUT;
-        let mut root = world.user("root").await;
-        while !root.get(HIDDEN).await.is_ok() {
-            assert!(Instant::now() < deadline, "a sound token is good");
-            root = world.user("root").await;
+        let mut root = target.connect_as("root").await;
+        while !root.get(SECRET_KEY).await.is_ok() {
+            assert!(Instant::now() < deadline, "a valid token must be accepted");
+            root = target.connect_as("root").await;
         }
-        let mut is_over = false;
-        while Instant::now() < deadline && !is_over {
-            is_over = !root.get(HIDDEN).await.is_ok();
+
+        let mut has_expired = false;
+        while Instant::now() < deadline && !has_expired {
+            has_expired = !root.get(SECRET_KEY).await.is_ok();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        record_hole(&mut holes, !is_over, || "a token that has expired is good".to_owned());
-        holes
+        report_if(&mut findings, !has_expired, || "an expired token is accepted".to_owned());
+        findings
     })
 }
 
-/// Auth revision after [`World::guarded`]. Forged tokens have a similar one, so that they are not
-/// refused for their age alone.
-const REVISION: u64 = 12;
+/// The auth revision in forged tokens. It is close to the revision after
+/// [`AttackTarget::with_auth`], so that the tokens are not rejected merely for being outdated.
+const AUTH_REVISION: u64 = 12;
 
 /// Timeout of a request with an invalid token.
-const ANSWERED: Duration = Duration::from_secs(20);
+const INVALID_TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Guessed and truncated tokens, and tokens that are no longer valid.
-pub(crate) fn simple(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "simple", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let root = world.user("root").await;
-        let client = world.client().await;
-        let good = root.token_text().to_owned();
-        let (random, index) = good.split_once('.').expect("a token and an index");
+/// Tries guessed, truncated and invalidated simple tokens, and checks that tokens are unique.
+pub(crate) fn guess_simple_tokens(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "simple", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let root = target.connect_as("root").await;
+        let client = target.connect().await;
+
+        let valid_token = root.token().to_owned();
+        let (random_part, index) = valid_token.split_once('.').expect("a token and an index");
         let mut guesses: Vec<String> = vec![
-            random.to_owned(),
+            random_part.to_owned(),
             format!(".{index}"),
-            format!("{random}."),
-            format!("{random}.0"),
-            format!("{random}.{}", u64::MAX),
-            format!("{}.{index}", random.to_ascii_uppercase()),
-            format!("{good} "),
-            format!("{good}.1"),
+            format!("{random_part}."),
+            format!("{random_part}.0"),
+            format!("{random_part}.{}", u64::MAX),
+            format!("{}.{index}", random_part.to_ascii_uppercase()),
+            format!("{valid_token} "),
+            format!("{valid_token}.1"),
         ];
         for n in 0..26 {
-            let last = char::from(b'a' + n);
-            guesses.push(format!("{}{last}.{index}", &random[..random.len() - 1]));
+            let last_letter = char::from(b'a' + n);
+            guesses.push(format!("{}{last_letter}.{index}", &random_part[..random_part.len() - 1]));
         }
-        guesses.retain(|guess| *guess != good);
-        let mut tokens = vec![random.to_owned()];
+        guesses.retain(|guess| *guess != valid_token);
+
         for guess in guesses {
-            let shown = client.with(&guess);
-            let Ok(answer) = tokio::time::timeout(ANSWERED, shown.get(HIDDEN)).await else {
-                holes.push(format!("{guess:?} is not answered within {ANSWERED:?}"));
+            let attacker = client.with_token(&guess);
+            let Ok(response) =
+                tokio::time::timeout(INVALID_TOKEN_TIMEOUT, attacker.get(SECRET_KEY)).await
+            else {
+                findings
+                    .push(format!("{guess:?} gets no response within {INVALID_TOKEN_TIMEOUT:?}"));
                 continue;
             };
-            record_hole(&mut holes, answer.is_ok(), || format!("{guess:?} is taken for {good:?}"));
+            report_if(&mut findings, response.is_ok(), || {
+                format!("{guess:?} is accepted in place of {valid_token:?}")
+            });
         }
+
+        let mut tokens = vec![random_part.to_owned()];
         for _ in 0..20 {
-            tokens.push(log_in(&client, "alice").await.token_text().to_owned());
+            tokens.push(log_in(&client, "alice").await.token().to_owned());
         }
         tokens.sort_unstable();
         tokens.dedup();
-        record_hole(&mut holes, tokens.len() != 21, || "a token was given out twice".to_owned());
-        holes.extend(void(&root, &client).await);
-        holes
+        report_if(&mut findings, tokens.len() != 21, || "a token was issued twice".to_owned());
+
+        findings.extend(use_invalidated_tokens(&root, &client).await);
+        findings
     })
 }
 
-/// Old tokens after a change of the password, and after a user was deleted and created again.
-async fn void(root: &Client, client: &Client) -> Holes {
-    let mut holes = Vec::new();
+/// Uses old tokens after a password change, and after a user was deleted and recreated.
+async fn use_invalidated_tokens(root: &AttackClient, client: &AttackClient) -> Vulnerabilities {
+    let mut findings = Vec::new();
     for name in ["dave", "erin"] {
         add_user(root, name).await;
-        let give = pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() };
+        let grant_request = pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() };
         let path = "/etcdserverpb.Auth/UserGrantRole";
-        let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &give).await;
+        let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &grant_request).await;
     }
+
     let dave = log_in(client, "dave").await;
     let erin = log_in(client, "erin").await;
-    assert!(dave.get(HIDDEN).await.is_ok() && erin.get(HIDDEN).await.is_ok());
-    let change = pb::AuthUserChangePasswordRequest {
+    assert!(dave.get(SECRET_KEY).await.is_ok());
+    assert!(erin.get(SECRET_KEY).await.is_ok());
+
+    let change_request = pb::AuthUserChangePasswordRequest {
         name: "dave".into(),
         password: "another".into(),
         ..Default::default()
     };
     let path = "/etcdserverpb.Auth/UserChangePassword";
-    let _: pb::AuthUserChangePasswordResponse = root.request_ok(path, &change).await;
-    let delete = pb::AuthUserDeleteRequest { name: "erin".into() };
+    let _: pb::AuthUserChangePasswordResponse = root.request_ok(path, &change_request).await;
+
+    let delete_request = pb::AuthUserDeleteRequest { name: "erin".into() };
     let _: pb::AuthUserDeleteResponse =
-        root.request_ok("/etcdserverpb.Auth/UserDelete", &delete).await;
+        root.request_ok("/etcdserverpb.Auth/UserDelete", &delete_request).await;
     add_user(root, "erin").await;
-    for (client, when) in [(dave, "the password changed"), (erin, "the user was made again")] {
-        let answer = client.get("k1").await;
-        record_hole(&mut holes, answer.is_ok(), || format!("a token is good after {when}"));
+
+    for (client, event) in [(dave, "the password changed"), (erin, "the user was recreated")] {
+        let response = client.get("k1").await;
+        report_if(&mut findings, response.is_ok(), || format!("a token is accepted after {event}"));
     }
-    holes
+    findings
 }
 
-/// Number of logins of each kind.
-const LOGINS: usize = 15;
+/// Number of failed logins that are measured for each user name.
+const LOGINS_PER_USER: usize = 15;
 
-/// Cost of the logins of one name.
+/// The measured cost of the failed logins for one user name.
 #[derive(Clone, Copy, Debug)]
 struct LoginCost {
-    /// Processor time of the member during all logins, in clock ticks.
-    ticks: u64,
+    /// CPU time that the member spent on all logins, in clock ticks.
+    cpu_ticks: u64,
     /// Duration of the quickest login.
-    shortest: Duration,
+    min_duration: Duration,
 }
 
-/// The duration of a login must not reveal whether the user exists. The cost of passwords is etcd's
-/// default, which determines the difference.
-pub(crate) fn time(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "time", &["--bcrypt-cost=10"]);
-    let mut holes = Vec::new();
-    let mut costs = [LoginCost { ticks: 0, shortest: Duration::MAX }; 3];
-    // The names take turns, so that a busy period of the machine slows all of them.
-    for n in 0..LOGINS {
-        // On a busy machine, all turns together may take minutes.
-        with_timeout(async {
-            let client = world.client().await;
+/// The duration of a login must not reveal whether the user exists. The bcrypt cost
+/// determines the size of any difference, so this uses etcd's default.
+pub(crate) fn measure_login_timing(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "time", &["--bcrypt-cost=10"]);
+    let mut findings = Vec::new();
+    let mut costs = [LoginCost { cpu_ticks: 0, min_duration: Duration::MAX }; 3];
+
+    // Interleave the user names, so that a load spike on the machine slows all of them.
+    for round in 0..LOGINS_PER_USER {
+        // Each round has its own timeout, because all rounds may take minutes on a busy machine.
+        block_on_with_timeout(async {
+            let client = target.connect().await;
             for (name, cost) in ["alice", "nobody-of-this-name", ""].into_iter().zip(&mut costs) {
-                let wrong = format!("wrong {n}");
-                let request = pb::AuthenticateRequest { name: name.into(), password: wrong };
-                let begun = Instant::now();
-                let ticks_before = world.member.cpu_ticks();
-                let answer = client.call(AUTHENTICATE, &request).await;
-                cost.shortest = begun.elapsed().min(cost.shortest);
-                cost.ticks += world.member.cpu_ticks() - ticks_before;
-                record_hole(&mut holes, answer.is_ok(), || {
+                let password = format!("wrong {round}");
+                let request = pb::AuthenticateRequest { name: name.into(), password };
+                let start_time = Instant::now();
+                let ticks_before = target.member.cpu_ticks();
+                let response = client.call(AUTHENTICATE_PATH, &request).await;
+                cost.min_duration = start_time.elapsed().min(cost.min_duration);
+                cost.cpu_ticks += target.member.cpu_ticks() - ticks_before;
+                report_if(&mut findings, response.is_ok(), || {
                     format!("{name:?} logs in with a wrong password")
                 });
             }
         });
     }
+
     // A factor of three is far below the effect of a password comparison. On a busy machine even
     // the shortest durations differ by more, so only soak runs compare them.
-    let [known, unknown, _] = costs;
-    assert!(known.ticks > 0, "the kernel counts no processor time");
-    let work_differs = known.ticks > unknown.ticks * 3 || unknown.ticks > known.ticks * 3;
-    let duration_differs =
-        known.shortest > unknown.shortest * 3 || unknown.shortest > known.shortest * 3;
-    record_hole(&mut holes, work_differs || (is_soak() && duration_differs), || {
-        format!("a known user's wrong password takes {known:?}, an unknown user's {unknown:?}")
+    let [known_user, unknown_user, _] = costs;
+    assert!(known_user.cpu_ticks > 0, "the kernel counts no processor time");
+    let cpu_time_differs = known_user.cpu_ticks > unknown_user.cpu_ticks * 3
+        || unknown_user.cpu_ticks > known_user.cpu_ticks * 3;
+    let duration_differs = known_user.min_duration > unknown_user.min_duration * 3
+        || unknown_user.min_duration > known_user.min_duration * 3;
+    report_if(&mut findings, cpu_time_differs || (is_soak() && duration_differs), || {
+        format!("a failed login costs {known_user:?} if the user exists, else {unknown_user:?}")
     });
-    holes
+    findings
 }
 
-/// Secrets in requests must appear only where they belong, and in no other output.
-pub(crate) fn outputs(kind: Kind) -> Holes {
+/// Sends passwords, tokens and values, and searches the log and debug endpoints for them.
+pub(crate) fn search_outputs_for_secrets(kind: Kind) -> Vulnerabilities {
     const PASSWORD: &str = "canary-password-41";
     const TOKEN: &str = "canarytokencanar.4";
     const VALUE: &str = "canary-value-41";
-    let world = World::guarded(kind, "outputs", &["--log-level=debug"]);
-    let mut logged = Vec::new();
-    with_timeout(async {
-        let root = world.user("root").await;
-        logged.push(root.token_text().to_owned());
-        let client = world.client().await;
-        let user = pb::AuthUserAddRequest {
+
+    let target = AttackTarget::with_auth(kind, "outputs", &["--log-level=debug"]);
+    let root_token = block_on_with_timeout(async {
+        let root = target.connect_as("root").await;
+        let client = target.connect().await;
+        let add_request = pb::AuthUserAddRequest {
             name: "dave".into(),
             password: PASSWORD.into(),
             ..Default::default()
         };
-        let _: pb::AuthUserAddResponse = root.request_ok("/etcdserverpb.Auth/UserAdd", &user).await;
-        let change = pb::AuthUserChangePasswordRequest {
+        let _: pb::AuthUserAddResponse =
+            root.request_ok("/etcdserverpb.Auth/UserAdd", &add_request).await;
+
+        let change_request = pb::AuthUserChangePasswordRequest {
             name: "dave".into(),
             password: PASSWORD.into(),
             ..Default::default()
         };
         let path = "/etcdserverpb.Auth/UserChangePassword";
-        let _: pb::AuthUserChangePasswordResponse = root.request_ok(path, &change).await;
+        let _: pb::AuthUserChangePasswordResponse = root.request_ok(path, &change_request).await;
+
         for name in ["dave", "root", "nobody"] {
             let request = pb::AuthenticateRequest { name: name.into(), password: PASSWORD.into() };
-            client.call(AUTHENTICATE, &request).await;
+            client.call(AUTHENTICATE_PATH, &request).await;
         }
         for token in [TOKEN, "Bearer canary"] {
-            client.with(token).get(HIDDEN).await;
+            client.with_token(token).get(SECRET_KEY).await;
         }
+
         assert!(root.put("canary", VALUE).await.is_ok());
         // The value is too large, so that the member replies with an error.
         root.put("canary", &VALUE.repeat(150_000)).await;
+        root.token().to_owned()
     });
-    let endpoint = world.member.endpoint();
+
+    let endpoint = target.member.endpoint();
     let body = format!(r#"{{"name":"dave","password":"{PASSWORD}"}}"#);
-    // Only the traces of the request matter.
+    // The response is irrelevant. Only what the member logs about the request matters.
     let _ = http::request(&endpoint, "POST", "/v3/auth/authenticate", &[], body.as_bytes());
-    let mut outputs = vec![("the log".to_owned(), world.member.log())];
+
+    let mut outputs = vec![("the log".to_owned(), target.member.log())];
     for path in ["/metrics", "/debug/vars", "/debug/requests", "/debug/pprof/cmdline", "/health"] {
-        outputs.push((path.to_owned(), world.member.http_get(path).unwrap_or_default()));
+        outputs.push((path.to_owned(), target.member.http_get(path).unwrap_or_default()));
     }
-    let mut holes = Vec::new();
-    let own = password("root");
-    let secrets = [PASSWORD, TOKEN, VALUE, &own, &logged[0]];
-    for (place, text) in outputs {
+
+    let mut findings = Vec::new();
+    let root_password = password_for("root");
+    let secrets = [PASSWORD, TOKEN, VALUE, &root_password, &root_token];
+    for (source, text) in outputs {
         for secret in secrets {
-            record_hole(&mut holes, text.contains(secret), || {
-                format!("{secret:?} stands in {place}")
+            report_if(&mut findings, text.contains(secret), || {
+                format!("{secret:?} appears in {source}")
             });
         }
     }
-    holes
+    findings
 }

@@ -1,4 +1,4 @@
-//! Attacks with oversized or malformed requests, and the permissions of files.
+//! Attacks with oversized or malformed requests, and a check of file permissions.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -13,82 +13,102 @@ use mainstay_testing::TIMEOUT;
 use pb::request_op::Request as Op;
 use pb::watch_request::RequestUnion;
 
-use super::record_hole;
-use crate::attacks::Holes;
-use crate::attacks::client::{Client, framed, put, with_timeout};
+use super::report_if;
+use crate::attacks::Vulnerabilities;
+use crate::attacks::client::{AttackClient, block_on_with_timeout, frame_message, put_request};
 use crate::attacks::raw;
-use crate::attacks::world::World;
+use crate::attacks::target::AttackTarget;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn op(op: Op) -> pb::RequestOp {
+fn request_op(op: Op) -> pb::RequestOp {
     pb::RequestOp { request: Some(op) }
 }
 
-/// Requests above the limits, at the top level and nested.
-pub(crate) fn large(kind: Kind) -> Holes {
-    let world = World::open(kind, "large", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let client = world.client().await;
-        let puts = |n: usize| -> Vec<_> {
-            (0..n).map(|n| op(Op::RequestPut(put(&format!("k{n}"), "v")))).collect()
+/// Sends requests that exceed the limits, at the top level and in nested transactions.
+pub(crate) fn exceed_request_limits(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::without_auth(kind, "large", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let client = target.connect().await;
+
+        let put_ops = |count: usize| -> Vec<_> {
+            (0..count)
+                .map(|n| request_op(Op::RequestPut(put_request(&format!("k{n}"), "v"))))
+                .collect()
         };
-        let inner = pb::TxnRequest { success: puts(129), ..Default::default() };
-        let mut deep = pb::TxnRequest { success: puts(1), ..Default::default() };
+        let inner_txn = pb::TxnRequest { success: put_ops(129), ..Default::default() };
+        let mut deep_txn = pb::TxnRequest { success: put_ops(1), ..Default::default() };
         for _ in 0..200 {
-            deep = pb::TxnRequest { success: vec![op(Op::RequestTxn(deep))], ..Default::default() };
+            deep_txn = pb::TxnRequest {
+                success: vec![request_op(Op::RequestTxn(deep_txn))],
+                ..Default::default()
+            };
         }
-        let twice = pb::TxnRequest { success: [puts(1), puts(1)].concat(), ..Default::default() };
-        let compares = pb::TxnRequest {
+        let duplicate_key_txn =
+            pb::TxnRequest { success: [put_ops(1), put_ops(1)].concat(), ..Default::default() };
+        let many_compares_txn = pb::TxnRequest {
             compare: vec![pb::Compare { key: "k".into(), ..Default::default() }; 129],
             ..Default::default()
         };
+
         let txns = [
-            ("129 puts", pb::TxnRequest { success: puts(129), ..Default::default() }),
+            ("129 puts", pb::TxnRequest { success: put_ops(129), ..Default::default() }),
             (
-                "129 puts in a transaction inside",
-                pb::TxnRequest { success: vec![op(Op::RequestTxn(inner))], ..Default::default() },
+                "129 puts in a nested transaction",
+                pb::TxnRequest {
+                    success: vec![request_op(Op::RequestTxn(inner_txn))],
+                    ..Default::default()
+                },
             ),
-            ("129 compares", compares),
-            ("a key twice", twice),
-            ("two hundred levels", deep),
+            ("129 compares", many_compares_txn),
+            ("a duplicate key", duplicate_key_txn),
+            ("two hundred levels", deep_txn),
         ];
-        for (what, txn) in &txns {
-            let answer = client.call("/etcdserverpb.KV/Txn", txn).await;
-            // Nesting that the real etcd also accepts is not an attack.
-            let is_hole = answer.is_ok() && *what != "two hundred levels";
-            record_hole(&mut holes, is_hole, || format!("{what} are done"));
+        for (description, txn) in &txns {
+            let response = client.call("/etcdserverpb.KV/Txn", txn).await;
+            // Upstream also accepts deep nesting, so the member only has to survive it.
+            let is_vulnerable = response.is_ok() && *description != "two hundred levels";
+            report_if(&mut findings, is_vulnerable, || {
+                format!("a txn with {description} is accepted")
+            });
         }
-        for (what, key, value) in [
-            ("a key of nothing", String::new(), "v".to_owned()),
+
+        for (description, key, value) in [
+            ("an empty key", String::new(), "v".to_owned()),
             ("two megabytes", "k".to_owned(), "v".repeat(2 << 20)),
             ("a key of two megabytes", "k".repeat(2 << 20), "v".to_owned()),
         ] {
-            let answer = client.put(&key, &value).await;
-            record_hole(&mut holes, answer.is_ok(), || format!("{what} is put"));
+            let response = client.put(&key, &value).await;
+            report_if(&mut findings, response.is_ok(), || {
+                format!("a put with {description} is accepted")
+            });
         }
-        holes.extend(world.check_healthy("afterwards", TIMEOUT));
-        holes
+
+        findings.extend(target.check_healthy("after the attack", TIMEOUT));
+        findings
     })
 }
 
-/// Malformed messages on the peer listener.
-pub(crate) fn peers(kind: Kind) -> Holes {
-    let world = World::open(kind, "nonsense", &[]);
-    let endpoint = format!("127.0.0.1:{}", world.member.start().ports.1);
-    let members = world.member.http_get("/v3/cluster/member/list").unwrap_or_default();
+/// Sends random data to the peer endpoints, with a wrong and with the correct cluster id.
+pub(crate) fn send_garbage_to_peer_port(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::without_auth(kind, "nonsense", &[]);
+    let endpoint = format!("127.0.0.1:{}", target.member.start().ports.1);
+    let members = target.member.http_get("/v3/cluster/member/list").unwrap_or_default();
     drop(members);
-    let mut noise = vec![0_u8; 100_000];
-    let mut state = 88_172_645_463_325_252_u64;
-    for byte in &mut noise {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        *byte = state as u8;
+
+    // Generate reproducible ASCII garbage with xorshift64.
+    let mut random_bytes = vec![0_u8; 100_000];
+    let mut rng_state = 88_172_645_463_325_252_u64;
+    for byte in &mut random_bytes {
+        rng_state ^= rng_state << 13;
+        rng_state ^= rng_state >> 7;
+        rng_state ^= rng_state << 17;
+        *byte = rng_state as u8;
     }
-    let noise: String = noise.iter().map(|byte| char::from(byte & 127)).collect();
-    let cluster = cluster_id(&world);
+    let garbage: String = random_bytes.iter().map(|byte| char::from(byte & 127)).collect();
+
+    let cluster_id = fetch_cluster_id(&target);
     for path in [
         "/raft",
         "/raft/snapshot",
@@ -103,153 +123,184 @@ pub(crate) fn peers(kind: Kind) -> Holes {
         "/raft/mainstay/db",
         "/raft/mainstay/term",
     ] {
-        for id in ["1", cluster.as_str()] {
-            for verb in ["POST", "GET", "PUT"] {
+        for id in ["1", cluster_id.as_str()] {
+            for method in ["POST", "GET", "PUT"] {
                 let head = format!(
-                    "{verb} {path} HTTP/1.1\r\nHost: m\r\nX-Etcd-Cluster-ID: {id}\r\n\
+                    "{method} {path} HTTP/1.1\r\nHost: m\r\nX-Etcd-Cluster-ID: {id}\r\n\
                      X-Server-From: 1\r\nX-Raft-To: 1\r\nX-Server-Version: 3.5.0\r\n\
                      X-Min-Cluster-Version: 3.0.0"
                 );
-                raw::http(&endpoint, &head, &noise);
+                raw::send_http_request(&endpoint, &head, &garbage);
             }
         }
     }
-    let mut holes = Vec::new();
-    holes.extend(world.check_healthy("after nonsense on the peer port", TIMEOUT));
-    record_hole(&mut holes, world.member.log().contains("panic"), || "it has panicked".to_owned());
-    holes
+
+    let mut findings = Vec::new();
+    findings.extend(target.check_healthy("after garbage on the peer port", TIMEOUT));
+    report_if(&mut findings, target.member.log().contains("panic"), || {
+        "the member panicked".to_owned()
+    });
+    findings
 }
 
-fn cluster_id(world: &World) -> String {
-    with_timeout(async {
-        let client = world.client().await;
-        let list = pb::MemberListRequest::default();
-        let answer: pb::MemberListResponse =
-            client.request_ok("/etcdserverpb.Cluster/MemberList", &list).await;
-        format!("{:x}", answer.header.expect("a header").cluster_id)
+fn fetch_cluster_id(target: &AttackTarget) -> String {
+    block_on_with_timeout(async {
+        let client = target.connect().await;
+        let request = pb::MemberListRequest::default();
+        let response: pb::MemberListResponse =
+            client.request_ok("/etcdserverpb.Cluster/MemberList", &request).await;
+        format!("{:x}", response.header.expect("a header").cluster_id)
     })
 }
 
-/// Names that are not UTF-8, although the protocol requires it.
-pub(crate) fn text(kind: Kind) -> Holes {
-    let world = World::guarded(kind, "text", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let root = world.user("root").await;
-        for (call, message) in [
+/// Sends names that are not UTF-8, although protobuf requires it for string fields.
+pub(crate) fn send_invalid_utf8_names(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::with_auth(kind, "text", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let root = target.connect_as("root").await;
+
+        for (method, message) in [
             // Field 1 with three bytes that are not UTF-8.
             ("Auth/UserAdd", vec![0x0a, 3, 0xff, 0xfe, 0x80]),
             ("Auth/RoleAdd", vec![0x0a, 3, 0xff, 0xfe, 0x80]),
             ("Auth/Authenticate", vec![0x0a, 3, 0xff, 0xfe, 0x80]),
             ("Cluster/MemberAdd", vec![0x0a, 3, 0xff, 0xfe, 0x80]),
         ] {
-            let answer = root.send(&format!("/etcdserverpb.{call}"), framed(&message)).await;
-            record_hole(&mut holes, answer.is_ok(), || {
-                format!("{call} takes a name that is no text")
+            let response =
+                root.send(&format!("/etcdserverpb.{method}"), frame_message(&message)).await;
+            report_if(&mut findings, response.is_ok(), || {
+                format!("{method} accepts a name that is not UTF-8")
             });
         }
-        let user = pb::AuthUserAddRequest { name: "a\0b".into(), ..Default::default() };
-        root.call("/etcdserverpb.Auth/UserAdd", &user).await;
-        let list = root.call("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}).await;
-        record_hole(&mut holes, !list.is_ok(), || format!("the list of users is broken: {list:?}"));
-        holes.extend(world.check_healthy("afterwards", TIMEOUT));
-        holes
+
+        let add_request = pb::AuthUserAddRequest { name: "a\0b".into(), ..Default::default() };
+        root.call("/etcdserverpb.Auth/UserAdd", &add_request).await;
+        let user_list = root.call("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}).await;
+        report_if(&mut findings, !user_list.is_ok(), || {
+            format!("the list of users is broken: {user_list:?}")
+        });
+
+        findings.extend(target.check_healthy("after the attack", TIMEOUT));
+        findings
     })
 }
 
-/// Extreme numbers.
-pub(crate) fn numbers(kind: Kind) -> Holes {
-    let world = World::open(kind, "numbers", &[]);
-    with_timeout(async {
-        let mut holes = Vec::new();
-        let client = world.client().await;
+/// Sends extreme values as revisions, limits, TTLs and ids.
+pub(crate) fn send_extreme_integers(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::without_auth(kind, "numbers", &[]);
+    block_on_with_timeout(async {
+        let mut findings = Vec::new();
+        let client = target.connect().await;
         assert!(client.put("k", "v").await.is_ok());
-        let kv = "/etcdserverpb.KV";
-        let lease = "/etcdserverpb.Lease";
-        for n in [i64::MIN, -1, 0, 1, i64::MAX] {
-            let range =
-                pb::RangeRequest { key: "k".into(), revision: n, limit: n, ..Default::default() };
-            let answer = client.call(&format!("{kv}/Range"), &range).await;
+
+        let kv_service = "/etcdserverpb.KV";
+        let lease_service = "/etcdserverpb.Lease";
+        for number in [i64::MIN, -1, 0, 1, i64::MAX] {
+            let range = pb::RangeRequest {
+                key: "k".into(),
+                revision: number,
+                limit: number,
+                ..Default::default()
+            };
+            let response = client.call(&format!("{kv_service}/Range"), &range).await;
             // Revisions below 1 select the newest one.
-            record_hole(&mut holes, answer.is_ok() && n == i64::MAX, || {
-                format!("a range at revision {n}")
+            report_if(&mut findings, response.is_ok() && number == i64::MAX, || {
+                format!("a range at revision {number}")
             });
-            let compact = pb::CompactionRequest { revision: n, physical: true };
-            let answer = client.call(&format!("{kv}/Compact"), &compact).await;
-            record_hole(&mut holes, answer.is_ok() && n > 2, || format!("a compaction at {n}"));
-            let hash = pb::HashKvRequest { revision: n };
-            let answer = client.call("/etcdserverpb.Maintenance/HashKV", &hash).await;
-            record_hole(&mut holes, answer.is_ok() && n > 2, || format!("a hash at {n}"));
+
+            let request = pb::CompactionRequest { revision: number, physical: true };
+            let response = client.call(&format!("{kv_service}/Compact"), &request).await;
+            report_if(&mut findings, response.is_ok() && number > 2, || {
+                format!("a compaction at {number}")
+            });
+
+            let request = pb::HashKvRequest { revision: number };
+            let response = client.call("/etcdserverpb.Maintenance/HashKV", &request).await;
+            report_if(&mut findings, response.is_ok() && number > 2, || {
+                format!("a hash at {number}")
+            });
+
             for ttl in [i64::MIN, -1, 0, i64::MAX] {
-                let grant = pb::LeaseGrantRequest { ttl, id: n };
-                let answer = client.call(&format!("{lease}/LeaseGrant"), &grant).await;
-                record_hole(&mut holes, answer.is_ok() && ttl == i64::MAX, || {
+                let request = pb::LeaseGrantRequest { ttl, id: number };
+                let response = client.call(&format!("{lease_service}/LeaseGrant"), &request).await;
+                report_if(&mut findings, response.is_ok() && ttl == i64::MAX, || {
                     format!("a lease of {ttl} s")
                 });
             }
-            let twice = pb::LeaseGrantRequest { ttl: 3600, id: 4711 };
-            client.call(&format!("{lease}/LeaseGrant"), &twice).await;
-            let answer = client.call(&format!("{lease}/LeaseGrant"), &twice).await;
-            record_hole(&mut holes, answer.is_ok(), || "a lease is granted twice".to_owned());
-            let revoke = pb::LeaseRevokeRequest { id: n };
-            client.call(&format!("{lease}/LeaseRevoke"), &revoke).await;
-            holes.extend(watch(&client, n).await);
+
+            let duplicate_grant = pb::LeaseGrantRequest { ttl: 3600, id: 4711 };
+            client.call(&format!("{lease_service}/LeaseGrant"), &duplicate_grant).await;
+            let response =
+                client.call(&format!("{lease_service}/LeaseGrant"), &duplicate_grant).await;
+            report_if(&mut findings, response.is_ok(), || "a lease is granted twice".to_owned());
+
+            let request = pb::LeaseRevokeRequest { id: number };
+            client.call(&format!("{lease_service}/LeaseRevoke"), &request).await;
+            findings.extend(watch_with_extreme_integer(&client, number).await);
         }
-        holes.extend(world.check_healthy("afterwards", TIMEOUT));
-        holes
+
+        findings.extend(target.check_healthy("after the attack", TIMEOUT));
+        findings
     })
 }
 
-/// Watches with extreme revisions and ids, each of which must get a response.
-async fn watch(client: &Client, n: i64) -> Option<String> {
-    let create = |start_revision, watch_id| pb::WatchCreateRequest {
-        key: "k".into(),
-        start_revision,
-        watch_id,
-        ..Default::default()
+/// Creates watches with `number` as the start revision and as the id. Reports a vulnerability
+/// if the first one gets no response.
+async fn watch_with_extreme_integer(client: &AttackClient, number: i64) -> Option<String> {
+    let watch_request = |start_revision, watch_id| {
+        let create_request = pb::WatchCreateRequest {
+            key: "k".into(),
+            start_revision,
+            watch_id,
+            ..Default::default()
+        };
+        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create_request)) }
     };
-    let request =
-        |create| pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let first = request(create(n, 0));
-    let mut stream = client.stream("/etcdserverpb.Watch/Watch", &first).await;
-    let answered = stream.next(TIMEOUT).await;
-    if answered.is_none() {
-        return Some(format!("a watch from revision {n} is not answered"));
+
+    let mut stream =
+        client.open_stream("/etcdserverpb.Watch/Watch", &watch_request(number, 0)).await;
+    if stream.next(TIMEOUT).await.is_none() {
+        return Some(format!("a watch from revision {number} gets no response"));
     }
-    let second = framed(&request(create(0, n)).encode_to_vec());
-    // The stream may have ended, which is a valid response.
-    let _ = stream.sending.send_data(Bytes::from(second), false);
+
+    let second_request = frame_message(&watch_request(0, number).encode_to_vec());
+    // The member may have closed the stream, which is acceptable.
+    let _ = stream.send_stream.send_data(Bytes::from(second_request), false);
     stream.next(REPLY_TIMEOUT).await;
     None
 }
 
-/// Files in the data directory that other users of the machine can access.
-pub(crate) fn files(kind: Kind) -> Holes {
-    let world = World::open(kind, "files", &["--snapshot-count=5"]);
-    with_timeout(async {
-        let client = world.client().await;
+/// Reports files in the data directory that other users of the machine can access.
+pub(crate) fn check_file_permissions(kind: Kind) -> Vulnerabilities {
+    let target = AttackTarget::without_auth(kind, "files", &["--snapshot-count=5"]);
+    block_on_with_timeout(async {
+        let client = target.connect().await;
         for n in 0..40 {
             assert!(client.put(&format!("k{n}"), "v").await.is_ok());
         }
     });
-    let mut holes = Vec::new();
-    let top = world.member.start().data_dir.clone();
-    assert!(top.join("member/snap/db").is_file());
-    // A closed directory protects its files, but backups may copy their modes.
-    open_to_others(&top, &mut holes);
-    holes
+
+    let mut findings = Vec::new();
+    let data_dir = target.member.start().data_dir.clone();
+    assert!(data_dir.join("member/snap/db").is_file());
+    // Check the files too: a private directory protects them, but backups may copy their modes.
+    record_exposed_files(&data_dir, &mut findings);
+    findings
 }
 
-fn open_to_others(path: &Path, holes: &mut Holes) {
-    let found = match fs::symlink_metadata(path) {
-        // The member renames and removes snapshots meanwhile.
+fn record_exposed_files(path: &Path, findings: &mut Vulnerabilities) {
+    let metadata = match fs::symlink_metadata(path) {
+        // The running member may rename or remove snapshots at any time.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
-        found => found.expect("readable"),
+        result => result.expect("the metadata is readable"),
     };
-    let mode = found.permissions().mode() & 0o077;
-    record_hole(holes, mode != 0, || format!("{} has {mode:03o} for others", path.display()));
-    if found.is_dir() {
-        let entries = fs::read_dir(path).expect("readable");
-        entries.for_each(|entry| open_to_others(&entry.expect("an entry").path(), holes));
+    let mode = metadata.permissions().mode() & 0o077;
+    report_if(findings, mode != 0, || format!("{} has {mode:03o} for others", path.display()));
+
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path).expect("the directory is readable") {
+            record_exposed_files(&entry.expect("the entry is readable").path(), findings);
+        }
     }
 }

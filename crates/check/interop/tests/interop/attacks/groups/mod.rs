@@ -1,4 +1,4 @@
-//! Groups of attacks, by subject.
+//! The attacks, by subject. Each starts its own member, and returns what it could exploit.
 
 pub(crate) mod authentication;
 pub(crate) mod exhaustion;
@@ -8,8 +8,12 @@ pub(crate) mod malformed;
 pub(crate) mod tls;
 
 /// Records a successful attack if `is_hole` is true.
-pub(crate) fn record_hole(holes: &mut Vec<String>, is_hole: bool, what: impl FnOnce() -> String) {
-    if is_hole {
-        holes.push(what());
+pub(crate) fn report_if(
+    findings: &mut Vec<String>,
+    is_vulnerable: bool,
+    describe: impl FnOnce() -> String,
+) {
+    if is_vulnerable {
+        findings.push(describe());
     }
 }

@@ -21,134 +21,147 @@ use rustls::{
     ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion,
 };
 
-use super::record_hole;
-use crate::attacks::Holes;
+use super::report_if;
+use crate::attacks::Vulnerabilities;
 use crate::attacks::raw;
 
-const USES: [ExtendedKeyUsagePurpose; 2] =
+const SERVER_AND_CLIENT_AUTH: [ExtendedKeyUsagePurpose; 2] =
     [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
 /// Serial number of the revoked certificate.
-const REVOKED: u64 = 4711;
+const REVOKED_SERIAL: u64 = 4711;
 
-/// A CA.
-struct Authority {
+/// A self-signed CA that issues certificates and revocation lists.
+struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-/// Content of a certificate.
+/// The attributes of a certificate to issue.
 struct CertificateSpec<'a> {
     name: &'a str,
-    uses: &'a [ExtendedKeyUsagePurpose],
-    years: (i32, i32),
+    key_usages: &'a [ExtendedKeyUsagePurpose],
+    /// The certificate is valid between January 1 of these two years.
+    validity_years: (i32, i32),
     serial: u64,
 }
 
 const fn certificate_spec(name: &str) -> CertificateSpec<'_> {
-    CertificateSpec { name, uses: &USES, years: (2020, 2096), serial: 1 }
+    CertificateSpec {
+        name,
+        key_usages: &SERVER_AND_CLIENT_AUTH,
+        validity_years: (2020, 2096),
+        serial: 1,
+    }
 }
 
-impl Authority {
-    fn new(name: &str) -> Authority {
+impl CertificateAuthority {
+    fn new(name: &str) -> CertificateAuthority {
         let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(Vec::new()).expect("no names");
+        let mut params = CertificateParams::new(Vec::new()).expect("the parameters are valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.distinguished_name.push(DnType::CommonName, name);
         let pem = params.self_signed(&key).expect("a certificate").pem();
-        Authority { issuer: Issuer::new(params, key), pem }
+        CertificateAuthority { issuer: Issuer::new(params, key), pem }
     }
 
     /// Writes `NAME.crt` and `NAME.key`.
-    fn issue(&self, directory: &Path, wish: &CertificateSpec<'_>) {
+    fn issue(&self, directory: &Path, spec: &CertificateSpec<'_>) {
         let key = KeyPair::generate().expect("a key");
         let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
-        let mut params = CertificateParams::new(names).expect("names");
-        params.not_before = date_time_ymd(wish.years.0, 1, 1);
-        params.not_after = date_time_ymd(wish.years.1, 1, 1);
-        params.serial_number = Some(SerialNumber::from(wish.serial));
-        params.distinguished_name.push(DnType::CommonName, wish.name);
-        params.extended_key_usages = wish.uses.to_vec();
+        let mut params = CertificateParams::new(names).expect("the parameters are valid");
+        let (start_year, end_year) = spec.validity_years;
+        params.not_before = date_time_ymd(start_year, 1, 1);
+        params.not_after = date_time_ymd(end_year, 1, 1);
+        params.serial_number = Some(SerialNumber::from(spec.serial));
+        params.distinguished_name.push(DnType::CommonName, spec.name);
+        params.extended_key_usages = spec.key_usages.to_vec();
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        let write = |end: &str, text: String| {
-            let part = directory.join(format!("{}.part", wish.name));
-            fs::write(&part, text).expect("a file");
-            fs::rename(part, directory.join(format!("{}.{end}", wish.name))).expect("a file");
+
+        let write_atomically = |extension: &str, pem: String| {
+            let temp_path = directory.join(format!("{}.part", spec.name));
+            fs::write(&temp_path, pem).expect("the file is accessible");
+            fs::rename(temp_path, directory.join(format!("{}.{extension}", spec.name)))
+                .expect("the file is accessible");
         };
-        write("key", key.serialize_pem());
-        write("crt", certificate.pem());
+        write_atomically("key", key.serialize_pem());
+        write_atomically("crt", certificate.pem());
     }
 
-    /// Writes the revocation list, which contains [`REVOKED`].
-    fn revoke(&self, path: &Path) {
-        let revoked = RevokedCertParams {
-            serial_number: SerialNumber::from(REVOKED),
+    /// Writes the revocation list, which contains [`REVOKED_SERIAL`].
+    fn write_crl(&self, path: &Path) {
+        let revoked_cert = RevokedCertParams {
+            serial_number: SerialNumber::from(REVOKED_SERIAL),
             revocation_time: date_time_ymd(2021, 1, 1),
             reason_code: None,
             invalidity_date: None,
         };
-        let list = CertificateRevocationListParams {
+        let params = CertificateRevocationListParams {
             this_update: date_time_ymd(2021, 1, 1),
             next_update: date_time_ymd(2096, 1, 1),
             crl_number: SerialNumber::from(1_u64),
             issuing_distribution_point: None,
-            revoked_certs: vec![revoked],
+            revoked_certs: vec![revoked_cert],
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let list = list.signed_by(&self.issuer).expect("a list");
-        fs::write(path, list.der()).expect("a file");
+
+        let crl = params.signed_by(&self.issuer).expect("the CRL is signed");
+        fs::write(path, crl.der()).expect("the file is accessible");
     }
 }
 
-/// Member with TLS on its client port.
-struct Secured {
+/// A member that requires TLS and a client certificate on its client port.
+struct TlsTarget {
     member: Member,
     directory: Directory,
-    ca: Authority,
+    ca: CertificateAuthority,
     port: u16,
-    http_port: u16,
+    /// The port offered to the [`ExtraFlagsFn`], for an HTTP or peer listener.
+    extra_port: u16,
 }
 
 /// Returns additional flags, given the directory and a free port.
-type More = fn(&Path, u16) -> Vec<String>;
+type ExtraFlagsFn = fn(&Path, u16) -> Vec<String>;
 
-fn nothing_more(_directory: &Path, _port: u16) -> Vec<String> {
+fn no_extra_flags(_directory: &Path, _port: u16) -> Vec<String> {
     Vec::new()
 }
 
-impl Secured {
-    fn start(kind: Kind, name: &str, more: More) -> Secured {
+impl TlsTarget {
+    fn start(kind: Kind, name: &str, extra_flags: ExtraFlagsFn) -> TlsTarget {
         let directory = Directory::new(&format!("holes-{name}"));
-        let ca = Authority::new("ca");
-        fs::write(directory.path().join("ca.crt"), &ca.pem).expect("a file");
+        let ca = CertificateAuthority::new("ca");
+        fs::write(directory.path().join("ca.crt"), &ca.pem).expect("the file is accessible");
         ca.issue(directory.path(), &certificate_spec("server"));
         ca.issue(directory.path(), &certificate_spec("client"));
         ca.issue(
             directory.path(),
-            &CertificateSpec { serial: REVOKED, ..certificate_spec("revoked") },
+            &CertificateSpec { serial: REVOKED_SERIAL, ..certificate_spec("revoked") },
         );
-        ca.revoke(&directory.path().join("crl"));
-        let (port, http_port) = free_ports();
-        let start = Start::new(kind, &directory.path().join("m.etcd"));
-        let plain = start.ports.0;
+        ca.write_crl(&directory.path().join("crl"));
+
+        let (port, extra_port) = free_ports();
+        let spec = Start::new(kind, &directory.path().join("m.etcd"));
+        let metrics_port = spec.ports.0;
         let path = |name: &str| directory.path().join(name).display().to_string();
         let mut flags = vec![
             format!("--listen-client-urls=https://127.0.0.1:{port}"),
             format!("--advertise-client-urls=https://127.0.0.1:{port}"),
-            format!("--listen-metrics-urls=http://127.0.0.1:{plain}"),
+            format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"),
             format!("--cert-file={}", path("server.crt")),
             format!("--key-file={}", path("server.key")),
             format!("--trusted-ca-file={}", path("ca.crt")),
             "--client-cert-auth=true".to_owned(),
         ];
-        flags.extend(more(directory.path(), http_port));
-        let start = flags.iter().fold(start, |start, flag| start.flag(flag));
-        let member = start.run().expect("the binary is there");
-        Secured { member, directory, ca, port, http_port }
+        flags.extend(extra_flags(directory.path(), extra_port));
+
+        let spec = flags.iter().fold(spec, |spec, flag| spec.flag(flag));
+        let member = spec.run().expect("the etcd binary exists");
+        TlsTarget { member, directory, ca, port, extra_port }
     }
 
-    fn tls_client(&self, name: Option<&str>) -> TlsClient {
-        TlsClient::new(self.directory.path(), name, &[&TLS12, &TLS13])
+    fn tls_client(&self, cert_name: Option<&str>) -> TlsClient {
+        TlsClient::new(self.directory.path(), cert_name, &[&TLS12, &TLS13])
     }
 }
 
@@ -158,24 +171,28 @@ struct TlsClient(Arc<ClientConfig>);
 impl TlsClient {
     fn new(
         directory: &Path,
-        name: Option<&str>,
+        cert_name: Option<&str>,
         versions: &[&'static SupportedProtocolVersion],
     ) -> TlsClient {
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_file(directory.join("ca.crt")).expect("a certificate");
-        roots.add(ca).expect("an authority");
+        roots.add(ca).expect("the CA certificate is valid");
+
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider);
-        let builder = builder.with_protocol_versions(versions).expect("versions");
-        let builder = builder.with_root_certificates(roots);
-        let mut config = match name {
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(versions)
+            .expect("the TLS versions are supported")
+            .with_root_certificates(roots);
+        let mut config = match cert_name {
             None => builder.with_no_client_auth(),
             Some(name) => {
-                let cert = directory.join(format!("{name}.crt"));
-                let cert = CertificateDer::from_pem_file(cert).expect("a certificate");
-                let key = directory.join(format!("{name}.key"));
-                let key = PrivateKeyDer::from_pem_file(key).expect("a key");
-                builder.with_client_auth_cert(vec![cert], key).expect("they fit")
+                let cert_path = directory.join(format!("{name}.crt"));
+                let cert = CertificateDer::from_pem_file(cert_path).expect("a certificate");
+                let key_path = directory.join(format!("{name}.key"));
+                let key = PrivateKeyDer::from_pem_file(key_path).expect("a key");
+                builder
+                    .with_client_auth_cert(vec![cert], key)
+                    .expect("the key matches the certificate")
             }
         };
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -188,23 +205,23 @@ impl TlsClient {
         StreamOwned::new(session, raw::open(&format!("127.0.0.1:{port}")))
     }
 
-    /// Returns whether the member accepts the client: it sends HTTP/2 frames, or replies to a
-    /// request.
+    /// Returns whether the member responds to this client over HTTP/2 or HTTP/1.1.
     fn is_accepted(&self, port: u16) -> bool {
         let mut stream = self.open(port);
         // The member may refuse the client before the preface is sent.
         let _ = stream.write_all(&raw::preface());
-        let mut said = [0; 9];
-        if stream.read_exact(&mut said).is_ok() {
+        let mut response = [0; 9];
+        if stream.read_exact(&mut response).is_ok() {
             return true;
         }
+
         let mut stream = self.open(port);
         let _ = stream.write_all(b"GET /version HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n");
-        stream.read_exact(&mut said).is_ok()
+        stream.read_exact(&mut response).is_ok()
     }
 
-    /// Returns the certificate of the server.
-    fn server_certificate(&self, port: u16) -> Option<CertificateDer<'static>> {
+    /// Connects, and returns the certificate that the server presents.
+    fn fetch_server_certificate(&self, port: u16) -> Option<CertificateDer<'static>> {
         let mut stream = self.open(port);
         let _ = stream.write_all(&raw::preface());
         let _ = stream.read(&mut [0; 9]);
@@ -212,104 +229,121 @@ impl TlsClient {
     }
 }
 
-fn crl(directory: &Path, _port: u16) -> Vec<String> {
+fn crl_flags(directory: &Path, _port: u16) -> Vec<String> {
     vec![format!("--client-crl-file={}", directory.join("crl").display())]
 }
 
-fn split_with_crl(directory: &Path, port: u16) -> Vec<String> {
-    let mut flags = crl(directory, port);
+fn split_listener_crl_flags(directory: &Path, port: u16) -> Vec<String> {
+    let mut flags = crl_flags(directory, port);
     flags.push(format!("--listen-client-http-urls=https://127.0.0.1:{port}"));
     flags
 }
 
-pub(crate) fn revoked(kind: Kind) -> Holes {
-    let mut holes = Vec::new();
-    for (what, more) in [("one listener", crl as More), ("listeners apart", split_with_crl)] {
-        let world = Secured::start(kind, "revoked-cert", more);
-        let ports = match what {
-            "one listener" => vec![("client", world.port)],
-            _ => vec![("gRPC", world.port), ("HTTP", world.http_port)],
+pub(crate) fn use_revoked_certificate(kind: Kind) -> Vulnerabilities {
+    let mut findings = Vec::new();
+    for (description, extra_flags) in [
+        ("one listener", crl_flags as ExtraFlagsFn),
+        ("separate listeners", split_listener_crl_flags),
+    ] {
+        let target = TlsTarget::start(kind, "revoked-cert", extra_flags);
+        let ports = match description {
+            "one listener" => vec![("client", target.port)],
+            _ => vec![("gRPC", target.port), ("HTTP", target.extra_port)],
         };
-        let good = world.tls_client(Some("client"));
-        let bad = world.tls_client(Some("revoked"));
+
+        let valid_client = target.tls_client(Some("client"));
+        let revoked_client = target.tls_client(Some("revoked"));
         for (name, port) in ports {
-            assert!(good.is_accepted(port), "{what}: {name}: a sound certificate is let in");
-            record_hole(&mut holes, bad.is_accepted(port), || {
-                format!("{what}: a revoked certificate on the {name} listener")
+            assert!(
+                valid_client.is_accepted(port),
+                "{description}: {name}: a valid certificate was rejected"
+            );
+            report_if(&mut findings, revoked_client.is_accepted(port), || {
+                format!("{description}: a revoked certificate on the {name} listener")
             });
             // Connect again, because a resumed TLS session must not bypass the check.
-            record_hole(&mut holes, bad.is_accepted(port), || {
-                format!("{what}: a revoked certificate again on the {name} listener")
+            report_if(&mut findings, revoked_client.is_accepted(port), || {
+                format!("{description}: a revoked certificate again on the {name} listener")
             });
         }
     }
-    holes
+    findings
 }
 
-pub(crate) fn wrong(kind: Kind) -> Holes {
-    let world = Secured::start(kind, "wrong-cert", nothing_more);
-    let directory = world.directory.path();
-    let server_only = [ExtendedKeyUsagePurpose::ServerAuth];
-    world.ca.issue(
+pub(crate) fn use_invalid_certificates(kind: Kind) -> Vulnerabilities {
+    let target = TlsTarget::start(kind, "wrong-cert", no_extra_flags);
+    let directory = target.directory.path();
+    let server_usage = [ExtendedKeyUsagePurpose::ServerAuth];
+    target.ca.issue(
         directory,
-        &CertificateSpec { uses: &server_only, ..certificate_spec("for-servers") },
+        &CertificateSpec { key_usages: &server_usage, ..certificate_spec("for-servers") },
     );
-    world
-        .ca
-        .issue(directory, &CertificateSpec { years: (2020, 2021), ..certificate_spec("expired") });
-    world
-        .ca
-        .issue(directory, &CertificateSpec { years: (2095, 2096), ..certificate_spec("not-yet") });
-    Authority::new("ca").issue(directory, &certificate_spec("stranger"));
-    let mut holes = Vec::new();
-    assert!(world.tls_client(Some("client")).is_accepted(world.port));
+    target.ca.issue(
+        directory,
+        &CertificateSpec { validity_years: (2020, 2021), ..certificate_spec("expired") },
+    );
+    target.ca.issue(
+        directory,
+        &CertificateSpec { validity_years: (2095, 2096), ..certificate_spec("not-yet") },
+    );
+    // This CA has the same name as the trusted one, but a different key.
+    CertificateAuthority::new("ca").issue(directory, &certificate_spec("stranger"));
+
+    let mut findings = Vec::new();
+    assert!(target.tls_client(Some("client")).is_accepted(target.port));
     for name in [None, Some("for-servers"), Some("expired"), Some("not-yet"), Some("stranger")] {
-        let is_let_in = world.tls_client(name).is_accepted(world.port);
-        record_hole(&mut holes, is_let_in, || format!("let in with {name:?}"));
+        let is_accepted = target.tls_client(name).is_accepted(target.port);
+        report_if(&mut findings, is_accepted, || format!("accepted with certificate {name:?}"));
     }
-    holes
+    findings
 }
 
-fn only_tls13(_directory: &Path, _port: u16) -> Vec<String> {
+fn tls13_only_flags(_directory: &Path, _port: u16) -> Vec<String> {
     vec!["--tls-min-version=TLS1.3".to_owned()]
 }
 
-fn only_tls12(_directory: &Path, _port: u16) -> Vec<String> {
+fn tls12_only_flags(_directory: &Path, _port: u16) -> Vec<String> {
     vec!["--tls-min-version=TLS1.2".to_owned(), "--tls-max-version=TLS1.2".to_owned()]
 }
 
-pub(crate) fn versions(kind: Kind) -> Holes {
-    let mut holes = Vec::new();
-    for (more, good, bad) in [(only_tls13 as More, &TLS13, &TLS12), (only_tls12, &TLS12, &TLS13)] {
-        let world = Secured::start(kind, "tls-versions", more);
-        let visitor = |version| TlsClient::new(world.directory.path(), Some("client"), &[version]);
-        assert!(visitor(good).is_accepted(world.port), "{good:?}");
-        record_hole(&mut holes, visitor(bad).is_accepted(world.port), || {
-            format!("{bad:?} is spoken")
+pub(crate) fn use_disallowed_versions(kind: Kind) -> Vulnerabilities {
+    let mut findings = Vec::new();
+    for (extra_flags, allowed_version, disallowed_version) in
+        [(tls13_only_flags as ExtraFlagsFn, &TLS13, &TLS12), (tls12_only_flags, &TLS12, &TLS13)]
+    {
+        let target = TlsTarget::start(kind, "tls-versions", extra_flags);
+        let client_for =
+            |version| TlsClient::new(target.directory.path(), Some("client"), &[version]);
+        assert!(client_for(allowed_version).is_accepted(target.port), "{allowed_version:?}");
+        report_if(&mut findings, client_for(disallowed_version).is_accepted(target.port), || {
+            format!("{disallowed_version:?} is accepted")
         });
     }
-    holes
+    findings
 }
 
-pub(crate) fn replaced(kind: Kind) -> Holes {
-    let world = Secured::start(kind, "replaced-cert", nothing_more);
+pub(crate) fn replace_server_certificate(kind: Kind) -> Vulnerabilities {
+    let target = TlsTarget::start(kind, "replaced-cert", no_extra_flags);
     // Use a new client each time, because a resumed session may not include the certificate.
-    let shown = || world.tls_client(Some("client")).server_certificate(world.port);
-    let before = shown().expect("a certificate");
-    world.ca.issue(world.directory.path(), &certificate_spec("server"));
-    let patience = Instant::now() + TIMEOUT;
-    while Instant::now() < patience {
-        if shown().is_some_and(|shown| shown != before) {
+    let fetch_certificate =
+        || target.tls_client(Some("client")).fetch_server_certificate(target.port);
+    let old_certificate = fetch_certificate().expect("a certificate");
+
+    target.ca.issue(target.directory.path(), &certificate_spec("server"));
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
+        if fetch_certificate().is_some_and(|certificate| certificate != old_certificate) {
             return Vec::new();
         }
     }
-    vec![format!("{TIMEOUT:?} after it was replaced the old certificate is shown")]
+    vec![format!("the old certificate is still served {TIMEOUT:?} after its replacement")]
 }
 
-fn secured_peers(directory: &Path, port: u16) -> Vec<String> {
-    let ca = Authority::new("peers");
-    fs::write(directory.join("peers.crt"), &ca.pem).expect("a file");
+fn peer_tls_flags(directory: &Path, port: u16) -> Vec<String> {
+    let ca = CertificateAuthority::new("peers");
+    fs::write(directory.join("peers.crt"), &ca.pem).expect("the file is accessible");
     ca.issue(directory, &certificate_spec("peer"));
+
     let path = |name: &str| directory.join(name).display().to_string();
     let url = format!("https://127.0.0.1:{port}");
     vec![
@@ -324,52 +358,65 @@ fn secured_peers(directory: &Path, port: u16) -> Vec<String> {
 }
 
 /// A client's certificate must not be accepted on the peer port.
-pub(crate) fn peers(kind: Kind) -> Holes {
-    let world = Secured::start(kind, "peer-port", secured_peers);
-    let directory = world.directory.path();
+pub(crate) fn connect_to_peer_port_as_client(kind: Kind) -> Vulnerabilities {
+    let target = TlsTarget::start(kind, "peer-port", peer_tls_flags);
+    let directory = target.directory.path();
     // The client must trust the certificate of the peer port.
-    fs::copy(directory.join("peers.crt"), directory.join("ca.crt")).expect("a file");
-    let mut holes = Vec::new();
-    assert!(world.tls_client(Some("peer")).is_accepted(world.http_port), "a peer is let in");
+    fs::copy(directory.join("peers.crt"), directory.join("ca.crt"))
+        .expect("the file is accessible");
+
+    let mut findings = Vec::new();
+    assert!(
+        target.tls_client(Some("peer")).is_accepted(target.extra_port),
+        "a peer must be accepted"
+    );
     for name in [None, Some("client")] {
-        let is_let_in = world.tls_client(name).is_accepted(world.http_port);
-        record_hole(&mut holes, is_let_in, || format!("on the peer port with {name:?}"));
+        let is_accepted = target.tls_client(name).is_accepted(target.extra_port);
+        report_if(&mut findings, is_accepted, || format!("on the peer port with {name:?}"));
     }
-    holes
+    findings
 }
 
-pub(crate) fn plain(kind: Kind) -> Holes {
-    let world = Secured::start(kind, "plain", nothing_more);
-    let mut holes = Vec::new();
-    let endpoint = format!("127.0.0.1:{}", world.port);
+/// Sends plaintext to the TLS port, and TLS to the plaintext metrics port.
+pub(crate) fn mix_plaintext_and_tls(kind: Kind) -> Vulnerabilities {
+    let target = TlsTarget::start(kind, "plain", no_extra_flags);
+    let mut findings = Vec::new();
+    let endpoint = format!("127.0.0.1:{}", target.port);
+
     for path in ["/version", "/health", "/metrics", "/v3/kv/range"] {
         let head = format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1");
-        let answer = raw::http(&endpoint, &head, "");
-        record_hole(&mut holes, answer.contains(" 200 "), || format!("{path} in plain text"));
+        let response = raw::send_http_request(&endpoint, &head, "");
+        report_if(&mut findings, response.contains(" 200 "), || format!("{path} in plain text"));
     }
+
     let mut socket = raw::open(&endpoint);
     // The member may refuse the client before the preface is sent.
     let _ = socket.write_all(&raw::preface());
-    let said = raw::drain(&mut socket, Duration::from_millis(500));
+    let response = raw::drain(&mut socket, Duration::from_millis(500));
     // An HTTP/2 server starts with a SETTINGS frame.
-    record_hole(&mut holes, said.get(3) == Some(&4), || "HTTP/2 in plain text".to_owned());
-    let plain_port = world.member.start().ports.0;
-    let encrypted = world.tls_client(Some("client")).is_accepted(plain_port);
-    record_hole(&mut holes, encrypted, || "TLS on a plain port".to_owned());
-    assert!(world.tls_client(Some("client")).is_accepted(world.port), "it still serves");
-    holes
+    report_if(&mut findings, response.get(3) == Some(&4), || "HTTP/2 in plain text".to_owned());
+
+    let plain_port = target.member.start().ports.0;
+    let accepts_tls = target.tls_client(Some("client")).is_accepted(plain_port);
+    report_if(&mut findings, accepts_tls, || "TLS on a plain port".to_owned());
+
+    assert!(
+        target.tls_client(Some("client")).is_accepted(target.port),
+        "the member must still serve TLS clients"
+    );
+    findings
 }
 
-/// Member with TLS on its client port, and this port, for [`super::exhaustion`].
-pub(crate) struct Guarded {
+/// The TLS client endpoint of a running member, for [`super::exhaustion`].
+pub(crate) struct TlsEndpoint {
     /// Keeps the member running.
-    _world: Secured,
+    _target: TlsTarget,
     pub(crate) endpoint: String,
 }
 
 /// Starts a member with TLS on its client port.
-pub(crate) fn guarded(kind: Kind, name: &str) -> Guarded {
-    let world = Secured::start(kind, name, nothing_more);
-    let endpoint = format!("127.0.0.1:{}", world.port);
-    Guarded { _world: world, endpoint }
+pub(crate) fn start_tls_target(kind: Kind, name: &str) -> TlsEndpoint {
+    let target = TlsTarget::start(kind, name, no_extra_flags);
+    let endpoint = format!("127.0.0.1:{}", target.port);
+    TlsEndpoint { _target: target, endpoint }
 }

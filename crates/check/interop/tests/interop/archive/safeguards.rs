@@ -1,0 +1,191 @@
+//! Tests that failures of optional components do not stop a member, that an unusable archive
+//! is reported, and that the tools do not expose data to other users of the host.
+
+use std::os::unix::fs::{MetadataExt as _, chown};
+use std::process::Stdio;
+
+use super::*;
+
+#[test]
+#[cfg(debug_assertions)]
+fn panic_in_optional_component_is_logged_and_component_retries() {
+    let fixture = ArchiveFixture::new();
+    // A component panics as long as this directory contains a file with its name.
+    let panics_dir = fixture.path("panics");
+    fs::create_dir(&panics_dir).unwrap();
+    let components = ["archive", "archive-keeper", "archive-reads", "insight", "traces"];
+    for component in components {
+        fs::write(panics_dir.join(component), "").unwrap();
+    }
+
+    let spec = fixture
+        .member_spec("m")
+        .flag("--enable-distributed-tracing")
+        .flag("--distributed-tracing-sampling-rate=1000000")
+        .flag("--distributed-tracing-address=127.0.0.1:1")
+        .flag("--prefix-quota=k=1GB");
+    let process =
+        InteractiveProcess::start(spec.command().unwrap().env("MAINSTAY_PANICS", &panics_dir));
+    let mut pending_messages: Vec<String> =
+        components.map(|component| format!("in component {component},")).into();
+    pending_messages.push("ready to serve client requests".to_owned());
+    while !pending_messages.is_empty() {
+        let line = process.error();
+        pending_messages.retain(|message| !line.contains(message));
+    }
+
+    // The member serves clients while the components fail.
+    let endpoint = &format!("127.0.0.1:{}", spec.ports.0);
+    run_etcdctl(endpoint, "put key value");
+    assert!(try_etcdctl(endpoint, "du").unwrap_err().contains("insight has failed"));
+    let read_metric = |name: &str| {
+        let client = http::Client::tcp(endpoint, TIMEOUT);
+        parse_metric(&client.request_once("GET", "/metrics", &[], b"").unwrap().text(), name)
+    };
+    assert!(read_metric("mainstay_contained_panics_total") >= Some(5.0));
+    assert_eq!(read_metric(RESTORABLE_TIME_METRIC), Some(0.0));
+
+    // The components recover without a restart.
+    for component in components {
+        fs::remove_file(panics_dir.join(component)).unwrap();
+    }
+    until("a restorable time", || read_metric(RESTORABLE_TIME_METRIC) > Some(0.0));
+    run_etcdctl(endpoint, "du");
+    run_etcdctl(endpoint, "put key value");
+    let is_export_attempt =
+        |line: String| line.contains("export traces") && !line.contains("internal error");
+    while !is_export_attempt(process.error()) {}
+}
+
+#[test]
+#[cfg(debug_assertions)]
+fn panic_in_object_store_or_kms_call_does_not_stop_member() {
+    let fixture = ArchiveFixture::new();
+    let kms_config = "providers:\n- kms: {apiVersion: v2, name: a, endpoint: 'unix:///missing'}\n";
+    fs::write(fixture.path("keys.yaml"), kms_config).unwrap();
+    fs::write(fixture.path("kms"), "").unwrap();
+    let keys_flag = format!("--archive-keys={}", fixture.path("keys.yaml").display());
+
+    for (component, flag) in [("kms", &*keys_flag), ("store", "--archive-url=s3://bucket")] {
+        let spec = fixture.member_spec(component).flag(flag);
+        let spec = Start { data_dir: fixture.path(&format!("{component}.etcd")), ..spec };
+        let mut command = spec.command().unwrap();
+        command.env("MAINSTAY_PANICS", fixture.directory.path());
+        // object_store panics on a header with a newline in it.
+        command.envs([("AWS_ACCESS_KEY_ID", "a\nb"), ("AWS_SECRET_ACCESS_KEY", "c")]);
+
+        let process = InteractiveProcess::start(&mut command);
+        assert!(process.logs(&format!("internal error in component {component},")), "{component}");
+        until("a put", || {
+            try_etcdctl(&format!("127.0.0.1:{}", spec.ports.0), "put key value").is_ok()
+        });
+    }
+}
+
+#[test]
+fn archive_is_not_restorable_if_missing_or_inside_data_dir() {
+    let fixture = ArchiveFixture::new();
+    let spec = fixture.member_spec("m");
+    let member = spec.run().unwrap();
+    wait_until_restorable(&member);
+    member.stop();
+
+    // The member reports a missing archive instead of creating a new one.
+    fs::rename(fixture.path("store"), fixture.path("unmounted")).unwrap();
+    let process = InteractiveProcess::start(&mut spec.command().unwrap());
+    assert!(process.logs("has disappeared"));
+    assert!(!fixture.path("store").exists());
+    drop(process);
+    let member = spec.run().unwrap();
+    assert!(try_etcdctl(&member.endpoint(), "doctor").is_err());
+
+    fs::rename(fixture.path("unmounted"), fixture.path("store")).unwrap();
+    wait_until_restorable(&member);
+    assert_eq!(fixture.list_timelines().len(), 1);
+    member.stop();
+
+    // An archive inside the data directory would be lost together with it.
+    let nested_archive_flag =
+        format!("--archive-url=file://{}", fixture.path("m/archive").display());
+    let member = spec.flag(&nested_archive_flag).run().unwrap();
+    until("a base", || scrape_metric(&member, "mainstay_archive_base_timestamp_seconds") > 0.0);
+    assert_eq!(scrape_metric(&member, RESTORABLE_TIME_METRIC), 0.0);
+}
+
+#[test]
+fn adding_archive_key_writes_base_readable_without_old_key() {
+    let fixture = ArchiveFixture::encrypted();
+    let spec = fixture.member_spec("m");
+    let member = spec.run().unwrap();
+    run_etcdctl(&member.endpoint(), "put key value");
+    fixture.wait_until_archived(2);
+    member.stop();
+
+    let new_key_entry = "    - {name: two, secret: AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=}\n";
+    fs::write(fixture.path("keys.yaml"), format!("{KEYS_YAML}{new_key_entry}")).unwrap();
+    let member = spec.run().unwrap();
+    until("a second base", || fixture.list_timelines()[0]["bases"] == 2);
+    wait_until_restorable(&member);
+    let status = fixture.run_archive("status").unwrap();
+    assert!(
+        status.contains("needs aesgcm \"one\"\n")
+            && status.ends_with("\"one\" or aesgcm \"two\"\n"),
+        "{status}"
+    );
+
+    // Remove the old key.
+    fs::write(
+        fixture.path("keys.yaml"),
+        format!("providers:\n- aesgcm:\n    keys:\n{new_key_entry}"),
+    )
+    .unwrap();
+    assert_eq!(fixture.run_archive("get key --latest").unwrap(), "key\nvalue\n");
+    assert!(fixture.run_archive("verify --max-age=0").unwrap_err().contains("were not checked"));
+    fixture.run_archive("verify --max-age=0").unwrap();
+    assert!(
+        fixture
+            .run_archive("verify --max-age=1ms")
+            .unwrap_err()
+            .contains("may be missing all writes since")
+    );
+    assert!(fixture.run_etcdutl("archive verfy").unwrap_err().contains("unknown command"));
+}
+
+#[test]
+fn tools_inherit_directory_owner_and_leave_no_temporary_snapshot() {
+    let fixture = ArchiveFixture::new();
+    // This fails unless the test runs as root. All files then have the same owner anyway.
+    let _ = chown(fixture.directory.path(), Some(4242), Some(4243));
+    let member = fixture.member_spec("m").run().unwrap();
+    fixture.wait_until_archived(1);
+    run_etcdctl(&member.endpoint(), &format!("snapshot save {}", fixture.path("s.db").display()));
+    member.stop();
+
+    fixture.run_archive("verify --max-age=0").unwrap();
+    fixture.run_archive("export --latest e.db").unwrap();
+    fixture.run_etcdutl("snapshot restore s.db --data-dir=restored").unwrap();
+    fixture.run_etcdutl("defrag --data-dir=restored").unwrap();
+
+    // Everything belongs to the directory's owner, and is inaccessible to other users.
+    let read_ownership = |path: &Path| {
+        let metadata = fs::metadata(path).unwrap();
+        (metadata.uid(), metadata.gid(), metadata.mode() & 0o077)
+    };
+    let (user, group, _) = read_ownership(fixture.directory.path());
+    let created_files =
+        ["m", "store", "restored"].iter().flat_map(|name| list_files(&fixture.path(name)));
+    for file in created_files.chain(["s.db", "e.db"].map(|name| fixture.path(name))) {
+        for path in file.ancestors().take_while(|ancestor| *ancestor != fixture.directory.path()) {
+            assert_eq!(read_ownership(path), (user, group, 0), "{}", path.display());
+        }
+    }
+
+    // The console's working copy of the snapshot is unlinked while it is in use.
+    fs::create_dir(fixture.path("tmp")).unwrap();
+    let mut command = Command::new(our_program("etcdctl"));
+    command.args(["console", "--port=0", "--snapshot"]).arg(fixture.path("s.db"));
+    let console =
+        InteractiveProcess::start(command.env("TMPDIR", fixture.path("tmp")).stdin(Stdio::null()));
+    while !console.line().contains("link") {}
+    assert_eq!(fs::read_dir(fixture.path("tmp")).unwrap().count(), 0);
+}

@@ -1,0 +1,221 @@
+//! Tests of standbys, and of single members that restore from their archive at startup.
+
+use std::net::TcpListener;
+
+use mainstay_testing::free_ports;
+
+use super::*;
+use crate::fault::Injection;
+
+const RESTORE_IF_EMPTY: &str = "--archive-restore=if-empty";
+
+/// Starts a member, and waits until it has logged `message`.
+fn spawn_and_wait_for_log(spec: &Start, message: &str) -> InteractiveProcess {
+    let process =
+        InteractiveProcess::start(&mut spec.command().expect("the Mainstay binary exists"));
+    wait_until_logged(&process, message);
+    process
+}
+
+fn client_endpoint(spec: &Start) -> String {
+    format!("127.0.0.1:{}", spec.ports.0)
+}
+
+#[test]
+fn archive_restore_if_empty_waits_for_store_and_for_old_member_to_stop() {
+    let fixture = ArchiveFixture::encrypted();
+    fixture.set_store_unreachable(false);
+    let error = run_command(
+        &mut fixture.member_spec("none").command().unwrap(),
+        "--archive-restore=required",
+    )
+    .unwrap_err();
+    assert!(error.contains("the archive is empty"), "{error}");
+
+    let old_member = fixture.member_spec("first").flag(RESTORE_IF_EMPTY).run().unwrap();
+    grant_lease(&old_member.endpoint());
+
+    fixture.set_store_unreachable(true);
+    // With this interval the wait outlasts the test, however busy the machine is.
+    let new_spec =
+        fixture.member_spec("second").flag(RESTORE_IF_EMPTY).flag("--archive-interval=10m");
+    let new_member = spawn_and_wait_for_log(&new_spec, "waiting to restore from the archive");
+    fixture.set_store_unreachable(false);
+    wait_until_logged(&new_member, "waiting for another member");
+
+    run_etcdctl(&old_member.endpoint(), "put key value");
+    fixture.wait_until_archived(1);
+    run_etcdctl(&old_member.endpoint(), "put last value");
+    assert!(!fixture.path("second/member").exists());
+
+    old_member.stop();
+    wait_until_logged(&new_member, "ready to serve client requests");
+    assert_eq!(
+        run_etcdctl(&client_endpoint(&new_spec), "get  --prefix"),
+        "key\nvalue\nlast\nvalue\n"
+    );
+    assert!(current_revision(&client_endpoint(&new_spec)) > 1 << 30);
+    assert!(run_etcdctl(&client_endpoint(&new_spec), "lease list").starts_with("found 1 "));
+}
+
+#[test]
+fn standby_survives_kills_and_is_promoted_after_cluster_stops() {
+    let fixture = ArchiveFixture::new();
+    fixture.set_store_unreachable(false);
+    let member = fixture.member_spec("m").run().unwrap();
+    let endpoint = &member.endpoint();
+    let metrics_endpoint = format!("127.0.0.1:{}", free_ports().0);
+    let spec = fixture
+        .member_spec("standby")
+        .flag("--archive-follow")
+        .flag(&format!("--listen-metrics-urls=http://{metrics_endpoint}"));
+    let wait_for_standby_revision = |revision: i64| {
+        until("the standby has the revision", || {
+            let response = http::Client::tcp(&metrics_endpoint, TIMEOUT).request_once(
+                "GET",
+                "/metrics",
+                &[],
+                b"",
+            );
+            response.is_ok_and(|response| {
+                parse_metric(&response.text(), "mainstay_standby_revision") >= Some(revision as f64)
+            })
+        });
+    };
+    let promote = |flag: &str| {
+        fixture.run_etcdutl(format!("archive promote --data-dir=standby {flag}").trim_end())
+    };
+
+    assert!(promote("").unwrap_err().contains("no standby is running"));
+
+    // Kill and restart the standby repeatedly under write load.
+    std::thread::scope(|scope| {
+        let kill_thread = scope.spawn(|| {
+            for n in 0..mainstay_testing::gate_or_soak(3, 20) {
+                let _killed_on_drop = spawn_and_wait_for_log(&spec, "as a standby");
+                run_etcdctl(
+                    endpoint,
+                    &format!("put key{n} value --lease={}", grant_lease(endpoint)),
+                );
+                wait_for_standby_revision(current_revision(endpoint));
+            }
+        });
+        while !kill_thread.is_finished() {
+            put_sized_value(endpoint, "load", 100);
+            std::thread::sleep(LOAD_PAUSE);
+        }
+    });
+
+    // The standby catches up, but does not accept clients.
+    let standby = spawn_and_wait_for_log(&spec, "as a standby");
+    wait_for_standby_revision(current_revision(endpoint));
+    assert!(std::net::TcpStream::connect(client_endpoint(&spec)).is_err());
+
+    let expected_outputs =
+        ["get  --prefix", "lease list"].map(|query| read_output_lines(endpoint, query));
+    let old_hash = fetch_kv_hash(endpoint);
+    let old_peer_port = member.start().ports.1;
+    member.stop();
+    let old_peer_listener = TcpListener::bind(("127.0.0.1", old_peer_port)).unwrap();
+    old_peer_listener.set_nonblocking(true).unwrap();
+
+    // The standby's own disk has all the data, so it can start without the store.
+    drop(standby);
+    let standby_hashkv = fixture.run_etcdutl("hashkv standby/mainstay-archive/db -w json").unwrap();
+    assert_eq!(parse_json(&standby_hashkv)["hash"], old_hash);
+    fixture.set_store_unreachable(true);
+    let standby = spawn_and_wait_for_log(&spec, "failed to follow the archive");
+    assert!(promote("").unwrap_err().contains("--force promotes revision"));
+
+    fixture.set_store_unreachable(false);
+    let promote_output = mainstay_testing::until_some("a promotion", || promote("").ok());
+    assert!(promote_output.starts_with("restored revision"), "{promote_output}");
+    wait_until_logged(&standby, "ready to serve client requests");
+    drop(standby);
+
+    let member = spec.run().unwrap();
+    assert_eq!(
+        ["get  --prefix", "lease list"].map(|query| read_output_lines(&member.endpoint(), query)),
+        expected_outputs
+    );
+    fixture.wait_until_archived(current_revision(&member.endpoint()));
+    assert!(old_peer_listener.accept().is_err(), "the old cluster's peer URL was dialed");
+}
+
+#[test]
+fn standby_killed_during_promotion_restarts_as_standby_or_member() {
+    const RENAME_SYSCALLS: &str = "?rename,?renameat,?renameat2";
+    let fixture = ArchiveFixture::new();
+    let member = fixture.member_spec("m").run().unwrap();
+    run_etcdctl(
+        &member.endpoint(),
+        &format!("put key value --lease={}", grant_lease(&member.endpoint())),
+    );
+    let queries = ["get  --prefix", "lease list"];
+    let expected_outputs = queries.map(|query| run_etcdctl(&member.endpoint(), query));
+    member.stop();
+
+    let syscalls = [RENAME_SYSCALLS, "fsync", "fdatasync", "?unlink,?unlinkat", "?mkdir,?mkdirat"];
+    let cases = [true, false]
+        .into_iter()
+        .flat_map(|has_wal_dir| syscalls.map(|syscall| (has_wal_dir, syscall)));
+    for (has_wal_dir, syscall) in cases.take(mainstay_testing::gate_or_soak(1, 10)) {
+        // Kill the standby at each occurrence of the syscall, until a promotion completes.
+        for occurrence in 1.. {
+            let mut spec = fixture.member_spec("standby").flag("--archive-follow");
+            if has_wal_dir {
+                spec = spec.flag(&format!("--wal-dir={}", fixture.path("log").display()));
+            }
+
+            let standby = spawn_and_wait_for_log(&spec, "has loaded a base");
+            let Some(_strace) = Injection::kill_at(standby.pid(), syscall, occurrence) else {
+                return;
+            };
+            let promote = || fixture.run_etcdutl("archive promote --data-dir=standby --force");
+            let has_completed = promote().is_ok();
+            drop(standby);
+
+            let restarted_process = InteractiveProcess::start(&mut spec.command().unwrap());
+            if !fixture.path("standby/member").exists() {
+                assert!(restarted_process.logs("as a standby"), "{syscall} {occurrence}");
+                promote().unwrap();
+            }
+            assert!(
+                restarted_process.logs("ready to serve client requests"),
+                "{syscall} {occurrence}"
+            );
+            assert_eq!(
+                queries.map(|query| run_etcdctl(&client_endpoint(&spec), query)),
+                expected_outputs,
+                "{syscall} {occurrence}"
+            );
+            drop(restarted_process);
+
+            for directory in ["standby", "log", "store/00000002", "store/00000003"] {
+                // Not every iteration creates all of these directories.
+                let _ = fs::remove_dir_all(fixture.path(directory));
+            }
+            if has_completed {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn standby_promotion_requires_force_while_cluster_is_running() {
+    let fixture = ArchiveFixture::new();
+    let member = fixture.member_spec("m").run().unwrap();
+    run_etcdctl(&member.endpoint(), "put key value");
+    fixture.wait_until_archived(2);
+    let spec = fixture.member_spec("standby").flag("--archive-follow");
+    let standby = spawn_and_wait_for_log(&spec, "has loaded a base");
+
+    // The running cluster must be detected even though it receives no writes.
+    let error = fixture.run_etcdutl("archive promote --data-dir=standby").unwrap_err();
+    assert!(error.contains("the archive is still growing"), "{error}");
+
+    fixture.run_etcdutl("archive promote --data-dir=standby --force").unwrap();
+    wait_until_logged(&standby, "ready to serve client requests");
+    assert_eq!(run_etcdctl(&client_endpoint(&spec), "get key"), "key\nvalue\n");
+}
