@@ -1,5 +1,5 @@
-//! Shrinks a db under load, and kills the member repeatedly meanwhile. Every key must be there
-//! afterwards, and the real etcd must accept the db.
+//! Kills a member repeatedly while online defragmentation shrinks its database under load. No key
+//! may be lost, and upstream etcd must accept the resulting file.
 
 use std::path::Path;
 use std::time::Instant;
@@ -12,127 +12,144 @@ use mainstay_interop::{Directory, Kind, Member, Start};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
-const KEYS: usize = 10_000;
+const KEY_COUNT: usize = 10_000;
 const VALUE_BYTES: usize = 4_000;
 /// Number of kills while the file shrinks.
-const KILLS: usize = 3;
-/// Free space for which a member begins no pass (docs/design/online-defragmentation.md).
+const KILL_COUNT: usize = 3;
+/// Free space that does not trigger a defragmentation pass (docs/design/online-defragmentation.md).
 const TOLERATED_FREE_BYTES: u64 = 16 << 20;
 
-async fn client(endpoint: &str) -> anyhow::Result<Client> {
+async fn connect(endpoint: &str) -> anyhow::Result<Client> {
     Client::connect(endpoint, &patient::options()).await.map_err(anyhow::Error::from)
 }
 
-fn put(n: usize) -> pb::PutRequest {
+fn put_request(n: usize) -> pb::PutRequest {
     let key = format!("k{n:06}");
     let value = vec![n as u8; VALUE_BYTES];
     pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() }
 }
 
-/// Puts every key, deletes nine of ten, and compacts.
-async fn prepare(endpoint: &str) -> anyhow::Result<()> {
-    let client = client(endpoint).await?;
-    let mut last = 0;
-    for first in (0..KEYS).step_by(100) {
-        let puts = (first..first + 100).map(|n| pb::request_op::Request::RequestPut(put(n)));
-        last = txn(&client, puts).await?;
+/// Writes all keys, deletes nine out of every ten, and compacts.
+async fn fragment_database(endpoint: &str) -> anyhow::Result<()> {
+    let client = connect(endpoint).await?;
+    let mut last_revision = 0;
+    for batch_start in (0..KEY_COUNT).step_by(100) {
+        let puts = (batch_start..batch_start + 100)
+            .map(|n| pb::request_op::Request::RequestPut(put_request(n)));
+        last_revision = commit_txn(&client, puts).await?;
     }
-    for first in (0..KEYS).step_by(1000) {
-        let deletes = (first..first + 1000).step_by(10).map(|n| {
+
+    for batch_start in (0..KEY_COUNT).step_by(1000) {
+        let deletes = (batch_start..batch_start + 1000).step_by(10).map(|n| {
             pb::request_op::Request::RequestDeleteRange(pb::DeleteRangeRequest {
                 key: format!("k{:06}", n + 1).into(),
                 range_end: format!("k{:06}", n + 10).into(),
                 ..Default::default()
             })
         });
-        last = txn(&client, deletes).await?.max(last);
+        last_revision = commit_txn(&client, deletes).await?.max(last_revision);
     }
-    let request = pb::CompactionRequest { revision: last, physical: true };
+
+    let request = pb::CompactionRequest { revision: last_revision, physical: true };
     client.kv().compact(request).await?;
     Ok(())
 }
 
-async fn txn(
+/// Executes the operations in one transaction, and returns its revision.
+async fn commit_txn(
     client: &Client,
     ops: impl Iterator<Item = pb::request_op::Request>,
 ) -> anyhow::Result<i64> {
     let success = ops.map(|request| pb::RequestOp { request: Some(request) }).collect();
     let request = pb::TxnRequest { success, ..Default::default() };
-    let answer = client.kv().txn(request).await?;
-    Ok(answer.into_inner().header.map_or(0, |header| header.revision))
+    let response = client.kv().txn(request).await?;
+    Ok(response.into_inner().header.map_or(0, |header| header.revision))
 }
 
-/// Updates the remaining keys one after another, until `least` accepts the file's size.
+/// Keeps overwriting the remaining keys until `is_small_enough(file_bytes, used_bytes)` holds.
 async fn put_until(
     endpoint: &str,
-    db: &Path,
-    least: impl Fn(u64, u64) -> bool,
+    db_path: &Path,
+    is_small_enough: impl Fn(u64, u64) -> bool,
 ) -> anyhow::Result<()> {
-    let client = client(endpoint).await?;
-    let begun = Instant::now();
-    for n in (0..KEYS).step_by(10).cycle() {
-        client.kv().put(put(n)).await?;
-        let status = client.maintenance().status(pb::StatusRequest {}).await;
-        let status = status?.into_inner();
-        let bytes = std::fs::metadata(db)?.len();
-        if least(bytes, status.db_size_in_use.unsigned_abs()) {
+    let client = connect(endpoint).await?;
+    let start = Instant::now();
+    for n in (0..KEY_COUNT).step_by(10).cycle() {
+        client.kv().put(put_request(n)).await?;
+
+        let status = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
+        let file_bytes = std::fs::metadata(db_path)?.len();
+        if is_small_enough(file_bytes, status.db_size_in_use.unsigned_abs()) {
             return Ok(());
         }
-        if begun.elapsed() > TIMEOUT {
-            let in_use = status.db_size_in_use;
-            bail!("{bytes} bytes, {in_use} in use, after {TIMEOUT:?}");
+        if start.elapsed() > TIMEOUT {
+            let used_bytes = status.db_size_in_use;
+            bail!("{file_bytes} bytes, {used_bytes} in use, after {TIMEOUT:?}");
         }
     }
     Ok(())
 }
 
-async fn live_keys(endpoint: &str) -> anyhow::Result<i64> {
+async fn count_live_keys(endpoint: &str) -> anyhow::Result<i64> {
     let request = pb::RangeRequest {
         key: "k".into(),
         range_end: "l".into(),
         count_only: true,
         ..Default::default()
     };
-    let answer = client(endpoint).await?.kv().range(request).await?;
-    Ok(answer.into_inner().count)
+    let response = connect(endpoint).await?.kv().range(request).await?;
+    Ok(response.into_inner().count)
 }
 
 #[test]
-fn a_file_that_is_killed_while_it_shrinks_has_every_key_and_is_taken_by_etcd() {
+fn kill_during_online_defrag_keeps_all_keys_and_upstream_compatible_file() {
     let directory = Directory::new("space");
     let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let ours = start.clone().flag("--initial-cluster-version=3.5");
+    let mainstay_start = start.clone().flag("--initial-cluster-version=3.5");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.expect("an event loop");
-    let done = |what: &str, result: anyhow::Result<()>| {
-        result.unwrap_or_else(|why| panic!("{what}: {why}"));
+    let runtime = runtime.expect("the runtime starts");
+    let assert_ok = |step: &str, result: anyhow::Result<()>| {
+        result.unwrap_or_else(|error| panic!("{step}: {error}"));
     };
-    let db = start.data_dir.join("member/snap/db");
-    let run = || -> Member { ours.run().expect("ours is there") };
-    let mut member = run();
-    done("prepare", runtime.block_on(prepare(&member.endpoint())));
-    let largest = std::fs::metadata(&db).expect("a db").len();
-    let mut before = largest;
-    assert!(before > 30 << 20, "{before} bytes");
-    let small = |bytes: u64, in_use: u64| bytes < in_use + TOLERATED_FREE_BYTES;
-    for kill in 0..KILLS {
-        let smaller = |bytes: u64, in_use: u64| bytes < before || small(bytes, in_use);
-        let shrunk = runtime.block_on(put_until(&member.endpoint(), &db, smaller));
-        done("shrink", shrunk);
+    let db_path = start.data_dir.join("member/snap/db");
+    let start_member = || -> Member { mainstay_start.run().expect("Mainstay is built") };
+
+    let mut member = start_member();
+    assert_ok("prepare", runtime.block_on(fragment_database(&member.endpoint())));
+    let initial_bytes = std::fs::metadata(&db_path).expect("the file exists").len();
+    let mut previous_bytes = initial_bytes;
+    assert!(previous_bytes > 30 << 20, "{previous_bytes} bytes");
+
+    let is_defragmented =
+        |file_bytes: u64, used_bytes: u64| file_bytes < used_bytes + TOLERATED_FREE_BYTES;
+    for round in 0..KILL_COUNT {
+        let has_shrunk = |file_bytes: u64, used_bytes: u64| {
+            file_bytes < previous_bytes || is_defragmented(file_bytes, used_bytes)
+        };
+        let result = runtime.block_on(put_until(&member.endpoint(), &db_path, has_shrunk));
+        assert_ok("shrink", result);
+
         member.kill();
-        before = std::fs::metadata(&db).expect("a db").len();
-        member = run();
-        let keys = runtime.block_on(live_keys(&member.endpoint())).expect("a count");
-        assert_eq!(keys, KEYS as i64 / 10, "after kill {kill}, at {before} bytes");
+        previous_bytes = std::fs::metadata(&db_path).expect("the file exists").len();
+        member = start_member();
+        let key_count =
+            runtime.block_on(count_live_keys(&member.endpoint())).expect("the range succeeds");
+        assert_eq!(
+            key_count,
+            KEY_COUNT as i64 / 10,
+            "after kill {round}, at {previous_bytes} bytes"
+        );
     }
-    let shrunk = runtime.block_on(put_until(&member.endpoint(), &db, small));
-    done("shrink", shrunk);
-    let bytes = std::fs::metadata(&db).expect("a db").len();
-    assert!(bytes < largest, "the puts have filled the file of {bytes} bytes");
-    let told = runtime.block_on(read_state(&member)).expect("our own state");
+
+    let result = runtime.block_on(put_until(&member.endpoint(), &db_path, is_defragmented));
+    assert_ok("shrink", result);
+    let file_bytes = std::fs::metadata(&db_path).expect("the file exists").len();
+    assert!(file_bytes < initial_bytes, "the puts have filled the file of {file_bytes} bytes");
+
+    let mainstay_state = runtime.block_on(read_state(&member)).expect("the state is readable");
     member.stop();
-    let Some(theirs) = start.with_kind(Kind::Real).run() else { return };
-    let after = runtime.block_on(read_state(&theirs)).expect("its state");
-    assert_eq!(after.differences(&told), "");
-    theirs.stop();
+    let Some(upstream) = start.with_kind(Kind::Real).run() else { return };
+    let upstream_state = runtime.block_on(read_state(&upstream)).expect("the state is readable");
+    assert_eq!(upstream_state.differences(&mainstay_state), "");
+    upstream.stop();
 }

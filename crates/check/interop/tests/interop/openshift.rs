@@ -1,7 +1,7 @@
 //! Tests of `deploy/cluster-backup.sh` and `deploy/cluster-restore.sh` on simulated control plane
-//! hosts. Each host is a directory with a fake kubelet and a real member of Mainstay.
+//! hosts. Each host is a directory with a fake kubelet that runs an actual Mainstay process.
 //!
-//! Every step is one that an operator takes. A refused command must change nothing.
+//! The tests take only the steps that an operator would. A rejected command must change nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,140 +18,164 @@ use mainstay_testing::until;
 
 use crate::patient;
 
-/// Time limit for each step of a restore that must fail, in seconds. The earlier steps need enough
-/// time even on a busy machine.
-const STEP: &str = "10";
+/// Per-step timeout for restores that are expected to time out. It must be long enough for the
+/// preceding steps to succeed, even on a busy machine.
+const STEP_TIMEOUT_SECS: &str = "10";
 /// Control plane pods other than etcd.
-const OTHERS: [&str; 3] = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
-/// Directory of the manifests on the host.
-const MANIFESTS: &str = "etc/kubernetes/manifests";
-/// Directory of the pods' resources.
-const RESOURCES: &str = "etc/kubernetes/static-pod-resources";
-/// Path of the pod that restores, within the resources.
-const RESTORE_POD: &str = "etcd-certs/configmaps/restore-etcd-pod/pod.yaml";
+const OTHER_PODS: [&str; 3] = ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
+/// Directory of the static pod manifests, relative to the host's root.
+const MANIFESTS_DIR: &str = "etc/kubernetes/manifests";
+/// Directory of the static pod resources, relative to the host's root.
+const RESOURCES_DIR: &str = "etc/kubernetes/static-pod-resources";
+/// Path of the restore pod's manifest, relative to [`RESOURCES_DIR`].
+const RESTORE_POD_PATH: &str = "etcd-certs/configmaps/restore-etcd-pod/pod.yaml";
 
-/// Returns a manifest in kubeadm's style, with the host's data directory.
-fn pod(containers: &[(&str, Vec<String>)]) -> String {
-    let mut text = "apiVersion: v1\nkind: Pod\nspec:\n  containers:\n".to_owned();
+/// Returns a kubeadm-style pod manifest that mounts the host's data directory into each container.
+fn pod_manifest(containers: &[(&str, Vec<String>)]) -> String {
+    let mut manifest = "apiVersion: v1\nkind: Pod\nspec:\n  containers:\n".to_owned();
     for (name, command) in containers {
-        text.push_str(&format!("  - name: {name}\n    command:\n"));
-        text.extend(command.iter().map(|word| format!("    - {word}\n")));
-        text.push_str("    volumeMounts:\n    - mountPath: /var/lib/etcd\n      name: data\n");
+        manifest.push_str(&format!("  - name: {name}\n    command:\n"));
+        manifest.extend(command.iter().map(|arg| format!("    - {arg}\n")));
+        manifest.push_str("    volumeMounts:\n    - mountPath: /var/lib/etcd\n      name: data\n");
     }
-    text + "  volumes:\n  - hostPath:\n      path: /var/lib/etcd\n    name: data\n"
+    manifest + "  volumes:\n  - hostPath:\n      path: /var/lib/etcd\n    name: data\n"
 }
 
-fn idle() -> Vec<String> {
+fn idle_command() -> Vec<String> {
     vec!["/bin/sleep".to_owned(), "infinity".to_owned()]
 }
 
 /// Simulated control plane host.
-struct Host {
+struct ControlPlaneHost {
     name: String,
-    /// Ports for clients and peers.
-    ports: (u16, u16),
+    client_port: u16,
+    peer_port: u16,
     root: PathBuf,
     kubelet: Kubelet,
     crictl: PathBuf,
 }
 
-impl Host {
+impl ControlPlaneHost {
     /// Creates a host with the resources and manifests of all pods except etcd's.
-    fn new(directory: &Path, name: &str, ports: (u16, u16)) -> Host {
+    fn new(directory: &Path, name: &str, ports: (u16, u16)) -> ControlPlaneHost {
         let root = directory.join(name);
-        for path in [MANIFESTS, "var/lib/etcd"] {
-            fs::create_dir_all(root.join(path)).expect("a directory");
+        for path in [MANIFESTS_DIR, "var/lib/etcd"] {
+            fs::create_dir_all(root.join(path)).expect("the directory is created");
         }
-        for other in OTHERS {
+
+        for pod_name in OTHER_PODS {
             for revision in [2, 9, 10] {
-                resources(&root, other, revision, &pod(&[(other, idle())]));
+                write_pod_resources(
+                    &root,
+                    pod_name,
+                    revision,
+                    &pod_manifest(&[(pod_name, idle_command())]),
+                );
             }
             fs::write(
-                root.join(MANIFESTS).join(format!("{other}-pod.yaml")),
-                pod(&[(other, idle())]),
+                root.join(MANIFESTS_DIR).join(format!("{pod_name}-pod.yaml")),
+                pod_manifest(&[(pod_name, idle_command())]),
             )
-            .expect("a manifest");
+            .expect("the file is writable");
         }
+
         let kubelet = Kubelet::start(&root, &directory.join(format!("{name}.kubelet")));
         let crictl = kubelet.crictl();
-        let host = Host { name: name.to_owned(), ports, root, kubelet, crictl };
-        let restore = host.path(&format!("{RESOURCES}/{RESTORE_POD}"));
-        fs::create_dir_all(restore.parent().expect("a directory")).expect("a directory");
-        fs::write(restore, host.restore_pod()).expect("a manifest");
+        let (client_port, peer_port) = ports;
+        let host = ControlPlaneHost {
+            name: name.to_owned(),
+            client_port,
+            peer_port,
+            root,
+            kubelet,
+            crictl,
+        };
+
+        let restore_pod_path = host.path(&format!("{RESOURCES_DIR}/{RESTORE_POD_PATH}"));
+        fs::create_dir_all(restore_pod_path.parent().expect("the path has a parent"))
+            .expect("the directory is created");
+        fs::write(restore_pod_path, host.restore_pod_manifest()).expect("the file is writable");
         host
     }
 
-    fn path(&self, below: &str) -> PathBuf {
-        self.root.join(below)
+    fn path(&self, relative_path: &str) -> PathBuf {
+        self.root.join(relative_path)
     }
 
-    fn client(&self) -> String {
-        format!("http://127.0.0.1:{}", self.ports.0)
+    fn client_url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.client_port)
     }
 
-    fn peer(&self) -> String {
-        format!("http://127.0.0.1:{}", self.ports.1)
+    fn peer_url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.peer_port)
     }
 
-    /// Returns the pod from `deploy/`, with this host's name and addresses, and without TLS.
-    fn restore_pod(&self) -> String {
-        let shipped = include_str!("../../../../../deploy/restore-etcd-pod.yaml");
-        let secret = ["-cert", "-key-file", "-ca-file"];
-        let lines = shipped.lines().filter(|line| {
-            !(line.trim_start().starts_with("--") && secret.iter().any(|word| line.contains(word)))
+    /// Returns the manifest from `deploy/`, with this host's name and addresses, and without TLS.
+    fn restore_pod_manifest(&self) -> String {
+        let template = include_str!("../../../../../deploy/restore-etcd-pod.yaml");
+        let tls_flag_parts = ["-cert", "-key-file", "-ca-file"];
+        let lines = template.lines().filter(|line| {
+            !(line.trim_start().starts_with("--")
+                && tls_flag_parts.iter().any(|part| line.contains(part)))
         });
         lines
             .map(|line| format!("{line}\n"))
             .collect::<String>()
             .replace("https://127.0.0.1:2379,", "")
-            .replace("https://192.0.2.10:2379", &self.client())
-            .replace("https://192.0.2.10:2380", &self.peer())
+            .replace("https://192.0.2.10:2379", &self.client_url())
+            .replace("https://192.0.2.10:2380", &self.peer_url())
             .replace("node-1", &self.name)
             .replace("exec etcd", &format!("exec etcd {PATIENT_ELECTIONS}"))
     }
 
-    /// Starts the host's member, by writing the manifest of etcd and its resources.
-    fn start_etcd(&self, cluster: &str, state: &str) {
+    /// Starts the host's member by writing etcd's static pod manifest and resources.
+    fn start_etcd(&self, initial_cluster: &str, cluster_state: &str) {
         let command = vec![
             "etcd".to_owned(),
             format!("--name={}", self.name),
             "--data-dir=/var/lib/etcd".to_owned(),
-            format!("--listen-client-urls={}", self.client()),
-            format!("--advertise-client-urls={}", self.client()),
-            format!("--listen-peer-urls={}", self.peer()),
-            format!("--initial-advertise-peer-urls={}", self.peer()),
-            format!("--initial-cluster={cluster}"),
-            format!("--initial-cluster-state={state}"),
+            format!("--listen-client-urls={}", self.client_url()),
+            format!("--advertise-client-urls={}", self.client_url()),
+            format!("--listen-peer-urls={}", self.peer_url()),
+            format!("--initial-advertise-peer-urls={}", self.peer_url()),
+            format!("--initial-cluster={initial_cluster}"),
+            format!("--initial-cluster-state={cluster_state}"),
             PATIENT_ELECTIONS.to_owned(),
         ];
-        let text = pod(&[("etcdctl", idle()), ("etcd", command), ("etcd-metrics", idle())]);
+
+        let manifest = pod_manifest(&[
+            ("etcdctl", idle_command()),
+            ("etcd", command),
+            ("etcd-metrics", idle_command()),
+        ]);
         for revision in [1, 3] {
-            resources(&self.root, "etcd", revision, &text);
+            write_pod_resources(&self.root, "etcd", revision, &manifest);
         }
-        fs::write(self.path(&format!("{MANIFESTS}/etcd-pod.yaml")), text).expect("a manifest");
+        fs::write(self.path(&format!("{MANIFESTS_DIR}/etcd-pod.yaml")), manifest)
+            .expect("the file is writable");
     }
 
-    fn ctl(&self) -> Command {
+    fn etcdctl_command(&self) -> Command {
         let mut command = patient::etcdctl(our_program("etcdctl"));
-        command.env("ETCDCTL_ENDPOINTS", self.client()).stdin(Stdio::null());
+        command.env("ETCDCTL_ENDPOINTS", self.client_url()).stdin(Stdio::null());
         command
     }
 
     /// Retries an etcdctl command until it succeeds, and returns its output.
-    fn etcdctl(&self, args: &[&str]) -> String {
-        let mut said = String::new();
+    fn run_etcdctl(&self, args: &[&str]) -> String {
+        let mut stdout = String::new();
         until(&format!("{args:?} at {}; {}", self.name, self.kubelet.log("etcd")), || {
-            let told = self.ctl().args(args).output().expect("it runs");
-            said = String::from_utf8_lossy(&told.stdout).into_owned();
-            told.status.success()
+            let output = self.etcdctl_command().args(args).output().expect("the command runs");
+            stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+            output.status.success()
         });
-        said
+        stdout
     }
 
-    fn script(&self, name: &str) -> Command {
+    fn script_command(&self, name: &str) -> Command {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy").join(name);
         let mut command = Command::new("bash");
-        command.arg(path).arg("--root").arg(&self.root).args(["--endpoint", &self.client()]);
+        command.arg(path).arg("--root").arg(&self.root).args(["--endpoint", &self.client_url()]);
         for (name, program) in
             [("ETCDCTL", our_program("etcdctl")), ("ETCDUTL", our_program("etcdutl"))]
         {
@@ -161,44 +185,49 @@ impl Host {
         command
     }
 
-    fn backup(&self, to: &Path) -> Output {
-        self.script("cluster-backup.sh").arg(to).output().expect("bash runs")
+    fn backup(&self, backup_dir: &Path) -> Output {
+        self.script_command("cluster-backup.sh").arg(backup_dir).output().expect("bash runs")
     }
 
-    fn restore(&self, from: &Path, args: &[&str]) -> Output {
-        self.script("cluster-restore.sh").args(args).arg(from).output().expect("bash runs")
+    fn restore(&self, backup_dir: &Path, args: &[&str]) -> Output {
+        self.script_command("cluster-restore.sh")
+            .args(args)
+            .arg(backup_dir)
+            .output()
+            .expect("bash runs")
     }
 
-    /// Waits until all containers of the host run.
+    /// Waits until all pods of the host are running and etcd is healthy.
     fn wait_for_pods(&self) {
-        for container in OTHERS.iter().chain(&["etcd"]) {
+        for container in OTHER_PODS.iter().chain(&["etcd"]) {
             until(&format!("{container} runs"), || self.kubelet.pid(container).is_some());
         }
-        self.etcdctl(&["endpoint", "health"]);
+        self.run_etcdctl(&["endpoint", "health"]);
     }
 
-    /// Starts a cluster with only this host, and writes two keys.
-    fn single_host(directory: &Path) -> Host {
-        let host = Host::new(directory, "n1", free_ports());
-        host.start_etcd(&format!("n1={}", host.peer()), "new");
+    /// Starts a single-host cluster, and writes the key `early`.
+    fn start_single_host(directory: &Path) -> ControlPlaneHost {
+        let host = ControlPlaneHost::new(directory, "n1", free_ports());
+        host.start_etcd(&format!("n1={}", host.peer_url()), "new");
         host.wait_for_pods();
-        host.etcdctl(&["put", "early", "1"]);
+        host.run_etcdctl(&["put", "early", "1"]);
         host
     }
 
-    /// Returns every file below the host's root, with its length.
-    fn files(&self) -> BTreeMap<PathBuf, u64> {
+    /// Returns the size of every file under the host's `etc` and `var` directories.
+    fn file_sizes(&self) -> BTreeMap<PathBuf, u64> {
         let mut files = BTreeMap::new();
         let mut directories = vec![self.path("etc"), self.path("var")];
         while let Some(directory) = directories.pop() {
-            for entry in fs::read_dir(directory).expect("a directory").flatten() {
+            for entry in fs::read_dir(directory).expect("the directory is readable").flatten() {
                 let path = entry.path();
-                // Skip the files of the running member, which change by themselves.
+                // Skip the running member's files, which change regardless of the scripts.
                 if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !path.ends_with("member") {
                     directories.push(path.clone());
                 }
-                let length =
-                    entry.metadata().map_or(0, |of| if of.is_file() { of.len() } else { 0 });
+                let length = entry
+                    .metadata()
+                    .map_or(0, |metadata| if metadata.is_file() { metadata.len() } else { 0 });
                 files.insert(path, length);
             }
         }
@@ -206,65 +235,74 @@ impl Host {
     }
 }
 
-fn resources(root: &Path, name: &str, revision: u32, manifest: &str) {
-    let directory = root.join(RESOURCES).join(format!("{name}-pod-{revision}"));
-    fs::create_dir_all(directory.join("secrets")).expect("a directory");
-    fs::write(directory.join("secrets/key"), format!("{name} {revision}")).expect("a file");
-    fs::write(directory.join(format!("{name}-pod.yaml")), manifest).expect("a file");
+fn write_pod_resources(root: &Path, name: &str, revision: u32, manifest: &str) {
+    let directory = root.join(RESOURCES_DIR).join(format!("{name}-pod-{revision}"));
+    fs::create_dir_all(directory.join("secrets")).expect("the directory is created");
+    fs::write(directory.join("secrets/key"), format!("{name} {revision}"))
+        .expect("the file is writable");
+    fs::write(directory.join(format!("{name}-pod.yaml")), manifest).expect("the file is writable");
 }
 
-fn text(bytes: &[u8]) -> String {
+fn to_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Checks that the output has these lines in this order.
-fn holds_in_order(said: &str, lines: &[String]) {
-    let mut said_lines = said.lines();
-    for line in lines {
-        assert!(said_lines.any(|said| said == line), "no {line:?} at its place in:\n{said}");
+fn assert_lines_in_order(stdout: &str, expected_lines: &[String]) {
+    let mut actual_lines = stdout.lines();
+    for line in expected_lines {
+        assert!(
+            actual_lines.any(|actual| actual == line),
+            "{line:?} is missing or out of order in:\n{stdout}"
+        );
     }
 }
 
-/// Writer of the keys `load/N`, one after another, until it is told to end.
-struct Load {
-    acknowledged: AtomicU64,
-    quit: AtomicBool,
+/// Writes the keys `load/N` in ascending order until `should_stop` is set.
+struct SequentialWriter {
+    acknowledged_writes: AtomicU64,
+    should_stop: AtomicBool,
 }
 
-/// Ends the load when dropped.
-struct Quit<'a>(&'a AtomicBool);
+/// Stops a [`SequentialWriter`] when dropped.
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Quit<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-impl Load {
+impl SequentialWriter {
     fn run(&self, endpoint: &str) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.expect("an event loop").block_on(async {
-            let client = Client::connect(endpoint, &patient::options()).await.expect("it is up");
+        runtime.expect("the runtime starts").block_on(async {
+            let client = Client::connect(endpoint, &patient::options())
+                .await
+                .expect("the member is listening");
             for n in 0u64.. {
-                if self.quit.load(Ordering::Relaxed) {
+                if self.should_stop.load(Ordering::Relaxed) {
                     return;
                 }
                 let key = format!("load/{n:08}").into();
-                let put = pb::PutRequest { key, value: "x".into(), ..pb::PutRequest::default() };
-                client.kv().put(put).await.expect("the cluster is sound");
-                self.acknowledged.store(n + 1, Ordering::Relaxed);
+                let request =
+                    pb::PutRequest { key, value: "x".into(), ..pb::PutRequest::default() };
+                client.kv().put(request).await.expect("the put succeeds");
+                self.acknowledged_writes.store(n + 1, Ordering::Relaxed);
             }
         });
     }
 
-    fn wait_for_more(&self, count: u64) -> u64 {
-        let wanted = self.acknowledged.load(Ordering::Relaxed) + count;
-        until("the load moves", || self.acknowledged.load(Ordering::Relaxed) >= wanted);
-        wanted
+    fn wait_for_more_writes(&self, count: u64) -> u64 {
+        let target_count = self.acknowledged_writes.load(Ordering::Relaxed) + count;
+        until("more writes are acknowledged", || {
+            self.acknowledged_writes.load(Ordering::Relaxed) >= target_count
+        });
+        target_count
     }
 }
 
-fn backup_lines(dir: &Path) -> Vec<String> {
+fn expected_backup_lines(dir: &Path) -> Vec<String> {
     let mut lines: Vec<String> = [
         ("kube-apiserver", 10),
         ("kube-controller-manager", 10),
@@ -272,9 +310,9 @@ fn backup_lines(dir: &Path) -> Vec<String> {
         ("etcd", 3),
     ]
     .iter()
-    .map(|(name, n)| format!("found latest {name}-pod: /{RESOURCES}/{name}-pod-{n}"))
+    .map(|(name, n)| format!("found latest {name}-pod: /{RESOURCES_DIR}/{name}-pod-{n}"))
     .collect();
-    lines.push(format!("Snapshot saved at {}", only(dir, ".db").display()));
+    lines.push(format!("Snapshot saved at {}", find_single_file(dir, ".db").display()));
     lines.push(format!(
         "snapshot db and kube resources are successfully saved to {}",
         dir.display()
@@ -282,9 +320,12 @@ fn backup_lines(dir: &Path) -> Vec<String> {
     lines
 }
 
-fn restore_lines() -> Vec<String> {
-    let mut lines: Vec<String> =
-        OTHERS.iter().chain(&["etcd"]).map(|name| format!("...stopping {name}-pod.yaml")).collect();
+fn expected_restore_lines() -> Vec<String> {
+    let mut lines: Vec<String> = OTHER_PODS
+        .iter()
+        .chain(&["etcd"])
+        .map(|name| format!("...stopping {name}-pod.yaml"))
+        .collect();
     for name in [
         "etcd",
         "etcdctl",
@@ -297,43 +338,49 @@ fn restore_lines() -> Vec<String> {
     }
     lines.push("Moving etcd data-dir /var/lib/etcd/member to /var/lib/etcd-backup".to_owned());
     lines.push("starting restore-etcd static pod".to_owned());
-    for name in OTHERS {
+    for name in OTHER_PODS {
         lines.push(format!("starting {name}-pod.yaml"));
         lines.push(format!("static-pod-resources/{name}-pod-10/{name}-pod.yaml"));
     }
     lines
 }
 
-/// Returns the single file in the directory whose name ends with `end`.
-fn only(dir: &Path, end: &str) -> PathBuf {
-    let files = fs::read_dir(dir).expect("a directory").flatten().map(|file| file.path());
-    let found: Vec<PathBuf> = files.filter(|path| path.to_string_lossy().ends_with(end)).collect();
-    assert_eq!(found.len(), 1, "{found:?}");
-    found[0].clone()
+/// Returns the single file in the directory whose name ends with `suffix`.
+fn find_single_file(dir: &Path, suffix: &str) -> PathBuf {
+    let files =
+        fs::read_dir(dir).expect("the directory is readable").flatten().map(|file| file.path());
+    let matches: Vec<PathBuf> =
+        files.filter(|path| path.to_string_lossy().ends_with(suffix)).collect();
+    assert_eq!(matches.len(), 1, "{matches:?}");
+    matches[0].clone()
 }
 
-/// Adds a member with `member add --promote-when-ready` while it starts, as the documentation
+/// Starts a new member while `member add --promote-when-ready` waits for it, as the documentation
 /// describes.
-fn join_host(first: &Host, host: &Host) {
-    let mut add = first.ctl();
-    add.args(["member", "add", &host.name, "--learner", "--promote-when-ready"]);
-    let adding = InteractiveProcess::start(add.arg(format!("--peer-urls={}", host.peer())));
-    let cluster = loop {
-        if let Some(cluster) = adding.line().strip_prefix("ETCD_INITIAL_CLUSTER=") {
-            break cluster.trim_matches('"').to_owned();
+fn join_host(existing_host: &ControlPlaneHost, host: &ControlPlaneHost) {
+    let mut add_command = existing_host.etcdctl_command();
+    add_command.args(["member", "add", &host.name, "--learner", "--promote-when-ready"]);
+    let add_process =
+        InteractiveProcess::start(add_command.arg(format!("--peer-urls={}", host.peer_url())));
+    let initial_cluster = loop {
+        if let Some(initial_cluster) = add_process.line().strip_prefix("ETCD_INITIAL_CLUSTER=") {
+            break initial_cluster.trim_matches('"').to_owned();
         }
     };
-    host.start_etcd(&cluster, "existing");
-    while !adding.line().contains("promoted in cluster") {}
-    assert_eq!(adding.end().0, Some(0));
+
+    host.start_etcd(&initial_cluster, "existing");
+    while !add_process.line().contains("promoted in cluster") {}
+    assert_eq!(add_process.end().0, Some(0));
 }
 
-fn start_three_hosts(directory: &Directory) -> Vec<Host> {
-    let hosts: Vec<Host> =
-        (1..=3).map(|n| Host::new(directory.path(), &format!("n{n}"), free_ports())).collect();
-    let cluster: Vec<String> = hosts.iter().map(|h| format!("{}={}", h.name, h.peer())).collect();
+fn start_three_hosts(directory: &Directory) -> Vec<ControlPlaneHost> {
+    let hosts: Vec<ControlPlaneHost> = (1..=3)
+        .map(|n| ControlPlaneHost::new(directory.path(), &format!("n{n}"), free_ports()))
+        .collect();
+    let initial_cluster: Vec<String> =
+        hosts.iter().map(|host| format!("{}={}", host.name, host.peer_url())).collect();
     for host in &hosts {
-        host.start_etcd(&cluster.join(","), "new");
+        host.start_etcd(&initial_cluster.join(","), "new");
     }
     for host in &hosts {
         host.wait_for_pods();
@@ -342,61 +389,71 @@ fn start_three_hosts(directory: &Directory) -> Vec<Host> {
 }
 
 #[test]
-fn a_cluster_of_three_comes_back_from_one_hosts_backup() {
+fn cluster_restore_script_recovers_three_hosts_from_one_backup() {
     let directory = Directory::new("openshift");
     let hosts = start_three_hosts(&directory);
-    let dir = directory.path().join("backup");
-    let load = Load { acknowledged: AtomicU64::new(0), quit: AtomicBool::new(false) };
-    let (before, after, last) = std::thread::scope(|scope| {
-        scope.spawn(|| load.run(&hosts[1].client()));
-        // Also ends the load if the test fails, because the scope waits for its thread.
-        let _quit = Quit(&load.quit);
-        load.wait_for_more(50);
-        let before = load.acknowledged.load(Ordering::Relaxed);
-        // A snapshot has what its member has applied, and this read waits for that.
-        hosts[0].etcdctl(&["get", "load/00000000"]);
-        let told = hosts[0].backup(&dir);
-        let after = load.acknowledged.load(Ordering::Relaxed);
-        assert!(told.status.success(), "{}", text(&told.stderr));
-        holds_in_order(&text(&told.stdout), &backup_lines(&dir));
-        let last = load.wait_for_more(50);
-        (before, after, last)
+    let backup_dir = directory.path().join("backup");
+
+    let writer = SequentialWriter {
+        acknowledged_writes: AtomicU64::new(0),
+        should_stop: AtomicBool::new(false),
+    };
+    let (writes_before_backup, writes_after_backup, total_writes) = std::thread::scope(|scope| {
+        scope.spawn(|| writer.run(&hosts[1].client_url()));
+        // The scope joins the writer thread, so the writer must stop even if the test panics.
+        let _stop_guard = StopOnDrop(&writer.should_stop);
+        writer.wait_for_more_writes(50);
+        let writes_before_backup = writer.acknowledged_writes.load(Ordering::Relaxed);
+        // A snapshot contains only applied entries. This read waits for the member to catch up.
+        hosts[0].run_etcdctl(&["get", "load/00000000"]);
+        let output = hosts[0].backup(&backup_dir);
+        let writes_after_backup = writer.acknowledged_writes.load(Ordering::Relaxed);
+        assert!(output.status.success(), "{}", to_text(&output.stderr));
+        assert_lines_in_order(&to_text(&output.stdout), &expected_backup_lines(&backup_dir));
+        let total_writes = writer.wait_for_more_writes(50);
+        (writes_before_backup, writes_after_backup, total_writes)
     });
-    hosts[0].etcdctl(&["put", "later", "1"]);
-    hosts[0].etcdctl(&["del", "load/00000000"]);
+    hosts[0].run_etcdctl(&["put", "later", "1"]);
+    hosts[0].run_etcdctl(&["del", "load/00000000"]);
 
     // The operator stops the pods of the other hosts and deletes their data.
     for host in &hosts[1..] {
-        fs::remove_file(host.path(&format!("{MANIFESTS}/etcd-pod.yaml"))).expect("it is there");
-        until("it ends", || host.kubelet.pid("etcd").is_none());
-        fs::remove_dir_all(host.path("var/lib/etcd/member")).expect("it is there");
+        fs::remove_file(host.path(&format!("{MANIFESTS_DIR}/etcd-pod.yaml")))
+            .expect("the file exists");
+        until("etcd exits", || host.kubelet.pid("etcd").is_none());
+        fs::remove_dir_all(host.path("var/lib/etcd/member")).expect("the directory exists");
     }
-    let told = hosts[0].restore(&dir, &[]);
-    assert!(told.status.success(), "{}\n{}", text(&told.stdout), text(&told.stderr));
-    holds_in_order(&text(&told.stdout), &restore_lines());
-    assert_eq!(text(&told.stdout).lines().filter(|line| line.ends_with("complete")).count(), 7);
+    let output = hosts[0].restore(&backup_dir, &[]);
+    assert!(output.status.success(), "{}\n{}", to_text(&output.stdout), to_text(&output.stderr));
+    assert_lines_in_order(&to_text(&output.stdout), &expected_restore_lines());
+    assert_eq!(
+        to_text(&output.stdout).lines().filter(|line| line.ends_with("complete")).count(),
+        7
+    );
     assert!(hosts[0].path("var/lib/etcd-backup/member/wal").is_dir(), "the old data is kept");
 
-    let keys = hosts[0].etcdctl(&["get", "", "--prefix", "--keys-only"]);
-    let keys: Vec<&str> = keys.lines().filter(|line| !line.is_empty()).collect();
-    let wanted: Vec<String> = (0..keys.len()).map(|n| format!("load/{n:08}")).collect();
-    assert_eq!(keys, wanted, "what was written first, in order, and nothing later");
-    // One more write than was acknowledged may be in the snapshot.
-    let count = keys.len() as u64;
+    let listing = hosts[0].run_etcdctl(&["get", "", "--prefix", "--keys-only"]);
+    let keys: Vec<&str> = listing.lines().filter(|line| !line.is_empty()).collect();
+    let expected_keys: Vec<String> = (0..keys.len()).map(|n| format!("load/{n:08}")).collect();
+    assert_eq!(keys, expected_keys, "only writes from before the backup must remain");
+    // The snapshot may also contain the one write that was still in flight.
+    let key_count = keys.len() as u64;
     assert!(
-        (before..=after + 1).contains(&count) && count < last,
-        "{before} {count} {after} {last}"
+        (writes_before_backup..=writes_after_backup + 1).contains(&key_count)
+            && key_count < total_writes,
+        "{writes_before_backup} {key_count} {writes_after_backup} {total_writes}"
     );
 
     for host in &hosts[1..] {
         join_host(&hosts[0], host);
     }
-    hosts[2].etcdctl(&["put", "regrown", "1"]);
+    hosts[2].run_etcdctl(&["put", "regrown", "1"]);
     for host in &hosts {
         host.wait_for_pods();
-        assert_eq!(host.etcdctl(&["get", "regrown"]), "regrown\n1\n");
+        assert_eq!(host.run_etcdctl(&["get", "regrown"]), "regrown\n1\n");
     }
-    let members = hosts[1].etcdctl(&["member", "list"]);
+
+    let members = hosts[1].run_etcdctl(&["member", "list"]);
     assert_eq!(
         members
             .lines()
@@ -408,280 +465,383 @@ fn a_cluster_of_three_comes_back_from_one_hosts_backup() {
 }
 
 #[test]
-fn a_backup_that_fails_leaves_nothing() {
+fn cluster_backup_script_leaves_no_files_on_failure() {
     let directory = Directory::new("openshift-backup");
-    let host = Host::single_host(directory.path());
-    let dir = directory.path().join("backup");
-    let refused = |told: Output, why: &str| {
-        let err = text(&told.stderr);
-        assert_eq!(told.status.code(), Some(1), "{err}");
+    let host = ControlPlaneHost::start_single_host(directory.path());
+    let backup_dir = directory.path().join("backup");
+
+    let assert_rejected = |output: Output, reason: &str| {
+        let stderr = to_text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(
-            err.contains(why) && err.contains("no part of this backup is left"),
-            "{why}: {err}"
+            stderr.contains(reason) && stderr.contains("no part of this backup is left"),
+            "{reason}: {stderr}"
         );
-        assert!(!dir.exists());
+        assert!(!backup_dir.exists());
     };
-    let nowhere = format!("http://127.0.0.1:{}", free_ports().0);
-    let mut dead = host.script("cluster-backup.sh");
-    let told =
-        dead.args(["--endpoint", &nowhere]).arg(&dir).env("ETCDCTL_COMMAND_TIMEOUT", "1s").output();
-    refused(told.expect("bash runs"), "no snapshot from");
-    let manifest = host.path(&format!("{RESOURCES}/kube-scheduler-pod-10/kube-scheduler-pod.yaml"));
-    fs::remove_file(&manifest).expect("it is there");
-    refused(host.backup(&dir), "is a rollout in progress?");
-    for n in [2, 9, 10] {
-        fs::remove_dir_all(host.path(&format!("{RESOURCES}/kube-scheduler-pod-{n}")))
-            .expect("it is there");
+
+    let unreachable_url = format!("http://127.0.0.1:{}", free_ports().0);
+    let mut backup_command = host.script_command("cluster-backup.sh");
+    let output = backup_command
+        .args(["--endpoint", &unreachable_url])
+        .arg(&backup_dir)
+        .env("ETCDCTL_COMMAND_TIMEOUT", "1s")
+        .output();
+    assert_rejected(output.expect("bash runs"), "no snapshot from");
+
+    let manifest =
+        host.path(&format!("{RESOURCES_DIR}/kube-scheduler-pod-10/kube-scheduler-pod.yaml"));
+    fs::remove_file(&manifest).expect("the file exists");
+    assert_rejected(host.backup(&backup_dir), "is a rollout in progress?");
+    for revision in [2, 9, 10] {
+        fs::remove_dir_all(host.path(&format!("{RESOURCES_DIR}/kube-scheduler-pod-{revision}")))
+            .expect("the directory exists");
     }
-    refused(host.backup(&dir), "kube-scheduler-pod-N");
-    for words in [&["--endpoint"][..], &["--what", "x"], &["a", "b"], &[]] {
-        let told = host.script("cluster-backup.sh").args(words).output().expect("bash runs");
-        assert_eq!(told.status.code(), Some(2), "{}", text(&told.stderr));
+    assert_rejected(host.backup(&backup_dir), "kube-scheduler-pod-N");
+
+    for args in [&["--endpoint"][..], &["--what", "x"], &["a", "b"], &[]] {
+        let output =
+            host.script_command("cluster-backup.sh").args(args).output().expect("bash runs");
+        assert_eq!(output.status.code(), Some(2), "{}", to_text(&output.stderr));
     }
 }
 
-/// Errors that are found before anything of the host is read.
-fn usage_and_rights(host: &Host, directory: &Path, dir: &Path) {
+/// Checks the errors that both scripts report before they read any of the host's files.
+fn check_usage_and_permission_errors(host: &ControlPlaneHost, directory: &Path, backup_dir: &Path) {
     for name in ["cluster-backup.sh", "cluster-restore.sh"] {
-        let told = without_rights(directory, name, dir);
-        assert_eq!(told.status.code(), Some(1), "{}", text(&told.stderr));
-        assert!(text(&told.stderr).contains("must be run as root"), "{}", text(&told.stderr));
+        let output = run_script_unprivileged(directory, name, backup_dir);
+        assert_eq!(output.status.code(), Some(1), "{}", to_text(&output.stderr));
+        assert!(
+            to_text(&output.stderr).contains("must be run as root"),
+            "{}",
+            to_text(&output.stderr)
+        );
     }
-    for words in [&["--timeout", "x"][..], &["--what", "x"], &["a", "b"], &[]] {
-        let told = host.script("cluster-restore.sh").args(words).output().expect("bash runs");
-        assert_eq!(told.status.code(), Some(2), "{}", text(&told.stderr));
+
+    for args in [&["--timeout", "x"][..], &["--what", "x"], &["a", "b"], &[]] {
+        let output =
+            host.script_command("cluster-restore.sh").args(args).output().expect("bash runs");
+        assert_eq!(output.status.code(), Some(2), "{}", to_text(&output.stderr));
     }
-    let nothing = directory.join("nothing");
-    fs::create_dir_all(&nothing).expect("a directory");
+
+    let empty_root = directory.join("nothing");
+    fs::create_dir_all(&empty_root).expect("the directory is created");
     for name in ["cluster-backup.sh", "cluster-restore.sh"] {
-        let told =
-            host.script(name).arg("--root").arg(&nothing).arg(dir).output().expect("bash runs");
-        assert_eq!(told.status.code(), Some(1), "{}", text(&told.stderr));
-        assert!(text(&told.stderr).contains("not a control plane host"), "{}", text(&told.stderr));
+        let output = host
+            .script_command(name)
+            .arg("--root")
+            .arg(&empty_root)
+            .arg(backup_dir)
+            .output()
+            .expect("bash runs");
+        assert_eq!(output.status.code(), Some(1), "{}", to_text(&output.stderr));
+        assert!(
+            to_text(&output.stderr).contains("not a control plane host"),
+            "{}",
+            to_text(&output.stderr)
+        );
     }
 }
 
-/// Runs the script as a user without rights, on the real machine. The script must end at its first
-/// check.
-fn without_rights(directory: &Path, name: &str, dir: &Path) -> Output {
+/// Runs a script as an unprivileged user and without `--root`, so that it targets the test machine
+/// itself. The script must exit at its first check.
+fn run_script_unprivileged(directory: &Path, name: &str, backup_dir: &Path) -> Output {
     use std::os::unix::process::CommandExt as _;
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy").join(name);
     let script = directory.join(name);
-    fs::copy(source, &script).expect("a copy");
-    // That user may have no access to the build directory.
+    fs::copy(source, &script).expect("the file is copied");
+
+    // The unprivileged user may have no access to the build directory.
     let operator = directory.join("mainstay-operator");
     let mut copy = Command::new("install");
     let status = copy.arg(our_program("mainstay-operator")).arg(operator).status();
     assert!(status.expect("install runs").success());
+
     let mut command = Command::new("bash");
     command.env("ETCDCTL", directory.join("etcdctl"));
-    command.arg(&script).arg(dir).current_dir("/").stdin(Stdio::null());
-    if fs::metadata("/proc/self").is_ok_and(|of| std::os::unix::fs::MetadataExt::uid(&of) == 0) {
+    command.arg(&script).arg(backup_dir).current_dir("/").stdin(Stdio::null());
+    if fs::metadata("/proc/self")
+        .is_ok_and(|metadata| std::os::unix::fs::MetadataExt::uid(&metadata) == 0)
+    {
         command.uid(65534).gid(65534);
     }
     command.output().expect("bash runs")
 }
 
 /// Returns a tarball with two of the three manifests.
-fn incomplete_tarball(host: &Host, directory: &Path) -> Vec<u8> {
-    let poor = directory.join("poor.tar.gz");
-    let packed = Command::new("tar")
+fn incomplete_tarball(host: &ControlPlaneHost, directory: &Path) -> Vec<u8> {
+    let tarball_path = directory.join("poor.tar.gz");
+    let status = Command::new("tar")
         .arg("-C")
         .arg(host.path("etc/kubernetes"))
         .arg("-czf")
-        .arg(&poor)
+        .arg(&tarball_path)
         .args([
             "static-pod-resources/kube-apiserver-pod-9",
             "static-pod-resources/kube-scheduler-pod-9",
         ])
         .status();
-    assert!(packed.expect("tar runs").success());
-    fs::read(poor).expect("a file")
+    assert!(status.expect("tar runs").success());
+    fs::read(tarball_path).expect("the file is readable")
 }
 
 #[test]
-fn a_restore_that_cannot_begin_changes_nothing() {
+#[expect(clippy::too_many_lines, reason = "the cases share one running host and its backup")]
+fn cluster_restore_script_changes_nothing_if_precondition_fails() {
     let directory = Directory::new("openshift-refusals");
-    let host = Host::single_host(directory.path());
-    let good = directory.path().join("good");
-    assert!(host.backup(&good).status.success());
-    let snapshot = only(&good, ".db");
-    let tarball = only(&good, ".tar.gz");
-    let environment =
-        host.path(&format!("{RESOURCES}/etcd-certs/configmaps/etcd-scripts/etcd.env"));
-    fs::create_dir_all(environment.parent().expect("a directory")).expect("a directory");
+    let host = ControlPlaneHost::start_single_host(directory.path());
+    let valid_backup = directory.path().join("good");
+    assert!(host.backup(&valid_backup).status.success());
+    let snapshot = find_single_file(&valid_backup, ".db");
+    let tarball = find_single_file(&valid_backup, ".tar.gz");
+
+    let env_file =
+        host.path(&format!("{RESOURCES_DIR}/etcd-certs/configmaps/etcd-scripts/etcd.env"));
+    fs::create_dir_all(env_file.parent().expect("the path has a parent"))
+        .expect("the directory is created");
     let line = "export ETCDCTL_CACERT=\"/etc/kubernetes/static-pod-certs/ca.crt\"\n";
-    fs::write(environment, line).expect("a file");
-    let before = host.files();
-    let pids =
-        || OTHERS.iter().chain(&["etcd"]).map(|name| host.kubelet.pid(name)).collect::<Vec<_>>();
-    let processes = pids();
-    let refused = |told: Output, why: &str| {
-        let err = text(&told.stderr);
-        assert_eq!(told.status.code(), Some(1), "{err}");
-        assert!(err.contains(why) && err.contains("nothing was changed"), "{why}: {err}");
-        assert_eq!((host.files(), pids()), (before.clone(), processes.clone()), "{why}");
+    fs::write(env_file, line).expect("the file is writable");
+
+    let files_before = host.file_sizes();
+    let container_pids = || {
+        OTHER_PODS.iter().chain(&["etcd"]).map(|name| host.kubelet.pid(name)).collect::<Vec<_>>()
     };
-    let case = |name: &str, snapshots: &[&[u8]], tarballs: &[&[u8]]| {
-        let dir = directory.path().join(name);
-        fs::create_dir_all(&dir).expect("a directory");
+    let pids_before = container_pids();
+    let assert_rejected = |output: Output, reason: &str| {
+        let stderr = to_text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        assert!(
+            stderr.contains(reason) && stderr.contains("nothing was changed"),
+            "{reason}: {stderr}"
+        );
+        assert_eq!(
+            (host.file_sizes(), container_pids()),
+            (files_before.clone(), pids_before.clone()),
+            "{reason}"
+        );
+    };
+
+    let write_backup = |name: &str, snapshots: &[&[u8]], tarballs: &[&[u8]]| {
+        let backup_dir = directory.path().join(name);
+        fs::create_dir_all(&backup_dir).expect("the directory is created");
         for (n, bytes) in snapshots.iter().enumerate() {
-            fs::write(dir.join(format!("snapshot_{n}.db")), bytes).expect("a file");
+            fs::write(backup_dir.join(format!("snapshot_{n}.db")), bytes)
+                .expect("the file is writable");
         }
         for (n, bytes) in tarballs.iter().enumerate() {
-            fs::write(dir.join(format!("static_kuberesources_{n}.tar.gz")), bytes).expect("a file");
+            fs::write(backup_dir.join(format!("static_kuberesources_{n}.tar.gz")), bytes)
+                .expect("the file is writable");
         }
-        dir
+        backup_dir
     };
-    let db = fs::read(&snapshot).expect("a file");
-    let tar = fs::read(&tarball).expect("a file");
-    let mut flipped = db.clone();
-    let middle = flipped.len() - 40;
-    flipped[middle] ^= 1;
-    let restore = |dir: &Path| host.restore(dir, &[]);
-    // The pod's path is translated to the host's.
-    refused(restore(&good), "static-pod-resources/etcd-certs/ca.crt, which cannot be read");
-    refused(restore(&directory.path().join("missing")), "is not a directory");
-    refused(restore(&case("no-db", &[], &[&tar])), "has 0 files snapshot_*.db");
-    refused(restore(&case("two-dbs", &[&db, &db], &[&tar])), "has 2 files snapshot_*.db");
-    refused(restore(&case("no-tar", &[&db], &[])), "has 0 files static_kuberesources_*.tar.gz");
-    refused(restore(&case("two-tars", &[&db], &[&tar, &tar])), "has 2 files static_kuberesources");
-    refused(restore(&case("flipped", &[&flipped], &[&tar])), "cannot be restored");
-    refused(restore(&case("cut", &[&db[..db.len() / 2]], &[&tar])), "cannot be restored");
-    refused(restore(&case("cut-tar", &[&db], &[&tar[..tar.len() / 2]])), "is damaged");
-    let poor = incomplete_tarball(&host, directory.path());
-    refused(restore(&case("poor", &[&db], &[&poor])), "has 0 manifests of kube-controller-manager");
-    refused(
-        host.restore(&good, &["--restore-pod", "/nowhere.yaml"]),
+
+    let db = fs::read(&snapshot).expect("the file is readable");
+    let tar = fs::read(&tarball).expect("the file is readable");
+    let mut corrupt_db = db.clone();
+    let flip_offset = corrupt_db.len() - 40;
+    corrupt_db[flip_offset] ^= 1;
+    let restore = |backup_dir: &Path| host.restore(backup_dir, &[]);
+
+    // The script translates the certificate's path in the pod to its path on the host.
+    assert_rejected(
+        restore(&valid_backup),
+        "static-pod-resources/etcd-certs/ca.crt, which cannot be read",
+    );
+    assert_rejected(restore(&directory.path().join("missing")), "is not a directory");
+    assert_rejected(restore(&write_backup("no-db", &[], &[&tar])), "has 0 files snapshot_*.db");
+    assert_rejected(
+        restore(&write_backup("two-dbs", &[&db, &db], &[&tar])),
+        "has 2 files snapshot_*.db",
+    );
+    assert_rejected(
+        restore(&write_backup("no-tar", &[&db], &[])),
+        "has 0 files static_kuberesources_*.tar.gz",
+    );
+    assert_rejected(
+        restore(&write_backup("two-tars", &[&db], &[&tar, &tar])),
+        "has 2 files static_kuberesources",
+    );
+    assert_rejected(
+        restore(&write_backup("flipped", &[&corrupt_db], &[&tar])),
+        "cannot be restored",
+    );
+    assert_rejected(
+        restore(&write_backup("cut", &[&db[..db.len() / 2]], &[&tar])),
+        "cannot be restored",
+    );
+    assert_rejected(
+        restore(&write_backup("cut-tar", &[&db], &[&tar[..tar.len() / 2]])),
+        "is damaged",
+    );
+
+    let incomplete_tar = incomplete_tarball(&host, directory.path());
+    assert_rejected(
+        restore(&write_backup("poor", &[&db], &[&incomplete_tar])),
+        "has 0 manifests of kube-controller-manager",
+    );
+    assert_rejected(
+        host.restore(&valid_backup, &["--restore-pod", "/nowhere.yaml"]),
         "no manifest of the restore-etcd pod",
     );
-    let deaf = program(&directory.path().join("deaf"), "#!/bin/sh\nexit 1\n");
-    let told = host.script("cluster-restore.sh").arg(&good).env("CRICTL", deaf).output();
-    refused(told.expect("bash runs"), "cannot wait for containers");
-    let told =
-        host.script("cluster-restore.sh").arg(&good).env("ETCDCTL_CACERT", "/nowhere.crt").output();
-    refused(told.expect("bash runs"), "cannot be read");
-    usage_and_rights(&host, directory.path(), &good);
-    assert_eq!((host.files(), pids()), (before.clone(), processes.clone()));
+
+    let failing_crictl = program(&directory.path().join("deaf"), "#!/bin/sh\nexit 1\n");
+    let output = host
+        .script_command("cluster-restore.sh")
+        .arg(&valid_backup)
+        .env("CRICTL", failing_crictl)
+        .output();
+    assert_rejected(output.expect("bash runs"), "cannot wait for containers");
+    let output = host
+        .script_command("cluster-restore.sh")
+        .arg(&valid_backup)
+        .env("ETCDCTL_CACERT", "/nowhere.crt")
+        .output();
+    assert_rejected(output.expect("bash runs"), "cannot be read");
+
+    check_usage_and_permission_errors(&host, directory.path(), &valid_backup);
+    assert_eq!((host.file_sizes(), container_pids()), (files_before.clone(), pids_before.clone()));
 }
 
 /// Runs the commands that the script has printed to undo its changes.
-fn run_undo_commands(told: &Output) {
-    let err = text(&told.stderr);
-    assert_eq!(told.status.code(), Some(1), "{err}");
-    let (_, undo) = err.split_once("to roll back, run:\n").expect("a way back");
-    let done = Command::new("bash").args(["-euc", undo]).status().expect("bash runs");
-    assert!(done.success(), "{undo}");
+fn run_undo_commands(output: &Output) {
+    let stderr = to_text(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    let (_, undo_commands) =
+        stderr.split_once("to roll back, run:\n").expect("the script prints undo commands");
+    let status = Command::new("bash").args(["-euc", undo_commands]).status().expect("bash runs");
+    assert!(status.success(), "{undo_commands}");
 }
 
-/// Kills a restore that waits for a container. The undo commands are then only in the file that the
-/// script has written.
-fn check_killed_restore(host: &Host, dir: &Path) {
-    let etcd = host.path(&format!("{MANIFESTS}/etcd-pod.yaml"));
-    assert!(etcd.is_file());
-    let script = host.script("cluster-restore.sh").arg(dir).stdout(Stdio::null()).spawn();
-    let mut script = script.expect("bash runs");
-    until("etcd is stopped", || !etcd.exists());
-    script.kill().expect("it waits");
-    script.wait().expect("our own child");
-    let attempts =
-        fs::read_dir(host.path("etc/kubernetes/manifests-stopped")).expect("a directory");
-    let ways: Vec<PathBuf> = attempts
+/// Kills a restore while it waits for a container. The script cannot print its undo commands then,
+/// so they must be in the `go-back.sh` file that it has written.
+fn check_killed_restore(host: &ControlPlaneHost, backup_dir: &Path) {
+    let etcd_manifest = host.path(&format!("{MANIFESTS_DIR}/etcd-pod.yaml"));
+    assert!(etcd_manifest.is_file());
+    let mut child = host
+        .script_command("cluster-restore.sh")
+        .arg(backup_dir)
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("bash runs");
+    until("etcd is stopped", || !etcd_manifest.exists());
+    child.kill().expect("the script is still running");
+    child.wait().expect("the child can be waited for");
+
+    let attempts = fs::read_dir(host.path("etc/kubernetes/manifests-stopped"))
+        .expect("the directory is readable");
+    let undo_scripts: Vec<PathBuf> = attempts
         .flatten()
         .map(|attempt| attempt.path().join("go-back.sh"))
-        .filter(|way| way.is_file())
+        .filter(|path| path.is_file())
         .collect();
-    assert_eq!(ways.len(), 1, "{ways:?}");
-    let done = Command::new("bash").arg("-e").arg(&ways[0]).status().expect("bash runs");
-    assert!(done.success() && etcd.is_file() && !ways[0].exists());
+    assert_eq!(undo_scripts.len(), 1, "{undo_scripts:?}");
+    let status = Command::new("bash").arg("-e").arg(&undo_scripts[0]).status().expect("bash runs");
+    assert!(status.success() && etcd_manifest.is_file() && !undo_scripts[0].exists());
 }
 
-fn a_container_that_does_not_end(host: &Host, dir: &Path) {
-    let manifest = host.path(&format!("{MANIFESTS}/kube-scheduler-pod.yaml"));
-    let stubborn = ["/bin/sh", "-c", "trap '' TERM; exec sleep infinity"].map(str::to_owned);
-    let quiet = fs::read(&manifest).expect("it is there");
-    let former = host.kubelet.pid("kube-scheduler");
-    fs::write(&manifest, pod(&[("kube-scheduler", stubborn.to_vec())])).expect("a file");
-    let is_deaf = || {
-        let pid = host.kubelet.pid("kube-scheduler").filter(|pid| Some(*pid) != former);
+/// Checks that a restore times out on a container that ignores SIGTERM, and can be rolled back.
+fn check_restore_with_unstoppable_container(host: &ControlPlaneHost, backup_dir: &Path) {
+    let manifest = host.path(&format!("{MANIFESTS_DIR}/kube-scheduler-pod.yaml"));
+    let unstoppable_command =
+        ["/bin/sh", "-c", "trap '' TERM; exec sleep infinity"].map(str::to_owned);
+    let original_manifest = fs::read(&manifest).expect("the file is readable");
+    let old_pid = host.kubelet.pid("kube-scheduler");
+    fs::write(&manifest, pod_manifest(&[("kube-scheduler", unstoppable_command.to_vec())]))
+        .expect("the file is writable");
+    let ignores_sigterm = || {
+        let pid = host.kubelet.pid("kube-scheduler").filter(|pid| Some(*pid) != old_pid);
         pid.is_some_and(|pid| {
             fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "sleep\n")
         })
     };
-    until("it ignores the signal", is_deaf);
-    let told = host.restore(dir, &["--timeout", STEP]);
-    assert!(text(&told.stderr).contains("container kube-scheduler"), "{}", text(&told.stderr));
+    until("the container ignores SIGTERM", ignores_sigterm);
+
+    let output = host.restore(backup_dir, &["--timeout", STEP_TIMEOUT_SECS]);
     assert!(
-        text(&told.stdout).lines().last().is_some_and(|line| line.starts_with('.')),
+        to_text(&output.stderr).contains("container kube-scheduler"),
         "{}",
-        text(&told.stdout)
+        to_text(&output.stderr)
     );
-    run_undo_commands(&told);
-    check_killed_restore(host, dir);
+    assert!(
+        to_text(&output.stdout).lines().last().is_some_and(|line| line.starts_with('.')),
+        "{}",
+        to_text(&output.stdout)
+    );
+
+    run_undo_commands(&output);
+    check_killed_restore(host, backup_dir);
     host.wait_for_pods();
-    assert_eq!(host.etcdctl(&["get", "later"]), "later\n1\n");
-    let deaf = host.kubelet.pid("kube-scheduler").expect("it never ended");
+    assert_eq!(host.run_etcdctl(&["get", "later"]), "later\n1\n");
+
+    let unstoppable_pid =
+        host.kubelet.pid("kube-scheduler").expect("the container is still running");
     // Replace the manifest first, so that the next process reacts to signals again.
-    fs::write(&manifest, quiet).expect("a file");
-    assert!(signal::send(deaf, Signal::KILL), "it runs");
+    fs::write(&manifest, original_manifest).expect("the file is writable");
+    assert!(signal::send(unstoppable_pid, Signal::KILL), "the container is still running");
 }
 
 #[test]
-fn a_restore_that_fails_half_way_says_how_to_go_back_and_on() {
+fn cluster_restore_script_can_be_undone_or_retried_after_partial_failure() {
     let directory = Directory::new("openshift-half");
-    let host = Host::single_host(directory.path());
-    let dir = directory.path().join("backup");
-    assert!(host.backup(&dir).status.success());
-    host.etcdctl(&["put", "later", "1"]);
+    let host = ControlPlaneHost::start_single_host(directory.path());
+    let backup_dir = directory.path().join("backup");
+    assert!(host.backup(&backup_dir).status.success());
+    host.run_etcdctl(&["put", "later", "1"]);
 
-    a_container_that_does_not_end(&host, &dir);
+    check_restore_with_unstoppable_container(&host, &backup_dir);
 
     // The restored member does not start.
-    let broken = directory.path().join("broken.yaml");
-    let text_of = host.restore_pod().replace("exec etcd", "exec etcd --no-such-flag");
-    fs::write(&broken, text_of).expect("a file");
-    let told =
-        host.restore(&dir, &["--timeout", STEP, "--restore-pod", &broken.display().to_string()]);
+    let broken_pod = directory.path().join("broken.yaml");
+    let broken_manifest =
+        host.restore_pod_manifest().replace("exec etcd", "exec etcd --no-such-flag");
+    fs::write(&broken_pod, broken_manifest).expect("the file is writable");
+    let output = host.restore(
+        &backup_dir,
+        &["--timeout", STEP_TIMEOUT_SECS, "--restore-pod", &broken_pod.display().to_string()],
+    );
     assert!(
-        text(&told.stderr).contains("waiting for the restored member"),
+        to_text(&output.stderr).contains("waiting for the restored member"),
         "{}",
-        text(&told.stderr)
+        to_text(&output.stderr)
     );
-    run_undo_commands(&told);
-    for other in OTHERS {
-        assert!(host.path(&format!("{MANIFESTS}/{other}-pod.yaml")).is_file());
+
+    run_undo_commands(&output);
+    for pod_name in OTHER_PODS {
+        assert!(host.path(&format!("{MANIFESTS_DIR}/{pod_name}-pod.yaml")).is_file());
     }
     host.wait_for_pods();
-    assert_eq!(host.etcdctl(&["get", "later"]), "later\n1\n");
+    assert_eq!(host.run_etcdctl(&["get", "later"]), "later\n1\n");
 
-    let fails = || {
-        let pod = broken.display().to_string();
-        let told = host.restore(&dir, &["--timeout", STEP, "--restore-pod", &pod]);
-        assert_eq!(told.status.code(), Some(1), "{}", text(&told.stderr));
-        told
+    let run_failing_restore = || {
+        let pod_path = broken_pod.display().to_string();
+        let output = host
+            .restore(&backup_dir, &["--timeout", STEP_TIMEOUT_SECS, "--restore-pod", &pod_path]);
+        assert_eq!(output.status.code(), Some(1), "{}", to_text(&output.stderr));
+        output
     };
-    // Two restores without an undo in between, followed by two undos, the newest first. Each
-    // failure waits for a timeout.
+    // Two consecutive failed restores are undone in reverse order. Each failure waits for a
+    // timeout, so this runs only in soak mode.
     if mainstay_testing::is_soak() {
-        let first = fails();
-        let second = fails();
-        let warned = text(&second.stderr);
-        assert!(warned.contains("an earlier restore did not finish"), "{warned}");
-        run_undo_commands(&second);
-        run_undo_commands(&first);
+        let first_output = run_failing_restore();
+        let second_output = run_failing_restore();
+        let stderr = to_text(&second_output.stderr);
+        assert!(stderr.contains("an earlier restore did not finish"), "{stderr}");
+        run_undo_commands(&second_output);
+        run_undo_commands(&first_output);
         host.wait_for_pods();
-        assert_eq!(host.etcdctl(&["get", "later"]), "later\n1\n");
+        assert_eq!(host.run_etcdctl(&["get", "later"]), "later\n1\n");
     }
 
-    // After another failure, a restore without the cause succeeds.
-    fails();
-    let told = host.restore(&dir, &[]);
-    assert!(told.status.success(), "{}", text(&told.stderr));
-    let said = text(&told.stdout);
+    // After another failure, a retry with the correct manifest succeeds.
+    run_failing_restore();
+    let output = host.restore(&backup_dir, &[]);
+    assert!(output.status.success(), "{}", to_text(&output.stderr));
+    let stdout = to_text(&output.stdout);
     assert!(
-        said.contains("Moving /var/lib/etcd-backup of an earlier restore to /var/lib/etcd-backup-"),
-        "{said}"
+        stdout
+            .contains("Moving /var/lib/etcd-backup of an earlier restore to /var/lib/etcd-backup-"),
+        "{stdout}"
     );
     host.wait_for_pods();
-    assert_eq!(host.etcdctl(&["get", "", "--prefix", "--keys-only"]).trim(), "early");
+    assert_eq!(host.run_etcdctl(&["get", "", "--prefix", "--keys-only"]).trim(), "early");
 }

@@ -1,6 +1,6 @@
-//! The static binaries and the files of a release, as their users run them.
+//! Tests of the release artifacts: static binaries, container image, Debian packages and tarball.
 //!
-//! The programs are built a second time, so these tests have their own command:
+//! These tests need a second build of the binaries, so they have their own command:
 //! `cargo xtask test --packages`.
 
 use std::fs;
@@ -10,53 +10,61 @@ use std::process::{Command, Stdio};
 use mainstay_interop::{Directory, InteractiveProcess, free_ports, namespace, our_program};
 use mainstay_testing::{tool, until};
 
-/// The root of the repository.
-fn repository() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
 }
 
-/// Returns the output of a program that must succeed.
-fn prints(command: &mut Command) -> String {
-    let told = command.stdin(Stdio::null()).output().expect("the program runs");
-    let err = String::from_utf8_lossy(&told.stderr);
-    assert!(told.status.success(), "{command:?}: {err}");
-    String::from_utf8(told.stdout).expect("text")
+/// Runs a command that must succeed, and returns its stdout.
+fn run_for_stdout(command: &mut Command) -> String {
+    let output = command.stdin(Stdio::null()).output().expect("the program runs");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?}: {stderr}");
+    String::from_utf8(output.stdout).expect("a valid string")
 }
 
-/// Makes a package, and returns the directory that has it beside the directory of the programs.
-fn made(directory: &Directory, kind: &str, options: &[&str]) -> PathBuf {
-    made_with_umask(directory, kind, options, "022")
+/// Runs `xtask KIND`, and returns the output directory, which contains the package and a directory
+/// with the binaries.
+fn build_package(directory: &Directory, kind: &str, options: &[&str]) -> PathBuf {
+    build_package_with_umask(directory, kind, options, "022")
 }
 
-fn made_with_umask(directory: &Directory, kind: &str, options: &[&str], umask: &str) -> PathBuf {
-    let to = directory.path().join("made");
+fn build_package_with_umask(
+    directory: &Directory,
+    kind: &str,
+    options: &[&str],
+    umask: &str,
+) -> PathBuf {
+    let output_dir = directory.path().join("made");
     let mut xtask = Command::new("sh");
     xtask.args(["-c", r#"umask "$0"; exec "$@""#, umask]).arg(our_program("xtask"));
-    xtask.current_dir(repository()).arg(kind);
-    xtask.arg("--profile=dev").arg("--to").arg(&to).args(options);
-    prints(&mut xtask);
-    to
+    xtask.current_dir(repository_root()).arg(kind);
+    xtask.arg("--profile=dev").arg("--to").arg(&output_dir).args(options);
+    run_for_stdout(&mut xtask);
+    output_dir
 }
 
-/// Returns the only entry of a directory that is of this kind.
-fn only(directory: &Path, is_of_kind: fn(&Path) -> bool) -> PathBuf {
-    let paths = fs::read_dir(directory).expect("a directory").flatten().map(|file| file.path());
-    let found: Vec<PathBuf> = paths.filter(|path| is_of_kind(path)).collect();
-    let [one] = found.try_into().expect("nothing else is left");
-    one
+/// Returns the only entry of a directory that satisfies `predicate`.
+fn find_single_entry(directory: &Path, predicate: fn(&Path) -> bool) -> PathBuf {
+    let paths = fs::read_dir(directory)
+        .expect("the directory is readable")
+        .flatten()
+        .map(|file| file.path());
+    let matches: Vec<PathBuf> = paths.filter(|path| predicate(path)).collect();
+    let [path] = matches.try_into().expect("exactly one entry matches");
+    path
 }
 
-fn unpack(archive: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a directory");
-    prints(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(to));
+fn unpack(archive: &Path, output_dir: &Path) {
+    fs::create_dir_all(output_dir).expect("the directory is created");
+    run_for_stdout(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(output_dir));
 }
 
-fn json(path: &Path) -> serde_json::Value {
-    serde_json::from_slice(&fs::read(path).expect("a file")).expect("JSON")
+fn read_json(path: &Path) -> serde_json::Value {
+    serde_json::from_slice(&fs::read(path).expect("the file is readable")).expect("valid JSON")
 }
 
-/// A name server that knows the IPv4 addresses of `m1.test` and `m2.test`.
-const NAME_SERVER: &str = r#"
+/// A minimal DNS server that resolves `m1.test` and `m2.test` to IPv4 addresses.
+const DNS_SERVER_SCRIPT: &str = r#"
 import socket
 server = socket.socket(type=socket.SOCK_DGRAM)
 server.bind(("127.0.0.53", 53))
@@ -68,8 +76,9 @@ while True:
     server.sendto(header + query[12:] + record * is_known, client)
 "#;
 
-/// Only the third member is in `/etc/hosts`. The others are known to a name server.
-const CLUSTER_BY_NAMES: &str = r#"
+/// Runs a three-member cluster in a chroot. The third member's hostname is in `/etc/hosts`, and the
+/// other two are resolved through DNS.
+const CLUSTER_SCRIPT: &str = r#"
     trap 'kill $(jobs -p)' EXIT
     busybox ip link set lo up
     python3 -c "$0" &
@@ -92,183 +101,240 @@ const CLUSTER_BY_NAMES: &str = r#"
 
 #[test]
 #[ignore = "soak"]
-fn programs_in_an_empty_root_form_a_cluster_by_names() {
+fn static_binaries_form_cluster_by_hostname_in_empty_chroot() {
     let Some(_) = tool("busybox").and(tool("python3")) else { return };
     let directory = Directory::new("static");
     let root = directory.path().join("root");
-    fs::rename(only(&made(&directory, "programs", &[]), Path::is_dir), &root).expect("moved");
-    let inside = || namespace(&["--user", "--map-root-user", "--net"]);
+    fs::rename(find_single_entry(&build_package(&directory, "programs", &[]), Path::is_dir), &root)
+        .expect("the rename succeeds");
+
+    let namespaced_command = || namespace(&["--user", "--map-root-user", "--net"]);
     for program in ["etcd", "etcdctl", "etcdutl", "mainstay-operator"] {
         let has_symbols = |name: &str| {
-            prints(Command::new("readelf").arg("-S").arg(root.join(name))).contains(".symtab")
+            run_for_stdout(Command::new("readelf").arg("-S").arg(root.join(name)))
+                .contains(".symtab")
         };
         assert!(!has_symbols(program) && has_symbols(&format!("{program}.debug")), "{program}");
-        let Some(mut help) = inside() else { return };
-        prints(help.arg("--root").arg(&root).arg(format!("/{program}")).arg("--help"));
+        let Some(mut help) = namespaced_command() else { return };
+        run_for_stdout(help.arg("--root").arg(&root).arg(format!("/{program}")).arg("--help"));
     }
-    let mut script = inside().expect("it was possible just now");
-    script.current_dir(directory.path()).args(["bash", "-ec", CLUSTER_BY_NAMES, NAME_SERVER]);
-    assert_eq!(prints(&mut script), "OK\nvalue\n");
+
+    let mut script = namespaced_command().expect("namespaces are available");
+    script.current_dir(directory.path()).args(["bash", "-ec", CLUSTER_SCRIPT, DNS_SERVER_SCRIPT]);
+    assert_eq!(run_for_stdout(&mut script), "OK\nvalue\n");
 }
 
 #[test]
 #[ignore = "soak"]
-fn an_image_is_named_by_the_manifest_and_serves_from_its_own_root() {
+#[expect(clippy::too_many_lines, reason = "the checks share one image build")]
+fn container_image_matches_deploy_manifests_and_serves_requests() {
     let Some(_) = tool("busybox") else { return };
     let directory = Directory::new("image");
     let image = directory.path().join("image");
-    unpack(&only(&made(&directory, "image", &["--root", "/"]), Path::is_file), &image);
-    let docker = &json(&image.join("manifest.json"))[0];
-    let name = docker["RepoTags"][0].as_str().expect("a name");
+    unpack(
+        &find_single_entry(&build_package(&directory, "image", &["--root", "/"]), Path::is_file),
+        &image,
+    );
+
+    let docker_manifest = &read_json(&image.join("manifest.json"))[0];
+    let image_name = docker_manifest["RepoTags"][0].as_str().expect("the image has a tag");
     for manifest in ["kubeadm-etcd.yaml", "restore-etcd-pod.yaml", "mainstay-operator.yaml"] {
-        let text = fs::read_to_string(repository().join("deploy").join(manifest)).expect("a file");
-        assert!(text.contains(&format!("    image: {name}\n")), "{manifest} names another image");
+        let text = fs::read_to_string(repository_root().join("deploy").join(manifest))
+            .expect("the file is readable");
+        assert!(
+            text.contains(&format!("    image: {image_name}\n")),
+            "{manifest} names another image"
+        );
     }
-    let index = &json(&image.join("index.json"))["manifests"][0];
-    assert_eq!(index["annotations"]["io.containerd.image.name"], name);
-    let blob = |digest: &serde_json::Value| {
-        let (_, sum) = digest.as_str().and_then(|text| text.split_once(':')).expect("a digest");
-        let path = image.join("blobs/sha256").join(sum);
-        assert!(prints(Command::new("sha256sum").arg(&path)).starts_with(sum), "{sum}");
+
+    let index = &read_json(&image.join("index.json"))["manifests"][0];
+    assert_eq!(index["annotations"]["io.containerd.image.name"], image_name);
+    let verified_blob_path = |digest: &serde_json::Value| {
+        let (_, checksum) =
+            digest.as_str().and_then(|text| text.split_once(':')).expect("a valid digest");
+        let path = image.join("blobs/sha256").join(checksum);
+        assert!(
+            run_for_stdout(Command::new("sha256sum").arg(&path)).starts_with(checksum),
+            "{checksum}"
+        );
         path
     };
-    let platforms = json(&blob(&index["digest"]));
-    let manifest = json(&blob(&platforms["manifests"][0]["digest"]));
-    let config = json(&blob(&manifest["config"]["digest"]));
+    let platforms = read_json(&verified_blob_path(&index["digest"]));
+    let manifest = read_json(&verified_blob_path(&platforms["manifests"][0]["digest"]));
+    let config = read_json(&verified_blob_path(&manifest["config"]["digest"]));
     assert_eq!(config["config"]["WorkingDir"], "/");
-    let layer = blob(&manifest["layers"][0]["digest"]);
-    assert_eq!(image.join(docker["Layers"][0].as_str().expect("a path")), layer);
+    let layer = verified_blob_path(&manifest["layers"][0]["digest"]);
+    assert_eq!(
+        image.join(docker_manifest["Layers"][0].as_str().expect("the image has a layer")),
+        layer
+    );
 
     let root = directory.path().join("root");
     unpack(&layer, &root);
     assert!(root.join("usr/local/bin/etcdutl").is_file() && root.join("tmp").is_dir());
     assert!(!root.join("lib").exists(), "the image has no libraries");
-    let (client, peer) = free_ports();
-    fs::write(root.join("etc/hosts"), "127.0.0.1 etcd.test\n").expect("a file");
-    let inside = || {
+
+    let (client_port, peer_port) = free_ports();
+    fs::write(root.join("etc/hosts"), "127.0.0.1 etcd.test\n").expect("the file is writable");
+    let namespaced_command = || {
         let mut command = namespace(&["--user", "--map-root-user"])?;
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin");
         command.arg("--root").arg(&root).arg("--wd=/");
         Some(command)
     };
-    let Some(mut etcd) = inside() else { return };
+
+    let Some(mut etcd) = namespaced_command() else { return };
     etcd.args(["etcd", "--data-dir=/var/lib/etcd", "--log-level=error"]);
-    etcd.arg(format!("--listen-client-urls=http://127.0.0.1:{client}"));
-    etcd.arg(format!("--advertise-client-urls=http://etcd.test:{client}"));
-    etcd.arg(format!("--listen-peer-urls=http://127.0.0.1:{peer}"));
-    etcd.arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer}"));
-    etcd.arg(format!("--initial-cluster=default=http://127.0.0.1:{peer}"));
+    etcd.arg(format!("--listen-client-urls=http://127.0.0.1:{client_port}"));
+    etcd.arg(format!("--advertise-client-urls=http://etcd.test:{client_port}"));
+    etcd.arg(format!("--listen-peer-urls=http://127.0.0.1:{peer_port}"));
+    etcd.arg(format!("--initial-advertise-peer-urls=http://127.0.0.1:{peer_port}"));
+    etcd.arg(format!("--initial-cluster=default=http://127.0.0.1:{peer_port}"));
     let _etcd = InteractiveProcess::start(&mut etcd);
-    // The name is resolved in the image's own files, the command found by its shell.
-    let line = format!("etcdctl --endpoints=http://etcd.test:{client} put a b");
-    let puts = || {
-        let mut shell = inside().expect("it was possible just now");
-        shell.args(["/bin/sh", "-c", &line]).output().expect("it runs").status.success()
+
+    // This uses the image's own `/etc/hosts` to resolve the name, and its shell to find etcdctl.
+    let put_command = format!("etcdctl --endpoints=http://etcd.test:{client_port} put a b");
+    let try_put = || {
+        let mut shell = namespaced_command().expect("namespaces are available");
+        shell
+            .args(["/bin/sh", "-c", &put_command])
+            .output()
+            .expect("the command runs")
+            .status
+            .success()
     };
-    until("the member of the image takes a put", puts);
-    // `kubectl cp` runs tar. BusyBox fails for a name that it lacks.
+    until("the image's etcd accepts a put", try_put);
+
+    // `kubectl cp` needs tar. Each link in `/bin` must be an applet that this BusyBox has.
     let script = "for name in /bin/*; do name=${name##*/}; \
                   [ $name = busybox ] || busybox --list | grep -qx $name || exit 1; done; \
                   tar -cf - /etc/passwd | tar -tf -";
-    let listed = prints(inside().expect("it was possible just now").args(["sh", "-c", script]));
-    assert_eq!(listed, "etc/passwd\n");
+    let listing = run_for_stdout(
+        namespaced_command().expect("namespaces are available").args(["sh", "-c", script]),
+    );
+    assert_eq!(listing, "etc/passwd\n");
 }
 
-/// Unpacks a package and compares its sums. Returns the directories of its control files and its
-/// files.
-fn unpack_package(made: &Path, name: &str) -> (PathBuf, PathBuf) {
-    let mut files = fs::read_dir(made).expect("a directory").map(|file| file.expect("a file"));
+/// Unpacks a Debian package and verifies its checksums. Returns the directories of its control
+/// files and of its installed files.
+fn unpack_package(output_dir: &Path, name: &str) -> (PathBuf, PathBuf) {
+    let mut files = fs::read_dir(output_dir)
+        .expect("the directory is readable")
+        .map(|file| file.expect("a file"));
     let package = files.find(|file| file.file_name().to_string_lossy().starts_with(name));
-    let parts = made.with_file_name(name);
-    let root = parts.join("root");
-    fs::create_dir_all(&parts).expect("a directory");
-    prints(Command::new("ar").arg("x").arg(package.expect(name).path()).current_dir(&parts));
-    assert_eq!(fs::read(parts.join("debian-binary")).expect("a file"), b"2.0\n");
-    unpack(&parts.join("control.tar.gz"), &parts);
-    unpack(&parts.join("data.tar.gz"), &root);
-    prints(Command::new("md5sum").arg("-c").arg(parts.join("md5sums")).current_dir(&root));
-    (parts, root)
+    let control_dir = output_dir.with_file_name(name);
+    let root = control_dir.join("root");
+    fs::create_dir_all(&control_dir).expect("the directory is created");
+
+    run_for_stdout(
+        Command::new("ar").arg("x").arg(package.expect(name).path()).current_dir(&control_dir),
+    );
+    assert_eq!(
+        fs::read(control_dir.join("debian-binary")).expect("the file is readable"),
+        b"2.0\n"
+    );
+    unpack(&control_dir.join("control.tar.gz"), &control_dir);
+    unpack(&control_dir.join("data.tar.gz"), &root);
+    run_for_stdout(
+        Command::new("md5sum").arg("-c").arg(control_dir.join("md5sums")).current_dir(&root),
+    );
+    (control_dir, root)
 }
 
 #[test]
 #[ignore = "soak"]
-fn debian_packages_hold_what_their_tables_and_sums_say() {
+fn debian_packages_contain_expected_files_with_valid_checksums() {
     let Some(_) = tool("dpkg-deb") else { return };
     let directory = Directory::new("deb");
-    let made = made(&directory, "deb", &[]);
-    let (parts, root) = unpack_package(&made, "etcd-client");
-    prints(Command::new(root.join("usr/bin/etcdutl")).arg("version"));
-    prints(
+    let output_dir = build_package(&directory, "deb", &[]);
+    let (control_dir, root) = unpack_package(&output_dir, "etcd-client");
+    run_for_stdout(Command::new(root.join("usr/bin/etcdutl")).arg("version"));
+    run_for_stdout(
         Command::new(root.join("usr/bin/mainstay-operator")).args(["kubeadm-restore", "--help"]),
     );
     assert!(root.join("usr/bin/etcdctl").exists() && !root.join("usr/bin/etcd").exists());
-    assert!(!parts.join("postinst").exists() && !root.join("usr/lib/systemd").exists());
+    assert!(!control_dir.join("postinst").exists() && !root.join("usr/lib/systemd").exists());
 
-    let (parts, root) = unpack_package(&made, "etcd-server");
-    let control = fs::read_to_string(parts.join("control")).expect("a file");
-    let depends = control.lines().find(|line| line.starts_with("Depends: ")).expect("a line");
+    let (control_dir, root) = unpack_package(&output_dir, "etcd-server");
+    let control = fs::read_to_string(control_dir.join("control")).expect("the file is readable");
+    let depends = control
+        .lines()
+        .find(|line| line.starts_with("Depends: "))
+        .expect("the package declares dependencies");
     assert_eq!(depends, "Depends: adduser");
     for script in ["postinst", "prerm", "postrm"] {
-        prints(Command::new("sh").arg("-n").arg(parts.join(script)));
+        run_for_stdout(Command::new("sh").arg("-n").arg(control_dir.join(script)));
     }
-    let version = prints(Command::new(root.join("usr/bin/etcd")).arg("--version"));
+
+    let version = run_for_stdout(Command::new(root.join("usr/bin/etcd")).arg("--version"));
     assert!(version.starts_with("etcd Version: 3."), "{version}");
     for (page, flag) in [
         ("etcd", "listen\\-metrics\\-urls"),
         ("etcd-gateway-start", "retry\\-delay"),
         ("etcdctl-member-add", "learner"),
     ] {
-        let page = root.join(format!("usr/share/man/man1/{page}.1.gz"));
-        let page = prints(Command::new("gzip").arg("-dc").arg(page));
-        assert!(page.contains(&format!("\\-\\-{flag}")), "{flag} is not in the man page");
+        let page_path = root.join(format!("usr/share/man/man1/{page}.1.gz"));
+        let page_text = run_for_stdout(Command::new("gzip").arg("-dc").arg(page_path));
+        assert!(page_text.contains(&format!("\\-\\-{flag}")), "{flag} is not in the man page");
     }
-    let completion = root.join("usr/share/bash-completion/completions/etcd");
-    let completed = "source \"$0\"; COMP_WORDS=(etcd --name m1 --data-d); COMP_CWORD=3; \
+
+    let completion_file = root.join("usr/share/bash-completion/completions/etcd");
+    let script = "source \"$0\"; COMP_WORDS=(etcd --name m1 --data-d); COMP_CWORD=3; \
                      _etcd etcd --data-d m1; \
                      echo \"${COMPREPLY[*]}\"";
-    let completed = prints(Command::new("bash").args(["-c", completed]).arg(completion));
-    assert_eq!(completed, "--data-dir\n");
+    let completions =
+        run_for_stdout(Command::new("bash").args(["-c", script]).arg(completion_file));
+    assert_eq!(completions, "--data-dir\n");
 }
 
 #[test]
 #[ignore = "soak"]
-fn a_release_has_the_layout_of_etcd_and_is_reproducible() {
+fn release_matches_upstream_layout_and_is_reproducible() {
     let Some(_) = tool("busybox").and(tool("dpkg-deb")) else { return };
-    let arch = prints(Command::new("dpkg").arg("--print-architecture"));
+    let arch = run_for_stdout(Command::new("dpkg").arg("--print-architecture"));
     let options = ["--root=/", "--repository=example.org/team", "--arch", arch.trim()];
     let directories = [Directory::new("release"), Directory::new("release-again")];
-    let [release, again] = [(0, "022"), (1, "027")].map(|(n, umask)| {
-        made_with_umask(&directories[n], "release", &options, umask).join("release")
+    let [release, second_release] = [(0, "022"), (1, "027")].map(|(n, umask)| {
+        build_package_with_umask(&directories[n], "release", &options, umask).join("release")
     });
-    let sums = fs::read_to_string(release.join("SHA256SUMS")).expect("a file");
-    assert_eq!(sums, fs::read_to_string(again.join("SHA256SUMS")).expect("a file"));
-    assert_eq!(sums.lines().count() + 1, fs::read_dir(&release).expect("a directory").count());
-    prints(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(&release));
+
+    let checksums = fs::read_to_string(release.join("SHA256SUMS")).expect("the file is readable");
+    assert_eq!(
+        checksums,
+        fs::read_to_string(second_release.join("SHA256SUMS")).expect("the file is readable")
+    );
+    assert_eq!(
+        checksums.lines().count() + 1,
+        fs::read_dir(&release).expect("the directory is readable").count()
+    );
+    run_for_stdout(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(&release));
 
     let name = format!("etcd-v{}-linux-{}", mainstay_types::ETCD_VERSION, arch.trim());
-    let unpacked = directories[0].path().join("unpacked");
-    unpack(&release.join(format!("{name}.tar.gz")), &unpacked);
-    let files = only(&unpacked, |_| true);
-    assert!(files.ends_with(&name));
+    let unpack_dir = directories[0].path().join("unpacked");
+    unpack(&release.join(format!("{name}.tar.gz")), &unpack_dir);
+    let tarball_root = find_single_entry(&unpack_dir, |_| true);
+    assert!(tarball_root.ends_with(&name));
     for program in ["etcd", "etcdctl", "etcdutl", "deploy/roll.sh"] {
-        prints(Command::new("test").arg("-x").arg(files.join(program)));
+        run_for_stdout(Command::new("test").arg("-x").arg(tarball_root.join(program)));
     }
-    // A directory of the build machine would make builds on other machines differ.
-    let binary = fs::read(files.join("etcd")).expect("a file");
+
+    // An embedded path of the build machine would make builds on other machines differ.
+    let binary = fs::read(tarball_root.join("etcd")).expect("the file is readable");
     let text = String::from_utf8_lossy(&binary);
-    let checkout = repository().canonicalize().expect("a directory");
+    let checkout = repository_root().canonicalize().expect("the directory exists");
     assert!(!text.contains(&format!("{}/", checkout.display())) && !text.contains("/.cargo/"));
 
-    let licenses = fs::read_to_string(files.join("THIRD-PARTY-LICENSES")).expect("a file");
+    let licenses = fs::read_to_string(tarball_root.join("THIRD-PARTY-LICENSES"))
+        .expect("the file is readable");
     assert!(licenses.contains("Tokio Contributors"));
-    let sbom = json(&release.join(format!("{name}.cdx.json")));
-    let components = sbom["components"].as_array().expect("a list");
-    let has = |name: &str| components.iter().any(|component| component["name"] == name);
-    assert!(has("glibc") && has("rustls") && !has("proptest"));
+    let sbom = read_json(&release.join(format!("{name}.cdx.json")));
+    let components = sbom["components"].as_array().expect("a JSON array");
+    let has_component = |name: &str| components.iter().any(|component| component["name"] == name);
+    assert!(has_component("glibc") && has_component("rustls") && !has_component("proptest"));
 
     let chart = release.join(format!("etcd-{}.tgz", env!("CARGO_PKG_VERSION")));
     let Some(helm) = crate::chart::helm_program() else { return };
-    let rendered = prints(Command::new(helm).args(["template", "etcd"]).arg(chart));
+    let rendered_chart = run_for_stdout(Command::new(helm).args(["template", "etcd"]).arg(chart));
     let tag = format!("{}-mainstay{}", mainstay_types::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
-    assert!(rendered.contains(&format!("example.org/team/etcd:{tag}")), "{rendered}");
+    assert!(rendered_chart.contains(&format!("example.org/team/etcd:{tag}")), "{rendered_chart}");
 }

@@ -1,5 +1,5 @@
-//! Compares the replies on the peer listener, apart from raft's messages, with those of etcd
-//! 3.5.16. Both run on equal ports, so that their ids are equal.
+//! Compares the responses of the peer listener's non-Raft endpoints with etcd 3.5.16. Both servers
+//! use the same ports, so that they derive the same member and cluster IDs.
 
 use mainstay_interop::{Directory, Kind, Start, free_ports};
 use mainstay_testing::http;
@@ -40,11 +40,11 @@ const REQUESTS: &[TestRequest] = &[
     ("POST", "/version", &[], b""),
 ];
 
-/// Headers that clients evaluate.
+/// The response headers that clients act on.
 const COMPARED_HEADERS: &[&str] =
     &["content-type", "x-etcd-cluster-id", "x-content-type-options", "allow"];
 
-/// Status, evaluated headers in order, and body.
+/// The parts of an HTTP response that are compared. The headers are sorted.
 #[derive(Debug, PartialEq, Eq)]
 struct TestResponse {
     status: u16,
@@ -52,42 +52,57 @@ struct TestResponse {
     body: String,
 }
 
-fn request(port: u16, asked: &TestRequest, id: &str) -> TestResponse {
-    let (method, path, headers, body) = asked;
+fn send_request(port: u16, request: &TestRequest, member_id: &str) -> TestResponse {
+    let (method, path, headers, body) = request;
     let address = format!("127.0.0.1:{port}");
-    let path = path.replace("$ID", id);
-    let response = http::request(&address, method, &path, headers, body).expect("an answer");
-    let compared =
+    let path = path.replace("$ID", member_id);
+    let response =
+        http::request(&address, method, &path, headers, body).expect("the member responds");
+
+    let relevant_headers =
         response.headers.iter().filter(|(name, _)| COMPARED_HEADERS.contains(&name.as_str()));
-    let mut headers: Vec<String> =
-        compared.map(|(name, value)| format!("{name}: {value:?}").to_ascii_lowercase()).collect();
+    let mut headers: Vec<String> = relevant_headers
+        .map(|(name, value)| format!("{name}: {value:?}").to_ascii_lowercase())
+        .collect();
     headers.sort_unstable();
     TestResponse { status: response.status, headers, body: response.text() }
 }
 
-fn responses_of(kind: Kind, ports: (u16, u16)) -> Option<Vec<TestResponse>> {
+fn collect_responses(kind: Kind, ports: (u16, u16)) -> Option<Vec<TestResponse>> {
     let directory = Directory::new("peer-face");
     let mut start = Start::new(kind, &directory.path().join("m.etcd"));
     start.ports = ports;
     let member = start.run()?;
-    let listed = request(ports.1, &REQUESTS[0], "").body;
-    let id = listed.split_once("\"id\":").expect("a member").1;
-    let id: String = id.chars().take_while(char::is_ascii_digit).collect();
-    let told = REQUESTS.iter().map(|asked| request(ports.1, asked, &id)).collect();
+
+    let (_, peer_port) = ports;
+    let member_list = send_request(peer_port, &REQUESTS[0], "").body;
+    let (_, id_onwards) = member_list.split_once("\"id\":").expect("the list contains a member");
+    let member_id: String = id_onwards.chars().take_while(char::is_ascii_digit).collect();
+
+    let responses =
+        REQUESTS.iter().map(|request| send_request(peer_port, request, &member_id)).collect();
     member.stop();
-    Some(told)
+    Some(responses)
 }
 
 #[test]
-fn other_members_are_answered_as_the_real_one_answers_them() {
+fn peer_listener_responses_match_upstream() {
     let ports = free_ports();
-    let Some(theirs) = responses_of(Kind::Real, ports) else { return };
-    let ours = responses_of(Kind::Ours, ports).expect("ours is never missing");
-    let mut wrong = Vec::new();
-    for ((asked, theirs), ours) in REQUESTS.iter().zip(&theirs).zip(&ours) {
-        if theirs != ours {
-            wrong.push(format!("{asked:?}\ntheirs: {theirs:#?}\nours: {ours:#?}"));
+    let Some(upstream) = collect_responses(Kind::Real, ports) else { return };
+    let mainstay = collect_responses(Kind::Ours, ports).expect("Mainstay is built");
+
+    let mut mismatches = Vec::new();
+    for ((request, upstream), mainstay) in REQUESTS.iter().zip(&upstream).zip(&mainstay) {
+        if upstream != mainstay {
+            mismatches
+                .push(format!("{request:?}\nupstream: {upstream:#?}\nMainstay: {mainstay:#?}"));
         }
     }
-    assert!(wrong.is_empty(), "{} of {} differ:\n{}", wrong.len(), ours.len(), wrong.join("\n"));
+    assert!(
+        mismatches.is_empty(),
+        "{} of {} differ:\n{}",
+        mismatches.len(),
+        mainstay.len(),
+        mismatches.join("\n")
+    );
 }

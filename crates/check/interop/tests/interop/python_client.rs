@@ -1,48 +1,50 @@
-//! The unmodified Python clients `etcd3` and `python-etcd` against Mainstay, and against the real
-//! etcd to validate the tests.
+//! Runs the unmodified Python clients `etcd3` and `python-etcd` against Mainstay, and against
+//! upstream etcd to validate the tests.
 
 use crate::third_party;
 use std::process::Command;
 
 use mainstay_interop::{Kind, tool};
 
-fn python_tests_pass_on(kind: Kind, flags: &[&str], module: &str, ran: &str) {
+fn run_python_client_tests(kind: Kind, flags: &[&str], module: &str, expected_summary: &str) {
     let Some(python) = tool("python3") else { return };
-    let sources = third_party::sources("python");
-    let directory = third_party::installed("python");
-    let pins = sources.join("requirements.txt");
-    let mut venv = Command::new(python);
-    venv.args(["-m", "venv", "venv"]);
+    let source_dir = third_party::source_dir("python");
+    let directory = third_party::install_dir("python");
+    let pins_file = source_dir.join("requirements.txt");
+
+    let mut create_venv = Command::new(python);
+    create_venv.args(["-m", "venv", "venv"]);
     let mut install = Command::new(directory.join("venv/bin/pip"));
-    install.args(["install", "--quiet", "--disable-pip-version-check", "-r"]).arg(&pins);
-    if !third_party::install(&directory, &pins, &mut [venv, install]) {
+    install.args(["install", "--quiet", "--disable-pip-version-check", "-r"]).arg(&pins_file);
+    if !third_party::install(&directory, &pins_file, &mut [create_venv, install]) {
         return;
     }
+
     let mut client = Command::new(directory.join("venv/bin/python"));
     client
         .args(["-m", "unittest", module])
-        .current_dir(sources)
+        .current_dir(source_dir)
         .env("PYTHONDONTWRITEBYTECODE", "1")
         // The client's generated messages are for protobuf 3.19 or older, and newer versions only
-        // accept them with the parser in Python.
+        // accept them with the pure-Python parser.
         .env("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python");
-    third_party::check_client_with_flags(kind, flags, module, client, ran);
+    third_party::check_client_with_flags(kind, flags, module, client, expected_summary);
 }
 
 #[test]
-fn the_python_client_works_with_ours() {
-    python_tests_pass_on(Kind::Ours, &[], "test_etcd3", "Ran 15 tests");
+fn python_v3_client_tests_pass_against_mainstay() {
+    run_python_client_tests(Kind::Ours, &[], "test_etcd3", "Ran 15 tests");
 }
 
 #[test]
-#[ignore = "soak: validates a test against the real etcd, and runs no member of ours"]
-fn the_tests_themselves_hold_on_the_real_etcd() {
-    python_tests_pass_on(Kind::Real, &[], "test_etcd3", "Ran 15 tests");
+#[ignore = "soak: only validates the client tests against upstream etcd"]
+fn python_v3_client_tests_pass_against_upstream() {
+    run_python_client_tests(Kind::Real, &[], "test_etcd3", "Ran 15 tests");
 }
 
 #[test]
-fn the_v2_client_works_with_ours_and_with_etcd() {
+fn python_v2_client_tests_pass_against_mainstay_and_upstream() {
     for kind in [Kind::Ours, Kind::Real] {
-        python_tests_pass_on(kind, &["--enable-v2"], "test_etcd2", "Ran 6 tests");
+        run_python_client_tests(kind, &["--enable-v2"], "test_etcd2", "Ran 6 tests");
     }
 }

@@ -1,5 +1,6 @@
-//! Compares our raft with the published `raft` crate (`crates/consensus/raft/oracle`, a separate
-//! package): mixed clusters, and a shadow of the published core for each of ours.
+//! Compares Mainstay's Raft with the published `raft` crate, by running the tests of the separate
+//! package `crates/consensus/raft/oracle`. They mix both implementations in one cluster, and shadow
+//! each Mainstay node with a node of the published crate.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,24 +11,27 @@ use crate::third_party;
 
 #[test]
 #[ignore = "soak: builds the published crate"]
-fn the_published_crate_agrees() {
+fn mainstay_raft_matches_published_raft_crate() {
     // The published crate's build script needs protoc.
     if tool("protoc").is_none() {
         return;
     }
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../consensus/raft/oracle");
+
+    let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../consensus/raft/oracle");
     let mut fetch = Command::new(env!("CARGO"));
-    fetch.args(["fetch", "--locked", "--manifest-path"]).arg(sources.join("Cargo.toml"));
-    let installed = third_party::installed("raft-oracle");
-    if !third_party::install(&installed, &sources.join("Cargo.lock"), &mut [fetch]) {
+    fetch.args(["fetch", "--locked", "--manifest-path"]).arg(source_dir.join("Cargo.toml"));
+    let install_dir = third_party::install_dir("raft-oracle");
+    if !third_party::install(&install_dir, &source_dir.join("Cargo.lock"), &mut [fetch]) {
         return;
     }
-    let mut tests = Command::new(env!("CARGO"));
-    tests.args(["test", "--quiet", "--locked", "--tests"]).current_dir(sources);
-    let told = tests.env("CARGO_TARGET_DIR", installed).output();
-    let told = told.unwrap_or_else(|e| panic!("{tests:?}: {e}"));
-    let out = String::from_utf8_lossy(&told.stdout);
-    let err = String::from_utf8_lossy(&told.stderr);
-    assert!(told.status.success(), "{tests:?}: {}\n{out}\n{err}", told.status);
-    assert!(out.contains("2 passed"), "tests must have run: {out}\n{err}");
+
+    let mut cargo_test = Command::new(env!("CARGO"));
+    cargo_test.args(["test", "--quiet", "--locked", "--tests"]).current_dir(source_dir);
+    let result = cargo_test.env("CARGO_TARGET_DIR", install_dir).output();
+    let output = result.unwrap_or_else(|error| panic!("{cargo_test:?}: {error}"));
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{cargo_test:?}: {}\n{stdout}\n{stderr}", output.status);
+    assert!(stdout.contains("2 passed"), "tests must have run: {stdout}\n{stderr}");
 }

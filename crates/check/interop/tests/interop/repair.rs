@@ -1,6 +1,6 @@
-//! Members with a damaged, missing or outdated db. Each one recovers by itself with data from
-//! another member, while writes continue. All acknowledged data must be there afterwards. If no
-//! member can send its db, the damaged one ends with an explanation.
+//! Members with a damaged, missing or outdated database, or a damaged WAL. Each one recovers
+//! automatically from its peers while writes continue, and no acknowledged data may be lost. If no
+//! peer can send its database, the damaged member exits with an explanation.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,269 +11,317 @@ use mainstay_member_runtime::damage_marker::{Damage, marker_path, write_marker};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{ClusterId, MemberId};
 
-const PAGE: usize = 4096;
-/// Log line of a member that has replaced its damaged log.
-const LOG_REPLACED: &str = "the damaged log was restarted; no entry was lost";
-/// Log line of a member that has copied its db from a peer.
-const DB_REPLACED: &str = "replaced the damaged database with another member's";
+const PAGE_BYTES: usize = 4096;
+/// Logged by a member that has replaced its damaged WAL.
+const WAL_REPLACED_MESSAGE: &str = "the damaged log was restarted; no entry was lost";
+/// Logged by a member that has copied its database from a peer.
+const DB_REPLACED_MESSAGE: &str = "replaced the damaged database with another member's";
 
-fn db(dir: &Path) -> PathBuf {
+fn db_path(dir: &Path) -> PathBuf {
     dir.join("member/snap/db")
 }
 
-fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
-    let mut bytes = fs::read(path).expect("it is there");
-    change(&mut bytes);
-    fs::write(path, bytes).expect("writes");
+fn modify_file(path: &Path, edit: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(path).expect("the file is readable");
+    edit(&mut bytes);
+    fs::write(path, bytes).expect("the file is writable");
 }
 
 fn delete_db(dir: &Path) {
-    fs::remove_file(db(dir)).expect("it is there");
+    fs::remove_file(db_path(dir)).expect("the file exists");
 }
 
-fn flip_both_metas(dir: &Path) {
-    change(&db(dir), |bytes| {
+fn corrupt_both_meta_pages(dir: &Path) {
+    modify_file(&db_path(dir), |bytes| {
         for page in [0, 1] {
-            bytes[page * PAGE + 24] ^= 1;
+            bytes[page * PAGE_BYTES + 24] ^= 1;
         }
     });
 }
 
-/// Gives every page except the metas an invalid type.
-fn flip_page_headers(dir: &Path) {
-    change(&db(dir), |bytes| {
-        for page in bytes.chunks_mut(PAGE).skip(2) {
+/// Gives every page except the two meta pages an invalid type.
+fn corrupt_page_headers(dir: &Path) {
+    modify_file(&db_path(dir), |bytes| {
+        for page in bytes.chunks_mut(PAGE_BYTES).skip(2) {
             page[8] ^= 0x40;
         }
     });
 }
 
-fn cut_in_half(dir: &Path) {
-    change(&db(dir), |bytes| bytes.truncate(bytes.len() / 2));
+fn truncate_db_to_half(dir: &Path) {
+    modify_file(&db_path(dir), |bytes| bytes.truncate(bytes.len() / 2));
 }
 
-fn cut_within_a_page(dir: &Path) {
-    // Cut off half of the file, because the end may have no pages yet.
-    change(&db(dir), |bytes| bytes.truncate(bytes.len() / 2 - 100));
+fn truncate_db_mid_page(dir: &Path) {
+    // Remove half of the file, because the pages at its end may be unused.
+    modify_file(&db_path(dir), |bytes| bytes.truncate(bytes.len() / 2 - 100));
 }
 
 /// Writes the damage marker of a member that has found a damaged page while running.
 fn write_damage_marker(dir: &Path) {
-    let (cluster, member) = identity(dir);
-    let file = db(dir).display().to_string();
-    let what = "a page whose checksum is another".to_owned();
-    let damage = Damage { cluster, member, file, offset: 8192, what };
-    write_marker(&OsDisk, &marker_path(&dir.join("member")), &damage).expect("writes");
+    let (cluster, member) = read_wal_owner(dir);
+    let file = db_path(dir).display().to_string();
+    let description = "a page whose checksum is another".to_owned();
+    let damage = Damage { cluster, member, file, offset: 8192, what: description };
+    write_marker(&OsDisk, &marker_path(&dir.join("member")), &damage)
+        .expect("the file is writable");
 }
 
 /// Returns the newest segment of the log.
 fn newest_segment(dir: &Path) -> PathBuf {
-    let wal = dir.join("member/wal");
-    let list = fs::read_dir(&wal).expect("a log");
-    let mut names: Vec<PathBuf> = list.map(|entry| entry.expect("readable").path()).collect();
-    names.retain(|path| path.extension().is_some_and(|end| end == "wal"));
-    names.sort();
-    names.pop().expect("a segment")
+    let wal_dir = dir.join("member/wal");
+    let entries = fs::read_dir(&wal_dir).expect("the directory is readable");
+    let mut paths: Vec<PathBuf> =
+        entries.map(|entry| entry.expect("the entry is readable").path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+    paths.sort();
+    paths.pop().expect("the WAL has a segment")
 }
 
-/// Overwrites the last bytes of the log's content.
+/// Overwrites the last 300 used bytes of the WAL.
 fn damage_log_end(dir: &Path) {
-    change(&newest_segment(dir), |bytes| {
+    modify_file(&newest_segment(dir), |bytes| {
         let end = mainstay_wal::used_len(bytes);
         bytes[end - 300..end].fill(0xa5);
     });
 }
 
-/// Flips a bit in the middle of the newest segment's content, or overwrites `zeros` bytes.
-fn damage_log(dir: &Path, zeros: usize) {
-    change(&newest_segment(dir), |bytes| {
+/// Zeroes an aligned block of `zeroed_len` bytes in the middle of the newest WAL segment. If
+/// `zeroed_len` is 0, flips a single bit there instead.
+fn damage_log(dir: &Path, zeroed_len: usize) {
+    modify_file(&newest_segment(dir), |bytes| {
         let end = mainstay_wal::used_len(bytes) - 1;
-        match zeros {
+        match zeroed_len {
             0 => {
-                let at = last_byte_of_a_record(bytes, end / 2);
-                bytes[at] ^= 4;
+                let offset = last_byte_of_a_record(bytes, end / 2);
+                bytes[offset] ^= 4;
             }
             len => bytes[end / 2 / len * len..][..len].fill(0),
         }
     });
 }
 
-/// Returns the last data byte of the first record that ends behind `from`. The padding up to eight
-/// bytes must not be chosen, because changes there are no damage.
-pub(crate) fn last_byte_of_a_record(segment: &[u8], from: usize) -> usize {
-    let mut at = 0;
+/// Returns the offset of the last data byte of the first WAL record that ends after `min_offset`.
+/// This skips the record's padding to eight bytes, where a change would not count as damage.
+// RENAME last_byte_of_a_record=find_last_record_byte
+pub(crate) fn last_byte_of_a_record(segment: &[u8], min_offset: usize) -> usize {
+    let mut offset = 0;
     loop {
-        let field = u64::from_le_bytes(segment[at..at + 8].try_into().expect("eight bytes"));
-        let len = usize::try_from(field & 0x00ff_ffff_ffff_ffff).expect("within the segment");
-        let filling = if field >> 63 == 1 { (field >> 56 & 7) as usize } else { 0 };
-        at += 8 + len + filling;
-        if at > from && len > 0 {
-            return at - filling - 1;
+        let length_field =
+            u64::from_le_bytes(segment[offset..offset + 8].try_into().expect("eight bytes"));
+        let len =
+            usize::try_from(length_field & 0x00ff_ffff_ffff_ffff).expect("within the segment");
+        let padding_len =
+            if length_field >> 63 == 1 { (length_field >> 56 & 7) as usize } else { 0 };
+        offset += 8 + len + padding_len;
+        if offset > min_offset && len > 0 {
+            return offset - padding_len - 1;
         }
     }
 }
 
-fn identity(dir: &Path) -> (ClusterId, MemberId) {
-    let owner = mainstay_wal::owner(&OsDisk, &dir.join("member/wal")).expect("a log");
+fn read_wal_owner(dir: &Path) -> (ClusterId, MemberId) {
+    let owner = mainstay_wal::owner(&OsDisk, &dir.join("member/wal")).expect("the WAL is readable");
     (owner.cluster, owner.member)
 }
 
 /// Stops a member, damages its directory while the others continue, and starts it again.
-fn check_repair(
+fn check_db_repair(
     cluster: &mut Cluster,
     load: &Load,
     n: usize,
-    what: &str,
+    description: &str,
     damage: impl FnOnce(&Path),
 ) {
-    eprintln!("member {}: {what}", n + 1);
+    eprintln!("member {}: {description}", n + 1);
     load.allow_failures(n);
     cluster.stop(n);
     damage(cluster.nodes[n].dir());
     load.wait_for(cluster, 150);
+
     cluster.restart(n);
     let log = cluster.nodes[n].log();
-    assert!(log.contains(DB_REPLACED), "{what}:\n{}", cluster.nodes[n].log_tail());
-    let metrics = cluster.http_get(n, "/metrics").expect("metrics");
-    assert!(metrics.contains("\nmainstay_databases_refetched_total 1\n"), "{what}");
+    assert!(log.contains(DB_REPLACED_MESSAGE), "{description}:\n{}", cluster.nodes[n].log_tail());
+    let metrics = cluster.http_get(n, "/metrics").expect("the member serves metrics");
+    assert!(metrics.contains("\nmainstay_databases_refetched_total 1\n"), "{description}");
+
     load.forbid_failures(n);
     load.wait_for_member(cluster, n, 30);
 }
 
-/// Calls [`heals`] with a damaged log, and returns whether another member's db was needed.
+/// Like [`check_db_repair`], but for WAL damage. Returns whether the member also had to fetch a
+/// peer's database.
 fn check_log_repair(
     cluster: &mut Cluster,
     load: &Load,
     n: usize,
-    what: &str,
+    description: &str,
     damage: impl FnOnce(&Path),
 ) -> bool {
-    eprintln!("member {}: {what}", n + 1);
+    eprintln!("member {}: {description}", n + 1);
     load.allow_failures(n);
     cluster.stop(n);
     damage(cluster.nodes[n].dir());
     load.wait_for(cluster, 60);
+
     cluster.restart(n);
     let log = cluster.nodes[n].log();
-    assert!(log.contains(LOG_REPLACED), "{what}:\n{}", cluster.nodes[n].log_tail());
+    assert!(log.contains(WAL_REPLACED_MESSAGE), "{description}:\n{}", cluster.nodes[n].log_tail());
     load.forbid_failures(n);
     load.wait_for_member(cluster, n, 30);
-    // The new log must be valid at the next start.
+
+    // The new WAL must be valid at the next startup.
     load.allow_failures(n);
     cluster.stop(n);
     cluster.restart(n);
-    assert!(!cluster.nodes[n].log().contains(LOG_REPLACED), "{what}: once is enough");
+    assert!(
+        !cluster.nodes[n].log().contains(WAL_REPLACED_MESSAGE),
+        "{description}: the WAL was replaced again"
+    );
     load.forbid_failures(n);
     load.wait_for_member(cluster, n, 30);
-    log.contains(DB_REPLACED)
+    log.contains(DB_REPLACED_MESSAGE)
 }
 
-fn follower(cluster: &mut Cluster) -> usize {
+fn find_follower(cluster: &mut Cluster) -> usize {
     let leader = cluster.leader();
-    (0..cluster.nodes.len()).find(|n| *n != leader && cluster.nodes[*n].runs()).expect("another")
+    (0..cluster.nodes.len())
+        .find(|n| *n != leader && cluster.nodes[*n].runs())
+        .expect("a follower is running")
 }
 
 #[test]
-fn a_db_that_is_damaged_missing_or_behind_comes_back() {
+fn damaged_missing_or_outdated_database_is_repaired_from_peer() {
     let plan = Plan::new("repair", &[Implementation::Ours; 3]).short_logs();
     let Some(mut cluster) = plan.start() else { return };
     let load = Load::start(21, &mut cluster, true);
     load.wait_for(&mut cluster, 150);
-    let n = follower(&mut cluster);
-    let old = cluster.directory().join("old.db");
+
+    let n = find_follower(&mut cluster);
+    let old_db = cluster.directory().join("old.db");
     load.allow_failures(n);
     cluster.stop(n);
-    fs::copy(db(cluster.nodes[n].dir()), &old).expect("copies");
+    fs::copy(db_path(cluster.nodes[n].dir()), &old_db).expect("the file is copied");
     cluster.restart(n);
     load.forbid_failures(n);
-    // The copy is too old only once the log has recorded a newer snapshot.
-    let copied = cluster.eventually("a status", |cluster| cluster.status(n).ok()).applied;
+
+    // The copy counts as outdated only once the WAL has recorded a newer snapshot.
+    let applied_at_copy = cluster
+        .eventually("the member reports its status", |cluster| cluster.status(n).ok())
+        .applied;
     load.wait_for_member(&mut cluster, n, 150);
-    cluster.eventually("a snapshot behind the copy", |cluster| {
-        let wal = cluster.nodes[n].dir().join("member/wal");
-        let marks = mainstay_wal::valid_snapshots(&OsDisk, &wal).ok()?;
-        marks.iter().any(|mark| mark.index.0 > copied).then_some(())
+    cluster.eventually("the WAL has a snapshot newer than the copy", |cluster| {
+        let wal_dir = cluster.nodes[n].dir().join("member/wal");
+        let marks = mainstay_wal::valid_snapshots(&OsDisk, &wal_dir).ok()?;
+        marks.iter().any(|mark| mark.index.0 > applied_at_copy).then_some(())
     });
-    let behind = |dir: &Path| {
-        fs::copy(&old, db(dir)).expect("copies");
+    let restore_old_db = |dir: &Path| {
+        fs::copy(&old_db, db_path(dir)).expect("the file is copied");
     };
-    check_repair(&mut cluster, &load, n, "an old copy of the db", behind);
-    type Damage = fn(&Path);
-    let damages: [(&str, Damage); 6] = [
+    check_db_repair(&mut cluster, &load, n, "an old copy of the db", restore_old_db);
+
+    type DamageFn = fn(&Path);
+    let cases: [(&str, DamageFn); 6] = [
         ("no db", delete_db),
-        ("both metas flipped", flip_both_metas),
-        ("page headers flipped", flip_page_headers),
-        ("half a db", cut_in_half),
-        ("a db that ends within a page", cut_within_a_page),
-        ("a note of an earlier life", write_damage_marker),
+        ("both metas flipped", corrupt_both_meta_pages),
+        ("page headers flipped", corrupt_page_headers),
+        ("half a db", truncate_db_to_half),
+        ("a db that ends within a page", truncate_db_mid_page),
+        ("a damage marker from an earlier run", write_damage_marker),
     ];
-    for (what, damage) in damages.into_iter().skip(gate_or_soak(1, 0)).step_by(gate_or_soak(2, 1)) {
-        let n = follower(&mut cluster);
-        check_repair(&mut cluster, &load, n, what, damage);
-        let kept = cluster.nodes[n].dir().join("member/snap/db.broken");
-        assert!(what == "no db" || kept.exists(), "{what}: the damaged one is kept");
+    for (description, damage) in
+        cases.into_iter().skip(gate_or_soak(1, 0)).step_by(gate_or_soak(2, 1))
+    {
+        let n = find_follower(&mut cluster);
+        check_db_repair(&mut cluster, &load, n, description, damage);
+        let broken_db = cluster.nodes[n].dir().join("member/snap/db.broken");
+        assert!(
+            description == "no db" || broken_db.exists(),
+            "{description}: db.broken is missing"
+        );
         let marker = marker_path(&cluster.nodes[n].dir().join("member"));
-        assert!(!marker.exists(), "{what}: the note is gone");
+        assert!(!marker.exists(), "{description}: the damage marker was not removed");
     }
+
     let leader = cluster.leader();
-    check_repair(&mut cluster, &load, leader, "the leader's db is gone", delete_db);
-    let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+    check_db_repair(&mut cluster, &load, leader, "the leader's db is gone", delete_db);
+    let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}", report.line());
 }
 
 #[test]
-fn a_log_of_which_a_part_is_damaged_comes_back() {
+fn member_recovers_from_damage_in_middle_of_wal() {
     let Some(mut cluster) = Plan::new("repair-log", &[Implementation::Ours; 3]).start() else {
         return;
     };
     let load = Load::start(25, &mut cluster, false);
     load.wait_for(&mut cluster, 200);
-    for (what, zeros) in [("a bit of the log", 0), ("a sector of the log", 512)] {
-        let n = follower(&mut cluster);
+
+    for (description, zeroed_len) in [("a bit of the log", 0), ("a sector of the log", 512)] {
+        let n = find_follower(&mut cluster);
         // The member must have applied the entry in the middle of its log.
         load.wait_for_member(&mut cluster, n, 30);
-        let fetched = check_log_repair(&mut cluster, &load, n, what, |dir| damage_log(dir, zeros));
-        assert!(!fetched, "its own db has what is lost");
+        let has_fetched_db = check_log_repair(&mut cluster, &load, n, description, |dir| {
+            damage_log(dir, zeroed_len)
+        });
+        assert!(!has_fetched_db, "the member's own database has the lost entries");
     }
-    let n = follower(&mut cluster);
-    let both = |dir: &Path| {
+
+    let n = find_follower(&mut cluster);
+    let damage_log_and_delete_db = |dir: &Path| {
         damage_log(dir, 0);
         delete_db(dir);
     };
-    assert!(check_log_repair(&mut cluster, &load, n, "the log, and no db", both));
+    assert!(check_log_repair(
+        &mut cluster,
+        &load,
+        n,
+        "the log, and no db",
+        damage_log_and_delete_db
+    ));
+
     let leader = cluster.leader();
     check_log_repair(&mut cluster, &load, leader, "the leader's log", |dir| damage_log(dir, 0));
-    let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+    let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}", report.line());
 }
 
-/// If the end of a log is lost, with it votes may be lost. The peers know the member's highest
-/// promised term, and elect a leader without the member. The member then takes part in elections
-/// again.
+/// Losing the tail of the WAL may lose votes. The peers know the highest term in which the member
+/// may have voted, and elect a leader without it. After that, it takes part in elections again.
 #[test]
-fn a_log_that_has_lost_its_end_comes_back() {
+fn member_recovers_from_damaged_wal_tail_and_votes_again() {
     let Some(mut cluster) = Plan::new("repair-end", &[Implementation::Ours; 3]).start() else {
         return;
     };
     let load = Load::start(26, &mut cluster, false);
     load.wait_for(&mut cluster, 100);
-    for (what, is_leader) in [("a follower's", false), ("the leader's", true)] {
-        let n = if is_leader { cluster.leader() } else { follower(&mut cluster) };
-        eprintln!("member {}: {what} log has lost its end", n + 1);
+
+    for (description, is_leader) in [("a follower's", false), ("the leader's", true)] {
+        let n = if is_leader { cluster.leader() } else { find_follower(&mut cluster) };
+        eprintln!("member {}: {description} log has lost its end", n + 1);
         load.allow_failures(n);
         cluster.stop(n);
         damage_log_end(cluster.nodes[n].dir());
         load.wait_for(&mut cluster, 60);
+
         cluster.restart(n);
         let log = cluster.nodes[n].log();
-        let anew = "the damaged log was restarted; the leader sends the lost entries";
-        assert!(log.contains(anew), "{what}:\n{}", cluster.nodes[n].log_tail());
+        let expected_message = "the damaged log was restarted; the leader sends the lost entries";
+        assert!(log.contains(expected_message), "{description}:\n{}", cluster.nodes[n].log_tail());
         load.forbid_failures(n);
         load.wait_for_member(&mut cluster, n, 30);
+
         let log = cluster.nodes[n].log();
-        let first = log.lines().find(|line| line.contains(" elected leader ")).expect("a leader");
-        let itself = format!(" elected leader {:x} ", cluster.nodes[n].id);
-        assert!(!first.contains(&itself), "the first leader is another member: {first}");
+        let first_election = log
+            .lines()
+            .find(|line| line.contains(" elected leader "))
+            .expect("an election is logged");
+        let self_elected_message = format!(" elected leader {:x} ", cluster.nodes[n].id);
+        assert!(
+            !first_election.contains(&self_elected_message),
+            "the first leader is another member: {first_election}"
+        );
+
         // A later election may choose the repaired member.
         if cluster.leader() == n {
             cluster.move_leader((n + 1) % 3);
@@ -287,12 +335,13 @@ fn a_log_that_has_lost_its_end_comes_back() {
         load.forbid_failures(leader);
         load.wait_for_member(&mut cluster, leader, 30);
     }
-    let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+
+    let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}", report.line());
 }
 
-/// Starts a member that must refuse, and returns its log.
-fn check_refused_start(cluster: &mut Cluster, n: usize, flags: &[String]) -> String {
+/// Starts a member whose startup must fail, and returns the log line with the reason.
+fn expect_startup_failure(cluster: &mut Cluster, n: usize, flags: &[String]) -> String {
     cluster.spawn(n, flags);
     let status = cluster.wait_ended(n);
     assert!(!status.success());
@@ -302,32 +351,39 @@ fn check_refused_start(cluster: &mut Cluster, n: usize, flags: &[String]) -> Str
 }
 
 #[test]
-fn where_nobody_may_give_it_the_member_says_so() {
+fn startup_fails_with_advice_if_no_peer_can_send_database() {
     let plan =
         Plan::new("repair-not", &[Implementation::Ours, Implementation::Go, Implementation::Go]);
     let Some(mut cluster) = plan.start() else { return };
     let load = Load::start(22, &mut cluster, false);
     load.wait_for(&mut cluster, 100);
+
     load.allow_failures(0);
     cluster.stop(0);
-    let kept = cluster.directory().join("sound.db");
-    fs::copy(db(cluster.nodes[0].dir()), &kept).expect("copies");
+    let db_backup = cluster.directory().join("sound.db");
+    fs::copy(db_path(cluster.nodes[0].dir()), &db_backup).expect("the file is copied");
     delete_db(cluster.nodes[0].dir());
-    let said = check_refused_start(&mut cluster, 0, &[]);
-    assert!(said.contains("is missing") && said.contains("the peer runs upstream etcd"), "{said}");
-    assert!(said.contains("etcdctl member remove"), "{said}");
-    let said = check_refused_start(&mut cluster, 0, &["--repair-from-peers=false".to_owned()]);
-    assert!(said.contains("--repair-from-peers is false"), "{said}");
-    // With its db restored, the member works as before.
-    fs::copy(&kept, db(cluster.nodes[0].dir())).expect("copies");
+
+    let error_line = expect_startup_failure(&mut cluster, 0, &[]);
+    assert!(
+        error_line.contains("is missing") && error_line.contains("the peer runs upstream etcd"),
+        "{error_line}"
+    );
+    assert!(error_line.contains("etcdctl member remove"), "{error_line}");
+    let error_line =
+        expect_startup_failure(&mut cluster, 0, &["--repair-from-peers=false".to_owned()]);
+    assert!(error_line.contains("--repair-from-peers is false"), "{error_line}");
+
+    // With its database put back, the member starts normally.
+    fs::copy(&db_backup, db_path(cluster.nodes[0].dir())).expect("the file is copied");
     cluster.restart(0);
     load.forbid_failures(0);
     load.wait_for_member(&mut cluster, 0, 30);
-    load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+    load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
 }
 
 #[test]
-fn beside_a_leader_of_gos_another_of_ours_gives_it() {
+fn database_is_repaired_from_mainstay_follower_under_upstream_leader() {
     let plan = Plan::new(
         "repair-mixed",
         &[Implementation::Go, Implementation::Ours, Implementation::Ours],
@@ -336,75 +392,94 @@ fn beside_a_leader_of_gos_another_of_ours_gives_it() {
     let Some(mut cluster) = plan.start() else { return };
     let load = Load::start(23, &mut cluster, false);
     load.wait_for(&mut cluster, 150);
+
     cluster.move_leader(0);
-    check_repair(&mut cluster, &load, 1, "no db beside an upstream leader's", delete_db);
-    check_repair(&mut cluster, &load, 2, "metas beside an upstream leader's", flip_both_metas);
-    load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+    check_db_repair(&mut cluster, &load, 1, "missing database", delete_db);
+    check_db_repair(&mut cluster, &load, 2, "corrupt meta pages", corrupt_both_meta_pages);
+    load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
 }
 
-/// Applied entries are always committed, so the db of a single healthy member suffices for the
-/// repair.
+/// Applied entries are always committed, so the database of a single healthy member is enough for
+/// the repair.
 #[test]
-fn without_a_quorum_the_one_that_is_left_gives_it() {
+fn database_is_repaired_from_last_running_peer_without_quorum() {
     let Some(mut cluster) = Plan::new("repair-two", &[Implementation::Ours; 3]).start() else {
         return;
     };
     let load = Load::start(24, &mut cluster, false);
     load.wait_for(&mut cluster, 100);
+
     let leader = cluster.leader();
-    let others: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
-    (0..3).for_each(|n| load.allow_failures(n));
-    for n in &others {
+    let followers: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
+    for n in 0..3 {
+        load.allow_failures(n);
+    }
+    for n in &followers {
         cluster.stop(*n);
     }
-    delete_db(cluster.nodes[others[0]].dir());
-    cluster.restart(others[0]);
-    assert!(cluster.nodes[others[0]].log().contains(DB_REPLACED));
-    cluster.restart(others[1]);
-    (0..3).for_each(|n| load.forbid_failures(n));
+
+    delete_db(cluster.nodes[followers[0]].dir());
+    cluster.restart(followers[0]);
+    assert!(cluster.nodes[followers[0]].log().contains(DB_REPLACED_MESSAGE));
+
+    cluster.restart(followers[1]);
+    for n in 0..3 {
+        load.forbid_failures(n);
+    }
     load.wait_for(&mut cluster, 50);
-    load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+    load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// A single member has no peers to copy from, and a directory without a log must not start as a new
 /// member.
 #[test]
-fn a_lone_member_and_a_directory_without_a_log_are_refused() {
+fn single_member_startup_fails_with_damaged_database_or_missing_wal() {
     let Some(mut cluster) = Plan::new("repair-lone", &[Implementation::Ours]).start() else {
         return;
     };
     cluster.stop(0);
     let dir = cluster.nodes[0].dir().to_owned();
-    let kept = cluster.directory().join("sound.db");
-    let wal = dir.join("member/wal");
-    fs::copy(db(&dir), &kept).expect("copies");
-    flip_both_metas(&dir);
-    let said = check_refused_start(&mut cluster, 0, &[]);
-    assert!(said.contains("no usable meta page") && said.contains("the only member"), "{said}");
-    assert!(said.contains("etcdutl repair --data-dir"), "{said}");
-    fs::copy(&kept, db(&dir)).expect("copies");
-    let aside = cluster.directory().join("wal");
-    fs::rename(&wal, &aside).expect("renames");
-    let no_log = |cluster: &mut Cluster, flags: &[String]| {
-        let said = check_refused_start(cluster, 0, flags);
-        assert!(said.contains("has no log"), "{said}");
+    let db_backup = cluster.directory().join("sound.db");
+    let wal_dir = dir.join("member/wal");
+    fs::copy(db_path(&dir), &db_backup).expect("the file is copied");
+
+    corrupt_both_meta_pages(&dir);
+    let error_line = expect_startup_failure(&mut cluster, 0, &[]);
+    assert!(
+        error_line.contains("no usable meta page") && error_line.contains("the only member"),
+        "{error_line}"
+    );
+    assert!(error_line.contains("etcdutl repair --data-dir"), "{error_line}");
+    fs::copy(&db_backup, db_path(&dir)).expect("the file is copied");
+
+    // The WAL directory is missing, is empty, or contains only a temporary file.
+    let wal_backup = cluster.directory().join("wal");
+    fs::rename(&wal_dir, &wal_backup).expect("the rename succeeds");
+    let assert_missing_wal_error = |cluster: &mut Cluster, flags: &[String]| {
+        let error_line = expect_startup_failure(cluster, 0, flags);
+        assert!(error_line.contains("has no log"), "{error_line}");
     };
-    no_log(&mut cluster, &[]);
-    fs::create_dir(&wal).expect("makes it");
-    no_log(&mut cluster, &[]);
-    fs::write(wal.join("0.tmp"), [0; 64]).expect("writes");
-    no_log(&mut cluster, &[]);
-    let elsewhere = cluster.directory().join("elsewhere");
-    fs::create_dir(&elsewhere).expect("makes it");
-    no_log(&mut cluster, &[format!("--wal-dir={}", elsewhere.display())]);
-    fs::remove_dir_all(&wal).expect("removes it");
+    assert_missing_wal_error(&mut cluster, &[]);
+    fs::create_dir(&wal_dir).expect("the directory is created");
+    assert_missing_wal_error(&mut cluster, &[]);
+    fs::write(wal_dir.join("0.tmp"), [0; 64]).expect("the file is writable");
+    assert_missing_wal_error(&mut cluster, &[]);
+
+    let empty_wal_dir = cluster.directory().join("elsewhere");
+    fs::create_dir(&empty_wal_dir).expect("the directory is created");
+    assert_missing_wal_error(&mut cluster, &[format!("--wal-dir={}", empty_wal_dir.display())]);
+
+    // A `.snap` file alone also shows that the member is not new.
+    fs::remove_dir_all(&wal_dir).expect("the directory exists");
     delete_db(&dir);
     fs::write(dir.join("member/snap/0000000000000002-0000000000000008.snap"), [1; 64])
-        .expect("writes");
-    no_log(&mut cluster, &[]);
+        .expect("the file is writable");
+    assert_missing_wal_error(&mut cluster, &[]);
+
+    // With its original files put back, the member starts again.
     fs::remove_file(dir.join("member/snap/0000000000000002-0000000000000008.snap"))
-        .expect("removes");
-    fs::copy(&kept, db(&dir)).expect("copies");
-    fs::rename(&aside, &wal).expect("renames");
+        .expect("the file exists");
+    fs::copy(&db_backup, db_path(&dir)).expect("the file is copied");
+    fs::rename(&wal_backup, &wal_dir).expect("the rename succeeds");
     cluster.restart(0);
 }

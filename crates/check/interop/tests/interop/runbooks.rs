@@ -1,4 +1,4 @@
-//! Commands of scripts and runbooks that were written for etcd 3.5.
+//! Commands from scripts and runbooks written for etcd 3.5 must keep working.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,54 +7,61 @@ use mainstay_interop::{Directory, Kind, Start, free_ports, our_program};
 
 use crate::ctl::{Session, step};
 
-/// Such scripts set `ETCDCTL_API`, and often read standard error too.
+/// Old scripts set `ETCDCTL_API` and often read stderr, so the variable must not cause a warning.
 #[test]
-fn etcdctl_defragments_the_directory_of_a_stopped_member() {
+fn etcdctl_defrag_accepts_data_dir_of_stopped_member() {
     let directory = Directory::new("runbook");
-    let data = directory.path().join("m.etcd");
-    Start::new(Kind::Ours, &data).run().expect("ours is never missing").stop();
+    let data_dir = directory.path().join("m.etcd");
+    Start::new(Kind::Ours, &data_dir).run().expect("Mainstay is built").stop();
+
     let mut command = Command::new(our_program("etcdctl"));
-    command.args(["defrag", "--data-dir"]).arg(&data).env("ETCDCTL_API", "3");
-    let told = command.output().expect("ours is never missing");
-    let said = String::from_utf8_lossy(&told.stderr);
-    assert!(told.status.success(), "{said}");
-    assert!(said.contains("finished defragmenting directory"), "{said}");
-    assert!(!said.contains("ETCDCTL_API"), "{said}");
+    command.args(["defrag", "--data-dir"]).arg(&data_dir).env("ETCDCTL_API", "3");
+    let output = command.output().expect("Mainstay is built");
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
+    assert!(stderr.contains("finished defragmenting directory"), "{stderr}");
+    assert!(!stderr.contains("ETCDCTL_API"), "{stderr}");
 }
 
 #[test]
-fn a_member_without_errors_has_an_empty_list_of_them() {
+fn endpoint_status_prints_empty_error_list_for_healthy_member() {
     let session = Session::new(&our_program("etcdctl"), Kind::Ours, free_ports());
-    let mut session = session.expect("ours is never missing");
-    let said = session.step(&step("endpoint status -w fields"));
-    assert!(said.out.contains("\"Errors\" : []\n"), "{}", said.out);
+    let mut session = session.expect("Mainstay is built");
+    let output = session.step(&step("endpoint status -w fields"));
+    assert!(output.out.contains("\"Errors\" : []\n"), "{}", output.out);
 }
 
-/// Docker takes the quotes of an `--env-file` for a part of the value.
+/// Docker treats the quotes in an `--env-file` as part of the value.
 #[test]
-fn endpoints_may_stand_in_quotes() {
+fn etcdctl_accepts_quoted_endpoints() {
     let session = Session::new(&our_program("etcdctl"), Kind::Ours, free_ports());
-    let mut session = session.expect("ours is never missing");
-    let quoted = format!("--endpoints=\"http://127.0.0.1:{}\"", session.port());
-    let said = session.step(&step(&format!("get a {quoted}")));
-    assert_eq!((said.code, said.err.as_str()), (Some(0), ""));
+    let mut session = session.expect("Mainstay is built");
+    let quoted_flag = format!("--endpoints=\"http://127.0.0.1:{}\"", session.port());
+    let output = session.step(&step(&format!("get a {quoted_flag}")));
+    assert_eq!((output.code, output.err.as_str()), (Some(0), ""));
 }
 
 #[test]
-fn every_row_of_the_compatibility_page_names_a_test() {
+fn compatibility_doc_references_only_existing_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    let page = std::fs::read_to_string(root.join("docs/compatibility.md")).expect("the page");
+    let page =
+        std::fs::read_to_string(root.join("docs/compatibility.md")).expect("the file is readable");
     let rows = page.lines().filter_map(|line| line.strip_suffix("` |")?.rsplit_once("` | `"));
-    let mut count = 0;
+
+    let mut row_count = 0;
     for (row, test) in rows {
-        let file = row.rsplit_once('`').expect("a file before the test").1;
+        let file = row.rsplit_once('`').expect("the row names a file before the test").1;
         let path = match file.strip_prefix("interop/") {
-            Some(rest) => root.join("crates/check/interop/tests/interop").join(rest),
+            Some(relative_path) => {
+                root.join("crates/check/interop/tests/interop").join(relative_path)
+            }
             None => root.join(file),
         };
-        let code = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{file}: {e}"));
-        assert!(code.contains(&format!("fn {test}(")), "{file} has no test {test}");
-        count += 1;
+        let source =
+            std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{file}: {error}"));
+        assert!(source.contains(&format!("fn {test}(")), "{file} has no test {test}");
+        row_count += 1;
     }
-    assert!(count > 20, "{count} rows");
+    assert!(row_count > 20, "{row_count} rows");
 }

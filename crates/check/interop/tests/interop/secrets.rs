@@ -1,6 +1,6 @@
-//! Tests that no secret leaks. Recognizable secrets are sent to a real member through every
+//! Tests that no secret leaks. Recognizable secrets are sent to a running member through every
 //! interface, and all output is searched for them: the log at debug level, the audit log, metrics,
-//! debug pages, replies, etcdctl's output, and (for passwords) the data directory.
+//! debug pages, responses, etcdctl's output, and (for passwords) the data directory.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -15,40 +15,41 @@ use serde_json::json;
 
 use crate::patient;
 
-const ROOT: &str = "canary-password-of-root-4f1d";
-const ALICE: &str = "canary-password-of-alice-9b2e";
-const CHANGED: &str = "canary-password-changed-77aa";
-const WRONG: &str = "canary-password-wrong-c0de";
-const SECRET: &str = "canary-secret-of-tokens-51ab-and-more-of-it";
-const VALUE: &str = "canary-value-e5e5";
-const FORGED: &str = "canaryletterssss.999999999";
-/// Name that is not secret and must be found, which proves that the output was searched.
-const NAME: &str = "canary-name-of-nobody";
+const ROOT_PASSWORD: &str = "canary-password-of-root-4f1d";
+const ALICE_PASSWORD: &str = "canary-password-of-alice-9b2e";
+const NEW_PASSWORD: &str = "canary-password-changed-77aa";
+const WRONG_PASSWORD: &str = "canary-password-wrong-c0de";
+const JWT_SECRET: &str = "canary-secret-of-tokens-51ab-and-more-of-it";
+const SECRET_VALUE: &str = "canary-value-e5e5";
+const FORGED_TOKEN: &str = "canaryletterssss.999999999";
+/// A user name that is not secret. Finding it in the log proves that the search works.
+const UNKNOWN_USER: &str = "canary-name-of-nobody";
 
-/// Returns the sources that contain a secret. Replies to requests with the secret value are
-/// excluded, because errors may quote an invalid value.
-fn leaks(outputs: &Outputs, secret: &str) -> Vec<String> {
-    let mut places = outputs.find(secret);
-    places.retain(|place| secret != VALUE || !place.starts_with("answer of"));
-    places
+/// Returns the names of the outputs that contain `secret`. [`SECRET_VALUE`] is allowed in HTTP
+/// responses, because an error may quote an invalid value back to its sender.
+fn find_leaks(outputs: &Outputs, secret: &str) -> Vec<String> {
+    let mut sources = outputs.find(secret);
+    sources.retain(|source| secret != SECRET_VALUE || !source.starts_with("response to"));
+    sources
 }
 
 /// Sends a raw request, and returns the raw response, so that every byte of it is searched.
-fn send(member: &Member, request: &str) -> Vec<u8> {
-    let mut socket = TcpStream::connect(member.endpoint()).expect("it listens");
-    let ends = request.contains("Connection: close");
-    let timeout = if ends { TIMEOUT } else { Duration::from_secs(2) };
-    socket.set_read_timeout(Some(timeout)).expect("a timeout");
-    socket.write_all(request.as_bytes()).expect("sent");
-    let mut answer = Vec::new();
-    // A websocket is not closed by the server, so the read ends with a timeout.
-    let _ = socket.read_to_end(&mut answer);
-    answer
+fn send_raw_request(member: &Member, request: &str) -> Vec<u8> {
+    let mut socket = TcpStream::connect(member.endpoint()).expect("the member is listening");
+    let expects_close = request.contains("Connection: close");
+    let timeout = if expects_close { TIMEOUT } else { Duration::from_secs(2) };
+    socket.set_read_timeout(Some(timeout)).expect("the socket is open");
+    socket.write_all(request.as_bytes()).expect("the request is sent");
+
+    let mut response = Vec::new();
+    // The server does not close a websocket, so this read may time out.
+    let _ = socket.read_to_end(&mut response);
+    response
 }
 
 fn post(member: &Member, path: &str, headers: &str, body: &str) -> Vec<u8> {
     let length = body.len();
-    send(
+    send_raw_request(
         member,
         &format!(
             "POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n{headers}\
@@ -61,113 +62,159 @@ fn post_ok(member: &Member, path: &str, token: &str, body: &serde_json::Value) -
     let headers = if token.is_empty() { vec![] } else { vec![("Authorization", token)] };
     let body = body.to_string();
     let response = http::request(&member.endpoint(), "POST", path, &headers, body.as_bytes());
-    let response = response.expect("an answer");
+    let response = response.expect("the member responds");
     assert_eq!(response.status, 200, "{path}: {}", response.text());
     response.text()
 }
 
-fn token_of(answer: &str) -> String {
-    let (_, rest) = answer.split_once(r#""token":""#).expect("a token");
-    rest.split('"').next().expect("its end").to_owned()
+fn extract_token(response: &str) -> String {
+    let (_, rest) = response.split_once(r#""token":""#).expect("the response contains a token");
+    rest.split('"').next().expect("the token is quoted").to_owned()
 }
 
 /// Creates users and enables authentication. Returns the tokens of root and alice.
-fn set_up(member: &Member) -> [String; 2] {
-    for (name, password) in [("root", ROOT), ("alice", ALICE)] {
+fn set_up_auth(member: &Member) -> [String; 2] {
+    for (name, password) in [("root", ROOT_PASSWORD), ("alice", ALICE_PASSWORD)] {
         post_ok(member, "/v3/auth/user/add", "", &json!({"name": name, "password": password}));
     }
     post_ok(member, "/v3/auth/user/grant", "", &json!({"user": "root", "role": "root"}));
     post_ok(member, "/v3/auth/enable", "", &json!({}));
-    [("root", ROOT), ("alice", ALICE)].map(|(name, password)| {
+    [("root", ROOT_PASSWORD), ("alice", ALICE_PASSWORD)].map(|(name, password)| {
         let login = json!({"name": name, "password": password});
-        token_of(&post_ok(member, "/v3/auth/authenticate", "", &login))
+        extract_token(&post_ok(member, "/v3/auth/authenticate", "", &login))
     })
 }
 
 /// Sends valid, invalid and malformed requests over HTTP.
-fn send_by_http(member: &Member, [root, alice]: &[String; 2], outputs: &mut Outputs) {
-    let value = base64(VALUE.as_bytes());
-    let put = json!({"key": "a2V5", "value": value}).to_string();
-    let bearer = |token: &str| format!("Authorization: Bearer {token}\r\n");
-    let name = NAME;
-    let wrong = WRONG;
-    let login = "/v3/auth/authenticate";
-    let forged = FORGED.to_owned();
-    let other = format!("{alice}x");
-    let half = format!("{{\"name\":\"root\",\"password\":\"{ROOT}");
+#[expect(clippy::too_many_lines, reason = "mostly a table of requests")]
+fn send_secrets_over_http(
+    member: &Member,
+    [root_token, alice_token]: &[String; 2],
+    outputs: &mut Outputs,
+) {
+    let value = base64(SECRET_VALUE.as_bytes());
+    let put_body = json!({"key": "a2V5", "value": value}).to_string();
+    let bearer_header = |token: &str| format!("Authorization: Bearer {token}\r\n");
+    let login_path = "/v3/auth/authenticate";
+    let forged_token = FORGED_TOKEN.to_owned();
+    let altered_token = format!("{alice_token}x");
+    let truncated_login = format!("{{\"name\":\"root\",\"password\":\"{ROOT_PASSWORD}");
+
     for (path, headers, body) in [
-        (login, String::new(), json!({"name": name, "password": wrong}).to_string()),
-        (login, String::new(), json!({"name": "alice", "password": wrong}).to_string()),
-        (login, String::new(), format!(r#"{{"name":"alice","password":{{"a":"{ROOT}"}}}}"#)),
-        (login, String::new(), format!(r#"{{"name":7,"password":"{ROOT}"}}"#)),
-        (login, String::new(), format!(r#"{{"name":"root","{ROOT}":1}}"#)),
-        (login, String::new(), half),
-        ("/v3/kv/put", bearer(root), put.clone()),
-        ("/v3/kv/put", bearer(alice), put.clone()),
-        ("/v3/kv/put", bearer(&forged), put.clone()),
-        ("/v3/kv/put", bearer(&other), put.clone()),
-        ("/v3/kv/put", bearer(root), format!(r#"{{"key":"a2V5","value":"{value}!"}}"#)),
-        ("/v3/kv/put", bearer(root), format!(r#"{{"key":"a2V5","lease":"{value}"}}"#)),
-        ("/v3/kv/nothing", bearer(root), put.clone()),
-        ("/v3/auth/user/add", bearer(alice), json!({"name": "x", "password": ALICE}).to_string()),
-        ("/v3/auth/user/add", bearer(root), json!({"name": "root", "password": ROOT}).to_string()),
+        (
+            login_path,
+            String::new(),
+            json!({"name": UNKNOWN_USER, "password": WRONG_PASSWORD}).to_string(),
+        ),
+        (
+            login_path,
+            String::new(),
+            json!({"name": "alice", "password": WRONG_PASSWORD}).to_string(),
+        ),
+        (
+            login_path,
+            String::new(),
+            format!(r#"{{"name":"alice","password":{{"a":"{ROOT_PASSWORD}"}}}}"#),
+        ),
+        (login_path, String::new(), format!(r#"{{"name":7,"password":"{ROOT_PASSWORD}"}}"#)),
+        (login_path, String::new(), format!(r#"{{"name":"root","{ROOT_PASSWORD}":1}}"#)),
+        (login_path, String::new(), truncated_login),
+        ("/v3/kv/put", bearer_header(root_token), put_body.clone()),
+        ("/v3/kv/put", bearer_header(alice_token), put_body.clone()),
+        ("/v3/kv/put", bearer_header(&forged_token), put_body.clone()),
+        ("/v3/kv/put", bearer_header(&altered_token), put_body.clone()),
+        (
+            "/v3/kv/put",
+            bearer_header(root_token),
+            format!(r#"{{"key":"a2V5","value":"{value}!"}}"#),
+        ),
+        ("/v3/kv/put", bearer_header(root_token), format!(r#"{{"key":"a2V5","lease":"{value}"}}"#)),
+        ("/v3/kv/nothing", bearer_header(root_token), put_body.clone()),
+        (
+            "/v3/auth/user/add",
+            bearer_header(alice_token),
+            json!({"name": "x", "password": ALICE_PASSWORD}).to_string(),
+        ),
+        (
+            "/v3/auth/user/add",
+            bearer_header(root_token),
+            json!({"name": "root", "password": ROOT_PASSWORD}).to_string(),
+        ),
         (
             "/v3/auth/user/changepw",
-            bearer(root),
-            json!({"name": "nobody", "password": CHANGED}).to_string(),
+            bearer_header(root_token),
+            json!({"name": "nobody", "password": NEW_PASSWORD}).to_string(),
         ),
-        ("/v3/auth/user/add", bearer(root), json!({"name": "", "password": CHANGED}).to_string()),
+        (
+            "/v3/auth/user/add",
+            bearer_header(root_token),
+            json!({"name": "", "password": NEW_PASSWORD}).to_string(),
+        ),
     ] {
-        outputs.add(format!("answer of {path}"), post(member, path, &headers, &body));
+        outputs.add(format!("response to {path}"), post(member, path, &headers, &body));
     }
-    let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+
+    let upgrade_headers = "Connection: Upgrade\r\nUpgrade: websocket\r\n\
+                   Sec-WebSocket-Version: 13\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-    for token in [root, &forged] {
+    for token in [root_token, &forged_token] {
         let request = format!(
-            "GET /v3/watch HTTP/1.1\r\nHost: 127.0.0.1\r\n{upgrade}\
+            "GET /v3/watch HTTP/1.1\r\nHost: 127.0.0.1\r\n{upgrade_headers}\
              Sec-WebSocket-Protocol: Bearer, {token}\r\n\r\n"
         );
-        outputs.add("websocket", send(member, &request));
+        outputs.add("websocket", send_raw_request(member, &request));
     }
-    // Bytes that belong to no protocol.
-    outputs.add("nonsense", send(member, &format!("{ROOT}\r\n{root}\r\n\r\n")));
-    let http2 = format!("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n{ROOT}{root}{ROOT}{root}");
-    outputs.add("nonsense in HTTP/2", send(member, &http2));
+
+    // Bytes that are not valid in any protocol.
+    outputs.add(
+        "nonsense",
+        send_raw_request(member, &format!("{ROOT_PASSWORD}\r\n{root_token}\r\n\r\n")),
+    );
+    let http2_garbage = format!(
+        "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n{ROOT_PASSWORD}{root_token}{ROOT_PASSWORD}{root_token}"
+    );
+    outputs.add("nonsense in HTTP/2", send_raw_request(member, &http2_garbage));
 }
 
 /// Sends requests over gRPC with etcdctl, whose output is searched, too.
-fn send_by_etcdctl(member: &Member, [root, _]: &[String; 2], outputs: &mut Outputs) {
-    let user = |name: &str, password: &str| format!("--user={name}:{password}");
-    let root_user = user("root", ROOT);
-    let alice = user("alice", ALICE);
-    let passwd = format!("user add bob:{CHANGED}");
-    for (who, line) in [
-        (&root_user, "put key other"),
-        (&root_user, "del key"),
-        (&root_user, &*passwd),
-        (&root_user, "user get bob"),
-        (&root_user, "endpoint status -w json"),
-        (&root_user, "role list"),
-        (&alice, "get key"),
-        (&alice, "auth disable"),
-        (&user("alice", WRONG), "get key"),
-        (&user(NAME, WRONG), "get key"),
-        (&format!("--auth-jwt-token={FORGED}"), "get key"),
-        (&format!("--auth-jwt-token={root}"), "get missing"),
+fn send_secrets_with_etcdctl(
+    member: &Member,
+    [root_token, _]: &[String; 2],
+    outputs: &mut Outputs,
+) {
+    let user_flag = |name: &str, password: &str| format!("--user={name}:{password}");
+    let root_flag = user_flag("root", ROOT_PASSWORD);
+    let alice_flag = user_flag("alice", ALICE_PASSWORD);
+    let add_user_line = format!("user add bob:{NEW_PASSWORD}");
+
+    for (credentials_flag, line) in [
+        (&root_flag, "put key other"),
+        (&root_flag, "del key"),
+        (&root_flag, &*add_user_line),
+        (&root_flag, "user get bob"),
+        (&root_flag, "endpoint status -w json"),
+        (&root_flag, "role list"),
+        (&alice_flag, "get key"),
+        (&alice_flag, "auth disable"),
+        (&user_flag("alice", WRONG_PASSWORD), "get key"),
+        (&user_flag(UNKNOWN_USER, WRONG_PASSWORD), "get key"),
+        (&format!("--auth-jwt-token={FORGED_TOKEN}"), "get key"),
+        (&format!("--auth-jwt-token={root_token}"), "get missing"),
     ] {
-        let said = patient::etcdctl(our_program("etcdctl"))
+        let output = patient::etcdctl(our_program("etcdctl"))
             .arg(format!("--endpoints={}", member.endpoint()))
-            .arg(who)
+            .arg(credentials_flag)
             .args(line.split(' '))
             .output()
-            .expect("it runs");
-        outputs.add(format!("etcdctl {line}"), [said.stdout, said.stderr].concat());
+            .expect("the command runs");
+        outputs.add(format!("etcdctl {line}"), [output.stdout, output.stderr].concat());
     }
-    let change = json!({"name": "alice", "password": CHANGED});
-    post_ok(member, "/v3/auth/user/changepw", root, &change);
+
+    let change_request = json!({"name": "alice", "password": NEW_PASSWORD});
+    post_ok(member, "/v3/auth/user/changepw", root_token, &change_request);
 }
 
-const PAGES: &[&str] = &[
+const DIAGNOSTIC_PATHS: &[&str] = &[
     "/metrics",
     "/health",
     "/livez?verbose",
@@ -183,87 +230,113 @@ const PAGES: &[&str] = &[
     "/config/local/log",
 ];
 
-fn files(directory: &Path, outputs: &mut Outputs) {
-    for entry in fs::read_dir(directory).expect("a directory").flatten() {
+fn collect_files(directory: &Path, outputs: &mut Outputs) {
+    for entry in fs::read_dir(directory).expect("the directory is readable").flatten() {
         let path = entry.path();
         if path.is_dir() {
-            files(&path, outputs);
+            collect_files(&path, outputs);
         } else if let Ok(mut bytes) = fs::read(&path) {
-            // Remove the zeros at the end of the log's segments, which are 64 MB long.
-            let end = mainstay_wal::used_len(&bytes);
-            bytes.truncate(end);
+            // Skip the trailing zeros of WAL segments, which are preallocated to 64 MB.
+            let used_len = mainstay_wal::used_len(&bytes);
+            bytes.truncate(used_len);
             outputs.add(path.display().to_string(), bytes);
         }
     }
 }
 
-fn check_no_leaks(mode: &str, auth_token: &str, directory: &Directory) {
-    let data = directory.path().join(format!("{mode}.etcd"));
-    let audit = directory.path().join(format!("{mode}.audit"));
-    let start = Start::new(Kind::Ours, &data)
+fn check_no_leaks(mode: &str, auth_token_flag: &str, directory: &Directory) {
+    let data_dir = directory.path().join(format!("{mode}.etcd"));
+    let audit_log_path = directory.path().join(format!("{mode}.audit"));
+    let start = Start::new(Kind::Ours, &data_dir)
         .flag("--bcrypt-cost=4")
-        .flag(auth_token)
+        .flag(auth_token_flag)
         .flag("--log-level=debug")
         .flag("--metrics=extensive")
         .flag("--enable-pprof")
         .flag("--warning-unary-request-duration=1ns")
         .flag("--warning-apply-duration=1ns")
-        .flag(&format!("--audit-log-path={}", audit.display()));
-    let member = start.run().expect("ours is never missing");
-    let tokens = set_up(&member);
+        .flag(&format!("--audit-log-path={}", audit_log_path.display()));
+    let member = start.run().expect("Mainstay is built");
+    let tokens = set_up_auth(&member);
+
     let mut outputs = Outputs::default();
-    send_by_http(&member, &tokens, &mut outputs);
-    send_by_etcdctl(&member, &tokens, &mut outputs);
-    for page in PAGES {
-        let headers =
+    send_secrets_over_http(&member, &tokens, &mut outputs);
+    send_secrets_with_etcdctl(&member, &tokens, &mut outputs);
+    for page in DIAGNOSTIC_PATHS {
+        let request =
             format!("GET {page} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n");
-        outputs.add(*page, send(&member, &headers));
+        outputs.add(*page, send_raw_request(&member, &request));
     }
     outputs.add("the log while it runs", member.log());
-    let log = data.with_extension("Ours.log");
+    let log_path = data_dir.with_extension("Ours.log");
     member.stop();
-    outputs.add("the log", fs::read(&log).expect("a log"));
-    outputs.add("the audit log", fs::read(&audit).expect("an audit log"));
-    for secret in [ROOT, ALICE, CHANGED, WRONG, SECRET, VALUE, FORGED, &tokens[0], &tokens[1]] {
-        assert_eq!(leaks(&outputs, secret), Vec::<String>::new(), "{mode}: {secret} comes out");
+    outputs.add("the log", fs::read(&log_path).expect("the file is readable"));
+    outputs.add("the audit log", fs::read(&audit_log_path).expect("the file is readable"));
+
+    for secret in [
+        ROOT_PASSWORD,
+        ALICE_PASSWORD,
+        NEW_PASSWORD,
+        WRONG_PASSWORD,
+        JWT_SECRET,
+        SECRET_VALUE,
+        FORGED_TOKEN,
+        &tokens[0],
+        &tokens[1],
+    ] {
+        assert_eq!(find_leaks(&outputs, secret), Vec::<String>::new(), "{mode}: {secret} leaked");
     }
     for token in &tokens {
         // The distinctive part of a token: its random letters, or its signature.
-        let part = token.split('.').max_by_key(|part| part.len()).expect("parts");
-        assert_eq!(outputs.find(part), Vec::<String>::new(), "{mode}: a part of a token comes out");
+        let part = token.split('.').max_by_key(|part| part.len()).expect("a token is not empty");
+        assert_eq!(outputs.find(part), Vec::<String>::new(), "{mode}: a part of a token leaked");
     }
-    let named = outputs.find(NAME);
-    assert!(named.contains(&"the log".to_owned()), "{mode}: nothing was searched: {named:?}");
-    let mut kept = Outputs::default();
-    files(&data, &mut kept);
-    for secret in [ROOT, ALICE, CHANGED, WRONG, SECRET] {
-        assert_eq!(kept.find(secret), Vec::<String>::new(), "{mode}: {secret} is kept");
+    let sources_with_name = outputs.find(UNKNOWN_USER);
+    assert!(
+        sources_with_name.contains(&"the log".to_owned()),
+        "{mode}: nothing was searched: {sources_with_name:?}"
+    );
+
+    let mut stored_files = Outputs::default();
+    collect_files(&data_dir, &mut stored_files);
+    for secret in [ROOT_PASSWORD, ALICE_PASSWORD, NEW_PASSWORD, WRONG_PASSWORD, JWT_SECRET] {
+        assert_eq!(
+            stored_files.find(secret),
+            Vec::<String>::new(),
+            "{mode}: {secret} is stored on disk"
+        );
     }
-    assert!(!kept.find(VALUE).is_empty(), "{mode}: values are kept, or nothing was searched");
+    assert!(
+        !stored_files.find(SECRET_VALUE).is_empty(),
+        "{mode}: the search missed the stored value"
+    );
 }
 
 #[test]
-fn no_secret_comes_out_with_simple_tokens() {
+fn secrets_do_not_leak_with_simple_tokens() {
     let directory = Directory::new("canary-simple");
     check_no_leaks("simple", "--auth-token=simple", &directory);
 }
 
 #[test]
-fn no_secret_comes_out_with_signed_tokens() {
+fn secrets_do_not_leak_with_jwt_tokens() {
     let directory = Directory::new("canary-jwt");
     let key = directory.path().join("key");
-    fs::write(&key, SECRET).expect("written");
+    fs::write(&key, JWT_SECRET).expect("the file is writable");
     let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key.display());
     check_no_leaks("jwt", &flag, &directory);
 }
 
 /// Proves that the search finds a leak: etcd 3.5.16 writes tokens to its log.
 #[test]
-fn the_real_etcd_tells_tokens() {
+fn leak_search_finds_token_in_upstream_log() {
     let directory = Directory::new("canary-real");
-    let data = directory.path().join("real.etcd");
-    let Some(member) = Start::new(Kind::Real, &data).flag("--bcrypt-cost=4").run() else { return };
-    set_up(&member);
+    let data_dir = directory.path().join("real.etcd");
+    let Some(member) = Start::new(Kind::Real, &data_dir).flag("--bcrypt-cost=4").run() else {
+        return;
+    };
+    set_up_auth(&member);
+
     let mut outputs = Outputs::default();
     post(&member, "/v3/kv/put", "Authorization: canary.token\r\n", r#"{"key":"YQ=="}"#);
     outputs.add("the log", member.log());

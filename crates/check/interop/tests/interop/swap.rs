@@ -1,8 +1,8 @@
-//! Mainstay and Debian's etcd 3.5.16 take turns on one data directory, after a clean end or after
-//! SIGKILL under load. Both must return equal data.
+//! Mainstay and Debian's etcd 3.5.16 take turns on one data directory, after a clean shutdown or
+//! after SIGKILL under load. Both must return the same data.
 //!
-//! The directory is copied before each change of the program. The previous program starts on the
-//! copy, and both must reach equal states from equal files.
+//! The directory is copied before each switch. The previous implementation restarts on the copy,
+//! and both must recover the same state from the same files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,18 +13,18 @@ use mainstay_interop::{Directory, Kind, Load, Member, Start, tool};
 use mainstay_testing::gate_or_soak;
 
 /// Number of turns per directory in a soak run.
-const HOPS: usize = 4;
+const SOAK_TURNS: usize = 4;
 /// Acknowledged operations per turn.
-const OPERATIONS: usize = 250;
+const OPERATIONS_PER_TURN: usize = 250;
 
-/// End of a turn.
+/// How a member is stopped at the end of its turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TurnEnd {
+enum StopMode {
     Clean,
     Kill,
 }
 
-struct SharedDirectory {
+struct SwapFixture {
     directory: Directory,
     load: Load,
     runtime: tokio::runtime::Runtime,
@@ -32,159 +32,178 @@ struct SharedDirectory {
     turn_number: usize,
 }
 
-impl SharedDirectory {
-    fn block_on<T>(&self, work: impl Future<Output = anyhow::Result<T>>) -> T {
-        let hop = self.turn_number;
-        self.runtime.block_on(work).unwrap_or_else(|why| panic!("hop {hop}: {why}"))
+impl SwapFixture {
+    fn block_on<T>(&self, future: impl Future<Output = anyhow::Result<T>>) -> T {
+        let turn_number = self.turn_number;
+        self.runtime.block_on(future).unwrap_or_else(|error| panic!("turn {turn_number}: {error}"))
     }
 
-    /// Starts the other program on the directory.
+    /// Starts the given implementation on the directory, at cluster version 3.5.
     fn start(start: &Start, kind: Kind) -> Member {
         let mut start = start.with_kind(kind).flag("--snapshot-count=100");
         if kind == Kind::Ours {
             start = start.flag("--initial-cluster-version=3.5");
         }
-        start.run().expect("asked for before")
+        start.run().expect("the etcd binary exists")
     }
 
-    /// Checks the member's data, writes to it, and ends it. After a clean end, the state before the
-    /// end is returned.
-    fn turn(&mut self, member: Member, end: TurnEnd) -> Option<MemberState> {
+    /// Writes to the member, then stops or kills it. For a clean shutdown, also verifies its data
+    /// and returns its final state.
+    fn run_turn(&mut self, member: Member, stop_mode: StopMode) -> Option<MemberState> {
         let endpoint = member.endpoint();
-        let SharedDirectory { load, runtime, turn_number: hop, .. } = self;
-        let why = |why: String| -> ! { panic!("hop {hop}: {why}") };
-        if end == TurnEnd::Kill {
-            let run = load.run(&endpoint, OPERATIONS, || member.kill());
-            runtime.block_on(run).unwrap_or_else(|e| why(e.to_string()));
+        let SwapFixture { load, runtime, turn_number, .. } = self;
+        let fail = |message: String| -> ! { panic!("turn {turn_number}: {message}") };
+
+        if stop_mode == StopMode::Kill {
+            let workload = load.run(&endpoint, OPERATIONS_PER_TURN, || member.kill());
+            runtime.block_on(workload).unwrap_or_else(|error| fail(error.to_string()));
             return None;
         }
-        let told = runtime.block_on(async {
-            load.run(&endpoint, OPERATIONS, || {}).await?;
+
+        let result = runtime.block_on(async {
+            load.run(&endpoint, OPERATIONS_PER_TURN, || {}).await?;
             load.verify(&endpoint).await?;
-            if hop.is_multiple_of(2) {
+            if turn_number.is_multiple_of(2) {
                 raise_alarm(&endpoint).await?;
             }
             read_state(&member).await
         });
-        let told = told.unwrap_or_else(|e| why(e.to_string()));
+        let final_state = result.unwrap_or_else(|error| fail(error.to_string()));
         member.stop();
-        Some(told)
+        Some(final_state)
     }
 
-    /// Starts both programs on equal files. Returns the state that both report, and the member of
-    /// the other kind, which continues with the directory.
-    fn switch_program(&mut self, start: &Start, from: Kind) -> (MemberState, Member) {
+    /// Starts both implementations on identical files. Returns the state that both report, and the
+    /// new member, which takes over the directory.
+    fn switch_implementation(&mut self, start: &Start, old_kind: Kind) -> (MemberState, Member) {
         let copy = self.directory.path().join(format!("copy-{}.etcd", self.turn_number));
-        copy_all(&start.data_dir, &copy);
+        copy_dir_recursively(&start.data_dir, &copy);
         self.check_db(&copy);
-        let again = Start { data_dir: copy, ..start.clone() };
-        let member = SharedDirectory::start(&again, from);
-        let before = self.block_on(read_state(&member));
+        let copy_start = Start { data_dir: copy, ..start.clone() };
+        let member = SwapFixture::start(&copy_start, old_kind);
+        let old_state = self.block_on(read_state(&member));
         member.stop();
-        self.check_db(&again.data_dir);
-        let to = other(from);
-        let member = SharedDirectory::start(start, to);
-        let after = self.block_on(read_state(&member));
-        let differs = after.differences(&before);
-        assert_eq!(differs, "", "hop {}: {to:?} after {from:?}", self.turn_number);
+        self.check_db(&copy_start.data_dir);
+
+        let new_kind = other_kind(old_kind);
+        let member = SwapFixture::start(start, new_kind);
+        let new_state = self.block_on(read_state(&member));
+        let differences = new_state.differences(&old_state);
+        assert_eq!(differences, "", "turn {}: {new_kind:?} after {old_kind:?}", self.turn_number);
+
         let endpoint = member.endpoint();
-        let verified = self.runtime.block_on(self.load.verify(&endpoint));
-        let figures = verified.unwrap_or_else(|why| panic!("hop {}: {why}", self.turn_number));
-        eprintln!("hop {}: {from:?} to {to:?}: {figures:?}, {after}", self.turn_number);
-        (after, member)
+        let verification = self.runtime.block_on(self.load.verify(&endpoint));
+        let stats =
+            verification.unwrap_or_else(|error| panic!("turn {}: {error}", self.turn_number));
+        eprintln!(
+            "turn {}: {old_kind:?} to {new_kind:?}: {stats:?}, {new_state}",
+            self.turn_number
+        );
+        (new_state, member)
     }
 
-    /// Checks the db with Go's bbolt.
+    /// Checks the database's integrity with Go's bbolt, if Go is installed.
     fn check_db(&self, data_dir: &Path) {
         let Some(gobolt) = &self.gobolt else { return };
         let db = data_dir.join("member/snap/db");
         let copy = self.directory.path().join("checked.db");
-        fs::copy(&db, &copy).unwrap_or_else(|e| panic!("{}: {e}", db.display()));
-        let told = Command::new(gobolt).arg("check").arg(&copy).output().expect("gobolt runs");
-        let errors = String::from_utf8_lossy(&told.stderr);
-        assert!(told.status.success(), "hop {}: {}: {errors}", self.turn_number, db.display());
+        fs::copy(&db, &copy).unwrap_or_else(|error| panic!("{}: {error}", db.display()));
+        let output = Command::new(gobolt).arg("check").arg(&copy).output().expect("gobolt runs");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "turn {}: {}: {stderr}", self.turn_number, db.display());
     }
 }
 
-fn other(kind: Kind) -> Kind {
+fn other_kind(kind: Kind) -> Kind {
     match kind {
         Kind::Ours => Kind::Real,
         Kind::Real => Kind::Ours,
     }
 }
 
-fn copy_all(from: &Path, to: &Path) {
-    let done = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("cp runs");
-    assert!(done.success(), "{} could not be copied", from.display());
+fn copy_dir_recursively(source: &Path, destination: &Path) {
+    let status =
+        Command::new("cp").arg("-a").arg(source).arg(destination).status().expect("cp runs");
+    assert!(status.success(), "{} could not be copied", source.display());
 }
 
-/// Builds Go's bbolt as a program, from the tests of the bolt crate.
-fn gobolt(directory: &Path) -> Option<PathBuf> {
+/// Builds the command-line wrapper around Go's bbolt from the bolt crate's tests.
+fn build_gobolt(directory: &Path) -> Option<PathBuf> {
     let go = tool("go")?;
     let program = directory.join("gobolt");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../storage/bolt/tests/gobolt");
     let mut build = Command::new(go);
-    let built = build.args(["build", "-o"]).arg(&program).arg(".").current_dir(source).status();
-    assert!(built.is_ok_and(|status| status.success()), "gobolt must build");
+    let result = build.args(["build", "-o"]).arg(&program).arg(".").current_dir(source).status();
+    assert!(result.is_ok_and(|status| status.success()), "gobolt must build");
     Some(program)
 }
 
-/// Lets both programs take turns on a directory that `born` has created.
-fn check_turns(born: Kind, end: TurnEnd) {
-    let directory = Directory::new(&format!("swap-{born:?}-{end:?}"));
-    let start = Start::new(born, &directory.path().join("m.etcd"));
+/// Lets both implementations take turns on a directory that `initial_kind` creates.
+fn check_turns(initial_kind: Kind, stop_mode: StopMode) {
+    let directory = Directory::new(&format!("swap-{initial_kind:?}-{stop_mode:?}"));
+    let start = Start::new(initial_kind, &directory.path().join("m.etcd"));
     if start.with_kind(Kind::Real).command().is_none() {
         return;
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let mut world = SharedDirectory {
-        load: Load::new(HOPS as u64 + born as u64, 8),
-        runtime: runtime.expect("an event loop"),
-        gobolt: gobolt(directory.path()),
+    let mut fixture = SwapFixture {
+        load: Load::new(SOAK_TURNS as u64 + initial_kind as u64, 8),
+        runtime: runtime.expect("the runtime starts"),
+        gobolt: build_gobolt(directory.path()),
         turn_number: 0,
         directory,
     };
-    let mut kind = born;
-    let mut member = SharedDirectory::start(&start, kind);
-    for hop in 0..gate_or_soak(2, HOPS) {
-        world.turn_number = hop;
-        let told = world.turn(member, end);
-        let (after, next) = world.switch_program(&start, kind);
-        assert_eq!(after.cluster_version, "3.5.0", "versions hold");
-        if let Some(told) = told {
-            assert_eq!(after.differences(&told), "", "hop {hop}, since the end");
+
+    let mut kind = initial_kind;
+    let mut member = SwapFixture::start(&start, kind);
+    for turn_number in 0..gate_or_soak(2, SOAK_TURNS) {
+        fixture.turn_number = turn_number;
+        let final_state = fixture.run_turn(member, stop_mode);
+        let (new_state, next_member) = fixture.switch_implementation(&start, kind);
+        assert_eq!(new_state.cluster_version, "3.5.0", "the cluster version must not change");
+        if let Some(final_state) = final_state {
+            assert_eq!(
+                new_state.differences(&final_state),
+                "",
+                "turn {turn_number}: the state changed since the shutdown"
+            );
         }
-        world.block_on(lower_alarm(&next.endpoint()));
-        member = next;
-        kind = other(kind);
+
+        fixture.block_on(lower_alarm(&next_member.endpoint()));
+        member = next_member;
+        kind = other_kind(kind);
     }
-    assert!(has_snap(&start.data_dir), "no start was from a .snap file");
+
+    assert!(has_snap_file(&start.data_dir), "no startup used a .snap file");
     member.stop();
 }
 
-fn has_snap(data_dir: &Path) -> bool {
-    let names = fs::read_dir(data_dir.join("member/snap")).expect("the directory is there");
-    names.flatten().any(|name| name.path().extension().is_some_and(|e| e == "snap"))
+fn has_snap_file(data_dir: &Path) -> bool {
+    let entries = fs::read_dir(data_dir.join("member/snap")).expect("the directory is readable");
+    entries
+        .flatten()
+        .any(|entry| entry.path().extension().is_some_and(|extension| extension == "snap"))
 }
 
 #[test]
-#[ignore = "soak: a variant of another test of this file"]
-fn ours_then_theirs_after_clean_ends() {
-    check_turns(Kind::Ours, TurnEnd::Clean);
+#[ignore = "soak: a variant of another test in this file"]
+fn mainstay_data_dir_swaps_to_upstream_and_back_after_clean_shutdown() {
+    check_turns(Kind::Ours, StopMode::Clean);
 }
 
 #[test]
-fn ours_then_theirs_after_kills() {
-    check_turns(Kind::Ours, TurnEnd::Kill);
+fn mainstay_data_dir_swaps_to_upstream_and_back_after_sigkill() {
+    check_turns(Kind::Ours, StopMode::Kill);
 }
 
 #[test]
-fn theirs_then_ours_after_clean_ends() {
-    check_turns(Kind::Real, TurnEnd::Clean);
+fn upstream_data_dir_swaps_to_mainstay_and_back_after_clean_shutdown() {
+    check_turns(Kind::Real, StopMode::Clean);
 }
 
 #[test]
-#[ignore = "soak: a variant of another test of this file"]
-fn theirs_then_ours_after_kills() {
-    check_turns(Kind::Real, TurnEnd::Kill);
+#[ignore = "soak: a variant of another test in this file"]
+fn upstream_data_dir_swaps_to_mainstay_and_back_after_sigkill() {
+    check_turns(Kind::Real, StopMode::Kill);
 }

@@ -1,5 +1,5 @@
-//! Member with TLS and mutual TLS, and external clients: Debian's etcdctl, ours, and the Go client.
-//! A refused client gets an error, and the member logs the reason.
+//! Tests TLS and mutual TLS with external clients: Debian's etcdctl, Mainstay's etcdctl and the Go
+//! client. A rejected client gets an error, and the member logs the reason.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,95 +17,97 @@ use rcgen::{
 
 use crate::patient;
 
-/// A CA.
-struct Authority {
+/// A self-signed CA that issues the test certificates.
+struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-impl Authority {
-    fn new(name: &str) -> Authority {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(Vec::new()).expect("no names");
+impl CertificateAuthority {
+    fn new(name: &str) -> CertificateAuthority {
+        let key = KeyPair::generate().expect("key generation succeeds");
+        let mut params = CertificateParams::new(Vec::new()).expect("the subject names are valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
-        let pem = params.self_signed(&key).expect("a certificate").pem();
-        Authority { issuer: Issuer::new(params, key), pem }
+        let pem = params.self_signed(&key).expect("signing succeeds").pem();
+        CertificateAuthority { issuer: Issuer::new(params, key), pem }
     }
 
-    /// Writes `NAME.crt` and `NAME.key` for this machine, valid until the start of the year
-    /// `until`.
-    fn issue(&self, directory: &Path, name: &str, until: i32) {
-        let key = KeyPair::generate().expect("a key");
+    /// Writes `NAME.crt` and `NAME.key` for localhost, valid until January 1 of `expiry_year`.
+    fn issue(&self, directory: &Path, name: &str, expiry_year: i32) {
+        let key = KeyPair::generate().expect("key generation succeeds");
         let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
-        let mut params = CertificateParams::new(names).expect("names");
+        let mut params = CertificateParams::new(names).expect("the subject names are valid");
         params.not_before = date_time_ymd(2020, 1, 1);
-        params.not_after = date_time_ymd(until, 1, 1);
+        params.not_after = date_time_ymd(expiry_year, 1, 1);
         params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
-        write(directory, &format!("{name}.crt"), &certificate.pem());
-        write(directory, &format!("{name}.key"), &key.serialize_pem());
+
+        let certificate = params.signed_by(&key, &self.issuer).expect("signing succeeds");
+        write_atomically(directory, &format!("{name}.crt"), &certificate.pem());
+        write_atomically(directory, &format!("{name}.key"), &key.serialize_pem());
     }
 }
 
-/// Replaces a file in one step, as tools do that renew certificates.
-fn write(directory: &Path, name: &str, text: &str) {
-    let part = directory.join(format!("{name}.part"));
-    fs::write(&part, text).expect("a file");
-    fs::rename(part, directory.join(name)).expect("a file");
+/// Replaces a file atomically, as certificate renewal tools do.
+fn write_atomically(directory: &Path, name: &str, text: &str) {
+    let temp_path = directory.join(format!("{name}.part"));
+    fs::write(&temp_path, text).expect("the file is writable");
+    fs::rename(temp_path, directory.join(name)).expect("the rename succeeds");
 }
 
-/// Member with TLS on its client port and a plain port for metrics, as in kubeadm.
-struct Secured {
+/// A member with TLS on its client port and a plaintext metrics port, as kubeadm configures it.
+struct TlsMember {
     member: Member,
     directory: Directory,
     port: u16,
 }
 
-impl Secured {
-    fn start(mutual: bool) -> Secured {
+impl TlsMember {
+    fn start(is_mutual: bool) -> TlsMember {
         let directory = Directory::new("tls");
-        let ca = Authority::new("ca");
-        write(directory.path(), "ca.crt", &ca.pem);
+        let ca = CertificateAuthority::new("ca");
+        write_atomically(directory.path(), "ca.crt", &ca.pem);
         ca.issue(directory.path(), "server", 2096);
         ca.issue(directory.path(), "client", 2096);
         ca.issue(directory.path(), "expired", 2021);
-        let other = Authority::new("other");
-        write(directory.path(), "other-ca.crt", &other.pem);
-        other.issue(directory.path(), "stranger", 2096);
-        let path = |name: &str| directory.path().join(name).display().to_string();
+        let other_ca = CertificateAuthority::new("other");
+        write_atomically(directory.path(), "other-ca.crt", &other_ca.pem);
+        other_ca.issue(directory.path(), "stranger", 2096);
+
+        let path_of = |name: &str| directory.path().join(name).display().to_string();
         let (port, _) = free_ports();
         let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-        let plain = start.ports.0;
+        let metrics_port = start.ports.0;
         let mut start = start
             .flag(&format!("--listen-client-urls=https://127.0.0.1:{port}"))
             .flag(&format!("--advertise-client-urls=https://127.0.0.1:{port}"))
-            .flag(&format!("--listen-metrics-urls=http://127.0.0.1:{plain}"))
-            .flag(&format!("--cert-file={}", path("server.crt")))
-            .flag(&format!("--key-file={}", path("server.key")));
-        if mutual {
+            .flag(&format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"))
+            .flag(&format!("--cert-file={}", path_of("server.crt")))
+            .flag(&format!("--key-file={}", path_of("server.key")));
+        if is_mutual {
             start = start
                 .flag("--client-cert-auth=true")
-                .flag(&format!("--trusted-ca-file={}", path("ca.crt")));
+                .flag(&format!("--trusted-ca-file={}", path_of("ca.crt")));
         }
-        let member = start.run().expect("ours is never missing");
-        Secured { member, directory, port }
+
+        let member = start.run().expect("Mainstay is built");
+        TlsMember { member, directory, port }
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// Returns `put a 1` with this CA and this client certificate.
-    fn put(&self, ctl: &Path, ca: &str, client: Option<&str>) -> Command {
-        let mut command = patient::etcdctl(ctl);
+    /// Builds an `etcdctl put a 1` command that uses the given CA and client certificate.
+    fn put_command(&self, etcdctl: &Path, ca: &str, client_cert: Option<&str>) -> Command {
+        let mut command = patient::etcdctl(etcdctl);
         command
             .args(["put", "a", "1"])
             .arg(format!("--endpoints=https://127.0.0.1:{}", self.port))
             .arg(format!("--cacert={}", self.path(ca).display()));
-        if let Some(name) = client {
+        if let Some(name) = client_cert {
             command
                 .arg(format!("--cert={}", self.path(&format!("{name}.crt")).display()))
                 .arg(format!("--key={}", self.path(&format!("{name}.key")).display()));
@@ -113,128 +115,139 @@ impl Secured {
         command
     }
 
-    fn check_accepted(&self, ctl: &Path, ca: &str, client: Option<&str>) {
-        let told = self.put(ctl, ca, client).output().expect("etcdctl starts");
+    fn check_accepted(&self, etcdctl: &Path, ca: &str, client_cert: Option<&str>) {
+        let output = self.put_command(etcdctl, ca, client_cert).output().expect("etcdctl starts");
         assert_eq!(
-            String::from_utf8_lossy(&told.stdout),
+            String::from_utf8_lossy(&output.stdout),
             "OK\n",
-            "{told:?}\n{}",
+            "{output:?}\n{}",
             self.member.log()
         );
-        assert!(told.status.success());
+        assert!(output.status.success());
     }
 
-    fn check_refused(&self, ctl: &Path, ca: &str, client: Option<&str>) {
-        // A refused client tries again until its timeout.
-        let told = self.put(ctl, ca, client).arg("--command-timeout=1s").output();
-        let told = told.expect("etcdctl starts");
-        assert!(told.stdout.is_empty() && !told.status.success(), "{told:?}");
-        let err = String::from_utf8_lossy(&told.stderr);
-        assert!(err.lines().any(|line| line.starts_with("Error: ")), "{err}");
-    }
-
-    /// Waits for a log line with these parts. A client with this CA and without a certificate is
-    /// refused meanwhile, because earlier clients may have timed out before their handshake.
-    fn wait_for_log(&self, ca: &str, parts: &[&str]) {
-        let patience = Instant::now() + TIMEOUT;
-        let has = |line: &str| parts.iter().all(|part| line.contains(part));
-        while !self.member.log().lines().any(has) {
-            assert!(Instant::now() < patience, "no line with {parts:?}:\n{}", self.member.log());
-            self.check_refused(&our_program("etcdctl"), ca, None);
-        }
-    }
-}
-
-fn clients() -> Vec<PathBuf> {
-    let mut clients = vec![our_program("etcdctl")];
-    clients.extend(real_program(RealProgram::Etcdctl));
-    clients
-}
-
-#[test]
-fn a_client_without_cacert_trusts_the_cas_of_its_machine() {
-    let secured = Secured::start(false);
-    let get = |authorities: &str, flags: &[&str]| {
-        let mut command = patient::etcdctl(our_program("etcdctl"));
-        command.env("SSL_CERT_FILE", secured.directory.path().join(authorities));
-        command.env("SSL_CERT_DIR", secured.directory.path().join("none"));
-        command.arg(format!("--endpoints=https://127.0.0.1:{}", secured.port));
-        command.args(["get", "a"]).args(flags).output().expect("etcdctl starts")
-    };
-    let trusting = get("ca.crt", &[]);
-    assert!(trusting.status.success(), "{trusting:?}");
-    mainstay_testing::until("etcdctl refuses the member", || {
-        let refusing = get("other-ca.crt", &["--dial-timeout=1s", "--command-timeout=1s"]);
-        assert!(!refusing.status.success(), "{refusing:?}");
-        String::from_utf8_lossy(&refusing.stderr).contains("unknown authority")
-    });
-    secured.member.stop();
-}
-
-#[test]
-fn tls_serves_who_trusts_it_and_no_plain_client() {
-    let secured = Secured::start(false);
-    for ctl in clients() {
-        secured.check_accepted(&ctl, "ca.crt", None);
-        secured.check_refused(&ctl, "other-ca.crt", None);
-        let plain = Command::new(&ctl)
-            .args(["get", "a", "--command-timeout=1s"])
-            .arg(format!("--endpoints=http://127.0.0.1:{}", secured.port))
+    fn check_rejected(&self, etcdctl: &Path, ca: &str, client_cert: Option<&str>) {
+        // A rejected client retries until it times out.
+        let output = self
+            .put_command(etcdctl, ca, client_cert)
+            .arg("--command-timeout=1s")
             .output()
             .expect("etcdctl starts");
-        assert!(!plain.status.success(), "{plain:?}");
+        assert!(output.stdout.is_empty() && !output.status.success(), "{output:?}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.lines().any(|line| line.starts_with("Error: ")), "{stderr}");
     }
-    secured.wait_for_log("other-ca.crt", &["rejected connection on client endpoint"]);
-    let metrics = secured.member.http_get("/metrics").expect("the plain port answers");
-    assert!(metrics.contains("etcd_server_has_leader 1"), "{metrics}");
-    secured.member.stop();
-}
 
-#[test]
-fn mutual_tls_serves_only_known_certificates() {
-    let secured = Secured::start(true);
-    for ctl in clients() {
-        secured.check_accepted(&ctl, "ca.crt", Some("client"));
-        for unknown in [None, Some("stranger"), Some("expired")] {
-            secured.check_refused(&ctl, "ca.crt", unknown);
+    /// Waits for a log line that contains all `parts`. Earlier clients may have timed out before
+    /// their handshake, so this keeps provoking rejections with `ca` and no client certificate.
+    fn wait_for_log(&self, ca: &str, parts: &[&str]) {
+        let deadline = Instant::now() + TIMEOUT;
+        let is_match = |line: &str| parts.iter().all(|part| line.contains(part));
+        while !self.member.log().lines().any(is_match) {
+            assert!(Instant::now() < deadline, "no line with {parts:?}:\n{}", self.member.log());
+            self.check_rejected(&our_program("etcdctl"), ca, None);
         }
-        secured.check_accepted(&ctl, "ca.crt", Some("client"));
     }
-    secured.wait_for_log("ca.crt", &["rejected connection on client endpoint", "remote-addr"]);
-    let health = secured.member.http_get("/health").expect("the plain port answers");
+}
+
+fn etcdctl_binaries() -> Vec<PathBuf> {
+    let mut binaries = vec![our_program("etcdctl")];
+    binaries.extend(real_program(RealProgram::Etcdctl));
+    binaries
+}
+
+#[test]
+fn etcdctl_without_cacert_uses_system_trust_store() {
+    let server = TlsMember::start(false);
+    let run_get = |ca_file: &str, flags: &[&str]| {
+        let mut command = patient::etcdctl(our_program("etcdctl"));
+        command.env("SSL_CERT_FILE", server.directory.path().join(ca_file));
+        command.env("SSL_CERT_DIR", server.directory.path().join("none"));
+        command.arg(format!("--endpoints=https://127.0.0.1:{}", server.port));
+        command.args(["get", "a"]).args(flags).output().expect("etcdctl starts")
+    };
+
+    let output = run_get("ca.crt", &[]);
+    assert!(output.status.success(), "{output:?}");
+
+    mainstay_testing::until("etcdctl refuses the member", || {
+        let output = run_get("other-ca.crt", &["--dial-timeout=1s", "--command-timeout=1s"]);
+        assert!(!output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).contains("unknown authority")
+    });
+    server.member.stop();
+}
+
+#[test]
+fn tls_connection_fails_with_wrong_ca_or_plaintext() {
+    let server = TlsMember::start(false);
+    for etcdctl in etcdctl_binaries() {
+        server.check_accepted(&etcdctl, "ca.crt", None);
+        server.check_rejected(&etcdctl, "other-ca.crt", None);
+        let plaintext_output = Command::new(&etcdctl)
+            .args(["get", "a", "--command-timeout=1s"])
+            .arg(format!("--endpoints=http://127.0.0.1:{}", server.port))
+            .output()
+            .expect("etcdctl starts");
+        assert!(!plaintext_output.status.success(), "{plaintext_output:?}");
+    }
+
+    server.wait_for_log("other-ca.crt", &["rejected connection on client endpoint"]);
+    let metrics = server.member.http_get("/metrics").expect("the plaintext port responds");
+    assert!(metrics.contains("etcd_server_has_leader 1"), "{metrics}");
+    server.member.stop();
+}
+
+#[test]
+fn mutual_tls_rejects_missing_untrusted_and_expired_certificates() {
+    let server = TlsMember::start(true);
+    for etcdctl in etcdctl_binaries() {
+        server.check_accepted(&etcdctl, "ca.crt", Some("client"));
+        for invalid_cert in [None, Some("stranger"), Some("expired")] {
+            server.check_rejected(&etcdctl, "ca.crt", invalid_cert);
+        }
+        server.check_accepted(&etcdctl, "ca.crt", Some("client"));
+    }
+
+    server.wait_for_log("ca.crt", &["rejected connection on client endpoint", "remote-addr"]);
+    let health = server.member.http_get("/health").expect("the plaintext port responds");
     assert!(health.contains("\"true\""), "{health}");
-    secured.member.stop();
+    server.member.stop();
 }
 
 #[test]
-fn certificates_are_read_again_while_it_runs() {
-    let secured = Secured::start(false);
-    let ctl = our_program("etcdctl");
-    secured.check_accepted(&ctl, "ca.crt", None);
-    let next = Authority::new("next");
-    write(secured.directory.path(), "next-ca.crt", &next.pem);
-    next.issue(secured.directory.path(), "server", 2096);
-    secured.check_accepted(&ctl, "next-ca.crt", None);
-    secured.check_refused(&ctl, "ca.crt", None);
-    secured.member.stop();
+fn server_certificate_is_reloaded_without_restart() {
+    let server = TlsMember::start(false);
+    let etcdctl = our_program("etcdctl");
+    server.check_accepted(&etcdctl, "ca.crt", None);
+
+    let new_ca = CertificateAuthority::new("next");
+    write_atomically(server.directory.path(), "next-ca.crt", &new_ca.pem);
+    new_ca.issue(server.directory.path(), "server", 2096);
+
+    server.check_accepted(&etcdctl, "next-ca.crt", None);
+    server.check_rejected(&etcdctl, "ca.crt", None);
+    server.member.stop();
 }
 
 #[test]
-fn the_go_client_works_over_mutual_tls() {
+fn go_client_tests_pass_over_mutual_tls() {
     let Some(go) = tool("go") else { return };
-    let secured = Secured::start(true);
-    let told = Command::new(go)
+    let server = TlsMember::start(true);
+
+    let output = Command::new(go)
         .args(["test", "-count=1", "-run", "^Test(PutGetDelete|RangeOptions|Txn|Watch.*|Lease.*)$"])
         .args(["-v", "./..."])
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/go"))
-        .env("INTEROP_ENDPOINT", format!("https://127.0.0.1:{}", secured.port))
-        .env("INTEROP_CA", secured.path("ca.crt"))
-        .env("INTEROP_CERT", secured.path("client.crt"))
-        .env("INTEROP_KEY", secured.path("client.key"))
+        .env("INTEROP_ENDPOINT", format!("https://127.0.0.1:{}", server.port))
+        .env("INTEROP_CA", server.path("ca.crt"))
+        .env("INTEROP_CERT", server.path("client.crt"))
+        .env("INTEROP_KEY", server.path("client.key"))
         .output()
         .expect("go starts");
-    let text = String::from_utf8_lossy(&told.stdout);
-    assert!(told.status.success(), "{text}\n{}", String::from_utf8_lossy(&told.stderr));
-    assert!(text.contains("--- PASS: TestPutGetDelete"), "tests must have run: {text}");
-    secured.member.stop();
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{stdout}\n{}", String::from_utf8_lossy(&output.stderr));
+    assert!(stdout.contains("--- PASS: TestPutGetDelete"), "tests must have run: {stdout}");
+    server.member.stop();
 }

@@ -1,4 +1,4 @@
-//! `etcdctl trial` beside upstream etcd.
+//! Runs `etcdctl trial` against an upstream etcd member.
 
 mod safety;
 
@@ -13,296 +13,339 @@ use serde_json::Value;
 
 use crate::patient;
 
-/// Returns the output of our etcdctl, which must succeed.
-fn ctl(endpoint: &str, line: &str) -> String {
+/// Runs Mainstay's etcdctl, which must succeed, and returns its stdout.
+fn run_etcdctl(endpoint: &str, line: &str) -> String {
     let mut command = patient::etcdctl(our_program("etcdctl"));
-    let told =
-        command.args(["--endpoints", endpoint]).args(line.split(' ')).output().expect("it runs");
-    assert!(told.status.success(), "{line}: {told:?}");
-    String::from_utf8(told.stdout).expect("text")
+    let output = command
+        .args(["--endpoints", endpoint])
+        .args(line.split(' '))
+        .output()
+        .expect("the command runs");
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).expect("a valid string")
 }
 
-fn revision(endpoint: &str, flags: &str) -> i64 {
-    let found: Value =
-        serde_json::from_str(&ctl(endpoint, &format!("get none -w json{flags}"))).expect("JSON");
-    found["header"]["revision"].as_i64().expect("a revision")
+/// Returns the current revision. `flags` must be empty or start with a space.
+fn current_revision(endpoint: &str, flags: &str) -> i64 {
+    let response: Value =
+        serde_json::from_str(&run_etcdctl(endpoint, &format!("get none -w json{flags}")))
+            .expect("valid JSON");
+    response["header"]["revision"].as_i64().expect("the header has a revision")
 }
 
-/// A trial that runs until it is told to end.
-struct Trial {
-    running: InteractiveProcess,
-    parent: PathBuf,
+/// An `etcdctl trial` process that runs until it is interrupted or fails.
+struct TrialProcess {
+    process: InteractiveProcess,
+    work_dir: PathBuf,
 }
 
-impl Trial {
+impl TrialProcess {
     fn command(directory: &Directory, endpoint: &str, flags: &str) -> Command {
-        let parent = directory.path().join("trial");
-        fs::create_dir_all(&parent).expect("a directory");
+        let work_dir = directory.path().join("trial");
+        fs::create_dir_all(&work_dir).expect("the directory is created");
         let mut command = patient::etcdctl(our_program("etcdctl"));
-        command.args(["--endpoints", endpoint, "trial", "-w", "json", "--dir"]).arg(parent);
+        command.args(["--endpoints", endpoint, "trial", "-w", "json", "--dir"]).arg(work_dir);
         command.args(flags.split(' ')).stdin(Stdio::null());
         command
     }
 
-    fn start(directory: &Directory, member: &Member, flags: &str) -> Trial {
-        Trial::start_at(directory, &member.endpoint(), flags)
+    fn start(directory: &Directory, member: &Member, flags: &str) -> TrialProcess {
+        TrialProcess::start_at(directory, &member.endpoint(), flags)
     }
 
-    fn start_at(directory: &Directory, endpoint: &str, flags: &str) -> Trial {
-        let running = InteractiveProcess::start(&mut Trial::command(
+    fn start_at(directory: &Directory, endpoint: &str, flags: &str) -> TrialProcess {
+        let process = InteractiveProcess::start(&mut TrialProcess::command(
             directory,
             endpoint,
             &format!("--duration=0 {flags}"),
         ));
-        Trial { running, parent: directory.path().join("trial") }
+        TrialProcess { process, work_dir: directory.path().join("trial") }
     }
 
-    /// Waits until the copy has a revision, and returns its endpoint.
-    fn reaches(&self, wanted: i64) -> String {
+    /// Waits until the trial's copy has reached `min_revision`, and returns the copy's endpoint.
+    fn wait_for_revision(&self, min_revision: i64) -> String {
         until_some("the copy has the revision", || {
-            let socket = fs::read_dir(&self.parent).ok()?.next()?.ok()?.path().join("client");
+            let socket = fs::read_dir(&self.work_dir).ok()?.next()?.ok()?.path().join("client");
             let url = format!("unix://{}", socket.display());
-            let mut get = Command::new(our_program("etcdctl"));
-            let told =
-                get.args(["--endpoints", &url, "get", "none", "-w", "json"]).output().ok()?;
-            let found: Value = serde_json::from_slice(&told.stdout).ok()?;
-            (found["header"]["revision"].as_i64()? >= wanted).then_some(url)
+            let mut command = Command::new(our_program("etcdctl"));
+            let output =
+                command.args(["--endpoints", &url, "get", "none", "-w", "json"]).output().ok()?;
+            let response: Value = serde_json::from_slice(&output.stdout).ok()?;
+            (response["header"]["revision"].as_i64()? >= min_revision).then_some(url)
         })
     }
 
-    /// Returns the exit code and the report. Nothing must be left.
-    fn report(self) -> (Option<i32>, Value) {
-        let report = serde_json::from_str(&self.running.line()).expect("JSON");
-        let (code, _) = self.running.end();
-        assert_eq!(fs::read_dir(&self.parent).expect("a directory").count(), 0);
+    /// Waits for the trial to exit, checks that it has removed its files, and returns its exit code
+    /// and report.
+    fn wait_for_report(self) -> (Option<i32>, Value) {
+        let report = serde_json::from_str(&self.process.line()).expect("valid JSON");
+        let (code, _) = self.process.end();
+        assert_eq!(fs::read_dir(&self.work_dir).expect("the directory is readable").count(), 0);
         (code, report)
     }
 
-    fn end(self) -> (Option<i32>, Value) {
-        self.running.signal(Signal::INT);
-        self.report()
+    fn interrupt(self) -> (Option<i32>, Value) {
+        self.process.signal(Signal::INT);
+        self.wait_for_report()
     }
 }
 
-fn upstream(directory: &Directory) -> Option<Member> {
+fn start_upstream(directory: &Directory) -> Option<Member> {
     Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4").run()
 }
 
-/// Makes revisions of every kind.
-fn write(endpoint: &str, round: usize, flags: &str) {
-    let lease = ctl(endpoint, &format!("lease grant 600{flags}"));
-    let lease = lease.split(' ').nth(1).expect("an id");
+/// Writes every kind of change: puts, leased puts, a range deletion and, in odd rounds, a revoke.
+fn write_changes(endpoint: &str, round: usize, flags: &str) {
+    let grant_output = run_etcdctl(endpoint, &format!("lease grant 600{flags}"));
+    let lease_id = grant_output.split(' ').nth(1).expect("the output contains the lease ID");
     for n in 0..4 {
-        ctl(endpoint, &format!("put /a/{n}/k {round}{flags}"));
-        ctl(endpoint, &format!("put /b/{round}/{n} v --lease {lease}{flags}"));
+        run_etcdctl(endpoint, &format!("put /a/{n}/k {round}{flags}"));
+        run_etcdctl(endpoint, &format!("put /b/{round}/{n} v --lease {lease_id}{flags}"));
     }
-    ctl(endpoint, &format!("del /a/1 /a/3{flags}"));
+    run_etcdctl(endpoint, &format!("del /a/1 /a/3{flags}"));
     if round % 2 == 1 {
-        ctl(endpoint, &format!("lease revoke {lease}{flags}"));
+        run_etcdctl(endpoint, &format!("lease revoke {lease_id}{flags}"));
     }
 }
 
 #[test]
-fn a_copy_stays_equal_through_compactions_and_a_restart() {
+fn trial_copy_matches_upstream_across_compaction_and_restart() {
     let directory = Directory::new("trial");
-    let Some(member) = upstream(&directory) else { return };
-    let at = member.endpoint();
-    let root = " --user=root:p";
-    write(&at, 0, "");
-    ctl(&at, "user add root:p");
-    ctl(&at, "auth enable");
-    // This lease is renewed only in etcd, and must not expire in the copy.
-    let mut lock = patient::etcdctl(our_program("etcdctl"));
-    let holder = InteractiveProcess::start(lock.args([
+    let Some(member) = start_upstream(&directory) else { return };
+    let endpoint = member.endpoint();
+    let root_flag = " --user=root:p";
+    write_changes(&endpoint, 0, "");
+    run_etcdctl(&endpoint, "user add root:p");
+    run_etcdctl(&endpoint, "auth enable");
+
+    // The lock's lease is renewed only on upstream, and must not expire in the copy.
+    let mut lock_command = patient::etcdctl(our_program("etcdctl"));
+    let lock_holder = InteractiveProcess::start(lock_command.args([
         "--endpoints",
-        &at,
+        &endpoint,
         "--user=root:p",
         "lock",
         "--ttl=2",
         "l",
     ]));
-    holder.line();
-    let trial = Trial::start(&directory, &member, "--hash --compare-every=1s --user=root:p");
-    trial.reaches(revision(&at, root));
-    write(&at, 1, root);
-    let compacted = revision(&at, root);
-    write(&at, 2, root);
-    let copy = trial.reaches(revision(&at, root));
-    ctl(&at, &format!("compact {compacted}{root}"));
+    lock_holder.line();
+
+    let trial = TrialProcess::start(&directory, &member, "--hash --compare-every=1s --user=root:p");
+    trial.wait_for_revision(current_revision(&endpoint, root_flag));
+    write_changes(&endpoint, 1, root_flag);
+    let compact_revision = current_revision(&endpoint, root_flag);
+    write_changes(&endpoint, 2, root_flag);
+    let copy_endpoint = trial.wait_for_revision(current_revision(&endpoint, root_flag));
+
+    run_etcdctl(&endpoint, &format!("compact {compact_revision}{root_flag}"));
     until("the copy is compacted", || {
-        ctl(&copy, "endpoint hashkv -w json").contains(&format!("\"compact_revision\":{compacted}"))
+        run_etcdctl(&copy_endpoint, "endpoint hashkv -w json")
+            .contains(&format!("\"compact_revision\":{compact_revision}"))
     });
-    drop(holder);
-    until("the lock has expired", || ctl(&at, &format!("get l/ --prefix{root}")).is_empty());
+
+    drop(lock_holder);
+    until("the lock has expired", || {
+        run_etcdctl(&endpoint, &format!("get l/ --prefix{root_flag}")).is_empty()
+    });
     let start = member.start().clone();
     member.kill();
-    let _member = start.run().expect("it was there");
-    write(&at, 3, root);
+    let _member = start.run().expect("the etcd binary exists");
+    write_changes(&endpoint, 3, root_flag);
 
-    let last = revision(&at, root);
-    let (code, report) = trial.end();
+    let last_revision = current_revision(&endpoint, root_flag);
+    let (code, report) = trial.interrupt();
     assert_eq!(
         (code, &report["equal"], &report["revision"]),
-        (Some(0), &true.into(), &last.into()),
+        (Some(0), &true.into(), &last_revision.into()),
         "{report}"
     );
     assert_eq!(report["data"]["rows"][0]["new_snapshots"], 0, "{report}");
-    let rows = report["gain"]["rows"].as_array().expect("figures");
-    let are_known = |name: &str| {
+
+    let rows = report["gain"]["rows"].as_array().expect("the report has measurements");
+    let has_measurements = |name: &str| {
         rows.iter().any(|row| {
-            row["figure"].as_str().is_some_and(|it| it.starts_with(name))
+            row["figure"].as_str().is_some_and(|figure| figure.starts_with(name))
                 && row["etcd"].is_number()
                 && row["mainstay"].is_number()
         })
     };
-    assert!(["memory", "database in use", "list of /b/"].into_iter().all(are_known), "{report}");
+    assert!(
+        ["memory", "database in use", "list of /b/"].into_iter().all(has_measurements),
+        "{report}"
+    );
 }
 
 #[test]
-fn a_trial_proposes_nothing_and_names_what_would_not_start() {
+fn trial_makes_no_proposals_and_reports_unsupported_flags() {
     let directory = Directory::new("trial-reads");
-    let Some(member) = upstream(&directory) else { return };
-    write(&member.endpoint(), 0, "");
-    let unit = directory.path().join("trial.service");
-    let cert = unit.display();
+    let Some(member) = start_upstream(&directory) else { return };
+    write_changes(&member.endpoint(), 0, "");
+
+    let unit_file = directory.path().join("trial.service");
+    let cert = unit_file.display();
     let flags = format!(
         "--no-such 1 --experimental-memory-mlock=false --quota-backend-bytes=x --peer-cert-file={cert} --peer-key-file={cert}"
     );
-    fs::write(&unit, format!("[Service]\nEnvironment=ETCD_OTHER=1\nExecStart=/bin/etcd {flags}\n"))
-        .expect("a file");
-    let proposals = || {
-        let metrics = member.http_get("/metrics").expect("it answers");
+    fs::write(
+        &unit_file,
+        format!("[Service]\nEnvironment=ETCD_OTHER=1\nExecStart=/bin/etcd {flags}\n"),
+    )
+    .expect("the file is writable");
+
+    let read_proposal_metric = || {
+        let metrics = member.http_get("/metrics").expect("the member responds");
         metrics
             .lines()
             .find(|line| line.starts_with("etcd_server_proposals_committed_total"))
             .map(str::to_owned)
     };
-    let before = proposals().expect("etcd has this metric");
-    let etcd = member.start().command().expect("it is there").get_program().to_owned();
-    let flags = format!("--duration=1ms --config={} --upstream={}", unit.display(), etcd.display());
-    let told = Trial::command(&directory, &member.endpoint(), &flags).output().expect("it runs");
-    assert_eq!(proposals(), Some(before));
+    let proposals_before = read_proposal_metric().expect("etcd has this metric");
+    let etcd = member.start().command().expect("the etcd binary exists").get_program().to_owned();
+    let flags =
+        format!("--duration=1ms --config={} --upstream={}", unit_file.display(), etcd.display());
+    let output = TrialProcess::command(&directory, &member.endpoint(), &flags)
+        .output()
+        .expect("the command runs");
+    assert_eq!(read_proposal_metric(), Some(proposals_before));
 
-    let report: Value = serde_json::from_slice(&told.stdout).expect("JSON");
-    assert_eq!((told.status.code(), &report["equal"]), (Some(1), &true.into()), "{report}");
-    let subjects = |refused: bool| {
-        let findings = report["findings"].as_array().expect("a list").iter();
+    let report: Value = serde_json::from_slice(&output.stdout).expect("valid JSON");
+    assert_eq!((output.status.code(), &report["equal"]), (Some(1), &true.into()), "{report}");
+    let finding_subjects = |is_refused: bool| {
+        let findings = report["findings"].as_array().expect("a JSON array").iter();
         findings
-            .filter(|it| it["refused"] == refused)
-            .filter_map(|it| it["subject"].as_str())
+            .filter(|finding| finding["refused"] == is_refused)
+            .filter_map(|finding| finding["subject"].as_str())
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        subjects(true),
+        finding_subjects(true),
         ["--no-such", "--quota-backend-bytes", "peer-certificates"],
         "{report}"
     );
     assert!(
-        subjects(false).contains(&"ETCD_OTHER") && !report.to_string().contains("memory-mlock"),
+        finding_subjects(false).contains(&"ETCD_OTHER")
+            && !report.to_string().contains("memory-mlock"),
         "{report}"
     );
     assert!(report["gain"]["rows"][3]["etcd"].is_number(), "{report}");
 }
 
 #[test]
-fn a_difference_in_the_copy_is_reported_with_its_key() {
+fn trial_reports_key_that_differs_in_copy() {
     let directory = Directory::new("trial-differs");
-    let Some(member) = upstream(&directory) else { return };
-    write(&member.endpoint(), 0, "");
-    let trial = Trial::start(&directory, &member, "--compare-every=1s");
-    trial.reaches(revision(&member.endpoint(), ""));
-    write(&member.endpoint(), 1, "");
-    ctl(&trial.reaches(revision(&member.endpoint(), "")), "put /planted x");
-    let (code, report) = trial.report();
+    let Some(member) = start_upstream(&directory) else { return };
+    write_changes(&member.endpoint(), 0, "");
+    let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
+    trial.wait_for_revision(current_revision(&member.endpoint(), ""));
+    write_changes(&member.endpoint(), 1, "");
+
+    run_etcdctl(
+        &trial.wait_for_revision(current_revision(&member.endpoint(), "")),
+        "put /planted x",
+    );
+    let (code, report) = trial.wait_for_report();
     assert_eq!((code, &report["difference"]["key"]), (Some(1), &"/planted".into()), "{report}");
 
-    // This member starts with one value changed in its db.
+    // This wrapper changes one value in the copy's database before it starts Mainstay.
     let wrapper = directory.path().join("wrapper");
     let etcd = our_program("etcd");
-    let edit = "[ \"$1\" = --version ] || LC_ALL=C /bin/sed -i s/original/replaced/g \"$4/member/snap/db\"";
-    fs::write(&wrapper, format!("#!/bin/sh\n{edit}\nexec {} \"$@\"\n", etcd.display()))
-        .expect("a file");
-    assert!(Command::new("chmod").arg("+x").arg(&wrapper).status().expect("it runs").success());
-    ctl(&member.endpoint(), "put /changed original");
+    let edit_command = "[ \"$1\" = --version ] || LC_ALL=C /bin/sed -i s/original/replaced/g \"$4/member/snap/db\"";
+    fs::write(&wrapper, format!("#!/bin/sh\n{edit_command}\nexec {} \"$@\"\n", etcd.display()))
+        .expect("the file is writable");
+    assert!(
+        Command::new("chmod").arg("+x").arg(&wrapper).status().expect("the command runs").success()
+    );
+    run_etcdctl(&member.endpoint(), "put /changed original");
     let (code, report) =
-        Trial::start(&directory, &member, &format!("--program={}", wrapper.display())).report();
+        TrialProcess::start(&directory, &member, &format!("--program={}", wrapper.display()))
+            .wait_for_report();
     assert_eq!((code, &report["difference"]["key"]), (Some(1), &"/changed".into()), "{report}");
 }
 
 #[test]
-fn a_copy_that_falls_behind_starts_again_and_a_killed_trial_leaves_nothing() {
+fn trial_restarts_copy_after_missed_compaction_and_cleans_up_after_sigkill() {
     let directory = Directory::new("trial-behind");
-    let Some(member) = upstream(&directory) else { return };
-    let at = member.endpoint();
-    let trial = Trial::start(&directory, &member, "--compare-every=1s");
-    trial.reaches(1);
-    write(&at, 0, "");
-    trial.reaches(revision(&at, ""));
-    trial.running.signal(Signal::STOP);
+    let Some(member) = start_upstream(&directory) else { return };
+    let endpoint = member.endpoint();
+    let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
+    trial.wait_for_revision(1);
+    write_changes(&endpoint, 0, "");
+    trial.wait_for_revision(current_revision(&endpoint, ""));
+
+    // While the trial is suspended, break its watch and compact the revisions that it needs.
+    trial.process.signal(Signal::STOP);
     let start = member.start().clone();
     member.kill();
-    let _member = start.run().expect("it was there");
-    write(&at, 1, "");
-    ctl(&at, &format!("compact {}", revision(&at, "")));
-    trial.running.signal(Signal::CONT);
-    while !trial.running.error().contains("fallen behind a compaction: restarting") {}
-    let copy = trial.reaches(revision(&at, ""));
+    let _member = start.run().expect("the etcd binary exists");
+    write_changes(&endpoint, 1, "");
+    run_etcdctl(&endpoint, &format!("compact {}", current_revision(&endpoint, "")));
+    trial.process.signal(Signal::CONT);
+    while !trial.process.error().contains("fallen behind a compaction: restarting") {}
+    let copy_endpoint = trial.wait_for_revision(current_revision(&endpoint, ""));
 
-    let root = PathBuf::from(copy.replace("unix://", "").replace("/client", ""));
+    let copy_dir = PathBuf::from(copy_endpoint.replace("unix://", "").replace("/client", ""));
     assert_eq!(
-        std::os::unix::fs::MetadataExt::mode(&root.metadata().expect("it is there")) & 0o777,
+        std::os::unix::fs::MetadataExt::mode(&copy_dir.metadata().expect("the file exists"))
+            & 0o777,
         0o700
     );
-    let pid = fs::read_to_string(root.join("pid")).expect("a file");
-    assert!(signal::send(trial.running.pid(), Signal::KILL));
-    let runs = || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
-    until("the member and its directory are gone", || !root.exists() && !runs());
+
+    let pid = fs::read_to_string(copy_dir.join("pid")).expect("the file is readable");
+    assert!(signal::send(trial.process.pid(), Signal::KILL));
+    let is_running =
+        || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|cmdline| !cmdline.is_empty());
+    until("the member and its directory are gone", || !copy_dir.exists() && !is_running());
 }
 
 #[test]
-fn an_earlier_comparison_does_not_stand_for_the_last_one() {
+fn trial_reports_no_verdict_if_final_comparison_cannot_run() {
     let directory = Directory::new("trial-unfinished");
-    let Some(member) = upstream(&directory) else { return };
-    let trial = Trial::start(&directory, &member, "--compare-every=1s");
-    trial.reaches(1);
-    write(&member.endpoint(), 0, "");
-    let copy = trial.reaches(revision(&member.endpoint(), ""));
+    let Some(member) = start_upstream(&directory) else { return };
+    let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
+    trial.wait_for_revision(1);
+    write_changes(&member.endpoint(), 0, "");
+    let copy_endpoint = trial.wait_for_revision(current_revision(&member.endpoint(), ""));
+
     // The copy is compacted between two comparisons.
     for revision in [2, 3] {
-        ctl(&member.endpoint(), &format!("compact {revision}"));
-        let compacted = format!("\"compact_revision\":{revision}");
+        run_etcdctl(&member.endpoint(), &format!("compact {revision}"));
+        let expected_field = format!("\"compact_revision\":{revision}");
         until("the copy is compacted", || {
-            ctl(&copy, "endpoint hashkv -w json").contains(&compacted)
+            run_etcdctl(&copy_endpoint, "endpoint hashkv -w json").contains(&expected_field)
         });
     }
+
     member.kill();
-    trial.running.signal(Signal::TERM);
-    let (code, report) = trial.end();
+    trial.process.signal(Signal::TERM);
+    let (code, report) = trial.interrupt();
     assert_eq!((code, &report["equal"]), (Some(1), &Value::Null), "{report}");
     assert!(report["revision"].is_number(), "{report}");
 }
 
 #[test]
 #[ignore = "soak: needs the kube-apiserver of .ci/kubernetes"]
-fn a_copy_stays_equal_under_kube_apiserver() {
+fn trial_copy_matches_upstream_under_kube_apiserver_load() {
     let directory = Directory::new("trial-kube");
-    let Some(member) = upstream(&directory) else { return };
+    let Some(member) = start_upstream(&directory) else { return };
     let flags = ["--etcd-compaction-interval=2s"];
     let Some(_server) = crate::kube_apiserver::start(&directory, &[member.endpoint()], &flags)
     else {
         return;
     };
-    let at = member.endpoint();
-    let trial = Trial::start(&directory, &member, "--hash --compare-every=2s");
+
+    let endpoint = member.endpoint();
+    let trial = TrialProcess::start(&directory, &member, "--hash --compare-every=2s");
     until("the API server has started", || {
-        !ctl(&at, "get /registry/leases/ --prefix --keys-only").is_empty()
+        !run_etcdctl(&endpoint, "get /registry/leases/ --prefix --keys-only").is_empty()
     });
-    trial.reaches(revision(&at, "") + 10);
+    trial.wait_for_revision(current_revision(&endpoint, "") + 10);
+
     let start = member.start().clone();
     member.kill();
-    let _member = start.run().expect("it was there");
-    trial.reaches(revision(&at, "") + 10);
-    let (code, report) = trial.end();
+    let _member = start.run().expect("the etcd binary exists");
+    trial.wait_for_revision(current_revision(&endpoint, "") + 10);
+
+    let (code, report) = trial.interrupt();
     assert_eq!((code, &report["equal"]), (Some(0), &true.into()), "{report}");
     assert!(report["data"]["rows"][0]["compactions"].as_u64() > Some(1), "{report}");
 }

@@ -1,5 +1,4 @@
-//! Cluster of three members of the real etcd or of Mainstay, and command lines of an etcdctl
-//! against it.
+//! A three-member cluster of upstream etcd or Mainstay, and helpers to run etcdctl against it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,14 +12,17 @@ use mainstay_testing::TIMEOUT;
 use crate::patient;
 
 /// Client and peer ports of the first three members, and of one that may join.
+// RENAME Ports=ClusterPorts
 pub(crate) type Ports = [(u16, u16); 4];
 
 /// Returns ports that were free a moment ago.
+// RENAME ports=free_cluster_ports
 pub(crate) fn ports() -> Ports {
     std::array::from_fn(|_| free_ports())
 }
 
-/// Running cluster, killed on drop.
+/// A running three-member cluster, which is killed on drop.
+// RENAME Trio=ThreeMemberCluster
 pub(crate) struct Trio {
     kind: Kind,
     directory: Directory,
@@ -29,18 +31,21 @@ pub(crate) struct Trio {
 }
 
 impl Trio {
-    /// Starts a new cluster; `None` when the real etcd is missing.
+    /// Starts a new cluster. Returns `None` if the upstream binary is missing.
     pub(crate) fn start(kind: Kind, ports: Ports) -> Option<Trio> {
         let directory = Directory::new("trio");
-        let mut trio = Trio { kind, directory, ports, members: BTreeMap::new() };
-        let cluster: Vec<String> =
-            (0..3).map(|n| format!("m{}={}", n + 1, trio.peer_url(n))).collect();
-        let cluster = format!("--initial-cluster={}", cluster.join(","));
+        let mut cluster = Trio { kind, directory, ports, members: BTreeMap::new() };
+        let peers: Vec<String> =
+            (0..3).map(|n| format!("m{}={}", n + 1, cluster.peer_url(n))).collect();
+        let cluster_flag = format!("--initial-cluster={}", peers.join(","));
+
         for n in 0..3 {
-            trio.spawn(n, &[&cluster])?;
+            cluster.spawn(n, &[&cluster_flag])?;
         }
-        (0..3).for_each(|n| trio.wait_healthy(n));
-        Some(trio)
+        for n in 0..3 {
+            cluster.wait_healthy(n);
+        }
+        Some(cluster)
     }
 
     /// Starts member `n` with additional flags.
@@ -50,18 +55,19 @@ impl Trio {
             Kind::Real => real_program(RealProgram::Etcd)?,
         };
         let dir = self.directory.path().join(format!("m{}.etcd", n + 1));
-        let log = File::create(dir.with_extension("log")).expect("a new file");
-        let client = self.client_url(n);
-        let peer = self.peer_url(n);
+        let log = File::create(dir.with_extension("log")).expect("the file is writable");
+        let client_url = self.client_url(n);
+        let peer_url = self.peer_url(n);
+
         let child = Command::new(binary)
             .envs(mainstay_testing::go_variables())
             .arg(format!("--name=m{}", n + 1))
             .arg(format!("--data-dir={}", dir.display()))
-            .arg(format!("--listen-client-urls={client}"))
-            .arg(format!("--advertise-client-urls={client}"))
-            .arg(format!("--listen-peer-urls={peer}"))
-            .arg(format!("--initial-advertise-peer-urls={peer}"))
-            // Tests rely on their leader, which must outlast a stall of the machine.
+            .arg(format!("--listen-client-urls={client_url}"))
+            .arg(format!("--advertise-client-urls={client_url}"))
+            .arg(format!("--listen-peer-urls={peer_url}"))
+            .arg(format!("--initial-advertise-peer-urls={peer_url}"))
+            // Tests rely on a stable leader, even if the test machine stalls.
             .arg(crate::patient::PATIENT_ELECTIONS)
             .args(flags)
             .stdin(Stdio::null())
@@ -73,22 +79,23 @@ impl Trio {
         Some(())
     }
 
-    /// Kills member `n`.
+    /// Kills member `n`, if it is running.
     pub(crate) fn kill(&mut self, n: usize) {
         if let Some(mut child) = self.members.remove(&n) {
-            // The process may have ended already.
+            // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 
-    /// Waits until member `n` ends by itself, and returns its exit status.
+    /// Waits until member `n` exits on its own, and returns its exit status.
+    // RENAME ended=wait_for_exit
     pub(crate) fn ended(&mut self, n: usize) -> ExitStatus {
         let mut child = self.members.remove(&n).expect("the member was started");
-        eventually("the member ends", || child.try_wait().expect("our own child"))
+        eventually("the member exits", || child.try_wait().expect("the child can be waited for"))
     }
 
-    /// Returns `host:port` of member `n` for clients.
+    /// Returns the client address of member `n` as `host:port`.
     pub(crate) fn endpoint(&self, n: usize) -> String {
         format!("127.0.0.1:{}", self.ports[n].0)
     }
@@ -108,11 +115,11 @@ impl Trio {
     }
 
     fn wait_healthy(&self, n: usize) {
-        let ctl = our_program("etcdctl");
+        let etcdctl = our_program("etcdctl");
         let endpoint = self.endpoint(n);
         eventually(&format!("member {} is healthy", n + 1), || {
             let line = format!("endpoint health --endpoints={endpoint} --command-timeout=1s");
-            (run(&ctl, &line).code == Some(0)).then_some(())
+            (run(&etcdctl, &line).code == Some(0)).then_some(())
         });
     }
 }
@@ -120,34 +127,48 @@ impl Trio {
 impl Drop for Trio {
     fn drop(&mut self) {
         let members: Vec<usize> = self.members.keys().copied().collect();
-        members.into_iter().for_each(|n| self.kill(n));
+        for n in members {
+            self.kill(n);
+        }
     }
 }
 
-/// Output of a command line.
+/// Exit code and captured output of an etcdctl command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CommandOutput {
     pub(crate) code: Option<i32>,
+    // RENAME out=stdout
     pub(crate) out: String,
     /// Standard error, without log lines of the Go client.
+    // RENAME err=stderr
     pub(crate) err: String,
 }
 
-/// Runs one command line.
-pub(crate) fn run(ctl: &Path, line: &str) -> CommandOutput {
-    let output = command(ctl, line).output().expect("etcdctl runs");
-    let text = |bytes: &[u8]| match std::str::from_utf8(bytes) {
+/// Runs etcdctl with the space-separated arguments in `line`. Binary output is escaped.
+// RENAME run=run_etcdctl_line
+pub(crate) fn run(etcdctl: &Path, line: &str) -> CommandOutput {
+    let output = command(etcdctl, line).output().expect("etcdctl runs");
+    let to_text = |bytes: &[u8]| match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => text.to_owned(),
         _ => bytes.escape_ascii().to_string(),
     };
-    let err = text(&output.stderr);
-    let err = err.lines().filter(|line| !line.starts_with("{\"level\"")).map(|l| format!("{l}\n"));
-    CommandOutput { code: output.status.code(), out: text(&output.stdout), err: err.collect() }
+
+    let raw_stderr = to_text(&output.stderr);
+    let stderr_lines = raw_stderr
+        .lines()
+        .filter(|line| !line.starts_with("{\"level\""))
+        .map(|line| format!("{line}\n"));
+    CommandOutput {
+        code: output.status.code(),
+        out: to_text(&output.stdout),
+        err: stderr_lines.collect(),
+    }
 }
 
-/// Returns a command line without running it.
-pub(crate) fn command(ctl: &Path, line: &str) -> Command {
-    let mut command = patient::etcdctl(ctl);
+/// Builds an etcdctl command from the space-separated arguments in `line`.
+// RENAME command=build_etcdctl_command
+pub(crate) fn command(etcdctl: &Path, line: &str) -> Command {
+    let mut command = patient::etcdctl(etcdctl);
     command
         .args(line.split(' ').filter(|word| !word.is_empty()))
         .env("ETCDCTL_API", "3")
@@ -155,20 +176,20 @@ pub(crate) fn command(ctl: &Path, line: &str) -> Command {
     command
 }
 
-/// Waits until `look` returns a value.
-pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+/// Waits until `poll` returns a value.
+pub(crate) fn eventually<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let start = Instant::now();
     loop {
-        if let Some(answer) = look() {
-            return answer;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        // A look starts a program, which would keep a core busy for the whole wait.
-        std::thread::sleep((begun.elapsed() / 4).min(Duration::from_millis(500)));
+        assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {description}");
+        // Back off, because each poll spawns a process, which would otherwise keep a core busy.
+        std::thread::sleep((start.elapsed() / 4).min(Duration::from_millis(500)));
     }
 }
 
-/// Returns Debian's etcdctl; `None` when it or the real etcd is missing.
+/// Returns Debian's etcdctl, or `None` if it or upstream etcd is missing.
 pub(crate) fn debian_etcdctl() -> Option<PathBuf> {
     real_program(RealProgram::Etcd).and(real_program(RealProgram::Etcdctl))
 }

@@ -1,4 +1,5 @@
-//! The v2 API: Debian's etcdctl 3.4, and data directories of an etcd 3.5 with `--enable-v2`.
+//! Tests the v2 API with Debian's etcdctl 3.4, and startup on data directories that etcd 3.5 wrote
+//! with `--enable-v2`.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,8 +7,8 @@ use std::process::Command;
 use mainstay_interop::{Directory, Kind, Member, RealProgram, Start, real_program};
 
 /// Runs etcdctl with the v2 API, and returns its exit code and all of its output.
-fn etcdctl(program: &Path, member: &Member, line: &str) -> (Option<i32>, String) {
-    let mut command = Command::new(program);
+fn run_v2_etcdctl(etcdctl: &Path, member: &Member, line: &str) -> (Option<i32>, String) {
+    let mut command = Command::new(etcdctl);
     command.env("ETCDCTL_API", "2").args(["--timeout=60s", "--total-timeout=60s"]);
     command.arg(format!("--endpoints=http://{}", member.endpoint())).args(line.split(' '));
     let output = command.output().expect("etcdctl runs");
@@ -15,7 +16,7 @@ fn etcdctl(program: &Path, member: &Member, line: &str) -> (Option<i32>, String)
     (output.status.code(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// Command lines, each with its exit code and a part of its output.
+/// Command lines, each with its expected exit code and a substring of its expected output.
 const COMMANDS: &[(&str, i32, &str)] = &[
     ("set /dir/a one", 0, "one\n"),
     ("mk /dir/a two", 4, "105: Key already exists (/dir/a)"),
@@ -35,17 +36,18 @@ const COMMANDS: &[(&str, i32, &str)] = &[
 ];
 
 #[test]
-fn etcdctl_3_4_gets_the_answers_of_etcd() {
-    let Some(program) = real_program(RealProgram::Etcdctl34) else { return };
+fn v2_etcdctl_commands_give_same_results_as_upstream() {
+    let Some(etcdctl) = real_program(RealProgram::Etcdctl34) else { return };
     for kind in [Kind::Ours, Kind::Real] {
         let directory = Directory::new("v2-etcdctl");
         let start = Start::new(kind, &directory.path().join("m.etcd")).flag("--enable-v2");
         let Some(member) = start.run() else { return };
-        for (line, code, part) in COMMANDS {
-            let (ended, text) = etcdctl(&program, &member, line);
+
+        for (line, expected_code, expected_output) in COMMANDS {
+            let (exit_code, output) = run_v2_etcdctl(&etcdctl, &member, line);
             assert!(
-                ended == Some(*code) && text.contains(part),
-                "{kind:?} {line}: {ended:?} {text}"
+                exit_code == Some(*expected_code) && output.contains(expected_output),
+                "{kind:?} {line}: {exit_code:?} {output}"
             );
         }
     }
@@ -53,25 +55,26 @@ fn etcdctl_3_4_gets_the_answers_of_etcd() {
 
 /// With `--enable-v2`, etcd 3.5 writes a v2 read into its log for each request to `/health`.
 #[test]
-fn a_directory_with_v2_health_checks_starts() {
+fn startup_accepts_upstream_wal_with_v2_health_checks() {
     let directory = Directory::new("v2-health");
     let start = Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--enable-v2");
-    // `run` asks `/health` until the member is healthy.
-    let Some(real) = start.run() else { return };
-    real.stop();
-    start.with_kind(Kind::Ours).run().expect("ours is never missing").stop();
+    // `run` polls `/health` until the member is healthy.
+    let Some(upstream) = start.run() else { return };
+    upstream.stop();
+    start.with_kind(Kind::Ours).run().expect("Mainstay is built").stop();
 }
 
 /// Follows the steps of docs/v2.md.
 #[test]
-fn a_directory_with_v2_keys_starts_after_a_snapshot_and_warns() {
-    let Some(program) = real_program(RealProgram::Etcdctl34) else { return };
+fn startup_warns_about_v2_keys_in_upstream_snapshot() {
+    let Some(etcdctl) = real_program(RealProgram::Etcdctl34) else { return };
     let directory = Directory::new("v2-keys");
     let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
-    let Some(real) = start.clone().flag("--enable-v2").run() else { return };
-    assert_eq!(etcdctl(&program, &real, "set /old value").0, Some(0));
-    real.stop();
+    let Some(upstream) = start.clone().flag("--enable-v2").run() else { return };
+    assert_eq!(run_v2_etcdctl(&etcdctl, &upstream, "set /old value").0, Some(0));
+    upstream.stop();
+
     start.clone().flag("--snapshot-count=1").run().expect("etcd has run before").stop();
-    let ours = start.with_kind(Kind::Ours).run().expect("ours is never missing");
-    assert!(ours.log().contains("holds keys of etcd's v2 API"), "{}", ours.log());
+    let mainstay = start.with_kind(Kind::Ours).run().expect("Mainstay is built");
+    assert!(mainstay.log().contains("holds keys of etcd's v2 API"), "{}", mainstay.log());
 }

@@ -1,5 +1,5 @@
-//! Leases under leaders of both implementations: renewals through any member, no early expiry, and
-//! expiry in the end. Meanwhile members compact and defragment.
+//! Leases under leaders of both implementations. They can be renewed through any member, and expire
+//! eventually but never early, while members compact and defragment.
 
 use std::time::{Duration, Instant};
 
@@ -8,244 +8,292 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
 /// Time to live of all leases, in seconds.
-const TTL: i64 = 5;
+const TTL_SECS: i64 = 5;
 
-/// Grants a lease with a key. The lease may expire before the put, and is then granted again.
-fn grant(cluster: &mut Cluster, via: usize, id: i64) {
+/// Grants a lease and attaches a key to it. Retries if the lease expires before the put.
+fn grant_lease_with_key(cluster: &mut Cluster, via_member: usize, id: i64) {
     cluster.eventually("a key has the lease", |cluster| {
         let key = format!("lease/{id}").into();
-        let put = pb::PutRequest { key, value: "x".into(), lease: id, ..Default::default() };
-        let done = cluster.query(via, |client| async move {
+        let put_request =
+            pb::PutRequest { key, value: "x".into(), lease: id, ..Default::default() };
+        let result = cluster.query(via_member, |client| async move {
             // The lease may exist from an earlier attempt. If the grant failed, so does the put.
-            let _ = client.lease().lease_grant(pb::LeaseGrantRequest { id, ttl: TTL }).await;
-            client.kv().put(put).await.map(drop)
+            let _ = client.lease().lease_grant(pb::LeaseGrantRequest { id, ttl: TTL_SECS }).await;
+            client.kv().put(put_request).await.map(drop)
         });
-        done.ok()
+        result.ok()
     });
 }
 
 /// Renews a lease, and returns the new time to live.
-fn keep_alive(cluster: &Cluster, via: usize, id: i64) -> anyhow::Result<i64> {
-    cluster.query(via, |client| async move {
-        let once = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-        let mut answers = client.lease().lease_keep_alive(once).await?.into_inner();
-        let answer = answers.message().await?;
-        Ok(answer.ok_or_else(|| tonic::Status::unavailable("no answer"))?.ttl)
+fn keep_alive(cluster: &Cluster, via_member: usize, id: i64) -> anyhow::Result<i64> {
+    cluster.query(via_member, |client| async move {
+        let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+        let mut responses = client.lease().lease_keep_alive(requests).await?.into_inner();
+        let response = responses.message().await?;
+        Ok(response.ok_or_else(|| tonic::Status::unavailable("no response"))?.ttl)
     })
 }
 
-fn exists(cluster: &Cluster, via: usize, id: i64) -> anyhow::Result<bool> {
-    cluster.query(via, |client| async move {
+fn leased_key_exists(cluster: &Cluster, via_member: usize, id: i64) -> anyhow::Result<bool> {
+    cluster.query(via_member, |client| async move {
         let key = format!("lease/{id}").into();
         let range = pb::RangeRequest { key, ..Default::default() };
         Ok(client.kv().range(range).await?.into_inner().count == 1)
     })
 }
 
-/// Lease that is renewed through one member.
+/// A lease that the test keeps alive through one particular member.
 struct RenewedLease {
     id: i64,
-    via: usize,
+    via_member: usize,
     /// Time before which the lease must not expire.
-    until: Instant,
+    earliest_expiry: Instant,
 }
 
 impl RenewedLease {
     fn renew(&mut self, cluster: &mut Cluster) {
-        let sent = Instant::now();
-        match keep_alive(cluster, self.via, self.id) {
-            Ok(TTL) => self.until = sent + Duration::from_secs(TTL as u64),
+        let sent_at = Instant::now();
+        match keep_alive(cluster, self.via_member, self.id) {
+            Ok(TTL_SECS) => self.earliest_expiry = sent_at + Duration::from_secs(TTL_SECS as u64),
             Ok(ttl) => {
                 let id = self.id;
-                let via = self.via + 1;
-                // A pause of the machine may have lasted as long as the lease.
-                let due = Instant::now() >= self.until;
-                assert!(ttl == 0 && due, "lease {id} through member {via} was gone early");
-                grant(cluster, self.via, id);
+                let member_number = self.via_member + 1;
+                // The test machine may have stalled for the whole TTL.
+                let may_have_expired = Instant::now() >= self.earliest_expiry;
+                assert!(
+                    ttl == 0 && may_have_expired,
+                    "lease {id} renewed through member {member_number} expired early"
+                );
+                grant_lease_with_key(cluster, self.via_member, id);
             }
-            Err(why) => eprintln!("keep alive through member {}: {why}", self.via + 1),
+            Err(error) => eprintln!("keep alive through member {}: {error}", self.via_member + 1),
         }
     }
 }
 
-/// Renews all leases for a while, each through its member.
-fn renew_all(cluster: &mut Cluster, kept: &mut [RenewedLease], lasts: Duration) {
-    let begun = Instant::now();
-    while begun.elapsed() < lasts {
-        kept.iter_mut().for_each(|one| one.renew(cluster));
+/// Keeps renewing all leases for `duration`, each through its own member.
+fn renew_all(cluster: &mut Cluster, leases: &mut [RenewedLease], duration: Duration) {
+    let start = Instant::now();
+    while start.elapsed() < duration {
+        for lease in leases.iter_mut() {
+            lease.renew(cluster);
+        }
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
 fn defragment(cluster: &Cluster, n: usize) {
-    let done = cluster.query(n, |client| async move {
+    let result = cluster.query(n, |client| async move {
         client.maintenance().defragment(pb::DefragmentRequest {}).await.map(drop)
     });
-    done.unwrap_or_else(|why| panic!("defragment member {}: {why}", n + 1));
+    result.unwrap_or_else(|error| panic!("defragment member {}: {error}", n + 1));
 }
 
 #[test]
-fn leases_live_and_end_under_leaders_of_both_makes() {
-    let makes = [
+fn leases_renew_and_expire_under_mainstay_and_upstream_leaders() {
+    let implementations = [
         Implementation::Ours,
         Implementation::Go,
         Implementation::Ours,
         Implementation::Go,
         Implementation::Ours,
     ];
-    let Some(mut cluster) = Plan::new("leases", &makes).start() else { return };
+    let Some(mut cluster) = Plan::new("leases", &implementations).start() else { return };
     let load = Load::start(11, &mut cluster, true);
-    let mut kept: Vec<RenewedLease> = Vec::new();
-    for via in 0..4 {
+
+    let mut leases: Vec<RenewedLease> = Vec::new();
+    for via_member in 0..4 {
         // Grant through one implementation, and renew through the other.
-        let id = 1_000 + via as i64;
-        grant(&mut cluster, via, id);
-        kept.push(RenewedLease { id, via: (via + 1) % 4, until: Instant::now() });
+        let id = 1_000 + via_member as i64;
+        grant_lease_with_key(&mut cluster, via_member, id);
+        leases.push(RenewedLease {
+            id,
+            via_member: (via_member + 1) % 4,
+            earliest_expiry: Instant::now(),
+        });
     }
+
     for leader in [0, 1] {
         cluster.move_leader(leader);
-        renew_all(&mut cluster, &mut kept, Duration::from_secs(2));
+        renew_all(&mut cluster, &mut leases, Duration::from_secs(2));
         defragment(&cluster, leader);
         defragment(&cluster, leader + 2);
-        renew_all(&mut cluster, &mut kept, Duration::from_secs(2));
+        renew_all(&mut cluster, &mut leases, Duration::from_secs(2));
     }
-    // Kill the leader, through which no lease is renewed.
+
+    // Kill a leader. Member 4 is the only one through which no lease is renewed.
     cluster.move_leader(4);
     load.allow_failures(4);
     cluster.nodes[4].kill();
-    renew_all(&mut cluster, &mut kept, Duration::from_secs(4));
+    renew_all(&mut cluster, &mut leases, Duration::from_secs(4));
     cluster.restart(4);
     load.forbid_failures(4);
-    renew_all(&mut cluster, &mut kept, Duration::from_secs(1));
-    check_expiry(&mut cluster, &kept);
-    let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+    renew_all(&mut cluster, &mut leases, Duration::from_secs(1));
+
+    check_expiry(&mut cluster, &leases);
+    let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
 }
 
-/// Stops all renewals under a leader of the other implementation. Each lease must expire, but not
-/// early.
-fn check_expiry(cluster: &mut Cluster, kept: &[RenewedLease]) {
+/// Checks that, without further renewals, an upstream leader expires every lease, but none early.
+fn check_expiry(cluster: &mut Cluster, leases: &[RenewedLease]) {
     cluster.move_leader(1);
-    let last = Instant::now();
-    let mut left: Vec<&RenewedLease> = kept.iter().collect();
-    while !left.is_empty() {
-        left.retain(|one| {
+    let start = Instant::now();
+    let mut live_leases: Vec<&RenewedLease> = leases.iter().collect();
+    while !live_leases.is_empty() {
+        live_leases.retain(|lease| {
             // Read the lease before the clock, because it may expire while the reply is in transit.
-            match exists(cluster, 2, one.id) {
+            match leased_key_exists(cluster, 2, lease.id) {
                 Ok(false) => {
-                    assert!(Instant::now() >= one.until, "lease {} ended early", one.id);
-                    eprintln!("lease {} ended {:?} after", one.id, last.elapsed());
+                    assert!(
+                        Instant::now() >= lease.earliest_expiry,
+                        "lease {} expired early",
+                        lease.id
+                    );
+                    eprintln!("lease {} expired after {:?}", lease.id, start.elapsed());
                     false
                 }
                 _ => true,
             }
         });
-        assert!(last.elapsed() < TIMEOUT, "leases do not end");
+        assert!(start.elapsed() < TIMEOUT, "leases did not expire");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-/// Returns the remaining time of a lease, read through a member; `None` without a reply.
-fn remaining(cluster: &Cluster, via: usize, id: i64) -> Option<i64> {
+/// Returns a lease's remaining TTL in seconds, or `None` if the request fails.
+fn query_remaining_ttl(cluster: &Cluster, via_member: usize, id: i64) -> Option<i64> {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-    let told = cluster.query(via, |client| async move {
+    let result = cluster.query(via_member, |client| async move {
         Ok(client.lease().lease_time_to_live(request).await?.into_inner().ttl)
     });
-    told.ok()
+    result.ok()
 }
 
-fn wait_for_remaining(cluster: &mut Cluster, via: usize, id: i64) -> i64 {
-    cluster.eventually("somebody counts the lease down", |cluster| remaining(cluster, via, id))
+fn wait_for_remaining_ttl(cluster: &mut Cluster, via_member: usize, id: i64) -> i64 {
+    cluster.eventually("a leader reports the TTL", |cluster| {
+        query_remaining_ttl(cluster, via_member, id)
+    })
 }
 
+/// An upstream leader would not clear a checkpoint on renewal, so it must not inherit one.
 #[test]
-fn checkpoints_go_from_leader_to_leader_but_not_to_one_that_would_not_clear_them() {
+fn lease_checkpoints_carry_over_to_mainstay_leader_but_not_to_upstream_leader() {
     let plan = Plan::new("checkpoints", &[Implementation::Ours; 3])
         .our_flag("--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true")
         .our_flag("--lease-checkpoint-interval=1s");
-    let (Some(mut cluster), Some(_)) = (plan.start(), Implementation::Go.binary()) else { return };
+    let Some(mut cluster) = plan.start() else { return };
+    if Implementation::Go.binary().is_none() {
+        return;
+    }
+
     let id = 77;
-    cluster.eventually("a lease", |cluster| {
-        let granted = cluster.query(0, |client| async move {
+    cluster.eventually("the lease is granted", |cluster| {
+        let result = cluster.query(0, |client| async move {
             let request = pb::LeaseGrantRequest { id, ttl: 600 };
             client.lease().lease_grant(request).await.map(drop)
         });
-        granted.err().is_none_or(|why| why.to_string().contains("already exists")).then_some(())
+        result.err().is_none_or(|error| error.to_string().contains("already exists")).then_some(())
     });
-    let lower = |cluster: &mut Cluster, most: i64| {
-        cluster.eventually("time passes", |cluster| {
-            remaining(cluster, 0, id).filter(|left| *left <= most)
+
+    let wait_for_ttl_at_most = |cluster: &mut Cluster, max_ttl: i64| {
+        cluster.eventually("the TTL decreases", |cluster| {
+            query_remaining_ttl(cluster, 0, id).filter(|ttl| *ttl <= max_ttl)
         })
     };
-    // A leader that has just been elected clears the checkpoints before a transfer.
-    let (next, seen) = cluster.eventually("a transfer without an election", |cluster| {
-        let term = cluster.status(0).ok()?.term;
-        let from = wait_for_remaining(cluster, 0, id);
-        lower(cluster, from.min(600) - 8);
-        let next = (cluster.leader() + 1) % 3;
-        cluster.move_leader(next);
-        let seen = wait_for_remaining(cluster, next, id);
-        (cluster.status(next).ok()?.term == term + 1).then_some((next, seen))
-    });
+
+    // Retry after an unplanned election: a newly elected leader clears the checkpoints before it
+    // transfers leadership.
+    let (next_leader, remaining_ttl) =
+        cluster.eventually("a transfer without an election", |cluster| {
+            let term = cluster.status(0).ok()?.term;
+            let initial_ttl = wait_for_remaining_ttl(cluster, 0, id);
+            wait_for_ttl_at_most(cluster, initial_ttl.min(600) - 8);
+            let next_leader = (cluster.leader() + 1) % 3;
+            cluster.move_leader(next_leader);
+            let remaining_ttl = wait_for_remaining_ttl(cluster, next_leader, id);
+            (cluster.status(next_leader).ok()?.term == term + 1)
+                .then_some((next_leader, remaining_ttl))
+        });
     // Without any of the last five checkpoints, the next leader would start from 600.
-    assert!(seen <= 598, "{seen} s left of 600 under the next leader");
+    assert!(remaining_ttl <= 598, "{remaining_ttl} s left of 600 under the next leader");
+
     // After the leader is killed, the next one continues from the checkpoints.
-    cluster.nodes[next].kill();
-    let seen = wait_for_remaining(&mut cluster, (next + 1) % 3, id);
-    assert!(seen <= 598, "{seen} s left of 600 after the leader died");
-    // Restart the member with the real etcd, and let the leader notice that.
-    cluster.nodes[next].implementation = Implementation::Go;
-    cluster.restart(next);
-    let seen = wait_for_remaining(&mut cluster, 0, id);
-    lower(&mut cluster, seen - 4);
-    let begun = Instant::now();
-    let least = || 598 - begun.elapsed().as_secs().cast_signed();
-    cluster.move_leader(next);
-    let seen = wait_for_remaining(&mut cluster, next, id);
-    assert!(seen >= least(), "{seen} s left of 600 under a leader that does not clear");
-    let renewed = cluster.eventually("a renewal", |c| keep_alive(c, (next + 1) % 3, id).ok());
-    assert_eq!(renewed, 600);
-    let seen = wait_for_remaining(&mut cluster, next, id);
-    assert!(seen >= least(), "{seen} s left of 600 that were answered");
+    cluster.nodes[next_leader].kill();
+    let remaining_ttl = wait_for_remaining_ttl(&mut cluster, (next_leader + 1) % 3, id);
+    assert!(remaining_ttl <= 598, "{remaining_ttl} s left of 600 after the leader died");
+
+    // Restart the killed member as upstream etcd, and give the leader time to notice.
+    cluster.nodes[next_leader].implementation = Implementation::Go;
+    cluster.restart(next_leader);
+    let remaining_ttl = wait_for_remaining_ttl(&mut cluster, 0, id);
+    wait_for_ttl_at_most(&mut cluster, remaining_ttl - 4);
+
+    let start = Instant::now();
+    let min_expected_ttl = || 598 - start.elapsed().as_secs().cast_signed();
+    cluster.move_leader(next_leader);
+    let remaining_ttl = wait_for_remaining_ttl(&mut cluster, next_leader, id);
+    assert!(
+        remaining_ttl >= min_expected_ttl(),
+        "{remaining_ttl} s left of 600 under the upstream leader"
+    );
+
+    let renewed_ttl = cluster.eventually("the lease is renewed", |cluster| {
+        keep_alive(cluster, (next_leader + 1) % 3, id).ok()
+    });
+    assert_eq!(renewed_ttl, 600);
+    let remaining_ttl = wait_for_remaining_ttl(&mut cluster, next_leader, id);
+    assert!(remaining_ttl >= min_expected_ttl(), "{remaining_ttl} s left of 600 after the renewal");
 }
 
-/// Raises or clears the NOSPACE alarm of member `of`.
-fn alarm(cluster: &mut Cluster, via: usize, action: pb::alarm_request::AlarmAction, of: usize) {
-    let member_id = cluster.nodes[of].id;
+/// Raises or clears the NOSPACE alarm of `target_member`.
+fn set_nospace_alarm(
+    cluster: &mut Cluster,
+    via_member: usize,
+    action: pb::alarm_request::AlarmAction,
+    target_member: usize,
+) {
+    let member_id = cluster.nodes[target_member].id;
     let alarm = pb::AlarmType::Nospace as i32;
     let request = pb::AlarmRequest { action: action as i32, member_id, alarm };
     cluster.eventually("the alarm has changed", |cluster| {
-        cluster.query(via, |client| async move { client.maintenance().alarm(request).await }).ok()
+        cluster
+            .query(via_member, |client| async move { client.maintenance().alarm(request).await })
+            .ok()
     });
 }
 
-fn put(cluster: &Cluster, via: usize) -> anyhow::Result<()> {
-    let put = pb::PutRequest { key: "full".into(), value: "x".into(), ..Default::default() };
-    cluster.query(via, |client| async move { client.kv().put(put).await.map(drop) })
+fn try_put(cluster: &Cluster, via_member: usize) -> anyhow::Result<()> {
+    let request = pb::PutRequest { key: "full".into(), value: "x".into(), ..Default::default() };
+    cluster.query(via_member, |client| async move { client.kv().put(request).await.map(drop) })
 }
 
 #[test]
-fn an_alarm_of_one_make_is_one_of_the_other() {
+fn nospace_alarm_applies_to_mainstay_and_upstream_members() {
     use pb::alarm_request::AlarmAction::{Activate, Deactivate};
-    let makes = [Implementation::Ours, Implementation::Go, Implementation::Ours];
-    let Some(mut cluster) = Plan::new("alarms", &makes).start() else { return };
-    for raised in [0, 1] {
-        cluster.move_leader(1 - raised);
-        alarm(&mut cluster, raised, Activate, raised);
+    let implementations = [Implementation::Ours, Implementation::Go, Implementation::Ours];
+    let Some(mut cluster) = Plan::new("alarms", &implementations).start() else { return };
+
+    for alarmed_member in [0, 1] {
+        cluster.move_leader(1 - alarmed_member);
+        set_nospace_alarm(&mut cluster, alarmed_member, Activate, alarmed_member);
         for n in 0..3 {
-            cluster.eventually("no member has room", |cluster| {
-                put(cluster, n)
-                    .is_err_and(|why| why.to_string().contains("space exceeded"))
+            cluster.eventually("puts fail with NOSPACE", |cluster| {
+                try_put(cluster, n)
+                    .is_err_and(|error| error.to_string().contains("space exceeded"))
                     .then_some(())
             });
-            let health = cluster.http_get(n, "/health").expect("an answer");
+            let health = cluster.http_get(n, "/health").expect("the member responds");
             assert!(health.contains("NOSPACE"), "{health}");
         }
-        // Clear the alarm through another member than the one that has raised it.
-        alarm(&mut cluster, 1 - raised, Deactivate, raised);
+
+        // Clear the alarm through a member of the other implementation.
+        set_nospace_alarm(&mut cluster, 1 - alarmed_member, Deactivate, alarmed_member);
         for n in 0..3 {
-            cluster.eventually("every member has room", |cluster| put(cluster, n).ok());
+            cluster.eventually("puts succeed again", |cluster| try_put(cluster, n).ok());
         }
     }
+
     cluster.check_equal_hashes();
 }

@@ -1,4 +1,4 @@
-//! Mixed clusters of Mainstay and the real etcd.
+//! Tests of clusters that contain both Mainstay and upstream etcd members.
 
 mod auth;
 mod control;

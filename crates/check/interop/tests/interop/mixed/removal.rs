@@ -9,71 +9,93 @@ use mainstay_interop::{Directory, Kind, Start};
 use mainstay_testing::TIMEOUT;
 use mainstay_testing::gate_or_soak;
 
-const REMOVED: &str = "the member has been permanently removed from the cluster";
+const REMOVAL_MESSAGE: &str = "the member has been permanently removed from the cluster";
 
-/// Removes a running member, and a stopped one that learns of its removal only at the next start.
-fn check_removed_members(cluster: &mut Cluster, load: &Load, told: usize, away: usize) {
-    let codes: Vec<Option<i32>> = [told, away]
-        .into_iter()
-        .map(|n| {
-            load.remove_member(n);
-            if n == away {
-                cluster.nodes[n].kill();
-            }
-            let via = cluster.running().into_iter().find(|m| *m != n && *m != told);
-            cluster.eventually("the member is removed", |cluster| {
-                match cluster.remove(via.expect("others run"), n) {
-                    Ok(()) => Some(()),
-                    Err(why) if why.to_string().contains("member not found") => Some(()),
-                    Err(why) => {
-                        eprintln!("member remove: {why}");
-                        None
-                    }
+/// Removes a running member, and a stopped one that learns of its removal only when it restarts.
+fn check_removed_members(
+    cluster: &mut Cluster,
+    load: &Load,
+    online_member: usize,
+    offline_member: usize,
+) {
+    let mut exit_codes = Vec::new();
+    for n in [online_member, offline_member] {
+        load.remove_member(n);
+        if n == offline_member {
+            cluster.nodes[n].kill();
+        }
+        let via_member = cluster
+            .running()
+            .into_iter()
+            .find(|candidate| *candidate != n && *candidate != online_member);
+        cluster.eventually("the member is removed", |cluster| {
+            match cluster.remove(via_member.expect("another member is running"), n) {
+                Ok(()) => Some(()),
+                Err(error) if error.to_string().contains("member not found") => Some(()),
+                Err(error) => {
+                    eprintln!("member remove: {error}");
+                    None
                 }
-            });
-            if n == away {
-                cluster.spawn(n, &[]);
             }
-            let status = cluster.wait_ended(n);
-            let node = &cluster.nodes[n];
-            assert!(
-                node.log().contains(REMOVED),
-                "{:?}:\n{}",
-                node.implementation,
-                node.log_tail()
-            );
-            eprintln!("removed {} ({:?}): {status}", node.name, node.implementation);
-            status.code()
-        })
-        .collect();
-    for (n, code) in [told, away].into_iter().zip(codes) {
-        // An etcd that learns of its removal during the start exits with 1 ("listener failed").
-        let late =
-            cluster.nodes[n].implementation == Implementation::Go && n == away && code == Some(1);
-        assert!(code == Some(0) || late, "{}: {code:?}", cluster.nodes[n].name);
+        });
+
+        if n == offline_member {
+            cluster.spawn(n, &[]);
+        }
+        let status = cluster.wait_ended(n);
+        let node = &cluster.nodes[n];
+        assert!(
+            node.log().contains(REMOVAL_MESSAGE),
+            "{:?}:\n{}",
+            node.implementation,
+            node.log_tail()
+        );
+        eprintln!("removed {} ({:?}): {status}", node.name, node.implementation);
+        exit_codes.push(status.code());
     }
-    // Start the member once more: its data must not let it rejoin.
-    cluster.spawn(told, &[]);
-    let status = cluster.wait_ended(told);
-    let node = &cluster.nodes[told];
+
+    for (n, code) in [online_member, offline_member].into_iter().zip(exit_codes) {
+        // Upstream exits with 1 ("listener failed") if it learns of its removal during startup.
+        let failed_during_startup = cluster.nodes[n].implementation == Implementation::Go
+            && n == offline_member
+            && code == Some(1);
+        assert!(code == Some(0) || failed_during_startup, "{}: {code:?}", cluster.nodes[n].name);
+    }
+
+    // A removed member must not be able to rejoin by restarting on its old data.
+    cluster.spawn(online_member, &[]);
+    let status = cluster.wait_ended(online_member);
+    let node = &cluster.nodes[online_member];
     eprintln!("removed {} ({:?}) again: {status}", node.name, node.implementation);
-    assert!(node.log().contains(REMOVED), "{:?}:\n{}", node.implementation, node.log_tail());
+    assert!(
+        node.log().contains(REMOVAL_MESSAGE),
+        "{:?}:\n{}",
+        node.implementation,
+        node.log_tail()
+    );
 }
 
-fn check_removal(name: &'static str, makes: &[Implementation; 5], told: usize, away: usize) {
-    let Some(mut cluster) = Plan::new(name, makes).start() else { return };
+fn check_removal(
+    name: &'static str,
+    implementations: &[Implementation; 5],
+    online_member: usize,
+    offline_member: usize,
+) {
+    let Some(mut cluster) = Plan::new(name, implementations).start() else { return };
     let load = Load::start(9, &mut cluster, true);
     load.wait_for(&mut cluster, 100);
-    // Also test a leader that removes itself.
-    cluster.move_leader(told);
-    check_removed_members(&mut cluster, &load, told, away);
+
+    // This also covers the removal of the leader.
+    cluster.move_leader(online_member);
+    check_removed_members(&mut cluster, &load, online_member, offline_member);
+
     load.wait_for(&mut cluster, 100);
-    let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+    let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
 }
 
 #[test]
-fn ours_that_were_removed_stay_out() {
+fn removed_mainstay_members_exit_and_cannot_rejoin() {
     check_removal(
         "out-ours",
         &[
@@ -89,7 +111,7 @@ fn ours_that_were_removed_stay_out() {
 }
 
 #[test]
-fn theirs_that_were_removed_stay_out() {
+fn removed_upstream_members_exit_and_cannot_rejoin() {
     check_removal(
         "out-theirs",
         &[
@@ -104,83 +126,107 @@ fn theirs_that_were_removed_stay_out() {
     );
 }
 
-pub(crate) fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a new directory");
-    for entry in fs::read_dir(from).expect("a directory") {
-        let entry = entry.expect("an entry");
-        let to = to.join(entry.file_name());
+pub(crate) fn copy_dir_recursively(source: &Path, destination: &Path) {
+    fs::create_dir_all(destination).expect("the directory is created");
+    for entry in fs::read_dir(source).expect("the directory is readable") {
+        let entry = entry.expect("the entry is readable");
+        let entry_destination = destination.join(entry.file_name());
         if entry.path().is_dir() {
-            copy(&entry.path(), &to);
+            copy_dir_recursively(&entry.path(), &entry_destination);
         } else {
-            fs::copy(entry.path(), to).expect("a copy");
+            fs::copy(entry.path(), entry_destination).expect("the file is copied");
         }
     }
 }
 
 #[test]
-fn all_end_and_come_back_and_one_goes_on_alone() {
-    let makes = [
+fn mixed_cluster_survives_full_restart_and_force_new_cluster() {
+    let implementations = [
         Implementation::Ours,
         Implementation::Go,
         Implementation::Go,
         Implementation::Ours,
         Implementation::Ours,
     ];
-    let Some(mut cluster) = Plan::new("whole", &makes).flag("--snapshot-count=300").start() else {
+    let Some(mut cluster) =
+        Plan::new("whole", &implementations).flag("--snapshot-count=300").start()
+    else {
         return;
     };
     let load = Load::start(10, &mut cluster, true);
-    for signal in [true, false, true].into_iter().take(gate_or_soak(2, 3)) {
+
+    for is_graceful in [true, false, true].into_iter().take(gate_or_soak(2, 3)) {
         load.wait_for(&mut cluster, gate_or_soak(160, 200));
-        (0..5).for_each(|n| load.allow_failures(n));
         for n in 0..5 {
-            if signal {
+            load.allow_failures(n);
+        }
+        for n in 0..5 {
+            if is_graceful {
                 cluster.stop(n);
             } else {
                 cluster.nodes[n].kill();
             }
         }
-        (0..5).for_each(|n| cluster.spawn(n, &[]));
+
+        for n in 0..5 {
+            cluster.spawn(n, &[]);
+        }
         cluster.wait_all_healthy();
-        (0..5).for_each(|n| load.forbid_failures(n));
+        for n in 0..5 {
+            load.forbid_failures(n);
+        }
     }
-    let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+
+    let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
     let revision = cluster.check_equal_hashes();
     for n in 0..5 {
         cluster.stop(n);
     }
-    // Each implementation continues alone on the other's data, and then the other one does again.
+
+    // Each implementation forces a new cluster from the other's data and restarts on it. The
+    // original implementation must then still accept the directory.
     let directory = Directory::new("alone");
-    for (from, kinds) in [(1, [Kind::Ours, Kind::Real]), (0, [Kind::Real, Kind::Ours])] {
-        let dir = directory.path().join(format!("{from}.etcd"));
-        copy(cluster.nodes[from].dir(), &dir);
-        let alone = Start::new(kinds[0], &dir).flag("--force-new-cluster");
-        for start in [alone.clone(), alone.with_kind(kinds[0]), alone.with_kind(kinds[1])] {
-            let member = start.run().expect("the binary is there");
-            let health = member.http_get("/health").expect("an answer");
+    for (source_member, kinds) in [(1, [Kind::Ours, Kind::Real]), (0, [Kind::Real, Kind::Ours])] {
+        let dir = directory.path().join(format!("{source_member}.etcd"));
+        copy_dir_recursively(cluster.nodes[source_member].dir(), &dir);
+        let force_new_start = Start::new(kinds[0], &dir).flag("--force-new-cluster");
+        for start in [
+            force_new_start.clone(),
+            force_new_start.with_kind(kinds[0]),
+            force_new_start.with_kind(kinds[1]),
+        ] {
+            let member = start.run().expect("the etcd binary exists");
+            let health = member.http_get("/health").expect("the member responds");
             assert!(health.contains("true"), "{health}");
-            let hash = hash_at(&member.endpoint(), revision);
-            eprintln!("{:?} alone on what {:?} left: {hash:?}", start.kind, makes[from]);
-            assert_eq!(hash.1, 1, "members");
+            let (hash, member_count) = query_hash_and_member_count(&member.endpoint(), revision);
+            eprintln!(
+                "{:?} alone on the data of {:?}: hash {hash}",
+                start.kind, implementations[source_member]
+            );
+            assert_eq!(member_count, 1);
             member.stop();
         }
     }
 }
 
 /// Returns the hash at a revision, and the number of members.
-fn hash_at(endpoint: &str, revision: i64) -> (u32, usize) {
+fn query_hash_and_member_count(endpoint: &str, revision: i64) -> (u32, usize) {
     use mainstay_client::Client;
     use mainstay_proto::etcdserverpb as pb;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let asked = async {
-        let client =
-            Client::connect(endpoint, &crate::patient::options()).await.expect("it listens");
-        let hash = client.maintenance().hash_kv(pb::HashKvRequest { revision }).await;
-        let list = client.cluster().member_list(pb::MemberListRequest { linearizable: true }).await;
-        let members = list.expect("a list").into_inner().members.len();
-        (hash.expect("a hash").into_inner().hash, members)
+    let query = async {
+        let client = Client::connect(endpoint, &crate::patient::options())
+            .await
+            .expect("the member is listening");
+        let hash_response = client.maintenance().hash_kv(pb::HashKvRequest { revision }).await;
+        let list_response =
+            client.cluster().member_list(pb::MemberListRequest { linearizable: true }).await;
+        let member_count = list_response.expect("MemberList succeeds").into_inner().members.len();
+        (hash_response.expect("HashKV succeeds").into_inner().hash, member_count)
     };
-    let asked = async { tokio::time::timeout(TIMEOUT, asked).await.expect("an answer in time") };
-    runtime.expect("an event loop").block_on(asked)
+
+    let timed_query =
+        async { tokio::time::timeout(TIMEOUT, query).await.expect("the member responds in time") };
+    runtime.expect("the runtime starts").block_on(timed_query)
 }

@@ -7,33 +7,37 @@ use mainstay_interop::cluster::{Implementation, Load, Plan, scenarios};
 use mainstay_interop::{Directory, our_program, patient};
 use mainstay_testing::{gate_or_soak, until};
 
-/// The commit or tag from which a rolling upgrade must work. Each release names its predecessor.
-const EARLIER: &str = "acc641c9";
+/// The commit or tag from which a rolling upgrade must work. Updated with each release.
+const PREVIOUS_RELEASE: &str = "acc641c9";
 
 #[test]
-fn go_members_become_ours_one_at_a_time_and_go_again() {
-    let writes = gate_or_soak(100, 150);
-    let Some(report) = scenarios::roll(1, 3, writes) else { return };
+fn rolling_replacement_from_upstream_to_mainstay_and_back_keeps_data() {
+    let write_count = gate_or_soak(100, 150);
+    let Some(report) = scenarios::roll(1, 3, write_count) else { return };
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
 }
 
-/// The promise of docs/stability.md. Both versions write to one archive in turn.
+/// Checks the upgrade guarantee of docs/stability.md. Both versions write to the same archive.
 #[test]
 #[ignore = "soak: builds an earlier commit"]
-fn an_earlier_mainstay_is_upgraded_and_downgraded_one_member_at_a_time() {
-    let earlier = build_earlier();
+fn rolling_upgrade_from_previous_mainstay_and_downgrade_keep_data() {
+    let previous_binary = build_previous_release();
     let directory = Directory::new("earlier");
     let url = format!("file://{}/archive", directory.path().display());
     let plan = Plan::new("earlier", &[Implementation::Ours; 3]).short_logs();
-    let plan = Plan { binary: Some(earlier.clone()), ..plan.flag(&format!("--archive-url={url}")) };
+    let plan = Plan {
+        binary: Some(previous_binary.clone()),
+        ..plan.flag(&format!("--archive-url={url}"))
+    };
     let mut cluster = plan.start().expect("both binaries exist");
     let load = Load::start(1, &mut cluster, true);
-    for binary in [our_program("etcd"), earlier] {
+
+    for binary in [our_program("etcd"), previous_binary] {
         for n in 0..3 {
             load.wait_for(&mut cluster, 150);
             load.allow_failures(n);
             cluster.stop(n);
-            // The member falls behind the log, so that it receives a snapshot.
+            // Write until the log is compacted past this member, so that it needs a snapshot.
             load.wait_for(&mut cluster, 250);
             cluster.nodes[n].binary = Some(binary.clone());
             cluster.restart(n);
@@ -42,23 +46,30 @@ fn an_earlier_mainstay_is_upgraded_and_downgraded_one_member_at_a_time() {
             load.wait_for_member(&mut cluster, n, 150);
         }
     }
-    eprintln!("{}", load.finish(&mut cluster).expect("a correct history").line());
+
+    eprintln!("{}", load.finish(&mut cluster).expect("the history is consistent").line());
     let revision = cluster.check_equal_hashes().to_string();
     until("the archive restores the last revision", || {
         let mut export = patient::etcdctl(our_program("etcdctl"));
         export.args(["archive", "export", &url, "--to-revision", &revision]);
-        export.arg(directory.path().join("last.db")).output().expect("it runs").status.success()
+        export
+            .arg(directory.path().join("last.db"))
+            .output()
+            .expect("the command runs")
+            .status
+            .success()
     });
 }
 
 /// Builds `etcd` from the history of this repository, in a directory that later runs reuse.
-fn build_earlier() -> PathBuf {
-    let sources = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("mainstay-{EARLIER}"));
+fn build_previous_release() -> PathBuf {
+    let source_dir =
+        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("mainstay-{PREVIOUS_RELEASE}"));
     let script = r#"mkdir -p "$1"; git archive "$0" | tar -xC "$1"; cd "$1"
                     cargo build --locked --quiet --package mainstay-etcd --target-dir target"#;
     let mut build = Command::new("bash");
-    build.args(["-eo", "pipefail", "-c", script, EARLIER]).arg(&sources);
-    let built = build.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")).status();
-    assert!(built.expect("bash runs").success(), "{EARLIER} does not build");
-    sources.join("target/debug/etcd")
+    build.args(["-eo", "pipefail", "-c", script, PREVIOUS_RELEASE]).arg(&source_dir);
+    let status = build.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")).status();
+    assert!(status.expect("bash runs").success(), "{PREVIOUS_RELEASE} does not build");
+    source_dir.join("target/debug/etcd")
 }

@@ -3,54 +3,52 @@
 use mainstay_interop::cluster::Implementation;
 use mainstay_interop::cluster::scenarios::{self, Fault, Rounds};
 
-fn run_rounds(seed: u64, makes: &[Implementation]) {
-    let lasts = 1_500..3_000;
-    let makes = makes.to_vec();
-    run(&Rounds {
+fn run_fault_rounds(seed: u64, implementations: &[Implementation]) {
+    let duration_ms = 1_500..3_000;
+    check_rounds(&Rounds {
         seed,
-        implementations: makes,
+        implementations: implementations.to_vec(),
         count: 4,
-        duration: lasts,
+        duration: duration_ms,
         only: None,
         on_hosts: false,
     });
 }
 
-fn run(rounds: &Rounds) {
+fn check_rounds(rounds: &Rounds) {
     let Some(report) = scenarios::rounds(rounds) else { return };
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
-    assert!(report.acknowledged > 300, "nothing was proved");
+    assert!(report.acknowledged > 300, "the workload made too little progress");
 }
 
-/// Runs a partition on simulated hosts, where packets are lost, for one leader of each
+/// Partitions the network by dropping packets between simulated hosts, once under a leader of each
 /// implementation.
-fn partition(seed: u64, makes: &[Implementation], fault: Fault) {
-    let lasts = 4_000..4_001;
-    let only = Some(fault);
-    run(&Rounds {
+fn run_partition_rounds(seed: u64, implementations: &[Implementation], fault: Fault) {
+    let duration_ms = 4_000..4_001;
+    check_rounds(&Rounds {
         seed,
-        implementations: makes.to_vec(),
+        implementations: implementations.to_vec(),
         count: 2,
-        duration: lasts,
-        only,
+        duration: duration_ms,
+        only: Some(fault),
         on_hosts: true,
     });
 }
 
 #[test]
-fn leaders_die_and_sleep() {
-    run_rounds(0, &[Implementation::Ours, Implementation::Go, Implementation::Ours]);
+fn mixed_cluster_survives_killed_and_paused_leaders() {
+    run_fault_rounds(0, &[Implementation::Ours, Implementation::Go, Implementation::Ours]);
 }
 
 #[test]
 #[ignore = "soak: a variant of the other rounds, with a majority of upstream members"]
-fn leaders_are_cut_off() {
-    run_rounds(2, &[Implementation::Go, Implementation::Ours, Implementation::Go]);
+fn mixed_cluster_survives_isolated_and_stopped_leaders() {
+    run_fault_rounds(2, &[Implementation::Go, Implementation::Ours, Implementation::Go]);
 }
 
 #[test]
-fn a_partition_between_the_makes_with_most_of_ours() {
-    partition(
+fn mainstay_majority_survives_partition_from_upstream_member() {
+    run_partition_rounds(
         4,
         &[Implementation::Ours, Implementation::Go, Implementation::Ours],
         Fault::PartitionImplementations,
@@ -59,8 +57,8 @@ fn a_partition_between_the_makes_with_most_of_ours() {
 
 #[test]
 #[ignore = "soak: a variant of the other rounds, with a majority of upstream members"]
-fn a_partition_between_the_makes_with_most_of_theirs() {
-    partition(
+fn upstream_majority_survives_partition_from_mainstay_member() {
+    run_partition_rounds(
         5,
         &[Implementation::Go, Implementation::Ours, Implementation::Go],
         Fault::PartitionImplementations,
@@ -68,9 +66,9 @@ fn a_partition_between_the_makes_with_most_of_theirs() {
 }
 
 #[test]
-#[ignore = "soak: a variant of another test of this file"]
-fn leaders_that_hear_nobody() {
-    partition(
+#[ignore = "soak: a variant of another test in this file"]
+fn mixed_cluster_survives_leader_losing_incoming_packets() {
+    run_partition_rounds(
         6,
         &[Implementation::Ours, Implementation::Go, Implementation::Ours],
         Fault::CutIncoming,

@@ -9,117 +9,131 @@ use mainstay_interop::signal::{self, Signal};
 use mainstay_interop::{RealProgram, real_program};
 
 /// Processes that the script has started, killed on drop.
-struct Started(Vec<PathBuf>);
+struct SpawnedProcesses {
+    pid_files: Vec<PathBuf>,
+}
 
-impl Drop for Started {
+impl Drop for SpawnedProcesses {
     fn drop(&mut self) {
-        for file in &self.0 {
+        for file in &self.pid_files {
             let pid = fs::read_to_string(file).ok().and_then(|pid| pid.trim().parse().ok());
             if let Some(pid) = pid {
-                // The process may have ended already.
+                // The process may have exited already.
                 signal::send(pid, Signal::KILL);
             }
         }
     }
 }
 
-fn script() -> Command {
+fn roll_script_command() -> Command {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/roll.sh");
     let mut command = Command::new("bash");
     command.arg(path).env("ETCDCTL_API", "3");
-    command.env("ETCDCTL", real_program(RealProgram::Etcdctl).expect("it comes with the etcd"));
+    command.env(
+        "ETCDCTL",
+        real_program(RealProgram::Etcdctl).expect("etcdctl is installed with etcd"),
+    );
     command
 }
 
-fn endpoints(cluster: &Cluster) -> String {
-    let all: Vec<String> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
-    all.join(",")
+fn all_endpoints(cluster: &Cluster) -> String {
+    let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
+    endpoints.join(",")
 }
 
 /// Returns a shell command that starts member `n` in the background.
-fn start_line(cluster: &Cluster, n: usize, pid_file: &Path) -> String {
-    let command = cluster.nodes[n].command(&[]).expect("the binary is there");
-    let mut words = vec![command.get_program().to_string_lossy().into_owned()];
-    words.extend(command.get_args().map(|arg| format!("'{}'", arg.to_string_lossy())));
+fn shell_start_command(cluster: &Cluster, n: usize, pid_file: &Path) -> String {
+    let command = cluster.nodes[n].command(&[]).expect("the etcd binary exists");
+    let mut argv = vec![command.get_program().to_string_lossy().into_owned()];
+    argv.extend(command.get_args().map(|arg| format!("'{}'", arg.to_string_lossy())));
     let log = cluster.directory().join(format!("{n}.rolled.log"));
-    let line = words.join(" ");
-    let log = log.display();
-    let pid = pid_file.display();
-    format!("{line} >'{log}' 2>&1 </dev/null & echo $! >'{pid}'")
+    let command_line = argv.join(" ");
+    format!(
+        "{command_line} >'{}' 2>&1 </dev/null & echo $! >'{}'",
+        log.display(),
+        pid_file.display()
+    )
 }
 
-/// Returns a shell command that stops a process and waits for its end, like `systemctl stop`.
-fn stop_line(pid: u32) -> String {
+/// Returns a shell command that stops a process and waits for it to exit, like `systemctl stop`.
+fn shell_stop_command(pid: u32) -> String {
     // The process stays a zombie, because only the test can reap it.
-    let gone = format!("grep -q '^State:.Z' /proc/{pid}/status || [ ! -e /proc/{pid} ]");
-    format!("kill -TERM {pid}; until {gone}; do sleep 0.05; done")
+    let exit_condition = format!("grep -q '^State:.Z' /proc/{pid}/status || [ ! -e /proc/{pid} ]");
+    format!("kill -TERM {pid}; until {exit_condition}; do sleep 0.05; done")
 }
 
 #[test]
-fn the_script_rolls_a_cluster() {
+fn roll_script_replaces_all_upstream_members_under_load() {
     let Some(mut cluster) = Plan::new("script", &[Implementation::Go; 3]).start() else { return };
     cluster.wait_for_cluster_version();
     let load = Load::start(14, &mut cluster, false);
     load.wait_for(&mut cluster, 100);
-    // A leader is among those to be rolled, first.
+
+    // Make sure that the first member to be replaced is the leader.
     cluster.move_leader(0);
-    let mut started = Started(Vec::new());
+    let mut processes = SpawnedProcesses { pid_files: Vec::new() };
     for n in 0..3 {
         let pid_file = cluster.directory().join(format!("{n}.pid"));
         cluster.nodes[n].implementation = Implementation::Ours;
         load.allow_failures(n);
-        // The script refuses a cluster that does not answer at once.
-        let rolled = cluster.eventually("the cluster is fit", |cluster| {
-            let rolled = script()
+
+        // Retry, because the script refuses to proceed if a member is slow to respond.
+        let output = cluster.eventually("the script accepts the cluster", |cluster| {
+            let output = roll_script_command()
                 .args([
                     "--member",
                     &cluster.nodes[n].endpoint(),
                     "--endpoints",
-                    &endpoints(cluster),
+                    &all_endpoints(cluster),
                 ])
                 .arg("--stop")
-                .arg(stop_line(cluster.nodes[n].pid().expect("it runs")))
-                .args(["--start", &start_line(cluster, n, &pid_file)])
+                .arg(shell_stop_command(cluster.nodes[n].pid().expect("the member is running")))
+                .args(["--start", &shell_start_command(cluster, n, &pid_file)])
                 .output()
                 .expect("bash runs");
-            let refused = String::from_utf8_lossy(&rolled.stderr).contains("nothing was stopped");
-            (!refused).then_some(rolled)
+            let was_refused =
+                String::from_utf8_lossy(&output.stderr).contains("nothing was stopped");
+            (!was_refused).then_some(output)
         });
-        started.0.push(pid_file);
+        processes.pid_files.push(pid_file);
         load.forbid_failures(n);
-        let told = String::from_utf8_lossy(&rolled.stderr).into_owned();
-        assert!(rolled.status.success(), "{told}");
-        eprint!("{told}");
+
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.success(), "{stderr}");
+        eprint!("{stderr}");
         load.wait_for_member(&mut cluster, n, 50);
         let version = cluster.cluster_version(n);
         assert_eq!(version, Some(RealVersion::of_this_run().reported_cluster_version()));
     }
-    let report = load.finish(&mut cluster).unwrap_or_else(|why| panic!("{why}"));
+
+    let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
 }
 
 #[test]
-fn the_script_stops_nothing_in_a_cluster_that_is_not_whole() {
+fn roll_script_stops_nothing_if_member_is_unhealthy_or_unlisted() {
     let Some(mut cluster) = Plan::new("script-unfit", &[Implementation::Go; 3]).start() else {
         return;
     };
     cluster.nodes[2].kill();
-    let running = format!("{},{}", cluster.nodes[0].endpoint(), cluster.nodes[1].endpoint());
+    let live_endpoints = format!("{},{}", cluster.nodes[0].endpoint(), cluster.nodes[1].endpoint());
 
-    for (listed, reason) in [(endpoints(&cluster), "is not healthy"), (running, "is not among")] {
+    for (endpoints, reason) in
+        [(all_endpoints(&cluster), "is not healthy"), (live_endpoints, "is not among")]
+    {
         cluster.eventually(reason, |cluster| {
-            let rolled = script()
-                .args(["--member", &cluster.nodes[0].endpoint(), "--endpoints", &listed])
+            let output = roll_script_command()
+                .args(["--member", &cluster.nodes[0].endpoint(), "--endpoints", &endpoints])
                 .args(["--stop", "echo STOPPED >&2; false", "--start", ":"])
                 .output()
                 .expect("bash runs");
-            let errors = String::from_utf8_lossy(&rolled.stderr);
-            assert_eq!(rolled.status.code(), Some(1), "{errors}");
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.code(), Some(1), "{stderr}");
             assert!(
-                errors.contains("nothing was stopped") && !errors.contains("STOPPED"),
-                "{errors}"
+                stderr.contains("nothing was stopped") && !stderr.contains("STOPPED"),
+                "{stderr}"
             );
-            errors.contains(reason).then_some(())
+            stderr.contains(reason).then_some(())
         });
     }
 }

@@ -1,4 +1,4 @@
-//! Compares the files of a restored directory with those of the real etcdutl.
+//! Compares a data directory restored by Mainstay with one restored by upstream etcdutl.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,58 +9,75 @@ use mainstay_env_os::OsDisk;
 use mainstay_membership::V2Snapshot;
 use mainstay_wal::{SnapshotMark, snap};
 
-/// Checks that two restored directories have equal content.
-pub(crate) fn are_same(ours: &Path, theirs: &Path, what: &str) {
-    let a = log(ours);
-    let b = log(theirs);
-    assert_eq!(a, b, "{what}: the log");
-    let a = snapshot(ours);
-    let b = snapshot(theirs);
-    assert_eq!(a.0, b.0, "{what}: what .snap stands for");
-    assert_eq!(a.1, b.1, "{what}: the members in .snap");
-    let a = rows(ours);
-    let b = rows(theirs);
-    for place in a.keys().chain(b.keys()) {
-        assert_eq!(a.get(place), b.get(place), "{what}: row {place:?}");
+/// Asserts that two restored directories have the same WAL, `.snap` file and database rows.
+pub(crate) fn assert_same_contents(mainstay_dir: &Path, upstream_dir: &Path, context: &str) {
+    assert_eq!(read_wal(mainstay_dir), read_wal(upstream_dir), "{context}: the WAL");
+
+    let (mainstay_metadata, mainstay_store) = read_snap_file(mainstay_dir);
+    let (upstream_metadata, upstream_store) = read_snap_file(upstream_dir);
+    assert_eq!(mainstay_metadata, upstream_metadata, "{context}: the metadata in .snap");
+    assert_eq!(mainstay_store, upstream_store, "{context}: the members in .snap");
+
+    let mainstay_rows = read_db_rows(mainstay_dir);
+    let upstream_rows = read_db_rows(upstream_dir);
+    for row_key in mainstay_rows.keys().chain(upstream_rows.keys()) {
+        assert_eq!(
+            mainstay_rows.get(row_key),
+            upstream_rows.get(row_key),
+            "{context}: row {row_key:?}"
+        );
     }
-    assert!(a.len() > 10, "{what}: {} rows", a.len());
+    assert!(mainstay_rows.len() > 10, "{context}: {} rows", mainstay_rows.len());
 }
 
-fn log(dir: &Path) -> (mainstay_wal::Replay, Vec<SnapshotMark>) {
+fn read_wal(dir: &Path) -> (mainstay_wal::Replay, Vec<SnapshotMark>) {
     let disk = OsDisk::new();
-    let wal = dir.join("member/wal");
-    let replay = mainstay_wal::read(&disk, &wal, &SnapshotMark::default());
-    let replay = replay.unwrap_or_else(|why| panic!("{}: {why}", wal.display()));
-    let marks = mainstay_wal::valid_snapshots(&disk, &wal);
-    (replay, marks.unwrap_or_else(|why| panic!("{}: {why}", wal.display())))
+    let wal_dir = dir.join("member/wal");
+    let replay = mainstay_wal::read(&disk, &wal_dir, &SnapshotMark::default());
+    let replay = replay.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display()));
+    let marks = mainstay_wal::valid_snapshots(&disk, &wal_dir);
+    (replay, marks.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display())))
 }
 
-/// Returns index, term and configuration of the snapshot, and the membership in its v2 store.
-fn snapshot(
-    dir: &Path,
-) -> ((mainstay_types::Index, mainstay_types::Term, mainstay_raft::ConfState), V2Snapshot) {
+#[derive(Debug, PartialEq)]
+struct SnapMetadata {
+    index: mainstay_types::Index,
+    term: mainstay_types::Term,
+    conf_state: mainstay_raft::ConfState,
+}
+
+/// Returns the Raft metadata of the only `.snap` file, and the membership in its v2 store.
+fn read_snap_file(dir: &Path) -> (SnapMetadata, V2Snapshot) {
     let disk = OsDisk::new();
     let directory = dir.join("member/snap");
-    let names = snap::list(&disk, &directory).expect("a directory");
+    let names = snap::list(&disk, &directory).expect("the directory is readable");
     let [name] = names.as_slice() else { panic!("one .snap file, not {names:?}") };
+
     let snapshot = snap::load(&disk, &directory, *name).expect("a whole .snap file");
     let store = V2Snapshot::parse(&snapshot.data).expect("a v2 store");
-    ((snapshot.index, snapshot.term, snapshot.conf_state), store)
+    let metadata = SnapMetadata {
+        index: snapshot.index,
+        term: snapshot.term,
+        conf_state: snapshot.conf_state,
+    };
+    (metadata, store)
 }
 
-type Rows = BTreeMap<(Bytes, Bytes), Bytes>;
+/// Database values, indexed by bucket and key.
+type DbRows = BTreeMap<(Bytes, Bytes), Bytes>;
 
-fn rows(dir: &Path) -> Rows {
+fn read_db_rows(dir: &Path) -> DbRows {
     let db = dir.join("member/snap/db");
-    let reader = Reader::open(&OsDisk::new(), &db).expect("a db");
-    assert_eq!(reader.check().expect("readable"), [], "{}", db.display());
-    let mut rows = Rows::new();
-    for bucket in reader.buckets().expect("readable") {
-        let mut cursor = reader.cursor(&bucket).expect("it is there");
-        let mut next = cursor.first().expect("readable");
-        while let Some((key, value)) = next {
+    let reader = Reader::open(&OsDisk::new(), &db).expect("the file is readable");
+    assert_eq!(reader.check().expect("the database is readable"), [], "{}", db.display());
+
+    let mut rows = DbRows::new();
+    for bucket in reader.buckets().expect("the database is readable") {
+        let mut cursor = reader.cursor(&bucket).expect("the bucket exists");
+        let mut next_row = cursor.first().expect("the database is readable");
+        while let Some((key, value)) = next_row {
             rows.insert((bucket.clone(), key), value);
-            next = cursor.next().expect("readable");
+            next_row = cursor.next().expect("the database is readable");
         }
     }
     rows

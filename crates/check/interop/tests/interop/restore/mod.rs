@@ -1,5 +1,5 @@
-//! Snapshots are exchanged between Mainstay and the real etcd: saved by one, restored by the other,
-//! and started with both. Also compares the refusals.
+//! Snapshots are exchanged between Mainstay and upstream etcd: saved by one, restored by the other,
+//! and started with both. The errors for invalid commands are compared as well.
 
 mod etcd_34;
 mod files;

@@ -1,24 +1,24 @@
-//! Command lines that both tools refuse with equal errors and exit codes.
+//! Command lines that the Mainstay and upstream tools reject with the same error and exit code.
 
 use std::fs;
 use std::path::Path;
 
 use mainstay_interop::{Kind, RealProgram, our_program, real_program};
 
-use crate::restore::support::{CommandOutput, run, save};
+use crate::restore::support::{CommandOutput, run, save_snapshot};
 
-/// Runs a command line, in which `$D` is the directory.
-fn run_line(program: &Path, directory: &Path, line: &str) -> CommandOutput {
+/// Runs a command line, with `$D` replaced by `directory`.
+fn run_command_line(program: &Path, directory: &Path, line: &str) -> CommandOutput {
     let args: Vec<String> =
         line.split(' ').map(|arg| arg.replace("$D", &directory.display().to_string())).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     run(program, &args)
 }
 
-/// Command lines behind `snapshot`. `$D` is a directory with `s.db` (valid), `flipped.db`,
-/// `copy.db`, `full.etcd` with a member's data, and `log` with a log. (Other files in the last two
-/// would not make our tool refuse.)
-const REFUSED: &[&str] = &[
+/// Invalid arguments to `snapshot`. `$D` is a directory that contains `s.db` (valid), `flipped.db`
+/// (corrupt), `copy.db` (no hash), `full.etcd` (member data) and `log` (a WAL). Unrelated files in
+/// the last two would not make Mainstay's tools fail.
+const INVALID_COMMANDS: &[&str] = &[
     "restore --data-dir=$D/new.etcd",
     "restore $D/s.db $D/s.db --data-dir=$D/new.etcd",
     "restore $D/s.db --data-dir=$D/full.etcd",
@@ -46,55 +46,65 @@ const REFUSED: &[&str] = &[
 ];
 
 #[test]
-fn both_refuse_the_same_in_the_same_words() {
-    let (Some(utl), Some(ctl)) =
-        (real_program(RealProgram::Etcdutl), real_program(RealProgram::Etcdctl))
-    else {
-        return;
+fn invalid_snapshot_commands_fail_with_same_error_as_upstream() {
+    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
+    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+    let Some(snapshot) = save_snapshot(Kind::Real, "refusals", &[]) else { return };
+
+    // Both tools use the same directory, because error messages contain its path.
+    let directory = snapshot.directory.path().join("dir");
+    let reset_directory = || {
+        let _ = fs::remove_dir_all(&directory);
+        write_fixture_files(&directory, &snapshot.file);
     };
-    let Some(saved) = save(Kind::Real, "refusals", &[]) else { return };
-    for (theirs, ours) in [(&utl, our_program("etcdutl")), (&ctl, our_program("etcdctl"))] {
-        for line in REFUSED {
-            let one = |program: &Path, name: &str| {
-                let directory = saved.directory.path().join(name);
-                let _ = fs::remove_dir_all(&directory);
-                prepare(&directory, &saved.file);
-                let before = listed(&directory);
-                let said = run_line(program, &directory, &format!("snapshot {line}"));
-                let directory_name = directory.display().to_string();
-                (said, before, listed(&directory), directory_name)
-            };
-            let (a, ..) = one(theirs, "dir");
-            let (b, before, after, _) = one(&ours, "dir");
-            assert_eq!(a.code, b.code, "{line}: {a:?} and {b:?}");
-            assert_eq!(a.error(), b.error(), "{line}: {a:?} and {b:?}");
-            assert!(!b.error().is_empty(), "{line}: {b:?}");
-            assert_eq!(before, after, "{line}: nothing is left behind");
+
+    for (upstream_tool, mainstay_tool) in
+        [(&upstream_etcdutl, our_program("etcdutl")), (&upstream_etcdctl, our_program("etcdctl"))]
+    {
+        for line in INVALID_COMMANDS {
+            let command_line = format!("snapshot {line}");
+            reset_directory();
+            let upstream = run_command_line(upstream_tool, &directory, &command_line);
+
+            reset_directory();
+            let files_before = list_recursively(&directory);
+            let mainstay = run_command_line(&mainstay_tool, &directory, &command_line);
+
+            assert_eq!(upstream.code, mainstay.code, "{line}: {upstream:?} and {mainstay:?}");
+            assert_eq!(
+                upstream.error_line(),
+                mainstay.error_line(),
+                "{line}: {upstream:?} and {mainstay:?}"
+            );
+            assert!(!mainstay.error_line().is_empty(), "{line}: {mainstay:?}");
+            assert_eq!(files_before, list_recursively(&directory), "{line}: the files changed");
         }
     }
 }
 
-fn prepare(directory: &Path, file: &Path) {
-    fs::create_dir_all(directory.join("full.etcd/member")).expect("a new directory");
-    fs::create_dir_all(directory.join("log")).expect("a new directory");
+fn write_fixture_files(directory: &Path, snapshot_file: &Path) {
+    fs::create_dir_all(directory.join("full.etcd/member")).expect("the directory is created");
+    fs::create_dir_all(directory.join("log")).expect("the directory is created");
     let write = |name: &str, bytes: &[u8]| {
-        fs::write(directory.join(name), bytes).unwrap_or_else(|e| panic!("{name}: {e}"));
+        fs::write(directory.join(name), bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
     };
-    let bytes = fs::read(file).expect("a snapshot");
+
+    let bytes = fs::read(snapshot_file).expect("the file is readable");
     write("full.etcd/member/x", b"x");
     write("log/0000000000000000-0000000000000000.wal", b"x");
     write("s.db", &bytes);
     write("copy.db", &bytes[..bytes.len() - 32]);
-    let mut flipped = bytes.clone();
-    flipped[bytes.len() / 2] ^= 4;
-    write("flipped.db", &flipped);
+
+    let mut corrupt_bytes = bytes.clone();
+    corrupt_bytes[bytes.len() / 2] ^= 4;
+    write("flipped.db", &corrupt_bytes);
 }
 
-/// Lists everything in a directory.
-fn listed(directory: &Path) -> Vec<String> {
-    let told = std::process::Command::new("find").arg(directory).output().expect("find runs");
-    let mut all: Vec<String> =
-        String::from_utf8_lossy(&told.stdout).lines().map(str::to_owned).collect();
-    all.sort();
-    all
+/// Returns the sorted paths of all files and directories under `directory`.
+fn list_recursively(directory: &Path) -> Vec<String> {
+    let output = std::process::Command::new("find").arg(directory).output().expect("find runs");
+    let mut paths: Vec<String> =
+        String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect();
+    paths.sort();
+    paths
 }

@@ -3,47 +3,55 @@
 
 use mainstay_interop::{Kind, Member, RealProgram, our_program, real_program};
 
-use crate::restore::support::{restore, run, run_ok, save};
+use crate::restore::support::{restore, run, run_ok, save_snapshot};
 
-const BUMP: i64 = 1_000_000;
+const REVISION_BUMP: i64 = 1_000_000;
 
 #[test]
-fn watchers_of_old_revisions_are_told_that_they_are_compacted() {
+fn restore_with_bump_revision_reports_old_revisions_as_compacted() {
     let Some(_) = real_program(RealProgram::Etcd) else { return };
-    let Some(saved) = save(Kind::Real, "bump", &[]) else { return };
-    let bump = format!("--bump-revision={BUMP}");
+    let Some(snapshot) = save_snapshot(Kind::Real, "bump", &[]) else { return };
+
+    let bump_flag = format!("--bump-revision={REVISION_BUMP}");
     let mut hashes = Vec::new();
     for kind in [Kind::Ours, Kind::Real] {
-        let start = saved.start(kind, &format!("bump-{kind:?}"));
-        restore(&our_program("etcdutl"), &saved.file, &start, &[&bump, "--mark-compacted"]);
-        let member = start.run().expect("asked for before");
-        check_raised(&member, saved.state.revision, &format!("{kind:?}"));
-        let verified = saved.runtime.block_on(saved.load.borrow_mut().verify(&member.endpoint()));
-        // Old revisions cannot be read any more, but the current data can.
-        eprintln!("{kind:?}: {verified:?}");
-        let endpoint = format!("--endpoints={}", member.endpoint());
-        let hash =
-            run_ok(&our_program("etcdctl"), &["endpoint", "hashkv", "-w", "json", &endpoint]);
-        let hash: serde_json::Value = serde_json::from_str(&hash.out).expect("JSON");
+        let start = snapshot.start(kind, &format!("bump-{kind:?}"));
+        restore(&our_program("etcdutl"), &snapshot.file, &start, &[&bump_flag, "--mark-compacted"]);
+        let member = start.run().expect("the etcd binary exists");
+        check_bumped_revision(&member, snapshot.state.revision, &format!("{kind:?}"));
+        let verification =
+            snapshot.runtime.block_on(snapshot.load.borrow_mut().verify(&member.endpoint()));
+        // The result is only printed, because the load's old revisions are no longer readable.
+        eprintln!("{kind:?}: {verification:?}");
+
+        let endpoint_flag = format!("--endpoints={}", member.endpoint());
+        let output =
+            run_ok(&our_program("etcdctl"), &["endpoint", "hashkv", "-w", "json", &endpoint_flag]);
+        let hash: serde_json::Value = serde_json::from_str(&output.stdout).expect("valid JSON");
         hashes.push(hash[0]["HashKV"]["hash"].clone());
         member.stop();
     }
-    assert_eq!(hashes[0], hashes[1], "hashes of ours and 3.5.16");
+    assert_eq!(hashes[0], hashes[1], "the hashes of Mainstay and etcd 3.5.16 differ");
 }
 
-fn check_raised(member: &Member, before: i64, what: &str) {
-    let ctl = our_program("etcdctl");
-    let endpoint = format!("--endpoints={}", member.endpoint());
-    for revision in [2, before, before + 1, before + BUMP - 1] {
-        let rev = format!("--rev={revision}");
-        let said = run(&ctl, &["watch", "--prefix", "", &rev, &endpoint]);
-        assert_ne!(said.code, Some(0), "{what}: {said:?}");
-        let words = "required revision has been compacted";
-        assert!(said.err.contains(words) || said.out.contains(words), "{what}: {said:?}");
+fn check_bumped_revision(member: &Member, old_revision: i64, context: &str) {
+    let etcdctl = our_program("etcdctl");
+    let endpoint_flag = format!("--endpoints={}", member.endpoint());
+    for revision in [2, old_revision, old_revision + 1, old_revision + REVISION_BUMP - 1] {
+        let revision_flag = format!("--rev={revision}");
+        let output = run(&etcdctl, &["watch", "--prefix", "", &revision_flag, &endpoint_flag]);
+        assert_ne!(output.code, Some(0), "{context}: {output:?}");
+        let expected_error = "required revision has been compacted";
+        assert!(
+            output.stderr.contains(expected_error) || output.stdout.contains(expected_error),
+            "{context}: {output:?}"
+        );
     }
-    let put = run_ok(&ctl, &["put", "after", "x", "-w", "json", &endpoint]);
-    let put: serde_json::Value = serde_json::from_str(&put.out).expect("JSON");
-    assert_eq!(put["header"]["revision"], before + BUMP + 1, "{what}");
-    let all = run_ok(&ctl, &["get", "--prefix", "", "--keys-only", &endpoint]);
-    assert!(all.out.lines().count() > 2, "{what}: {all:?}");
+
+    let output = run_ok(&etcdctl, &["put", "after", "x", "-w", "json", &endpoint_flag]);
+    let response: serde_json::Value = serde_json::from_str(&output.stdout).expect("valid JSON");
+    assert_eq!(response["header"]["revision"], old_revision + REVISION_BUMP + 1, "{context}");
+
+    let listing = run_ok(&etcdctl, &["get", "--prefix", "", "--keys-only", &endpoint_flag]);
+    assert!(listing.stdout.lines().count() > 2, "{context}: {listing:?}");
 }

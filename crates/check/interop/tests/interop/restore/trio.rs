@@ -5,84 +5,99 @@ use std::time::Instant;
 
 use mainstay_interop::{Directory, Kind, RealProgram, free_ports, our_program, real_program};
 
-use crate::restore::files::are_same;
-use crate::restore::support::{Running, TIMEOUT, run, run_ok, save};
+use crate::restore::files::assert_same_contents;
+use crate::restore::support::{MemberProcess, TIMEOUT, run, run_ok, save_snapshot};
 
-struct Trio {
+/// Directories and ports of a three-member cluster. Each restore tool gets its own set of data
+/// directories, identified by a `tool_label`.
+struct RestoredCluster {
     directory: Directory,
     ports: Vec<(u16, u16)>,
 }
 
-impl Trio {
-    fn new(name: &str) -> Trio {
+impl RestoredCluster {
+    fn new(name: &str) -> RestoredCluster {
         let ports = (0..3).map(|_| free_ports()).collect();
-        Trio { directory: Directory::new(&format!("restore-{name}")), ports }
+        RestoredCluster { directory: Directory::new(&format!("restore-{name}")), ports }
     }
 
     fn peer_url(&self, n: usize) -> String {
         format!("http://127.0.0.1:{}", self.ports[n].1)
     }
 
-    fn cluster(&self) -> String {
-        let all: Vec<String> = (0..3).map(|n| format!("m{n}={}", self.peer_url(n))).collect();
-        all.join(",")
+    fn initial_cluster(&self) -> String {
+        let entries: Vec<String> = (0..3).map(|n| format!("m{n}={}", self.peer_url(n))).collect();
+        entries.join(",")
     }
 
-    fn dir(&self, by: &str, n: usize) -> PathBuf {
-        self.directory.path().join(format!("{by}-m{n}.etcd"))
+    fn data_dir(&self, tool_label: &str, n: usize) -> PathBuf {
+        self.directory.path().join(format!("{tool_label}-m{n}.etcd"))
     }
 
-    /// Restores all three members with one program.
-    fn restore(&self, program: &Path, by: &str, file: &Path, more: &[&str]) {
+    /// Restores all three members with the given tool.
+    fn restore(&self, program: &Path, tool_label: &str, file: &Path, extra_flags: &[&str]) {
         for n in 0..3 {
-            let dir = self.dir(by, n);
+            let data_dir = self.data_dir(tool_label, n);
             let mut args = vec![
                 "snapshot".to_owned(),
                 "restore".to_owned(),
                 file.display().to_string(),
-                format!("--data-dir={}", dir.display()),
+                format!("--data-dir={}", data_dir.display()),
                 format!("--name=m{n}"),
-                format!("--initial-cluster={}", self.cluster()),
+                format!("--initial-cluster={}", self.initial_cluster()),
                 "--initial-cluster-token=another".to_owned(),
                 format!("--initial-advertise-peer-urls={}", self.peer_url(n)),
             ];
-            args.extend(more.iter().map(|arg| (*arg).to_owned()));
+            args.extend(extra_flags.iter().map(|arg| (*arg).to_owned()));
             let args: Vec<&str> = args.iter().map(String::as_str).collect();
             run_ok(program, &args);
         }
     }
 
     /// Starts all three members, which must form a cluster, have every key, and accept writes.
-    fn check_serves(&self, etcd: &Path, by: &str, revision: i64) {
-        // An election after a stall of the machine would fail the put.
+    fn check_serves(&self, etcd: &Path, tool_label: &str, revision: i64) {
+        // A stall of the test machine must not trigger an election, which would fail the put.
         let flags = [crate::patient::PATIENT_ELECTIONS];
-        let members: Vec<Running> = (0..3)
+        let members: Vec<MemberProcess> = (0..3)
             .map(|n| {
-                let dir = self.dir(by, n);
+                let data_dir = self.data_dir(tool_label, n);
                 let name = format!("m{n}");
-                Running::start(etcd, &dir, &name, self.ports[n], &self.cluster(), &flags)
+                MemberProcess::start(
+                    etcd,
+                    &data_dir,
+                    &name,
+                    self.ports[n],
+                    &self.initial_cluster(),
+                    &flags,
+                )
             })
             .collect();
+
         let endpoints: Vec<String> =
             (0..3).map(|n| format!("127.0.0.1:{}", self.ports[n].0)).collect();
-        let all = format!("--endpoints={}", endpoints.join(","));
-        let ctl = our_program("etcdctl");
-        let patience = Instant::now() + TIMEOUT;
-        while run(&ctl, &["endpoint", "health", "--command-timeout=5s", &all]).code != Some(0) {
-            assert!(Instant::now() < patience, "{by}: no cluster in {TIMEOUT:?}");
+        let endpoints_flag = format!("--endpoints={}", endpoints.join(","));
+        let etcdctl = our_program("etcdctl");
+        let deadline = Instant::now() + TIMEOUT;
+        while run(&etcdctl, &["endpoint", "health", "--command-timeout=5s", &endpoints_flag]).code
+            != Some(0)
+        {
+            assert!(Instant::now() < deadline, "{tool_label}: no cluster in {TIMEOUT:?}");
         }
-        let put = run_ok(&ctl, &["put", "whole", by, "-w", "json", &all]);
-        let put: serde_json::Value = serde_json::from_str(&put.out).expect("JSON");
-        assert_eq!(put["header"]["revision"], revision + 1, "{by}");
+
+        let output = run_ok(&etcdctl, &["put", "whole", tool_label, "-w", "json", &endpoints_flag]);
+        let response: serde_json::Value = serde_json::from_str(&output.stdout).expect("valid JSON");
+        assert_eq!(response["header"]["revision"], revision + 1, "{tool_label}");
         for endpoint in &endpoints {
-            let one = format!("--endpoints={endpoint}");
-            let got = run_ok(&ctl, &["get", "whole", "--print-value-only", &one]);
-            assert_eq!(got.out, format!("{by}\n"));
+            let endpoint_flag = format!("--endpoints={endpoint}");
+            let output = run_ok(&etcdctl, &["get", "whole", "--print-value-only", &endpoint_flag]);
+            assert_eq!(output.stdout, format!("{tool_label}\n"));
         }
-        let hashes = run_ok(&ctl, &["endpoint", "hashkv", "-w", "json", &all]);
-        let hashes: serde_json::Value = serde_json::from_str(&hashes.out).expect("JSON");
-        let hashes = hashes.as_array().expect("a list").iter();
-        let hashes: Vec<&serde_json::Value> = hashes.map(|one| &one["HashKV"]["hash"]).collect();
+
+        let output = run_ok(&etcdctl, &["endpoint", "hashkv", "-w", "json", &endpoints_flag]);
+        let response: serde_json::Value = serde_json::from_str(&output.stdout).expect("valid JSON");
+        let entries = response.as_array().expect("a JSON array");
+        let hashes: Vec<&serde_json::Value> =
+            entries.iter().map(|entry| &entry["HashKV"]["hash"]).collect();
         assert!(
             hashes.len() == 3 && hashes.windows(2).all(|pair| pair[0] == pair[1]),
             "{hashes:?}"
@@ -92,43 +107,51 @@ impl Trio {
 }
 
 #[test]
-fn three_members_from_one_file() {
-    let (Some(etcd), Some(utl)) =
-        (real_program(RealProgram::Etcd), real_program(RealProgram::Etcdutl))
-    else {
-        return;
-    };
+fn three_members_restored_from_one_snapshot_form_cluster() {
+    let Some(upstream_etcd) = real_program(RealProgram::Etcd) else { return };
+    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
+
     for kind in [Kind::Real, Kind::Ours] {
         let flags: &[&str] =
             if kind == Kind::Ours { &["--initial-cluster-version=3.5"] } else { &[] };
-        let Some(saved) = save(kind, "trio", flags) else { return };
-        let trio = Trio::new("trio");
-        trio.restore(&our_program("etcdutl"), "ours", &saved.file, &[]);
-        trio.restore(&utl, "theirs", &saved.file, &[]);
+        let Some(snapshot) = save_snapshot(kind, "trio", flags) else { return };
+
+        let cluster = RestoredCluster::new("trio");
+        cluster.restore(&our_program("etcdutl"), "ours", &snapshot.file, &[]);
+        cluster.restore(&upstream_etcdutl, "theirs", &snapshot.file, &[]);
         for n in 0..3 {
-            let what = format!("{kind:?}'s file, member {n}");
-            are_same(&trio.dir("ours", n), &trio.dir("theirs", n), &what);
+            let context = format!("{kind:?}'s file, member {n}");
+            assert_same_contents(
+                &cluster.data_dir("ours", n),
+                &cluster.data_dir("theirs", n),
+                &context,
+            );
         }
+
         // Start each kind of member on the other tool's directories, and Mainstay on its own.
-        trio.check_serves(&our_program("etcd"), "theirs", saved.state.revision);
+        cluster.check_serves(&our_program("etcd"), "theirs", snapshot.state.revision);
         if kind == Kind::Real {
-            trio.check_serves(&etcd, "ours", saved.state.revision);
+            cluster.check_serves(&upstream_etcd, "ours", snapshot.state.revision);
         } else {
-            trio.check_serves(&our_program("etcd"), "ours", saved.state.revision);
+            cluster.check_serves(&our_program("etcd"), "ours", snapshot.state.revision);
         }
     }
 }
 
-/// With a raised revision, all files must also equal those of the real tool.
 #[test]
-fn a_raised_revision_is_written_as_etcd_writes_it() {
-    let Some(utl) = real_program(RealProgram::Etcdutl) else { return };
-    let Some(saved) = save(Kind::Real, "raised", &[]) else { return };
-    let trio = Trio::new("raised");
-    let more = ["--bump-revision=1000000000", "--mark-compacted"];
-    trio.restore(&our_program("etcdutl"), "ours", &saved.file, &more);
-    trio.restore(&utl, "theirs", &saved.file, &more);
+fn restore_with_bump_revision_writes_same_files_as_upstream() {
+    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
+    let Some(snapshot) = save_snapshot(Kind::Real, "raised", &[]) else { return };
+
+    let cluster = RestoredCluster::new("raised");
+    let extra_flags = ["--bump-revision=1000000000", "--mark-compacted"];
+    cluster.restore(&our_program("etcdutl"), "ours", &snapshot.file, &extra_flags);
+    cluster.restore(&upstream_etcdutl, "theirs", &snapshot.file, &extra_flags);
     for n in 0..3 {
-        are_same(&trio.dir("ours", n), &trio.dir("theirs", n), &format!("member {n}"));
+        assert_same_contents(
+            &cluster.data_dir("ours", n),
+            &cluster.data_dir("theirs", n),
+            &format!("member {n}"),
+        );
     }
 }

@@ -1,94 +1,125 @@
-//! Exchanges snapshots with 3.6 and 3.7, whose servers are built from etcd's modules.
+//! Exchanges snapshots with etcd 3.6 and 3.7, whose servers are built from upstream's Go modules.
 
 use std::path::Path;
 
 use mainstay_interop::cluster::RealVersion;
 use mainstay_interop::{Directory, RealProgram, free_ports, our_program, real_program};
 
-use crate::restore::support::{Running, run_ok};
+use crate::restore::support::{MemberProcess, run_ok};
 
-/// Returns the compared state: every key with its revisions and lease, and the hash of the history.
-fn read_state(member: &Running) -> (serde_json::Value, serde_json::Value) {
-    let ask = |args: &[&str]| -> serde_json::Value {
-        let said = member.ctl(args);
-        assert_eq!(said.code, Some(0), "{said:?}");
-        serde_json::from_str(&said.out).expect("JSON")
+/// The state that a restore must preserve, as etcdctl prints it.
+#[derive(Debug, PartialEq)]
+struct KvState {
+    /// Every key with its value, revisions and lease.
+    kvs: serde_json::Value,
+    history_hash: serde_json::Value,
+}
+
+fn read_state(member: &MemberProcess) -> KvState {
+    let query_json = |args: &[&str]| -> serde_json::Value {
+        let output = member.run_etcdctl(args);
+        assert_eq!(output.code, Some(0), "{output:?}");
+        serde_json::from_str(&output.stdout).expect("valid JSON")
     };
-    let all = ask(&["get", "--prefix", "k", "-w", "json"]);
-    let hash = ask(&["endpoint", "hashkv", "--rev=30", "-w", "json"]);
-    (all["kvs"].clone(), hash[0]["HashKV"]["hash"].clone())
+    let range = query_json(&["get", "--prefix", "k", "-w", "json"]);
+    let hash = query_json(&["endpoint", "hashkv", "--rev=30", "-w", "json"]);
+    KvState { kvs: range["kvs"].clone(), history_hash: hash[0]["HashKV"]["hash"].clone() }
 }
 
-fn write(member: &Running) {
+fn write_test_data(member: &MemberProcess) {
     for n in 0..30 {
-        member.ctl(&["put", &format!("k{}", n % 7), &format!("v{n}")]);
+        member.run_etcdctl(&["put", &format!("k{}", n % 7), &format!("v{n}")]);
     }
-    member.ctl(&["del", "k3"]);
-    let lease = member.ctl(&["lease", "grant", "10000"]).out;
-    let lease = lease.split(' ').nth(1).expect("a lease").to_owned();
-    member.ctl(&["put", "kl", "x", "--lease", &lease]);
+    member.run_etcdctl(&["del", "k3"]);
+    let grant_output = member.run_etcdctl(&["lease", "grant", "10000"]).stdout;
+    let lease_id = grant_output.split(' ').nth(1).expect("the output contains the lease ID");
+    member.run_etcdctl(&["put", "kl", "x", "--lease", lease_id]);
 }
 
-/// Restores `file` with our tool for each of `starts` (a server, and the target version), and
-/// checks that the started member has the saved state.
+/// Restores `file` with Mainstay's etcdutl for each target, and checks the started member's state.
+/// A target is a server binary and a `--target-version`, which is omitted if empty.
 fn check_restores(
     directory: &Directory,
     file: &Path,
-    before: &(serde_json::Value, serde_json::Value),
-    starts: &[(&Path, &str)],
+    expected_state: &KvState,
+    targets: &[(&Path, &str)],
 ) {
-    for (at, (etcd, target)) in starts.iter().enumerate() {
+    for (index, (etcd, target_version)) in targets.iter().enumerate() {
         let ports = free_ports();
-        let dir = directory.path().join(format!("restored-{at}"));
-        let peer = format!("http://127.0.0.1:{}", ports.1);
+        let dir = directory.path().join(format!("restored-{index}"));
+        let peer_url = format!("http://127.0.0.1:{}", ports.1);
+
         let mut args = vec!["snapshot".to_owned(), "restore".to_owned()];
         args.push(file.display().to_string());
         args.push(format!("--data-dir={}", dir.display()));
-        args.extend(["--name=m1".to_owned(), format!("--initial-cluster=m1={peer}")]);
-        args.push(format!("--initial-advertise-peer-urls={peer}"));
-        if !target.is_empty() {
-            args.push(format!("--target-version={target}"));
+        args.extend(["--name=m1".to_owned(), format!("--initial-cluster=m1={peer_url}")]);
+        args.push(format!("--initial-advertise-peer-urls={peer_url}"));
+        if !target_version.is_empty() {
+            args.push(format!("--target-version={target_version}"));
         }
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         run_ok(&our_program("etcdutl"), &args);
-        let member = Running::alone(etcd, &dir, ports, &[]);
-        assert_eq!(read_state(&member), *before, "{} for {target:?}", etcd.display());
+
+        let member = MemberProcess::start_single(etcd, &dir, ports, &[]);
+        assert_eq!(
+            read_state(&member),
+            *expected_state,
+            "{} for {target_version:?}",
+            etcd.display()
+        );
         drop(member);
-        std::fs::remove_dir_all(&dir).expect("our own directory");
+        std::fs::remove_dir_all(&dir).expect("the directory exists");
     }
 }
 
-fn check_both_directions(real: RealVersion) {
-    let (Some(etcd), Some(old)) = (real.binary(), real_program(RealProgram::Etcd)) else { return };
-    let version = real.cluster_version();
+fn check_both_directions(upstream_version: RealVersion) {
+    let Some(upstream) = upstream_version.binary() else { return };
+    let Some(etcd_35) = real_program(RealProgram::Etcd) else { return };
+    let version = upstream_version.cluster_version();
     let flag = format!("--initial-cluster-version={version}");
-    let ours = our_program("etcd");
-    for (maker, flags) in [(&etcd, &[][..]), (&ours, &[flag.as_str()][..])] {
+    let mainstay = our_program("etcd");
+
+    for (source_binary, flags) in [(&upstream, &[][..]), (&mainstay, &[flag.as_str()][..])] {
         let directory = Directory::new(&format!("restore-{version}"));
         let file = directory.path().join("s.db");
         let ports = free_ports();
-        let member = Running::alone(maker, &directory.path().join("source"), ports, flags);
-        write(&member);
-        let before = read_state(&member);
-        assert!(before.0.as_array().is_some_and(|kvs| kvs.len() == 7), "{before:?}");
-        let saved = member.ctl(&["snapshot", "save", &file.display().to_string()]);
-        assert_eq!(saved.code, Some(0), "{saved:?}");
-        assert!(saved.out.contains("Server version 3."), "{saved:?}");
+        let member = MemberProcess::start_single(
+            source_binary,
+            &directory.path().join("source"),
+            ports,
+            flags,
+        );
+        write_test_data(&member);
+        let expected_state = read_state(&member);
+        assert!(
+            expected_state.kvs.as_array().is_some_and(|kvs| kvs.len() == 7),
+            "{expected_state:?}"
+        );
+
+        let output = member.run_etcdctl(&["snapshot", "save", &file.display().to_string()]);
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert!(output.stdout.contains("Server version 3."), "{output:?}");
         drop(member);
-        let starts: [(&Path, &str); 5] =
-            [(&ours, ""), (&etcd, ""), (&ours, "3.5"), (&old, "3.5"), (&etcd, "3.6")];
-        check_restores(&directory, &file, &before, &starts);
+
+        let targets: [(&Path, &str); 5] = [
+            (&mainstay, ""),
+            (&upstream, ""),
+            (&mainstay, "3.5"),
+            (&etcd_35, "3.5"),
+            (&upstream, "3.6"),
+        ];
+        check_restores(&directory, &file, &expected_state, &targets);
     }
 }
 
 #[test]
 #[ignore = "soak: builds etcd's server module"]
-fn snapshots_of_3_6_and_ours_at_3_6() {
+fn snapshots_are_interchangeable_with_etcd_3_6() {
     check_both_directions(RealVersion::V36);
 }
 
 #[test]
 #[ignore = "soak: builds etcd's server module"]
-fn snapshots_of_3_7_and_ours_at_3_7() {
+fn snapshots_are_interchangeable_with_etcd_3_7() {
     check_both_directions(RealVersion::V37);
 }

@@ -1,7 +1,7 @@
 //! Clients that write, read, watch and renew leases through every member.
 //!
 //! The clients do not know the roles of members, and ignore failed requests. A learner thus gets
-//! its first write as soon as it takes itself for a voter.
+//! its first write as soon as it considers itself a voter.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,55 +20,56 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt as _;
 
-use super::record::{Answer, DATA, LEASES, PREFIX, Record};
+use super::checker::{DATA_PREFIX, HistoryChecker, KEY_PREFIX, LEASE_PREFIX, ResponseKind};
 
-/// Pause between two requests of a client, for each member. The load is the same at any size.
-const PAUSE: Duration = Duration::from_millis(60);
-/// Time after which a client sends its next request although the last one has no response.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Interval of progress requests, and of renewals through one member.
-const INTERVAL: Duration = Duration::from_millis(500);
-/// Size of an entry that only the apply thread applies, and only the log thread writes.
-const LARGE_BYTES: usize = 300_000;
+/// Pause between two requests of a client. It is multiplied by the number of members, so that the
+/// total load does not depend on the cluster size.
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(60);
+/// Time after which a client sends its next request even if the previous one is still pending.
+const MAX_RESPONSE_WAIT: Duration = Duration::from_secs(1);
+/// Interval between progress requests, lease renewals through one member, and retries.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Size of an entry that is too large to be handled inline, so it needs the apply and log threads.
+const LARGE_WRITE_BYTES: usize = 300_000;
 
-/// Returns the end of the range of a prefix that ends with a slash.
+/// Returns the `range_end` for a prefix that ends with a slash.
 pub(super) fn prefix_end(prefix: &str) -> String {
     format!("{}0", prefix.trim_end_matches('/'))
 }
 
-/// Returns a put without a lease.
-pub(super) fn put(key: &str, value: &str) -> pb::PutRequest {
+/// Returns a put request without a lease.
+pub(super) fn put_request(key: &str, value: &str) -> pb::PutRequest {
     let key = key.to_owned().into();
     let value = value.to_owned().into();
     pb::PutRequest { key, value, ..Default::default() }
 }
 
-fn text(bytes: &[u8]) -> String {
+fn to_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-struct Shared {
-    record: Mutex<Record>,
-    connections: Mutex<BTreeMap<usize, Connection>>,
+struct SharedClientState {
+    checker: Mutex<HistoryChecker>,
+    connections: Mutex<BTreeMap<usize, MemberConnection>>,
     /// Source of unique values and lease ids.
     counter: AtomicU64,
-    wants_large_write: AtomicBool,
-    pauses_writes: AtomicBool,
+    needs_large_write: AtomicBool,
+    writes_are_paused: AtomicBool,
 }
 
 /// Connection to one member.
 #[derive(Clone)]
-struct Connection {
+struct MemberConnection {
     member: usize,
     client: Client,
 }
 
-impl Shared {
-    fn record(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().expect("no thread panics with the lock")
+impl SharedClientState {
+    fn checker(&self) -> MutexGuard<'_, HistoryChecker> {
+        self.checker.lock().expect("no thread panics with the lock")
     }
 
-    fn connections(&self) -> MutexGuard<'_, BTreeMap<usize, Connection>> {
+    fn connections(&self) -> MutexGuard<'_, BTreeMap<usize, MemberConnection>> {
         self.connections.lock().expect("no thread panics with the lock")
     }
 
@@ -78,59 +79,77 @@ impl Shared {
 }
 
 /// The clients of all members.
-pub(super) struct Clients {
-    shared: Arc<Shared>,
+pub(super) struct WorkloadClients {
+    shared: Arc<SharedClientState>,
     options: Options,
     tasks: BTreeMap<usize, JoinSet<()>>,
     runtime: Runtime,
 }
 
 /// A lease that is renewed until this value is dropped.
-pub(super) struct KeptLease {
+pub(super) struct KeepAliveGuard {
     pub(super) id: i64,
     _renewals: JoinSet<()>,
 }
 
-impl Clients {
-    pub(super) fn new(login: Option<Login>) -> Clients {
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let shared = Shared {
-            record: Mutex::new(Record::new()),
+impl WorkloadClients {
+    pub(super) fn new(login: Option<Login>) -> WorkloadClients {
+        let mut runtime_builder = tokio::runtime::Builder::new_multi_thread();
+        let shared = SharedClientState {
+            checker: Mutex::new(HistoryChecker::new()),
             connections: Mutex::default(),
             counter: AtomicU64::new(1),
-            wants_large_write: AtomicBool::new(false),
-            pauses_writes: AtomicBool::new(false),
+            needs_large_write: AtomicBool::new(false),
+            writes_are_paused: AtomicBool::new(false),
         };
-        Clients {
+        WorkloadClients {
             shared: Arc::new(shared),
             options: Options { login, ..patient::options() },
             tasks: BTreeMap::new(),
-            runtime: runtime.worker_threads(1).enable_all().build().expect("an event loop"),
+            runtime: runtime_builder
+                .worker_threads(1)
+                .enable_all()
+                .build()
+                .expect("the runtime starts"),
         }
     }
 
-    pub(super) fn record(&self) -> MutexGuard<'_, Record> {
-        self.shared.record()
+    pub(super) fn checker(&self) -> MutexGuard<'_, HistoryChecker> {
+        self.shared.checker()
     }
 
-    /// Starts the clients of member `n`, which must listen. Its watcher begins at the first event.
+    /// Starts the clients of member `n`, which must be listening. Its watcher replays all events.
     pub(super) fn add_member(&mut self, n: usize, endpoint: &str, seed: u64) {
         let client = self.runtime.block_on(Client::connect(endpoint, &self.options));
-        let to = Connection { member: n, client: client.expect("the member listens") };
-        self.shared.connections().insert(n, to.clone());
-        self.record().watched.insert(n, 1);
+        let connection =
+            MemberConnection { member: n, client: client.expect("the member is listening") };
+        self.shared.connections().insert(n, connection.clone());
+        self.checker().watched_revisions.insert(n, 1);
+
         let _context = self.runtime.enter();
         let shared = &self.shared;
         let mut tasks = JoinSet::new();
-        tasks.spawn(repeat(Arc::clone(shared), to.clone(), write));
-        tasks.spawn(repeat(Arc::clone(shared), to.clone(), |shared, to| read(shared, to, false)));
-        tasks.spawn(repeat(Arc::clone(shared), to.clone(), |shared, to| read(shared, to, true)));
-        tasks.spawn(use_short_leases(Arc::clone(shared), to.clone(), SplitMix64::new(seed)));
-        tasks.spawn(watch(Arc::clone(shared), to));
+        tasks.spawn(repeat_request(Arc::clone(shared), connection.clone(), write_key));
+        tasks.spawn(repeat_request(
+            Arc::clone(shared),
+            connection.clone(),
+            |shared, connection| read_keys(shared, connection, false),
+        ));
+        tasks.spawn(repeat_request(
+            Arc::clone(shared),
+            connection.clone(),
+            |shared, connection| read_keys(shared, connection, true),
+        ));
+        tasks.spawn(churn_short_leases(
+            Arc::clone(shared),
+            connection.clone(),
+            SplitMix64::new(seed),
+        ));
+        tasks.spawn(watch(Arc::clone(shared), connection));
         self.tasks.insert(n, tasks);
     }
 
-    /// Ends the clients of member `n`.
+    /// Stops the clients of member `n`.
     pub(super) fn remove_member(&mut self, n: usize) {
         self.shared.connections().remove(&n);
         if let Some(mut tasks) = self.tasks.remove(&n) {
@@ -138,188 +157,260 @@ impl Clients {
         }
     }
 
-    /// Makes the next write large. Small writes pass a held `apply` or `log` thread inline.
-    pub(super) fn write_large(&self) {
-        self.shared.wants_large_write.store(true, Ordering::Relaxed);
+    /// Makes the next write large. Small writes are handled inline, so they would bypass a held
+    /// `apply` or `log` thread.
+    pub(super) fn request_large_write(&self) {
+        self.shared.needs_large_write.store(true, Ordering::Relaxed);
     }
 
     /// Pauses or resumes all puts and grants.
-    pub(super) fn pause_writes(&self, pauses: bool) {
-        self.shared.pauses_writes.store(pauses, Ordering::Relaxed);
+    pub(super) fn set_writes_paused(&self, is_paused: bool) {
+        self.shared.writes_are_paused.store(is_paused, Ordering::Relaxed);
     }
 
-    /// Grants a lease, and renews it through each of the members `via`. `None` if the grant fails.
-    pub(super) fn keep_lease(&self, ttl: i64, via: &[usize]) -> Option<KeptLease> {
-        let via: Vec<Connection> =
-            via.iter().map(|n| self.shared.connections()[n].clone()).collect();
-        let id = self.runtime.block_on(grant(&self.shared, &via[0], ttl))?;
+    /// Grants a lease, and keeps renewing it through all `members`. Returns `None` if the grant
+    /// fails.
+    pub(super) fn grant_and_keep_alive(
+        &self,
+        ttl: i64,
+        members: &[usize],
+    ) -> Option<KeepAliveGuard> {
+        let connections: Vec<MemberConnection> =
+            members.iter().map(|n| self.shared.connections()[n].clone()).collect();
+        let id = self.runtime.block_on(grant_lease(&self.shared, &connections[0], ttl))?;
+
         let mut renewals = JoinSet::new();
-        for to in via {
+        for connection in connections {
             let shared = Arc::clone(&self.shared);
-            let keep = async move {
+            let renewal_loop = async move {
                 loop {
-                    send(renew(Arc::clone(&shared), to.clone(), id)).await;
-                    sleep(INTERVAL).await;
+                    send_with_bounded_wait(renew_lease(
+                        Arc::clone(&shared),
+                        connection.clone(),
+                        id,
+                    ))
+                    .await;
+                    sleep(POLL_INTERVAL).await;
                 }
             };
-            renewals.spawn_on(keep, self.runtime.handle());
+            renewals.spawn_on(renewal_loop, self.runtime.handle());
         }
-        Some(KeptLease { id, _renewals: renewals })
+        Some(KeepAliveGuard { id, _renewals: renewals })
     }
 }
 
-/// Sends a request, and waits for it at most [`PATIENCE`]. A later answer is still checked.
-async fn send(request: impl Future<Output = Option<()>> + Send + 'static) {
-    let _ = timeout(PATIENCE, tokio::spawn(timeout(TIMEOUT, request))).await;
+/// Sends a request, and waits at most [`MAX_RESPONSE_WAIT`] for it. The request continues in the
+/// background, so a late response is still checked.
+async fn send_with_bounded_wait(request: impl Future<Output = Option<()>> + Send + 'static) {
+    let _ = timeout(MAX_RESPONSE_WAIT, tokio::spawn(timeout(TIMEOUT, request))).await;
 }
 
-async fn repeat<F>(shared: Arc<Shared>, to: Connection, request: fn(Arc<Shared>, Connection) -> F)
-where
+async fn repeat_request<F>(
+    shared: Arc<SharedClientState>,
+    connection: MemberConnection,
+    request: fn(Arc<SharedClientState>, MemberConnection) -> F,
+) where
     F: Future<Output = Option<()>> + Send + 'static,
 {
     loop {
-        send(request(Arc::clone(&shared), to.clone())).await;
-        let members = shared.connections().len();
-        sleep(PAUSE * members as u32).await;
+        send_with_bounded_wait(request(Arc::clone(&shared), connection.clone())).await;
+        let member_count = shared.connections().len();
+        sleep(PAUSE_PER_MEMBER * member_count as u32).await;
     }
 }
 
-async fn write(shared: Arc<Shared>, to: Connection) -> Option<()> {
-    if shared.pauses_writes.load(Ordering::Relaxed) {
+async fn write_key(shared: Arc<SharedClientState>, connection: MemberConnection) -> Option<()> {
+    if shared.writes_are_paused.load(Ordering::Relaxed) {
         return None;
     }
+
     let number = shared.next_number();
-    let key = format!("{DATA}{}", number % 4);
+    let key = format!("{DATA_PREFIX}{}", number % 4);
     let value = number.to_string();
-    let before = shared.record().seen.clone();
-    let header = if shared.wants_large_write.swap(false, Ordering::Relaxed) {
-        // The large value is in the branch that is not taken, so the db stays small.
-        let branch = |value: &str| {
-            let request = pb::request_op::Request::RequestPut(put(&key, value));
+    let revisions_before = shared.checker().highest_revisions.clone();
+    let header = if shared.needs_large_write.swap(false, Ordering::Relaxed) {
+        // The large value is in the branch that is not taken, so the database stays small.
+        let put_branch = |value: &str| {
+            let request = pb::request_op::Request::RequestPut(put_request(&key, value));
             vec![pb::RequestOp { request: Some(request) }]
         };
-        let success = branch(&value);
-        let failure = branch(&"x".repeat(LARGE_BYTES));
-        let answer = to.client.kv().txn(pb::TxnRequest { compare: vec![], success, failure }).await;
-        if answer.as_ref().is_err_and(|status| status.message().contains("learner")) {
-            shared.wants_large_write.store(true, Ordering::Relaxed);
+        let success = put_branch(&value);
+        let failure = put_branch(&"x".repeat(LARGE_WRITE_BYTES));
+        let response =
+            connection.client.kv().txn(pb::TxnRequest { compare: vec![], success, failure }).await;
+        if response.as_ref().is_err_and(|status| status.message().contains("learner")) {
+            // Learners reject writes, so leave the large write to another member's client.
+            shared.needs_large_write.store(true, Ordering::Relaxed);
         }
-        answer.ok()?.into_inner().header
+        response.ok()?.into_inner().header
     } else {
-        to.client.kv().put(put(&key, &value)).await.ok()?.into_inner().header
+        connection.client.kv().put(put_request(&key, &value)).await.ok()?.into_inner().header
     };
-    shared.record().write(to.member, &before, header?.revision, (key, Some(value)));
+
+    shared.checker().record_write(
+        connection.member,
+        &revisions_before,
+        header?.revision,
+        (key, Some(value)),
+    );
     Some(())
 }
 
-async fn read(shared: Arc<Shared>, to: Connection, serializable: bool) -> Option<()> {
-    let key = DATA.into();
-    let range_end = prefix_end(DATA).into();
+async fn read_keys(
+    shared: Arc<SharedClientState>,
+    connection: MemberConnection,
+    serializable: bool,
+) -> Option<()> {
+    let key = DATA_PREFIX.into();
+    let range_end = prefix_end(DATA_PREFIX).into();
     let request = pb::RangeRequest { key, range_end, serializable, ..Default::default() };
-    let before = shared.record().seen.clone();
-    let answer = to.client.kv().range(request).await.ok()?.into_inner();
-    let rows = answer.kvs.iter().map(|kv| (text(&kv.key), (text(&kv.value), kv.mod_revision)));
-    let mut record = shared.record();
-    let kind = match serializable {
-        false => Answer::LinearizableRead,
+    let revisions_before = shared.checker().highest_revisions.clone();
+    let response = connection.client.kv().range(request).await.ok()?.into_inner();
+    let rows =
+        response.kvs.iter().map(|kv| (to_text(&kv.key), (to_text(&kv.value), kv.mod_revision)));
+
+    let mut checker = shared.checker();
+    let kind = if !serializable {
+        ResponseKind::LinearizableRead
+    } else if checker.response_count(connection.member, ResponseKind::Write) == 0 {
         // A member that has never acknowledged a write is a learner, or was one a moment ago.
-        true if record.answers(to.member, Answer::Write) == 0 => Answer::LearnerRead,
-        true => Answer::SerializableRead,
+        ResponseKind::LearnerRead
+    } else {
+        ResponseKind::SerializableRead
     };
-    record.read(to.member, kind, &before, (answer.header?.revision, rows.collect()));
+    checker.record_read(
+        connection.member,
+        kind,
+        &revisions_before,
+        response.header?.revision,
+        rows.collect(),
+    );
     Some(())
 }
 
-/// Grants a lease with one key, whose deletion shows the end of the lease to the watchers.
-async fn grant(shared: &Shared, to: &Connection, ttl: i64) -> Option<i64> {
-    if shared.pauses_writes.load(Ordering::Relaxed) {
+/// Grants a lease and attaches one key, whose deletion lets the watchers observe the expiry.
+async fn grant_lease(
+    shared: &SharedClientState,
+    connection: &MemberConnection,
+    ttl: i64,
+) -> Option<i64> {
+    if shared.writes_are_paused.load(Ordering::Relaxed) {
         return None;
     }
+
     let id = shared.next_number().cast_signed();
-    let sent = shared.record().now();
-    let granted = to.client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.ok()?;
-    shared.record().lease_renewed(to.member, id, sent, granted.get_ref().ttl);
-    let request = pb::PutRequest { lease: id, ..put(&format!("{LEASES}{id}"), "") };
-    to.client.kv().put(request).await.ok().map(|_| id)
+    let sent_at = shared.checker().elapsed();
+    let response =
+        connection.client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.ok()?;
+    shared.checker().record_renewal(connection.member, id, sent_at, response.get_ref().ttl);
+
+    let request = pb::PutRequest { lease: id, ..put_request(&format!("{LEASE_PREFIX}{id}"), "") };
+    connection.client.kv().put(request).await.ok().map(|_| id)
 }
 
-async fn renew(shared: Arc<Shared>, to: Connection, id: i64) -> Option<()> {
-    let sent = shared.record().now();
+async fn renew_lease(
+    shared: Arc<SharedClientState>,
+    connection: MemberConnection,
+    id: i64,
+) -> Option<()> {
+    let sent_at = shared.checker().elapsed();
     let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-    let answers = to.client.lease().lease_keep_alive(request.chain(tokio_stream::pending())).await;
-    match answers.ok()?.into_inner().message().await.ok()??.ttl {
-        ..=0 => shared.record().lease_ended(id),
-        ttl => shared.record().lease_renewed(to.member, id, sent, ttl),
+    let requests = request.chain(tokio_stream::pending());
+    let mut responses =
+        connection.client.lease().lease_keep_alive(requests).await.ok()?.into_inner();
+    let response = responses.message().await.ok()??;
+
+    match response.ttl {
+        ..=0 => shared.checker().record_expiry(id),
+        ttl => shared.checker().record_renewal(connection.member, id, sent_at, ttl),
     }
     Some(())
 }
 
-/// Grants leases of a few seconds, renews each at random times and members, and lets it expire.
-async fn use_short_leases(shared: Arc<Shared>, to: Connection, mut numbers: SplitMix64) {
+/// Repeatedly grants a short lease, renews it at random times through random members, and lets it
+/// expire.
+async fn churn_short_leases(
+    shared: Arc<SharedClientState>,
+    connection: MemberConnection,
+    mut rng: SplitMix64,
+) {
     loop {
-        let ttl = 2 + numbers.below(4);
-        let Some(id) = grant(&shared, &to, ttl.cast_signed()).await else {
-            sleep(INTERVAL).await;
+        let ttl = 2 + rng.below(4);
+        let Some(id) = grant_lease(&shared, &connection, ttl.cast_signed()).await else {
+            sleep(POLL_INTERVAL).await;
             continue;
         };
-        for _ in 0..numbers.below(5) {
+
+        for _ in 0..rng.below(5) {
             // Some renewals arrive just as the lease expires.
-            sleep(Duration::from_millis(numbers.below(ttl * 1_100))).await;
-            let all: Vec<Connection> = shared.connections().values().cloned().collect();
-            let via = all.get(numbers.index(all.len().max(1))).unwrap_or(&to).clone();
-            send(renew(Arc::clone(&shared), via, id)).await;
+            sleep(Duration::from_millis(rng.below(ttl * 1_100))).await;
+            let connections: Vec<MemberConnection> =
+                shared.connections().values().cloned().collect();
+            let random_connection =
+                connections.get(rng.index(connections.len().max(1))).unwrap_or(&connection).clone();
+            send_with_bounded_wait(renew_lease(Arc::clone(&shared), random_connection, id)).await;
         }
-        sleep(INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Watches all keys on one member, and resumes after the last event when the stream ends.
-async fn watch(shared: Arc<Shared>, to: Connection) {
+async fn watch(shared: Arc<SharedClientState>, connection: MemberConnection) {
     loop {
-        watch_once(&shared, &to).await;
-        sleep(INTERVAL).await;
+        watch_once(&shared, &connection).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn watch_once(shared: &Shared, to: &Connection) -> Option<()> {
-    let create = pb::WatchCreateRequest {
-        key: PREFIX.into(),
-        range_end: prefix_end(PREFIX).into(),
-        start_revision: shared.record().watched[&to.member] + 1,
+async fn watch_once(shared: &SharedClientState, connection: &MemberConnection) -> Option<()> {
+    let create_request = pb::WatchCreateRequest {
+        key: KEY_PREFIX.into(),
+        range_end: prefix_end(KEY_PREFIX).into(),
+        start_revision: shared.checker().watched_revisions[&connection.member] + 1,
         ..Default::default()
     };
-    let request = |union| pb::WatchRequest { request_union: Some(union) };
+    let watch_request = |union| pb::WatchRequest { request_union: Some(union) };
     let (requests, stream) = tokio::sync::mpsc::channel(1);
-    requests.try_send(request(RequestUnion::CreateRequest(create))).ok()?;
+    requests.try_send(watch_request(RequestUnion::CreateRequest(create_request))).ok()?;
     let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
-    let mut answers = to.client.watch().watch(stream).await.ok()?.into_inner();
-    let mut ticks = tokio::time::interval(INTERVAL);
+    let mut responses = connection.client.watch().watch(stream).await.ok()?.into_inner();
+
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
             _ = ticks.tick() => {
                 let progress = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                // A full channel still has an earlier request.
-                let _ = requests.try_send(request(progress));
+                // If the channel is full, an earlier request is still waiting to be sent.
+                let _ = requests.try_send(watch_request(progress));
             }
-            answer = answers.message() => {
-                let answer = answer.ok()?.filter(|answer| !answer.canceled)?;
-                record_response(&mut shared.record(), to.member, &answer);
+            response = responses.message() => {
+                let response = response.ok()?.filter(|response| !response.canceled)?;
+                record_watch_response(&mut shared.checker(), connection.member, &response);
             }
         }
     }
 }
 
-fn record_response(record: &mut Record, n: usize, answer: &pb::WatchResponse) {
-    if answer.events.is_empty() && !answer.created {
-        record.progress(n, answer.header.as_ref().map_or(0, |header| header.revision));
+fn record_watch_response(checker: &mut HistoryChecker, n: usize, response: &pb::WatchResponse) {
+    if response.events.is_empty() && !response.created {
+        checker.record_progress(n, response.header.as_ref().map_or(0, |header| header.revision));
     }
-    let events = answer.events.iter().map(|event| {
-        let kv = event.kv.as_ref().expect("an event has a key");
-        let value = (event.r#type == EventType::Put as i32).then(|| text(&kv.value));
-        (kv.mod_revision, (text(&kv.key), value))
-    });
-    let events: Vec<_> = events.collect();
-    for same in events.chunk_by(|a, b| a.0 == b.0) {
-        record.events(n, same[0].0, same.iter().map(|(_, change)| change.clone()).collect());
+
+    let events = response
+        .events
+        .iter()
+        .map(|event| {
+            let kv = event.kv.as_ref().expect("an event has a key");
+            let value = (event.r#type == EventType::Put as i32).then(|| to_text(&kv.value));
+            (kv.mod_revision, (to_text(&kv.key), value))
+        })
+        .collect::<Vec<_>>();
+    for batch in events.chunk_by(|(revision, _), (next_revision, _)| revision == next_revision) {
+        let (revision, _) = batch[0];
+        checker.record_events(
+            n,
+            revision,
+            batch.iter().map(|(_, change)| change.clone()).collect(),
+        );
     }
 }

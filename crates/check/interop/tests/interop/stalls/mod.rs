@@ -1,19 +1,20 @@
-//! Random threads of running members are held for seconds, while members join, leave and crash.
+//! Suspends ("holds") random threads for seconds, while members join, leave and crash.
 //!
 //! The checks are:
 //!
 //! - No acknowledged write is lost, and none is acknowledged without a quorum.
-//! - No linearizable read or write finds the store older than any client has seen it.
-//! - Events have no gaps, are equal on all members, and explain every read.
-//! - No lease ends before its promised time. A renewed lease survives the hold of one thread.
-//! - The peak memory of a member has a limit.
-//! - After each fault all members serve again and answer progress requests. Their hashes are equal.
+//! - No linearizable read or write observes a revision older than one that any client has seen.
+//! - Events have no gaps, are identical on all members, and are consistent with every read.
+//! - No lease expires before its TTL has passed. A renewed lease survives the hold of one thread.
+//! - The peak memory of each member stays below a limit.
+//! - After each fault, all members serve again and respond to progress requests.
+//! - All members have the same hash.
 //!
 //! `MAINSTAY_SEED` repeats the steps of a run, but not their timing.
 
+mod checker;
 mod clients;
 mod hold;
-mod record;
 mod run;
 mod schedule;
 
@@ -26,143 +27,172 @@ use mainstay_interop::{Directory, Kind, Start, missing};
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use mainstay_testing::{TIMEOUT, until, until_some};
 
-use clients::{Clients, prefix_end};
-use hold::Hold;
-use record::{Answer, PREFIX};
-use run::Run;
-use schedule::Schedule;
+use checker::{KEY_PREFIX, ResponseKind};
+use clients::{WorkloadClients, prefix_end};
+use hold::ThreadHold;
+use run::StallRun;
+use schedule::StallSchedule;
 
 const PASSWORD: &str = "canary-of-stalls";
 
 #[test]
-fn short_holds_break_no_promise() {
-    let longest_hold = Duration::from_millis(1_500);
-    check(&Schedule { is_mixed: false, is_long: false, cycles: 1, longest_hold }, 1);
+fn short_thread_stalls_preserve_consistency() {
+    let max_hold = Duration::from_millis(1_500);
+    run_and_check_schedule(
+        &StallSchedule { is_mixed: false, is_long: false, cycles: 1, max_hold },
+        1,
+    );
 }
 
 #[test]
-fn a_shutdown_does_not_wait_for_a_held_thread_for_good() {
+fn shutdown_exits_with_error_if_shard_thread_is_stuck() {
     let directory = Directory::new("held-shutdown");
-    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("ours");
+    let member =
+        Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("Mainstay is built");
     let is_shard = |(name, _): &(String, _)| name == "shard-0";
     let (_, shard) =
-        until_some("a shard", || hold::threads(member.pid()).into_iter().find(is_shard));
-    let Ok(hold) = Hold::start(shard, 2 * TIMEOUT) else {
+        until_some("a shard", || hold::list_threads(member.pid()).into_iter().find(is_shard));
+    let Ok(hold) = ThreadHold::start(shard, 2 * TIMEOUT) else {
         return missing("the right to use ptrace", "run the tests with CAP_SYS_PTRACE");
     };
+
     assert!(signal::send(member.pid(), Signal::TERM));
-    // The held thread stays in the list until its tracer lets it go.
-    until("the other threads end", || hold::threads(member.pid()).iter().all(is_shard));
+    // The held thread stays in the list until its tracer releases it.
+    until("the other threads exit", || hold::list_threads(member.pid()).iter().all(is_shard));
     drop(hold);
     assert_eq!(member.ended().code(), Some(1));
 }
 
 #[test]
 #[ignore = "soak: holds threads for minutes"]
-fn long_holds_break_no_promise() {
-    check(&long_schedule(false), seed_from_the_clock());
+fn long_thread_stalls_preserve_consistency() {
+    run_and_check_schedule(&long_schedule(false), seed_from_clock());
 }
 
 #[test]
 #[ignore = "soak: holds threads for minutes"]
-fn long_holds_break_no_promise_beside_go_members() {
+fn long_thread_stalls_preserve_consistency_in_mixed_cluster() {
     if Implementation::Go.binary().is_some() {
-        check(&long_schedule(true), seed_from_the_clock());
+        run_and_check_schedule(&long_schedule(true), seed_from_clock());
     }
 }
 
 #[test]
-fn readiness_names_the_threads_of_the_transport_while_they_are_held() {
+fn readyz_reports_stuck_peer_thread() {
     let Some(mut cluster) = Plan::new("stalls-named", &[Implementation::Ours]).start() else {
         return;
     };
     cluster.wait_all_healthy();
-    if !may_trace(&cluster) {
+    if !can_use_ptrace(&cluster) {
         return;
     }
+
     let node = &cluster.nodes[0];
-    let threads = hold::threads(node.pid().expect("the member runs"));
-    let hold = |wanted: &str| {
-        let (_, thread) = threads.iter().find(|(name, _)| name == wanted).expect("such a thread");
-        Hold::start(*thread, TIMEOUT).expect("the thread runs")
-    };
-    let readiness = || cluster.http_get(0, "/readyz").expect("the member answers");
-    let holds = hold("peer");
-    until("the thread is named", || {
-        let text = readiness();
-        let names: Vec<&str> = text.split([' ', ',', '\n']).collect();
-        names.contains(&"peer")
+    let threads = hold::list_threads(node.pid().expect("the member is running"));
+    let (_, peer_thread) =
+        threads.iter().find(|(name, _)| name == "peer").expect("a member has a peer thread");
+    let read_readiness = || cluster.http_get(0, "/readyz").expect("the member responds");
+
+    let hold = ThreadHold::start(*peer_thread, TIMEOUT).expect("the thread is running");
+    until("/readyz names the peer thread", || {
+        let body = read_readiness();
+        let words: Vec<&str> = body.split([' ', ',', '\n']).collect();
+        words.contains(&"peer")
     });
-    drop(holds);
-    until("the member is ready again", || !readiness().contains("failed"));
+
+    drop(hold);
+    until("the member is ready again", || !read_readiness().contains("failed"));
 }
 
-fn long_schedule(is_mixed: bool) -> Schedule {
+fn long_schedule(is_mixed: bool) -> StallSchedule {
     let cycles = mainstay_testing::gate_or_soak(1, 3);
-    Schedule { is_mixed, is_long: true, cycles, longest_hold: Duration::from_secs(4) }
+    StallSchedule { is_mixed, is_long: true, cycles, max_hold: Duration::from_secs(4) }
 }
 
-fn seed_from_the_clock() -> u64 {
+fn seed_from_clock() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(1, |time| time.as_secs())
 }
 
-fn check(schedule: &Schedule, seed: u64) {
-    let seed = std::env::var("MAINSTAY_SEED").map_or(seed, |seed| seed.parse().expect("a number"));
+fn run_and_check_schedule(schedule: &StallSchedule, seed: u64) {
+    let seed = std::env::var("MAINSTAY_SEED")
+        .map_or(seed, |seed| seed.parse().expect("the value is a number"));
     eprintln!("MAINSTAY_SEED={seed}");
-    let keys = Directory::new("stalls-key");
-    let Some(mut cluster) = plan(&keys).start() else { return };
-    if !may_trace(&cluster) {
+
+    let key_dir = Directory::new("stalls-key");
+    let Some(mut cluster) = cluster_plan(&key_dir).start() else { return };
+    if !can_use_ptrace(&cluster) {
         return;
     }
+
     // Mainstay refuses etcd 3.5.16 as a peer while authentication is on.
-    let login = (!schedule.is_mixed).then(|| enable_authentication(&mut cluster));
-    let mut run = Run::new(cluster, Clients::new(login), seed);
+    let login = if schedule.is_mixed { None } else { Some(enable_authentication(&mut cluster)) };
+    let mut run = StallRun::new(cluster, WorkloadClients::new(login), seed);
     schedule.run(&mut run);
-    check_last_member(&mut run);
-    let record = run.clients.record();
-    let expired = record.leases.values().filter(|lease| lease.ended.is_some()).count();
-    let answers = [Answer::Write, Answer::LearnerRead, Answer::Progress, Answer::Renewal]
-        .map(|kind| (kind, record.total(kind)));
-    let faults = record.faults.clone();
-    drop(record);
-    let Run { counts, memory_kib, .. } = &run;
-    eprintln!("{counts:?}, {answers:?}, {expired} leases expired, at most {memory_kib} KiB");
-    assert!(faults.is_empty(), "MAINSTAY_SEED={seed}: {faults:#?}");
-    let least = if schedule.is_long { [30, 12, 4, 3] } else { [4, 6, 1, 1] };
-    for (what, least) in ["holds", "changes", "restarts", "snapshots"].into_iter().zip(least) {
-        assert!(counts.get(what).is_some_and(|count| *count >= least), "too few {what}");
+    check_history_on_last_member(&mut run);
+
+    let checker = run.clients.checker();
+    let expired_leases = checker.leases.values().filter(|lease| lease.expired_at.is_some()).count();
+    let response_counts = [
+        ResponseKind::Write,
+        ResponseKind::LearnerRead,
+        ResponseKind::Progress,
+        ResponseKind::Renewal,
+    ]
+    .map(|kind| (kind, checker.total_response_count(kind)));
+    let violations = checker.violations.clone();
+    drop(checker);
+
+    let StallRun { step_counts, peak_memory_kib, .. } = &run;
+    eprintln!(
+        "{step_counts:?}, {response_counts:?}, {expired_leases} leases expired, \
+         at most {peak_memory_kib} KiB"
+    );
+    assert!(violations.is_empty(), "MAINSTAY_SEED={seed}: {violations:#?}");
+
+    // The run proves nothing unless every kind of step and response occurred often enough.
+    let min_counts = if schedule.is_long { [30, 12, 4, 3] } else { [4, 6, 1, 1] };
+    for (step, min_count) in
+        ["holds", "changes", "restarts", "snapshots"].into_iter().zip(min_counts)
+    {
+        assert!(step_counts.get(step).is_some_and(|count| *count >= min_count), "too few {step}");
     }
-    assert!(answers.iter().all(|(_, count)| *count > 0) && *memory_kib > 0, "nothing was proved");
-    assert!(expired > 0 || !schedule.is_long, "no lease expired");
+    assert!(
+        response_counts.iter().all(|(_, count)| *count > 0) && *peak_memory_kib > 0,
+        "the workload made too little progress"
+    );
+    assert!(expired_leases > 0 || !schedule.is_long, "no lease expired");
 }
 
-/// Returns the settings of the first member. A learner refuses logins and may miss a simple token
-/// in a snapshot, so tokens are signed.
-fn plan(keys: &Directory) -> Plan {
-    let key = keys.path().join("key");
-    std::fs::write(&key, "k".repeat(64)).expect("a file in a new directory");
+/// Returns the plan for the initial single-member cluster. It uses JWT tokens, because a learner
+/// rejects logins, and may miss a simple token if it catches up from a snapshot.
+fn cluster_plan(key_dir: &Directory) -> Plan {
+    let key_path = key_dir.path().join("key");
+    std::fs::write(&key_path, "k".repeat(64)).expect("the file is writable");
     Plan::new("stalls", &[Implementation::Ours])
         .short_logs()
-        // The check refuses changes for five seconds after each new connection.
+        // This check would reject membership changes for five seconds after each new connection.
         .flag("--strict-reconfig-check=false")
         .our_flag("--max-learners=2")
         .our_flag("--bcrypt-cost=4")
-        .our_flag(&format!("--auth-token=jwt,sign-method=HS256,ttl=24h,priv-key={}", key.display()))
+        .our_flag(&format!(
+            "--auth-token=jwt,sign-method=HS256,ttl=24h,priv-key={}",
+            key_path.display()
+        ))
 }
 
-/// Returns whether threads can be held, or records that the test does not run.
-fn may_trace(cluster: &Cluster) -> bool {
-    let (_, thread) = hold::threads(cluster.nodes[0].pid().expect("the member runs"))
+/// Returns whether threads can be held. If not, records the test as skipped.
+fn can_use_ptrace(cluster: &Cluster) -> bool {
+    let (_, thread) = hold::list_threads(cluster.nodes[0].pid().expect("the member is running"))
         .into_iter()
         .find(|(name, _)| name == "apply")
         .expect("a member has an apply thread");
-    let Err(why) = Hold::start(thread, Duration::ZERO) else { return true };
-    missing("the right to use ptrace", &format!("run the tests with CAP_SYS_PTRACE ({why})"));
+    let Err(error) = ThreadHold::start(thread, Duration::ZERO) else { return true };
+    missing("the right to use ptrace", &format!("run the tests with CAP_SYS_PTRACE ({error})"));
     false
 }
 
-/// Turns authentication on. The cluster's own requests are root's from then on. Returns the login
-/// of a user who may only use the keys of the test.
+/// Enables authentication, and makes the cluster's helper methods act as root. Returns the login of
+/// a user who may access only the keys under [`KEY_PREFIX`].
 fn enable_authentication(cluster: &mut Cluster) -> Login {
     let tokens = cluster.query(0, |client| async move {
         let mut auth = client.auth();
@@ -176,14 +206,16 @@ fn enable_authentication(cluster: &mut Cluster) -> Login {
             auth.user_add(pb::AuthUserAddRequest { name, password, ..Default::default() }).await?;
             auth.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }).await?;
         }
+
         let perm = Some(authpb::Permission {
             perm_type: authpb::permission::Type::Readwrite as i32,
-            key: PREFIX.into(),
-            range_end: prefix_end(PREFIX).into(),
+            key: KEY_PREFIX.into(),
+            range_end: prefix_end(KEY_PREFIX).into(),
         });
         let grant = pb::AuthRoleGrantPermissionRequest { name: "alice".to_owned(), perm };
         auth.role_grant_permission(grant).await?;
         auth.auth_enable(pb::AuthEnableRequest {}).await?;
+
         let mut tokens = Vec::new();
         for name in names {
             let request = pb::AuthenticateRequest { name, password: password.clone() };
@@ -191,20 +223,22 @@ fn enable_authentication(cluster: &mut Cluster) -> Login {
         }
         Ok(tokens)
     });
+
     let tokens = tokens.expect("authentication is turned on");
     cluster.login = Some(tokens[0].clone());
     tokens[1].clone()
 }
 
-/// Watches the whole history again on the last member, and compares all answers with it.
-fn check_last_member(run: &mut Run) {
+/// Replays all events from the last remaining member, and checks every response against them.
+fn check_history_on_last_member(run: &mut StallRun) {
     let n = run.voters[0];
     run.clients.remove_member(n);
-    let end = run.clients.record().newest();
+    let last_revision = run.clients.checker().highest_revision();
     run.clients.add_member(n, &run.cluster.nodes[n].endpoint(), 0);
     run.cluster.eventually("the last member has all events", |_| {
-        (run.clients.record().watched[&n] >= end).then_some(())
+        (run.clients.checker().watched_revisions[&n] >= last_revision).then_some(())
     });
-    run.clients.record().check_history(end);
+
+    run.clients.checker().check_history(last_revision);
     run.kill(n);
 }

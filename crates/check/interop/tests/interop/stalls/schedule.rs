@@ -1,77 +1,79 @@
-//! Order of the steps: the cluster grows from one voter and shrinks to one, under random holds.
+//! The steps of a run: the cluster grows from one voter and shrinks back, under random holds.
 //!
-//! Some interleavings need several steps during one hold, which chance rarely gives. Each cycle has
-//! these at the size of the cluster that they need.
+//! Some interleavings need several specific steps during a single hold, which rarely happens by
+//! chance. Each cycle runs these scenarios explicitly, at the cluster size that they need.
 
 use std::time::{Duration, Instant};
 
 use mainstay_interop::cluster::Implementation;
 use mainstay_testing::{TIMEOUT, until_some};
 
-use super::clients::put;
-use super::record::PREFIX;
-use super::run::Run;
+use super::checker::KEY_PREFIX;
+use super::clients::put_request;
+use super::run::StallRun;
 
 /// TTL of the leases that must survive a hold, in seconds.
-const KEPT_TTL: i64 = 10;
+const RENEWED_LEASE_TTL_SECS: i64 = 10;
 /// Duration of a hold that outlasts these leases.
 const LONG_HOLD: Duration = Duration::from_secs(13);
-/// Number of single writes that exceeds the messages that a leader keeps in flight.
-const BEYOND_INFLIGHT: usize = 600;
+/// Number of sequential writes that exceeds a leader's limit on in-flight messages.
+const WRITES_TO_EXCEED_INFLIGHT: usize = 600;
 /// Number of writes after which every member has compacted its log.
-const BEYOND_COMPACTION: usize = 150;
+const WRITES_TO_COMPACT_LOG: usize = 150;
 
-/// Size of a run.
-pub(super) struct Schedule {
-    /// Whether every second member is one of etcd.
+/// Parameters of a run of the stall test.
+pub(super) struct StallSchedule {
+    /// Whether every second member runs upstream etcd.
     pub(super) is_mixed: bool,
-    /// Whether the run has the steps that take long or need an idle machine.
+    /// Whether to include the steps that are slow or need an idle machine.
     pub(super) is_long: bool,
     pub(super) cycles: usize,
-    pub(super) longest_hold: Duration,
+    pub(super) max_hold: Duration,
 }
 
-impl Schedule {
-    pub(super) fn run(&self, run: &mut Run) {
-        // The first learner then needs a snapshot.
-        run.fill_log(0, BEYOND_COMPACTION);
+impl StallSchedule {
+    pub(super) fn run(&self, run: &mut StallRun) {
+        // Force a log compaction, so that the first learner needs a snapshot.
+        run.fill_log(0, WRITES_TO_COMPACT_LOG);
         for _ in 0..self.cycles {
-            self.grow_to_two(run);
-            self.grow(run, 1);
+            self.grow_to_two_voters(run);
+            self.grow_cluster(run, 1);
             if self.is_long {
                 for thread in ["apply", "log", "committer", "watch"] {
-                    keep_leases_during_a_hold(run, thread);
+                    check_leases_survive_hold(run, thread);
                 }
-                self.change_members_behind_a_held_applier(run);
-                let learners = if self.is_mixed { 1 } else { 2 };
-                self.grow(run, learners);
+                self.change_membership_while_applier_is_held(run);
+                let learner_count = if self.is_mixed { 1 } else { 2 };
+                self.grow_cluster(run, learner_count);
             }
             while run.members().len() > 1 {
-                self.shrink(run);
+                self.shrink_cluster(run);
             }
         }
         run.wait_until_all_serve();
     }
 
-    /// Returns the implementation that fewer members have.
-    fn next_implementation(&self, run: &Run) -> Implementation {
-        let ours = run.ours(run.members()).len();
-        let needs_go = self.is_mixed && 2 * ours > run.members().len();
-        if needs_go { Implementation::Go } else { Implementation::Ours }
+    /// Chooses the implementation of the next member, so that a mixed cluster stays balanced.
+    fn next_implementation(&self, run: &StallRun) -> Implementation {
+        let mainstay_count = run.filter_mainstay(run.members()).len();
+        let needs_upstream = self.is_mixed && 2 * mainstay_count > run.members().len();
+        if needs_upstream { Implementation::Go } else { Implementation::Ours }
     }
 
     /// Holds random threads, and meanwhile kills a member, moves the leader, or does nothing.
-    fn disturb(&self, run: &mut Run) {
-        for _ in 0..if self.is_long { 2 } else { 0 } {
-            run.hold_some(self.longest_hold);
-            let member = run.pick(&run.members());
-            let voter = run.pick(&run.voters.clone());
-            // The pause lets work pile up behind the held threads.
-            std::thread::sleep(self.longest_hold / 10 * run.numbers.below(6) as u32);
-            match run.numbers.below(4) {
+    fn inject_random_faults(&self, run: &mut StallRun) {
+        let rounds = if self.is_long { 2 } else { 0 };
+        for _ in 0..rounds {
+            run.hold_random_threads(self.max_hold);
+            let member = run.pick_random(&run.members());
+            let voter = run.pick_random(&run.voters.clone());
+
+            // The pause lets work queue up for the held threads.
+            std::thread::sleep(self.max_hold / 10 * run.rng.below(6) as u32);
+            match run.rng.below(4) {
                 0 | 1 => {
                     run.kill(member);
-                    run.hold_some(self.longest_hold);
+                    run.hold_random_threads(self.max_hold);
                     run.restart(member);
                 }
                 2 => move_leader(run, voter),
@@ -82,161 +84,205 @@ impl Schedule {
         run.wait_until_all_serve();
     }
 
-    /// Gives the only voter a learner, and promotes it while the applier of the voter is held.
-    fn grow_to_two(&self, run: &mut Run) {
-        let first = run.voters[0];
-        let n = run.add_learner(first, self.next_implementation(run));
-        run.join(n);
-        self.disturb(run);
-        run.hold(first, "apply", 2 * self.longest_hold);
-        // The learner gets ahead of the voter meanwhile.
-        std::thread::sleep(self.longest_hold / 2);
-        run.promote(first, n);
-        self.disturb(run);
+    /// Adds a learner to a single-voter cluster, and promotes it while the voter's applier is held.
+    fn grow_to_two_voters(&self, run: &mut StallRun) {
+        let voter = run.voters[0];
+        let learner = run.add_learner(voter, self.next_implementation(run));
+        run.join(learner);
+        self.inject_random_faults(run);
+
+        run.hold_thread(voter, "apply", 2 * self.max_hold);
+        // Give the learner time to apply entries that the voter has not applied.
+        std::thread::sleep(self.max_hold / 2);
+        run.promote(voter, learner);
+        self.inject_random_faults(run);
     }
 
     /// Adds learners and promotes the first, each under random holds. The others stay learners.
-    fn grow(&self, run: &mut Run, learners: usize) {
-        for _ in 0..learners {
-            run.hold_some(self.longest_hold);
-            let via = run.pick(&run.voters.clone());
-            let n = run.add_learner(via, self.next_implementation(run));
+    fn grow_cluster(&self, run: &mut StallRun, learner_count: usize) {
+        for _ in 0..learner_count {
+            run.hold_random_threads(self.max_hold);
+            let via_member = run.pick_random(&run.voters.clone());
+            let n = run.add_learner(via_member, self.next_implementation(run));
             run.join(n);
         }
-        self.disturb(run);
-        run.hold_some(self.longest_hold);
-        let via = run.pick(&run.voters.clone());
-        run.promote(via, run.learners[0]);
-        self.disturb(run);
+        self.inject_random_faults(run);
+
+        run.hold_random_threads(self.max_hold);
+        let via_member = run.pick_random(&run.voters.clone());
+        run.promote(via_member, run.learners[0]);
+        self.inject_random_faults(run);
     }
 
-    /// Removes a random member, learners first. Sometimes the member that answered is then killed.
-    fn shrink(&self, run: &mut Run) {
+    /// Removes a learner, or else a random voter. Sometimes kills the member that acknowledged the
+    /// removal right afterwards.
+    fn shrink_cluster(&self, run: &mut StallRun) {
         if run.learners.is_empty() {
             run.cluster.check_equal_hashes();
         }
-        let mut others = run.voters.clone();
-        let n = run.learners.first().copied().unwrap_or_else(|| run.pick(&others));
-        others.retain(|voter| *voter != n);
-        let via = run.pick(&others);
-        let is_killed = run.numbers.below(2) == 0 || others.len() == 1;
-        // Until its next write, etcd 3.5.16 forgets in a crash that the removal was committed. As
-        // the last voter it then waits for the vote of the removed member for good.
-        let may_forget = others.len() == 1 && run.ours(others.clone()).is_empty();
-        let is_killed = is_killed && !may_forget;
-        if others.len() == 1 && run.numbers.below(4) != 0 {
-            move_leader(run, via);
+
+        let mut other_voters = run.voters.clone();
+        let n = run.learners.first().copied().unwrap_or_else(|| run.pick_random(&other_voters));
+        other_voters.retain(|voter| *voter != n);
+        let via_member = run.pick_random(&other_voters);
+
+        let wants_kill = run.rng.below(2) == 0 || other_voters.len() == 1;
+        // If etcd 3.5.16 crashes before its next write, it forgets that the removal was committed.
+        // As the last voter, it would then wait forever for the removed member's vote.
+        let may_forget_removal =
+            other_voters.len() == 1 && run.filter_mainstay(other_voters.clone()).is_empty();
+        let should_kill = wants_kill && !may_forget_removal;
+
+        if other_voters.len() == 1 && run.rng.below(4) != 0 {
+            move_leader(run, via_member);
         }
-        if is_killed {
-            // A later write or a commit of the db would hide a removal that is not durable.
-            run.clients.pause_writes(true);
-            run.hold(via, "committer", self.longest_hold);
+        if should_kill {
+            // A later write or database commit would hide a removal that is not durable.
+            run.clients.set_writes_paused(true);
+            run.hold_thread(via_member, "committer", self.max_hold);
         }
-        run.hold_some(self.longest_hold);
-        run.remove(via, n);
-        if is_killed {
-            run.kill(via);
+
+        run.hold_random_threads(self.max_hold);
+        run.remove(via_member, n);
+        if should_kill {
+            run.kill(via_member);
         }
         run.clients.remove_member(n);
         run.kill(n);
-        if is_killed {
-            run.restart(via);
-            run.clients.pause_writes(false);
+        if should_kill {
+            run.restart(via_member);
+            run.clients.set_writes_paused(false);
         }
-        if may_forget {
+
+        if may_forget_removal {
             run.wait_until_all_serve();
         }
-        self.disturb(run);
+        self.inject_random_faults(run);
     }
 
-    /// Lets a follower get a snapshot while an older membership change waits for its applier.
-    fn change_members_behind_a_held_applier(&self, run: &mut Run) {
-        // The learner asks the member with the first URL for the list, which must be up to date.
-        let ours = run.ours(run.voters.clone()).into_iter();
-        let late = ours.max_by_key(|n| run.cluster.nodes[*n].peer_url()).expect("two are ours");
-        let others: Vec<usize> = run.voters.iter().copied().filter(|n| *n != late).collect();
-        move_leader(run, others[0]);
-        let snapshots =
-            |run: &Run| run.cluster.nodes[late].log().matches("saved a snapshot from").count();
-        let before = snapshots(run);
-        run.hold(late, "apply", TIMEOUT);
-        // The large write that follows each hold reaches the applier meanwhile.
+    /// Makes a follower receive a snapshot while an older membership change awaits its applier.
+    fn change_membership_while_applier_is_held(&self, run: &mut StallRun) {
+        // The learner fetches the member list from the first peer URL. That list must be current,
+        // so hold the member with the last URL.
+        let mainstay_voters = run.filter_mainstay(run.voters.clone()).into_iter();
+        let lagging_member = mainstay_voters
+            .max_by_key(|learner| run.cluster.nodes[*learner].peer_url())
+            .expect("two voters run Mainstay");
+        let other_voters: Vec<usize> =
+            run.voters.iter().copied().filter(|learner| *learner != lagging_member).collect();
+        move_leader(run, other_voters[0]);
+
+        let count_snapshots = |run: &StallRun| {
+            run.cluster.nodes[lagging_member].log().matches("saved a snapshot from").count()
+        };
+        let snapshots_before = count_snapshots(run);
+        run.hold_thread(lagging_member, "apply", TIMEOUT);
+        // Give the large write that follows each hold time to reach the applier.
         std::thread::sleep(Duration::from_secs(1));
-        // A full queue of the applier would stop raft before the snapshot.
-        run.clients.pause_writes(true);
-        let n = run.add_learner(others[0], self.next_implementation(run));
-        run.join(n);
-        run.cluster.nodes[late].pause();
-        run.clients.pause_writes(false);
-        run.fill_log(others[0], BEYOND_INFLIGHT);
-        run.promote(others[0], n);
-        run.fill_log(others[0], BEYOND_COMPACTION);
-        // The first leader keeps its log for a while, because it has sent a snapshot to the learner.
-        move_leader(run, others[1]);
-        run.cluster.nodes[late].resume();
-        // A member may also wait for its applier before it takes the snapshot.
-        let resumed = Instant::now();
-        until_some("a snapshot", || {
-            (snapshots(run) > before || resumed.elapsed() > LONG_HOLD).then_some(())
+
+        // A full apply queue would block Raft before the snapshot arrives.
+        run.clients.set_writes_paused(true);
+        let learner = run.add_learner(other_voters[0], self.next_implementation(run));
+        run.join(learner);
+
+        run.cluster.nodes[lagging_member].pause();
+        run.clients.set_writes_paused(false);
+        run.fill_log(other_voters[0], WRITES_TO_EXCEED_INFLIGHT);
+        run.promote(other_voters[0], learner);
+        run.fill_log(other_voters[0], WRITES_TO_COMPACT_LOG);
+
+        // The first leader keeps its log for a while, having sent a snapshot to the learner.
+        move_leader(run, other_voters[1]);
+        run.cluster.nodes[lagging_member].resume();
+        // Bound the wait, because a member may wait for its applier before accepting the snapshot.
+        let resumed_at = Instant::now();
+        until_some("a snapshot arrives", || {
+            (count_snapshots(run) > snapshots_before || resumed_at.elapsed() > LONG_HOLD)
+                .then_some(())
         });
-        run.say(&format!("release m{} after {} snapshots", late + 1, snapshots(run) - before));
-        run.release(late);
+
+        run.log_step(&format!(
+            "release m{} after {} snapshots",
+            lagging_member + 1,
+            count_snapshots(run) - snapshots_before
+        ));
+        run.release_holds(lagging_member);
         run.wait_until_all_serve();
-        write_without_a_quorum(run, late);
+        check_write_fails_without_quorum(run, lagging_member);
     }
 }
 
-fn move_leader(run: &mut Run, to: usize) {
-    run.say(&format!("move the leader to m{}", to + 1));
-    run.cluster.move_leader(to);
+fn move_leader(run: &mut StallRun, new_leader: usize) {
+    run.log_step(&format!("move the leader to m{}", new_leader + 1));
+    run.cluster.move_leader(new_leader);
 }
 
-/// Checks that `leader` counts the newest voters: without them and a quorum, no write succeeds.
-fn write_without_a_quorum(run: &mut Run, leader: usize) {
+/// Checks that `leader` counts the newest voters: once they are killed, it has no quorum and must
+/// not acknowledge a write.
+fn check_write_fails_without_quorum(run: &mut StallRun, leader: usize) {
     move_leader(run, leader);
-    let newest = run.voters.iter().rev().copied().filter(|n| *n != leader);
-    let killed: Vec<usize> = newest.take(run.voters.len().div_ceil(2)).collect();
-    killed.iter().for_each(|n| run.kill(*n));
-    let written = run.cluster.query(leader, |client| async move {
-        let mut kv = client.kv();
-        let request = put(&format!("{PREFIX}minority"), "");
-        let answer = tokio::time::timeout(Duration::from_secs(2), kv.put(request)).await;
-        Ok(matches!(answer, Ok(Ok(_))))
-    });
-    if matches!(written, Ok(true)) {
-        let all = run.voters.len();
-        let down = killed.len();
-        let example = format!("by m{}, with {down} of {all} voters killed", leader + 1);
-        run.clients.record().fault("a write was acknowledged without a quorum", &example);
+    let newest_voters = run.voters.iter().rev().copied().filter(|n| *n != leader);
+    let killed_voters: Vec<usize> = newest_voters.take(run.voters.len().div_ceil(2)).collect();
+    for n in &killed_voters {
+        run.kill(*n);
     }
-    killed.iter().for_each(|n| run.restart(*n));
+
+    let write_succeeded = run.cluster.query(leader, |client| async move {
+        let mut kv = client.kv();
+        let request = put_request(&format!("{KEY_PREFIX}minority"), "");
+        let result = tokio::time::timeout(Duration::from_secs(2), kv.put(request)).await;
+        Ok(matches!(result, Ok(Ok(_))))
+    });
+    if matches!(write_succeeded, Ok(true)) {
+        let voter_count = run.voters.len();
+        let killed_count = killed_voters.len();
+        let example =
+            format!("by m{}, with {killed_count} of {voter_count} voters killed", leader + 1);
+        run.clients
+            .checker()
+            .record_violation("a write was acknowledged without a quorum", &example);
+    }
+
+    for n in &killed_voters {
+        run.restart(*n);
+    }
     run.wait_until_all_serve();
 }
 
-/// Checks that leases survive the hold of one thread of one member, mostly of the leader. One lease
-/// is renewed through all members, and one through all but the held member.
-fn keep_leases_during_a_hold(run: &mut Run, thread: &str) {
-    let all = run.voters.clone();
-    let held = run.pick(&run.ours(all.clone()));
-    let others: Vec<usize> = all.iter().copied().filter(|n| *n != held).collect();
-    let leader = if run.numbers.below(4) == 0 { others[0] } else { held };
+/// Checks that leases survive while one thread of one member, usually the leader, is held. One
+/// lease is renewed through all members, and another through all but the held member.
+fn check_leases_survive_hold(run: &mut StallRun, thread: &str) {
+    let voters = run.voters.clone();
+    let held_member = run.pick_random(&run.filter_mainstay(voters.clone()));
+    let other_voters: Vec<usize> = voters.iter().copied().filter(|n| *n != held_member).collect();
+    let leader = if run.rng.below(4) == 0 { other_voters[0] } else { held_member };
     move_leader(run, leader);
-    let leases = [("all members", &all), ("the other members", &others)]
-        .map(|(name, via)| (name, until_some("a grant", || run.clients.keep_lease(KEPT_TTL, via))));
-    assert!(run.hold(held, thread, LONG_HOLD), "a member has a thread {thread}");
+
+    let leases =
+        [("all members", &voters), ("the other members", &other_voters)].map(|(name, members)| {
+            (
+                name,
+                until_some("a lease is granted", || {
+                    run.clients.grant_and_keep_alive(RENEWED_LEASE_TTL_SECS, members)
+                }),
+            )
+        });
+    assert!(run.hold_thread(held_member, thread, LONG_HOLD), "a member has a thread {thread}");
     run.wait_for_holds();
+
     // A revocation may have waited for the held thread, so only a later renewal shows the result.
     run.wait_until_all_serve();
-    let released = run.clients.record().now();
+    let released_at = run.clients.checker().elapsed();
     for (name, lease) in leases {
-        let has_ended = run.cluster.eventually("a renewal is answered", |_| {
-            let times = run.clients.record().leases[&lease.id];
-            (times.ended.is_some() || times.renewed > released).then_some(times.ended.is_some())
+        let has_expired = run.cluster.eventually("the lease is renewed or expires", |_| {
+            let times = run.clients.checker().leases[&lease.id];
+            (times.expired_at.is_some() || times.renewed_at > released_at)
+                .then_some(times.expired_at.is_some())
         });
-        if has_ended {
+        if has_expired {
             let kind = format!("a lease renewed through {name} ended while {thread} was held");
-            let example = format!("held on m{}, with the leader m{}", held + 1, leader + 1);
-            run.clients.record().fault(&kind, &example);
+            let example = format!("held on m{}, with the leader m{}", held_member + 1, leader + 1);
+            run.clients.checker().record_violation(&kind, &example);
         }
     }
 }

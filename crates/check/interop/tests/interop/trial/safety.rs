@@ -1,4 +1,4 @@
-//! A trial must not harm the cluster or its host, and must not pass what it has not checked.
+//! A trial must not harm the cluster or its host, or report success for anything it did not check.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -14,46 +14,46 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 use serde_json::Value;
 
-use super::{Trial, revision, upstream};
+use super::{TrialProcess, current_revision, start_upstream};
 
-const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
-const EVENTS_SENT: &str = "etcd_debugging_mvcc_events_total";
+const WATCHERS_METRIC: &str = "etcd_debugging_mvcc_watcher_total";
+const EVENTS_SENT_METRIC: &str = "etcd_debugging_mvcc_events_total";
 /// Number of snapshots whose read transaction was closed.
-const SNAPSHOTS_CLOSED: &str = "etcd_disk_backend_snapshot_duration_seconds_count";
+const SNAPSHOTS_CLOSED_METRIC: &str = "etcd_disk_backend_snapshot_duration_seconds_count";
 
-fn metric(member: &Member, name: &str) -> u64 {
-    let metrics = member.http_get("/metrics").expect("metrics");
+fn read_metric(member: &Member, name: &str) -> u64 {
+    let metrics = member.http_get("/metrics").expect("the member serves metrics");
     let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     value.expect(name)
 }
 
 fn put_many(member: &Member, count: usize, value_bytes: usize) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime").block_on(async {
+    runtime.expect("the runtime starts").block_on(async {
         let client = Client::connect(&member.endpoint(), &patient::options()).await;
-        let mut kv = client.expect("a connection").kv();
+        let mut kv = client.expect("the member is listening").kv();
         for _ in 0..count {
             let value = vec![b'v'; value_bytes].into();
             let request = pb::PutRequest { key: "key".into(), value, ..Default::default() };
-            kv.put(request).await.expect("a put");
+            kv.put(request).await.expect("the put succeeds");
         }
     });
 }
 
 /// Starts etcd and a trial whose download is stuck, because each connection stalls after 1 MiB.
-fn stalled_download(directory: &Directory) -> Option<(Member, Trial)> {
+fn start_stalled_download(directory: &Directory) -> Option<(Member, TrialProcess)> {
     let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
     let member = start.flag("--quota-backend-bytes=40000000").run()?;
     put_many(&member, 10, 1_000_000);
 
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let relay = listener.local_addr().expect("an address").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let relay_address = listener.local_addr().expect("the socket is open").to_string();
     let endpoint = member.endpoint();
     thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
             let Ok(mut server) = TcpStream::connect(&endpoint) else { return };
-            let mut from_server = server.try_clone().expect("a socket").take(1 << 20);
-            let mut to_client = client.try_clone().expect("a socket");
+            let mut from_server = server.try_clone().expect("the socket is open").take(1 << 20);
+            let mut to_client = client.try_clone().expect("the socket is open");
             thread::spawn(move || io::copy(&mut from_server, &mut to_client));
             thread::spawn(move || {
                 let _ = io::copy(&mut client, &mut server);
@@ -62,124 +62,128 @@ fn stalled_download(directory: &Directory) -> Option<(Member, Trial)> {
         }
     });
 
-    let trial = Trial::start_at(directory, &relay, "--compare-every=1s");
+    let trial = TrialProcess::start_at(directory, &relay_address, "--compare-every=1s");
     until("etcd sends a snapshot", || member.log().contains("sending database snapshot"));
     Some((member, trial))
 }
 
 #[test]
-fn download_is_canceled_before_database_reaches_quota() {
+fn trial_cancels_download_before_database_reaches_quota() {
     let directory = Directory::new("trial-growth");
-    let Some((member, trial)) = stalled_download(&directory) else { return };
+    let Some((member, trial)) = start_stalled_download(&directory) else { return };
 
     put_many(&member, 14, 1_000_000);
-    let (code, report) = trial.report();
+    let (code, report) = trial.wait_for_report();
 
     assert_eq!(code, Some(1));
     assert!(report.to_string().contains("database grew by"), "{report}");
-    until("etcd closes the snapshot", || metric(&member, SNAPSHOTS_CLOSED) > 0);
+    until("etcd closes the snapshot", || read_metric(&member, SNAPSHOTS_CLOSED_METRIC) > 0);
 }
 
 #[test]
 fn suspended_trial_releases_snapshot() {
     let directory = Directory::new("trial-suspended-download");
-    let Some((member, trial)) = stalled_download(&directory) else { return };
+    let Some((member, trial)) = start_stalled_download(&directory) else { return };
 
-    trial.running.signal(Signal::STOP);
+    trial.process.signal(Signal::STOP);
 
-    assert_eq!(trial.running.end().0, None);
-    until("etcd closes the snapshot", || metric(&member, SNAPSHOTS_CLOSED) > 0);
+    assert_eq!(trial.process.end().0, None);
+    until("etcd closes the snapshot", || read_metric(&member, SNAPSHOTS_CLOSED_METRIC) > 0);
 }
 
 #[test]
 fn suspended_trial_loses_watch_and_requests_no_backlog() {
     let directory = Directory::new("trial-suspended");
-    let Some(member) = upstream(&directory) else { return };
-    let trial = Trial::start(&directory, &member, "--compare-every=1s");
-    trial.reaches(1);
+    let Some(member) = start_upstream(&directory) else { return };
+    let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
+    trial.wait_for_revision(1);
 
-    trial.running.signal(Signal::STOP);
-    until("etcd cancels the watch", || metric(&member, WATCHERS) == 0);
+    trial.process.signal(Signal::STOP);
+    until("etcd cancels the watch", || read_metric(&member, WATCHERS_METRIC) == 0);
     put_many(&member, 200, 10);
-    trial.running.signal(Signal::CONT);
+    trial.process.signal(Signal::CONT);
 
-    assert!(trial.running.logs("200 revisions behind"));
-    trial.reaches(revision(&member.endpoint(), ""));
-    assert_eq!(metric(&member, EVENTS_SENT), 0);
+    assert!(trial.process.logs("200 revisions behind"));
+    trial.wait_for_revision(current_revision(&member.endpoint(), ""));
+    assert_eq!(read_metric(&member, EVENTS_SENT_METRIC), 0);
 }
 
 #[test]
-fn stalled_copy_is_abandoned_when_queue_is_full() {
+fn trial_abandons_stalled_copy_when_queue_is_full() {
     let directory = Directory::new("trial-stalled-copy");
-    let Some(member) = upstream(&directory) else { return };
-    let trial = Trial::start(&directory, &member, "--memory=160MiB");
-    trial.reaches(1);
+    let Some(member) = start_upstream(&directory) else { return };
+    let trial = TrialProcess::start(&directory, &member, "--memory=160MiB");
+    trial.wait_for_revision(1);
     put_many(&member, 1, 1);
-    let pid_file = trial.reaches(2).replace("unix://", "").replace("/client", "/pid");
-    let pid = fs::read_to_string(pid_file).expect("a file").parse().expect("a number");
+    let pid_file = trial.wait_for_revision(2).replace("unix://", "").replace("/client", "/pid");
+    let pid = fs::read_to_string(pid_file)
+        .expect("the file is readable")
+        .parse()
+        .expect("the value is a number");
 
     assert!(signal::send(pid, Signal::STOP));
     put_many(&member, 50, 1_000_000);
 
-    assert!(trial.running.logs("restarting from a new snapshot"));
+    assert!(trial.process.logs("restarting from a new snapshot"));
 }
 
 #[test]
 fn trial_stops_at_memory_limit() {
     let directory = Directory::new("trial-memory");
-    let Some(member) = upstream(&directory) else { return };
+    let Some(member) = start_upstream(&directory) else { return };
     let program = directory.path().join("greedy");
     let script = "#!/bin/sh\nexec /bin/dd if=/dev/zero of=/dev/null bs=100M\n";
-    fs::write(&program, script).expect("a file");
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("a file");
+    fs::write(&program, script).expect("the file is writable");
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("the file is writable");
 
     let flags = format!("--memory=64MiB --upstream={}", program.display());
-    let (code, report) = Trial::start(&directory, &member, &flags).report();
+    let (code, report) = TrialProcess::start(&directory, &member, &flags).wait_for_report();
 
     assert_eq!(code, Some(1));
     assert!(report.to_string().contains("reached its memory limit"), "{report}");
 }
 
 #[test]
-fn exit_code_is_zero_only_if_v2_keys_are_ruled_out() {
+fn trial_exits_with_zero_only_if_v2_keys_are_ruled_out() {
     let directory = Directory::new("trial-v2");
     let data_dir = directory.path().join("m.etcd");
     let Some(member) = Start::new(Kind::Real, &data_dir).flag("--enable-v2").run() else { return };
-    let run = |settings: &str| {
+    let run_trial = |settings: &str| {
         let path = directory.path().join("etcd.env");
-        fs::write(&path, settings).expect("a file");
+        fs::write(&path, settings).expect("the file is writable");
         let flags = format!("--duration=1ms --config={}", path.display());
-        let output = Trial::command(&directory, &member.endpoint(), &flags).output();
-        let output = output.expect("etcdctl runs");
-        let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let output = TrialProcess::command(&directory, &member.endpoint(), &flags)
+            .output()
+            .expect("etcdctl runs");
+        let report: Value = serde_json::from_slice(&output.stdout).expect("valid JSON");
         (output.status.code(), report["would_start"].as_bool())
     };
-    let complete = format!("ETCD_DATA_DIR={}", data_dir.display());
+    let settings_with_data_dir = format!("ETCD_DATA_DIR={}", data_dir.display());
 
-    assert_eq!(run(&complete), (Some(0), Some(true)));
-    assert_eq!(run("ETCD_NAME=m1"), (Some(1), None));
+    assert_eq!(run_trial(&settings_with_data_dir), (Some(0), Some(true)));
+    assert_eq!(run_trial("ETCD_NAME=m1"), (Some(1), None));
 
     let url = format!("http://{}/v2/keys/a?value=b", member.endpoint());
     let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
-    agent.put(url).send_empty().expect("a v2 write");
-    assert_eq!(run(&complete), (Some(1), Some(false)));
+    agent.put(url).send_empty().expect("the v2 write succeeds");
+    assert_eq!(run_trial(&settings_with_data_dir), (Some(1), Some(false)));
 }
 
 #[test]
 fn check_v2store_accepts_growing_log() {
     let directory = Directory::new("trial-live-log");
-    let Some(member) = upstream(&directory) else { return };
-    let mut check = Command::new(our_program("etcdutl"));
-    check.args(["check", "v2store", "--data-dir"]).arg(&member.start().data_dir);
+    let Some(member) = start_upstream(&directory) else { return };
+    let mut check_command = Command::new(our_program("etcdutl"));
+    check_command.args(["check", "v2store", "--data-dir"]).arg(&member.start().data_dir);
 
-    let checks = thread::spawn(move || {
+    let check_thread = thread::spawn(move || {
         for _ in 0..10 {
-            let output = check.output().expect("etcdutl runs");
+            let output = check_command.output().expect("etcdutl runs");
             assert!(output.status.success(), "{output:?}");
         }
     });
-    while !checks.is_finished() {
+    while !check_thread.is_finished() {
         put_many(&member, 50, 1000);
     }
-    checks.join().expect("every check passes");
+    check_thread.join().expect("every check passes");
 }
