@@ -1,4 +1,4 @@
-//! Writer of the audit log: a bounded queue, and a thread that writes the file.
+//! The audit log writer: a bounded queue, and a thread that drains it to the file.
 
 use std::fmt::Write as _;
 use std::io;
@@ -16,62 +16,67 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use crate::policy::{Detail, Policy};
 use crate::record::Record;
 
-/// Settings of the audit log.
+/// Specifies where the audit log is written and which calls it records.
 #[derive(Clone, Debug)]
+// RENAME Settings=AuditLogSettings
 pub struct Settings {
-    /// Path of the file.
+    /// Path of the log file (`--audit-log-path`).
     pub path: PathBuf,
-    /// Rotation of the file. `None` disables it.
+    /// When to rotate the file. `None` disables rotation.
     pub rotation: Option<Rotation>,
     /// Selects the calls to record.
     pub policy: Policy,
 }
 
-/// Number of records since the start.
+/// The number of records written and lost since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Counts=AuditCounts
 pub struct Counts {
     /// Lines that were written to the file.
     pub written: u64,
-    /// Lines that could not be written, or for which no slot was free when the caller disconnected.
+    /// Lines dropped because a write failed, or the caller disconnected while no slot was free.
     pub lost: u64,
 }
 
-/// The audit log of a member. Clones share it. Its thread ends when the last clone is dropped.
+/// A shared handle to a member's audit log.
+///
+/// The writer thread exits when the last clone is dropped.
 #[derive(Clone)]
 pub struct AuditLog {
     policy: Arc<Policy>,
-    counters: Arc<Counters>,
-    queue: mpsc::Sender<Command>,
+    counters: Arc<RecordCounters>,
+    queue: mpsc::Sender<WriterCommand>,
     /// One permit for each free byte of the queue.
     free_bytes: Arc<Semaphore>,
 }
 
 /// Messages to the writer thread.
-enum Command {
+enum WriterCommand {
     Record(Box<Record>, OwnedSemaphorePermit),
     /// Requests a notification once all earlier records are written.
     Flush(oneshot::Sender<()>),
 }
 
 #[derive(Default)]
-struct Counters {
+struct RecordCounters {
     written: AtomicU64,
     lost: AtomicU64,
 }
 
-/// A reserved place in the queue for one record.
+/// Queue capacity reserved for one record.
+// RENAME Slot=AuditSlot
 pub struct Slot {
-    place: mpsc::OwnedPermit<Command>,
-    bytes: OwnedSemaphorePermit,
+    queue_permit: mpsc::OwnedPermit<WriterCommand>,
+    bytes_permit: OwnedSemaphorePermit,
 }
 
-/// Permits that a slot takes.
+/// The number of bytes that a slot reserves, which is enough for the largest record.
 const SLOT_BYTES: u32 = AUDIT_RECORD_BYTES_MAX as u32;
-/// Mode of the file. Only its owner may read it.
-const MODE: u32 = 0o600;
+/// Permissions of the log file. Only its owner may read it.
+const FILE_MODE: u32 = 0o600;
 /// Maximum number of lines in one write.
-const LINES_AT_ONCE: usize = 256;
-/// Interval of checks whether the file was moved away.
+const BATCH_LINES_MAX: usize = 256;
+/// How often to check whether the file has been renamed or removed.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two log messages about a failed write.
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -80,12 +85,13 @@ impl AuditLog {
     /// Opens the file and starts the writer thread.
     ///
     /// # Errors
-    /// The file could not be opened, or the thread could not be started.
+    /// Fails if the file cannot be opened or the thread cannot be spawned.
     pub fn start(settings: Settings) -> io::Result<AuditLog> {
-        let file = LogFile::open(&settings.path, settings.rotation, MODE)?;
+        let file = LogFile::open(&settings.path, settings.rotation, FILE_MODE)?;
         let (queue, commands) = mpsc::channel(AUDIT_RECORDS_WAITING_MAX);
-        let counters = Arc::<Counters>::default();
-        let writer = Writer {
+        let counters = Arc::<RecordCounters>::default();
+
+        let writer = AuditWriter {
             file,
             path: settings.path,
             counters: Arc::clone(&counters),
@@ -93,144 +99,159 @@ impl AuditLog {
             path_checked_at: Instant::now(),
             error_logged_at: None,
         };
-        let thread = std::thread::Builder::new().name("audit".to_owned());
-        thread.spawn(move || writer.run(commands))?;
+        std::thread::Builder::new().name("audit".to_owned()).spawn(move || writer.run(commands))?;
+
         let free_bytes = Arc::new(Semaphore::new(AUDIT_QUEUE_BYTES_MAX));
         Ok(AuditLog { policy: Arc::new(settings.policy), counters, queue, free_bytes })
     }
 
-    /// Returns whether calls of this name may be recorded.
+    /// Returns whether the policy may record calls to this method.
     pub fn may_record(&self, call: &str) -> bool {
         self.policy.may_record(call)
     }
 
-    /// Waits for a free slot. Returns `None` if the thread has died. The record then counts as
-    /// lost.
+    /// Waits for a free slot. If the writer thread has died, counts the record as lost and
+    /// returns `None`.
     pub async fn reserve(&self) -> Option<Slot> {
-        let place = self.queue.clone().reserve_owned().await.ok();
-        let bytes = Arc::clone(&self.free_bytes).acquire_many_owned(SLOT_BYTES).await.ok();
-        self.count_if_lost(place.zip(bytes))
+        let queue_permit = self.queue.clone().reserve_owned().await.ok();
+        let bytes_permit = Arc::clone(&self.free_bytes).acquire_many_owned(SLOT_BYTES).await.ok();
+        self.slot_from_permits(queue_permit, bytes_permit)
     }
 
     /// Returns a slot if one is free now. Otherwise the record counts as lost.
     pub fn try_reserve(&self) -> Option<Slot> {
-        let place = self.queue.clone().try_reserve_owned().ok();
-        let bytes = Arc::clone(&self.free_bytes).try_acquire_many_owned(SLOT_BYTES).ok();
-        self.count_if_lost(place.zip(bytes))
+        let queue_permit = self.queue.clone().try_reserve_owned().ok();
+        let bytes_permit = Arc::clone(&self.free_bytes).try_acquire_many_owned(SLOT_BYTES).ok();
+        self.slot_from_permits(queue_permit, bytes_permit)
     }
 
-    fn count_if_lost(
+    /// Combines the permits into a slot, or counts a lost record if either is missing.
+    fn slot_from_permits(
         &self,
-        slot: Option<(mpsc::OwnedPermit<Command>, OwnedSemaphorePermit)>,
+        queue_permit: Option<mpsc::OwnedPermit<WriterCommand>>,
+        bytes_permit: Option<OwnedSemaphorePermit>,
     ) -> Option<Slot> {
-        if slot.is_none() {
+        let Some((queue_permit, bytes_permit)) = queue_permit.zip(bytes_permit) else {
             self.counters.lost.fetch_add(1, Ordering::Relaxed);
-        }
-        slot.map(|(place, bytes)| Slot { place, bytes })
+            return None;
+        };
+        Some(Slot { queue_permit, bytes_permit })
     }
 
     /// Records a call, with the level of detail that the policy selects.
     pub fn record(&self, slot: Slot, mut record: Record) {
-        match self.policy.detail_of(&record) {
+        match self.policy.detail_for(&record) {
             Detail::None => return,
             Detail::Call => record.request = None,
             Detail::Keys => {}
         }
-        let Slot { place, mut bytes } = slot;
-        drop(bytes.split(AUDIT_RECORD_BYTES_MAX.saturating_sub(record.shorten())));
-        place.send(Command::Record(Box::new(record), bytes));
+
+        let Slot { queue_permit, mut bytes_permit } = slot;
+        let record_bytes = record.truncate_and_measure();
+        // Release the part of the reservation that this record does not need.
+        drop(bytes_permit.split(AUDIT_RECORD_BYTES_MAX.saturating_sub(record_bytes)));
+        queue_permit.send(WriterCommand::Record(Box::new(record), bytes_permit));
     }
 
     /// Waits until all earlier records are written to the file.
     pub async fn flush(&self) {
-        let (done, wait) = oneshot::channel();
-        if self.queue.send(Command::Flush(done)).await.is_ok() {
-            // An error means that the thread has ended, so there is nothing to wait for.
-            let _ = wait.await;
+        let (flushed_tx, flushed_rx) = oneshot::channel();
+        if self.queue.send(WriterCommand::Flush(flushed_tx)).await.is_ok() {
+            // An error means that the thread has exited, so there is nothing to wait for.
+            let _ = flushed_rx.await;
         }
     }
 
     /// Returns the number of written and lost lines.
     pub fn counts(&self) -> Counts {
-        let read = |cell: &AtomicU64| cell.load(Ordering::Relaxed);
-        Counts { written: read(&self.counters.written), lost: read(&self.counters.lost) }
+        Counts {
+            written: self.counters.written.load(Ordering::Relaxed),
+            lost: self.counters.lost.load(Ordering::Relaxed),
+        }
     }
 }
 
-/// The writer thread: converts records to lines.
-struct Writer {
+/// The state of the writer thread, which formats records and appends them to the file.
+struct AuditWriter {
     file: LogFile,
     path: PathBuf,
-    counters: Arc<Counters>,
+    counters: Arc<RecordCounters>,
     /// Number of lost lines that were already reported in the file.
     reported_lost: u64,
     path_checked_at: Instant,
     error_logged_at: Option<Instant>,
 }
 
-impl Writer {
-    fn run(mut self, mut commands: mpsc::Receiver<Command>) {
-        let mut batch = Vec::with_capacity(LINES_AT_ONCE);
-        while commands.blocking_recv_many(&mut batch, LINES_AT_ONCE) > 0 {
+impl AuditWriter {
+    fn run(mut self, mut commands: mpsc::Receiver<WriterCommand>) {
+        let mut batch = Vec::with_capacity(BATCH_LINES_MAX);
+        while commands.blocking_recv_many(&mut batch, BATCH_LINES_MAX) > 0 {
             self.reopen_if_moved();
+
             let mut lines = String::new();
-            let mut count = 0;
-            let mut flushes = Vec::new();
+            let mut line_count = 0;
+            let mut flush_waiters = Vec::new();
             for command in batch.drain(..) {
                 match command {
-                    Command::Record(record, _bytes) => {
+                    WriterCommand::Record(record, _bytes_permit) => {
                         record.push_line(&mut lines);
-                        count += 1;
+                        line_count += 1;
                     }
-                    Command::Flush(done) => flushes.push(done),
+                    WriterCommand::Flush(waiter) => flush_waiters.push(waiter),
                 }
             }
-            self.write(&lines, count);
-            for done in flushes {
+
+            self.write(&lines, line_count);
+            for waiter in flush_waiters {
                 // The caller may have stopped waiting.
-                let _ = done.send(());
+                let _ = waiter.send(());
             }
         }
     }
 
-    /// Opens a new file if the current one was moved away.
+    /// Opens a new file if the current one has been renamed or removed.
     fn reopen_if_moved(&mut self) {
         if self.path_checked_at.elapsed() < PATH_CHECK_INTERVAL {
             return;
         }
+
         self.path_checked_at = Instant::now();
         if let Err(error) = self.file.reopen_if_moved() {
             self.log_write_error(&error);
         }
     }
 
-    fn write(&mut self, lines: &str, count: u64) {
-        if count == 0 {
+    /// Appends `lines` to the file, preceded by a report of any newly lost records.
+    fn write(&mut self, lines: &str, line_count: u64) {
+        if line_count == 0 {
             return;
         }
+
         let now = now_micros();
-        let lost = self.counters.lost.load(Ordering::Relaxed);
-        let mut text = String::with_capacity(lines.len() + 80);
-        if lost > self.reported_lost {
-            push_gap(&mut text, now, lost - self.reported_lost);
+        let total_lost = self.counters.lost.load(Ordering::Relaxed);
+        let mut buffer = String::with_capacity(lines.len() + 80);
+        if total_lost > self.reported_lost {
+            push_lost_records_line(&mut buffer, now, total_lost - self.reported_lost);
         }
-        text.push_str(lines);
-        match self.file.write(text.as_bytes(), now) {
+        buffer.push_str(lines);
+
+        match self.file.write(buffer.as_bytes(), now) {
             Ok(()) => {
-                self.reported_lost = lost;
-                self.counters.written.fetch_add(count, Ordering::Relaxed);
+                self.reported_lost = total_lost;
+                self.counters.written.fetch_add(line_count, Ordering::Relaxed);
             }
             Err(error) => {
-                self.counters.lost.fetch_add(count, Ordering::Relaxed);
+                self.counters.lost.fetch_add(line_count, Ordering::Relaxed);
                 self.log_write_error(&error);
             }
         }
     }
 
     fn log_write_error(&mut self, error: &io::Error) {
-        if self.error_logged_at.is_some_and(|last| last.elapsed() < ERROR_LOG_INTERVAL) {
+        if self.error_logged_at.is_some_and(|logged_at| logged_at.elapsed() < ERROR_LOG_INTERVAL) {
             return;
         }
+
         self.error_logged_at = Some(Instant::now());
         tracing::error!(
             path = %self.path.display(),
@@ -242,9 +263,9 @@ impl Writer {
 }
 
 /// Appends a line with the number of lost records.
-fn push_gap(out: &mut String, now_micros: i64, lost: u64) {
+fn push_lost_records_line(out: &mut String, now_micros: i64, lost_count: u64) {
     out.push_str("{\"ts\":\"");
     push_timestamp(out, now_micros);
     // Writing to a String cannot fail.
-    let _ = writeln!(out, "\",\"lost\":{lost}}}");
+    let _ = writeln!(out, "\",\"lost\":{lost_count}}}");
 }

@@ -1,18 +1,21 @@
 //! The audit log: one JSON line for each call that the policy selects.
 //!
-//! A line contains the caller, its address, the request with its keys, and the result. Values,
+//! Each line contains the caller, its address, the request with its keys, and the result. Values,
 //! passwords and tokens are never logged, because a [`Record`] has no fields for them.
 //!
-//! **Every call is recorded before it is answered.** A call waits for a free [`Slot`] before it is
-//! executed, and takes one before its response is sent. No slot is held in between, because a call
-//! may wait for hours. If a caller disconnects while no slot is free, the record counts as lost. So
-//! a slow disk slows recorded calls down, and nothing else.
+//! **Every call is recorded before its response is sent.** A call waits for a free [`Slot`] before
+//! it executes, and reserves one before it responds. It holds no slot in between, because a call
+//! may block for hours. If a caller disconnects while no slot is free, its record counts as lost.
+//! A slow disk therefore delays only the calls that are audited.
 //!
-//! If the file cannot be written, the member continues. Lost lines are counted ([`AuditLog::counts`]),
-//! and their number is the first line once the file can be written again.
+//! If the file cannot be written, the member keeps serving. Lost records are counted
+//! ([`AuditLog::counts`]), and the first line written after the failure reports their number.
 //!
-//! etcd has no audit log. The names of the flags are those of the Kubernetes API server
+//! Upstream etcd has no audit log, so the flags are named as in the Kubernetes API server
 //! (`--audit-log-path`, `--audit-policy-file`, ...).
+//!
+//! This crate must not depend on gRPC or the request types; `mainstay-client-api` converts calls
+//! to records. Start reading at [`AuditLog`], and then see [`Policy`].
 
 mod audit_log;
 mod policy;

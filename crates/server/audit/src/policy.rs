@@ -1,4 +1,4 @@
-//! Policy of the audit log: selects calls, and the level of detail.
+//! The audit policy, which decides which calls are recorded and in how much detail.
 
 use std::cmp::Ordering;
 
@@ -6,21 +6,23 @@ use serde::Deserialize;
 
 use crate::record::{Record, escape_key};
 
-/// Level of detail of a record.
+/// How much of a call is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
+// RENAME Detail=AuditDetail
 pub enum Detail {
     /// The call is not recorded.
     None,
-    /// Caller, call and result.
+    /// Records the caller, the method and the result.
     Call,
-    /// Also the content of the request: keys, names and numbers.
+    /// Also records the keys, names and IDs in the request.
     Keys,
 }
 
-/// Results of calls to which a rule applies.
+/// Restricts a rule to successful or to failed calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
+// RENAME Outcomes=OutcomeFilter
 pub enum Outcomes {
     /// Successful and failed calls.
     #[default]
@@ -31,7 +33,7 @@ pub enum Outcomes {
     Failed,
 }
 
-/// A rule. Applies to a call if all of its lists match. A missing list matches every call.
+/// A policy rule, which applies if all of its lists match. An omitted list matches every call.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Rule {
@@ -39,45 +41,48 @@ struct Rule {
     /// Method names, such as `Put` or `etcdserverpb.KV/Put`.
     #[serde(default)]
     calls: Vec<String>,
-    /// User names. `""` is a caller without credentials.
+    /// User names. `""` matches callers without credentials.
     #[serde(default)]
     users: Option<Vec<String>>,
-    /// Key prefixes. A rule decides if all keys and ranges of the call are below them. If only some
-    /// are, it sets the least detail.
+    /// Key prefixes. The rule applies if all keys and ranges of the call are under these prefixes.
+    /// If only some are, it sets a minimum level of detail, and later rules are consulted.
     #[serde(default)]
     prefixes: Vec<String>,
     #[serde(default)]
     outcomes: Outcomes,
 }
 
-/// A list of rules, of which the first matching one applies. If no rule matches, the call is
+/// An ordered list of rules in which the first match wins. A call that matches no rule is
 /// recorded with its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
+// RENAME Policy=AuditPolicy
 pub struct Policy {
     rules: Vec<Rule>,
 }
 
 /// Errors in a policy file.
 #[derive(Debug, thiserror::Error)]
+// RENAME PolicyError=AuditPolicyError
 pub enum PolicyError {
-    /// The text is not valid YAML for a policy.
+    /// The file is not valid YAML, or does not have the structure of a policy.
     #[error("{0}")]
     Syntax(String),
     /// A rule names a call that does not exist.
     #[error(
         "rule {rule}: unknown call {call:?}; specify a method such as Put, or etcdserverpb.KV/Put"
     )]
+    // RENAME Call=UnknownCall
     Call {
-        /// Number of the rule, from 1.
+        /// Position of the rule in the file, starting at 1.
         rule: usize,
-        /// Name of the call.
+        /// The unrecognized method name.
         call: String,
     },
 }
 
-/// Frequent calls that only read or renew. By default, they are recorded only if they fail.
-const READS: &[&str] = &[
+/// Frequent calls that only read data or renew leases. By default, only failures are recorded.
+const READ_CALLS: &[&str] = &[
     "Range",
     "RangeStream",
     "LeaseKeepAlive",
@@ -102,34 +107,37 @@ const READS: &[&str] = &[
 impl Default for Policy {
     /// Records all calls with their keys, except for successful reads.
     fn default() -> Policy {
-        let calls = READS.iter().map(|call| (*call).to_owned()).collect();
-        let reads = Rule {
+        let calls = READ_CALLS.iter().map(|call| (*call).to_owned()).collect();
+        let skip_successful_reads = Rule {
             detail: Detail::None,
             calls,
             users: None,
             prefixes: Vec::new(),
             outcomes: Outcomes::Done,
         };
-        Policy { rules: vec![reads] }
+        Policy { rules: vec![skip_successful_reads] }
     }
 }
 
 impl Policy {
-    /// Parses the text of a policy file. `calls` are all existing calls, in the form
+    /// Parses the contents of a policy file. `known_calls` lists every method, in the form
     /// `package.Service/Method`.
     ///
     /// # Errors
-    /// The text is invalid or names an unknown call. Such a rule would never match, which could go
-    /// unnoticed.
-    pub fn read(text: &str, calls: &[&str]) -> Result<Policy, PolicyError> {
+    /// Fails if the YAML is invalid or a rule names an unknown call. Such a rule would never
+    /// match, which could go unnoticed.
+    // RENAME read=parse
+    pub fn read(yaml: &str, known_calls: &[&str]) -> Result<Policy, PolicyError> {
         let mut policy: Policy =
-            serde_saphyr::from_str(text).map_err(|error| PolicyError::Syntax(error.to_string()))?;
-        for (n, rule) in policy.rules.iter_mut().enumerate() {
-            let known = |call: &String| calls.iter().any(|known| name_matches(call, known));
-            if let Some(call) = rule.calls.iter().find(|call| !known(call)) {
-                return Err(PolicyError::Call { rule: n + 1, call: call.clone() });
+            serde_saphyr::from_str(yaml).map_err(|error| PolicyError::Syntax(error.to_string()))?;
+
+        for (index, rule) in policy.rules.iter_mut().enumerate() {
+            let is_known = |name: &String| known_calls.iter().any(|call| name_matches(name, call));
+            if let Some(call) = rule.calls.iter().find(|call| !is_known(call)) {
+                return Err(PolicyError::Call { rule: index + 1, call: call.clone() });
             }
-            // Prefixes are compared with keys in the form of [`escape_key`].
+
+            // Records hold escaped keys, so the prefixes must be escaped in the same way.
             for prefix in &mut rule.prefixes {
                 *prefix = escape_key(prefix.as_bytes());
             }
@@ -137,15 +145,16 @@ impl Policy {
         Ok(policy)
     }
 
-    /// Returns whether calls of this name may be recorded for some caller and result.
+    /// Returns whether calls to this method may be recorded, for any caller or result.
     pub fn may_record(&self, call: &str) -> bool {
-        for rule in self.rules.iter().filter(|rule| rule.is_about(call)) {
+        for rule in self.rules.iter().filter(|rule| rule.matches_call(call)) {
             if rule.detail > Detail::None {
                 return true;
             }
-            let decides =
+
+            let is_unconditional =
                 rule.users.is_none() && rule.prefixes.is_empty() && rule.outcomes == Outcomes::All;
-            if decides {
+            if is_unconditional {
                 return false;
             }
         }
@@ -153,14 +162,14 @@ impl Policy {
     }
 
     /// Returns the level of detail for this call.
-    pub(crate) fn detail_of(&self, record: &Record) -> Detail {
-        let mut least = Detail::None;
-        for rule in self.rules.iter().filter(|rule| rule.fits(record)) {
-            if rule.prefixes.is_empty() || rule.holds_all_keys(record) {
-                return rule.detail.max(least);
+    pub(crate) fn detail_for(&self, record: &Record) -> Detail {
+        let mut min_detail = Detail::None;
+        for rule in self.rules.iter().filter(|rule| rule.matches_ignoring_keys(record)) {
+            if rule.prefixes.is_empty() || rule.covers_all_keys(record) {
+                return rule.detail.max(min_detail);
             }
-            if rule.may_hold_a_key(record) {
-                least = least.max(rule.detail);
+            if rule.may_cover_any_key(record) {
+                min_detail = min_detail.max(rule.detail);
             }
         }
         Detail::Keys
@@ -168,80 +177,88 @@ impl Policy {
 }
 
 impl Rule {
-    fn is_about(&self, call: &str) -> bool {
-        self.calls.is_empty() || self.calls.iter().any(|named| name_matches(named, call))
+    fn matches_call(&self, call: &str) -> bool {
+        self.calls.is_empty()
+            || self.calls.iter().any(|name_in_rule| name_matches(name_in_rule, call))
     }
 
-    fn fits(&self, record: &Record) -> bool {
-        let done = record.code == "OK";
-        let outcome = match self.outcomes {
+    fn matches_ignoring_keys(&self, record: &Record) -> bool {
+        let has_succeeded = record.code == "OK";
+        let matches_outcome = match self.outcomes {
             Outcomes::All => true,
-            Outcomes::Done => done,
-            Outcomes::Failed => !done,
+            Outcomes::Done => has_succeeded,
+            Outcomes::Failed => !has_succeeded,
         };
-        outcome
-            && self.is_about(record.call)
+
+        matches_outcome
+            && self.matches_call(record.call)
             && self.users.as_ref().is_none_or(|users| users.contains(&record.user))
     }
 
-    /// Returns whether a key or a range of the call may reach below one of the prefixes.
-    fn may_hold_a_key(&self, record: &Record) -> bool {
-        let Some(asked) = &record.request else { return false };
-        asked.omitted_items > 0
-            || asked.items.iter().any(|item| {
+    /// Returns whether any key or range of the call may overlap one of the prefixes.
+    fn may_cover_any_key(&self, record: &Record) -> bool {
+        let Some(request) = &record.request else { return false };
+        request.omitted_items > 0
+            || request.items.iter().any(|item| {
                 self.prefixes.iter().any(|prefix| may_overlap(&item.key, &item.range_end, prefix))
             })
     }
 
-    /// Returns whether the call has keys, and all of them are below the prefixes.
-    fn holds_all_keys(&self, record: &Record) -> bool {
-        let Some(asked) = &record.request else { return false };
-        asked.omitted_items == 0
-            && !asked.items.is_empty()
-            && asked.items.iter().all(|item| {
-                self.prefixes.iter().any(|prefix| lies_below(&item.key, &item.range_end, prefix))
+    /// Returns whether the call has keys, and all of them are under the prefixes.
+    fn covers_all_keys(&self, record: &Record) -> bool {
+        let Some(request) = &record.request else { return false };
+        request.omitted_items == 0
+            && !request.items.is_empty()
+            && request.items.iter().all(|item| {
+                self.prefixes
+                    .iter()
+                    .any(|prefix| is_within_prefix(&item.key, &item.range_end, prefix))
             })
     }
 }
 
-/// Returns whether the name in a rule stands for this call.
-fn name_matches(named: &str, call: &str) -> bool {
-    // A streamed range returns the same keys, so it must not get past a rule for `Range`.
+/// Returns whether a full or short method name from a rule refers to `call`.
+fn name_matches(name_in_rule: &str, call: &str) -> bool {
+    // A streamed range returns the same keys, so it must not bypass a rule for `Range`.
     [call, call.strip_suffix("Stream").unwrap_or(call)].into_iter().any(|call| {
-        named == call || call.rsplit_once('/').is_some_and(|(_, method)| method == named)
+        name_in_rule == call
+            || call.rsplit_once('/').is_some_and(|(_, method)| method == name_in_rule)
     })
 }
 
-/// Returns false if a range has no key below a prefix. Escaped bytes do not sort as the bytes do, so
-/// a range whose ends have one at the deciding place counts as overlapping.
+/// Returns false only if the range certainly contains no key with this prefix.
+///
+/// Escape sequences do not sort like the bytes they represent, so a range is assumed to overlap
+/// whenever the comparison could depend on one.
 fn may_overlap(key: &str, range_end: &str, prefix: &str) -> bool {
-    let order = |text: &str| {
-        let differing = text.bytes().zip(prefix.bytes()).find(|(a, b)| a != b);
-        let is_plain = !prefix.contains('\\');
-        differing.filter(|(a, _)| *a != b'\\' && is_plain).map(|(a, b)| a.cmp(&b))
+    let compare_to_prefix = |bound: &str| {
+        let first_difference = bound.bytes().zip(prefix.bytes()).find(|(a, b)| a != b);
+        let has_no_escapes = !prefix.contains('\\');
+        first_difference.filter(|(a, _)| *a != b'\\' && has_no_escapes).map(|(a, b)| a.cmp(&b))
     };
-    let begins_behind = order(key).is_some_and(Ordering::is_gt);
+
+    let starts_after = compare_to_prefix(key).is_some_and(Ordering::is_gt);
     let ends_before =
-        prefix.starts_with(range_end) || order(range_end).is_some_and(Ordering::is_lt);
-    key.starts_with(prefix) || !begins_behind && !ends_before
+        prefix.starts_with(range_end) || compare_to_prefix(range_end).is_some_and(Ordering::is_lt);
+    key.starts_with(prefix) || !starts_after && !ends_before
 }
 
-/// Returns whether a range is below a prefix. Its first key must be, and either its end is too, or
-/// the range ends with the prefix.
-fn lies_below(key: &str, range_end: &str, prefix: &str) -> bool {
+/// Returns whether the whole range is under `prefix`. The start key must have the prefix, and
+/// the range end must be empty, have the prefix too, or equal [`prefix_end`].
+fn is_within_prefix(key: &str, range_end: &str, prefix: &str) -> bool {
     key.starts_with(prefix)
         && (range_end.is_empty()
             || range_end.starts_with(prefix)
             || range_end == prefix_end(prefix))
 }
 
-/// Returns the smallest text above all texts that begin with `prefix`. Clients use it as range end
-/// for `--prefix`.
+/// Returns the smallest key that is greater than every key with this prefix. Clients use it as
+/// the range end for `--prefix`.
 fn prefix_end(prefix: &str) -> String {
     let mut bytes = prefix.as_bytes().to_vec();
-    while let Some(last) = bytes.last_mut() {
-        if *last < u8::MAX {
-            *last += 1;
+    while let Some(last_byte) = bytes.last_mut() {
+        if *last_byte < u8::MAX {
+            *last_byte += 1;
             return escape_key(&bytes);
         }
         bytes.pop();
@@ -254,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_overlaps_a_prefix_unless_it_lies_beside_it() {
+    fn may_overlap_is_false_only_for_ranges_outside_prefix() {
         for (key, range_end, overlaps) in [
             ("/r/secrets/a", "", true),
             ("/r/secrets", "", false),
@@ -268,6 +285,10 @@ mod tests {
         ] {
             assert_eq!(may_overlap(key, range_end, "/r/secrets/"), overlaps, "{key} {range_end}");
         }
+    }
+
+    #[test]
+    fn rule_for_range_matches_range_stream_but_not_vice_versa() {
         assert!(name_matches("Range", "etcdserverpb.KV/RangeStream"));
         assert!(!name_matches("RangeStream", "etcdserverpb.KV/Range"));
     }

@@ -1,17 +1,17 @@
-//! Record of one call, and its JSON line.
+//! The audit record of a single call, and its JSON encoding.
 
 use std::fmt::Write as _;
 
 use mainstay_logging::{json_string, push_timestamp};
 use mainstay_types::limits::{AUDIT_KEY_BYTES_MAX, AUDIT_KEYS_BYTES_MAX, AUDIT_TEXT_BYTES_MAX};
 
-/// Kind of credentials of a caller.
+/// How a caller authenticated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AuthMethod {
-    /// None, or authentication is off.
+    /// The caller sent no credentials, or authentication is disabled.
     #[default]
     None,
-    /// A token.
+    /// An auth token sent with the call.
     Token,
     /// The common name in a client certificate.
     Certificate,
@@ -27,15 +27,16 @@ impl AuthMethod {
     }
 }
 
-/// Protocol of a call.
+/// The protocol over which a call arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+// RENAME Api=CallProtocol
 pub enum Api {
-    /// gRPC.
+    /// A native gRPC call.
     #[default]
     Grpc,
     /// JSON over HTTP.
     Gateway,
-    /// TLS: the client was refused in the handshake.
+    /// A TLS handshake in which the client was rejected.
     Tls,
 }
 
@@ -49,61 +50,66 @@ impl Api {
     }
 }
 
-/// One operation on keys.
+/// An operation on a key or a key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Item=AuditedOperation
 pub struct Item {
     /// Name of the operation: `put`, `range`, `delete_range`, `compare`, `watch`, ...
     pub op: &'static str,
-    /// The key, in the form of [`escape_key`].
+    /// The key, escaped with [`escape_key`].
     pub key: String,
     /// End of the range. Empty for a single key.
     pub range_end: String,
 }
 
-/// Content of a request, without values and secrets.
+/// The contents of a request, excluding values and secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestSummary {
-    /// Operations on keys, in the order of the request.
+    /// The operations on keys, in request order.
     pub items: Vec<Item>,
-    /// Number of operations that are left out, because the list is too long.
+    /// The number of operations omitted because the list reached its size limit.
     pub omitted_items: usize,
-    /// User in the request.
+    /// The user that the request refers to, who need not be the caller.
     pub user: Option<String>,
-    /// Role in the request.
+    /// The role that the request refers to.
     pub role: Option<String>,
-    /// Lease in the request.
+    /// The ID of the lease that the request refers to.
     pub lease: Option<i64>,
-    /// Member in the request.
+    /// The ID of the member that the request refers to.
     pub member: Option<u64>,
-    /// Further content, such as the type of a permission or the URLs of a member.
+    /// Additional details, such as a permission type or a member's URLs.
     pub detail: Option<String>,
-    /// Size of the keys in `items`, in bytes.
-    bytes: usize,
+    /// Total size of the unescaped keys and operation names in `items`.
+    items_bytes: usize,
 }
 
 impl RequestSummary {
-    /// Makes the content of a request with one operation on keys.
+    /// Summarizes a request that has a single operation on a key or range.
+    // RENAME of_range=for_range
     pub fn of_range(op: &'static str, key: &[u8], range_end: &[u8]) -> RequestSummary {
-        let mut asked = RequestSummary::default();
-        asked.push_item(op, key, range_end);
-        asked
+        let mut summary = RequestSummary::default();
+        summary.push_item(op, key, range_end);
+        summary
     }
 
-    /// Makes the content of a request about a lease.
+    /// Summarizes a request that refers to a lease.
+    // RENAME of_lease=for_lease
     pub fn of_lease(id: i64) -> RequestSummary {
         RequestSummary { lease: Some(id), ..RequestSummary::default() }
     }
 
-    /// Adds an operation, or counts it in `omitted_items` if the keys are too long together.
+    /// Adds an operation, or counts it in `omitted_items` if it would exceed the size limit.
     pub fn push_item(&mut self, op: &'static str, key: &[u8], range_end: &[u8]) {
-        let bytes = key.len().min(AUDIT_KEY_BYTES_MAX) + range_end.len().min(AUDIT_KEY_BYTES_MAX);
-        // Operations with empty keys count too, so that the length of the list is limited.
-        let bytes = bytes + op.len();
-        if self.bytes + bytes > AUDIT_KEYS_BYTES_MAX {
+        let key_bytes =
+            key.len().min(AUDIT_KEY_BYTES_MAX) + range_end.len().min(AUDIT_KEY_BYTES_MAX);
+        // Counting the operation's name bounds the list even if all keys are empty.
+        let added_bytes = key_bytes + op.len();
+        if self.items_bytes + added_bytes > AUDIT_KEYS_BYTES_MAX {
             self.omitted_items += 1;
             return;
         }
-        self.bytes += bytes;
+
+        self.items_bytes += added_bytes;
         let key = escape_key(key);
         let range_end = escape_key(range_end);
         self.items.push(Item { op, key, range_end });
@@ -111,101 +117,111 @@ impl RequestSummary {
 }
 
 /// Formats a key as text. Control characters and invalid UTF-8 become `\xNN`, and a backslash
-/// becomes `\\`. Keys longer than [`AUDIT_KEY_BYTES_MAX`] are cut and end in `...`. Shorter keys
-/// have unique texts.
+/// becomes `\\`. Keys longer than [`AUDIT_KEY_BYTES_MAX`] are truncated and end in `...`. Up to
+/// that length, distinct keys produce distinct strings.
 pub fn escape_key(key: &[u8]) -> String {
-    let cut = key.len() > AUDIT_KEY_BYTES_MAX;
+    let is_truncated = key.len() > AUDIT_KEY_BYTES_MAX;
     let key = &key[..key.len().min(AUDIT_KEY_BYTES_MAX)];
-    let mut text = String::with_capacity(key.len());
+
+    let mut escaped_key = String::with_capacity(key.len());
     for chunk in key.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
-                '\\' => text.push_str("\\\\"),
-                c if c.is_control() => c.to_string().bytes().for_each(|b| push_byte(&mut text, b)),
-                c => text.push(c),
+                '\\' => escaped_key.push_str("\\\\"),
+                c if c.is_control() => push_hex_escapes(&mut escaped_key, c.to_string().as_bytes()),
+                c => escaped_key.push(c),
             }
         }
-        chunk.invalid().iter().for_each(|byte| push_byte(&mut text, *byte));
+        push_hex_escapes(&mut escaped_key, chunk.invalid());
     }
-    if cut {
-        text.push_str("...");
+
+    if is_truncated {
+        escaped_key.push_str("...");
     }
-    text
+    escaped_key
 }
 
-fn push_byte(text: &mut String, byte: u8) {
-    // Writing to a String cannot fail.
-    let _ = write!(text, "\\x{byte:02x}");
+fn push_hex_escapes(out: &mut String, bytes: &[u8]) {
+    for byte in bytes {
+        // Writing to a String cannot fail.
+        let _ = write!(out, "\\x{byte:02x}");
+    }
 }
 
-/// A call that has ended.
+/// Everything that the audit log records about a completed call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME Record=AuditRecord
 pub struct Record {
-    /// Start of the call, in microseconds since 1970.
+    /// Start time of the call, in microseconds since the Unix epoch.
+    // RENAME begun_micros=start_micros
     pub begun_micros: i64,
     /// Duration of the call in microseconds.
+    // RENAME took_micros=duration_micros
     pub took_micros: u64,
-    /// `package.Service/Method`.
+    /// The full method name, in the form `package.Service/Method`.
     pub call: &'static str,
-    /// Protocol of the call.
+    /// The protocol over which the call arrived.
     pub api: Api,
-    /// Address of the client. Empty for a unix socket.
+    /// The client's address. Empty for a Unix socket.
     pub remote: String,
-    /// Common name in the certificate of the connection.
+    /// The common name in the client's certificate, if any.
     pub certificate: Option<String>,
-    /// Name of the user. Empty without authentication.
+    /// The authenticated user. Empty if the caller is not authenticated.
     pub user: String,
-    /// Kind of credentials.
+    /// How the caller authenticated.
     pub auth_method: AuthMethod,
-    /// Content of the request. `None` if the policy leaves it out.
+    /// A summary of the request. `None` if the policy omits it.
     pub request: Option<RequestSummary>,
-    /// Name of the gRPC code. `OK` if the call succeeded.
+    /// The name of the gRPC status code. `OK` if the call succeeded.
     pub code: &'static str,
-    /// Error text for the caller. Empty if the call succeeded.
+    /// The error message sent to the caller. Empty if the call succeeded.
     pub message: String,
-    /// Revision in the header of the response.
+    /// The revision in the response header.
     pub revision: Option<i64>,
 }
 
 impl Record {
-    /// Cuts long texts, which then end in `...`. Returns the memory of the record in bytes.
-    pub(crate) fn shorten(&mut self) -> usize {
-        let mut bytes = size_of::<Record>();
-        let mut shorten = |text: &mut String| {
-            if text.len() > AUDIT_TEXT_BYTES_MAX {
-                let fits = (0..=AUDIT_TEXT_BYTES_MAX).rfind(|&end| text.is_char_boundary(end));
-                *text = format!("{}...", &text[..fits.unwrap_or(0)]);
-            }
-            bytes += text.capacity();
-        };
-        [&mut self.remote, &mut self.user, &mut self.message].into_iter().for_each(&mut shorten);
-        self.certificate.iter_mut().for_each(&mut shorten);
-        let Some(asked) = &mut self.request else { return bytes };
-        [&mut asked.user, &mut asked.role, &mut asked.detail]
-            .into_iter()
-            .flatten()
-            .for_each(shorten);
-        let keys = asked.items.iter().map(|item| item.key.capacity() + item.range_end.capacity());
-        bytes + asked.items.capacity() * size_of::<Item>() + keys.sum::<usize>()
+    /// Truncates overlong strings, and returns the memory that the record then uses, in bytes.
+    pub(crate) fn truncate_and_measure(&mut self) -> usize {
+        let mut total_bytes = size_of::<Record>();
+
+        let call_fields = [&mut self.remote, &mut self.user, &mut self.message];
+        for field in call_fields.into_iter().chain(&mut self.certificate) {
+            truncate_field(field);
+            total_bytes += field.capacity();
+        }
+
+        let Some(request) = &mut self.request else { return total_bytes };
+        let request_fields = [&mut request.user, &mut request.role, &mut request.detail];
+        for field in request_fields.into_iter().flatten() {
+            truncate_field(field);
+            total_bytes += field.capacity();
+        }
+
+        let key_bytes: usize =
+            request.items.iter().map(|item| item.key.capacity() + item.range_end.capacity()).sum();
+        total_bytes + request.items.capacity() * size_of::<Item>() + key_bytes
     }
 
-    /// Appends the JSON line with its newline.
+    /// Appends the record to `out` as one line of JSON, including the newline.
     pub fn push_line(&self, out: &mut String) {
         out.push_str("{\"ts\":\"");
         push_timestamp(out, self.begun_micros);
         out.push('"');
-        text(out, "call", self.call);
-        text(out, "api", self.api.as_str());
-        text(out, "remote", &self.remote);
-        some_text(out, "certificate", self.certificate.as_deref());
-        text(out, "user", &self.user);
-        text(out, "by", self.auth_method.as_str());
-        if let Some(asked) = &self.request {
-            push_request(out, asked);
+
+        push_field(out, "call", self.call);
+        push_field(out, "api", self.api.as_str());
+        push_field(out, "remote", &self.remote);
+        push_optional_field(out, "certificate", self.certificate.as_deref());
+        push_field(out, "user", &self.user);
+        push_field(out, "by", self.auth_method.as_str());
+        if let Some(request) = &self.request {
+            push_request(out, request);
         }
-        text(out, "code", self.code);
+
+        push_field(out, "code", self.code);
         if !self.message.is_empty() {
-            text(out, "message", &self.message);
+            push_field(out, "message", &self.message);
         }
         if let Some(revision) = self.revision {
             let _ = write!(out, ",\"revision\":{revision}");
@@ -214,36 +230,47 @@ impl Record {
     }
 }
 
-fn push_request(out: &mut String, asked: &RequestSummary) {
-    if !asked.items.is_empty() {
+/// Truncates a string that exceeds [`AUDIT_TEXT_BYTES_MAX`], and marks it with `...`.
+fn truncate_field(field: &mut String) {
+    if field.len() > AUDIT_TEXT_BYTES_MAX {
+        let boundary = (0..=AUDIT_TEXT_BYTES_MAX).rfind(|&end| field.is_char_boundary(end));
+        *field = format!("{}...", &field[..boundary.unwrap_or(0)]);
+    }
+}
+
+fn push_request(out: &mut String, request: &RequestSummary) {
+    if !request.items.is_empty() {
         out.push_str(",\"items\":[");
-        for (n, item) in asked.items.iter().enumerate() {
-            let comma = if n == 0 { "" } else { "," };
+        for (index, item) in request.items.iter().enumerate() {
+            let comma = if index == 0 { "" } else { "," };
             let _ = write!(out, "{comma}{{\"op\":\"{}\"", item.op);
-            text(out, "key", &item.key);
-            some_text(out, "range_end", Some(&*item.range_end).filter(|end| !end.is_empty()));
+            push_field(out, "key", &item.key);
+            if !item.range_end.is_empty() {
+                push_field(out, "range_end", &item.range_end);
+            }
             out.push('}');
         }
         out.push(']');
     }
-    if asked.omitted_items > 0 {
-        let _ = write!(out, ",\"more_items\":{}", asked.omitted_items);
+    if request.omitted_items > 0 {
+        let _ = write!(out, ",\"more_items\":{}", request.omitted_items);
     }
-    some_text(out, "about_user", asked.user.as_deref());
-    some_text(out, "about_role", asked.role.as_deref());
-    // In hexadecimal, like in etcdctl.
-    some_text(out, "lease", asked.lease.map(|id| format!("{id:x}")).as_deref());
-    some_text(out, "member", asked.member.map(|id| format!("{id:x}")).as_deref());
-    some_text(out, "detail", asked.detail.as_deref());
+
+    push_optional_field(out, "about_user", request.user.as_deref());
+    push_optional_field(out, "about_role", request.role.as_deref());
+    // IDs are hexadecimal, as in etcdctl.
+    push_optional_field(out, "lease", request.lease.map(|id| format!("{id:x}")).as_deref());
+    push_optional_field(out, "member", request.member.map(|id| format!("{id:x}")).as_deref());
+    push_optional_field(out, "detail", request.detail.as_deref());
 }
 
-fn text(out: &mut String, name: &str, value: &str) {
+fn push_field(out: &mut String, name: &str, value: &str) {
     let _ = write!(out, ",\"{name}\":");
     out.push_str(&json_string(value));
 }
 
-fn some_text(out: &mut String, name: &str, value: Option<&str>) {
+fn push_optional_field(out: &mut String, name: &str, value: Option<&str>) {
     if let Some(value) = value {
-        text(out, name, value);
+        push_field(out, name, value);
     }
 }
